@@ -15,10 +15,10 @@ const CIRCLE_MODULES_MAX: usize = 3;
 const LONGER_TODAY: &[(&str, usize)] = &[
     ("crates/check/sim", 5),
     ("crates/edge/server", 6),
-    ("crates/keep/bolt", 4),
+    ("crates/storage/bolt", 4),
     ("crates/state/mvcc", 5),
     ("crates/tools/bench", 4),
-    ("crates/tools/grpc-proxy", 4),
+    ("crates/edge/grpc-proxy", 4),
 ];
 
 /// Most re-exports that are followed for one name.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 const PROTO_DIR: &str = "crates/base/proto/proto";
 const MESSAGES: &str = "crates/base/proto/src/generated";
-const STUBS: &str = "crates/tools/client/src/generated";
+const STUBS: &str = "crates/edge/client/src/generated";
 
 const FILES: &[&str] = &[
     "auth.proto",

@@ -6,11 +6,11 @@ use std::process::Command;
 
 use crate::{circles, words};
 
-/// Rings of crates, from inner to outer. A crate may depend only on its own ring and on inner ones.
-/// `check` is outermost.
-const RINGS: &[&str] = &["base", "keep", "state", "node", "edge", "tools", "operator", "check"];
+/// The folders of `crates/`, lowest first. A crate may depend only on its own layer and lower ones.
+const LAYERS: &[&str] =
+    &["base", "consensus", "storage", "state", "edge", "tools", "operator", "check"];
 
-/// Crates that only the rings from `edge` on may use.
+/// Crates that only the layers from `edge` on may use.
 const EDGE_ONLY: &[&str] = &["tokio", "tonic", "hyper", "hyper-util", "rustls", "tokio-rustls"];
 
 const BANNED_NAMES: &[&str] =
@@ -96,32 +96,28 @@ fn function_name(line: &str) -> Option<&str> {
 }
 
 fn check_manifests(faults: &mut Vec<String>) {
-    for (ring_at, ring) in RINGS.iter().enumerate() {
-        for manifest in manifests(ring) {
+    for (layer_at, layer) in LAYERS.iter().enumerate() {
+        for manifest in manifests(layer) {
             let Ok(text) = fs::read_to_string(&manifest) else { continue };
             let shown = manifest.display();
-            let wanted = format!("[package.metadata.ring]\nname = \"{ring}\"");
-            if !text.contains(&wanted) {
-                faults.push(format!("{shown}: must say its ring: {wanted:?}"));
-            }
             for name in dependencies(&text) {
-                check_dependency(&shown.to_string(), ring_at, &name, faults);
+                check_dependency(&shown.to_string(), layer_at, &name, faults);
             }
         }
     }
 }
 
-fn check_dependency(shown: &str, ring_at: usize, name: &str, faults: &mut Vec<String>) {
-    if ring_at < 4 && EDGE_ONLY.contains(&name) {
+fn check_dependency(shown: &str, layer_at: usize, name: &str, faults: &mut Vec<String>) {
+    if layer_at < 4 && EDGE_ONLY.contains(&name) {
         faults.push(format!("{shown}: {name} is for the edge and outside it"));
     }
     let Some(ours) = name.strip_prefix("mainstay-") else { return };
-    let Some(theirs) = RINGS.iter().position(|r| Path::new("crates").join(r).join(ours).is_dir())
+    let Some(theirs) = LAYERS.iter().position(|r| Path::new("crates").join(r).join(ours).is_dir())
     else {
-        faults.push(format!("{shown}: {name} lies in no ring"));
+        faults.push(format!("{shown}: {name} lies in no layer"));
         return;
     };
-    if theirs > ring_at {
+    if theirs > layer_at {
         faults.push(format!("{shown}: dependencies point down, {name} lies above"));
     }
 }
@@ -160,8 +156,8 @@ fn check_names(listed: &str, faults: &mut Vec<String>) {
     }
 }
 
-fn manifests(ring: &str) -> Vec<PathBuf> {
-    let Ok(entries) = fs::read_dir(Path::new("crates").join(ring)) else { return Vec::new() };
+fn manifests(layer: &str) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(Path::new("crates").join(layer)) else { return Vec::new() };
     let mut found: Vec<PathBuf> =
         entries.filter_map(|e| Some(e.ok()?.path().join("Cargo.toml"))).collect();
     found.retain(|path| path.is_file());
@@ -216,7 +212,7 @@ mod tests {
         std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).expect("the root");
         let mut faults = Vec::new();
         check_dependency("base/types", 0, "mainstay-server", &mut faults);
-        check_dependency("state/mvcc", 2, "tokio", &mut faults);
+        check_dependency("state/mvcc", 3, "tokio", &mut faults);
         check_dependency("edge/server", 4, "mainstay-types", &mut faults);
         assert_eq!(faults.len(), 2, "{faults:?}");
     }

@@ -12,8 +12,8 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mainstay_print::args::Program;
-use mainstay_print::completion;
+use mainstay_cli::args::Program;
+use mainstay_cli::completion;
 
 use super::needs::Needs;
 use super::stage::{Stage, gzip, sum, told};

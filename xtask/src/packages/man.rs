@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use mainstay_print::args::{Command, Flag, Program};
+use mainstay_cli::args::{Command, Flag, Program};
 
 /// The page of a program in section 1. `date` stands at its foot, and `more` are its last
 /// sections: a title and paragraphs each.

@@ -1,8 +1,8 @@
 //! The tables of flags and commands, in the source of the programs that parse with them. Man pages
 //! and shell completions are made from them, so that neither can say anything else than `--help`.
 
+use mainstay_cli::args::{Command, Flag, Program};
 use mainstay_config::table::{Kind, SECTIONS, Status};
-use mainstay_print::args::{Command, Flag, Program};
 
 #[path = "../../../crates/tools/etcd/src/commands.rs"]
 mod etcd_commands;

@@ -2,7 +2,7 @@
 //!
 //! `xtask/src/packages/tables.rs` generates man pages and shell completions from the same tables.
 
-use mainstay_print::args::{Command, Flag, Program};
+use mainstay_cli::args::{Command, Flag, Program};
 
 /// The command `etcd gateway`.
 pub(crate) const GATEWAY: &Program = &Program {

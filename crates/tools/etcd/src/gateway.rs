@@ -15,10 +15,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use mainstay_cli::args::Line;
 use mainstay_client::dns::{Dns, SrvRecord};
 use mainstay_log::json_strings;
 use mainstay_net::set_accept_queue;
-use mainstay_print::args::Line;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use tokio::net::{TcpListener, lookup_host};
 use tokio::signal::unix::{SignalKind, signal};

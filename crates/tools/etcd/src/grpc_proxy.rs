@@ -9,11 +9,11 @@ use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::Duration;
 
+use mainstay_cli::args::Line;
 use mainstay_client::Options;
 use mainstay_grpc_proxy::{ConnectionSettings, Listener, Proxy, Resolver, Settings};
 use mainstay_log::{json_strings, level_named};
 use mainstay_net::{Keepalive, set_accept_queue};
-use mainstay_print::args::Line;
 use mainstay_tls::{ServerTls, TlsFiles, TlsVersion};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_cli::quote::quote;
 use mainstay_client::{Client, http_get};
-use mainstay_print::quote::quote;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

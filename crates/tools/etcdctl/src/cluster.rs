@@ -10,7 +10,7 @@ use mainstay_proto::etcdserverpb as pb;
 use crate::error::{BAD_FEATURE, Failure, status_text};
 use crate::output::{Health, print_error, print_line};
 use crate::session::Session;
-use mainstay_print::duration;
+use mainstay_cli::duration;
 
 pub(crate) async fn member_list(session: &Session) -> Result<(), Failure> {
     let linearizable = match session.line.text("consistency") {

@@ -3,10 +3,10 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 
-use mainstay_print::args::UsageError;
-use mainstay_print::quote::quote;
+use mainstay_cli::args::UsageError;
+use mainstay_cli::quote::quote;
 
-pub(crate) use mainstay_print::number::parse_int;
+pub(crate) use mainstay_cli::number::parse_int;
 
 /// Any server or other error.
 pub(crate) const ERROR: u8 = 1;

@@ -1,7 +1,7 @@
 //! The table of etcdctl's commands and flags.
 
-use mainstay_print::args::{Command, Flag, Program};
-use mainstay_print::completion;
+use mainstay_cli::args::{Command, Flag, Program};
+use mainstay_cli::completion;
 
 /// Name, description, commands and flags of etcdctl.
 pub(crate) const ETCDCTL: &Program = &Program {

@@ -2,7 +2,7 @@
 
 use mainstay_proto::{etcdserverpb as pb, mainstaypb, mvccpb};
 
-use mainstay_print::json::{Json, Object};
+use mainstay_cli::json::{Json, Object};
 
 /// Builds `"header":{…}`, which some commands also flatten.
 pub(crate) fn header(header: Option<&pb::ResponseHeader>) -> Json {

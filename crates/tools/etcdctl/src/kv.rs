@@ -11,8 +11,8 @@ use pb::range_request::{SortOrder, SortTarget};
 use crate::error::{BAD_FEATURE, Failure, parse_int, text};
 use crate::output::{OutputFormat, print_error, print_line};
 use crate::session::Session;
-use mainstay_print::args::Line;
-use mainstay_print::quote::quote;
+use mainstay_cli::args::Line;
+use mainstay_cli::quote::quote;
 
 pub(crate) async fn get(session: &Session) -> Result<(), Failure> {
     let request = range_request(&session.line)?;

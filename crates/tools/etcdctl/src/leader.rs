@@ -5,7 +5,7 @@ use pb::downgrade_request::DowngradeAction;
 
 use crate::error::{Failure, text};
 use crate::session::Session;
-use mainstay_print::number::parse_uint;
+use mainstay_cli::number::parse_uint;
 
 /// Transfers leadership. One of the endpoints must be the leader's.
 pub(crate) async fn move_leader(session: &Session) -> Result<(), Failure> {

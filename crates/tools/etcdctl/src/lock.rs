@@ -9,8 +9,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_cli::quote::quote;
 use mainstay_client::Client;
-use mainstay_print::quote::quote;
 use mainstay_proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use mainstay_proto::v3lockpb::{LockRequest, LockResponse};
 use mainstay_proto::{etcdserverpb as pb, mvccpb};

@@ -27,8 +27,8 @@ use std::process::ExitCode;
 
 use error::Failure;
 use flags::ETCDCTL;
-use mainstay_print::args::Line;
-use mainstay_print::completion;
+use mainstay_cli::args::Line;
+use mainstay_cli::completion;
 use mainstay_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use mainstay_types::ETCD_VERSION;
 use output::print_line;

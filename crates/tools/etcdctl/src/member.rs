@@ -11,8 +11,8 @@ use crate::error::{Failure, text};
 use crate::output::print_error;
 use crate::session::Session;
 use crate::urls;
-use mainstay_print::duration;
-use mainstay_print::number::parse_uint;
+use mainstay_cli::duration;
+use mainstay_cli::number::parse_uint;
 
 /// Pause between two attempts to add a member or to promote a learner.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

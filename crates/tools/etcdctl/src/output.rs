@@ -11,11 +11,11 @@ use mainstay_proto::{etcdserverpb as pb, mvccpb};
 
 use crate::error::{BAD_FEATURE, Failure};
 use crate::json;
-use mainstay_print::duration;
-use mainstay_print::json::{Json, Object};
-use mainstay_print::quote::{display_bytes, quote};
-use mainstay_print::size::format_bytes;
-use mainstay_print::table::table;
+use mainstay_cli::duration;
+use mainstay_cli::json::{Json, Object};
+use mainstay_cli::quote::{display_bytes, quote};
+use mainstay_cli::size::format_bytes;
+use mainstay_cli::table::table;
 
 /// Forms of output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use crate::error::{BAD_ARGS, BAD_CONNECTION, Failure};
 use crate::flags::{ETCDCTL, GLOBAL};
 use crate::output::{Printer, print_error};
 use crate::password;
-use mainstay_print::args::Line;
+use mainstay_cli::args::Line;
 
 /// Pause before a call or a stream is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

@@ -14,8 +14,8 @@ use crate::flags::ETCDCTL;
 use crate::kv::{delete_request, lease_id, put_request, range_request};
 use crate::output::print_line;
 use crate::session::Session;
-use mainstay_print::args::Line;
-use mainstay_print::quote::{quote, unquote};
+use mainstay_cli::args::Line;
+use mainstay_cli::quote::{quote, unquote};
 
 pub(crate) async fn run(session: &Session) -> Result<(), Failure> {
     if !session.line.args.is_empty() {

@@ -1,7 +1,7 @@
 //! Validation of peer URLs before any request, with the errors of Go's client (`types.NewURLs` over
 //! `url.Parse`).
 
-use mainstay_print::quote::quote;
+use mainstay_cli::quote::quote;
 
 /// Checks a list of URLs separated by commas.
 ///

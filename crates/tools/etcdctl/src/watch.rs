@@ -19,8 +19,8 @@ use crate::kv::prefix_end;
 use crate::output::{print_error, print_line};
 use crate::session::Session;
 use crate::txn::words;
-use mainstay_print::args::Line;
-use mainstay_print::quote::quote;
+use mainstay_cli::args::Line;
+use mainstay_cli::quote::quote;
 
 /// Command for each event of a watch; empty for none.
 type Exec = Vec<OsString>;

@@ -7,8 +7,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use mainstay_backend::bolt::{Bucket, Reader};
-use mainstay_print::args::Line;
-use mainstay_print::quote::quote;
+use mainstay_cli::args::Line;
+use mainstay_cli::quote::quote;
 
 use crate::data_dir::{arguments, must_exist, one_argument, to_failure};
 use crate::page_file::PageFile;

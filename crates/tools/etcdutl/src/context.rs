@@ -6,10 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_cli::json::Object;
+use mainstay_cli::quote::quote;
 use mainstay_env::{Clock as _, Disk};
 use mainstay_env_os::OsClock;
-use mainstay_print::json::Object;
-use mainstay_print::quote::quote;
 
 use crate::error::{BAD_FEATURE, Failure};
 use crate::progress::{CountingDisk, Progress, SHOW_DELAY};

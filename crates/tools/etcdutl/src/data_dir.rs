@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backend::bolt::{Bolt, ChecksumLocation, Options, Reader};
+use mainstay_cli::args::Line;
+use mainstay_cli::json::Object;
+use mainstay_cli::quote::quote;
 use mainstay_env::{Clock as _, File, LockKind, OpenMode};
-use mainstay_print::args::Line;
-use mainstay_print::json::Object;
-use mainstay_print::quote::quote;
 use mainstay_wal::{SnapshotMark, valid_snapshots};
 
 use crate::{Context, Failure};

@@ -2,9 +2,9 @@
 
 use mainstay_backend::bolt::{Options, Reader, write_compacted};
 use mainstay_backend::hash;
-use mainstay_print::args::Line;
-use mainstay_print::json::Object;
-use mainstay_print::size::format_bytes;
+use mainstay_cli::args::Line;
+use mainstay_cli::json::Object;
+use mainstay_cli::size::format_bytes;
 
 use crate::data_dir::{
     DataDir, copy_owner, folder_of, lock_db, no_arguments, open_db, open_member_db, path_error,
@@ -59,7 +59,7 @@ fn defragment(line: &Line, run: &mut Context<'_>, dir: &DataDir) -> Result<(), F
         .number("current-db-size-bytes-diff", i128::from(after) - i128::from(before.size()))
         .number("current-db-size-bytes", i128::from(after))
         .text("current-db-size", &format_bytes(after))
-        .text("took", &mainstay_print::duration::format(took));
+        .text("took", &mainstay_cli::duration::format(took));
     run.info("finished defragmenting directory", sizes);
     Ok(())
 }

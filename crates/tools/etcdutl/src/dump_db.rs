@@ -5,8 +5,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use mainstay_backend::{Bucket, decode_revision, hash, meta};
-use mainstay_print::args::Line;
-use mainstay_print::quote::quote;
+use mainstay_cli::args::Line;
+use mainstay_cli::quote::quote;
 use mainstay_proto::{Message as _, authpb, leasepb, mvccpb};
 
 use crate::data_dir::{lock_db, must_exist, open_db, to_failure};
@@ -163,7 +163,7 @@ pub(crate) fn scan_keys(line: &Line, run: &mut Context<'_>) -> Result<(), Failur
     let [argument, start] = arguments(line, 2)? else { return Err(Failure::error("")) };
     let path = db_path(run, argument)?;
     let start =
-        mainstay_print::number::parse_int(&start.to_string_lossy(), 10).map_err(Failure::error)?;
+        mainstay_cli::number::parse_int(&start.to_string_lossy(), 10).map_err(Failure::error)?;
     let pages = PageFile::open(run, &path)?;
     if pages.valid_metas().is_empty() {
         run.print_error("Neither meta page can be used; page size 4096 is tried. Continuing...");

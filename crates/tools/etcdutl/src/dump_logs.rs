@@ -6,9 +6,9 @@ mod raw;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use mainstay_print::args::Line;
-use mainstay_print::json::{Json, Object};
-use mainstay_print::quote::quote;
+use mainstay_cli::args::Line;
+use mainstay_cli::json::{Json, Object};
+use mainstay_cli::quote::quote;
 use mainstay_proto::{Message as _, raftpb};
 use mainstay_raft::{ConfState, Snapshot};
 use mainstay_types::MemberId;

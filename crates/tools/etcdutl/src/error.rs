@@ -1,6 +1,6 @@
 //! Exit codes of etcdutl, and the errors that carry them.
 
-use mainstay_print::args::UsageError;
+use mainstay_cli::args::UsageError;
 
 /// Any error.
 pub(crate) const ERROR: u8 = 1;

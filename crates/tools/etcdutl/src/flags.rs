@@ -4,8 +4,8 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use mainstay_print::args::{Command, Flag, Program};
-use mainstay_print::completion;
+use mainstay_cli::args::{Command, Flag, Program};
+use mainstay_cli::completion;
 
 /// Name, description, commands and flags of etcdutl.
 pub(crate) const ETCDUTL: &Program = &Program {

@@ -7,9 +7,9 @@ use std::path::Path;
 use bytes::Bytes;
 use mainstay_backend::bolt::Reader;
 use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
-use mainstay_print::args::Line;
-use mainstay_print::json::Object;
-use mainstay_print::table::table;
+use mainstay_cli::args::Line;
+use mainstay_cli::json::Object;
+use mainstay_cli::table::table;
 use mainstay_types::Revision;
 
 use crate::context::OutputFormat;

@@ -28,8 +28,8 @@ pub use context::Context;
 pub use error::Failure;
 
 use flags::ETCDUTL;
-use mainstay_print::args::Line;
-use mainstay_print::completion;
+use mainstay_cli::args::Line;
+use mainstay_cli::completion;
 
 /// Parses a command line and runs the command. `called` is the name by which the program was
 /// called.

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use mainstay_backend::bolt::{Reader, WriteBatch};
 use mainstay_backend::{Bucket, meta};
-use mainstay_print::args::Line;
-use mainstay_print::json::Object;
-use mainstay_print::quote::quote;
+use mainstay_cli::args::Line;
+use mainstay_cli::json::Object;
+use mainstay_cli::quote::quote;
 use mainstay_proto::{Message as _, etcdserverpb};
 use mainstay_raft::EntryKind;
 use mainstay_types::{ETCD_VERSION, Version};

@@ -16,7 +16,7 @@ mod report;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use mainstay_print::args::Line;
+use mainstay_cli::args::Line;
 use mainstay_raft::{ConfChangeKind, ConfChangeV2, ConfState, Entry, HardState};
 use mainstay_types::{ClusterId, MemberId};
 use mainstay_wal::{SnapshotMark, snap};

@@ -20,7 +20,7 @@ mod wal;
 
 use std::path::PathBuf;
 
-use mainstay_print::args::Line;
+use mainstay_cli::args::Line;
 use mainstay_types::Version;
 use mainstay_wal::snap::SnapName;
 use mainstay_wal::{SnapshotMark, WalError, snap, valid_snapshots};

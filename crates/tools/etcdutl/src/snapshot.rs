@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use mainstay_backup::{
     BackupError, Event, InitialMembers, Restore, Restored, Status, target_version,
 };
-use mainstay_print::args::Line;
-use mainstay_print::json::{Json, Object};
-use mainstay_print::size::format_bytes;
-use mainstay_print::table::table;
+use mainstay_cli::args::Line;
+use mainstay_cli::json::{Json, Object};
+use mainstay_cli::size::format_bytes;
+use mainstay_cli::table::table;
 use mainstay_types::Version;
 use mainstay_wal::WalOptions;
 

@@ -1,8 +1,8 @@
 //! Command `check v2store`: searches for keys of etcd's v2 API, with which 3.6 and later refuse to
 //! start.
 
+use mainstay_cli::args::Line;
 use mainstay_membership::V2Snapshot;
-use mainstay_print::args::Line;
 use mainstay_proto::{Message as _, etcdserverpb};
 use mainstay_raft::{Entry, EntryKind};
 use mainstay_wal::{SnapshotMark, WalError, snap, valid_snapshots};

@@ -2,8 +2,8 @@
 
 use mainstay_backend::bolt::Reader;
 use mainstay_backend::{Bucket, meta};
-use mainstay_print::args::Line;
-use mainstay_print::json::Object;
+use mainstay_cli::args::Line;
+use mainstay_cli::json::Object;
 use mainstay_raft::HardState;
 use mainstay_types::Index;
 use mainstay_wal::{SnapshotMark, snap};

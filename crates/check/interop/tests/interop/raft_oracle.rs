@@ -1,4 +1,4 @@
-//! Compares our raft with the published `raft` crate (`crates/keep/raft/oracle`, a separate
+//! Compares our raft with the published `raft` crate (`crates/consensus/raft/oracle`, a separate
 //! package): mixed clusters, and a shadow of the published core for each of ours.
 
 use std::path::Path;
@@ -15,7 +15,7 @@ fn the_published_crate_agrees() {
     if tool("protoc").is_none() {
         return;
     }
-    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../keep/raft/oracle");
+    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../consensus/raft/oracle");
     let mut fetch = Command::new(env!("CARGO"));
     fetch.args(["fetch", "--locked", "--manifest-path"]).arg(sources.join("Cargo.toml"));
     let installed = third_party::installed("raft-oracle");

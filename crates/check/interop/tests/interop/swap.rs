@@ -121,7 +121,7 @@ fn copy_all(from: &Path, to: &Path) {
 fn gobolt(folder: &Path) -> Option<PathBuf> {
     let go = tool("go")?;
     let program = folder.join("gobolt");
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../../keep/bolt/tests/gobolt");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../../storage/bolt/tests/gobolt");
     let mut build = Command::new(go);
     let built = build.args(["build", "-o"]).arg(&program).arg(".").current_dir(source).status();
     assert!(built.is_ok_and(|status| status.success()), "gobolt must build");

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_cli::duration;
 use mainstay_env_os::OsDice;
-use mainstay_print::duration;
 use mainstay_types::limits::RESERVED_FDS;
 use rustix::net::sockopt;
 use rustix::process::{Resource, getrlimit};

@@ -1,6 +1,6 @@
 //! Output of `auth`, `user` and `role`.
 
-use mainstay_print::quote::quote;
+use mainstay_cli::quote::quote;
 use mainstay_proto::authpb::Permission;
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::etcdserverpb as pb;

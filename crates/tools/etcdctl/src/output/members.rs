@@ -4,8 +4,8 @@ use mainstay_proto::mainstaypb;
 
 use super::{Message, OutputFormat, PrintResult, Printer, pb, print_line, quote, unsupported};
 use crate::json;
-use mainstay_print::json::Json;
-use mainstay_print::table::table;
+use mainstay_cli::json::Json;
+use mainstay_cli::table::table;
 
 impl Printer {
     pub(crate) fn member_add(&self, r: &pb::MemberAddResponse) -> PrintResult {

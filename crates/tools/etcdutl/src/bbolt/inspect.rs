@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
 
-use mainstay_print::args::Line;
-use mainstay_print::quote::quote;
+use mainstay_cli::args::Line;
+use mainstay_cli::quote::quote;
 
 use super::{KeyFormat, file, hex, is_printable};
 use crate::data_dir::{one_argument, to_failure};
@@ -53,7 +53,7 @@ pub(crate) fn page(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
         return Err(Failure::error("invalid args: either use '--all' or 'pageid...'"));
     }
     let form = KeyFormat::read(line.text("format-value"))?;
-    let number = |id: &OsString| mainstay_print::number::parse_uint(&id.to_string_lossy(), 10);
+    let number = |id: &OsString| mainstay_cli::number::parse_uint(&id.to_string_lossy(), 10);
     let ids: Result<Vec<u64>, String> = named.iter().map(number).collect();
     let ids = ids.map_err(to_failure)?;
     let pages = PageFile::open(run, file(line, run)?)?;

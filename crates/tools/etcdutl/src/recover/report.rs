@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use mainstay_print::json::{Json, Object};
-use mainstay_print::quote::quote;
-use mainstay_print::table::table;
+use mainstay_cli::json::{Json, Object};
+use mainstay_cli::quote::quote;
+use mainstay_cli::table::table;
 use mainstay_types::MemberId;
 
 use super::Survivor;

@@ -1,7 +1,7 @@
 //! Output of `repair` in each form.
 
-use mainstay_print::json::{Json, Object};
-use mainstay_print::table::table;
+use mainstay_cli::json::{Json, Object};
+use mainstay_cli::table::table;
 
 use super::Plan;
 use crate::context::OutputFormat;
