@@ -7,6 +7,7 @@ mod ids;
 mod key;
 pub mod limits;
 mod revision;
+pub mod url;
 mod version;
 
 pub use ids::{ClusterId, Index, LeaseId, MemberId, Term};

@@ -9,6 +9,7 @@ use std::time::Duration;
 use mainstay_config::Config;
 use mainstay_types::MemberId;
 use mainstay_types::limits::DISCOVERY_MEMBERS_MAX;
+use mainstay_types::url::Scheme;
 use serde::Deserialize;
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -376,12 +377,7 @@ fn read(answer: &HttpResponse) -> Result<(Node, u64), Failure> {
 
 /// Splits a URL into its address and its path with the query.
 fn split(url: &str) -> Option<(Target, String)> {
-    let (scheme, rest) = url.split_once("://")?;
-    let tls = match scheme {
-        "http" => false,
-        "https" => true,
-        _ => return None,
-    };
+    let (scheme, rest) = Scheme::split(url).filter(|(scheme, _)| !scheme.is_socket())?;
     if url.bytes().any(|b| b.is_ascii_control() || b == b' ' || b == b'#' || b >= 0x80) {
         return None;
     }
@@ -389,7 +385,7 @@ fn split(url: &str) -> Option<(Target, String)> {
     if authority.is_empty() || authority.contains(['@', '?']) {
         return None;
     }
-    Some((Target::authority(tls, authority)?, path.to_owned()))
+    Some((Target::authority(scheme.is_tls(), authority)?, path.to_owned()))
 }
 
 /// Removes doubled slashes, `.`, `..` and a final slash (Go's `path.Clean` of an absolute path).

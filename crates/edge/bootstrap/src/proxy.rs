@@ -4,6 +4,7 @@
 //! the proxy opens a tunnel.
 
 use mainstay_client::{basic_authorization, open_tunnel};
+use mainstay_types::url::split_authority;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::http::{HttpError, Target};
@@ -30,11 +31,7 @@ impl Proxy {
             Some(("http", rest)) => (false, rest),
             _ => (false, text),
         };
-        let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-        let (user, place) = match authority.rsplit_once('@') {
-            Some((user, place)) => (Some(user), place),
-            None => (None, authority),
-        };
+        let (user, place, _) = split_authority(rest);
         let target = Target::authority(tls, place);
         let target = target.ok_or_else(|| format!("invalid proxy address {text:?}"))?;
         let authorization = user.map(basic_authorization);

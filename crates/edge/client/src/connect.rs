@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use mainstay_certificates::{AcceptAnyServer, Authorities, ServerVerifier, certified_key};
+use mainstay_types::url::split_authority;
 use rustix::net::sockopt;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
@@ -284,8 +285,7 @@ fn parse(endpoint: &str, wants_tls: bool) -> Option<Target> {
         "http" => false,
         _ => return None,
     };
-    let authority = rest.split(['/', '?', '#']).next()?;
-    let place = authority.rsplit_once('@').map_or(authority, |(_user, place)| place);
+    let (_, place, _) = split_authority(rest);
     let (host, port) = place.rsplit_once(':')?;
     if host.is_empty() {
         return None;

@@ -4,6 +4,7 @@
 use std::io;
 use std::net::IpAddr;
 
+use mainstay_types::url::split_authority;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// Maximum length of the response head to `CONNECT`.
@@ -40,11 +41,7 @@ impl Proxy {
     /// Parses a URL, which may lack `http://`.
     fn parse(text: &str) -> Option<Proxy> {
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
-        let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-        let (user, place) = match authority.rsplit_once('@') {
-            Some((user, place)) => (Some(user), place),
-            None => (None, authority),
-        };
+        let (user, place, _) = split_authority(rest);
         let usual = if scheme == "https" { 443 } else { 80 };
         let (host, port) = host_and_port(place);
         let port = port.map_or(Some(usual), |port| port.parse().ok())?;

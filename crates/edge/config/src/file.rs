@@ -5,10 +5,10 @@
 use serde_json::Value as Json;
 use serde_saphyr::DuplicateKeyPolicy;
 
+use crate::Url;
 use crate::renamed_flags::{REMOVED, RENAMED};
 use crate::settings::{Settings, Value, kind_of_old, word_set};
 use crate::table::{self, Flag, Kind};
-use crate::url::Url;
 use crate::{Gates, Invalid, Notice};
 
 /// Parses the text of the file.

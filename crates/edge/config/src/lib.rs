@@ -19,7 +19,6 @@ pub mod renamed_flags;
 mod settings;
 pub mod table;
 mod typed;
-pub mod url;
 mod validate;
 mod variables;
 
@@ -34,8 +33,8 @@ pub use config::{
 pub use gates::{Gate, Gates};
 pub use greeting::greeting;
 pub use help::{flags_markdown, help, usage, version_lines};
+pub use mainstay_types::url::{Scheme, Url, UrlError};
 pub use os_text::{to_path, to_text};
-pub use url::{Scheme, Url, UrlError};
 
 /// Sources of the configuration, provided by the program.
 pub struct Input<'a> {

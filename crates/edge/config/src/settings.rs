@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use crate::Url;
 use crate::gates::Gates;
 use crate::number;
 use crate::renamed_flags::{Renamed, Replacement};
 use crate::table::{self, Flag, Kind};
-use crate::url::Url;
 use crate::{Invalid, Notice};
 
 /// A flag's value.

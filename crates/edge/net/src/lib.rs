@@ -12,7 +12,6 @@
 //!    sends the output of one poll in one write.
 
 mod accept;
-mod address;
 mod admission;
 mod authority;
 mod cancel;
@@ -33,7 +32,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 pub use accept::{AcceptLoop, Accepted, ClientStream, NewConnection, RefusalHook};
-pub use address::{ListenAddr, ListenUrl};
 pub use admission::{Admission, AdmissionControl};
 pub use authority::AuthorityFilter;
 pub use cancel::CancelToken;

@@ -10,9 +10,9 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mainstay_tls::ServerTls;
+use mainstay_types::url::{Address, Origin};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
-use super::address::{ListenAddr, ListenUrl};
 use super::socket::DetachedSocket;
 
 /// Service behind a listener.
@@ -49,7 +49,7 @@ pub struct Listener {
     /// TLS configuration, if encrypted connections are accepted.
     pub tls: Option<Arc<ServerTls>>,
     /// The bound address.
-    pub addr: ListenAddr,
+    pub addr: Address,
     /// The socket. `None` once an accept thread has taken it.
     socket: Mutex<Option<BoundSocket>>,
 }
@@ -66,7 +66,7 @@ impl Listener {
     ///
     /// # Errors
     /// The error of the operating system, with the address in the text.
-    pub fn bind(face: ListenerKind, place: ListenAddr, reuse_port: bool) -> io::Result<Listener> {
+    pub fn bind(face: ListenerKind, place: Address, reuse_port: bool) -> io::Result<Listener> {
         // Operators search logs for these texts of Go.
         let named = |error: io::Error, what: &str| {
             let why = match error.kind() {
@@ -77,14 +77,14 @@ impl Listener {
             io::Error::new(error.kind(), format!("listen {what}: {why}"))
         };
         let (socket, place) = match place {
-            ListenAddr::Tcp(host) => {
+            Address::Tcp(host) => {
                 let listener = bind_tcp(&host, reuse_port);
                 let listener = listener.map_err(|e| named(e, &format!("tcp {host}")))?;
                 listener.set_nonblocking(true)?;
-                let place = ListenAddr::Tcp(listener.local_addr()?.to_string());
+                let place = Address::Tcp(listener.local_addr()?.to_string());
                 (BoundSocket::Tcp(listener), place)
             }
-            ListenAddr::Unix(path) => {
+            Address::Unix(path) => {
                 let named = |error| named(error, &format!("unix {path}"));
                 // A connection succeeds if another member is running. Replacing its socket would
                 // cut off its clients.
@@ -99,7 +99,7 @@ impl Listener {
                 let listener = UnixListener::bind(&path).map_err(named)?;
                 set_accept_queue(&listener)?;
                 listener.set_nonblocking(true)?;
-                (BoundSocket::Unix(listener), ListenAddr::Unix(path))
+                (BoundSocket::Unix(listener), Address::Unix(path))
             }
         };
         Ok(Listener {
@@ -113,7 +113,7 @@ impl Listener {
 
     /// Returns the URLs of the listener.
     pub fn urls(&self) -> Vec<String> {
-        let url = |tls| ListenUrl { addr: self.addr.clone(), tls }.to_string();
+        let url = |tls| Origin { addr: self.addr.clone(), tls }.to_string();
         let plain = self.plain.then(|| url(false));
         plain.into_iter().chain(self.tls.is_some().then(|| url(true))).collect()
     }

@@ -105,7 +105,7 @@ pub(crate) fn check(headers: &HeaderMap, me: (ClusterId, MemberId)) -> Result<()
 pub(crate) fn sender(headers: &HeaderMap) -> Option<(MemberId, Vec<String>)> {
     let from = member_id(text(headers, &SERVER_FROM))?;
     let urls: Vec<String> = text(headers, &PEER_URLS).split(',').map(str::to_owned).collect();
-    urls.iter().all(|url| crate::url::Origin::parse(url).is_some()).then_some((from, urls))
+    urls.iter().all(|url| crate::url::parse_peer_url(url).is_some()).then_some((from, urls))
 }
 
 #[cfg(test)]

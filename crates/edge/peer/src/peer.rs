@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use http::Request;
 use mainstay_driver::peer_stats::PeerStats;
 use mainstay_raft::{Message, MessageKind};
+use mainstay_types::url::Origin;
 use mainstay_types::{MemberId, ServerVersion};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -19,7 +20,7 @@ use crate::status::{ConnectionStatus, Direction};
 use crate::streams::StreamKind;
 use crate::streams::queue::{Pushed, StreamQueue};
 use crate::thread::Task;
-use crate::url::{Origin, Picker};
+use crate::url::Picker;
 
 /// Another member.
 pub(crate) struct Peer {

@@ -4,10 +4,9 @@ use std::io;
 
 use mainstay_certificates::with_reason;
 use mainstay_tls::{ClientTls, RevocationGuard};
+use mainstay_types::url::Origin;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::client::TlsStream;
-
-use crate::url::Origin;
 
 /// Does the TLS handshake with `origin`. The peer's certificate must be for the host of its URL,
 /// unless another name is configured. Run the connection with [`mainstay_tls::run_until_revoked`].

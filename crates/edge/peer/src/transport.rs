@@ -31,7 +31,7 @@ use crate::requests::client::Dialer;
 use crate::requests::{db_fetch, queries, snapshot_sender, term_query};
 use crate::shared::{PeerTable, Shared};
 use crate::thread::{ThreadHandle, TransportThread};
-use crate::url::Origin;
+use crate::url::parse_peer_url;
 
 /// Why the transport could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +65,7 @@ impl PeerTransport {
         mut options: Options,
         tls: Option<ClientTls>,
     ) -> Result<Arc<PeerTransport>, StartError> {
-        options.peer_urls.retain(|url| Origin::parse(url).is_some());
+        options.peer_urls.retain(|url| parse_peer_url(url).is_some());
         let (thread, running) = TransportThread::start()?;
         let shared = Arc::new(Shared {
             dialer: Dialer::new(tls, &options),

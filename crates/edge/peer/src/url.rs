@@ -1,72 +1,22 @@
 //! Peer URLs, and the choice between the URLs of one peer.
 
-use std::fmt;
-
+use mainstay_types::url::{Origin, Scheme};
 use parking_lot::Mutex;
 
-/// A parsed peer URL.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Origin {
-    pub(crate) tls: bool,
-    pub(crate) address: Address,
-}
-
-/// The address in a URL.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Address {
-    /// `host:port`.
-    Tcp(String),
-    /// The path of a unix socket.
-    Unix(String),
-}
-
-impl Origin {
-    /// Parses `http://host:port`, `https://`, `unix://` or `unixs://`.
-    pub(crate) fn parse(url: &str) -> Option<Origin> {
-        let (scheme, rest) = url.split_once("://")?;
-        let clean = rest.bytes().all(|byte| byte.is_ascii_graphic() && byte != b',');
-        if rest.is_empty() || !clean {
-            return None;
-        }
-        let (tls, unix) = match scheme {
-            "http" => (false, false),
-            "https" => (true, false),
-            "unix" => (false, true),
-            "unixs" => (true, true),
-            _ => return None,
-        };
-        if unix {
-            return Some(Origin { tls, address: Address::Unix(rest.to_owned()) });
-        }
-        let place = rest.strip_suffix('/').unwrap_or(rest);
-        let (host, port) = place.rsplit_once(':')?;
-        port.parse::<u16>().ok()?;
-        (!host.is_empty()).then(|| Origin { tls, address: Address::Tcp(place.to_owned()) })
+/// Parses a URL that can be dialed: `http://host:port`, `https://`, `unix://` or `unixs://`.
+pub(crate) fn parse_peer_url(url: &str) -> Option<Origin> {
+    let (scheme, rest) = Scheme::split(url)?;
+    let clean = rest.bytes().all(|byte| byte.is_ascii_graphic() && byte != b',');
+    if rest.is_empty() || !clean {
+        return None;
     }
-
-    /// Returns the value of a request's header `host`.
-    pub(crate) fn host(&self) -> &str {
-        match &self.address {
-            Address::Tcp(place) | Address::Unix(place) => place,
-        }
+    if scheme.is_socket() {
+        return Some(Origin::new(scheme, rest));
     }
-
-    /// Returns the name that the peer's certificate must be for: the host, without brackets.
-    pub(crate) fn name(&self) -> &str {
-        let Address::Tcp(place) = &self.address else { return "localhost" };
-        let host = place.rsplit_once(':').map_or(place.as_str(), |(host, _)| host);
-        host.trim_start_matches('[').trim_end_matches(']')
-    }
-}
-
-impl fmt::Display for Origin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (scheme, place) = match &self.address {
-            Address::Tcp(place) => ("http", place),
-            Address::Unix(place) => ("unix", place),
-        };
-        write!(f, "{scheme}{}://{place}", if self.tls { "s" } else { "" })
-    }
+    let address = rest.strip_suffix('/').unwrap_or(rest);
+    let (host, port) = address.rsplit_once(':')?;
+    port.parse::<u16>().ok()?;
+    (!host.is_empty()).then(|| Origin::new(scheme, address))
 }
 
 /// The URLs of one peer, of which one is in use. When that one fails, the next is used.
@@ -89,7 +39,7 @@ impl Picker {
 
     /// Replaces the URLs. Returns whether they have changed.
     pub(crate) fn update(&self, urls: &[String]) -> bool {
-        let origins: Vec<Origin> = urls.iter().filter_map(|url| Origin::parse(url)).collect();
+        let origins: Vec<Origin> = urls.iter().filter_map(|url| parse_peer_url(url)).collect();
         let mut picked = self.0.lock();
         let changed = picked.origins != origins;
         if changed {
@@ -128,19 +78,21 @@ impl Picker {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::url::Address;
+
     use super::*;
 
     #[test]
     fn urls_come_apart() {
-        let tcp = |tls, place: &str| Some(Origin { tls, address: Address::Tcp(place.to_owned()) });
-        assert_eq!(Origin::parse("http://10.0.0.1:2380"), tcp(false, "10.0.0.1:2380"));
-        assert_eq!(Origin::parse("https://m1.example:2380/"), tcp(true, "m1.example:2380"));
-        assert_eq!(Origin::parse("https://[::1]:2380").expect("a URL").name(), "::1");
-        let socket = Origin::parse("unixs://run/m1.sock").expect("a URL");
-        assert_eq!(socket.address, Address::Unix("run/m1.sock".to_owned()));
+        let tcp = |tls, place: &str| Some(Origin { tls, addr: Address::Tcp(place.to_owned()) });
+        assert_eq!(parse_peer_url("http://10.0.0.1:2380"), tcp(false, "10.0.0.1:2380"));
+        assert_eq!(parse_peer_url("https://m1.example:2380/"), tcp(true, "m1.example:2380"));
+        assert_eq!(parse_peer_url("https://[::1]:2380").expect("a URL").name(), "::1");
+        let socket = parse_peer_url("unixs://run/m1.sock").expect("a URL");
+        assert_eq!(socket.addr, Address::Unix("run/m1.sock".to_owned()));
         assert_eq!(socket.to_string(), "unixs://run/m1.sock");
         for wrong in ["", "m1:2380", "ftp://m1:2380", "http://m1", "http://:1", "http://a b:1"] {
-            assert_eq!(Origin::parse(wrong), None, "{wrong}");
+            assert_eq!(parse_peer_url(wrong), None, "{wrong}");
         }
     }
 

@@ -2,6 +2,7 @@
 //! `url.Parse`).
 
 use mainstay_cli::quote::quote;
+use mainstay_types::url::{Scheme, UrlError, split_authority, split_host_port};
 
 /// Checks a list of URLs separated by commas.
 ///
@@ -13,19 +14,14 @@ pub(crate) fn check(urls: &str) -> Result<(), String> {
 
 fn check_one(url: &str) -> Result<(), String> {
     let parsed = parse(url).map_err(|why| format!("parse {}: {why}", quote(url.as_bytes())))?;
-    match parsed.scheme.as_str() {
-        "http" | "https" => {
-            if !is_host_and_port(parsed.host) {
-                return Err(format!("URL address does not have the form \"host:port\": {url}"));
-            }
-            if !parsed.path.is_empty() {
-                return Err(format!("URL must not contain a path: {url}"));
-            }
-            Ok(())
-        }
-        "unix" | "unixs" => Ok(()),
-        _ => Err(format!("URL scheme must be http, https, unix, or unixs: {url}")),
-    }
+    let error = match Scheme::from_name(&parsed.scheme) {
+        None => UrlError::Scheme,
+        Some(scheme) if scheme.is_socket() => return Ok(()),
+        Some(_) if split_host_port(parsed.host).is_none() => UrlError::HostPort,
+        Some(_) if !parsed.path.is_empty() => UrlError::Path,
+        Some(_) => return Ok(()),
+    };
+    Err(error(url.to_owned()).to_string())
 }
 
 /// Scheme, host and path of a URL.
@@ -56,8 +52,7 @@ fn parse(url: &str) -> Result<Parsed<'_>, String> {
     let authority =
         rest.strip_prefix("//").filter(|_| !scheme.is_empty() || !rest.starts_with("///"));
     let Some(authority) = authority else { return Ok(Parsed { scheme, host: "", path: rest }) };
-    let (host, path) = authority.split_at(authority.find('/').unwrap_or(authority.len()));
-    let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
+    let (_, host, path) = split_authority(authority);
     check_host(host)?;
     Ok(Parsed { scheme, host, path })
 }
@@ -93,14 +88,6 @@ fn check_host(host: &str) -> Result<(), String> {
             Err(format!("invalid character {sign} in host name"))
         }
         None => Ok(()),
-    }
-}
-
-/// Returns whether Go's `net.SplitHostPort` accepts `host`.
-fn is_host_and_port(host: &str) -> bool {
-    match host.strip_prefix('[') {
-        Some(inner) => inner.split_once(']').is_some_and(|(_, port)| port.starts_with(':')),
-        None => host.bytes().filter(|b| *b == b':').count() == 1 && !host.contains(['[', ']']),
     }
 }
 

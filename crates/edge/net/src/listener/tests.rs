@@ -3,13 +3,15 @@
 use std::net::TcpStream;
 use std::time::Duration;
 
-use super::{ListenAddr, Listener, ListenerKind};
+use mainstay_types::url::Address;
+
+use super::{Listener, ListenerKind};
 
 #[test]
 fn clients_are_refused_after_the_accept_thread_ends() {
-    let any = ListenAddr::Tcp("127.0.0.1:0".to_owned());
+    let any = Address::Tcp("127.0.0.1:0".to_owned());
     let listener = Listener::bind(ListenerKind::Client, any, false).expect("a free port");
-    let ListenAddr::Tcp(address) = &listener.addr else { panic!("it was bound as one") };
+    let Address::Tcp(address) = &listener.addr else { panic!("it was bound as one") };
     let acceptor = listener.acceptor().expect("the first");
     TcpStream::connect(address).expect("it listens");
     assert!(listener.acceptor().is_err(), "there is one socket");
@@ -21,16 +23,16 @@ fn clients_are_refused_after_the_accept_thread_ends() {
 #[test]
 fn a_port_is_shared_only_when_both_say_so() {
     let bind = |address: &str, reuse| {
-        Listener::bind(ListenerKind::Client, ListenAddr::Tcp(address.to_owned()), reuse)
+        Listener::bind(ListenerKind::Client, Address::Tcp(address.to_owned()), reuse)
     };
     for any in ["127.0.0.1:0", "0.0.0.0:0"] {
         let first = bind(any, true).expect("a free port");
-        let ListenAddr::Tcp(address) = &first.addr else { panic!("it was bound as one") };
+        let Address::Tcp(address) = &first.addr else { panic!("it was bound as one") };
         assert!(bind(address, false).is_err(), "{address}");
         let second = bind(address, true).expect("the same port");
         assert_eq!(second.urls(), first.urls());
         let alone = bind(any, false).expect("a free port");
-        let ListenAddr::Tcp(address) = &alone.addr else { panic!("it was bound as one") };
+        let Address::Tcp(address) = &alone.addr else { panic!("it was bound as one") };
         assert!(bind(address, true).is_err(), "{address}");
     }
 }
@@ -42,9 +44,9 @@ async fn many_may_connect_before_anybody_is_accepted() {
     let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").expect("Linux has it");
     let many = allowed.trim().parse::<usize>().expect("a number").min(300);
     let path = std::env::temp_dir().join(format!("mainstay-queue-{}", std::process::id()));
-    let tcp = || ListenAddr::Tcp("127.0.0.1:0".to_owned());
+    let tcp = || Address::Tcp("127.0.0.1:0".to_owned());
     let places =
-        [(tcp(), false), (tcp(), true), (ListenAddr::Unix(path.display().to_string()), false)];
+        [(tcp(), false), (tcp(), true), (Address::Unix(path.display().to_string()), false)];
     for (place, reuse_port) in places {
         let listener =
             Listener::bind(ListenerKind::Client, place, reuse_port).expect("a free address");
@@ -52,12 +54,10 @@ async fn many_may_connect_before_anybody_is_accepted() {
             let (mut tcp, mut unix) = (Vec::new(), Vec::new());
             for _ in 0..many {
                 match &listener.addr {
-                    ListenAddr::Tcp(address) => {
+                    Address::Tcp(address) => {
                         tcp.push(tokio::net::TcpStream::connect(address).await?)
                     }
-                    ListenAddr::Unix(path) => {
-                        unix.push(tokio::net::UnixStream::connect(path).await?)
-                    }
+                    Address::Unix(path) => unix.push(tokio::net::UnixStream::connect(path).await?),
                 }
             }
             std::io::Result::Ok(())

@@ -15,6 +15,7 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use mainstay_tls::{ClientTls, RevocationGuard, run_until_revoked};
 use mainstay_types::limits::{PEER_IDLE_CONNECTIONS_MAX, PEER_RESPONSE_BYTES_MAX};
+use mainstay_types::url::{Address, Origin};
 use parking_lot::Mutex;
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -24,7 +25,6 @@ use tokio::task::JoinHandle;
 
 use crate::options::Options;
 use crate::tls;
-use crate::url::{Address, Origin};
 
 /// How long a TLS handshake may take (etcd).
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -133,7 +133,7 @@ impl Dialer {
             let host = origin.host();
             io::Error::new(error.kind(), format!("dial {host}: {error}"))
         };
-        let socket: Box<dyn Io> = match &origin.address {
+        let socket: Box<dyn Io> = match &origin.addr {
             Address::Tcp(place) => {
                 let connecting = tokio::time::timeout(self.timeout, self.connect_tcp(place));
                 let socket = connecting.await.map_err(|_| named(timed_out()))?.map_err(named)?;

@@ -13,6 +13,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use mainstay_driver::{DbRequest, FetchError, FetchedDb, Identity};
 use mainstay_types::limits::{PEER_RESPONSE_BYTES_MAX, PEER_SNAPSHOT_CHUNKS_WAITING_MAX};
+use mainstay_types::url::Origin;
 use mainstay_types::{Index, MemberId, Term};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -23,7 +24,7 @@ use crate::headers::{
 };
 use crate::paths::{CHECKSUM_BYTES, DB_PATH, STATUS_QUERY};
 use crate::requests::client::{Connection, Dialer, RequestBody, to_io_error};
-use crate::url::Origin;
+use crate::url::parse_peer_url;
 
 /// Timeout of the query for the applied index, at one URL.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -201,7 +202,7 @@ impl DbFetcher<'_> {
 
     async fn query_donor(&self, id: MemberId, urls: &[String]) -> Result<Donor, Refusal> {
         let mut last = Refusal::temporary("it has no URL that can be dialed");
-        for origin in urls.iter().filter_map(|url| Origin::parse(url)) {
+        for origin in urls.iter().filter_map(|url| parse_peer_url(url)) {
             match timeout(STATUS_TIMEOUT, self.query_donor_at(id, &origin)).await {
                 Ok(Ok(giver)) => return Ok(giver),
                 Ok(Err(no)) => last = no,

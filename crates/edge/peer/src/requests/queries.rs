@@ -9,6 +9,7 @@ use http::{Method, Request};
 use mainstay_driver::{CallError, PeerAnswer, PeerCall, PeerFeatures, PeerHash};
 use mainstay_membership::Member;
 use mainstay_proto::{etcdserverpb as pb, leasepb};
+use mainstay_types::url::Origin;
 use mainstay_types::{LeaseId, Version};
 use prost::Message as _;
 use serde_json::Value;
@@ -17,7 +18,6 @@ use crate::paths::FEATURES_PATH;
 use crate::peer::Peer;
 use crate::requests::client::{FullResponse, RequestBody};
 use crate::shared::Shared;
-use crate::url::Origin;
 
 /// Timeout of a query at one URL of a peer.
 const URL_TIMEOUT: Duration = Duration::from_secs(5);

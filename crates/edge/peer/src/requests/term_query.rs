@@ -8,13 +8,14 @@ use http_body_util::{BodyExt as _, Limited};
 use mainstay_driver::{FetchError, TermQuery, TermReport};
 use mainstay_membership::Member;
 use mainstay_types::limits::PEER_RESPONSE_BYTES_MAX;
+use mainstay_types::url::Origin;
 use mainstay_types::{MemberId, Term};
 use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::paths::TERM_PATH;
 use crate::requests::db_fetch::{QueryClient, Refusal, join_all};
-use crate::url::Origin;
+use crate::url::parse_peer_url;
 
 /// Timeout of the query at one URL. The other member first reads the newest state of the cluster.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,7 +35,7 @@ async fn query_member(
     id: MemberId,
 ) -> (MemberId, Result<TermReport, FetchError>) {
     let mut last = Refusal::temporary("it has no URL that can be dialed");
-    for origin in urls.iter().filter_map(|url| Origin::parse(url)) {
+    for origin in urls.iter().filter_map(|url| parse_peer_url(url)) {
         match timeout(ANSWER_TIMEOUT, query_url(caller, &origin)).await {
             Ok(Ok(answer)) => return (id, Ok(answer)),
             Ok(Err(no)) => last = no,

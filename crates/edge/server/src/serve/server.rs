@@ -10,15 +10,15 @@ use std::time::Duration;
 use mainstay_audit::AuditLog;
 use mainstay_driver::peer_stats::NetworkStats;
 use mainstay_net::{
-    AcceptLoop, Accepted, AdmissionControl, FairQueue, InFlightCount, Keepalive, ListenAddr,
-    ListenUrl, Listener, ListenerKind, LocalTask, RaftHttpHandler, RefusalHook, Shutdown,
-    ShutdownTrigger,
+    AcceptLoop, Accepted, AdmissionControl, FairQueue, InFlightCount, Keepalive, Listener,
+    ListenerKind, LocalTask, RaftHttpHandler, RefusalHook, Shutdown, ShutdownTrigger,
 };
 use mainstay_tls::{Expiry, ReloadThread, ServerTls, TlsError, TlsFiles};
 use mainstay_types::limits::{
     GATEWAY_JSON_BYTES_MAX, GRPC_OVERHEAD_BYTES, MESSAGES_UNFINISHED_BYTES_MAX,
     NEW_STREAMS_PER_ROUND_MAX, PEER_CONNECTIONS_MAX, PEER_CONNECTIONS_MIN, RESERVED_FDS,
 };
+use mainstay_types::url::{Address, Origin};
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::shard::Shard;
@@ -548,10 +548,10 @@ fn bind_group(
     listeners: &mut Vec<Listener>,
 ) -> Result<(), BindError> {
     // If an address has both an http and an https URL, one socket serves both protocols.
-    let mut bound: Vec<(ListenAddr, Listener)> = Vec::new();
+    let mut bound: Vec<(Address, Listener)> = Vec::new();
     for url in group.urls {
         let wrong = || BindError::Url { flag: group.flag, url: url.clone() };
-        let parsed = ListenUrl::parse(url).ok_or_else(wrong)?;
+        let parsed = Origin::parse(url).ok_or_else(wrong)?;
         let addr = parsed.addr.clone();
         if parsed.tls && tls.is_none() {
             let files = group.tls.clone().ok_or_else(|| no_certificate(group, url))?;

@@ -1,5 +1,7 @@
 //! Validation and order of the peer URLs of a new member, as in etcd (`types.NewURLs`).
 
+use mainstay_types::url::{Scheme, split_authority, split_host_port};
+
 /// Returns the URLs trimmed and sorted. Returns `None` if one of them is not a valid peer URL, or
 /// if there are none.
 ///
@@ -17,31 +19,15 @@ fn peer_url(url: &str) -> Option<String> {
         return None;
     }
     let (scheme, rest) = url.split_once(':')?;
-    let scheme = scheme.to_ascii_lowercase();
-    match scheme.as_str() {
-        "unix" | "unixs" => {}
-        "http" | "https" => {
-            let rest = rest.strip_prefix("//")?;
-            let host = rest.find(['/', '?', '#']).map_or(rest, |end| &rest[..end]);
-            if rest[host.len()..].starts_with('/') {
-                return None;
-            }
-            let place = host.rsplit_once('@').map_or(host, |(_, place)| place);
-            has_port(place).then_some(())?;
+    let scheme = Scheme::from_name(&scheme.to_ascii_lowercase())?;
+    if !scheme.is_socket() {
+        let (_, address, behind) = split_authority(rest.strip_prefix("//")?);
+        let (_, port) = split_host_port(address)?;
+        if behind.starts_with('/') || !port.bytes().all(|b| b.is_ascii_digit()) {
+            return None;
         }
-        _ => return None,
     }
-    Some(format!("{scheme}:{rest}"))
-}
-
-/// Returns whether the text is `host:port`. Both parts may be empty, and an IPv6 address must be in
-/// brackets.
-fn has_port(place: &str) -> bool {
-    let port = match place.strip_prefix('[') {
-        Some(inner) => inner.split_once(']').and_then(|(_, port)| port.strip_prefix(':')),
-        None => place.split_once(':').map(|(_, port)| port).filter(|_| !place.contains(['[', ']'])),
-    };
-    port.is_some_and(|port| port.bytes().all(|b| b.is_ascii_digit()))
+    Some(format!("{}:{rest}", scheme.name()))
 }
 
 #[cfg(test)]
