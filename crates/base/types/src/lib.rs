@@ -3,6 +3,7 @@
 //! Numbers with different meanings have different types, so that a term cannot be confused with an
 //! index. Every limit for data that clients can cause to grow is a constant in [`limits`].
 
+pub mod base64;
 mod ids;
 mod key;
 pub mod limits;

@@ -4,6 +4,7 @@
 use std::io;
 use std::net::IpAddr;
 
+use mainstay_types::base64;
 use mainstay_types::url::split_authority;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
@@ -156,7 +157,7 @@ where
 pub fn basic_authorization(user: &str) -> String {
     let (name, password) = user.split_once(':').unwrap_or((user, ""));
     let pair = format!("{}:{}", unescaped(name), unescaped(password));
-    format!("Basic {}", base64(pair.as_bytes()))
+    format!("Basic {}", base64::encode(pair.as_bytes()))
 }
 
 /// Decodes `%xx` in a user's name or password.
@@ -178,22 +179,6 @@ fn unescaped(text: &str) -> String {
         }
     }
     String::from_utf8_lossy(&bytes).into_owned()
-}
-
-/// Encodes bytes in base64 with padding (RFC 4648).
-fn base64(bytes: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::new();
-    for chunk in bytes.chunks(3) {
-        let part = |n: usize| u32::from(chunk.get(n).copied().unwrap_or_default());
-        let number = part(0) << 16 | part(1) << 8 | part(2);
-        for place in 0..4 {
-            let digit = number >> (18 - 6 * place) & 63;
-            let sign = ALPHABET[digit as usize];
-            text.push(if place <= chunk.len() { char::from(sign) } else { '=' });
-        }
-    }
-    text
 }
 
 #[cfg(test)]
@@ -253,15 +238,6 @@ mod tests {
             (",", "a", false),
         ] {
             assert_eq!(is_excluded(host, 2379, rules), direct, "{rules:?} {host}");
-        }
-    }
-
-    #[test]
-    fn base64_pads() {
-        let cases =
-            [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg==")];
-        for (text, encoded) in cases {
-            assert_eq!(base64(text.as_bytes()), encoded);
         }
     }
 }

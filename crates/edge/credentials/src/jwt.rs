@@ -11,7 +11,6 @@
 //!   expire, for one `ttl` at most. After a restart, the previous key is unknown.
 //! - Verified tokens are cached, so that each signature is checked only once.
 
-mod base64;
 mod keys;
 
 use std::collections::HashMap;
@@ -22,6 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
+use mainstay_types::base64;
 use mainstay_types::limits::{JWT_BYTES_MAX, JWTS_CACHED_MAX};
 use parking_lot::{Mutex, RwLock};
 use serde_json::{Map, Value, json};
@@ -92,7 +92,7 @@ pub fn password_fingerprint(hash: &[u8]) -> String {
     let mut context = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
     context.update(b"mainstay: the password of a token\0");
     context.update(hash);
-    base64::encode(&context.finish().as_ref()[..12])
+    base64::encode_url(&context.finish().as_ref()[..12])
 }
 
 /// Returns the current time of the clock that tokens use.
@@ -214,10 +214,10 @@ impl Jwt {
             "exp": now.saturating_add(self.options.ttl).as_secs(),
             (PASSWORD_CLAIM): password_fingerprint(hash),
         });
-        let part = |value: Value| base64::encode(value.to_string().as_bytes());
+        let part = |value: Value| base64::encode_url(value.to_string().as_bytes());
         let text = format!("{}.{}", part(header), part(claims));
         let signature = keys.current.sign(text.as_bytes()).ok_or(JwtSignError::Failed)?;
-        Ok(format!("{text}.{}", base64::encode(&signature)))
+        Ok(format!("{text}.{}", base64::encode_url(&signature)))
     }
 
     /// Returns the claims of a token that is valid now.
@@ -266,7 +266,7 @@ impl Jwt {
         if header.get("alg").and_then(Value::as_str) != Some(self.options.method.name()) {
             return Err(JwtError::Method);
         }
-        let signature = base64::decode(signature).ok_or(JwtError::Malformed)?;
+        let signature = base64::decode_url(signature).ok_or(JwtError::Malformed)?;
         let verifies = |key: &Key| key.verifies(text.as_bytes(), &signature);
         let mut until = None;
         if !verifies(&keys.current) {
@@ -318,7 +318,7 @@ impl Jwt {
 
 /// Decodes a part of a token.
 fn object(part: &str) -> Result<Map<String, Value>, JwtError> {
-    let bytes = base64::decode(part).ok_or(JwtError::Malformed)?;
+    let bytes = base64::decode_url(part).ok_or(JwtError::Malformed)?;
     serde_json::from_slice(&bytes).map_err(|_| JwtError::Malformed)
 }
 

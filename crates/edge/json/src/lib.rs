@@ -8,14 +8,12 @@
 //! - Zero values are left out.
 //! - Unknown fields are ignored.
 
-mod base64;
 mod object_splitter;
 mod read;
 #[cfg(test)]
 mod tests;
 mod write;
 
-pub use base64::{decode as base64_decode, encode as base64_encode};
 pub use object_splitter::{NextObject, ObjectSplitter};
 pub use read::{ReadError, read};
 pub use write::{Malformed, text, write};

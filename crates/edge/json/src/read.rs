@@ -4,11 +4,10 @@ use std::fmt;
 
 use mainstay_proto::prost::encoding::{encode_varint, encoded_len_varint};
 use mainstay_proto::shape::{Field, Kind, Shape};
+use mainstay_types::base64;
 use serde::Deserializer as _;
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde_json::Number;
-
-use crate::base64;
 
 /// Reasons why a text could not be converted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -270,7 +269,7 @@ impl<'de> Visitor<'de> for Value<'_> {
             }
             Kind::Bytes => {
                 let begun = self.out.begin(self.field);
-                if base64::decode(text, &mut self.out.bytes).is_none() {
+                if base64::decode_lenient(text, &mut self.out.bytes).is_none() {
                     return Err(E::invalid_value(shown, &self));
                 }
                 self.out.end(begun);

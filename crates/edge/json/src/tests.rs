@@ -100,7 +100,7 @@ fn bytes_are_base64_of_either_alphabet() {
     for len in 0..50 {
         let bytes: Vec<u8> = (0..len).map(|n| (n * 37 + 11) as u8).collect();
         let mut text = Vec::new();
-        crate::base64_encode(&bytes, &mut text);
+        mainstay_types::base64::encode_into(&bytes, &mut text);
         assert_eq!(key(std::str::from_utf8(&text).expect("text")), Ok(bytes));
     }
 }

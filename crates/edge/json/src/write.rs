@@ -4,8 +4,7 @@ use std::io::Write as _;
 
 use mainstay_proto::prost::encoding::decode_varint;
 use mainstay_proto::shape::{Enum, Field, Kind, Shape};
-
-use crate::base64;
+use mainstay_types::base64;
 
 /// The bytes are not a valid message of the expected type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -108,7 +107,7 @@ fn value(kind: Kind, wire: Wire<'_>, out: &mut Vec<u8>) -> Option<()> {
         (Kind::String, Wire::Bytes(value)) => text(&String::from_utf8_lossy(value), out),
         (Kind::Bytes, Wire::Bytes(value)) => {
             out.push(b'"');
-            base64::encode(value, out);
+            base64::encode_into(value, out);
             out.push(b'"');
         }
         (Kind::Message(shape), Wire::Bytes(value)) => write(shape, value, out).ok()?,

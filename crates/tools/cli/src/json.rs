@@ -1,6 +1,8 @@
 //! JSON as Go's encoding/json prints etcd's messages: ordered fields, zero fields omitted, 64-bit
 //! numbers as numbers, bytes in base64, HTML characters escaped.
 
+use mainstay_types::base64;
+
 /// A JSON value with its fields in order.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Json {
@@ -21,7 +23,7 @@ pub enum Json {
 impl Json {
     /// Returns bytes as a base64 string.
     pub fn bytes(bytes: &[u8]) -> Json {
-        Json::Text(base64(bytes))
+        Json::Text(base64::encode(bytes))
     }
 
     /// Formats the value on one line, without spaces.
@@ -154,35 +156,9 @@ fn write_text(text: &str, out: &mut String) {
     out.push('"');
 }
 
-fn base64(bytes: &[u8]) -> String {
-    const SIGNS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut out = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let b = [chunk[0], *chunk.get(1).unwrap_or(&0), *chunk.get(2).unwrap_or(&0)];
-        let n = u32::from(b[0]) << 16 | u32::from(b[1]) << 8 | u32::from(b[2]);
-        for i in 0..4 {
-            if i <= chunk.len() {
-                out.push(char::from(SIGNS[(n >> (18 - 6 * i)) as usize & 63]));
-            } else {
-                out.push('=');
-            }
-        }
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn bytes_are_base64() {
-        for (plain, coded) in
-            [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg==")]
-        {
-            assert_eq!(base64(plain.as_bytes()), coded);
-        }
-    }
 
     #[test]
     fn zero_fields_are_left_out_and_signs_escaped() {

@@ -10,9 +10,9 @@ use aws_lc_rs::hmac;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use bytes::Bytes;
 use mainstay_credentials::{Jwt, SimpleTokens, TokenKind, fingerprint, token_index};
-use mainstay_json::base64_encode;
 use mainstay_proto::{Message as _, etcdserverpb as pb, shape};
 use mainstay_server::fuzz_targets;
+use mainstay_types::base64;
 use serde_json::Value;
 
 use crate::Target;
@@ -41,7 +41,7 @@ fn issuers() -> &'static Issuers {
         let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key");
         let der = pair.to_pkcs8v1().expect("a document");
         let mut text = Vec::new();
-        base64_encode(der.as_ref(), &mut text);
+        base64::encode_into(der.as_ref(), &mut text);
         let lines = text.chunks(64).collect::<Vec<_>>().join(&b'\n');
         let ends = |word: &str| format!("-----{word} PRIVATE KEY-----\n").into_bytes();
         let pem = [ends("BEGIN"), lines, b"\n".to_vec(), ends("END")].concat();
@@ -146,7 +146,7 @@ fn claims(text: &[u8], kind: &mut Kind) {
     let (header, claims) = text.split_at(end);
     let part = |bytes: &[u8]| {
         let mut text = Vec::new();
-        base64_encode(bytes, &mut text);
+        base64::encode_into(bytes, &mut text);
         let text = String::from_utf8(text).expect("letters");
         text.trim_end_matches('=').replace('+', "-").replace('/', "_")
     };

@@ -42,7 +42,7 @@ impl Drop for TempDir {
 }
 
 fn pem(label: &str, der: &[u8]) -> String {
-    let mut text = base64::encode(der).replace('-', "+").replace('_', "/");
+    let mut text = base64::encode_url(der).replace('-', "+").replace('_', "/");
     while !text.len().is_multiple_of(4) {
         text.push('=');
     }
@@ -224,10 +224,13 @@ const NO_PEM: &str = "invalid key: Key must be a PEM encoded PKCS1 or PKCS8 key"
 
 /// Makes a token with any content, signed with a secret.
 fn signed(secret: &[u8], header: &str, claims: &str) -> String {
-    let text =
-        format!("{}.{}", base64::encode(header.as_bytes()), base64::encode(claims.as_bytes()));
+    let text = format!(
+        "{}.{}",
+        base64::encode_url(header.as_bytes()),
+        base64::encode_url(claims.as_bytes())
+    );
     let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), text.as_bytes());
-    format!("{text}.{}", base64::encode(signature.as_ref()))
+    format!("{text}.{}", base64::encode_url(signature.as_ref()))
 }
 
 const HS: &str = r#"{"alg":"HS256","typ":"JWT"}"#;
@@ -262,7 +265,7 @@ fn no_other_method_gets_to_the_key() {
     }
     let (text, _) =
         hs_token(ALICE).rsplit_once('.').map(|(a, b)| (a.to_owned(), b.to_owned())).expect("three");
-    for signature in ["", "AA", &base64::encode(&[0; 32])] {
+    for signature in ["", "AA", &base64::encode_url(&[0; 32])] {
         let unsigned = format!("{text}.{signature}");
         assert_eq!(hs.verify(&unsigned, NOW), Err(JwtError::Signature), "{signature:?}");
     }

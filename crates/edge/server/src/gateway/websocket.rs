@@ -20,7 +20,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method as Verb, Response, StatusCode};
 use mainstay_grpc::Status;
-use mainstay_json::{base64_decode, base64_encode};
+use mainstay_types::base64;
 use sha1::{Digest as _, Sha1};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -110,7 +110,7 @@ fn handshake(verb: &Verb, headers: &HeaderMap) -> Result<HeaderValue, StatusCode
     }
     let key = headers.get(SEC_WEBSOCKET_KEY).ok_or(StatusCode::BAD_REQUEST)?;
     let mut nonce = Vec::new();
-    let decoded = key.to_str().ok().and_then(|key| base64_decode(key, &mut nonce));
+    let decoded = key.to_str().ok().and_then(|key| base64::decode_lenient(key, &mut nonce));
     if decoded.is_none() || nonce.len() != NONCE_BYTES {
         return Err(StatusCode::BAD_REQUEST);
     }
@@ -125,7 +125,7 @@ fn accept(key: &HeaderValue) -> HeaderValue {
     hasher.update(key.as_bytes());
     hasher.update(b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11");
     let mut text = Vec::new();
-    base64_encode(&hasher.finalize(), &mut text);
+    base64::encode_into(&hasher.finalize(), &mut text);
     HeaderValue::from_bytes(&text).expect("base64 is printable")
 }
 

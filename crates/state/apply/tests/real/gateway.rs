@@ -33,17 +33,7 @@ pub(crate) fn post_as(port: u16, token: Option<&str>, path: &str, body: &Value) 
 }
 
 pub(crate) fn bytes(data: &[u8]) -> Value {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut out = String::new();
-    for chunk in data.chunks(3) {
-        let word = chunk.iter().fold(0u32, |word, byte| word << 8 | u32::from(*byte))
-            << (8 * (3 - chunk.len()));
-        for at in 0..4 {
-            let index = (word >> (18 - 6 * at)) as usize & 63;
-            out.push(if at <= chunk.len() { char::from(ALPHABET[index]) } else { '=' });
-        }
-    }
-    Value::String(out)
+    Value::String(mainstay_types::base64::encode(data))
 }
 
 pub(crate) fn put(request: &pb::PutRequest) -> Value {

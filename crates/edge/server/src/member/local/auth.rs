@@ -283,7 +283,7 @@ impl LocalMember {
     async fn hashed(&self, password: String) -> Result<String, Status> {
         let hash = self.login.passwords.hash(password).await.map_err(password_status)?;
         let mut text = Vec::new();
-        mainstay_json::base64_encode(hash.as_bytes(), &mut text);
+        mainstay_types::base64::encode_into(hash.as_bytes(), &mut text);
         Ok(String::from_utf8(text).expect("base64 is ASCII"))
     }
 }

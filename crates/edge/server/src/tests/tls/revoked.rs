@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use mainstay_audit::{AuditLog, Policy, Settings};
 use mainstay_tls::{Expiry, TlsMaterial};
+use mainstay_types::base64;
 use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, SerialNumber};
 use rustls::HandshakeKind;
 
@@ -35,24 +36,10 @@ fn list(authority: &Authority, serials: &[&[u8]]) -> Vec<u8> {
 
 fn as_pem(ders: &[Vec<u8>]) -> Vec<u8> {
     let block = |der: &Vec<u8>| {
-        let text = base64(der);
+        let text = base64::encode(der);
         format!("-----BEGIN X509 CRL-----\n{text}\n-----END X509 CRL-----\n")
     };
     ders.iter().map(block).collect::<String>().into_bytes()
-}
-
-fn base64(bytes: &[u8]) -> String {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut out = String::new();
-    for chunk in bytes.chunks(3) {
-        let three = [chunk[0], *chunk.get(1).unwrap_or(&0), *chunk.get(2).unwrap_or(&0)];
-        let bits = u32::from_be_bytes([0, three[0], three[1], three[2]]);
-        for place in 0..4 {
-            let letter = LETTERS[(bits >> (18 - 6 * place)) as usize & 63];
-            out.push(if place <= chunk.len() { letter as char } else { '=' });
-        }
-    }
-    out
 }
 
 /// Serial numbers with and without the highest bit. With the bit set, DER adds a leading zero.
