@@ -8,10 +8,12 @@ mod ids;
 mod key;
 pub mod limits;
 mod revision;
+mod size;
 pub mod url;
 mod version;
 
 pub use ids::{ClusterId, Index, LeaseId, MemberId, Term};
 pub use key::{KeyRange, RangeEnd};
 pub use revision::Revision;
+pub use size::format_bytes;
 pub use version::{ETCD_VERSION, ParseVersionError, ServerVersion, Version};

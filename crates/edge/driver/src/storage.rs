@@ -2,7 +2,6 @@
 
 pub(crate) mod committer;
 pub(crate) mod committer_handle;
-pub(crate) mod format_bytes;
 pub(crate) mod log_thread;
 pub(crate) mod page_damage;
 pub mod reserve;

@@ -11,7 +11,6 @@
 //! [`Transport`](mainstay_driver::Transport).
 
 pub mod codec;
-mod format_bytes;
 mod handle;
 mod handlers;
 mod headers;

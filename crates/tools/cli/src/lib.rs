@@ -8,5 +8,4 @@ pub mod json;
 mod nearest;
 pub mod number;
 pub mod quote;
-pub mod size;
 pub mod table;

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use mainstay_proto::prost::Message;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
+use mainstay_types::format_bytes;
 
 use crate::error::{BAD_FEATURE, Failure};
 use crate::json;
 use mainstay_cli::duration;
 use mainstay_cli::json::{Json, Object};
 use mainstay_cli::quote::{display_bytes, quote};
-use mainstay_cli::size::format_bytes;
 use mainstay_cli::table::table;
 
 /// Forms of output.

@@ -12,11 +12,11 @@ use std::time::Instant;
 use aws_lc_rs::digest::{self, SHA256};
 use mainstay_cli::args::Line;
 use mainstay_cli::duration;
-use mainstay_cli::size::format_bytes;
 use mainstay_env_os::{OsDisk, lower_priority, yield_core};
 use mainstay_etcdutl::{self as etcdutl, Context};
 use mainstay_log::Settings;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::format_bytes;
 use tracing::info;
 
 use crate::error::{Failure, INTERRUPTED, status_text};

@@ -4,7 +4,7 @@ use mainstay_backend::bolt::{Options, Reader, write_compacted};
 use mainstay_backend::hash;
 use mainstay_cli::args::Line;
 use mainstay_cli::json::Object;
-use mainstay_cli::size::format_bytes;
+use mainstay_types::format_bytes;
 
 use crate::data_dir::{
     DataDir, copy_owner, folder_of, lock_db, no_arguments, open_db, open_member_db, path_error,

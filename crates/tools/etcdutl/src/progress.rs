@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use mainstay_cli::size::format_bytes;
 use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode};
+use mainstay_types::format_bytes;
 
 /// Work that takes less time shows no progress.
 pub(crate) const SHOW_DELAY: Duration = Duration::from_millis(500);

@@ -18,6 +18,7 @@ use mainstay_env::Disk;
 use mainstay_member::{Member, MemberConfig};
 use mainstay_membership as membership;
 use mainstay_raft::{ConfState, HardState, LogStart, Peer, Snapshot};
+use mainstay_types::format_bytes;
 use mainstay_types::{Index, MemberId};
 use mainstay_wal::{Metadata, Replay, Wal, WalOptions, snap};
 
@@ -27,7 +28,6 @@ use crate::startup::error::{BootError, disk_error, is_damage};
 use crate::startup::force_new_cluster;
 use crate::startup::log::OpenedLog;
 use crate::startup::lost_log_marker;
-use crate::storage::format_bytes::format_bytes;
 use crate::storage::snapshot_receiver::received_db_path;
 use crate::{Bootstrap, Options};
 

@@ -18,12 +18,12 @@ use http_body::{Frame, SizeHint};
 use mainstay_driver::DbCopy;
 use mainstay_net::RaftBody;
 use mainstay_types::MemberId;
+use mainstay_types::format_bytes;
 use mainstay_types::limits::{
     PEER_DB_TRANSFERS_MAX, PEER_SNAPSHOT_CHUNK_BYTES, PEER_SNAPSHOT_CHUNKS_WAITING_MAX,
 };
 use tokio::sync::mpsc;
 
-use crate::format_bytes::format_bytes;
 use crate::handlers::checks::check_request;
 use crate::handlers::responses::{error_response, ok_response, with_cluster_id};
 use crate::headers::{self, DB_BYTES, DB_INDEX, DB_LEADER, DB_TERM, SERVER_FROM, text, value};

@@ -10,6 +10,7 @@ use http_body::Body;
 use mainstay_driver::peer_stats::PeerStats;
 use mainstay_net::RaftBody;
 use mainstay_raft::{Message, MessageKind};
+use mainstay_types::format_bytes;
 use mainstay_types::limits::{
     PEER_SNAPSHOT_BYTES_PER_SECOND_MIN, PEER_SNAPSHOT_CHUNKS_WAITING_MAX,
     PEER_SNAPSHOT_GRACE_SECONDS, PEER_SNAPSHOT_MESSAGE_BYTES_MAX, PEER_SNAPSHOTS_RECEIVED_MAX,
@@ -19,7 +20,6 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::codec::{ChunkQueue, PlainDecoder, StreamItem};
-use crate::format_bytes::format_bytes;
 use crate::handlers::checks::{add_sender, check_request};
 use crate::handlers::message::next_chunk;
 use crate::handlers::responses::{error_response, forbidden, no_content, with_cluster_id};

@@ -12,13 +12,13 @@ use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use mainstay_driver::{DbRequest, FetchError, FetchedDb, Identity};
+use mainstay_types::format_bytes;
 use mainstay_types::limits::{PEER_RESPONSE_BYTES_MAX, PEER_SNAPSHOT_CHUNKS_WAITING_MAX};
 use mainstay_types::url::Origin;
 use mainstay_types::{Index, MemberId, Term};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use crate::format_bytes::format_bytes;
 use crate::headers::{
     CLUSTER_ID, DB_BYTES, DB_INDEX, DB_LEADER, DB_TERM, identify_sender, member_id, text,
 };

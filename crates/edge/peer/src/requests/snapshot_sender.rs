@@ -9,13 +9,13 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method};
 use mainstay_driver::DbCopy;
 use mainstay_raft::Message;
+use mainstay_types::format_bytes;
 use mainstay_types::limits::{PEER_SNAPSHOT_CHUNK_BYTES, PEER_SNAPSHOT_CHUNKS_WAITING_MAX};
 use mainstay_types::{Index, MemberId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::codec::encode_plain;
-use crate::format_bytes::format_bytes;
 use crate::peer::Peer;
 use crate::requests::client::{FullResponse, RequestBody, read_response, to_io_error};
 use crate::requests::pipeline::check_response;

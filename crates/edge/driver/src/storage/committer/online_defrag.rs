@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use mainstay_backend::bolt::{Goal, ShrinkProgress};
 use mainstay_failpoints::{fail_point, fail_value};
+use mainstay_types::format_bytes;
 use mainstay_types::limits::DEFRAGMENTS_WAITING_MAX;
 
 use super::{Committer, Failure, reply};
 use crate::request::RequestError;
 use crate::storage::committer_handle::{CommitQueue, ReplySender};
-use crate::storage::format_bytes::format_bytes;
 
 /// Bytes moved with a commit in the background. Ten slices a second are 10 MiB/s, a tenth of what a
 /// slow disk writes. So the 200 MB in use of a 2 GB file are moved in half a minute.
