@@ -9,6 +9,7 @@ mod key;
 pub mod limits;
 mod revision;
 mod size;
+mod tls_version;
 pub mod url;
 mod version;
 
@@ -16,4 +17,5 @@ pub use ids::{ClusterId, Index, LeaseId, MemberId, Term};
 pub use key::{KeyRange, RangeEnd};
 pub use revision::Revision;
 pub use size::format_bytes;
+pub use tls_version::TlsVersion;
 pub use version::{ETCD_VERSION, ParseVersionError, ServerVersion, Version};

@@ -33,12 +33,14 @@ pub(crate) fn peer_tls(
             ServerVerifier::new(trusted.map_err(|why| file_error(path, &why))?)
         }
     };
-    let versions: Vec<&'static SupportedProtocolVersion> =
-        [(TlsVersion::V12, &rustls::version::TLS12), (TlsVersion::V13, &rustls::version::TLS13)]
-            .into_iter()
-            .filter(|(version, _)| *version >= min && max.is_none_or(|max| *version <= max))
-            .map(|(_, supported)| supported)
-            .collect();
+    let versions: Vec<&'static SupportedProtocolVersion> = [
+        (TlsVersion::Tls12, &rustls::version::TLS12),
+        (TlsVersion::Tls13, &rustls::version::TLS13),
+    ]
+    .into_iter()
+    .filter(|(version, _)| *version >= min && max.is_none_or(|max| *version <= max))
+    .map(|(_, supported)| supported)
+    .collect();
     let builder = ClientConfig::builder_with_protocol_versions(&versions);
     let provider = Arc::clone(builder.crypto_provider());
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);

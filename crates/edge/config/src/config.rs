@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mainstay_types::Version;
+use mainstay_types::{TlsVersion, Version};
 
 use crate::{Gates, Url};
 
@@ -313,15 +313,6 @@ impl TlsFiles {
     pub fn requires_caller_cert(&self) -> bool {
         self.cert_auth || self.trusted_ca.is_some()
     }
-}
-
-/// TLS versions that etcd supports.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TlsVersion {
-    /// TLS 1.2.
-    V12,
-    /// TLS 1.3.
-    V13,
 }
 
 /// Kinds of automatic compaction.

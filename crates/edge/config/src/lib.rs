@@ -28,11 +28,12 @@ use std::net::IpAddr;
 pub use config::{
     AuditConfig, AuthConfig, AutoCompaction, BackendConfig, ClusterState, CompactionConfig, Config,
     DiscoveryConfig, KeepaliveConfig, LogConfig, LogFormat, LogOutput, LogRotation, Password,
-    SystemConfig, TlsFiles, TlsVersion,
+    SystemConfig, TlsFiles,
 };
 pub use gates::{Gate, Gates};
 pub use greeting::greeting;
 pub use help::{flags_markdown, help, usage, version_lines};
+pub use mainstay_types::TlsVersion;
 pub use mainstay_types::url::{Scheme, Url, UrlError};
 pub use os_text::{to_path, to_text};
 

@@ -4,12 +4,13 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mainstay_types::TlsVersion;
 use mainstay_types::Version;
 
 use crate::config::{
     AuditConfig, AuthConfig, AutoCompaction, BackendConfig, ClusterState, CompactionConfig, Config,
     DiscoveryConfig, KeepaliveConfig, LogConfig, LogFormat, LogOutput, LogRotation, Password,
-    SystemConfig, TlsFiles, TlsVersion,
+    SystemConfig, TlsFiles,
 };
 use crate::os_text::to_path;
 use crate::settings::{Settings, Value};
@@ -95,7 +96,7 @@ fn settings(s: &Source, told: &mut Vec<Notice>) -> Result<Config, Invalid> {
         self_signed_cert_validity: s.uint("self-signed-cert-validity"),
         cors: s.words("cors"),
         host_whitelist: hosts(s.words("host-whitelist")),
-        tls_min_version: tls_version(&s.text("tls-min-version"))?.unwrap_or(TlsVersion::V12),
+        tls_min_version: tls_version(&s.text("tls-min-version"))?.unwrap_or(TlsVersion::Tls12),
         tls_max_version: tls_version(&s.text("tls-max-version"))?,
         cipher_suites: cipher_suites(s, told)?,
         auth: auth(s, told),
@@ -425,8 +426,8 @@ fn auto_compaction(mode: &str, retention: &str) -> Result<AutoCompaction, Invali
 fn tls_version(text: &str) -> Result<Option<TlsVersion>, Invalid> {
     match text {
         "" => Ok(None),
-        "TLS1.2" => Ok(Some(TlsVersion::V12)),
-        "TLS1.3" => Ok(Some(TlsVersion::V13)),
+        "TLS1.2" => Ok(Some(TlsVersion::Tls12)),
+        "TLS1.3" => Ok(Some(TlsVersion::Tls13)),
         _ => Err(Invalid(format!(
             "unexpected TLS version {text:?} (must be one of: TLS1.2, TLS1.3)"
         ))),

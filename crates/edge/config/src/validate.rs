@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::{Config, TlsFiles, TlsVersion};
+use mainstay_types::TlsVersion;
+
+use crate::config::{Config, TlsFiles};
 use crate::settings::default_of;
 use crate::table::{self, Status};
 use crate::typed::{NAME_DEFAULT, Source};
@@ -215,7 +217,7 @@ fn tls(config: &Config, source: &Source, notices: &mut Vec<Notice>) -> Result<()
         ));
     }
     let no_suite = config.cipher_suites.as_ref().is_some_and(Vec::is_empty);
-    if no_suite && config.tls_max_version == Some(TlsVersion::V12) {
+    if no_suite && config.tls_max_version == Some(TlsVersion::Tls12) {
         return wrong(
             "--cipher-suites names no suite of TLS1.2, and --tls-max-version allows no other version",
         );

@@ -14,13 +14,12 @@
 mod keys;
 
 use std::collections::HashMap;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
+use mainstay_env_os::FileStamp;
 use mainstay_types::base64;
 use mainstay_types::limits::{JWT_BYTES_MAX, JWTS_CACHED_MAX};
 use parking_lot::{Mutex, RwLock};
@@ -130,16 +129,12 @@ struct KeyFileState {
     refused: Vec<Option<FileStamp>>,
 }
 
-/// Metadata that changes with a file, even if a symbolic link was replaced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct FileStamp([u64; 2], [i64; 2]);
-
 fn stamps(options: &JwtOptions) -> Vec<Option<FileStamp>> {
-    let stamp = |path: &Path| {
-        let data = std::fs::metadata(path).ok()?;
-        Some(FileStamp([data.ino(), data.size()], [data.mtime(), data.mtime_nsec()]))
-    };
-    [&options.public, &options.private].into_iter().flatten().map(|path| stamp(path)).collect()
+    [&options.public, &options.private]
+        .into_iter()
+        .flatten()
+        .map(|path| FileStamp::of(path))
+        .collect()
 }
 
 /// A token with a valid signature.

@@ -7,6 +7,7 @@
 mod clock;
 mod dice;
 mod disk;
+mod file_stamp;
 mod gradual_truncate;
 mod lock;
 mod scheduling;
@@ -15,6 +16,7 @@ mod yield_to_io;
 pub use clock::OsClock;
 pub use dice::OsDice;
 pub use disk::{OsDisk, OsFile};
+pub use file_stamp::FileStamp;
 pub use scheduling::{lower_priority, yield_core};
 pub use yield_to_io::wake_after_io;
 

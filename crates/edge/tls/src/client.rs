@@ -7,7 +7,7 @@ use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName};
 
 use super::crl::RevocationList;
-use super::{HotReload, RevocationGuard, TlsError, TlsFiles, load};
+use super::{HotReload, RevocationGuard, TlsError, TlsSettings, load};
 
 /// Client side of TLS. Files are reloaded when they change.
 pub struct ClientTls {
@@ -23,7 +23,7 @@ impl ClientTls {
     ///
     /// # Errors
     /// The flag whose file is invalid, and the reason.
-    pub fn load(files: TlsFiles) -> Result<ClientTls, TlsError> {
+    pub fn load(files: TlsSettings) -> Result<ClientTls, TlsError> {
         ClientTls::load_with(files, false)
     }
 
@@ -31,14 +31,14 @@ impl ClientTls {
     ///
     /// # Errors
     /// As for [`ClientTls::load`].
-    pub fn load_trusting_any_server(files: TlsFiles) -> Result<ClientTls, TlsError> {
+    pub fn load_trusting_any_server(files: TlsSettings) -> Result<ClientTls, TlsError> {
         ClientTls::load_with(files, true)
     }
 
-    fn load_with(files: TlsFiles, anyone: bool) -> Result<ClientTls, TlsError> {
+    fn load_with(files: TlsSettings, anyone: bool) -> Result<ClientTls, TlsError> {
         let revoked = files.load_crl()?;
         let known = revoked.clone();
-        let make = move |files: &TlsFiles| load::client_config(files, anyone, known.clone());
+        let make = move |files: &TlsSettings| load::client_config(files, anyone, known.clone());
         let config = HotReload::load(files, Box::new(make))?;
         Ok(ClientTls { config, revoked, server_name: None })
     }

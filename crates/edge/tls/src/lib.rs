@@ -15,11 +15,11 @@ mod reload;
 mod san;
 mod server;
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use mainstay_env_os::FileStamp;
 use parking_lot::Mutex;
 
 use crl::RevocationList;
@@ -29,21 +29,13 @@ pub use client::ClientTls;
 pub use crl::{RevocationGuard, run_until_revoked};
 pub use expiry::{Expiry, ExpiryEntry, TlsMaterial};
 pub use load::TlsError;
+pub use mainstay_types::TlsVersion;
 pub use reload::ReloadThread;
 pub use server::ServerTls;
 
-/// A TLS version, with the name in `--tls-min-version`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TlsVersion {
-    /// `TLS1.2`.
-    Tls12,
-    /// `TLS1.3`.
-    Tls13,
-}
-
 /// Files and settings for the TLS of a listener, or of connections to other members.
 #[derive(Clone, Debug)]
-pub struct TlsFiles {
+pub struct TlsSettings {
     /// Prefix of the flag names in errors: `""` or `"peer-"`.
     pub flag_prefix: &'static str,
     /// `--cert-file`: PEM, with the leaf certificate first.
@@ -81,10 +73,10 @@ pub struct TlsFiles {
     pub expiry: Arc<Expiry>,
 }
 
-impl TlsFiles {
+impl TlsSettings {
     /// Makes settings with a certificate and its key, TLS 1.2 and up, and no client authentication.
-    pub fn new(cert_file: impl Into<PathBuf>, key_file: impl Into<PathBuf>) -> TlsFiles {
-        TlsFiles {
+    pub fn new(cert_file: impl Into<PathBuf>, key_file: impl Into<PathBuf>) -> TlsSettings {
+        TlsSettings {
             flag_prefix: "",
             cert_file: cert_file.into(),
             key_file: key_file.into(),
@@ -134,29 +126,12 @@ impl TlsFiles {
     }
 }
 
-/// Metadata that changes with a file, even if a symbolic link was replaced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct FileStamp {
-    inode: u64,
-    bytes: u64,
-    seconds: i64,
-    nanos: i64,
-}
-
-impl FileStamp {
-    fn of(path: &Path) -> Option<FileStamp> {
-        let data = std::fs::metadata(path).ok()?;
-        let (inode, bytes) = (data.ino(), data.size());
-        Some(FileStamp { inode, bytes, seconds: data.mtime(), nanos: data.mtime_nsec() })
-    }
-}
-
 /// Builds a configuration from files.
-type BuildConfig<C> = Box<dyn Fn(&TlsFiles) -> Result<Arc<C>, TlsError> + Send + Sync>;
+type BuildConfig<C> = Box<dyn Fn(&TlsSettings) -> Result<Arc<C>, TlsError> + Send + Sync>;
 
 /// A configuration that is rebuilt when its files change.
 struct HotReload<C> {
-    files: TlsFiles,
+    files: TlsSettings,
     build: BuildConfig<C>,
     config: ArcSwap<C>,
     /// State of the files at the last reload, successful or not.
@@ -164,7 +139,7 @@ struct HotReload<C> {
 }
 
 impl<C> HotReload<C> {
-    fn load(files: TlsFiles, make: BuildConfig<C>) -> Result<HotReload<C>, TlsError> {
+    fn load(files: TlsSettings, make: BuildConfig<C>) -> Result<HotReload<C>, TlsError> {
         let stamps = files.stamps();
         let config = make(&files)?;
         Ok(HotReload {

@@ -19,7 +19,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use super::allowlist::{AllowedClients, AllowedServers};
 use super::crl::RevocationList;
 use super::expiry::{TlsMaterial, Validity};
-use super::{TlsFiles, TlsVersion};
+use super::{TlsSettings, TlsVersion};
 
 /// Reasons why TLS cannot be configured. Each names the flag and the file.
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +68,7 @@ fn suites() -> impl Iterator<Item = (&'static str, SupportedCipherSuite)> {
 }
 
 /// Returns the cryptography provider with the configured cipher suites.
-fn provider(files: &TlsFiles) -> Result<Arc<CryptoProvider>, TlsError> {
+fn provider(files: &TlsSettings) -> Result<Arc<CryptoProvider>, TlsError> {
     let mut provider = aws_lc_rs::default_provider();
     let Some(wanted) = &files.cipher_suites else { return Ok(Arc::new(provider)) };
     provider.cipher_suites.retain(|suite| matches!(suite, SupportedCipherSuite::Tls13(_)));
@@ -81,7 +81,7 @@ fn provider(files: &TlsFiles) -> Result<Arc<CryptoProvider>, TlsError> {
 }
 
 /// Warns if other users may read the private key.
-pub(super) fn warn_of_open_key(files: &TlsFiles) {
+pub(super) fn warn_of_open_key(files: &TlsSettings) {
     // If the file is inaccessible, loading the key reports the error.
     let Ok(found) = std::fs::metadata(&files.key_file) else { return };
     if found.mode() & 0o077 != 0 {
@@ -94,7 +94,11 @@ pub(super) fn warn_of_open_key(files: &TlsFiles) {
 }
 
 /// Stores the expiry times of the loaded certificates.
-fn publish_expiry(files: &TlsFiles, certs: &[CertificateDer<'_>], trusted: &[CertificateDer<'_>]) {
+fn publish_expiry(
+    files: &TlsSettings,
+    certs: &[CertificateDer<'_>],
+    trusted: &[CertificateDer<'_>],
+) {
     let (side, expiry) = (files.side(), &files.expiry);
     let term = Validity::of(certs, TlsMaterial::Certificate);
     expiry.update(side, TlsMaterial::Certificate, &files.cert_file, term);
@@ -116,7 +120,7 @@ struct OwnCertificate {
 
 /// Loads certificate and key.
 fn load_own_certificate(
-    files: &TlsFiles,
+    files: &TlsSettings,
     provider: &CryptoProvider,
 ) -> Result<OwnCertificate, TlsError> {
     let flag = |name: &str| format!("{}{name}", files.flag_prefix);
@@ -128,7 +132,7 @@ fn load_own_certificate(
     Ok(OwnCertificate { chain, certified_key: identity })
 }
 
-fn pair_error(files: &TlsFiles, problem: String) -> TlsError {
+fn pair_error(files: &TlsSettings, problem: String) -> TlsError {
     TlsError::Pair {
         cert_flag: format!("{}cert-file", files.flag_prefix),
         cert: files.cert_file.clone(),
@@ -140,7 +144,7 @@ fn pair_error(files: &TlsFiles, problem: String) -> TlsError {
 
 /// Loads the authorities of `--trusted-ca-file`, if it is set, and their certificates.
 fn load_authorities(
-    files: &TlsFiles,
+    files: &TlsSettings,
 ) -> Result<Option<(Authorities, Vec<CertificateDer<'static>>)>, TlsError> {
     let Some(path) = &files.trusted_ca_file else { return Ok(None) };
     let flag = format!("{}trusted-ca-file", files.flag_prefix);
@@ -151,7 +155,7 @@ fn load_authorities(
 }
 
 /// Loads all files and builds the configuration of a listener.
-pub(super) fn server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, TlsError> {
+pub(super) fn server_config(files: &TlsSettings) -> Result<Arc<ServerConfig>, TlsError> {
     let provider = provider(files)?;
     let own = load_own_certificate(files, &provider)?;
     let builder = ServerConfig::builder_with_provider(provider)
@@ -180,7 +184,7 @@ pub(super) fn server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, TlsEr
 /// Loads all files and builds the configuration for connections to other members. If `anyone`,
 /// accepts every server certificate.
 pub(super) fn client_config(
-    files: &TlsFiles,
+    files: &TlsSettings,
     anyone: bool,
     revoked: Option<Arc<RevocationList>>,
 ) -> Result<Arc<ClientConfig>, TlsError> {
@@ -208,7 +212,7 @@ pub(super) fn client_config(
     Ok(Arc::new(config))
 }
 
-fn versions(files: &TlsFiles) -> Result<Vec<&'static SupportedProtocolVersion>, TlsError> {
+fn versions(files: &TlsSettings) -> Result<Vec<&'static SupportedProtocolVersion>, TlsError> {
     let wanted = |version: TlsVersion| {
         version >= files.min_version && files.max_version.is_none_or(|max| version <= max)
     };

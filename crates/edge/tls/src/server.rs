@@ -12,7 +12,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::crl::RevocationList;
-use super::{HotReload, RevocationGuard, TlsError, TlsFiles, common_name, load, san};
+use super::{HotReload, RevocationGuard, TlsError, TlsSettings, common_name, load, san};
 
 /// Server side of TLS for one listener. Files are reloaded when they change.
 pub struct ServerTls {
@@ -25,7 +25,7 @@ impl ServerTls {
     ///
     /// # Errors
     /// The flag whose file is invalid, and the reason.
-    pub fn load(files: TlsFiles) -> Result<ServerTls, TlsError> {
+    pub fn load(files: TlsSettings) -> Result<ServerTls, TlsError> {
         let revoked = files.load_crl()?;
         load::warn_of_open_key(&files);
         Ok(ServerTls {
@@ -93,7 +93,8 @@ impl ServerTls {
         shown: Option<&[CertificateDer<'static>]>,
         remote: &str,
     ) -> Result<(), String> {
-        let TlsFiles { servers_only, check_client_san: check_client_place, .. } = self.config.files;
+        let TlsSettings { servers_only, check_client_san: check_client_place, .. } =
+            self.config.files;
         let Some(cert) =
             shown.and_then(<[_]>::first).filter(|_| servers_only || check_client_place)
         else {

@@ -14,7 +14,7 @@ use mainstay_client::Options;
 use mainstay_grpc_proxy::{ConnectionSettings, Listener, Proxy, Resolver, Settings};
 use mainstay_log::{json_strings, level_named};
 use mainstay_net::{Keepalive, set_accept_queue};
-use mainstay_tls::{ServerTls, TlsFiles, TlsVersion};
+use mainstay_tls::{ServerTls, TlsSettings, TlsVersion};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -160,7 +160,7 @@ fn list(line: &Line, flag: &str) -> Vec<String> {
 }
 
 /// Returns the certificate files of the client listener, if its connections are encrypted.
-fn listener_files(line: &Line) -> Result<Option<TlsFiles>, Box<dyn Error>> {
+fn listener_files(line: &Line) -> Result<Option<TlsSettings>, Box<dyn Error>> {
     let named = (path(line, "cert-file"), path(line, "key-file"));
     let (cert, key) = match named {
         (Some(cert), Some(key)) => (cert, key),
@@ -180,14 +180,14 @@ fn listener_files(line: &Line) -> Result<Option<TlsFiles>, Box<dyn Error>> {
         _ => return Err("--cert-file and --key-file go together".into()),
     };
     let suites = list(line, "listen-cipher-suites");
-    Ok(Some(TlsFiles {
+    Ok(Some(TlsSettings {
         trusted_ca_file: path(line, "trusted-ca-file"),
         client_cert_auth: path(line, "trusted-ca-file").is_some(),
         crl_file: path(line, "client-crl-file"),
         min_version: tls_version(line, "tls-min-version")?.unwrap_or(TlsVersion::Tls12),
         max_version: tls_version(line, "tls-max-version")?,
         cipher_suites: Some(suites).filter(|suites| !suites.is_empty()),
-        ..TlsFiles::new(cert, key)
+        ..TlsSettings::new(cert, key)
     }))
 }
 
@@ -214,7 +214,7 @@ async fn metrics_listener(
     Ok(Some(Listener { socket, tls, metrics_only: true }))
 }
 
-async fn settings(line: &Line, files: Option<&TlsFiles>) -> Result<Settings, Box<dyn Error>> {
+async fn settings(line: &Line, files: Option<&TlsSettings>) -> Result<Settings, Box<dyn Error>> {
     let identity = match (path(line, "cert"), path(line, "key")) {
         (Some(cert), Some(key)) => {
             check_no_common_name(&cert)?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mainstay_bootstrap::MemberList;
-use mainstay_config::{AutoCompaction, Config, Gate, TlsFiles, TlsVersion, Url};
+use mainstay_config::{AutoCompaction, Config, Gate, TlsFiles, Url};
 use mainstay_driver::{Bootstrap, Driver, Handle, Options};
 use mainstay_env_os::{OsClock, OsDice, OsDisk};
 use mainstay_log::json_strings;
@@ -17,7 +17,7 @@ use mainstay_peer::PeerTransport;
 use mainstay_server::{
     Access, BoundListeners, Feature, LocalMember, Login, RunningServer, Server, ServerConfig,
 };
-use mainstay_tls::{AllowList, ClientTls, Expiry, TlsError};
+use mainstay_tls::{AllowList, ClientTls, Expiry, TlsError, TlsSettings};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -452,15 +452,11 @@ fn tls(
     files: &TlsFiles,
     prefix: &'static str,
     expiry: &Arc<Expiry>,
-) -> Option<mainstay_tls::TlsFiles> {
-    let version = |version: TlsVersion| match version {
-        TlsVersion::V12 => mainstay_tls::TlsVersion::Tls12,
-        TlsVersion::V13 => mainstay_tls::TlsVersion::Tls13,
-    };
+) -> Option<TlsSettings> {
     let (cert, key) = files.cert.as_ref().zip(files.key.as_ref())?;
     let allowed =
         AllowList { names: files.allowed_cns.clone(), hosts: files.allowed_hostnames.clone() };
-    Some(mainstay_tls::TlsFiles {
+    Some(TlsSettings {
         flag_prefix: prefix,
         trusted_ca_file: files.trusted_ca.clone(),
         client_cert_auth: files.requires_caller_cert(),
@@ -471,10 +467,10 @@ fn tls(
         servers_only: prefix == "peer-" && allowed.allows_all() && files.client_cert.is_none(),
         allowlist: allowed,
         check_client_san: prefix == "peer-" && !files.skip_client_san_verification,
-        min_version: version(config.tls_min_version),
-        max_version: config.tls_max_version.map(version),
+        min_version: config.tls_min_version,
+        max_version: config.tls_max_version,
         cipher_suites: config.cipher_suites.clone(),
         expiry: Arc::clone(expiry),
-        ..mainstay_tls::TlsFiles::new(cert, key)
+        ..TlsSettings::new(cert, key)
     })
 }

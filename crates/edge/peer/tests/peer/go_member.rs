@@ -13,7 +13,7 @@ use mainstay_driver::{CallError, PeerAnswer, PeerCall, Transport as _};
 use mainstay_membership::{Member, cluster_id, member_id};
 use mainstay_raft::{Message, MessageKind};
 use mainstay_testing::{RealProgram, TIMEOUT, real_program};
-use mainstay_tls::{ClientTls, TlsFiles};
+use mainstay_tls::{ClientTls, TlsSettings};
 use mainstay_types::{Index, LeaseId, MemberId, Term, Version};
 
 use crate::support::{FakeMember, Listener, Node, wait};
@@ -46,7 +46,7 @@ fn free_address() -> String {
 impl GoMember {
     /// Starts the Go member of a new cluster. The second member is ours, and is reached at `ours`.
     /// With `tls`, both use certificates.
-    fn start(program: &Path, name: &str, ours: &str, tls: Option<&TlsFiles>) -> GoMember {
+    fn start(program: &Path, name: &str, ours: &str, tls: Option<&TlsSettings>) -> GoMember {
         let dir = std::env::temp_dir().join(format!("mainstay-go-{name}-{}", std::process::id()));
         std::fs::create_dir_all(&dir).expect("a folder");
         let scheme = if tls.is_some() { "https" } else { "http" };
@@ -54,7 +54,7 @@ impl GoMember {
         let log = std::fs::File::create(dir.join("log")).expect("a file");
         let client_url = format!("http://{client}");
         let mut command = Command::new(program);
-        if let Some(TlsFiles { cert_file, key_file, trusted_ca_file: Some(ca), .. }) = tls {
+        if let Some(TlsSettings { cert_file, key_file, trusted_ca_file: Some(ca), .. }) = tls {
             command.arg("--peer-client-cert-auth").arg("--peer-trusted-ca-file").arg(ca);
             command.arg("--peer-cert-file").arg(cert_file);
             command.arg("--peer-key-file").arg(key_file);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mainstay_driver::Transport as _;
 use mainstay_raft::MessageKind;
-use mainstay_tls::{AllowList, ClientTls, TlsFiles};
+use mainstay_tls::{AllowList, ClientTls, TlsSettings};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::crypto::aws_lc_rs;
 use rustls::server::WebPkiClientVerifier;
@@ -41,7 +41,7 @@ impl Authority {
     }
 
     /// Signs a certificate for `host` with this common name, and writes it to files named `file`.
-    pub(crate) fn sign(&self, file: &str, common_name: &str, host: &str) -> TlsFiles {
+    pub(crate) fn sign(&self, file: &str, common_name: &str, host: &str) -> TlsSettings {
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(vec![host.to_owned()]).expect("parameters");
         params.distinguished_name.push(DnType::CommonName, common_name);
@@ -49,16 +49,16 @@ impl Authority {
         let path = |end: &str| self.dir.join(format!("{file}{end}"));
         std::fs::write(path(".pem"), cert).expect("written");
         std::fs::write(path(".key"), key.serialize_pem()).expect("written");
-        TlsFiles {
+        TlsSettings {
             flag_prefix: "peer-",
             trusted_ca_file: Some(self.dir.join("ca.pem")),
-            ..TlsFiles::new(path(".pem"), path(".key"))
+            ..TlsSettings::new(path(".pem"), path(".key"))
         }
     }
 
     /// Returns the settings of a listener with `files`, which requires a client certificate of this
     /// authority.
-    pub(crate) fn listen(&self, files: &TlsFiles) -> Arc<ServerConfig> {
+    pub(crate) fn listen(&self, files: &TlsSettings) -> Arc<ServerConfig> {
         let pem = |path: &Path| std::fs::read(path).expect("written before");
         let mut roots = RootCertStore::empty();
         let ca = CertificateDer::from_pem_slice(self.pem.as_bytes()).expect("PEM");
@@ -79,7 +79,7 @@ impl Authority {
         Arc::new(config)
     }
 
-    fn node(&self, id: u64, files: &TlsFiles) -> Node {
+    fn node(&self, id: u64, files: &TlsSettings) -> Node {
         let dial = ClientTls::load(files.clone()).expect("certificates");
         Node::start_at(
             Listener::open(),

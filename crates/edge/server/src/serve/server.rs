@@ -13,7 +13,7 @@ use mainstay_net::{
     AcceptLoop, Accepted, AdmissionControl, FairQueue, InFlightCount, Keepalive, Listener,
     ListenerKind, LocalTask, RaftHttpHandler, RefusalHook, Shutdown, ShutdownTrigger,
 };
-use mainstay_tls::{Expiry, ReloadThread, ServerTls, TlsError, TlsFiles};
+use mainstay_tls::{Expiry, ReloadThread, ServerTls, TlsError, TlsSettings};
 use mainstay_types::limits::{
     GATEWAY_JSON_BYTES_MAX, GRPC_OVERHEAD_BYTES, MESSAGES_UNFINISHED_BYTES_MAX,
     NEW_STREAMS_PER_ROUND_MAX, PEER_CONNECTIONS_MAX, PEER_CONNECTIONS_MIN, RESERVED_FDS,
@@ -49,9 +49,9 @@ pub struct ServerConfig {
     /// too.
     pub reuse_port: bool,
     /// TLS files for client and metrics URLs that begin with `https` or `unixs`.
-    pub client_tls: Option<TlsFiles>,
+    pub client_tls: Option<TlsSettings>,
     /// TLS files for peer URLs.
-    pub peer_tls: Option<TlsFiles>,
+    pub peer_tls: Option<TlsSettings>,
     /// Expiry times of all certificates and revocation lists in use, exported as metrics.
     pub expiry: Arc<Expiry>,
     /// Number of shards. 0 means one per core.
@@ -496,7 +496,7 @@ struct ListenerGroup<'a> {
     what: &'static str,
     kind: ListenerKind,
     urls: &'a [String],
-    tls: &'a Option<TlsFiles>,
+    tls: &'a Option<TlsSettings>,
 }
 
 fn bind_all(config: &ServerConfig) -> Result<Vec<Listener>, BindError> {

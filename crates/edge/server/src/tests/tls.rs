@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_tls::{AllowList, TlsError, TlsFiles, TlsVersion};
+use mainstay_tls::{AllowList, TlsError, TlsSettings, TlsVersion};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::crypto::aws_lc_rs;
 use rustls::{ClientConfig, RootCertStore};
@@ -90,11 +90,11 @@ pub(super) fn write(dir: &Path, name: &str, text: &str) -> PathBuf {
     path
 }
 
-pub(super) fn files(dir: &Path, leaf: &Leaf) -> TlsFiles {
-    TlsFiles::new(write(dir, "cert.pem", &leaf.cert), write(dir, "key.pem", &leaf.key))
+pub(super) fn files(dir: &Path, leaf: &Leaf) -> TlsSettings {
+    TlsSettings::new(write(dir, "cert.pem", &leaf.cert), write(dir, "key.pem", &leaf.key))
 }
 
-fn serve(files: TlsFiles) -> Running {
+fn serve(files: TlsSettings) -> Running {
     Running::start(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
         client_tls: Some(files),
@@ -296,24 +296,24 @@ fn versions_are_bounded() {
 fn errors_name_the_flag_and_the_file() {
     let (dir, authority) = (scratch("errors"), Authority::new());
     let good = files(&dir, &authority.leaf());
-    let missing = TlsFiles { cert_file: dir.join("nope.pem"), ..good.clone() };
+    let missing = TlsSettings { cert_file: dir.join("nope.pem"), ..good.clone() };
     let text = refused(missing).to_string();
     assert!(text.starts_with("--cert-file ") && text.contains("nope.pem"), "{text}");
     let empty = write(&dir, "empty.pem", "");
-    let text = refused(TlsFiles { key_file: empty.clone(), ..good.clone() }).to_string();
+    let text = refused(TlsSettings { key_file: empty.clone(), ..good.clone() }).to_string();
     assert!(text.starts_with("--key-file ") && text.contains("empty.pem"), "{text}");
     let other = write(&dir, "other.pem", &authority.leaf().key);
-    let text = refused(TlsFiles { key_file: other, ..good.clone() }).to_string();
+    let text = refused(TlsSettings { key_file: other, ..good.clone() }).to_string();
     assert!(text.contains("--cert-file ") && text.contains("--key-file "), "{text}");
-    let peer = TlsFiles { flag_prefix: "peer-", trusted_ca_file: Some(empty), ..good.clone() };
+    let peer = TlsSettings { flag_prefix: "peer-", trusted_ca_file: Some(empty), ..good.clone() };
     let text = refused(peer).to_string();
     assert!(text.starts_with("--peer-trusted-ca-file "), "{text}");
-    let text = refused(TlsFiles { client_cert_auth: true, ..good }).to_string();
+    let text = refused(TlsSettings { client_cert_auth: true, ..good }).to_string();
     assert_eq!(text, "--client-cert-auth needs --trusted-ca-file");
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
-fn refused(files: TlsFiles) -> BindError {
+fn refused(files: TlsSettings) -> BindError {
     let config = ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
         client_tls: Some(files),
@@ -356,7 +356,7 @@ fn only_allowed_names_and_hosts_are_let_in() {
     for allowed in rules {
         let files = files(&dir, &authority.leaf());
         let server =
-            serve(TlsFiles { trusted_ca_file: Some(ca.clone()), allowlist: allowed, ..files });
+            serve(TlsSettings { trusted_ca_file: Some(ca.clone()), allowlist: allowed, ..files });
         run(async {
             let address = server.address();
             let config = |leaf: &Leaf| client_config(authority.roots(), Some(leaf), &["http/1.1"]);
@@ -381,7 +381,7 @@ fn only_allowed_names_and_hosts_are_let_in() {
 fn a_peer_must_be_where_its_certificate_says() {
     let (dir, authority) = (scratch("tls-place"), Authority::new());
     let ca = write(&dir, "ca.pem", &authority.pem);
-    let files = TlsFiles {
+    let files = TlsSettings {
         trusted_ca_file: Some(ca),
         check_client_san: true,
         ..files(&dir, &authority.leaf())

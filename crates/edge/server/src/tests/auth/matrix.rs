@@ -13,7 +13,7 @@ use mainstay_proto::v3electionpb::{
 };
 use mainstay_proto::v3lockpb::{LockRequest, UnlockRequest};
 use mainstay_proto::{RPCS, etcdserverpb as pb};
-use mainstay_tls::TlsFiles;
+use mainstay_tls::TlsSettings;
 
 use super::super::client::{Client, run};
 use super::super::net::scratch;
@@ -189,7 +189,7 @@ impl Drop for TestCluster {
 impl TestCluster {
     fn new(name: &str) -> TestCluster {
         let (dir, authority) = (scratch(&format!("{name}-tls")), Authority::new());
-        let files = TlsFiles {
+        let files = TlsSettings {
             trusted_ca_file: Some(write(&dir, "ca.pem", &authority.pem)),
             common_name_is_user: true,
             ..files(&dir, &authority.leaf())

@@ -119,7 +119,7 @@ fn a_certificate_for_clients_alone_is_a_members_where_it_names_its_place() {
         let files = files(&dir, &authority.leaf());
         Running::start(ServerConfig {
             peer_urls: vec!["https://127.0.0.1:0".into()],
-            peer_tls: Some(TlsFiles {
+            peer_tls: Some(TlsSettings {
                 flag_prefix: "peer-",
                 trusted_ca_file: Some(ca.clone()),
                 check_client_san: check_client_place,
@@ -196,7 +196,7 @@ fn cipher_suites_are_those_that_were_named() {
     let (dir, authority) = (scratch("tls-ciphers"), Authority::new());
     let named = |names: &[&str]| {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
-        TlsFiles { cipher_suites: Some(names), ..files(&dir, &authority.leaf()) }
+        TlsSettings { cipher_suites: Some(names), ..files(&dir, &authority.leaf()) }
     };
     let client = |version, suites: &[CipherSuite]| {
         let mut provider = aws_lc_rs::default_provider();

@@ -50,7 +50,7 @@ struct CrlFixture {
     dir: PathBuf,
     authority: Authority,
     clients: [Leaf; 2],
-    files: TlsFiles,
+    files: TlsSettings,
 }
 
 impl CrlFixture {
@@ -164,7 +164,7 @@ fn every_listener_heeds_the_list() {
             metrics_urls: vec!["https://127.0.0.1:0".into(), unix.clone()],
             peer_urls: client_urls(),
             client_tls: Some(world.files.clone()),
-            peer_tls: Some(TlsFiles { flag_prefix: "peer-", ..world.files.clone() }),
+            peer_tls: Some(TlsSettings { flag_prefix: "peer-", ..world.files.clone() }),
             shards: 2,
             ..ServerConfig::default()
         });
@@ -318,7 +318,7 @@ fn a_list_that_is_overdue_goes_on_to_count() {
     let world = CrlFixture::new("crl-overdue");
     world.publish(&list_until(&world.authority, &SERIALS[..1], 2021));
     let expiry = Arc::<Expiry>::default();
-    let files = TlsFiles { expiry: Arc::clone(&expiry), ..world.files.clone() };
+    let files = TlsSettings { expiry: Arc::clone(&expiry), ..world.files.clone() };
     let server = serve(files);
     run(async {
         assert_eq!(world.refused(&server.address()).await, [true, false]);
@@ -350,7 +350,7 @@ fn the_audit_log_tells_whom_a_handshake_has_refused() {
         client_urls: urls(),
         peer_urls: urls(),
         client_tls: Some(world.files.clone()),
-        peer_tls: Some(TlsFiles { flag_prefix: "peer-", ..world.files.clone() }),
+        peer_tls: Some(TlsSettings { flag_prefix: "peer-", ..world.files.clone() }),
         shards: 1,
         ..ServerConfig::default()
     };
