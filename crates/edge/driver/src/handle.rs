@@ -28,6 +28,7 @@ use crate::replies::pending_proposals::PendingGuard;
 use crate::request::{Identity, ProposalResult, RequestError, RequestField, to_request_error};
 use crate::shared::Shared;
 use crate::threads::read_pool::with_reply;
+use crate::threads::stop::StopReason;
 use crate::watch::WatchStream;
 
 /// The field of `InternalRaftRequest` that names the requesting user.
@@ -358,7 +359,7 @@ impl Handle {
     }
 
     /// Resolves when the member stops by itself (a failed disk), with the reason.
-    pub async fn stopped(&self) -> String {
+    pub async fn stopped(&self) -> StopReason {
         self.shared.stop.wait().await
     }
 

@@ -84,7 +84,7 @@ pub use startup::error::BootError;
 pub use startup::repair::{RepairCounts, boot_with_repair};
 pub use storage::reserve;
 pub use storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
-pub use threads::stop::REMOVED;
+pub use threads::stop::StopReason;
 pub use watch::{WatchCommand, WatchStream};
 
 /// Fewest threads of the read pool, which has one for each processor.

@@ -14,7 +14,7 @@ use mainstay_types::{ETCD_VERSION, Index, MemberId, Term, Version};
 use serde::Deserialize;
 
 pub use crate::auth::AuthRequest;
-use crate::{StopError, StopReason, nested};
+use crate::{EntryFault, StopError, nested};
 
 /// A decoded log entry.
 #[derive(Debug)]
@@ -84,15 +84,15 @@ pub fn decode(entry: &Entry) -> Result<Decoded, StopError> {
             let (id, change) = decode_change(&entry.data).map_err(stop)?;
             (Head::without_user(id), change)
         }
-        EntryKind::ConfChangeV2 => return Err(stop(StopReason::ConfChangeV2)),
+        EntryKind::ConfChangeV2 => return Err(stop(EntryFault::ConfChangeV2)),
     };
     let Head { id: request_id, auth_info: who } = head;
     Ok(Decoded { index: entry.index, term: entry.term, request_id, auth_info: who, command })
 }
 
-fn decode_change(data: &Bytes) -> Result<(u64, Command), StopReason> {
+fn decode_change(data: &Bytes) -> Result<(u64, Command), EntryFault> {
     let entry = raftpb::ConfChange::decode(data.clone())
-        .map_err(|error| StopReason::Undecodable(error.to_string()))?;
+        .map_err(|error| EntryFault::Undecodable(error.to_string()))?;
     let change = Change::decode(&entry)?;
     let kind = entry.r#type.unwrap_or(0);
     let kind = match raftpb::ConfChangeType::try_from(kind) {
@@ -124,7 +124,7 @@ impl Head {
     }
 }
 
-fn decode_request(data: &Bytes) -> Result<(Head, Request), StopReason> {
+fn decode_request(data: &Bytes) -> Result<(Head, Request), EntryFault> {
     let top = match TopLevel::scan(data) {
         Ok(top) if top.v2.is_none() => top,
         // etcd 3.5 writes a v2 request either in a field of an `InternalRaftRequest` or without
@@ -148,12 +148,12 @@ fn decode_request(data: &Bytes) -> Result<(Head, Request), StopReason> {
         Some((field, body)) if top.more.is_empty() => Ok((head, decode_field(field, body)?)),
         first => {
             let fields = first.map(|(field, _)| field).into_iter().chain(top.more).collect();
-            Err(StopReason::UnknownRequest { ours: ETCD_VERSION, fields })
+            Err(EntryFault::UnknownRequest { ours: ETCD_VERSION, fields })
         }
     }
 }
 
-fn decode_field(field: u32, body: Bytes) -> Result<Request, StopReason> {
+fn decode_field(field: u32, body: Bytes) -> Result<Request, EntryFault> {
     Ok(match field {
         3 => Request::Range(message(body)?),
         4 => Request::Put(message(body)?),
@@ -172,26 +172,26 @@ fn decode_field(field: u32, body: Bytes) -> Result<Request, StopReason> {
             Some(request) => Request::Auth(Box::new(request)),
             None => {
                 let fields = vec![other];
-                return Err(StopReason::UnknownRequest { ours: ETCD_VERSION, fields });
+                return Err(EntryFault::UnknownRequest { ours: ETCD_VERSION, fields });
             }
         },
     })
 }
 
-pub(crate) fn message<M: mainstay_proto::Message + Default>(body: Bytes) -> Result<M, StopReason> {
+pub(crate) fn message<M: mainstay_proto::Message + Default>(body: Bytes) -> Result<M, EntryFault> {
     M::decode(body).map_err(undecodable)
 }
 
-fn undecodable(error: mainstay_proto::prost::DecodeError) -> StopReason {
-    StopReason::Undecodable(error.to_string())
+fn undecodable(error: mainstay_proto::prost::DecodeError) -> EntryFault {
+    EntryFault::Undecodable(error.to_string())
 }
 
 fn cluster_version_set(
     request: membershippb::ClusterVersionSetRequest,
-) -> Result<Request, StopReason> {
+) -> Result<Request, EntryFault> {
     match request.ver.parse() {
         Ok(version) => Ok(Request::ClusterVersionSet(version)),
-        Err(_) => Err(StopReason::ClusterVersion(request.ver)),
+        Err(_) => Err(EntryFault::ClusterVersion(request.ver)),
     }
 }
 
@@ -214,7 +214,7 @@ struct AttributesJson {
 
 /// Converts the two v2 requests that etcd 3.5 still writes (disk.md 10). All others changed
 /// a store that no longer exists.
-fn v2_request(request: pb::Request) -> Result<(Head, Request), StopReason> {
+fn v2_request(request: pb::Request) -> Result<(Head, Request), EntryFault> {
     let head = Head::without_user(request.id.unwrap_or(0));
     let method = request.method.clone().unwrap_or_default();
     let path = request.path.clone().unwrap_or_default();
@@ -222,17 +222,17 @@ fn v2_request(request: pb::Request) -> Result<(Head, Request), StopReason> {
         && request.prev_index.unwrap_or(0) == 0
         && request.prev_value.as_deref().unwrap_or_default().is_empty();
     if method != "PUT" || !unconditional {
-        return Err(StopReason::V2Request { method, path });
+        return Err(EntryFault::V2Request { method, path });
     }
     let value = request.val.unwrap_or_default();
     if path == "/0/version" {
         return match value.parse() {
             Ok(version) => Ok((head, Request::ClusterVersionSet(version))),
-            Err(_) => Err(StopReason::V2Value { path, value }),
+            Err(_) => Err(EntryFault::V2Value { path, value }),
         };
     }
     let Some(member) = attributes_path(&path) else {
-        return Err(StopReason::V2Request { method, path });
+        return Err(EntryFault::V2Request { method, path });
     };
     match serde_json::from_str::<AttributesJson>(&value) {
         Ok(json) => {
@@ -240,7 +240,7 @@ fn v2_request(request: pb::Request) -> Result<(Head, Request), StopReason> {
             let attributes = Attributes { name: json.name, client_urls };
             Ok((head, Request::MemberAttributesSet(member, attributes)))
         }
-        Err(_) => Err(StopReason::V2Value { path, value }),
+        Err(_) => Err(EntryFault::V2Value { path, value }),
     }
 }
 

@@ -53,12 +53,12 @@ pub struct StopError {
     pub index: Index,
     /// The reason.
     #[source]
-    pub why: StopReason,
+    pub why: EntryFault,
 }
 
 /// The reason of a [`StopError`].
 #[derive(Debug, thiserror::Error)]
-pub enum StopReason {
+pub enum EntryFault {
     /// The data is not a request.
     #[error("its data is neither an InternalRaftRequest nor a v2 request: {0}")]
     Undecodable(String),

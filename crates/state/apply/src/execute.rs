@@ -16,7 +16,7 @@ use crate::keys::{Keys, respond};
 use crate::machine::{EntryContext, Machine};
 use crate::reply::{Compaction, LeaseChange, Reply};
 use crate::txn::{self, Writes as _, header};
-use crate::{ApplyError, StopReason};
+use crate::{ApplyError, EntryFault};
 
 /// The cluster version from which lease checkpoints are always persisted.
 const CHECKPOINTS_PERSISTED_SINCE: Version = Version::major_minor(3, 6);
@@ -179,7 +179,7 @@ impl Machine {
     ) -> Result<Reply, Failure> {
         if version.without_patch() > ETCD_VERSION.without_patch() {
             let (cluster, ours) = (version, ETCD_VERSION);
-            return Err(StopReason::InvalidDowngrade { cluster, ours }.into());
+            return Err(EntryFault::InvalidDowngrade { cluster, ours }.into());
         }
         let before = self.membership.version();
         Arc::make_mut(&mut self.membership).set_version(version);
@@ -197,7 +197,7 @@ impl Machine {
         attributes: Attributes,
     ) -> Result<Reply, Failure> {
         let membership = Arc::make_mut(&mut self.membership);
-        let changed = membership.update_attributes(id, attributes).map_err(StopReason::from)?;
+        let changed = membership.update_attributes(id, attributes).map_err(EntryFault::from)?;
         if changed.is_some() {
             self.write_member(&mut turn.batch, id);
             turn.effects.membership_changed = true;

@@ -5,7 +5,7 @@ use mainstay_proto::etcdserverpb::AlarmType;
 use crate::alarms::Alarms;
 use crate::entry::Request;
 use crate::quota::{lease_cost, put_cost, txn_cost};
-use crate::{ApplyError, StopReason};
+use crate::{ApplyError, EntryFault};
 
 /// A check that can refuse a request before it has any effect.
 type Guard = fn(&Alarms, &Request) -> Result<(), ApplyError>;
@@ -21,21 +21,21 @@ pub(crate) enum Failure {
     /// The request was refused, on every member alike.
     Refused(ApplyError),
     /// The member must stop.
-    Stop(StopReason),
+    Stop(EntryFault),
 }
 
 impl From<ApplyError> for Failure {
     fn from(error: ApplyError) -> Failure {
         match error {
             // Other members could read the row, so this member must stop.
-            ApplyError::Storage(why) => Failure::Stop(StopReason::Storage(why)),
+            ApplyError::Storage(why) => Failure::Stop(EntryFault::Storage(why)),
             refused => Failure::Refused(refused),
         }
     }
 }
 
-impl From<StopReason> for Failure {
-    fn from(why: StopReason) -> Failure {
+impl From<EntryFault> for Failure {
+    fn from(why: EntryFault) -> Failure {
         Failure::Stop(why)
     }
 }

@@ -28,7 +28,7 @@ mod v2;
 pub use alarms::Alarms;
 pub use auth::{AuthRequest, permission};
 pub use committed::{CommittedState, committed_state};
-pub use error::{ApplyError, StopError, StopReason};
+pub use error::{ApplyError, EntryFault, StopError};
 pub use load::LoadError;
 pub use machine::{Machine, Options};
 pub use mainstay_auth::{Auth, AuthError, AuthInfo, Password};

@@ -15,7 +15,7 @@ use mainstay_types::MemberId;
 
 use crate::entry::{Command, Request, decode};
 use crate::machine::{EntryContext, Machine};
-use crate::{StopError, StopReason};
+use crate::{EntryFault, StopError};
 
 impl Machine {
     /// Replaces the membership from the rows with that of the v2 store, if etcd 3.5 wrote the rows.
@@ -76,7 +76,7 @@ impl Machine {
                 }
             }
             Command::Request(Request::MemberAttributesSet(id, attributes)) => {
-                let stop = |why| StopError { index: entry.index, why: StopReason::from(why) };
+                let stop = |why| StopError { index: entry.index, why: EntryFault::from(why) };
                 membership.update_attributes(id, attributes).map_err(stop)?;
             }
             Command::Request(Request::ClusterVersionSet(version)) => {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use mainstay_bootstrap::MemberList;
 use mainstay_config::{AutoCompaction, Config, Gate, TlsFiles, Url};
-use mainstay_driver::{Bootstrap, Driver, Handle, Options};
+use mainstay_driver::{Bootstrap, Driver, Handle, Options, StopReason};
 use mainstay_env_os::{OsClock, OsDice, OsDisk};
 use mainstay_log::json_strings;
 use mainstay_membership::Member;
@@ -38,7 +38,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 enum StopCause {
     Signal(i32),
     /// The member stopped by itself, for this reason.
-    Failed(String),
+    Member(StopReason),
 }
 
 /// Runs until a signal stops the member, then ends the process by that signal. Once the member
@@ -137,7 +137,7 @@ impl Signals {
         tokio::select! {
             _ = self.terminate.recv() => StopCause::Signal(SIGTERM),
             _ = self.interrupt.recv() => StopCause::Signal(SIGINT),
-            reason = handle.stopped() => StopCause::Failed(reason),
+            reason = handle.stopped() => StopCause::Member(reason),
         }
     }
 }
@@ -167,8 +167,8 @@ fn end_process(config: &Config, end: StopCause) -> Result<(), Box<dyn Error>> {
     match end {
         // As in etcd, a removed member ends with success: a supervisor that restarts it would only
         // see it end again.
-        StopCause::Failed(reason) if reason == mainstay_driver::REMOVED => Ok(()),
-        StopCause::Failed(reason) => Err(reason.into()),
+        StopCause::Member(StopReason::Removed) => Ok(()),
+        StopCause::Member(StopReason::Failed(reason)) => Err(reason.into()),
         StopCause::Signal(number) => {
             tracing::info!(
                 name = %config.name,
@@ -197,14 +197,14 @@ async fn prepare_shutdown(config: &Config, end: &StopCause, handle: &Handle) {
                 tracing::warn!(%error, "leadership transfer failed");
             }
         }
-        StopCause::Failed(reason) if reason == mainstay_driver::REMOVED => {
+        StopCause::Member(reason @ StopReason::Removed) => {
             tracing::warn!(error = %reason, "server error");
             // Peers, and the client that removed this member, may still need its messages about the
             // last entries.
             tokio::time::sleep(REMOVED_DELAY).await;
             tracing::warn!("data-dir used by this member must be removed");
         }
-        StopCause::Failed(_) => {}
+        StopCause::Member(StopReason::Failed(_)) => {}
     }
 }
 

@@ -10,7 +10,7 @@ use mainstay_backend::bolt::{Bucket, Reader};
 use mainstay_cli::args::Line;
 use mainstay_cli::quote::quote;
 
-use crate::data_dir::{arguments, must_exist, one_argument, to_failure};
+use crate::data_dir::{arguments, must_exist_or, one_argument, to_failure};
 use crate::page_file::PageFile;
 use crate::{Context, Failure};
 
@@ -19,14 +19,9 @@ pub(crate) use inspect::{page, pages, stats};
 /// Returns the path in the first argument, which must exist.
 fn file<'l>(line: &'l Line, run: &Context<'_>) -> Result<&'l Path, Failure> {
     let path = Path::new(line.args.first().map_or("".as_ref(), OsString::as_os_str));
-    must_exist(run, path).map_err(|failure| {
-        match failure.message.ends_with("no such file or directory") {
-            true => {
-                let file = quote(path.to_string_lossy().as_bytes());
-                Failure::error(format!("source database file {file} doesn't exist"))
-            }
-            false => failure,
-        }
+    must_exist_or(run, path, || {
+        let file = quote(path.to_string_lossy().as_bytes());
+        Failure::error(format!("source database file {file} doesn't exist"))
     })?;
     Ok(path)
 }

@@ -71,10 +71,20 @@ pub(crate) fn path_error(call: &str, path: &Path, error: &io::Error) -> Failure 
 
 /// Returns an error if there is no file at `path`.
 pub(crate) fn must_exist(run: &Context<'_>, path: &Path) -> Result<(), Failure> {
+    must_exist_or(run, path, || path_error("stat", path, &io::ErrorKind::NotFound.into()))
+}
+
+/// Checks like [`must_exist`], with the caller's error for a missing file.
+pub(crate) fn must_exist_or(
+    run: &Context<'_>,
+    path: &Path,
+    missing: impl FnOnce() -> Failure,
+) -> Result<(), Failure> {
     match run.disk.metadata(path) {
         Ok(Some(found)) if !found.is_dir => Ok(()),
         Ok(Some(_)) => Err(Failure::error(format!("{}: is a directory", path.display()))),
-        Ok(None) => Err(path_error("stat", path, &io::ErrorKind::NotFound.into())),
+        Ok(None) => Err(missing()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(missing()),
         Err(error) => Err(path_error("stat", path, &error)),
     }
 }

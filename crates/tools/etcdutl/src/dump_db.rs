@@ -9,7 +9,7 @@ use mainstay_cli::args::Line;
 use mainstay_cli::quote::quote;
 use mainstay_proto::{Message as _, authpb, leasepb, mvccpb};
 
-use crate::data_dir::{lock_db, must_exist, open_db, to_failure};
+use crate::data_dir::{lock_db, must_exist_or, open_db, to_failure};
 use crate::page_file::{BucketValue, LEAF, Node, PageFile};
 use crate::protobuf_text;
 use crate::{Context, Failure};
@@ -21,12 +21,9 @@ fn db_path(run: &Context<'_>, argument: &OsStr) -> Result<PathBuf, Failure> {
         true => PathBuf::from(argument),
         false => Path::new(argument).join("member").join("snap").join("db"),
     };
-    must_exist(run, &path).map_err(|failure| {
+    must_exist_or(run, &path, || {
         let file = quote(path.to_string_lossy().as_bytes());
-        match failure.message.ends_with("no such file or directory") {
-            true => Failure::error(format!("{file} does not exist")),
-            false => failure,
-        }
+        Failure::error(format!("{file} does not exist"))
     })?;
     Ok(path)
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 
-use crate::StopReason;
+use crate::EntryFault;
 use crate::entry::message;
 
 /// A request about users, roles, permissions, tokens, or authentication as a whole.
@@ -41,7 +41,7 @@ impl fmt::Debug for AuthRequest {
 impl AuthRequest {
     /// Decodes a field of an `InternalRaftRequest`. If the field is not a request about
     /// authentication, the result is `None`.
-    pub(crate) fn decode(field: u32, body: Bytes) -> Result<Option<AuthRequest>, StopReason> {
+    pub(crate) fn decode(field: u32, body: Bytes) -> Result<Option<AuthRequest>, EntryFault> {
         use AuthRequest as A;
         Ok(Some(match field {
             1000 => message::<pb::AuthEnableRequest>(body).map(|_| A::Enable)?,

@@ -154,7 +154,7 @@ fn nonsense_stops_the_member() {
         assert!(decode(&normal(data)).is_err(), "{data:?}");
     }
     let joint = Entry { kind: EntryKind::ConfChangeV2, ..normal(Bytes::new()) };
-    assert!(matches!(decode(&joint).unwrap_err().why, StopReason::ConfChangeV2));
+    assert!(matches!(decode(&joint).unwrap_err().why, EntryFault::ConfChangeV2));
     let unknown = [0xe2, 0x12, 0];
     let error = decode(&normal(unknown.to_vec())).unwrap_err().to_string();
     assert!(error.contains("300"), "{error}");

@@ -12,7 +12,7 @@ use mainstay_raft::{ConfChangeKind, EntryKind};
 use mainstay_types::{LeaseId, Version};
 
 use super::*;
-use crate::{LoadError, StopReason};
+use crate::{EntryFault, LoadError};
 
 const MEMBER: MemberId = MemberId(0x2e12_59d4_15f2_a040);
 
@@ -344,11 +344,11 @@ fn inapplicable_entries_stop_the_member() {
     };
     let ver = membershippb::ClusterVersionSetRequest { ver: "3.8.0".into() };
     let newer = pb::InternalRaftRequest { cluster_version_set: Some(ver), ..Default::default() };
-    assert!(matches!(stop(&mut rig, newer), StopReason::InvalidDowngrade { .. }));
+    assert!(matches!(stop(&mut rig, newer), EntryFault::InvalidDowngrade { .. }));
     let nobody = membershippb::ClusterMemberAttrSetRequest { member_id: 4, ..Default::default() };
     let nobody =
         pb::InternalRaftRequest { cluster_member_attr_set: Some(nobody), ..Default::default() };
-    assert!(matches!(stop(&mut rig, nobody), StopReason::Attributes(_)));
+    assert!(matches!(stop(&mut rig, nobody), EntryFault::Attributes(_)));
     assert_eq!(rig.machine.applied().0, Index(0));
     let status =
         pb::InternalRaftRequest { auth_status: Some(Default::default()), ..Default::default() };

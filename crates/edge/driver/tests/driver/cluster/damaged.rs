@@ -28,7 +28,7 @@ fn a_member_that_finds_a_damaged_page_stops_and_leaves_a_marker() {
     let file = std::fs::OpenOptions::new().write(true).open(&db).expect("the db");
     file.write_all_at(&[bytes[at + 500] ^ 4], at as u64 + 500).expect("written");
     wait_until("it is met", || handle.view().get(b"k50").is_err());
-    let reason = block_on(handle.stopped());
+    let reason = block_on(handle.stopped()).to_string();
     assert!(reason.contains("is damaged: page"), "{reason}");
     let member_dir = db.ancestors().nth(2).expect("member/snap/db");
     let note = read_marker(&OsDisk, &marker_path(member_dir)).expect("readable");

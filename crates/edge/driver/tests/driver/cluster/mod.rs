@@ -100,7 +100,7 @@ fn a_learner_joins_is_promoted_and_another_member_leaves() {
     let via = cluster.handle(leader);
     block_on(via.change_membership(&Change::Remove(leaves))).expect("removed");
     let reason = block_on(cluster.drivers[&leaves].handle().stopped());
-    assert_eq!(reason, mainstay_driver::REMOVED);
+    assert_eq!(reason, mainstay_driver::StopReason::Removed);
     cluster.stop(leaves);
     assert!(via.is_removed(leaves));
     block_on(put(&joined, "without it", "v")).expect("put");
