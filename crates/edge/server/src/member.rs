@@ -16,25 +16,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthRequest, Reply};
 use mainstay_credentials::Origin;
-use mainstay_driver::DbCopy;
+use mainstay_driver::{DbCopy, Identity};
 use mainstay_grpc::Status;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::{ClusterId, Index, MemberId, Term, Version};
+use mainstay_types::{Index, MemberId, Term, Version};
 
 use crate::api::{RequestMessages, ResponseSink};
 use crate::authz::authorized::Authorized;
 
 pub use cluster::{Cluster, IfLeader};
 pub use local::{LocalMember, Login};
-
-/// Ids of the cluster and the member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MemberIdentity {
-    /// Id of the cluster.
-    pub cluster: ClusterId,
-    /// Id of the member.
-    pub member: MemberId,
-}
 
 /// Raft state of the member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -161,7 +152,7 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     }
 
     /// Returns the ids of the cluster and the member.
-    fn identity(&self) -> MemberIdentity;
+    fn identity(&self) -> Identity;
 
     /// Returns the member's current raft state.
     fn raft_status(&self) -> RaftStatus;

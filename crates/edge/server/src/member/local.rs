@@ -13,6 +13,7 @@ use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthRequest, Reply, classify};
 use mainstay_backend::bolt::{self, FileImage};
 use mainstay_credentials::Origin;
+use mainstay_driver::Identity;
 use mainstay_driver::{DbCopy, Handle, RequestError, RequestField, WatchCommand, WatchStream};
 use mainstay_grpc::{Code, Status};
 use mainstay_proto::etcdserverpb as pb;
@@ -24,8 +25,8 @@ use crate::api::{IntoStatus, RequestMessages, ResponseSink};
 use crate::authz::Authorized;
 use crate::member::watch::{self, ResponseKind, WatchLink};
 use crate::member::{
-    Cluster as _, HashKv, IfLeader, MemberApi, MemberIdentity, NextKey, RaftStatus, RangeResult,
-    Settings, StoreSizes, TokenOwner, WatchAuthorizer,
+    Cluster as _, HashKv, IfLeader, MemberApi, NextKey, RaftStatus, RangeResult, Settings,
+    StoreSizes, TokenOwner, WatchAuthorizer,
 };
 
 pub use auth::Login;
@@ -125,9 +126,8 @@ impl MemberApi for LocalMember {
         self.handle.run_mailbox().await;
     }
 
-    fn identity(&self) -> MemberIdentity {
-        let identity = self.handle.identity();
-        MemberIdentity { cluster: identity.cluster, member: identity.member }
+    fn identity(&self) -> Identity {
+        self.handle.identity()
     }
 
     fn raft_status(&self) -> RaftStatus {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthRequest, Reply};
 use mainstay_credentials::Origin;
 use mainstay_driver::DbCopy;
+use mainstay_driver::Identity;
 use mainstay_driver::stats::Stats;
 use mainstay_grpc::{Status, errors};
 use mainstay_proto::mvccpb::KeyValue;
@@ -22,8 +23,8 @@ use super::fake_cluster::FakeCluster;
 use crate::api::{IntoStatus, RequestMessages, ResponseSink};
 use crate::authz::Authorized;
 use crate::member::{
-    Cluster as _, HashKv, IfLeader, MemberApi, MemberIdentity, NextKey, RaftStatus, RangeResult,
-    Settings, StoreSizes, TokenOwner, WatchAuthorizer,
+    Cluster as _, HashKv, IfLeader, MemberApi, NextKey, RaftStatus, RangeResult, Settings,
+    StoreSizes, TokenOwner, WatchAuthorizer,
 };
 use crate::serve::{RunningServer, Server, ServerConfig};
 
@@ -152,8 +153,8 @@ impl DbCopy for Zeros {
 }
 
 impl MemberApi for Fake {
-    fn identity(&self) -> MemberIdentity {
-        MemberIdentity { cluster: ClusterId(CLUSTER), member: MemberId(MEMBER) }
+    fn identity(&self) -> Identity {
+        Identity { cluster: ClusterId(CLUSTER), member: MemberId(MEMBER) }
     }
 
     fn raft_status(&self) -> RaftStatus {
