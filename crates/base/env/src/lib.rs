@@ -134,14 +134,14 @@ pub trait Clock: Send + Sync {
 }
 
 /// A random number generator.
-pub trait Dice: Send {
+pub trait Rng: Send {
     /// Returns the next number. All values are equally likely.
-    fn roll(&mut self) -> u64;
+    fn next_u64(&mut self) -> u64;
 
     /// Returns a number below `bound`, which must not be 0.
     fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "a die needs a side");
+        assert!(bound > 0, "the bound must not be 0");
         // Multiply-shift method, whose bias is below 2^-64 * bound.
-        ((u128::from(self.roll()) * u128::from(bound)) >> 64) as u64
+        ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 }

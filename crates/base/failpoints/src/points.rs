@@ -96,7 +96,7 @@ fn named(name: &str) -> Result<&'static str, FailPointError> {
     found.ok_or_else(|| FailPointError::Unknown(name.to_owned()))
 }
 
-fn roll() -> u64 {
+fn next_u64() -> u64 {
     let mut mixed = RNG_STATE.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -140,7 +140,7 @@ fn evaluate(name: &'static str) -> Option<Action> {
     let action = {
         let mut points = points();
         let point = points.get_mut(name)?;
-        let action = point.chain.next(roll())?;
+        let action = point.chain.next(next_u64())?;
         point.count += 1;
         action
     };

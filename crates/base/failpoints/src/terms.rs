@@ -45,8 +45,8 @@ impl Chain {
         Some(Chain { terms: terms? })
     }
 
-    /// Returns the action to apply now. `dice` is a random number.
-    pub(crate) fn next(&mut self, dice: u64) -> Option<Action> {
+    /// Returns the action to apply now. `rng` is a random number.
+    pub(crate) fn next(&mut self, rng: u64) -> Option<Action> {
         for term in &mut self.terms {
             let wants = match &mut term.when {
                 When::Always => true,
@@ -55,7 +55,7 @@ impl Chain {
                     *left -= 1;
                     true
                 }
-                When::Chance(cases) => (dice % u64::from(CHANCE_SCALE)) < u64::from(*cases),
+                When::Chance(cases) => (rng % u64::from(CHANCE_SCALE)) < u64::from(*cases),
             };
             if wants {
                 return Some(term.action.clone());

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use mainstay_env::Dice;
+use mainstay_env::Rng;
 
-use crate::dice::SimDice;
 use crate::pages::{PAGE, Page, Pages};
+use crate::rng::SimRng;
 
 /// Smallest unit that a real disk writes atomically.
 const SECTOR: u64 = 512;
@@ -33,8 +33,8 @@ impl Unsynced {
         [Unsynced::Kept, Unsynced::Lost, Unsynced::Ordered, Unsynced::Scattered];
 
     /// Returns a random effect.
-    pub fn any(dice: &mut SimDice) -> Unsynced {
-        Unsynced::ALL[dice.below(4) as usize]
+    pub fn any(rng: &mut SimRng) -> Unsynced {
+        Unsynced::ALL[rng.below(4) as usize]
     }
 }
 
@@ -117,8 +117,8 @@ impl Content {
 
     /// Simulates a failed sync. Each pending change may be on the disk or not. No later sync writes
     /// the lost ones, because the system regards the pages as clean.
-    pub(crate) fn fail_sync(&mut self, dice: &mut SimDice) {
-        self.durable = self.after_crash(Unsynced::any(dice), dice);
+    pub(crate) fn fail_sync(&mut self, rng: &mut SimRng) {
+        self.durable = self.after_crash(Unsynced::any(rng), rng);
         self.pending.clear();
     }
 
@@ -133,7 +133,7 @@ impl Content {
     }
 
     /// Returns the content after a crash.
-    pub(crate) fn after_crash(&self, way: Unsynced, dice: &mut SimDice) -> Pages {
+    pub(crate) fn after_crash(&self, way: Unsynced, rng: &mut SimRng) -> Pages {
         let mut disk = self.durable.clone();
         let all = self.pending.len();
         // Number of changes whose new length is on the disk. Data may be on the disk without the
@@ -141,11 +141,11 @@ impl Content {
         let lengths = match way {
             Unsynced::Kept => all,
             Unsynced::Lost => return disk,
-            Unsynced::Ordered | Unsynced::Scattered => dice.below(all as u64 + 1) as usize,
+            Unsynced::Ordered | Unsynced::Scattered => rng.below(all as u64 + 1) as usize,
         };
         let mut fates = match way {
-            Unsynced::Scattered => BlockVersions::scattered(all, dice),
-            _ => BlockVersions::ordered(lengths, dice),
+            Unsynced::Scattered => BlockVersions::scattered(all, rng),
+            _ => BlockVersions::ordered(lengths, rng),
         };
         for (position, change) in self.pending.iter().enumerate() {
             match change {
@@ -160,7 +160,7 @@ impl Content {
                     }
                     for (at, bytes) in change.pieces() {
                         let room = disk.len().saturating_sub(at).min(bytes.len() as u64) as usize;
-                        fates.write(position, &mut disk, at, &bytes[..room], dice);
+                        fates.write(position, &mut disk, at, &bytes[..room], rng);
                     }
                 }
             }
@@ -185,26 +185,26 @@ struct BlockVersions {
 
 impl BlockVersions {
     /// Chooses the version of each block independently.
-    fn scattered(all: usize, dice: &mut SimDice) -> BlockVersions {
-        let block = if dice.one_in(2) { SECTOR } else { PAGE };
+    fn scattered(all: usize, rng: &mut SimRng) -> BlockVersions {
+        let block = if rng.one_in(2) { SECTOR } else { PAGE };
         BlockVersions { block, all, scattered: true, blocks: BTreeMap::new() }
     }
 
     /// Includes all changes before `all`, and chooses the blocks of that change independently.
-    fn ordered(all: usize, dice: &mut SimDice) -> BlockVersions {
-        BlockVersions { scattered: false, ..BlockVersions::scattered(all, dice) }
+    fn ordered(all: usize, rng: &mut SimRng) -> BlockVersions {
+        BlockVersions { scattered: false, ..BlockVersions::scattered(all, rng) }
     }
 
-    fn of(&mut self, block: u64, dice: &mut SimDice) -> (usize, bool) {
+    fn of(&mut self, block: u64, rng: &mut SimRng) -> (usize, bool) {
         let (all, scattered) = (self.all, self.scattered);
         *self.blocks.entry(block).or_insert_with(|| {
             let versions = all as u64 + 1;
-            match dice.below(4) {
+            match rng.below(4) {
                 0 if scattered => (0, false),
                 0 | 1 => (all, false),
-                2 if scattered => (dice.below(versions) as usize, true),
+                2 if scattered => (rng.below(versions) as usize, true),
                 2 => (all, true),
-                _ if scattered => (dice.below(versions) as usize, false),
+                _ if scattered => (rng.below(versions) as usize, false),
                 _ => (all + 1, false),
             }
         })
@@ -217,16 +217,16 @@ impl BlockVersions {
         disk: &mut Pages,
         at: u64,
         bytes: &[u8],
-        dice: &mut SimDice,
+        rng: &mut SimRng,
     ) {
         for range in blocks(at, bytes.len(), self.block) {
             let start = at + range.start as u64;
-            let (changes, torn) = self.of(start / self.block, dice);
+            let (changes, torn) = self.of(start / self.block, rng);
             let piece = &bytes[range];
             if position < changes {
                 disk.write(start, piece);
             } else if position == changes && torn {
-                disk.write(start, &piece[..dice.below(piece.len() as u64 + 1) as usize]);
+                disk.write(start, &piece[..rng.below(piece.len() as u64 + 1) as usize]);
             }
         }
     }

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mainstay_env::{Dice, Disk, File, FsStats, LockKind, Metadata, OpenMode};
+use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode, Rng};
 
 use crate::clock::SimClock;
 use crate::content::Unsynced;
-use crate::dice::SimDice;
 use crate::names::{Inode, NameChange};
+use crate::rng::SimRng;
 use crate::state::{SlowDisk, State, describe, error, power_cut};
 
 /// Kind of a mutating call.
@@ -127,9 +127,9 @@ impl SimDisk {
     /// Settings (capacity, faults) are not copied.
     pub fn crash(&self) -> SimDisk {
         let mut state = self.lock();
-        let mut dice = state.dice.fork();
-        let way = Unsynced::any(&mut dice);
-        let after = state.crash(way, dice);
+        let mut rng = state.rng.fork();
+        let way = Unsynced::any(&mut rng);
+        let after = state.crash(way, rng);
         drop(state);
         SimDisk::from_state(after)
     }
@@ -137,7 +137,7 @@ impl SimDisk {
     /// Returns the disk after a power failure like [`SimDisk::crash`], with a chosen effect on
     /// unsynced changes. Equal seeds give equal disks.
     pub fn crash_with(&self, way: Unsynced, seed: u64) -> SimDisk {
-        let after = self.lock().crash(way, SimDice::new(seed));
+        let after = self.lock().crash(way, SimRng::new(seed));
         SimDisk::from_state(after)
     }
 
@@ -410,7 +410,7 @@ impl File for SimFile {
         self.mutate(StepKind::Write, |state| {
             state.check_capacity(self.inode, at + buf.len() as u64)?;
             if state.fails(FailingCall::Write) {
-                let part = state.dice.below(buf.len() as u64 + 1) as usize;
+                let part = state.rng.below(buf.len() as u64 + 1) as usize;
                 state.node_mut(self.inode).content.write(at, &buf[..part]);
                 return Err(broken("write"));
             }
@@ -440,10 +440,10 @@ impl File for SimFile {
         // A file that is open only for reading may be synced, too.
         self.disk.step(StepKind::Sync, &self.path, |state| {
             let fails = state.fails(FailingCall::Sync);
-            let mut dice = state.dice.fork();
+            let mut rng = state.rng.fork();
             let content = &mut state.node_mut(self.inode).content;
             if fails {
-                content.fail_sync(&mut dice);
+                content.fail_sync(&mut rng);
                 return Err(broken("fdatasync"));
             }
             content.sync();

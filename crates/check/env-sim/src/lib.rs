@@ -22,16 +22,16 @@
 
 mod clock;
 mod content;
-mod dice;
 mod disk;
 mod names;
 mod pages;
+mod rng;
 mod state;
 
 pub use clock::SimClock;
 pub use content::Unsynced;
-pub use dice::SimDice;
 pub use disk::{FailingCall, SimDisk, SimFile, Step, StepKind};
+pub use rng::SimRng;
 
 #[cfg(test)]
 mod tests;

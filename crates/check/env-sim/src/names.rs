@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mainstay_env::Dice;
+use mainstay_env::Rng;
 
 use crate::content::Unsynced;
-use crate::dice::SimDice;
+use crate::rng::SimRng;
 
 /// Number of a file or directory.
 pub(crate) type Inode = u64;
@@ -101,16 +101,16 @@ impl Names {
     }
 
     /// Returns the names after a crash.
-    pub(crate) fn after_crash(&self, way: Unsynced, dice: &mut SimDice) -> Tree {
+    pub(crate) fn after_crash(&self, way: Unsynced, rng: &mut SimRng) -> Tree {
         let mut tree = self.durable.clone();
         let mut stopped = BTreeSet::new();
-        let all = dice.below(self.pending.len() as u64 + 1);
+        let all = rng.below(self.pending.len() as u64 + 1);
         for (position, change) in self.pending.iter().enumerate() {
             let lost = match way {
                 Unsynced::Kept => false,
                 Unsynced::Lost => true,
                 Unsynced::Ordered => position as u64 >= all,
-                Unsynced::Scattered => dice.one_in(4),
+                Unsynced::Scattered => rng.one_in(4),
             };
             let dirs = change.dirs();
             if lost || dirs.iter().any(|dir| stopped.contains(dir)) {

@@ -9,10 +9,10 @@ use mainstay_env::{FsStats, LockKind};
 
 use crate::clock::SimClock;
 use crate::content::{Content, Unsynced};
-use crate::dice::SimDice;
 use crate::disk::{FailingCall, StepKind};
 use crate::names::{Inode, NameChange, Names, ROOT, Tree};
 use crate::pages::Pages;
+use crate::rng::SimRng;
 
 /// One file.
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ pub(crate) struct SlowDisk {
 
 #[derive(Debug)]
 pub(crate) struct State {
-    pub(crate) dice: SimDice,
+    pub(crate) rng: SimRng,
     pub(crate) nodes: BTreeMap<Inode, Node>,
     pub(crate) names: Names,
     next_inode: Inode,
@@ -72,14 +72,14 @@ pub(crate) fn power_cut() -> io::Error {
 
 impl State {
     pub(crate) fn new(seed: u64) -> State {
-        State::booted(SimDice::new(seed), Tree::new(), BTreeMap::new())
+        State::booted(SimRng::new(seed), Tree::new(), BTreeMap::new())
     }
 
     /// Returns a disk just after boot, with all content synced.
-    fn booted(dice: SimDice, tree: Tree, nodes: BTreeMap<Inode, Node>) -> State {
+    fn booted(rng: SimRng, tree: Tree, nodes: BTreeMap<Inode, Node>) -> State {
         let highest = tree.keys().chain(nodes.keys()).copied().max().unwrap_or(ROOT);
         State {
-            dice,
+            rng,
             nodes,
             names: Names::synced(tree),
             next_inode: highest + 1,
@@ -94,8 +94,8 @@ impl State {
     }
 
     /// Returns the disk after a crash.
-    pub(crate) fn crash(&self, way: Unsynced, mut dice: SimDice) -> State {
-        let tree = self.names.after_crash(way, &mut dice);
+    pub(crate) fn crash(&self, way: Unsynced, mut rng: SimRng) -> State {
+        let tree = self.names.after_crash(way, &mut rng);
         // Keep only files that the root reaches. A real fsck removes the others.
         let (mut kept, mut nodes) = (Tree::new(), BTreeMap::new());
         let mut todo = vec![ROOT];
@@ -104,7 +104,7 @@ impl State {
             for inode in names.values() {
                 match self.nodes.get(inode) {
                     Some(node) => {
-                        let bytes = node.content.after_crash(way, &mut dice);
+                        let bytes = node.content.after_crash(way, &mut rng);
                         let content = Content::synced(bytes);
                         nodes.insert(*inode, Node { content, linked: true, ..Node::default() });
                     }
@@ -113,7 +113,7 @@ impl State {
             }
             kept.insert(dir, names);
         }
-        State::booted(dice, kept, nodes)
+        State::booted(rng, kept, nodes)
     }
 
     /// Counts a mutating step. Returns `Ok(true)` if the power fails during this step. The step's

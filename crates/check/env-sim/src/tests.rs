@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mainstay_env::{Clock, Dice, Disk, File, FsStats, LockKind, OpenMode};
+use mainstay_env::{Clock, Disk, File, FsStats, LockKind, OpenMode, Rng};
 
-use crate::{FailingCall, SimClock, SimDice, SimDisk, StepKind, Unsynced};
+use crate::{FailingCall, SimClock, SimDisk, SimRng, StepKind, Unsynced};
 
 fn open(disk: &SimDisk, path: &str, mode: OpenMode) -> Box<dyn File> {
     disk.open(Path::new(path), mode).unwrap()
@@ -286,10 +286,10 @@ fn the_same_seed_gives_the_same_disk() {
     let run = |seed| {
         let disk = SimDisk::new(seed);
         let file = create(&disk, "/a");
-        let mut dice = SimDice::new(5);
+        let mut rng = SimRng::new(5);
         for _ in 0..50 {
-            let bytes = vec![dice.below(256) as u8; dice.below(2000) as usize];
-            file.write_at(dice.below(10_000), &bytes).unwrap();
+            let bytes = vec![rng.below(256) as u8; rng.below(2000) as usize];
+            file.write_at(rng.below(10_000), &bytes).unwrap();
         }
         (0..20).map(|_| disk.crash().contents("/a")).collect::<Vec<_>>()
     };

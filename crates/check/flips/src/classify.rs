@@ -10,8 +10,8 @@ use mainstay_apply::Machine;
 use mainstay_backend::bolt::ChecksumState;
 use mainstay_backup::{InitialMembers, Restore, restore};
 use mainstay_driver::{BootHooks, Options, boot};
-use mainstay_env::{Dice as _, Disk};
-use mainstay_env_sim::{SimDice, SimDisk};
+use mainstay_env::{Disk, Rng as _};
+use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_raft::Entry;
 use mainstay_types::Index;
 use mainstay_wal::{Replay, WalOptions};
@@ -89,8 +89,8 @@ impl Flip {
     /// Returns the flip with a number, optionally of a single `kind`.
     #[must_use]
     pub fn draw(made: &Fixture, seed: u64, number: u64, kind: Option<Kind>) -> Flip {
-        let mut dice = SimDice::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ number);
-        let drawn = Kind::DRAWN[dice.below(Kind::DRAWN.len() as u64) as usize];
+        let mut rng = SimRng::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ number);
+        let drawn = Kind::DRAWN[rng.below(Kind::DRAWN.len() as u64) as usize];
         let kind = kind.unwrap_or(drawn);
         let named = |what: &str| -> Vec<String> {
             made.disk.paths().into_iter().filter(|path| path.contains(what)).collect()
@@ -102,13 +102,13 @@ impl Flip {
             Kind::Sums => named("/mainstay/pages"),
             Kind::Snapshot | Kind::BareCopy => vec![FILE.to_owned()],
         };
-        let path = paths[dice.below(paths.len() as u64) as usize].clone();
+        let path = paths[rng.below(paths.len() as u64) as usize].clone();
         let len = match kind {
             Kind::Snapshot => made.snapshot.len(),
             Kind::BareCopy => made.snapshot.len() - TRAILER_BYTES,
             _ => made.disk.contents(&path).map_or(0, |bytes| bytes.len()),
         };
-        Flip { kind, at: dice.below(len as u64), bit: dice.below(8) as u8, path }
+        Flip { kind, at: rng.below(len as u64), bit: rng.below(8) as u8, path }
     }
 }
 

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use mainstay_apply::{Machine, Options, quota::Quota};
 use mainstay_backend::{ChecksumConfig, OpenOptions};
 use mainstay_driver::Bootstrap;
-use mainstay_env::{Dice as _, Disk};
-use mainstay_env_sim::{SimDice, SimDisk};
+use mainstay_env::{Disk, Rng as _};
+use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_membership::Member;
 use mainstay_proto::{Message as _, etcdserverpb as pb, membershippb};
 use mainstay_raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Snapshot};
@@ -80,14 +80,14 @@ fn founder() -> Member {
 
 /// Generator for the requests in the entries.
 struct EntryGenerator {
-    dice: SimDice,
+    rng: SimRng,
     revision: i64,
     id: u64,
 }
 
 impl EntryGenerator {
     fn key(&mut self) -> Bytes {
-        let n = self.dice.below(120);
+        let n = self.rng.below(120);
         Bytes::from(match n % 9 {
             0 => format!("/registry/{n:0>90}"),
             _ => format!("key-{n}"),
@@ -95,16 +95,16 @@ impl EntryGenerator {
     }
 
     fn value(&mut self) -> Bytes {
-        let len = match self.dice.below(40) {
-            0 => self.dice.below(30_000),
-            1..6 => self.dice.below(3_000),
-            _ => self.dice.below(200),
+        let len = match self.rng.below(40) {
+            0 => self.rng.below(30_000),
+            1..6 => self.rng.below(3_000),
+            _ => self.rng.below(200),
         };
-        Bytes::from((0..len).map(|_| self.dice.below(256) as u8).collect::<Vec<_>>())
+        Bytes::from((0..len).map(|_| self.rng.below(256) as u8).collect::<Vec<_>>())
     }
 
     fn put(&mut self) -> pb::PutRequest {
-        let lease = if self.dice.one_in(5) { 1 + self.dice.below(5) as i64 } else { 0 };
+        let lease = if self.rng.one_in(5) { 1 + self.rng.below(5) as i64 } else { 0 };
         pb::PutRequest { key: self.key(), value: self.value(), lease, ..Default::default() }
     }
 
@@ -153,7 +153,7 @@ impl EntryGenerator {
     }
 
     fn request(&mut self, index: u64, me: MemberId) -> Bytes {
-        match self.dice.below(100) {
+        match self.rng.below(100) {
             0..8 => {
                 let key = self.key();
                 self.normal(|r| {
@@ -161,9 +161,9 @@ impl EntryGenerator {
                 })
             }
             8..14 => {
-                let puts: Vec<pb::RequestOp> = (0..1 + self.dice.below(4))
+                let puts: Vec<pb::RequestOp> = (0..1 + self.rng.below(4))
                     .map(|n| {
-                        let key = Bytes::from(format!("txn-{n}-{}", self.dice.below(20)));
+                        let key = Bytes::from(format!("txn-{n}-{}", self.rng.below(20)));
                         let put = pb::PutRequest { key, ..self.put() };
                         let request = Some(pb::request_op::Request::RequestPut(put));
                         pb::RequestOp { request }
@@ -293,7 +293,7 @@ impl FixtureBuilder {
             (Metadata { member, cluster }, WalOptions { segment_bytes: SEGMENT_BYTES, sync: true });
         let wal = Wal::create_with(Arc::clone(&disk), &member_dir().join("wal"), metadata, options)
             .expect("a new log");
-        let author = EntryGenerator { dice: SimDice::new(!seed), revision: 1, id: 0 };
+        let author = EntryGenerator { rng: SimRng::new(!seed), revision: 1, id: 0 };
         FixtureBuilder {
             disk,
             machine,

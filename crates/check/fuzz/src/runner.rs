@@ -5,8 +5,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use mainstay_env::Dice as _;
-use mainstay_env_sim::SimDice;
+use mainstay_env::Rng as _;
+use mainstay_env_sim::SimRng;
 
 use crate::Target;
 use crate::mutate::mutate;
@@ -58,7 +58,7 @@ pub fn run(
     watch: &mut dyn FnMut(&[u8]),
 ) -> Result<Summary, Box<Failure>> {
     let started = Instant::now();
-    let mut dice = SimDice::new(seed);
+    let mut rng = SimRng::new(seed);
     let mut seen = BTreeSet::new();
     let mut kept = (target.seeds)();
     let mut summary = Summary { inputs: 0, kinds: 0, slowest: Duration::ZERO };
@@ -67,15 +67,15 @@ pub fn run(
         seen.insert(run_input(target, seed, &mut summary)?);
     }
     while !used(budget, summary.inputs, started) {
-        let mut input = pick(&kept, &mut dice).to_vec();
-        let other = pick(&kept, &mut dice);
-        mutate(&mut input, other, &mut dice);
+        let mut input = pick(&kept, &mut rng).to_vec();
+        let other = pick(&kept, &mut rng);
+        mutate(&mut input, other, &mut rng);
         watch(&input);
         if seen.insert(run_input(target, &input, &mut summary)?) {
             if kept.len() < KEPT_MAX {
                 kept.push(input);
             } else {
-                let at = dice.below(KEPT_MAX as u64) as usize;
+                let at = rng.below(KEPT_MAX as u64) as usize;
                 kept[at] = input;
             }
         }
@@ -91,10 +91,10 @@ fn used(budget: Budget, inputs: u64, started: Instant) -> bool {
     }
 }
 
-fn pick<'k>(kept: &'k [Vec<u8>], dice: &mut SimDice) -> &'k [u8] {
+fn pick<'k>(kept: &'k [Vec<u8>], rng: &mut SimRng) -> &'k [u8] {
     // Recently found inputs lead to new kinds more often.
-    let back = if dice.one_in(2) { kept.len().min(32) } else { kept.len() };
-    &kept[kept.len() - 1 - dice.below(back as u64) as usize]
+    let back = if rng.one_in(2) { kept.len().min(32) } else { kept.len() };
+    &kept[kept.len() - 1 - rng.below(back as u64) as usize]
 }
 
 /// Runs one input.

@@ -21,12 +21,13 @@ use std::rc::Rc;
 
 use mainstay_client::{Client, Options};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::SplitMix64;
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, LocalSet};
 
 use model::State;
 use observe::{Seen, read, watch};
-use writer::{Numbers, Writer};
+use writer::Writer;
 
 pub use verify::Figures;
 
@@ -38,7 +39,7 @@ const WRITERS_PER_CONNECTION: usize = 4;
 /// Writers with their state, over all runs of a member.
 pub struct Load {
     writers: Vec<Writer>,
-    numbers: Numbers,
+    numbers: SplitMix64,
     /// Revision up to which the history was checked.
     verified: i64,
     /// State of the writers at the start of the last run.
@@ -77,7 +78,7 @@ impl Load {
     pub fn new(seed: u64, writers: usize) -> Load {
         Load {
             writers: (0..writers).map(|n| Writer::new(n, seed)).collect(),
-            numbers: Numbers::new(!seed),
+            numbers: SplitMix64::new(!seed),
             verified: 1,
             initial_states: vec![State::default(); writers],
             compacted: 0,

@@ -8,7 +8,7 @@
 //! Snapshots of a damaged db are not sent, because their receivers could not detect the damage.
 
 use bytes::Bytes;
-use mainstay_env::Dice as _;
+use mainstay_env::Rng as _;
 use mainstay_membership::Change;
 use mainstay_mvcc::View;
 use mainstay_proto::etcdserverpb as pb;
@@ -79,7 +79,7 @@ impl World {
             return;
         }
         node.power_off(&mut self.ctx);
-        let at = self.ctx.dice.below(2) * PAGE + self.ctx.dice.below(META_BYTES);
+        let at = self.ctx.rng.below(2) * PAGE + self.ctx.rng.below(META_BYTES);
         self.flip_in_db(id, at);
         self.ctx.stats.count("fault: flipped bit of a meta page");
         self.boot_later(id, 5 * SECOND);
@@ -102,8 +102,8 @@ impl World {
         if places.is_empty() {
             return;
         }
-        let place = places[self.ctx.dice.below(places.len() as u64) as usize] as u64;
-        let at = place + self.ctx.dice.below(2);
+        let place = places[self.ctx.rng.below(places.len() as u64) as usize] as u64;
+        let at = place + self.ctx.rng.below(2);
         self.flip_in_db(id, at);
         self.ctx.stats.count("fault: flipped bit of a row");
         let node = self.nodes.get_mut(&id).expect("it was there");
@@ -112,7 +112,7 @@ impl World {
     }
 
     fn flip_in_db(&mut self, id: MemberId, at: u64) {
-        let bit = self.ctx.dice.below(8) as u8;
+        let bit = self.ctx.rng.below(8) as u8;
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let path = snap_dir().join("db").display().to_string();
         if node.disk.contents(&path).is_none_or(|db| db.len() as u64 <= at) {
@@ -220,7 +220,7 @@ impl World {
         let others: Vec<MemberId> =
             others.into_iter().filter(|other| self.running(*other).is_some()).collect();
         if known && !others.is_empty() {
-            let at = others[self.ctx.dice.below(others.len() as u64) as usize];
+            let at = others[self.ctx.rng.below(others.len() as u64) as usize];
             self.send_request(at, None, Operation::Change(Change::Remove(id)));
         }
     }

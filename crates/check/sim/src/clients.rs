@@ -1,7 +1,7 @@
 //! Simulated clients: they send random requests, and record the replies for the checkers.
 
 use bytes::Bytes;
-use mainstay_env::Dice as _;
+use mainstay_env::Rng as _;
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 use mainstay_types::MemberId;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -37,7 +37,7 @@ impl World {
         self.clients.registers = vec![Vec::new(); REGISTERS as usize];
         for client in 0..self.ctx.plan.clients {
             self.clients.connected_to.push(ids[client % ids.len()]);
-            let delay = 2 * SECOND + self.ctx.dice.below(self.ctx.plan.client_pause_max);
+            let delay = 2 * SECOND + self.ctx.rng.below(self.ctx.plan.client_pause_max);
             self.ctx.schedule.after(delay, Event::Client(client));
         }
     }
@@ -47,7 +47,7 @@ impl World {
         if self.faults_ended {
             return;
         }
-        if self.ctx.dice.one_in(6) {
+        if self.ctx.rng.one_in(6) {
             self.clients.connected_to[client] = self.any_node();
         }
         let what = self.draw_operation();
@@ -62,7 +62,7 @@ impl World {
             .filter(|(id, _)| !self.removed_members.contains(id))
             .map(|(id, _)| *id)
             .collect();
-        known[self.ctx.dice.below(known.len() as u64) as usize]
+        known[self.ctx.rng.below(known.len() as u64) as usize]
     }
 
     /// Sends a request.
@@ -94,7 +94,7 @@ impl World {
             },
         );
         let request = Request { op, operation: what, forwarded: false };
-        let delay = self.ctx.dice.below(2 * MS);
+        let delay = self.ctx.rng.below(2 * MS);
         self.ctx.at_node(delay, node, 0, NodeEvent::Request(Box::new(request)));
         self.ctx.schedule.after(REQUEST_TIMEOUT, Event::Timeout(op));
         op
@@ -179,10 +179,10 @@ impl World {
     }
 
     fn draw_operation(&mut self) -> Operation {
-        if self.ctx.dice.one_in(4) {
+        if self.ctx.rng.one_in(4) {
             return self.draw_register_operation();
         }
-        match self.ctx.dice.below(100) {
+        match self.ctx.rng.below(100) {
             0..28 => self.draw_put(false),
             28..36 => self.draw_put(true),
             36..46 => {
@@ -202,18 +202,18 @@ impl World {
     }
 
     fn key(&mut self) -> Bytes {
-        let n = self.ctx.dice.below(self.ctx.plan.keys);
+        let n = self.ctx.rng.below(self.ctx.plan.keys);
         Bytes::from(format!("k{n:02}"))
     }
 
     fn value(&mut self) -> Bytes {
-        let n = self.ctx.dice.below(1 << 20);
+        let n = self.ctx.rng.below(1 << 20);
         Bytes::from(format!("v{n}"))
     }
 
     fn put_request(&mut self, leased: bool) -> pb::PutRequest {
         let lease = if leased { self.lease() } else { 0 };
-        let prev_kv = self.ctx.dice.one_in(3);
+        let prev_kv = self.ctx.rng.one_in(3);
         pb::PutRequest {
             key: self.key(),
             value: self.value(),
@@ -226,7 +226,7 @@ impl World {
     fn lease(&mut self) -> i64 {
         match self.clients.leases.len() {
             0 => 0,
-            n => self.clients.leases[n - 1 - self.ctx.dice.below(n.min(4) as u64) as usize],
+            n => self.clients.leases[n - 1 - self.ctx.rng.below(n.min(4) as u64) as usize],
         }
     }
 
@@ -237,36 +237,35 @@ impl World {
 
     fn draw_delete(&mut self) -> pb::DeleteRangeRequest {
         let key = self.key();
-        let many = self.ctx.dice.one_in(4);
+        let many = self.ctx.rng.one_in(4);
         let range_end = if many { Bytes::from_static(b"k10") } else { Bytes::new() };
-        pb::DeleteRangeRequest { key, range_end, prev_kv: self.ctx.dice.one_in(2) }
+        pb::DeleteRangeRequest { key, range_end, prev_kv: self.ctx.rng.one_in(2) }
     }
 
     fn draw_range(&mut self) -> pb::RangeRequest {
         let newest = self.ctx.checkers.acked;
-        let (key, range_end) = match self.ctx.dice.below(3) {
+        let (key, range_end) = match self.ctx.rng.below(3) {
             0 => (self.key(), Bytes::new()),
             1 => (self.key(), Bytes::from_static(b"\0")),
             _ => (Bytes::from_static(b"k"), Bytes::from_static(b"l")),
         };
-        let limit = if self.ctx.dice.one_in(4) { 2 } else { 0 };
-        let past = self.ctx.dice.one_in(8) && newest > 2;
-        let revision =
-            if past { newest - self.ctx.dice.below(newest as u64 / 2) as i64 } else { 0 };
+        let limit = if self.ctx.rng.one_in(4) { 2 } else { 0 };
+        let past = self.ctx.rng.one_in(8) && newest > 2;
+        let revision = if past { newest - self.ctx.rng.below(newest as u64 / 2) as i64 } else { 0 };
         pb::RangeRequest { key, range_end, limit, revision, ..Default::default() }
     }
 
     fn draw_txn(&mut self) -> Operation {
         let key = self.key();
         let newest = self.ctx.checkers.acked;
-        let (target, union) = match self.ctx.dice.below(3) {
-            0 => (CompareTarget::Version, TargetUnion::Version(self.ctx.dice.below(3) as i64)),
+        let (target, union) = match self.ctx.rng.below(3) {
+            0 => (CompareTarget::Version, TargetUnion::Version(self.ctx.rng.below(3) as i64)),
             1 => (CompareTarget::Mod, TargetUnion::ModRevision(newest - 5)),
             _ => (CompareTarget::Create, TargetUnion::CreateRevision(0)),
         };
         let results = [CompareResult::Equal, CompareResult::Greater, CompareResult::NotEqual];
         let compare = pb::Compare {
-            result: results[self.ctx.dice.below(3) as usize] as i32,
+            result: results[self.ctx.rng.below(3) as usize] as i32,
             target: target as i32,
             key,
             target_union: Some(union),
@@ -280,21 +279,21 @@ impl World {
 
     /// A transaction may change each key only once.
     fn draw_branch(&mut self) -> Vec<pb::RequestOp> {
-        let first = self.ctx.dice.below(self.ctx.plan.keys);
+        let first = self.ctx.rng.below(self.ctx.plan.keys);
         let mut actions = Vec::new();
-        for n in 0..self.ctx.dice.below(3) {
+        for n in 0..self.ctx.rng.below(3) {
             let key = Bytes::from(format!("k{:02}", (first + n) % self.ctx.plan.keys));
             if actions.len() as u64 >= self.ctx.plan.keys {
                 break;
             }
-            actions.push(match self.ctx.dice.below(3) {
+            actions.push(match self.ctx.rng.below(3) {
                 0 => {
                     Action::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
                 }
                 _ => Action::RequestPut(pb::PutRequest { key, ..self.put_request(n == 1) }),
             });
         }
-        if self.ctx.dice.one_in(2) {
+        if self.ctx.rng.one_in(2) {
             actions.push(Action::RequestRange(pb::RangeRequest {
                 key: self.key(),
                 ..Default::default()
@@ -305,14 +304,14 @@ impl World {
 
     fn draw_compaction(&mut self) -> Operation {
         let newest = self.ctx.checkers.acked.max(2);
-        let revision = newest - self.ctx.dice.below(newest as u64 / 3 + 1) as i64;
+        let revision = newest - self.ctx.rng.below(newest as u64 / 3 + 1) as i64;
         let compaction = Some(pb::CompactionRequest { revision, physical: false });
         propose(pb::InternalRaftRequest { compaction, ..Default::default() })
     }
 
     fn draw_grant(&mut self) -> Operation {
         self.clients.next_lease += 1;
-        let ttl = 2 + self.ctx.dice.below(30) as i64;
+        let ttl = 2 + self.ctx.rng.below(30) as i64;
         let lease_grant = Some(pb::LeaseGrantRequest { id: self.clients.next_lease, ttl });
         propose(pb::InternalRaftRequest { lease_grant, ..Default::default() })
     }
@@ -320,7 +319,7 @@ impl World {
     fn draw_lease_operation(&mut self) -> Operation {
         match self.lease() {
             0 => self.draw_grant(),
-            id if self.ctx.dice.one_in(10) => {
+            id if self.ctx.rng.one_in(10) => {
                 let lease_revoke = Some(pb::LeaseRevokeRequest { id });
                 propose(pb::InternalRaftRequest { lease_revoke, ..Default::default() })
             }
@@ -329,8 +328,8 @@ impl World {
     }
 
     fn draw_register_operation(&mut self) -> Operation {
-        let key = Bytes::from(format!("r{}", self.ctx.dice.below(REGISTERS)));
-        match self.ctx.dice.below(8) {
+        let key = Bytes::from(format!("r{}", self.ctx.rng.below(REGISTERS)));
+        match self.ctx.rng.below(8) {
             0..3 => propose(pb::InternalRaftRequest {
                 // `ask` replaces the value by the id of the operation.
                 put: Some(pb::PutRequest { key, value: self.next_value(), ..Default::default() }),

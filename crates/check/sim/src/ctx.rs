@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use mainstay_driver::TermReport;
-use mainstay_env::Dice as _;
-use mainstay_env_sim::SimDice;
+use mainstay_env::Rng as _;
+use mainstay_env_sim::SimRng;
 use mainstay_membership::Member;
 use mainstay_types::MemberId;
 
@@ -20,7 +20,7 @@ use crate::stats::Stats;
 /// Shared state of a run.
 pub(crate) struct Ctx {
     pub(crate) schedule: Schedule,
-    pub(crate) dice: SimDice,
+    pub(crate) rng: SimRng,
     pub(crate) plan: Plan,
     pub(crate) bug: Option<Bug>,
     pub(crate) net: Net,
@@ -42,10 +42,10 @@ pub(crate) struct Ctx {
 }
 
 impl Ctx {
-    pub(crate) fn new(dice: SimDice, plan: Plan, bug: Option<Bug>, trace: bool) -> Ctx {
+    pub(crate) fn new(rng: SimRng, plan: Plan, bug: Option<Bug>, trace: bool) -> Ctx {
         Ctx {
             schedule: Schedule::default(),
-            dice,
+            rng,
             plan,
             bug,
             net: Net::default(),
@@ -77,7 +77,7 @@ impl Ctx {
 
     /// Returns a random time between half of `time` and `time`.
     pub(crate) fn jittered(&mut self, time: Time) -> Time {
-        time / 2 + self.dice.below(time / 2 + 1)
+        time / 2 + self.rng.below(time / 2 + 1)
     }
 
     pub(crate) fn at_node(&mut self, delay: Time, id: MemberId, life: u32, what: NodeEvent) {
@@ -86,18 +86,18 @@ impl Ctx {
 
     /// Kills this node with a probability of one in `one_in`, at once or very soon.
     pub(crate) fn maybe_kill(&mut self, one_in: u64, id: MemberId, story: &'static str) {
-        if self.faults && self.dice.one_in(one_in) {
+        if self.faults && self.rng.one_in(one_in) {
             self.stats.count(story);
-            let power = self.dice.one_in(2);
-            let longest = [2, 20, 200][self.dice.below(3) as usize] * MS;
-            let delay = self.dice.below(longest);
+            let power = self.rng.one_in(2);
+            let longest = [2, 20, 200][self.rng.below(3) as usize] * MS;
+            let delay = self.rng.below(longest);
             self.schedule.after(delay, Event::Kill { id, power });
         }
     }
 
     /// Sends a reply to a client.
     pub(crate) fn reply(&mut self, op: OpId, from: MemberId, reply: Reply) {
-        let delay = self.dice.below(2 * MS);
+        let delay = self.rng.below(2 * MS);
         self.schedule.after(delay, Event::Answer { op, from, reply: Box::new(reply) });
     }
 

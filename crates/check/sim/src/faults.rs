@@ -1,6 +1,6 @@
 //! Fault injection: kills, power failures, pauses, network and disk faults, and their repair.
 
-use mainstay_env::Dice as _;
+use mainstay_env::Rng as _;
 use mainstay_env_sim::FailingCall;
 use mainstay_types::MemberId;
 
@@ -32,7 +32,7 @@ impl World {
             return;
         }
         let victim = self.draw_victim();
-        match self.ctx.dice.below(24) {
+        match self.ctx.rng.below(24) {
             0 | 1 => self.kill(victim, false),
             2 | 3 => self.kill(victim, true),
             4 | 5 => self.cut_power_soon(victim),
@@ -58,15 +58,15 @@ impl World {
     /// Returns the leader in half of the cases, else any node.
     fn draw_victim(&mut self) -> MemberId {
         match self.leader() {
-            Some(leader) if self.ctx.dice.one_in(2) => leader,
+            Some(leader) if self.ctx.rng.one_in(2) => leader,
             _ => self.any_node(),
         }
     }
 
     /// Starts the member again after a random delay, which is short in half of the cases.
     pub(crate) fn boot_later(&mut self, id: MemberId, longest: u64) {
-        let longest = if self.ctx.dice.one_in(2) { SECOND / 2 } else { longest };
-        let delay = 20 * MS + self.ctx.dice.below(longest);
+        let longest = if self.ctx.rng.one_in(2) { SECOND / 2 } else { longest };
+        let delay = 20 * MS + self.ctx.rng.below(longest);
         self.ctx.schedule.after(delay, Event::Boot(id));
     }
 
@@ -96,19 +96,19 @@ impl World {
     fn cut_power_soon(&mut self, id: MemberId) {
         let Some(node) = self.nodes.get(&id).filter(|node| node.running.is_some()) else { return };
         self.ctx.stats.count("fault: power cut at a step");
-        node.disk.cut_at(node.disk.steps() + 1 + self.ctx.dice.below(60));
+        node.disk.cut_at(node.disk.steps() + 1 + self.ctx.rng.below(60));
     }
 
     fn pause(&mut self, id: MemberId) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
         self.ctx.stats.count("fault: paused");
         node.faults.paused = true;
-        if self.ctx.dice.one_in(3) {
+        if self.ctx.rng.one_in(3) {
             // The whole machine is suspended, and its monotonic clock stops.
             node.faults.asleep_since = Some(self.ctx.schedule.now());
         }
-        let longest = [3, 15, 60][self.ctx.dice.below(3) as usize] * SECOND;
-        let delay = SECOND + self.ctx.dice.below(longest);
+        let longest = [3, 15, 60][self.ctx.rng.below(3) as usize] * SECOND;
+        let delay = SECOND + self.ctx.rng.below(longest);
         self.ctx.log(|| format!("{id} is paused for {} ms", delay / MS));
         self.ctx.schedule.after(delay, Event::Resume(id));
         self.ctx.schedule.after(delay - 20 * MS, Event::AskPaused(id));
@@ -154,10 +154,10 @@ impl World {
                 self.figure8_new_leader(id);
                 continue;
             }
-            if self.ctx.dice.one_in(2) {
+            if self.ctx.rng.one_in(2) {
                 self.request_read(id);
             }
-            if self.ctx.dice.one_in(self.ctx.plan.new_leader_fault_one_in) {
+            if self.ctx.rng.one_in(self.ctx.plan.new_leader_fault_one_in) {
                 self.isolate(id, 8 * SECOND);
             }
             self.ctx.maybe_kill(
@@ -182,7 +182,7 @@ impl World {
     }
 
     fn heal_later(&mut self, longest: u64) {
-        let delay = SECOND / 4 + self.ctx.dice.below(longest);
+        let delay = SECOND / 4 + self.ctx.rng.below(longest);
         self.ctx.schedule.after(delay, Event::Repair(Repair::Net));
     }
 
@@ -198,7 +198,7 @@ impl World {
 
     fn block_incoming(&mut self, id: MemberId) {
         self.ctx.stats.count("fault: one-way partition");
-        let deaf = self.ctx.dice.one_in(2);
+        let deaf = self.ctx.rng.one_in(2);
         self.ctx.log(|| format!("{id} is {}", if deaf { "deaf" } else { "mute" }));
         for other in self.other_nodes(id) {
             if deaf {
@@ -212,7 +212,7 @@ impl World {
 
     fn split(&mut self) {
         self.ctx.stats.count("fault: split");
-        let sides = self.ctx.dice.below(u64::MAX);
+        let sides = self.ctx.rng.below(u64::MAX);
         let ids: Vec<MemberId> = self.nodes.keys().copied().collect();
         for (n, from) in ids.iter().enumerate() {
             for (m, to) in ids.iter().enumerate() {
@@ -237,8 +237,8 @@ impl World {
     fn slow_disk(&mut self, id: MemberId) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         self.ctx.stats.count("fault: slow disk");
-        node.faults.slow_disk = 20 + self.ctx.dice.below(200);
-        let delay = SECOND + self.ctx.dice.below(30 * SECOND);
+        node.faults.slow_disk = 20 + self.ctx.rng.below(200);
+        let delay = SECOND + self.ctx.rng.below(30 * SECOND);
         self.ctx.schedule.after(delay, Event::Repair(Repair::Disk(id)));
     }
 
@@ -248,7 +248,7 @@ impl World {
         };
         self.ctx.stats.count("fault: sync fails");
         node.faults.sync_fails = true;
-        node.disk.fail(FailingCall::Sync, 1 + self.ctx.dice.below(5));
+        node.disk.fail(FailingCall::Sync, 1 + self.ctx.rng.below(5));
     }
 
     fn fill_disk(&mut self, id: MemberId) {
@@ -259,10 +259,10 @@ impl World {
         self.ctx.log(|| format!("{id}: disk full"));
         node.faults.full = true;
         // The disk is completely full, or has a little space that other programs take.
-        let left = if self.ctx.dice.one_in(2) { self.ctx.dice.below(64 << 10) } else { 0 };
+        let left = if self.ctx.rng.one_in(2) { self.ctx.rng.below(64 << 10) } else { 0 };
         let used = if left > 0 { node.disk.used() } else { 1 };
         node.disk.set_capacity(Some(used + left));
-        let delay = SECOND + self.ctx.dice.below(30 * SECOND);
+        let delay = SECOND + self.ctx.rng.below(30 * SECOND);
         self.ctx.schedule.after(delay, Event::Repair(Repair::DiskSpace(id)));
     }
 
@@ -274,12 +274,12 @@ impl World {
         let guarded = |path: &String| path.ends_with(".wal") || path.ends_with(".snap");
         let files: Vec<String> = node.disk.paths().into_iter().filter(guarded).collect();
         if !files.is_empty() {
-            let path = files[self.ctx.dice.below(files.len() as u64) as usize].clone();
+            let path = files[self.ctx.rng.below(files.len() as u64) as usize].clone();
             let bytes = node.disk.contents(&path).unwrap_or_default();
             let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1);
             if used > 0 {
                 self.ctx.stats.count("fault: flipped bit");
-                let (at, bit) = (self.ctx.dice.below(used), self.ctx.dice.below(8) as u8);
+                let (at, bit) = (self.ctx.rng.below(used), self.ctx.rng.below(8) as u8);
                 self.ctx.log(|| format!("{id}: bit {bit} of {path} at {at} of {used} flips"));
                 node.disk.flip(&path, at, bit);
                 node.faults.flipped = Some((path, at, bit));
@@ -292,15 +292,15 @@ impl World {
     fn shift_clocks(&mut self, id: MemberId) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let now = self.ctx.schedule.now();
-        if self.ctx.dice.one_in(2) {
+        if self.ctx.rng.one_in(2) {
             self.ctx.stats.count("fault: clock goes at another rate");
-            let rate = self.ctx.dice.below(2 * RATE_ERROR_MAX + 1);
+            let rate = self.ctx.rng.below(2 * RATE_ERROR_MAX + 1);
             return node.set_clocks(node.clocks().with_rate(now, rate));
         }
         self.ctx.stats.count("fault: time of day jumps");
-        let longest = [2, 60, 86_400][self.ctx.dice.below(3) as usize] * SECOND;
-        let by = self.ctx.dice.below(longest) as i64;
-        let by = if self.ctx.dice.one_in(2) { by } else { -by };
+        let longest = [2, 60, 86_400][self.ctx.rng.below(3) as usize] * SECOND;
+        let by = self.ctx.rng.below(longest) as i64;
+        let by = if self.ctx.rng.one_in(2) { by } else { -by };
         self.ctx.log(|| format!("the time of day of {id} jumps by {} ms", by / MS as i64));
         node.set_clocks(node.clocks().jumped(by));
     }

@@ -5,7 +5,7 @@
 //! such an entry loses it in this scenario. Only the network is manipulated. The scenario ends
 //! after its last phase, or when another fault prevents it.
 
-use mainstay_env::Dice as _;
+use mainstay_env::Rng as _;
 use mainstay_raft::Role;
 use mainstay_types::MemberId;
 
@@ -99,7 +99,7 @@ impl World {
             }
             Phase::Deposed(second) if id == first => {
                 let spread = self.ctx.plan.delay * 8 + self.ctx.plan.sync * 8;
-                let patience = 100 * MS + spread + self.ctx.dice.below(SECOND);
+                let patience = 100 * MS + spread + self.ctx.rng.below(SECOND);
                 self.next_phase(first, Phase::Returned(second), patience);
                 self.ctx.stats.count("figure 8: the first leader is back");
             }

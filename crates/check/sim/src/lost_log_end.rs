@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use mainstay_driver::{
     DbCopy, FetchError, NoPeers, PeerCall, PendingAnswer, TermQuery, TermReport, Transport,
 };
-use mainstay_env::Dice as _;
+use mainstay_env::Rng as _;
 use mainstay_membership::Membership;
 use mainstay_raft::{Message, Role};
 use mainstay_types::MemberId;
@@ -40,7 +40,7 @@ impl World {
 
     pub(crate) fn loses_log(&mut self) -> bool {
         let often = self.ctx.has(Bug::PromisesForgotten);
-        self.ctx.dice.one_in(if often { OFTEN } else { LOG_DAMAGE_ONE_IN })
+        self.ctx.rng.one_in(if often { OFTEN } else { LOG_DAMAGE_ONE_IN })
     }
 
     /// Overwrites the last bytes of a member's log while it is down.
@@ -58,12 +58,12 @@ impl World {
         let newest = segments.pop().expect("a member that ran has a log");
         let was = node.disk.contents(&newest).unwrap_or_default();
         let end = was.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1);
-        let (mut bytes, dice) = (was.clone(), &mut self.ctx.dice);
-        let len = 8 + dice.below(GARBAGE_BYTES_MAX - 7);
+        let (mut bytes, rng) = (was.clone(), &mut self.ctx.rng);
+        let len = 8 + rng.below(GARBAGE_BYTES_MAX - 7);
         let from = end.saturating_sub(len).max(HEAD_BYTES);
         for byte in bytes.iter_mut().take(end as usize).skip(from as usize) {
             // Write no zeros: a power failure leaves zeros where a write was not synced.
-            *byte = (*byte ^ (1 + dice.below(255) as u8)).max(1);
+            *byte = (*byte ^ (1 + rng.below(255) as u8)).max(1);
         }
         node.disk.install(&newest, &bytes);
         if mainstay_wal::valid_snapshots(&node.disk, "/m/member/wal".as_ref()).is_ok() {

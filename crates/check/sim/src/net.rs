@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mainstay_env::Dice;
-use mainstay_env_sim::SimDice;
+use mainstay_env::Rng;
+use mainstay_env_sim::SimRng;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::MemberId;
 
@@ -57,35 +57,35 @@ impl Net {
         self.cut.contains(&(from, to))
     }
 
-    pub(crate) fn deliver(&self, plan: &Plan, dice: &mut SimDice, message: &Message) -> Delivery {
+    pub(crate) fn deliver(&self, plan: &Plan, rng: &mut SimRng, message: &Message) -> Delivery {
         if !self.cut.is_empty() && self.cut.contains(&(message.from, message.to)) {
             return Delivery::Lost;
         }
-        let roll = dice.below(1000);
+        let roll = rng.below(1000);
         if !self.is_reliable && roll < plan.loss {
             return Delivery::Lost;
         }
-        let delay = self.delay(plan, dice, message);
+        let delay = self.delay(plan, rng, message);
         // TCP never duplicates data. A member may send messages again, which is harmless except for
         // proposals and snapshots.
         let doubles = !self.is_reliable
             && !matches!(message.kind, MessageKind::Prop | MessageKind::Snap)
-            && dice.below(1000) < plan.duplicates;
-        let second = doubles.then(|| delay + dice.below(2 * SECOND));
+            && rng.below(1000) < plan.duplicates;
+        let second = doubles.then(|| delay + rng.below(2 * SECOND));
         Delivery::Arrives(delay, second)
     }
 
-    fn delay(&self, plan: &Plan, dice: &mut SimDice, message: &Message) -> Time {
-        let usual = MS / 10 + dice.below(plan.delay);
+    fn delay(&self, plan: &Plan, rng: &mut SimRng, message: &Message) -> Time {
+        let usual = MS / 10 + rng.below(plan.delay);
         if message.kind == MessageKind::Snap {
             let longest = if self.is_reliable { SECOND } else { 10 * SECOND };
-            return usual + dice.below(longest);
+            return usual + rng.below(longest);
         }
         if self.is_reliable {
             return usual;
         }
-        let straggles = dice.below(1000) < plan.stragglers;
+        let straggles = rng.below(1000) < plan.stragglers;
         let slow = self.slow.contains(&(message.from, message.to));
-        if slow || straggles { usual + dice.below(3 * SECOND) } else { usual }
+        if slow || straggles { usual + rng.below(3 * SECOND) } else { usual }
     }
 }

@@ -1,7 +1,7 @@
 //! Simulated operator, who adds, promotes and removes members.
 
 use mainstay_driver::Bootstrap;
-use mainstay_env::Dice as _;
+use mainstay_env::Rng as _;
 use mainstay_membership::{Change, Member, Membership};
 use mainstay_types::MemberId;
 
@@ -50,11 +50,11 @@ impl World {
         if voters.is_empty() {
             return None;
         }
-        let dice = &mut self.ctx.dice;
-        if dice.one_in(8) {
+        let rng = &mut self.ctx.rng;
+        if rng.one_in(8) {
             // An invalid change, which must be refused when it is applied.
-            let at = dice.below(voters.len() as u64) as usize;
-            return Some(match dice.below(3) {
+            let at = rng.below(voters.len() as u64) as usize;
+            return Some(match rng.below(3) {
                 0 => Change::Promote(voters[at]),
                 1 => Change::Remove(MemberId(FIRST_JOINER - 1)),
                 _ => {
@@ -63,20 +63,20 @@ impl World {
             });
         }
         if let Some(learner) = learners.first()
-            && !dice.one_in(3)
+            && !rng.one_in(3)
         {
-            if dice.one_in(4) {
+            if rng.one_in(4) {
                 return Some(Change::Remove(*learner));
             }
             return self.is_ready(*learner).then_some(Change::Promote(*learner));
         }
         let few = voters.len() + learners.len() < MEMBERS_MAX;
-        if voters.len() >= 4 && dice.one_in(2) {
+        if voters.len() >= 4 && rng.one_in(2) {
             // A quorum of the remaining members has the change before the removed one stops.
-            let at = dice.below(voters.len() as u64) as usize;
+            let at = rng.below(voters.len() as u64) as usize;
             return Some(Change::Remove(voters[at]));
         }
-        let is_learner = !dice.one_in(3);
+        let is_learner = !rng.one_in(3);
         let id = self.next_joiner();
         few.then(|| Change::Add(Member { is_learner, ..member(id) }))
     }
@@ -109,7 +109,7 @@ impl World {
             let node = Node::new(id, founding, &mut self.ctx);
             self.nodes.insert(id, node);
             self.ctx.stats.count("members joined");
-            let delay = MS + self.ctx.dice.below(10 * SECOND);
+            let delay = MS + self.ctx.rng.below(10 * SECOND);
             self.ctx.schedule.after(delay, Event::Boot(id));
         }
     }

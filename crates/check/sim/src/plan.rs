@@ -1,7 +1,7 @@
 //! Parameters of a run, drawn from its seed, so that runs differ as much as possible.
 
-use mainstay_env::Dice;
-use mainstay_env_sim::SimDice;
+use mainstay_env::Rng;
+use mainstay_env_sim::SimRng;
 
 /// Simulated time in microseconds since the start of the run.
 pub(crate) type Time = u64;
@@ -58,35 +58,35 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    pub(crate) fn draw(dice: &mut SimDice, minutes: u64) -> Plan {
-        let tick = [100 * MS, 100 * MS, 250 * MS][dice.below(3) as usize];
-        let calm = dice.one_in(3);
-        let loss = if calm { 0 } else { [2, 10, 50, 150][dice.below(4) as usize] };
+    pub(crate) fn draw(rng: &mut SimRng, minutes: u64) -> Plan {
+        let tick = [100 * MS, 100 * MS, 250 * MS][rng.below(3) as usize];
+        let calm = rng.one_in(3);
+        let loss = if calm { 0 } else { [2, 10, 50, 150][rng.below(4) as usize] };
         Plan {
-            founders: [3, 3, 3, 5][dice.below(4) as usize],
+            founders: [3, 3, 3, 5][rng.below(4) as usize],
             tick,
-            election_ticks: [4, 10, 10][dice.below(3) as usize],
+            election_ticks: [4, 10, 10][rng.below(3) as usize],
             loss,
-            duplicates: if calm { 0 } else { dice.below(30) },
-            stragglers: if calm { 2 } else { dice.below(60) },
-            delay: [2 * MS, 5 * MS, 30 * MS][dice.below(3) as usize],
-            sync: [MS, 4 * MS, 20 * MS][dice.below(3) as usize],
-            apply: [MS / 2, MS, 20 * MS][dice.below(3) as usize],
-            commit: [100 * MS, SECOND, 5 * SECOND][dice.below(3) as usize],
-            snapshot_count: [10, 30, 100][dice.below(3) as usize],
-            catchup_entries: [1, 10, 60][dice.below(3) as usize],
-            segment_bytes: [4096, 16_384, 65_536][dice.below(3) as usize],
-            max_snapshots: 1 + dice.below(4) as usize,
-            max_wals: 1 + dice.below(4) as usize,
-            pre_vote: !dice.one_in(5),
-            clients: 3 + dice.below(4) as usize,
-            client_pause_max: [2, 4][dice.below(2) as usize] * SECOND,
-            keys: [2, 6, 20][dice.below(3) as usize],
-            watchers: 1 + dice.below(3) as usize,
-            fault_every: [8, 15, 30][dice.below(3) as usize] * SECOND,
-            new_leader_fault_one_in: [20, 8, 2][dice.below(3) as usize],
-            message_bytes: [1 << 20, 1 << 20, 16][dice.below(3) as usize],
-            membership: dice.one_in(2),
+            duplicates: if calm { 0 } else { rng.below(30) },
+            stragglers: if calm { 2 } else { rng.below(60) },
+            delay: [2 * MS, 5 * MS, 30 * MS][rng.below(3) as usize],
+            sync: [MS, 4 * MS, 20 * MS][rng.below(3) as usize],
+            apply: [MS / 2, MS, 20 * MS][rng.below(3) as usize],
+            commit: [100 * MS, SECOND, 5 * SECOND][rng.below(3) as usize],
+            snapshot_count: [10, 30, 100][rng.below(3) as usize],
+            catchup_entries: [1, 10, 60][rng.below(3) as usize],
+            segment_bytes: [4096, 16_384, 65_536][rng.below(3) as usize],
+            max_snapshots: 1 + rng.below(4) as usize,
+            max_wals: 1 + rng.below(4) as usize,
+            pre_vote: !rng.one_in(5),
+            clients: 3 + rng.below(4) as usize,
+            client_pause_max: [2, 4][rng.below(2) as usize] * SECOND,
+            keys: [2, 6, 20][rng.below(3) as usize],
+            watchers: 1 + rng.below(3) as usize,
+            fault_every: [8, 15, 30][rng.below(3) as usize] * SECOND,
+            new_leader_fault_one_in: [20, 8, 2][rng.below(3) as usize],
+            message_bytes: [1 << 20, 1 << 20, 16][rng.below(3) as usize],
+            membership: rng.one_in(2),
             end: minutes * 60 * SECOND,
         }
     }

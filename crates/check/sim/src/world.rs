@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_driver::Bootstrap;
-use mainstay_env::Dice as _;
-use mainstay_env_sim::SimDice;
+use mainstay_env::Rng as _;
+use mainstay_env_sim::SimRng;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{ClusterId, KeyRange, MemberId};
 use mainstay_watch::{Create, Filters, StreamId};
@@ -57,9 +57,9 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(seed: u64, minutes: u64, bug: Option<Bug>, trace: bool) -> World {
-        let mut dice = SimDice::new(seed);
-        let plan = Plan::draw(&mut dice, minutes);
-        let mut ctx = Ctx::new(dice, plan, bug, trace);
+        let mut rng = SimRng::new(seed);
+        let plan = Plan::draw(&mut rng, minutes);
+        let mut ctx = Ctx::new(rng, plan, bug, trace);
         ctx.log(|| format!("{:?}", ctx.plan));
         let election = ctx.plan.tick * u64::from(ctx.plan.election_ticks);
         ctx.checkers.kv.lease_ttl_min = (election * 3 / 2).div_ceil(SECOND) as i64;
@@ -73,7 +73,7 @@ impl World {
                 &mut ctx,
             );
             nodes.insert(member.id, node);
-            let delay = ctx.dice.below(SECOND);
+            let delay = ctx.rng.below(SECOND);
             ctx.schedule.after(delay, Event::Boot(member.id));
         }
         World {
@@ -98,7 +98,7 @@ impl World {
     pub(crate) fn run(mut self) -> Stats {
         self.start_clients();
         self.start_watchers();
-        let first_fault = 5 * SECOND + self.ctx.dice.below(self.ctx.plan.fault_every);
+        let first_fault = 5 * SECOND + self.ctx.rng.below(self.ctx.plan.fault_every);
         self.ctx.schedule.after(first_fault, Event::Fault);
         if self.ctx.plan.membership {
             let first = self.ctx.jittered(20 * SECOND);
@@ -195,7 +195,7 @@ impl World {
         if members.is_empty() {
             return;
         }
-        let at = members[self.ctx.dice.below(members.len() as u64) as usize];
+        let at = members[self.ctx.rng.below(members.len() as u64) as usize];
         let put = pb::PutRequest { key: "probe".into(), ..Default::default() };
         let what = propose(pb::InternalRaftRequest { put: Some(put), ..Default::default() });
         self.probe = Some(self.send_request(at, None, what));
@@ -302,7 +302,7 @@ impl World {
                 1 => KeyRange::from_wire("k00".into(), "k04".into()),
                 _ => KeyRange::single("k01".into()),
             };
-            let prev_kv = self.ctx.dice.one_in(2);
+            let prev_kv = self.ctx.rng.one_in(2);
             let judge = WatchChecker { range, prev_kv, next: 0, events: 0 };
             self.watchers.push(Watcher { checker: judge, at: None });
             self.ctx.schedule.after(2 * SECOND, Event::Watcher(n));
@@ -311,7 +311,7 @@ impl World {
 
     fn run_watcher(&mut self, n: usize) {
         let longest = if self.faults_ended { SECOND / 2 } else { 2 * SECOND };
-        let delay = 20 * MS + self.ctx.dice.below(longest);
+        let delay = 20 * MS + self.ctx.rng.below(longest);
         self.ctx.schedule.after(delay, Event::Watcher(n));
         let watcher = &mut self.watchers[n];
         let Some((id, number, stream)) = watcher.at else { return self.watch_somewhere(n) };
@@ -326,7 +326,7 @@ impl World {
         };
         if paused {
             // Some clients give up on a paused member.
-            if self.ctx.dice.one_in(10) {
+            if self.ctx.rng.one_in(10) {
                 watcher.at = None;
             }
             return;
@@ -341,7 +341,7 @@ impl World {
                 return;
             }
         }
-        match self.ctx.dice.below(40) {
+        match self.ctx.rng.below(40) {
             0 | 1 => life.watch_progress(&mut self.ctx, stream),
             2 => {
                 life.watch_close(stream);

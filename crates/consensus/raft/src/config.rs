@@ -1,5 +1,6 @@
 //! Settings of a raft member, and the errors of a start.
 
+use mainstay_types::SplitMix64;
 use mainstay_types::{Index, MemberId, Term};
 
 /// The settings of one member. Ticks are the caller's unit of time.
@@ -132,33 +133,13 @@ impl Config {
     /// With pre-vote, two elections at the same time cost no term. Therefore half the spread of the
     /// raft paper (9.3) is enough, and clients wait less for a new leader. A quarter is enough if
     /// failed elections are retried within ticks.
-    pub(crate) fn draw_election_timeout(&self, dice: &mut Dice) -> u32 {
+    pub(crate) fn draw_election_timeout(&self, rng: &mut SplitMix64) -> u32 {
+        let mut below = |bound: u32| rng.below(u64::from(bound)) as u32;
         let timeout = self.election_tick;
         if self.pre_vote {
-            timeout
-                + 1
-                + dice.below(timeout.div_ceil(if self.retry_elections_early { 4 } else { 2 }))
+            timeout + 1 + below(timeout.div_ceil(if self.retry_elections_early { 4 } else { 2 }))
         } else {
-            timeout + dice.below(timeout)
+            timeout + below(timeout)
         }
-    }
-}
-
-/// Random numbers for election timeouts (splitmix64).
-#[derive(Debug)]
-pub(crate) struct Dice(u64);
-
-impl Dice {
-    pub(crate) fn new(seed: u64) -> Dice {
-        Dice(seed)
-    }
-
-    /// Returns a number below `bound`, which must not be 0.
-    pub(crate) fn below(&mut self, bound: u32) -> u32 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ (mixed >> 31)) % u64::from(bound)) as u32
     }
 }

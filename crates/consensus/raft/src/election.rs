@@ -408,7 +408,7 @@ impl Raft {
         self.leader = MemberId::NONE;
         self.election_elapsed = 0;
         self.heartbeat_elapsed = 0;
-        self.election_timeout = self.config.draw_election_timeout(&mut self.dice);
+        self.election_timeout = self.config.draw_election_timeout(&mut self.rng);
         self.early_campaign_in = 0;
         self.pre_vote_grants.clear();
         self.transferee = MemberId::NONE;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mainstay_types::SplitMix64;
 use mainstay_types::{Index, MemberId, Term};
 
 use crate::change::ProgressTracker;
-use crate::config::Dice;
 use crate::log::Log;
 use crate::output::Outbox;
 use crate::progress::Inflights;
@@ -23,7 +23,7 @@ const NUMBER_MAX: u64 = u64::MAX >> 1;
 #[derive(Debug)]
 pub struct Raft {
     pub(crate) config: Config,
-    pub(crate) dice: Dice,
+    pub(crate) rng: SplitMix64,
     pub(crate) term: Term,
     pub(crate) vote: MemberId,
     pub(crate) leader: MemberId,
@@ -131,7 +131,7 @@ impl Raft {
             ProgressTracker::restore(window, &conf_state, log.last()).map_err(StartError::Conf)?;
         let mut raft = Raft {
             // Members with the same seed must not draw the same timeouts.
-            dice: Dice::new(config.seed ^ config.id.0.wrapping_mul(0xd6e8_feb8_6659_fd93)),
+            rng: SplitMix64::new(config.seed ^ config.id.0.wrapping_mul(0xd6e8_feb8_6659_fd93)),
             term: hard_state.term,
             vote: hard_state.vote,
             leader: MemberId::NONE,

@@ -38,7 +38,7 @@ use arc_swap::ArcSwap;
 use mainstay_apply::Machine;
 use mainstay_apply::quota::Quota;
 use mainstay_credentials::SimpleTokens;
-use mainstay_env::{Clock, Dice, Disk};
+use mainstay_env::{Clock, Disk, Rng};
 use mainstay_lease::TimerOptions;
 use mainstay_member::Member;
 use mainstay_types::Index;
@@ -119,21 +119,21 @@ impl Driver {
         options: Options,
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
-        dice: &mut dyn Dice,
+        rng: &mut dyn Rng,
         transport: Arc<dyn Transport>,
     ) -> Result<Driver, BootError> {
-        Driver::start_with_hooks(options, disk, clock, dice, transport, &mut ())
+        Driver::start_with_hooks(options, disk, clock, rng, transport, &mut ())
     }
 
     fn start_with_hooks(
         options: Options,
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
-        dice: &mut dyn Dice,
+        rng: &mut dyn Rng,
         transport: Arc<dyn Transport>,
         tuning: &mut dyn BootHooks,
     ) -> Result<Driver, BootError> {
-        let seed = dice.roll();
+        let seed = rng.next_u64();
         let (booted, mended) = boot_with_repair(&disk, &options, &*transport, seed, tuning)?;
         let threads = |source| BootError::Disk {
             doing: "start the threads of",

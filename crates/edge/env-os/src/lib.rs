@@ -5,18 +5,18 @@
 //! etcd. The crate contains no unsafe code.
 
 mod clock;
-mod dice;
 mod disk;
 mod file_stamp;
 mod gradual_truncate;
 mod lock;
+mod rng;
 mod scheduling;
 mod yield_to_io;
 
 pub use clock::OsClock;
-pub use dice::OsDice;
 pub use disk::{OsDisk, OsFile};
 pub use file_stamp::FileStamp;
+pub use rng::OsRng;
 pub use scheduling::{lower_priority, yield_core};
 pub use yield_to_io::wake_after_io;
 

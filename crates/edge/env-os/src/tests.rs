@@ -4,16 +4,17 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use mainstay_env::{Clock, Dice, Disk, File, LockKind, OpenMode};
+use mainstay_env::{Clock, Disk, File, LockKind, OpenMode, Rng};
 
-use crate::{OsClock, OsDice, OsDisk};
+use crate::{OsClock, OsDisk, OsRng};
 
 /// A directory that is removed at the end of the test.
 struct Scratch(PathBuf);
 
 impl Scratch {
     fn new() -> Scratch {
-        let path = std::env::temp_dir().join(format!("mainstay-env-os-{:x}", OsDice::new().roll()));
+        let path =
+            std::env::temp_dir().join(format!("mainstay-env-os-{:x}", OsRng::new().next_u64()));
         OsDisk::new().create_dir_all(&path).unwrap();
         Scratch(path)
     }
@@ -135,13 +136,13 @@ fn pause_is_called_after_each_read_and_write() {
 }
 
 #[test]
-fn clock_and_dice_move() {
+fn clock_and_rng_advance() {
     let clock = OsClock::new();
     let before = clock.now();
     assert!(clock.now() >= before);
     assert!(clock.wall().as_secs() > 1_700_000_000);
-    let mut dice = OsDice::new();
-    let mut rolled: Vec<u64> = (0..200).map(|_| dice.roll()).collect();
+    let mut rng = OsRng::new();
+    let mut rolled: Vec<u64> = (0..200).map(|_| rng.next_u64()).collect();
     rolled.sort_unstable();
     rolled.dedup();
     assert_eq!(rolled.len(), 200);

@@ -39,9 +39,9 @@ const USERS: [&str; 5] = ["root", "ann", "bob", "cid", ""];
 const ROLES: [&str; 5] = ["root", "r", "s", "t", ""];
 
 /// A random number generator (xorshift64*).
-struct Dice(u64);
+struct XorShift64Star(u64);
 
-impl Dice {
+impl XorShift64Star {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -55,7 +55,7 @@ impl Dice {
 }
 
 struct Random {
-    dice: Dice,
+    rng: XorShift64Star,
     /// The approximate auth revision for the requests.
     auth_revision: u64,
     revision: i64,
@@ -63,23 +63,23 @@ struct Random {
 
 impl Random {
     fn pick(&mut self, names: &[&str]) -> String {
-        names[self.dice.below(names.len() as u64) as usize].to_owned()
+        names[self.rng.below(names.len() as u64) as usize].to_owned()
     }
 
     fn key(&mut self) -> Bytes {
-        let len = 1 + self.dice.below(2);
-        (0..len).map(|_| b'a' + self.dice.below(5) as u8).collect()
+        let len = 1 + self.rng.below(2);
+        (0..len).map(|_| b'a' + self.rng.below(5) as u8).collect()
     }
 
     /// Returns a random range, which is usually not empty.
     fn range(&mut self) -> (Bytes, Bytes) {
         let key = self.key();
-        let end = match self.dice.below(8) {
+        let end = match self.rng.below(8) {
             0 => Bytes::from_static(&[0]),
             1..5 => self.key(),
             _ => Bytes::new(),
         };
-        if !end.is_empty() && end != [0][..] && end <= key && !self.dice.chance(6) {
+        if !end.is_empty() && end != [0][..] && end <= key && !self.rng.chance(6) {
             return if end == key { (key, Bytes::new()) } else { (end, key) };
         }
         (key, end)
@@ -89,9 +89,9 @@ impl Random {
         let (name, role) = (self.pick(&USERS), self.pick(&ROLES));
         let (key, range_end) = self.range();
         let mut raft = Raft::default();
-        match self.dice.below(40) {
+        match self.rng.below(40) {
             0..4 => {
-                let options = match self.dice.below(4) {
+                let options = match self.rng.below(4) {
                     0 => None,
                     1 => Some(UserAddOptions { no_password: true }),
                     _ => Some(UserAddOptions { no_password: false }),
@@ -121,7 +121,7 @@ impl Random {
             16..19 => raft.auth_role_add = Some(pb::AuthRoleAddRequest { name: role }),
             19 => raft.auth_role_delete = Some(pb::AuthRoleDeleteRequest { role }),
             20 => raft.auth_enable = Some(pb::AuthEnableRequest {}),
-            21 if self.dice.chance(4) => raft.auth_disable = Some(pb::AuthDisableRequest {}),
+            21 if self.rng.chance(4) => raft.auth_disable = Some(pb::AuthDisableRequest {}),
             22 => raft.auth_status = Some(pb::AuthStatusRequest {}),
             23 | 24 => {
                 let (password, simple_token) = (String::new(), "abcdefghijklmnop".to_owned());
@@ -133,9 +133,9 @@ impl Random {
                     Some(pb::AuthRoleRevokePermissionRequest { role, key, range_end });
             }
             _ => {
-                let perm_type = self.dice.below(3) as i32;
+                let perm_type = self.rng.below(3) as i32;
                 let perm = Some(Permission { perm_type, key, range_end });
-                let perm = perm.filter(|_| !self.dice.chance(20));
+                let perm = perm.filter(|_| !self.rng.chance(20));
                 raft.auth_role_grant_permission =
                     Some(pb::AuthRoleGrantPermissionRequest { name: role, perm });
             }
@@ -144,15 +144,15 @@ impl Random {
     }
 
     fn put(&mut self) -> pb::PutRequest {
-        let ignore_value = self.dice.chance(12);
-        let ignore_lease = self.dice.chance(12);
-        let lease = if ignore_lease || !self.dice.chance(3) { 0 } else { self.dice.below(6) };
+        let ignore_value = self.rng.chance(12);
+        let ignore_lease = self.rng.chance(12);
+        let lease = if ignore_lease || !self.rng.chance(3) { 0 } else { self.rng.below(6) };
         let value = if ignore_value { "" } else { "v" };
         pb::PutRequest {
             key: self.key(),
             value: value.into(),
             lease: lease as i64,
-            prev_kv: self.dice.chance(3),
+            prev_kv: self.rng.chance(3),
             ignore_value,
             ignore_lease,
         }
@@ -160,12 +160,12 @@ impl Random {
 
     fn op(&mut self, depth: u64) -> Op {
         let (key, range_end) = self.range();
-        match self.dice.below(if depth == 0 { 5 } else { 6 }) {
+        match self.rng.below(if depth == 0 { 5 } else { 6 }) {
             0 | 1 => Op::RequestPut(self.put()),
             2 => Op::RequestDeleteRange(pb::DeleteRangeRequest {
                 key,
                 range_end,
-                prev_kv: self.dice.chance(2),
+                prev_kv: self.rng.chance(2),
             }),
             3 | 4 => Op::RequestRange(pb::RangeRequest { key, range_end, ..Default::default() }),
             _ => Op::RequestTxn(self.txn(depth - 1)),
@@ -174,12 +174,12 @@ impl Random {
 
     fn txn(&mut self, depth: u64) -> pb::TxnRequest {
         let mut txn = pb::TxnRequest::default();
-        for _ in 0..self.dice.below(3) {
+        for _ in 0..self.rng.below(3) {
             let (key, range_end) = self.range();
             txn.compare.push(pb::Compare { key, range_end, ..Default::default() });
         }
         for list in [&mut txn.success, &mut txn.failure] {
-            for _ in 0..self.dice.below(3) {
+            for _ in 0..self.rng.below(3) {
                 list.push(pb::RequestOp { request: Some(self.op(depth)) });
             }
         }
@@ -189,18 +189,18 @@ impl Random {
     fn key_request(&mut self) -> Raft {
         let mut raft = Raft::default();
         let (key, range_end) = self.range();
-        let id = 1 + self.dice.below(4) as i64;
-        match self.dice.below(24) {
+        let id = 1 + self.rng.below(4) as i64;
+        match self.rng.below(24) {
             0..6 => raft.put = Some(self.put()),
             6..8 => {
-                let prev_kv = self.dice.chance(2);
+                let prev_kv = self.rng.chance(2);
                 raft.delete_range = Some(pb::DeleteRangeRequest { key, range_end, prev_kv });
             }
             8..10 => raft.range = Some(pb::RangeRequest { key, range_end, ..Default::default() }),
             10..13 => raft.lease_grant = Some(pb::LeaseGrantRequest { id, ttl: 1 + id * 40 }),
             13 | 14 => raft.lease_revoke = Some(pb::LeaseRevokeRequest { id }),
-            15 if self.dice.chance(4) => {
-                let revision = self.revision - self.dice.below(5) as i64;
+            15 if self.rng.chance(4) => {
+                let revision = self.revision - self.rng.below(5) as i64;
                 raft.compaction = Some(pb::CompactionRequest { revision, physical: true });
             }
             _ => {
@@ -217,9 +217,9 @@ impl Random {
 
     fn other_request(&mut self) -> Raft {
         let mut raft = Raft::default();
-        match self.dice.below(8) {
+        match self.rng.below(8) {
             0..3 => {
-                let (id, remaining_ttl) = (1 + self.dice.below(4) as i64, 3);
+                let (id, remaining_ttl) = (1 + self.rng.below(4) as i64, 3);
                 let checkpoints = vec![pb::LeaseCheckpoint { id, remaining_ttl }];
                 raft.lease_checkpoint = Some(pb::LeaseCheckpointRequest { checkpoints });
             }
@@ -228,7 +228,7 @@ impl Random {
                 raft.cluster_version_set = Some(membershippb::ClusterVersionSetRequest { ver });
             }
             4 => {
-                let enabled = self.dice.chance(2);
+                let enabled = self.rng.chance(2);
                 let ver = "3.6.0".to_owned();
                 raft.downgrade_info_set =
                     Some(membershippb::DowngradeInfoSetRequest { enabled, ver });
@@ -245,9 +245,9 @@ impl Random {
                 // Alarms are not listed, because Go returns them in random order. Alarms are
                 // deactivated more often than activated, because an active alarm blocks most other
                 // requests.
-                let action = if self.dice.chance(6) { 1 } else { 2 };
-                let alarm = if self.dice.chance(3) { 2 } else { 1 };
-                let member_id = if alarm == 2 { 7 } else { 7 + self.dice.below(2) };
+                let action = if self.rng.chance(6) { 1 } else { 2 };
+                let alarm = if self.rng.chance(3) { 2 } else { 1 };
+                let member_id = if alarm == 2 { 7 } else { 7 + self.rng.below(2) };
                 raft.alarm = Some(pb::AlarmRequest { action, member_id, alarm });
             }
         }
@@ -255,19 +255,19 @@ impl Random {
     }
 
     fn next(&mut self) -> Raft {
-        let request = match self.dice.below(20) {
+        let request = match self.rng.below(20) {
             0..9 => self.auth_change(),
             9..19 => self.key_request(),
             _ => self.other_request(),
         };
         let manages = request.put.is_none() && request.txn.is_none();
-        let username = if manages && !self.dice.chance(6) {
+        let username = if manages && !self.rng.chance(6) {
             "root".to_owned()
         } else {
             self.pick(&["root", "ann", "ann", "bob", "cid", "cid", "gone", ""])
         };
         let now = self.auth_revision;
-        let auth_revision = match self.dice.below(16) {
+        let auth_revision = match self.rng.below(16) {
             _ if username.is_empty() => 0,
             0 => now.saturating_sub(1),
             1 => 0,
@@ -371,7 +371,7 @@ fn open() -> Machine {
 fn every_request_does_what_it_does_in_3_7_1() {
     let seed = std::env::var("MAINSTAY_SEED").map_or(371, |seed| seed.parse().unwrap());
     let mut machine = open();
-    let mut random = Random { dice: Dice(seed), auth_revision: 1, revision: 1 };
+    let mut random = Random { rng: XorShift64Star(seed), auth_revision: 1, revision: 1 };
     let add = Change::Add(Member { id: MEMBER, ..Member::default() }).encode(1).encode_to_vec();
     let mut entries = vec![(EntryKind::ConfChange, add)];
     let (mut requests, mut lines) = (Vec::new(), Vec::new());

@@ -25,7 +25,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
 use gateway::{GatewayJson, post, strip};
-use generate::Dice;
+use generate::RequestGenerator;
 use mainstay_apply::quota::Quota;
 use mainstay_apply::{Applied, ApplyError, Machine, Options, Reply, check};
 use mainstay_backend::OpenOptions;
@@ -121,23 +121,23 @@ fn send(
 
 /// Sends random requests and returns those that reached the log, with their responses.
 fn run_requests(etcd: &Etcd, seed: u64) -> Vec<Expected> {
-    let mut dice = Dice::new(seed);
+    let mut rng = RequestGenerator::new(seed);
     let mut log = Vec::new();
     let mut leases: Vec<i64> = Vec::new();
     let mut revision = 1;
     for _ in 0..REQUESTS {
-        let answer = match dice.below(20) {
+        let answer = match rng.below(20) {
             0..6 => {
-                let put = dice.put(&leases);
+                let put = rng.put(&leases);
                 let refused = check::put(&put).err();
                 send(etcd, &mut log, "/v3/kv/put", &gateway::put(&put), refused)
             }
             6..9 => {
-                let delete = dice.delete();
+                let delete = rng.delete();
                 send(etcd, &mut log, "/v3/kv/deleterange", &gateway::delete(&delete), None)
             }
             9..16 => {
-                let txn = dice.txn(&leases, revision, 3);
+                let txn = rng.txn(&leases, revision, 3);
                 let refused = check::txn(&txn, 128).err();
                 if refused.is_none() && mainstay_apply::classify::is_read_only(&txn) {
                     continue;
@@ -146,18 +146,18 @@ fn run_requests(etcd: &Etcd, seed: u64) -> Vec<Expected> {
             }
             16 | 17 => {
                 // The ID may belong to an existing lease.
-                let id = 1 + dice.below(40) as i64;
+                let id = 1 + rng.below(40) as i64;
                 leases.push(id);
                 let body = json!({ "ID": id.to_string(), "TTL": "3600" });
                 send(etcd, &mut log, "/v3/lease/grant", &body, None)
             }
             18 => {
-                let id = 1 + dice.below(40) as i64;
+                let id = 1 + rng.below(40) as i64;
                 let body = json!({ "ID": id.to_string() });
                 send(etcd, &mut log, "/v3/lease/revoke", &body, None)
             }
-            _ if dice.chance(3) => {
-                let at = revision + 2 - dice.below(10) as i64;
+            _ if rng.chance(3) => {
+                let at = revision + 2 - rng.below(10) as i64;
                 let body = json!({ "revision": at.to_string(), "physical": true });
                 send(etcd, &mut log, "/v3/kv/compaction", &body, None)
             }

@@ -105,16 +105,16 @@ mod tests {
     #[test]
     fn rows_are_removed_in_order() {
         let mut state = 7u64;
-        let mut dice = |below: u64| {
+        let mut rng = |below: u64| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (state >> 33) % below
         };
         let (mut gone, mut model) = (RowsToDelete::default(), BTreeSet::new());
         for round in 0..200_000 {
-            if dice(5) < 3 {
-                let main = dice(if round % 1000 < 500 { 9_000 } else { 1 << 40 }) as i64 + 1;
-                let row = Revision::new(main, if dice(3) == 0 { dice(200) as i64 } else { 0 });
-                let tombstone = dice(9) == 0;
+            if rng(5) < 3 {
+                let main = rng(if round % 1000 < 500 { 9_000 } else { 1 << 40 }) as i64 + 1;
+                let row = Revision::new(main, if rng(3) == 0 { rng(200) as i64 } else { 0 });
+                let tombstone = rng(9) == 0;
                 gone.insert(row, tombstone);
                 model.insert((row, tombstone));
             } else {

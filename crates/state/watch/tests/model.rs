@@ -13,22 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 use mainstay_types::KeyRange;
+use mainstay_types::SplitMix64;
 use mainstay_watch::{
     Config, Create, Event, EventBatch, EventKind, Filters, Header, HistoryError, HistoryRead,
     HistorySlice, Hub, Port, Response, StreamId,
 };
-
-struct Dice(u64);
-
-impl Dice {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % bound
-    }
-}
 
 const KEYS: [&str; 6] = ["a", "a/1", "a/2", "b", "b/1", "c"];
 const RANGES: [(&str, &str); 8] = [
@@ -56,14 +45,14 @@ impl Store {
         history.iter().rev().find(|(revision, _)| *revision <= at)?.1.clone()
     }
 
-    fn write(&mut self, dice: &mut Dice) -> Arc<EventBatch> {
+    fn write(&mut self, rng: &mut SplitMix64) -> Arc<EventBatch> {
         let revision = self.revision + 1;
         let mut events = Vec::new();
-        let first = dice.below(KEYS.len() as u64) as usize;
-        for n in 0..1 + dice.below(3) as usize {
+        let first = rng.below(KEYS.len() as u64) as usize;
+        for n in 0..1 + rng.below(3) as usize {
             let key = Bytes::from_static(KEYS[(first + n) % KEYS.len()].as_bytes());
             let old = self.value(&key, self.revision);
-            let delete = old.is_some() && dice.below(3) == 0;
+            let delete = old.is_some() && rng.below(3) == 0;
             let kv = mvccpb::KeyValue {
                 key: key.clone(),
                 create_revision: match &old {
@@ -77,7 +66,7 @@ impl Store {
                 lease: 0,
             };
             let kind = if delete { EventKind::Delete } else { EventKind::Put };
-            let known = old.filter(|_| dice.below(4) == 0).map(|old| old.encode_to_vec().into());
+            let known = old.filter(|_| rng.below(4) == 0).map(|old| old.encode_to_vec().into());
             events.push(Event {
                 kind,
                 key: key.clone(),
@@ -92,12 +81,12 @@ impl Store {
         batch
     }
 
-    fn read(&self, read: &HistoryRead, dice: &mut Dice) -> Result<HistorySlice, HistoryError> {
+    fn read(&self, read: &HistoryRead, rng: &mut SplitMix64) -> Result<HistorySlice, HistoryError> {
         if read.from < self.compacted {
             return Err(HistoryError::Compacted(self.compacted));
         }
         assert!(read.from <= self.revision, "reads are for what exists");
-        let max = 1 + dice.below(4) as usize;
+        let max = 1 + rng.below(4) as usize;
         let mut batches = Vec::new();
         let mut next_revision = self.revision + 1;
         for batch in &self.batches {
@@ -185,7 +174,7 @@ enum StoreMessage {
 }
 
 struct Run {
-    dice: Dice,
+    rng: SplitMix64,
     hub: Hub,
     world: World,
     in_flight: VecDeque<StoreMessage>,
@@ -195,7 +184,7 @@ struct Run {
 
 impl Run {
     fn new(seed: u64) -> Run {
-        let mut dice = Dice(seed);
+        let mut rng = SplitMix64::new(seed);
         let world = World {
             store: Store {
                 revision: 1,
@@ -205,7 +194,7 @@ impl Run {
             },
             outboxes: BTreeMap::new(),
             reads: Vec::new(),
-            capacity: 1 + dice.below(6) as usize,
+            capacity: 1 + rng.below(6) as usize,
             delivered: 0,
             progress: 0,
             compactions: 0,
@@ -213,15 +202,15 @@ impl Run {
         let progress_interval = Duration::from_secs(600);
         let config = Config { revision: 1, compact_revision: 0, progress_interval, seed };
         let pipe = VecDeque::new();
-        Run { dice, hub: Hub::new(config), world, in_flight: pipe, now: Duration::ZERO, streams: 0 }
+        Run { rng, hub: Hub::new(config), world, in_flight: pipe, now: Duration::ZERO, streams: 0 }
     }
 
     fn step(&mut self) {
-        match self.dice.below(24) {
+        match self.rng.below(24) {
             0..=5 => {
-                let batch = self.world.store.write(&mut self.dice);
+                let batch = self.world.store.write(&mut self.rng);
                 // Sometimes a batch is lost on its way to the hub.
-                if self.dice.below(20) != 0 {
+                if self.rng.below(20) != 0 {
                     self.in_flight.push_back(StoreMessage::Batch(batch));
                 }
             }
@@ -240,7 +229,7 @@ impl Run {
                 self.hub.work(&mut self.world);
             }
             22 => {
-                self.now += Duration::from_secs(self.dice.below(700));
+                self.now += Duration::from_secs(self.rng.below(700));
                 self.hub.tick(self.now, &mut self.world);
             }
             _ => self.rare_step(),
@@ -248,10 +237,10 @@ impl Run {
     }
 
     fn rare_step(&mut self) {
-        match self.dice.below(4) {
+        match self.rng.below(4) {
             0 => {
                 let span = (self.world.store.revision - self.world.store.compacted) as u64;
-                let to = self.world.store.compacted + self.dice.below(span + 1) as i64;
+                let to = self.world.store.compacted + self.rng.below(span + 1) as i64;
                 if to > self.world.store.compacted {
                     self.world.store.compacted = to;
                     self.in_flight.push_back(StoreMessage::Compacted(to));
@@ -268,7 +257,7 @@ impl Run {
                 self.world.outboxes.insert(stream, Outbox::default());
                 self.hub.open_stream(stream, self.now);
             }
-            3 if self.dice.below(3) == 0 => {
+            3 if self.rng.below(3) == 0 => {
                 if let Some(stream) = self.any_stream() {
                     self.hub.close_stream(stream);
                     self.world.outboxes.remove(&stream);
@@ -285,7 +274,7 @@ impl Run {
 
     fn any_stream(&mut self) -> Option<StreamId> {
         let n = self.world.outboxes.len() as u64;
-        let n = if n == 0 { return None } else { self.dice.below(n) as usize };
+        let n = if n == 0 { return None } else { self.rng.below(n) as usize };
         self.world.outboxes.keys().nth(n).copied()
     }
 
@@ -301,14 +290,14 @@ impl Run {
 
     fn create(&mut self) {
         let Some(stream) = self.any_stream() else { return };
-        let (key, end) = RANGES[self.dice.below(RANGES.len() as u64) as usize];
+        let (key, end) = RANGES[self.rng.below(RANGES.len() as u64) as usize];
         let revision = self.world.store.revision;
-        let start_revision = match self.dice.below(3) {
+        let start_revision = match self.rng.below(3) {
             0 => 0,
-            1 => revision + self.dice.below(6) as i64,
-            _ => 1 + self.dice.below(revision as u64) as i64,
+            1 => revision + self.rng.below(6) as i64,
+            _ => 1 + self.rng.below(revision as u64) as i64,
         };
-        let mut odds = |n| self.dice.below(n) == 0;
+        let mut odds = |n| self.rng.below(n) == 0;
         let create = Create {
             range: KeyRange::from_wire(key.into(), end.into()),
             start_revision,
@@ -316,7 +305,7 @@ impl Run {
             prev_kv: odds(2),
             progress_notify: odds(2),
             fragment: odds(3),
-            watch_id: if odds(3) { self.dice.below(5) as i64 } else { 0 },
+            watch_id: if odds(3) { self.rng.below(5) as i64 } else { 0 },
         };
         let watchers = &mut self.world.outboxes.get_mut(&stream).unwrap().watchers;
         let mut id = create.watch_id;
@@ -342,7 +331,7 @@ impl Run {
     fn cancel(&mut self) {
         let Some(stream) = self.any_stream() else { return };
         let ids: Vec<i64> = self.world.outboxes[&stream].watchers.keys().copied().collect();
-        let Some(&id) = ids.get(self.dice.below(ids.len() as u64 + 1) as usize) else { return };
+        let Some(&id) = ids.get(self.rng.below(ids.len() as u64 + 1) as usize) else { return };
         self.hub.cancel(stream, id, &mut self.world);
         while self.world.outboxes[&stream].watchers.contains_key(&id) {
             self.consume_one(stream);
@@ -352,7 +341,7 @@ impl Run {
 
     fn consume(&mut self) {
         let Some(stream) = self.any_stream() else { return };
-        for _ in 0..1 + self.dice.below(4) {
+        for _ in 0..1 + self.rng.below(4) {
             if self.world.outboxes[&stream].queue.is_empty() {
                 break;
             }
@@ -373,9 +362,9 @@ impl Run {
         if self.world.reads.is_empty() {
             return;
         }
-        let n = self.dice.below(self.world.reads.len() as u64) as usize;
+        let n = self.rng.below(self.world.reads.len() as u64) as usize;
         let read = self.world.reads.swap_remove(n);
-        let result = self.world.store.read(&read, &mut self.dice);
+        let result = self.world.store.read(&read, &mut self.rng);
         self.hub.history_done(read.id, result, &mut self.world);
     }
 

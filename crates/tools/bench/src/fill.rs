@@ -7,7 +7,8 @@ use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 
 use crate::grpc_client::{Connection, Endpoint, GrpcError, frame};
-use crate::loads::{Dice, key};
+use crate::loads::key;
+use crate::rng::LoadRng;
 
 /// Settings for filling a server.
 #[derive(Clone, Copy)]
@@ -48,7 +49,7 @@ async fn one_filler(
     next: Arc<AtomicU64>,
     seed: u64,
 ) -> Result<(), GrpcError> {
-    let mut dice = Dice(seed);
+    let mut rng = LoadRng::new(seed);
     loop {
         let from = next.fetch_add(plan.batch, Ordering::Relaxed);
         if from >= plan.keys {
@@ -58,9 +59,9 @@ async fn one_filler(
         let mut puts = (from..to).map(|n| pb::PutRequest {
             key: key(plan.among.map_or(n, |keys| {
                 let part = (keys / plan.batch).max(1);
-                (n - from) * part + dice.below(part)
+                (n - from) * part + rng.below(part)
             })),
-            value: random_value(&mut dice, plan.value_bytes),
+            value: random_value(&mut rng, plan.value_bytes),
             ..Default::default()
         });
         if plan.batch == 1 {
@@ -78,10 +79,10 @@ async fn one_filler(
     }
 }
 
-fn random_value(dice: &mut Dice, bytes: usize) -> Bytes {
+fn random_value(rng: &mut LoadRng, bytes: usize) -> Bytes {
     let mut value = Vec::with_capacity(bytes + 8);
     while value.len() < bytes {
-        value.extend_from_slice(&dice.roll().to_be_bytes());
+        value.extend_from_slice(&rng.next_u64().to_be_bytes());
     }
     value.truncate(bytes);
     Bytes::from(value)

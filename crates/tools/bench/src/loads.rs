@@ -7,6 +7,7 @@ use mainstay_proto::etcdserverpb as pb;
 use prost::Message as _;
 
 use crate::grpc_client::{Call, Connection, Endpoint, GrpcError, frame};
+use crate::rng::LoadRng;
 use crate::watch_fanout::Fanout;
 
 /// Kinds of load.
@@ -107,7 +108,7 @@ pub(crate) struct Client {
     connection: Connection,
     kind: Kind,
     space: Space,
-    dice: Dice,
+    rng: LoadRng,
     value: Vec<u8>,
     /// Keys that only this client updates, with their last known mod revision.
     own_keys: Vec<(u64, i64)>,
@@ -128,10 +129,10 @@ impl Client {
         number: u64,
         of: u64,
     ) -> Client {
-        let mut dice = Dice(number + 1);
-        let value = (0..space.value_bytes).map(|_| dice.roll() as u8).collect();
+        let mut rng = LoadRng::new(number + 1);
+        let value = (0..space.value_bytes).map(|_| rng.next_u64() as u8).collect();
         let own = (0..64).map(|i| ((number + i * of) % space.keys, 0)).collect();
-        Client { connection, kind, space, dice, value, own_keys: own, turn: 0, lease: None }
+        Client { connection, kind, space, rng, value, own_keys: own, turn: 0, lease: None }
     }
 
     /// Sends one request, and waits for the reply.
@@ -150,13 +151,13 @@ impl Client {
     }
 
     async fn put(&mut self) -> Result<(), GrpcError> {
-        let n = self.dice.below(self.space.keys);
+        let n = self.rng.below(self.space.keys);
         let request = pb::PutRequest { key: key(n), value: self.new_value(), ..Default::default() };
         self.connection.unary_bytes(PUT, frame(&request)).await.map(drop)
     }
 
     async fn range(&mut self, serializable: bool) -> Result<(), GrpcError> {
-        let n = self.dice.below(self.space.keys);
+        let n = self.rng.below(self.space.keys);
         let request = pb::RangeRequest { key: key(n), serializable, ..Default::default() };
         self.connection.unary_bytes(RANGE, frame(&request)).await.map(drop)
     }
@@ -164,7 +165,7 @@ impl Client {
     async fn page(&mut self, limit: i64, revision: i64) -> Result<(), GrpcError> {
         // Reads like a client that lists all keys page by page: from any key to the end of the
         // prefix.
-        let n = self.dice.below(self.space.keys);
+        let n = self.rng.below(self.space.keys);
         let request = pb::RangeRequest {
             key: key(n),
             range_end: Bytes::from_static(PREFIX_END),
@@ -219,7 +220,7 @@ impl Client {
     }
 
     fn new_value(&mut self) -> Bytes {
-        let fresh = self.dice.roll().to_be_bytes();
+        let fresh = self.rng.next_u64().to_be_bytes();
         let n = fresh.len().min(self.value.len());
         self.value[..n].copy_from_slice(&fresh[..n]);
         Bytes::copy_from_slice(&self.value)
@@ -263,24 +264,5 @@ fn mod_revision_after(answer: &pb::TxnResponse) -> i64 {
             range.kvs.first().map_or(0, |kv| kv.mod_revision)
         }
         _ => 0,
-    }
-}
-
-/// Reproducible random numbers (splitmix64), so that all runs send equal requests.
-pub(crate) struct Dice(pub(crate) u64);
-
-impl Dice {
-    /// Returns the next number.
-    pub(crate) fn roll(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// Returns a number below `bound`.
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        ((u128::from(self.roll()) * u128::from(bound)) >> 64) as u64
     }
 }

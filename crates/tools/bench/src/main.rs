@@ -20,6 +20,7 @@ mod probe;
 mod process;
 mod report;
 mod request_schedule;
+mod rng;
 mod rows;
 mod servers;
 mod space;

@@ -13,9 +13,9 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use crate::grpc_client::{Call, Connection, GrpcError, frame};
-use crate::loads::Dice;
 use crate::measure::{Plan, RowResult, Target, Window};
 use crate::request_schedule::RequestSchedule;
+use crate::rng::LoadRng;
 use crate::rows::Loop;
 
 /// Numbers of watchers and streams.
@@ -188,7 +188,7 @@ async fn put(
     pace: Option<Arc<RequestSchedule>>,
     seed: u64,
 ) {
-    let mut dice = Dice(seed);
+    let mut rng = LoadRng::new(seed);
     loop {
         let meant = match &pace {
             Some(pace) => match pace.next().await {
@@ -204,7 +204,7 @@ async fn put(
         let age = meant.saturating_duration_since(shared.epoch).as_nanos() as u64;
         value[..8].copy_from_slice(&age.to_be_bytes());
         let request = pb::PutRequest {
-            key: key(dice.below(shared.fan.watchers)),
+            key: key(rng.below(shared.fan.watchers)),
             value: Bytes::from(value),
             ..Default::default()
         };

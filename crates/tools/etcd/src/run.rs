@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use mainstay_bootstrap::MemberList;
 use mainstay_config::{AutoCompaction, Config, Gate, TlsFiles, Url};
 use mainstay_driver::{Bootstrap, Driver, Handle, Options, StopReason};
-use mainstay_env_os::{OsClock, OsDice, OsDisk};
+use mainstay_env_os::{OsClock, OsDisk, OsRng};
 use mainstay_log::json_strings;
 use mainstay_membership::Member;
 use mainstay_net::Keepalive;
@@ -74,7 +74,7 @@ pub(crate) fn run(
     }
     let transport = PeerTransport::start(peer_options(config), dialing_tls(config, &expiry)?)?;
     let mut driver =
-        Driver::start(options, Arc::new(OsDisk), clock, &mut OsDice::new(), transport.clone())?;
+        Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), transport.clone())?;
     // Until here a signal ends the process at once, as in etcd. A boot may take long, and each of
     // its steps can be interrupted.
     let mut signals = Signals::listen()?;

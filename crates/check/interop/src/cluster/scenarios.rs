@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use mainstay_types::SplitMix64;
+
 use super::{Cluster, Implementation, Load, Plan, RealVersion, Report};
-use crate::load::writer::Numbers;
 
 /// Fault of a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +99,7 @@ pub fn swap(cluster: &mut Cluster, load: &Load, n: usize, hand_over: bool, write
 pub fn roll(seed: u64, size: usize, writes: usize) -> Option<Report> {
     let plan = Plan::new("roll", &vec![Implementation::Go; size]).flag("--snapshot-count=500");
     let mut cluster = plan.start()?;
-    let mut numbers = Numbers::new(seed);
+    let mut numbers = SplitMix64::new(seed);
     let load = Load::start(seed, &mut cluster, true);
     load.wait_for(&mut cluster, writes);
     for _ in 0..2 {
@@ -140,7 +141,7 @@ pub fn rounds(rounds: &Rounds) -> Option<Report> {
     let plan = Plan::new("rounds", makes).flag("--snapshot-count=2000");
     let plan = if *on_hosts { plan.on_hosts() } else { plan.with_relays() };
     let mut cluster = plan.start()?;
-    let mut numbers = Numbers::new(seed);
+    let mut numbers = SplitMix64::new(seed);
     let load = Load::start(seed, &mut cluster, true);
     load.wait_for(&mut cluster, 100);
     for round in 0..count {

@@ -6,10 +6,10 @@
 //! a difference is reduced to the shortest one that still has it, on new pairs.
 
 mod answer;
-mod dice;
 mod exceptions;
 mod generate;
 mod op;
+mod rng;
 mod run;
 mod shrink;
 mod side;

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::SplitMix64;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 
@@ -14,29 +15,6 @@ const KEYS: u64 = 24;
 const LEASE_SECONDS: i64 = 36_000;
 /// Maximum number of leases of a writer.
 const LEASES: usize = 4;
-
-/// Reproducible random numbers (SplitMix64).
-#[derive(Clone, Debug)]
-pub(crate) struct Numbers(u64);
-
-impl Numbers {
-    pub(crate) fn new(seed: u64) -> Numbers {
-        Numbers(seed)
-    }
-
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// Returns a number below `n`.
-    pub(crate) fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
-    }
-}
 
 /// Operation that was sent, and its revision if acknowledged.
 #[derive(Clone, Debug)]
@@ -52,13 +30,13 @@ pub(crate) struct Writer {
     pub(crate) number: usize,
     pub(crate) state: State,
     pub(crate) sent: Vec<Sent>,
-    numbers: Numbers,
+    numbers: SplitMix64,
     sequence: u64,
 }
 
 impl Writer {
     pub(crate) fn new(number: usize, seed: u64) -> Writer {
-        let numbers = Numbers::new(seed ^ (number as u64) << 32);
+        let numbers = SplitMix64::new(seed ^ (number as u64) << 32);
         Writer { number, state: State::default(), sent: Vec::new(), numbers, sequence: 0 }
     }
 

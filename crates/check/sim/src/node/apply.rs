@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstay_apply::{Applied, Effects, LeaseChange, Machine};
 use mainstay_backend::BackendError;
-use mainstay_env::Dice as _;
+use mainstay_env::Rng as _;
 use mainstay_lease::{Timer, TimerOptions};
 use mainstay_member::Input;
 use mainstay_raft::{Entry, Snapshot};
@@ -183,7 +183,7 @@ impl RunningNode {
     fn schedule_slice(&mut self, ctx: &mut Ctx) {
         if !self.slice_due && self.machine.is_compacting() {
             self.slice_due = true;
-            let delay = ctx.dice.below(SECOND);
+            let delay = ctx.rng.below(SECOND);
             self.after(ctx, delay, NodeEvent::Slice);
         }
     }
@@ -248,7 +248,7 @@ impl RunningNode {
         let data = Bytes::from(self.machine.snapshot_v2_json());
         let snapshot = Snapshot { data, index, term, conf_state };
         self.requested_snapshot = Some(SnapshotRequest { snapshot, recorded: false });
-        let delay = ctx.dice.below(20 * MS);
+        let delay = ctx.rng.below(20 * MS);
         self.after(ctx, delay, NodeEvent::Snapshot);
     }
 

@@ -1,7 +1,7 @@
 //! Background tasks of a member: it publishes its attributes, sets the version of a new cluster,
 //! and as leader revokes expired leases.
 
-use mainstay_env::{Dice as _, Disk as _};
+use mainstay_env::{Disk as _, Rng as _};
 use mainstay_member::Input;
 use mainstay_proto::{Message as _, etcdserverpb as pb, membershippb};
 use mainstay_types::limits::LEASE_REVOKES_PER_RUN;
@@ -28,11 +28,11 @@ impl RunningNode {
             return Ok(());
         }
         let own = self.machine.membership().member(self.id);
-        if own.is_some_and(|member| !member.is_started()) && ctx.dice.one_in(8) {
+        if own.is_some_and(|member| !member.is_started()) && ctx.rng.one_in(8) {
             self.publish_attributes(ctx);
         }
         if self.leads() {
-            if self.machine.membership().version().is_none() && ctx.dice.one_in(4) {
+            if self.machine.membership().version().is_none() && ctx.rng.one_in(4) {
                 self.propose(
                     ctx,
                     pb::InternalRaftRequest {
@@ -76,7 +76,7 @@ impl RunningNode {
         let Some(timer) = &mut self.timer else { return };
         for lease in timer.expired(now, LEASE_REVOKES_PER_RUN) {
             if ctx.has(Bug::RevokeByDeposed) {
-                let delay = ctx.dice.below(5 * SECOND);
+                let delay = ctx.rng.below(5 * SECOND);
                 self.after(ctx, delay, NodeEvent::Revoke(lease.0));
                 continue;
             }

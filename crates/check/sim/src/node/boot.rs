@@ -10,7 +10,7 @@ use mainstay_apply::quota::Quota;
 use mainstay_backend::OpenOptions;
 use mainstay_driver::reserve::Reserve;
 use mainstay_driver::{BootHooks, Booted, Bootstrap, Options};
-use mainstay_env::{Dice as _, Disk};
+use mainstay_env::{Disk, Rng as _};
 use mainstay_member::{Input, MemberConfig};
 use mainstay_raft::Entry;
 use mainstay_types::Index;
@@ -97,7 +97,7 @@ impl BootHooks for SimHooks<'_> {
 
     fn defrag_threshold(&mut self, _: u64) -> u64 {
         // Simulated files are small, so the normal threshold would never be reached.
-        if !self.ctx.dice.one_in(4) {
+        if !self.ctx.rng.one_in(4) {
             return 0;
         }
         self.ctx.stats.count("dbs looked at for a defragmentation at the start");
@@ -132,9 +132,9 @@ impl Node {
             self.disk.set_capacity(Some(1));
         }
         let sim = self.disk.clone();
-        if ctx.faults && ctx.dice.one_in(30) {
+        if ctx.faults && ctx.rng.one_in(30) {
             ctx.stats.count("fault: power cut while booting");
-            sim.cut_at(sim.steps() + 1 + ctx.dice.below(25));
+            sim.cut_at(sim.steps() + 1 + ctx.rng.below(25));
         }
         let disk: Arc<dyn Disk> = Arc::new(sim.clone());
         match boot(&disk, &self.options, ctx) {
@@ -239,13 +239,13 @@ impl Node {
 
 impl RunningNode {
     fn start(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
-        let tick = ctx.dice.below(ctx.plan.tick);
+        let tick = ctx.rng.below(ctx.plan.tick);
         self.after(ctx, tick, NodeEvent::Tick);
         let commit = MS + ctx.jittered(ctx.plan.commit);
         self.after(ctx, commit, NodeEvent::Commit);
-        let duties = ctx.dice.below(SECOND / 2);
+        let duties = ctx.rng.below(SECOND / 2);
         self.after(ctx, duties, NodeEvent::BackgroundTasks);
-        let space = ctx.dice.below(40 * SECOND);
+        let space = ctx.rng.below(40 * SECOND);
         self.after(ctx, space, NodeEvent::Space);
         self.resume_compaction(ctx);
         if self.machine.applied().0 > Index(0) {
@@ -257,7 +257,7 @@ impl RunningNode {
 
 /// Runs the driver's boot.
 fn boot(disk: &Arc<dyn Disk>, options: &Options, ctx: &mut Ctx) -> Result<Booted, String> {
-    let seed = ctx.dice.below(u64::MAX);
+    let seed = ctx.rng.below(u64::MAX);
     let told = PreparedReplies(std::mem::take(&mut ctx.term_reports));
     let mut eye = SimHooks { ctx, disk, changes: Vec::new() };
     let booted = if told.0.is_empty() {

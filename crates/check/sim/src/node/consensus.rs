@@ -1,6 +1,6 @@
 //! Simulation of the consensus thread: feeds the real `member`, and executes its effects.
 
-use mainstay_env::Dice as _;
+use mainstay_env::Rng as _;
 use mainstay_member::{Effect, Input};
 use mainstay_proto::Message as _;
 use mainstay_raft::{ConfChange, EntryKind, Message, MessageKind, Role};
@@ -30,9 +30,9 @@ impl RunningNode {
         if self.turn_due {
             return Ok(());
         }
-        if ctx.dice.one_in(8) {
+        if ctx.rng.one_in(8) {
             self.turn_due = true;
-            let delay = ctx.dice.below(2 * MS);
+            let delay = ctx.rng.below(2 * MS);
             self.after(ctx, delay, NodeEvent::Turn);
             return Ok(());
         }
@@ -94,7 +94,7 @@ impl RunningNode {
                 self.confirmed = None;
             }
             Effect::SendSnapshot { to } => {
-                let delay = ctx.dice.below(50 * MS);
+                let delay = ctx.rng.below(50 * MS);
                 self.after(ctx, delay, NodeEvent::MakeSnapshot(to));
             }
             Effect::Ignored { from, error } => {
@@ -158,7 +158,7 @@ impl RunningNode {
                 }
                 continue;
             }
-            match ctx.net.deliver(&ctx.plan, &mut ctx.dice, &message) {
+            match ctx.net.deliver(&ctx.plan, &mut ctx.rng, &message) {
                 Delivery::Lost => self.lost(ctx, to, db.is_some()),
                 Delivery::Arrives(delay, again) => {
                     if let Some(later) = again {
@@ -173,10 +173,10 @@ impl RunningNode {
     }
 
     fn lost(&self, ctx: &mut Ctx, to: MemberId, snapshot: bool) {
-        let delay = ctx.dice.below(SECOND);
+        let delay = ctx.rng.below(SECOND);
         if snapshot {
             self.after(ctx, 5 * delay, NodeEvent::SnapshotOutcome { to, ok: false });
-        } else if ctx.dice.one_in(4) {
+        } else if ctx.rng.one_in(4) {
             self.after(ctx, delay, NodeEvent::Unreachable(to));
         }
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mainstay_apply::{CommittedState, committed_state};
 use mainstay_driver::SnapshotReceiver;
-use mainstay_env::Dice as _;
+use mainstay_env::Rng as _;
 use mainstay_member::Input;
 use mainstay_raft::{Message, Snapshot};
 use mainstay_types::{Index, MemberId};
@@ -82,7 +82,7 @@ impl RunningNode {
             Err(error) => return Err(NodeEnd::disk(error)),
         };
         let outcome = NodeEvent::SnapshotOutcome { to: self.id, ok };
-        let delay = MS + ctx.dice.below(ctx.plan.delay);
+        let delay = MS + ctx.rng.below(ctx.plan.delay);
         ctx.at_node(delay, message.from, 0, outcome);
         Ok(ok)
     }

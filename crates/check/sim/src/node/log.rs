@@ -1,6 +1,6 @@
 //! Simulation of the log thread, which writes and syncs all waiting requests together.
 
-use mainstay_env::{Dice as _, Disk as _};
+use mainstay_env::{Disk as _, Rng as _};
 use mainstay_member::Input;
 use mainstay_raft::{Entry, HardState, Mark, Message, Snapshot};
 use mainstay_types::Index;
@@ -55,7 +55,7 @@ impl RunningNode {
     /// so later requests wait and become one write.
     fn install_time(&self, ctx: &mut Ctx) -> Time {
         let installs = self.log.iter().any(|order| matches!(order, LogCommand::Install(..)));
-        if installs && ctx.dice.one_in(2) { ctx.dice.below(2 * SECOND) } else { 0 }
+        if installs && ctx.rng.one_in(2) { ctx.rng.below(2 * SECOND) } else { 0 }
     }
 
     pub(super) fn log_turn(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
@@ -98,7 +98,7 @@ impl RunningNode {
                 }
             }
             // The driver handles all waiting requests, but may miss one that has just arrived.
-            if self.log.len() < SEEN_AT_ONCE && ctx.dice.one_in(8) {
+            if self.log.len() < SEEN_AT_ONCE && ctx.rng.one_in(8) {
                 break;
             }
         }
@@ -107,7 +107,7 @@ impl RunningNode {
             return self.retry_log_later(ctx, last);
         }
         self.schedule_log(ctx);
-        if self.log.is_empty() && ctx.dice.one_in(16) {
+        if self.log.is_empty() && ctx.rng.one_in(16) {
             self.prepare_next()?;
         }
         self.report_persisted(ctx, last)
@@ -234,7 +234,7 @@ impl RunningNode {
     pub(super) fn schedule_apply(&mut self, ctx: &mut Ctx) {
         if !self.apply_due && !self.apply.is_empty() {
             self.apply_due = true;
-            let delay = MS / 20 + ctx.dice.below(ctx.plan.apply);
+            let delay = MS / 20 + ctx.rng.below(ctx.plan.apply);
             self.after(ctx, delay, NodeEvent::Apply);
         }
     }

@@ -23,7 +23,7 @@ use std::time::Duration;
 use mainstay_apply::Machine;
 use mainstay_driver::reserve::Reserve;
 use mainstay_driver::{Bootstrap, Options};
-use mainstay_env::{Dice as _, Disk};
+use mainstay_env::{Disk, Rng as _};
 use mainstay_env_sim::SimDisk;
 use mainstay_lease::Timer;
 use mainstay_member::{Effect, Member as Mind};
@@ -199,12 +199,12 @@ impl Node {
     pub(crate) fn new(id: MemberId, founding: Bootstrap, ctx: &mut Ctx) -> Node {
         Node {
             id,
-            disk: SimDisk::new(ctx.dice.below(u64::MAX)),
+            disk: SimDisk::new(ctx.rng.below(u64::MAX)),
             running: None,
             faults: Faults::default(),
             options: boot::options(&ctx.plan, founding),
             incarnations: 0,
-            clocks: Clocks::new(ctx.now(), ctx.dice.below(2 * RATE_ERROR_MAX + 1)),
+            clocks: Clocks::new(ctx.now(), ctx.rng.below(2 * RATE_ERROR_MAX + 1)),
             paused_events: Vec::new(),
         }
     }
@@ -285,10 +285,10 @@ impl Node {
         let Some(life) = &self.running else { return };
         // After a pause, the node may handle its own events and its clients' requests before
         // messages from peers.
-        let deaf = if ctx.dice.one_in(2) { 2 * MS } else { 0 };
+        let deaf = if ctx.rng.one_in(2) { 2 * MS } else { 0 };
         for what in std::mem::take(&mut self.paused_events) {
             let hears = matches!(what, NodeEvent::Packet(_));
-            let delay = ctx.dice.below(2 * MS) + if hears { deaf } else { 0 };
+            let delay = ctx.rng.below(2 * MS) + if hears { deaf } else { 0 };
             ctx.at_node(delay, self.id, life.number, what);
         }
     }
@@ -326,13 +326,13 @@ fn handle_while_down(ctx: &mut Ctx, id: MemberId, what: NodeEvent) {
             ctx.at_node(100 * MS, packet.message.from, 0, what);
         }
         NodeEvent::Packet(packet)
-            if packet.message.kind == MessageKind::Prop && ctx.dice.one_in(2) =>
+            if packet.message.kind == MessageKind::Prop && ctx.rng.one_in(2) =>
         {
             ctx.stats.count("proposals given back unsent");
             let message = packet.message;
             ctx.at_node(10 * MS, message.from, 0, NodeEvent::ReturnUnsent(Box::new(message)));
         }
-        NodeEvent::Packet(packet) if ctx.dice.one_in(8) => {
+        NodeEvent::Packet(packet) if ctx.rng.one_in(8) => {
             ctx.at_node(10 * MS, packet.message.from, 0, NodeEvent::Unreachable(id));
             // The host refuses the connection. By the time the sender learns this, the member may
             // run again.
@@ -388,16 +388,16 @@ impl RunningNode {
 
     /// Returns the duration of a disk operation.
     fn sync_time(&self, ctx: &mut Ctx) -> Time {
-        let usual = MS / 5 + ctx.dice.below(ctx.plan.sync);
+        let usual = MS / 5 + ctx.rng.below(ctx.plan.sync);
         usual * self.slow_disk.max(1)
     }
 
     /// Cuts the power within the next `steps` disk operations, with a probability of one in
     /// `one_in`.
     fn maybe_cut_power(&self, ctx: &mut Ctx, one_in: u64, steps: u64) {
-        if ctx.faults && ctx.dice.one_in(one_in) {
+        if ctx.faults && ctx.rng.one_in(one_in) {
             ctx.stats.count("fault: power cut at a chosen step");
-            self.sim.cut_at(self.sim.steps() + 1 + ctx.dice.below(steps));
+            self.sim.cut_at(self.sim.steps() + 1 + ctx.rng.below(steps));
         }
     }
 }

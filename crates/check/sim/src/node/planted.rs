@@ -41,7 +41,7 @@ impl RunningNode {
             return Ok(());
         }
         self.machine.backend().append(Batch::new(batch.applied()));
-        if ctx.faults && ctx.dice.one_in(100) {
+        if ctx.faults && ctx.rng.one_in(100) {
             self.commit(ctx)?;
             self.sim.cut();
             return Err(NodeEnd::Disk("the power goes between the index and its rows".into()));

@@ -1,7 +1,7 @@
 //! Linearizable and serializable reads, and renewals of leases, for which the leader must also
 //! confirm its leadership.
 
-use mainstay_env::Dice as _;
+use mainstay_env::Rng as _;
 use mainstay_lease::Renewal;
 use mainstay_member::Input;
 use mainstay_mvcc::MvccError;
@@ -66,7 +66,7 @@ impl RunningNode {
                 let what = Operation::KeepAlive(lease);
                 let request =
                     NodeEvent::Request(Box::new(Request { op, operation: what, forwarded: true }));
-                let delay = MS + ctx.dice.below(ctx.plan.delay);
+                let delay = MS + ctx.rng.below(ctx.plan.delay);
                 ctx.at_node(delay, leader, 0, request);
             }
             _ => ctx.reply(op, self.id, Reply::Refused),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use mainstay_backend::bolt::{Goal, ShrinkProgress};
-use mainstay_env::Dice as _;
+use mainstay_env::Rng as _;
 use mainstay_mvcc::{HashKv, View};
 
 use super::{NodeEnd, NodeEvent, RunningNode};
@@ -36,7 +36,7 @@ impl RunningNode {
             ShrinkProgress::Inactive => return self.pass_ended(ctx),
             ShrinkProgress::Blocked => {
                 self.view = self.machine.view();
-                if ctx.dice.one_in(4) {
+                if ctx.rng.one_in(4) {
                     self.release_view(ctx)?;
                 }
                 SECOND / 5
@@ -47,7 +47,7 @@ impl RunningNode {
                 let has_room = self.commit_moving(ctx, slice)?;
                 // Drop the older view, because it holds pages of the file.
                 self.view = self.machine.view();
-                if has_room { MS + ctx.dice.below(200 * MS) } else { SECOND }
+                if has_room { MS + ctx.rng.below(200 * MS) } else { SECOND }
             }
         };
         self.after(ctx, rest, NodeEvent::Space);
@@ -60,13 +60,13 @@ impl RunningNode {
             let backend = self.machine.backend();
             (backend.size(), backend.size_in_use())
         };
-        let goal = Goal { bytes: in_use + in_use / 10, pack: ctx.dice.one_in(2) };
-        let reads = !self.may_be_damaged && ctx.dice.one_in(2);
+        let goal = Goal { bytes: in_use + in_use / 10, pack: ctx.rng.one_in(2) };
+        let reads = !self.may_be_damaged && ctx.rng.one_in(2);
         let read = reads.then(|| Arc::clone(&self.view));
         let read = read.map(|view| view.hash_kv(0).map(|hash| (view, hash)));
         let read = read.transpose().map_err(NodeEnd::disk)?;
         self.machine.backend().shrink(goal).map_err(NodeEnd::disk)?;
-        let slice = SLICE_BYTES[ctx.dice.below(3) as usize];
+        let slice = SLICE_BYTES[ctx.rng.below(3) as usize];
         self.pass = Some(Pass { goal, size, slice, read });
         self.after(ctx, MS, NodeEvent::Space);
         Ok(())
@@ -85,7 +85,7 @@ impl RunningNode {
         }
         let looked = backend.scrub(0, u64::MAX).map_err(NodeEnd::disk)?;
         ctx.stats.add("pages compared with their checksums", looked.pages);
-        let rest = ctx.dice.below(PASS_PAUSE_MAX);
+        let rest = ctx.rng.below(PASS_PAUSE_MAX);
         self.after(ctx, rest, NodeEvent::Space);
         Ok(())
     }

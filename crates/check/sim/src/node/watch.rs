@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_env::Dice as _;
+use mainstay_env::Rng as _;
 use mainstay_mvcc::{History, MvccError, PastEvent, View};
 use mainstay_watch::{
     Config, Create, Event, EventBatch, EventKind, HistoryError, HistoryRead, HistorySlice, Hub,
@@ -123,7 +123,7 @@ impl RunningNode {
                 revisions_max: read.revisions_max.min(HISTORY_REVISIONS_MAX),
                 ..read
             };
-            let delay = ctx.dice.below(500 * MS);
+            let delay = ctx.rng.below(500 * MS);
             self.after(ctx, delay, NodeEvent::History(Box::new(read)));
         }
         done

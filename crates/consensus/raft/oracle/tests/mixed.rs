@@ -12,24 +12,8 @@ use bytes::Bytes;
 use cluster::{Disk, Node};
 use mainstay_raft::{ConfState, Config, Entry, HardState, Message, ReadState, Role, Snapshot};
 use mainstay_raft_oracle::Theirs;
+use mainstay_types::SplitMix64;
 use mainstay_types::{Index, MemberId, Term};
-
-/// splitmix64.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        (self.roll() % bound as u64) as usize
-    }
-}
 
 enum Core {
     Ours(Box<Node>),
@@ -234,33 +218,33 @@ struct Run {
     cores: BTreeMap<MemberId, Core>,
     wire: Vec<Message>,
     laws: Laws,
-    dice: Dice,
+    rng: SplitMix64,
     /// Bitmap of the members on one side of the network partition.
     split: u64,
     count: u64,
 }
 
-fn configured(id: u64, seed: u64, dice: &mut Dice) -> Config {
+fn configured(id: u64, seed: u64, rng: &mut SplitMix64) -> Config {
     let mut config = Config::new(MemberId(id));
     config.seed = seed.wrapping_mul(31).wrapping_add(id);
     config.election_tick = 6;
-    config.max_inflight_messages = 1 + dice.below(4);
-    config.max_size_per_message = if dice.below(2) == 0 { 40 } else { 1 << 20 };
+    config.max_inflight_messages = 1 + rng.index(4);
+    config.max_size_per_message = if rng.index(2) == 0 { 40 } else { 1 << 20 };
     config
 }
 
 impl Run {
     fn new(seed: u64, all: u64) -> Run {
-        let mut dice = Dice(seed);
+        let mut rng = SplitMix64::new(seed);
         let voters = (1..=all).map(MemberId).collect();
         let conf_state = ConfState { voters, ..ConfState::default() };
         let (index, term) = (Index(1), Term(1));
         let snapshot = Snapshot { index, term, conf_state, ..Snapshot::default() };
-        let (pre_vote, check_quorum) = (dice.below(4) != 0, dice.below(4) != 0);
+        let (pre_vote, check_quorum) = (rng.index(4) != 0, rng.index(4) != 0);
         // At least one core of each kind.
-        let kinds = 1 + dice.roll() % ((1 << all) - 2);
+        let kinds = 1 + rng.next_u64() % ((1 << all) - 2);
         let cores = (1..=all).map(|id| {
-            let mut config = configured(id, seed, &mut dice);
+            let mut config = configured(id, seed, &mut rng);
             (config.pre_vote, config.check_quorum) = (pre_vote, check_quorum);
             config.holds_echoes = seed.is_multiple_of(2);
             config.asks_again = seed.is_multiple_of(3);
@@ -274,7 +258,7 @@ impl Run {
             (MemberId(id), core)
         });
         let cores = cores.collect();
-        Run { cores, wire: Vec::new(), laws: Laws::default(), dice, split: 0, count: 0 }
+        Run { cores, wire: Vec::new(), laws: Laws::default(), rng, split: 0, count: 0 }
     }
 
     fn core(&mut self, id: MemberId) -> &mut Core {
@@ -282,14 +266,14 @@ impl Run {
     }
 
     fn any(&mut self) -> MemberId {
-        MemberId(1 + self.dice.below(self.cores.len()) as u64)
+        MemberId(1 + self.rng.index(self.cores.len()) as u64)
     }
 
     fn step(&mut self) {
         let id = self.any();
         self.count += 1;
         let count = self.count;
-        match self.dice.below(1000) {
+        match self.rng.index(1000) {
             0..150 => self.core(id).tick(),
             150..600 => return self.deliver(),
             600..850 => {
@@ -303,10 +287,10 @@ impl Run {
                 self.core(id).read(count);
             }
             960..966 => {
-                let kept = self.dice.below(3);
+                let kept = self.rng.index(3);
                 self.core(id).crash(kept);
             }
-            966..976 => self.split = if self.dice.below(3) == 0 { 0 } else { self.dice.roll() },
+            966..976 => self.split = if self.rng.index(3) == 0 { 0 } else { self.rng.next_u64() },
             976..986 => self.core(id).compact(),
             _ => {
                 let to = self.any();
@@ -335,12 +319,12 @@ impl Run {
             return;
         }
         let len = self.wire.len();
-        let at = if self.dice.below(4) == 0 { self.dice.below(len) } else { 0 };
-        let message = match self.dice.below(20) {
+        let at = if self.rng.index(4) == 0 { self.rng.index(len) } else { 0 };
+        let message = match self.rng.index(20) {
             0 => self.wire[at].clone(),
             _ => self.wire.remove(at),
         };
-        let arrives = self.dice.below(20) != 0 && !self.is_cut(&message);
+        let arrives = self.rng.index(20) != 0 && !self.is_cut(&message);
         self.take(message, arrives);
     }
 

@@ -11,24 +11,8 @@ use bytes::Bytes;
 use cluster::{Disk, Node};
 use mainstay_raft::{ConfState, Config, HardState, Message, MessageKind, Role, Snapshot, Status};
 use mainstay_raft_oracle::Theirs;
+use mainstay_types::SplitMix64;
 use mainstay_types::{Index, MemberId, Term};
-
-/// splitmix64.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        (self.roll() % bound as u64) as usize
-    }
-}
 
 /// The state that both cores must share.
 #[derive(Debug, PartialEq, Eq)]
@@ -153,20 +137,20 @@ impl Pair {
 struct Run {
     pairs: BTreeMap<MemberId, Pair>,
     wire: Vec<Message>,
-    dice: Dice,
+    rng: SplitMix64,
     split: u64,
     count: u64,
 }
 
 impl Run {
     fn new(seed: u64, all: u64) -> Run {
-        let mut dice = Dice(seed);
+        let mut rng = SplitMix64::new(seed);
         let voters = (1..=all).map(MemberId).collect();
         let conf_state = ConfState { voters, ..ConfState::default() };
         let (index, term) = (Index(1), Term(1));
         let snapshot = Snapshot { index, term, conf_state, ..Snapshot::default() };
-        let (pre_vote, check_quorum) = (dice.below(2) != 0, dice.below(2) != 0);
-        let small = dice.below(2) != 0;
+        let (pre_vote, check_quorum) = (rng.index(2) != 0, rng.index(2) != 0);
+        let small = rng.index(2) != 0;
         let pairs = (1..=all).map(|id| {
             let mut config = Config::new(MemberId(id));
             config.seed = seed.wrapping_mul(31).wrapping_add(id);
@@ -183,7 +167,7 @@ impl Run {
             assert!(pair.settle().is_empty());
             (MemberId(id), pair)
         });
-        Run { pairs: pairs.collect(), wire: Vec::new(), dice, split: 0, count: 0 }
+        Run { pairs: pairs.collect(), wire: Vec::new(), rng, split: 0, count: 0 }
     }
 
     fn give(&mut self, id: MemberId, input: impl FnOnce(&mut Node, &mut Theirs)) {
@@ -194,9 +178,9 @@ impl Run {
     }
 
     fn step(&mut self) {
-        let id = MemberId(1 + self.dice.below(self.pairs.len()) as u64);
+        let id = MemberId(1 + self.rng.index(self.pairs.len()) as u64);
         self.count += 1;
-        match self.dice.below(1000) {
+        match self.rng.index(1000) {
             0..200 => self.give(id, |ours, theirs| {
                 ours.raft.tick();
                 theirs.node.tick();
@@ -214,7 +198,7 @@ impl Run {
                 theirs.stored_commit(ours.disk.hard_state.commit);
                 theirs.crash(0);
             }),
-            950..965 => self.split = if self.dice.below(3) == 0 { 0 } else { self.dice.roll() },
+            950..965 => self.split = if self.rng.index(3) == 0 { 0 } else { self.rng.next_u64() },
             965..975 => self.give(id, |ours, theirs| {
                 ours.compact(ours.applied_index);
                 theirs.compact();
@@ -224,7 +208,7 @@ impl Run {
                 drop(theirs.node.campaign());
             }),
             _ => {
-                let to = MemberId(1 + self.dice.below(self.pairs.len()) as u64);
+                let to = MemberId(1 + self.rng.index(self.pairs.len()) as u64);
                 self.give(id, |ours, theirs| {
                     ours.raft.transfer_leader(to);
                     theirs.node.transfer_leader(to.0);
@@ -238,14 +222,14 @@ impl Run {
             return;
         }
         let len = self.wire.len();
-        let at = if self.dice.below(4) == 0 { self.dice.below(len) } else { 0 };
-        let message = match self.dice.below(20) {
+        let at = if self.rng.index(4) == 0 { self.rng.index(len) } else { 0 };
+        let message = match self.rng.index(20) {
             0 => self.wire[at].clone(),
             _ => self.wire.remove(at),
         };
         let (from, to) = (message.from, message.to);
         let is_cut = (self.split >> from.0 & 1) != (self.split >> to.0 & 1);
-        let arrives = self.dice.below(20) != 0 && !is_cut;
+        let arrives = self.rng.index(20) != 0 && !is_cut;
         let is_snapshot = message.snapshot.is_some();
         if arrives {
             self.give(to, |ours, theirs| {

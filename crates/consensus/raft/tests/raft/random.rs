@@ -10,24 +10,8 @@ use mainstay_raft::ConfChangeSingle;
 use mainstay_raft::{
     ConfChange, ConfChangeKind, ConfChangeTransition, ConfChangeV2, Entry, Message, Role,
 };
+use mainstay_types::SplitMix64;
 use mainstay_types::{Index, MemberId, Term};
-
-/// splitmix64.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        (self.roll() % bound as u64) as usize
-    }
-}
 
 /// History of the run, against which the safety properties are checked.
 #[derive(Default)]
@@ -133,7 +117,7 @@ fn has_durable(node: &Node, index: Index, term: Term) -> bool {
 struct Run {
     cluster: Cluster,
     oracle: SafetyChecker,
-    dice: Dice,
+    rng: SplitMix64,
     /// Connections that drop all messages, as (sender, receiver).
     cut: BTreeSet<(MemberId, MemberId)>,
     changes: bool,
@@ -143,11 +127,11 @@ struct Run {
 
 impl Run {
     fn new(seed: u64, all: u64, voters: u64) -> Run {
-        let mut dice = Dice(seed);
-        let (pre_vote, check_quorum) = (dice.below(4) != 0, dice.below(4) != 0);
-        let window = 1 + dice.below(4);
-        let small = dice.below(2) == 0;
-        let step_down = dice.below(2) == 0;
+        let mut rng = SplitMix64::new(seed);
+        let (pre_vote, check_quorum) = (rng.index(4) != 0, rng.index(4) != 0);
+        let window = 1 + rng.index(4);
+        let small = rng.index(2) == 0;
+        let step_down = rng.index(2) == 0;
         let cluster = Cluster::new(all, voters, |config| {
             config.seed = seed.wrapping_mul(31).wrapping_add(config.id.0);
             config.pre_vote = pre_vote;
@@ -164,7 +148,7 @@ impl Run {
         Run {
             cluster,
             oracle: SafetyChecker::default(),
-            dice,
+            rng,
             cut: BTreeSet::new(),
             changes: all != voters,
             fixed_voters: all == voters,
@@ -173,12 +157,12 @@ impl Run {
     }
 
     fn any(&mut self) -> MemberId {
-        MemberId(1 + self.dice.below(self.cluster.nodes.len()) as u64)
+        MemberId(1 + self.rng.index(self.cluster.nodes.len()) as u64)
     }
 
     fn step(&mut self) {
         let id = self.any();
-        match self.dice.below(1000) {
+        match self.rng.index(1000) {
             0..150 => self.cluster.node(id).raft.tick(),
             150..600 => return self.deliver(),
             600..850 => {
@@ -188,13 +172,13 @@ impl Run {
             850..930 => self.propose(id),
             930..950 => self.request_read(id),
             950..955 => {
-                let kept = self.dice.below(3);
+                let kept = self.rng.index(3);
                 self.cluster.node(id).crash(kept);
             }
             955..965 => self.partition(),
             965..975 => {
                 let to = Index(
-                    self.cluster.node(id).applied_index.0.saturating_sub(self.dice.below(4) as u64),
+                    self.cluster.node(id).applied_index.0.saturating_sub(self.rng.index(4) as u64),
                 );
                 self.cluster.node(id).compact(to);
             }
@@ -222,12 +206,12 @@ impl Run {
         }
         // Mostly in order.
         let len = self.cluster.wire.len();
-        let at = if self.dice.below(4) == 0 { self.dice.below(len) } else { 0 };
-        let message = match self.dice.below(20) {
+        let at = if self.rng.index(4) == 0 { self.rng.index(len) } else { 0 };
+        let message = match self.rng.index(20) {
             0 => self.cluster.wire[at].clone(),
             _ => self.cluster.wire.remove(at),
         };
-        if self.dice.below(20) == 0 || self.cut.contains(&(message.from, message.to)) {
+        if self.rng.index(20) == 0 || self.cut.contains(&(message.from, message.to)) {
             return self.lost(&message);
         }
         self.take(message);
@@ -271,7 +255,7 @@ impl Run {
 
     fn partition(&mut self) {
         self.cut.clear();
-        let side = self.dice.roll();
+        let side = self.rng.next_u64();
         for from in self.cluster.nodes.keys() {
             for to in self.cluster.nodes.keys() {
                 // In one of three cases the network heals. Otherwise it is split, sometimes in one
@@ -288,7 +272,7 @@ impl Run {
     fn change(&mut self, id: MemberId) {
         let kinds =
             [ConfChangeKind::AddNode, ConfChangeKind::RemoveNode, ConfChangeKind::AddLearnerNode];
-        let mut pick = || (kinds[self.dice.below(3)], MemberId(1 + self.dice.below(5) as u64));
+        let mut pick = || (kinds[self.rng.index(3)], MemberId(1 + self.rng.index(5) as u64));
         let (one, other) = (pick(), pick());
         let raft = &mut self.cluster.nodes.get_mut(&id).expect("it runs").raft;
         // Without a leader the proposal is refused.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mainstay_driver::{BootError, Driver, Handle, NoPeers, Options, RequestField};
-use mainstay_env_os::{OsClock, OsDice, OsDisk};
+use mainstay_env_os::{OsClock, OsDisk, OsRng};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
@@ -33,7 +33,7 @@ impl Drop for Scratch {
 fn start(scratch: &Scratch, scrub_period: Duration) -> Result<Driver, BootError> {
     let options = Options { data_dir: scratch.0.clone(), scrub_period, ..Options::default() };
     let clock = Arc::new(OsClock::new());
-    Driver::start(options, Arc::new(OsDisk), clock, &mut OsDice::new(), Arc::new(NoPeers))
+    Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), Arc::new(NoPeers))
 }
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mainstay_driver::{Driver, Handle, NoPeers, Options, RequestField};
 use mainstay_env::{Clock, Disk, File, FsStats, LockKind, Metadata, OpenMode};
-use mainstay_env_os::{OsClock, OsDice, OsDisk};
+use mainstay_env_os::{OsClock, OsDisk, OsRng};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{Message, MessageKind, Snapshot};
 use mainstay_testing::TIMEOUT;
@@ -39,7 +39,7 @@ fn start(scratch: &Scratch) -> Driver {
 
 fn start_on(scratch: &Scratch, disk: Arc<dyn Disk>) -> Driver {
     let options = Options { data_dir: scratch.0.clone(), snapshot_count: 50, ..Options::default() };
-    Driver::start(options, disk, Arc::new(OsClock::new()), &mut OsDice::new(), Arc::new(NoPeers))
+    Driver::start(options, disk, Arc::new(OsClock::new()), &mut OsRng::new(), Arc::new(NoPeers))
         .expect("starts")
 }
 
@@ -197,7 +197,7 @@ fn a_log_that_hangs_fails_reads_and_health_checks() {
     let options = Options { data_dir: scratch.0.clone(), ..Options::default() };
     let disk: Arc<dyn Disk> = Arc::new(GatedDisk(gate.clone()));
     let as_clock: Arc<dyn Clock> = clock.clone();
-    let mut driver = Driver::start(options, disk, as_clock, &mut OsDice::new(), Arc::new(NoPeers))
+    let mut driver = Driver::start(options, disk, as_clock, &mut OsRng::new(), Arc::new(NoPeers))
         .expect("starts");
     block_on(async {
         driver.ready().await;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use mainstay_apply::{ApplyError, AuthInfo};
 use mainstay_backend::bolt::Reader;
 use mainstay_driver::{Driver, Handle, NoPeers, Options, RequestError, RequestField};
-use mainstay_env_os::{OsClock, OsDice, OsDisk};
+use mainstay_env_os::{OsClock, OsDisk, OsRng};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
@@ -40,8 +40,8 @@ impl Drop for Scratch {
 
 fn start(scratch: &Scratch, options: Options) -> Driver {
     let options = Options { data_dir: scratch.0.clone(), ..options };
-    let (clock, dice) = (Arc::new(OsClock::new()), &mut OsDice::new());
-    Driver::start(options, Arc::new(OsDisk), clock, dice, Arc::new(NoPeers)).expect("starts")
+    let (clock, rng) = (Arc::new(OsClock::new()), &mut OsRng::new());
+    Driver::start(options, Arc::new(OsDisk), clock, rng, Arc::new(NoPeers)).expect("starts")
 }
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use mainstay_audit::AuditLog;
 use mainstay_driver::{Driver, NoPeers, Options};
-use mainstay_env_os::{OsClock, OsDice, OsDisk};
+use mainstay_env_os::{OsClock, OsDisk, OsRng};
 use mainstay_grpc::errors;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use sha2::{Digest as _, Sha256};
@@ -56,7 +56,7 @@ impl RealMember {
         let options = Options { data_dir: dir.join("data"), ..options };
         let clock = Arc::new(OsClock::new());
         let mut driver =
-            Driver::start(options, Arc::new(OsDisk), clock, &mut OsDice::new(), Arc::new(NoPeers))
+            Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), Arc::new(NoPeers))
                 .expect("the member boots");
         run(driver.ready());
         let bridge = LocalMember::new(driver.handle()).with_login(login);

@@ -16,7 +16,7 @@ use pb::request_op::Request as Op;
 use serde_json::{Value, json};
 
 use crate::gateway::{self, GatewayJson, bytes, post_as, strip};
-use crate::generate::Dice;
+use crate::generate::RequestGenerator;
 use crate::{
     Etcd, Expected, compare_response, copy_to_sim_disk, is_3516, outcome_json, program, replay_log,
     rows, seed,
@@ -85,7 +85,7 @@ fn permission(permission: &mainstay_proto::authpb::Permission) -> Value {
 
 struct AuthRun<'a> {
     etcd: &'a Etcd,
-    dice: Dice,
+    rng: RequestGenerator,
     log: Vec<Expected>,
     /// The tokens of root, ann, bob and cid. The API layer refuses an invalid token, which is then
     /// removed from the list.
@@ -96,7 +96,7 @@ struct AuthRun<'a> {
 
 impl AuthRun<'_> {
     fn pick<'s>(&mut self, names: &[&'s str]) -> &'s str {
-        names[self.dice.below(names.len() as u64) as usize]
+        names[self.rng.below(names.len() as u64) as usize]
     }
 
     /// Sends a request with a token, and records the expected log entry.
@@ -129,29 +129,29 @@ impl AuthRun<'_> {
         if !self.enabled || self.tokens.is_empty() {
             return None;
         }
-        let root = !self.dice.chance(root_in);
+        let root = !self.rng.chance(root_in);
         let held: Vec<_> =
             self.tokens.iter().filter(|(user, _)| !root || *user == 0).cloned().collect();
         match held.len() as u64 {
             0 => None,
-            _ if self.dice.chance(20) => None,
-            count => Some(held[self.dice.below(count) as usize].1.clone()),
+            _ if self.rng.chance(20) => None,
+            count => Some(held[self.rng.below(count) as usize].1.clone()),
         }
     }
 
     fn key(&mut self) -> Vec<u8> {
-        let len = 1 + self.dice.below(2);
-        (0..len).map(|_| b'a' + self.dice.below(4) as u8).collect()
+        let len = 1 + self.rng.below(2);
+        (0..len).map(|_| b'a' + self.rng.below(4) as u8).collect()
     }
 
     /// Returns a random range that is not empty.
     fn range(&mut self) -> (Vec<u8>, Vec<u8>) {
         let key = self.key();
-        let end = match self.dice.below(8) {
+        let end = match self.rng.below(8) {
             0 => vec![0],
             1..5 => {
                 let mut end = key.clone();
-                *end.last_mut().expect("not empty") += 1 + self.dice.below(3) as u8;
+                *end.last_mut().expect("not empty") += 1 + self.rng.below(3) as u8;
                 end
             }
             _ => Vec::new(),
@@ -162,16 +162,16 @@ impl AuthRun<'_> {
     fn send_auth_change(&mut self) {
         let (user, role) = (self.pick(&USERS), self.pick(&ROLES));
         let (mut key, mut end) = self.range();
-        match self.dice.below(20) {
+        match self.rng.below(20) {
             0 => std::mem::swap(&mut key, &mut end),
             1 => end = key.clone(),
             _ => {}
         }
         let kind = self.pick(&["READ", "WRITE", "READWRITE"]);
         let perm = json!({ "permType": kind, "key": bytes(&key), "range_end": bytes(&end) });
-        let (path, body) = match self.dice.below(60) {
+        let (path, body) = match self.rng.below(60) {
             0..6 => {
-                let no_password = self.dice.chance(4);
+                let no_password = self.rng.chance(4);
                 let password = if no_password { "" } else { "pw" };
                 let options = json!({ "no_password": no_password });
                 let body = json!({ "name": user, "password": password, "options": options });
@@ -206,8 +206,8 @@ impl AuthRun<'_> {
     }
 
     fn put(&mut self, lease: bool) -> pb::PutRequest {
-        let lease = if lease && self.dice.chance(3) { 1 + self.dice.below(4) as i64 } else { 0 };
-        let prev_kv = lease == 0 && self.dice.chance(3);
+        let lease = if lease && self.rng.chance(3) { 1 + self.rng.below(4) as i64 } else { 0 };
+        let prev_kv = lease == 0 && self.rng.chance(3);
         pb::PutRequest {
             key: self.key().into(),
             value: "v".into(),
@@ -219,20 +219,20 @@ impl AuthRun<'_> {
 
     fn delete(&mut self) -> pb::DeleteRangeRequest {
         let (key, range_end) = self.range();
-        let prev_kv = self.dice.chance(2);
+        let prev_kv = self.rng.chance(2);
         pb::DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv }
     }
 
     fn txn(&mut self) -> pb::TxnRequest {
         let mut txn = pb::TxnRequest::default();
-        for _ in 0..self.dice.below(2) {
+        for _ in 0..self.rng.below(2) {
             let (key, end) = self.range();
             let (key, range_end) = (key.into(), end.into());
             txn.compare.push(pb::Compare { key, range_end, ..Default::default() });
         }
         for branch in [&mut txn.success, &mut txn.failure] {
-            for _ in 0..self.dice.below(3) {
-                let op = match self.dice.below(3) {
+            for _ in 0..self.rng.below(3) {
+                let op = match self.rng.below(3) {
                     0 => Op::RequestPut(pb::PutRequest { prev_kv: false, ..self.put(false) }),
                     1 => Op::RequestDeleteRange(self.delete()),
                     _ => {
@@ -249,8 +249,8 @@ impl AuthRun<'_> {
 
     fn send_key_request(&mut self) {
         let token = self.token(1);
-        let lease = json!({ "ID": (1 + self.dice.below(4)).to_string(), "TTL": "3600" });
-        let (path, body) = match self.dice.below(12) {
+        let lease = json!({ "ID": (1 + self.rng.below(4)).to_string(), "TTL": "3600" });
+        let (path, body) = match self.rng.below(12) {
             0..4 => ("kv/put", gateway::put(&self.put(true))),
             4..6 => ("kv/deleterange", gateway::delete(&self.delete())),
             6 => ("lease/grant", lease),
@@ -268,11 +268,11 @@ impl AuthRun<'_> {
 
     fn phase(&mut self, requests: usize) {
         for _ in 0..requests {
-            if self.enabled && self.dice.chance(8) {
-                let user = self.dice.below(4) as usize;
+            if self.enabled && self.rng.chance(8) {
+                let user = self.rng.below(4) as usize;
                 self.authenticate(user, "pw");
             }
-            if self.enabled && self.dice.chance(2) {
+            if self.enabled && self.rng.chance(2) {
                 self.send_key_request();
             } else {
                 self.send_auth_change();
@@ -320,9 +320,9 @@ fn real_users_and_roles_give_the_real_rows() {
     // With a commit after every change the error can affect only the newest row.
     let options = ["--bcrypt-cost", "4", "--unsafe-no-fsync", "--backend-batch-limit", "1"];
     let mut etcd = Etcd::start_with(&program, "auth", &options);
-    let dice = Dice::new(seed);
+    let rng = RequestGenerator::new(seed);
     let (log, tokens) = (Vec::new(), Vec::new());
-    let mut run = AuthRun { etcd: &etcd, dice, log, tokens, enabled: false };
+    let mut run = AuthRun { etcd: &etcd, rng, log, tokens, enabled: false };
     run.run_all();
     let log = run.log;
     etcd.stop();

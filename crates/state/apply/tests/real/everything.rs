@@ -9,7 +9,7 @@ use mainstay_wal::SnapshotMark;
 use serde_json::{Value, json};
 
 use crate::gateway::post;
-use crate::generate::Dice;
+use crate::generate::RequestGenerator;
 use crate::{
     Etcd, copy_to_sim_disk, is_3516, open_at, program, replay_log, rows, run_requests, seed,
 };
@@ -21,7 +21,7 @@ fn id(member: &Value) -> String {
 
 /// Sends the less frequent requests: changes of learners and peer URLs, alarms, and lease
 /// revocations.
-fn rarer_requests(etcd: &Etcd, dice: &mut Dice) {
+fn rarer_requests(etcd: &Etcd, rng: &mut RequestGenerator) {
     let ask = |path: &str, body: Value| {
         let answer = post(etcd.port, path, &body);
         assert!(answer.get("message").is_none(), "{path} {body}: {answer}");
@@ -41,7 +41,7 @@ fn rarer_requests(etcd: &Etcd, dice: &mut Dice) {
         ask("/v3/cluster/member/update", body);
 
         let lease = (1000 + round).to_string();
-        ask("/v3/lease/grant", json!({ "ID": lease, "TTL": (dice.below(90) + 1).to_string() }));
+        ask("/v3/lease/grant", json!({ "ID": lease, "TTL": (rng.below(90) + 1).to_string() }));
         for key in ["YQ==", "Yg==", "bGVhc2Vk"] {
             ask("/v3/kv/put", json!({ "key": key, "value": "eA==", "lease": lease }));
         }
@@ -104,7 +104,7 @@ fn a_real_log_gives_the_real_rows() {
     let options = ["--unsafe-no-fsync", "--snapshot-count", "300"];
     let mut etcd = Etcd::start_with(&program, "rows", &options);
     run_requests(&etcd, seed + 1);
-    rarer_requests(&etcd, &mut Dice::new(seed));
+    rarer_requests(&etcd, &mut RequestGenerator::new(seed));
     etcd.stop();
     let disk = copy_to_sim_disk(&etcd.dir);
     drop(etcd);

@@ -5,14 +5,14 @@ use pb::compare::TargetUnion;
 use pb::request_op::Request as Op;
 
 /// A random number generator with a seed (xorshift64*).
-pub(crate) struct Dice {
+pub(crate) struct RequestGenerator {
     state: u64,
     in_txn: bool,
 }
 
-impl Dice {
-    pub(crate) fn new(seed: u64) -> Dice {
-        Dice { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1, in_txn: false }
+impl RequestGenerator {
+    pub(crate) fn new(seed: u64) -> RequestGenerator {
+        RequestGenerator { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1, in_txn: false }
     }
 
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
@@ -122,9 +122,9 @@ impl Dice {
         let outermost = !std::mem::replace(&mut self.in_txn, true);
         let compares = self.below(3);
         let compare = (0..compares).map(|_| self.compare(revision)).collect();
-        let branch = |dice: &mut Dice| {
-            let ops = dice.below(4);
-            (0..ops).map(|_| dice.op(leases, revision, depth)).collect()
+        let branch = |rng: &mut RequestGenerator| {
+            let ops = rng.below(4);
+            (0..ops).map(|_| rng.op(leases, revision, depth)).collect()
         };
         let txn = pb::TxnRequest { compare, success: branch(self), failure: branch(self) };
         if outermost {

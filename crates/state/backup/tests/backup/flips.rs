@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use mainstay_backup::{Restore, status};
-use mainstay_env::Dice as _;
-use mainstay_env_sim::SimDice;
+use mainstay_env::Rng as _;
+use mainstay_env_sim::SimRng;
 
 use crate::support::{
     DATA, FILE, Sample, disk_with, initial_members, open, restore_options, rows, run_restore,
@@ -24,9 +24,9 @@ fn a_flipped_bit_is_refused() {
     let file = small().file();
     let founders = initial_members();
     let usual = restore_options(&founders);
-    let mut dice = SimDice::new(5);
+    let mut rng = SimRng::new(5);
     for _ in 0..FLIPS {
-        let (at, bit) = (dice.below(file.len() as u64) as usize, dice.below(8));
+        let (at, bit) = (rng.below(file.len() as u64) as usize, rng.below(8));
         let mut bytes = file.clone();
         bytes[at] ^= 1 << bit;
         let disk = disk_with(&bytes);
@@ -45,10 +45,10 @@ fn a_flipped_bit_without_checksum_is_found_or_harmless() {
     run_restore(&disk, &skipping).unwrap();
     let path = format!("{DATA}/member/snap/db");
     let whole = rows(&disk, &path);
-    let mut dice = SimDice::new(6);
+    let mut rng = SimRng::new(6);
     let mut seen = BTreeMap::<&str, u64>::new();
     for _ in 0..FLIPS {
-        let (at, bit) = (dice.below(db.len() as u64) as usize, dice.below(8));
+        let (at, bit) = (rng.below(db.len() as u64) as usize, rng.below(8));
         let mut bytes = db.clone();
         bytes[at] ^= 1 << bit;
         let disk = disk_with(&bytes);

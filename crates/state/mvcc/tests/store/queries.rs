@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mainstay_env::Dice;
-use mainstay_env_sim::SimDice;
+use mainstay_env::Rng;
+use mainstay_env_sim::SimRng;
 use mainstay_mvcc::{MvccError, View};
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb::KeyValue};
 
 use crate::model::{Model, Record, Refusal, strip};
 
 /// Returns one of sixty keys: long ones with common prefixes, short binary ones, and neighbours.
-pub(crate) fn key(dice: &mut SimDice) -> Bytes {
-    let n = dice.below(60);
+pub(crate) fn key(rng: &mut SimRng) -> Bytes {
+    let n = rng.below(60);
     match n % 4 {
         0 => Bytes::from(format!("/registry/pods/ns{}/n{n}", n % 7)),
         1 => Bytes::from(vec![n as u8; 1 + (n % 3) as usize]),
@@ -23,14 +23,14 @@ pub(crate) fn key(dice: &mut SimDice) -> Bytes {
 
 /// Returns a key and range end as in a request: a single key, all keys from one on, or an interval,
 /// which may be empty.
-pub(crate) fn range(dice: &mut SimDice) -> (Bytes, Bytes) {
-    let start = key(dice);
-    let end = match dice.below(6) {
+pub(crate) fn range(rng: &mut SimRng) -> (Bytes, Bytes) {
+    let start = key(rng);
+    let end = match rng.below(6) {
         0 => Bytes::new(),
         1 => Bytes::from_static(b"\0"),
-        _ => key(dice),
+        _ => key(rng),
     };
-    let start = if dice.one_in(5) { Bytes::from_static(b"\0") } else { start };
+    let start = if rng.one_in(5) { Bytes::from_static(b"\0") } else { start };
     (start, end)
 }
 
@@ -40,33 +40,33 @@ pub(crate) fn all() -> pb::RangeRequest {
     pb::RangeRequest { key: everywhere.clone(), range_end: everywhere, ..Default::default() }
 }
 
-pub(crate) fn random(dice: &mut SimDice, model: &Model) -> pb::RangeRequest {
-    let (key, range_end) = range(dice);
+pub(crate) fn random(rng: &mut SimRng, model: &Model) -> pb::RangeRequest {
+    let (key, range_end) = range(rng);
     let newest = model.current as u64;
-    let bound = |dice: &mut SimDice| match dice.one_in(6) {
-        true => dice.below(newest + 2) as i64,
+    let bound = |rng: &mut SimRng| match rng.one_in(6) {
+        true => rng.below(newest + 2) as i64,
         false => 0,
     };
     pb::RangeRequest {
         key,
         range_end,
-        limit: match (dice.one_in(2), dice.one_in(9)) {
-            (true, _) => dice.below(12) as i64,
+        limit: match (rng.one_in(2), rng.one_in(9)) {
+            (true, _) => rng.below(12) as i64,
             (false, true) => i64::MAX,
             (false, false) => 0,
         },
-        revision: match dice.below(3) {
+        revision: match rng.below(3) {
             0 => 0,
-            _ => dice.below(newest + 3) as i64 - 1,
+            _ => rng.below(newest + 3) as i64 - 1,
         },
-        sort_order: dice.below(3) as i32,
-        sort_target: dice.below(5) as i32,
-        keys_only: dice.one_in(3),
-        count_only: dice.one_in(6),
-        min_mod_revision: bound(dice),
-        max_mod_revision: bound(dice),
-        min_create_revision: bound(dice),
-        max_create_revision: bound(dice),
+        sort_order: rng.below(3) as i32,
+        sort_target: rng.below(5) as i32,
+        keys_only: rng.one_in(3),
+        count_only: rng.one_in(6),
+        min_mod_revision: bound(rng),
+        max_mod_revision: bound(rng),
+        min_create_revision: bound(rng),
+        max_create_revision: bound(rng),
         ..Default::default()
     }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use mainstay_backend::{Backend, Batch};
-use mainstay_env::Dice;
-use mainstay_env_sim::{SimDice, SimDisk};
+use mainstay_env::Rng;
+use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_mvcc::{MvccError, Store, View, WriteTxn};
 use mainstay_proto::{Message as _, mvccpb::KeyValue};
 use mainstay_types::{KeyRange, LeaseId, Revision};
@@ -17,7 +17,7 @@ use crate::support::{batch, disk, try_load};
 
 struct Run {
     disk: SimDisk,
-    dice: SimDice,
+    rng: SimRng,
     backend: Backend,
     store: Store,
     model: Model,
@@ -36,7 +36,7 @@ impl Run {
         let (backend, loaded) = try_load(&disk).unwrap();
         Run {
             disk,
-            dice: SimDice::new(seed),
+            rng: SimRng::new(seed),
             backend,
             store: loaded.store,
             model: Model::new(),
@@ -50,15 +50,15 @@ impl Run {
     fn step(&mut self) {
         self.index += 1;
         let mut batch = batch(self.index);
-        match self.dice.below(40) {
+        match self.rng.below(40) {
             0..=27 => self.write(&mut batch),
             28 => self.compact(&mut batch),
             29..=32 => {
-                let limit = 1 + self.dice.below(60) as usize;
+                let limit = 1 + self.rng.below(60) as usize;
                 self.store.compaction_slice(limit, &mut batch);
             }
             33 | 34 => drop(self.backend.commit().unwrap()),
-            35 if self.dice.one_in(3) => self.backend.defragment().unwrap(),
+            35 if self.rng.one_in(3) => self.backend.defragment().unwrap(),
             36 => self.restart(),
             _ => {}
         }
@@ -67,14 +67,14 @@ impl Run {
     }
 
     fn write(&mut self, batch: &mut Batch) {
-        let Run { dice, store, model, what, .. } = self;
+        let Run { rng, store, model, what, .. } = self;
         let mut txn =
             Txn { main: model.current + 1, live: clone_rows(model.live()), new: Vec::new() };
         let mut ours = store.write();
-        for _ in 0..=dice.below(4) {
-            match dice.one_in(4) {
-                true => txn.delete(&mut ours, range(dice), what),
-                false => txn.put(&mut ours, dice, what),
+        for _ in 0..=rng.below(4) {
+            match rng.one_in(4) {
+                true => txn.delete(&mut ours, range(rng), what),
+                false => txn.put(&mut ours, rng, what),
             }
         }
         let end = ours.end();
@@ -93,7 +93,7 @@ impl Run {
 
     fn compact(&mut self, batch: &mut Batch) {
         let Model { current, compacted, .. } = self.model;
-        let at = self.dice.below(current as u64 + 3) as i64 - 1;
+        let at = self.rng.below(current as u64 + 3) as i64 - 1;
         match self.store.compact(at, batch) {
             Ok(()) => {
                 assert!(at > compacted && at <= current, "{}", self.what);
@@ -130,10 +130,10 @@ impl Run {
         let Model { current, compacted, .. } = self.model;
         assert_eq!(found, (current, compacted, self.model.live().len()), "{}", self.what);
         for _ in 0..3 {
-            let query = random(&mut self.dice, &self.model);
+            let query = random(&mut self.rng, &self.model);
             check(&view, &self.model, &query, &self.what);
         }
-        if self.dice.one_in(15) {
+        if self.rng.one_in(15) {
             self.pinned.push((view.clone(), view.range(&all()).unwrap().kvs));
             for (view, kvs) in &self.pinned {
                 assert_eq!(view.range(&all()).unwrap().kvs, *kvs, "{}: pinned", self.what);
@@ -142,11 +142,11 @@ impl Run {
                 self.pinned.remove(0);
             }
         }
-        if self.dice.one_in(10) {
+        if self.rng.one_in(10) {
             self.check_hashes();
             self.check_history(&view);
         }
-        if !self.store.is_compacting() && compacted > 0 && self.dice.one_in(10) {
+        if !self.store.is_compacting() && compacted > 0 && self.rng.one_in(10) {
             self.finished += 1;
             let rows: Vec<_> = rows_in(&self.backend).iter().map(|row| row.0).collect();
             assert_eq!(
@@ -161,7 +161,7 @@ impl Run {
     fn check_hashes(&mut self) {
         let rows = rows_in(&self.backend);
         let Model { current, compacted, .. } = self.model;
-        let any = self.dice.below(current as u64 + 1) as i64;
+        let any = self.rng.below(current as u64 + 1) as i64;
         for at in [0, compacted.max(0), current, any] {
             let found = self.store.view().hash_kv(at);
             if at > 0 && at < compacted {
@@ -178,13 +178,13 @@ impl Run {
     fn check_history(&mut self, view: &View) {
         let Model { current, compacted, .. } = self.model;
         let from = compacted.max(1);
-        let from = from + self.dice.below((current - from + 1) as u64) as i64;
-        let (start, end) = range(&mut self.dice);
+        let from = from + self.rng.below((current - from + 1) as u64) as i64;
+        let (start, end) = range(&mut self.rng);
         let range = KeyRange::from_wire(start, end);
         let mut found = Vec::new();
         let mut next = from;
         while next <= current {
-            let most = 1 + self.dice.below(3) as usize;
+            let most = 1 + self.rng.below(3) as usize;
             let slice = view.history(&range, next, most, 1 << 20).unwrap();
             assert!(slice.next > next, "{}", self.what);
             next = slice.next;
@@ -231,10 +231,10 @@ impl Txn {
         }
     }
 
-    fn put(&mut self, ours: &mut WriteTxn<'_>, dice: &mut SimDice, what: &str) {
-        let key = key(dice);
-        let value = Bytes::from(vec![dice.below(5) as u8; dice.below(30) as usize]);
-        let lease = if dice.one_in(4) { dice.below(3) as i64 - 1 } else { 0 };
+    fn put(&mut self, ours: &mut WriteTxn<'_>, rng: &mut SimRng, what: &str) {
+        let key = key(rng);
+        let value = Bytes::from(vec![rng.below(5) as u8; rng.below(30) as usize]);
+        let lease = if rng.one_in(4) { rng.below(3) as i64 - 1 } else { 0 };
         let before = self.live.get(&key).cloned();
         assert_eq!(ours.get(&key).unwrap(), before, "{what}");
         ours.put(&key, &value, LeaseId(lease));

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use mainstay_backend::bolt::Goal;
 use mainstay_backend::{Backend, BackendError, bolt};
-use mainstay_env::Dice as _;
+use mainstay_env::Rng as _;
 use mainstay_env_sim::{FailingCall, SimDisk, Unsynced};
 use mainstay_types::Index;
 
@@ -85,7 +85,7 @@ fn trace(seed: u64, operations: usize, no_sync: bool) -> AllowedStates {
     allowed.lock().unwrap().acknowledged = Some(Default::default());
     let mut generator = Generator::new(seed);
     for n in 0..operations {
-        match generator.dice.below(100) {
+        match generator.rng.below(100) {
             0..=7 => write(&backend, &generator, &allowed, Backend::commit),
             8..=15 => write(&backend, &generator, &allowed, |b| b.commit_moving(16 << 10)),
             // Later `commit_moving` calls move pages, and finally cut the file.

@@ -8,8 +8,8 @@ use mainstay_backend::{
     Backend, BackendError, Batch, Bucket, ChecksumConfig, KeyRow, KeyValueRef, OpenOptions,
     decode_revision, encode_key_value, encode_revision, meta,
 };
-use mainstay_env::{Dice, Disk};
-use mainstay_env_sim::{SimDice, SimDisk};
+use mainstay_env::{Disk, Rng};
+use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_types::{ClusterId, Index, MemberId, Revision, Term};
 
 /// Path of the tests' db.
@@ -42,7 +42,7 @@ pub(crate) fn read_all(backend: &Backend) -> Result<State, BackendError> {
 
 /// Generator of batches like those of log entries, with the expected state after each.
 pub(crate) struct Generator {
-    pub(crate) dice: SimDice,
+    pub(crate) rng: SimRng,
     pub(crate) state: State,
     /// Every row of the `key` bucket that ever existed.
     pub(crate) all_rows: BTreeMap<Revision, (bool, Bytes)>,
@@ -53,7 +53,7 @@ pub(crate) struct Generator {
 impl Generator {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
-            dice: SimDice::new(seed),
+            rng: SimRng::new(seed),
             state: State::new(),
             all_rows: BTreeMap::new(),
             index: 0,
@@ -82,13 +82,13 @@ impl Generator {
         self.index += 1;
         let applied = (Index(self.index), Term(1 + self.index / 100));
         let mut batch = Batch::new(applied);
-        if self.dice.below(8) > 0 {
+        if self.rng.below(8) > 0 {
             self.key_rows(&mut batch);
         }
-        if self.dice.below(3) == 0 {
+        if self.rng.below(3) == 0 {
             self.other_rows(&mut batch);
         }
-        if self.dice.below(10) == 0 {
+        if self.rng.below(10) == 0 {
             self.delete_old(&mut batch);
         }
         let number = |n: u64| Bytes::copy_from_slice(&n.to_be_bytes());
@@ -103,14 +103,14 @@ impl Generator {
 
     fn key_rows(&mut self, batch: &mut Batch) {
         self.main += 1;
-        for sub in 0..=self.dice.below(3) {
+        for sub in 0..=self.rng.below(3) {
             let revision = Revision::new(self.main, sub as i64);
-            let tombstone = self.dice.below(5) == 0;
-            let size = match self.dice.below(30) {
+            let tombstone = self.rng.below(5) == 0;
+            let size = match self.rng.below(30) {
                 0 => 9000,
                 n => n as usize * 7,
             };
-            let key = format!("key-{}", self.dice.below(50));
+            let key = format!("key-{}", self.rng.below(50));
             let value = vec![self.index as u8; size];
             let kv = KeyValueRef { key: key.as_bytes(), value: &value, ..Default::default() };
             let value = encode_key_value(&kv);
@@ -121,13 +121,13 @@ impl Generator {
     }
 
     fn other_rows(&mut self, batch: &mut Batch) {
-        for _ in 0..=self.dice.below(2) {
-            let bucket = Bucket::ALL[self.dice.below(Bucket::ALL.len() as u64) as usize];
+        for _ in 0..=self.rng.below(2) {
+            let bucket = Bucket::ALL[self.rng.below(Bucket::ALL.len() as u64) as usize];
             if bucket == Bucket::Key {
                 continue;
             }
-            let key = Bytes::from(format!("other-{}", self.dice.below(20)));
-            if self.dice.below(4) == 0 {
+            let key = Bytes::from(format!("other-{}", self.rng.below(20)));
+            if self.rng.below(4) == 0 {
                 batch.delete(bucket, key.clone());
                 self.state.remove(&(bucket, key));
             } else {
@@ -141,7 +141,7 @@ impl Generator {
     /// Deletes rows as compaction does, also uncommitted ones.
     pub(crate) fn delete_old(&mut self, batch: &mut Batch) {
         let rows: Vec<_> = self.rows().into_iter().collect();
-        let from = self.dice.below(rows.len().max(1) as u64) as usize;
+        let from = self.rng.below(rows.len().max(1) as u64) as usize;
         for (revision, (tombstone, _)) in rows.into_iter().skip(from).step_by(3).take(12) {
             batch.delete_revision(revision, tombstone);
             self.state.remove(&(Bucket::Key, encode_revision(revision, tombstone)));

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use mainstay_backend::bolt::Goal;
 use mainstay_backend::{Backend, BackendView, Rows};
-use mainstay_env::Dice;
+use mainstay_env::Rng;
 use mainstay_env_sim::SimDisk;
 use mainstay_types::Revision;
 
@@ -93,9 +93,9 @@ struct InterleavedWalk {
 }
 
 impl InterleavedWalk {
-    fn new(backend: &Backend, truth: &ExpectedState, dice: &mut impl Dice) -> InterleavedWalk {
-        let until = truth.until - dice.below(20) as i64;
-        let from = Revision::new(dice.below(truth.until as u64) as i64, dice.below(3) as i64);
+    fn new(backend: &Backend, truth: &ExpectedState, rng: &mut impl Rng) -> InterleavedWalk {
+        let until = truth.until - rng.below(20) as i64;
+        let from = Revision::new(rng.below(truth.until as u64) as i64, rng.below(3) as i64);
         let below = |rows: &KeyRows| {
             rows.iter().filter(|(r, _)| r.main <= until).map(|(r, v)| (*r, v.clone())).collect()
         };
@@ -146,7 +146,7 @@ fn run(seed: u64) {
     let mut walks = Vec::new();
     let mut shrunk = 0;
     for _ in 0..1500 {
-        let what = generator.dice.below(200);
+        let what = generator.rng.below(200);
         if what < 12 {
             backend.commit_moving((what % 2) * (16 << 10)).unwrap();
         } else if what == 12 {
@@ -164,18 +164,18 @@ fn run(seed: u64) {
             truth.until = generator.revision();
         }
         let mut truth = truth.lock().unwrap();
-        match generator.dice.below(60) {
+        match generator.rng.below(60) {
             0 => truth.take(),
             1 => truth.pinned.iter().for_each(Pinned::check),
             2 if truth.pinned.len() > 5 => truth.pinned.truncate(3),
             3 if walks.len() < 6 => {
-                walks.push(InterleavedWalk::new(&backend, &truth, &mut generator.dice))
+                walks.push(InterleavedWalk::new(&backend, &truth, &mut generator.rng))
             }
             4 if !walks.is_empty() => walks.swap_remove(0).end(),
             _ => {}
         }
         for walk in &mut walks {
-            walk.read_more(generator.dice.below(5));
+            walk.read_more(generator.rng.below(5));
         }
     }
     walks.into_iter().for_each(InterleavedWalk::end);
@@ -203,7 +203,7 @@ fn a_walk_crosses_chunks() {
     truth.all_rows = generator.all_rows.clone();
     truth.until = generator.revision();
     let view = backend.snapshot();
-    let mut walk = InterleavedWalk::new(&backend, &truth, &mut generator.dice);
+    let mut walk = InterleavedWalk::new(&backend, &truth, &mut generator.rng);
     walk.read_more(100);
     (0..500).for_each(|_| backend.append(generator.batch()));
     let count = truth.rows.range(walk.from..).filter(|(r, _)| r.main <= walk.of.until).count();

@@ -1,16 +1,16 @@
 //! The pieces of a split node cover the node, fit into their pages, and have enough elements.
 
 use bytes::Bytes;
-use mainstay_env::Dice;
-use mainstay_env_sim::SimDice;
+use mainstay_env::Rng;
+use mainstay_env_sim::SimRng;
 
 use super::{Fill, piece_ends};
 use crate::page::{Elem, Kind, node_size};
 
-fn elems(dice: &mut SimDice, count: u64, key_most: u64, value_most: u64) -> Vec<Elem> {
+fn elems(rng: &mut SimRng, count: u64, key_most: u64, value_most: u64) -> Vec<Elem> {
     let mut elem = |_| {
-        let key = Bytes::from(vec![1; 1 + dice.below(key_most) as usize]);
-        let value = Bytes::from(vec![2; dice.below(value_most) as usize]);
+        let key = Bytes::from(vec![1; 1 + rng.below(key_most) as usize]);
+        let value = Bytes::from(vec![2; rng.below(value_most) as usize]);
         Elem { key, value, flags: 0, child: 7 }
     };
     (0..count).map(&mut elem).collect()
@@ -18,14 +18,14 @@ fn elems(dice: &mut SimDice, count: u64, key_most: u64, value_most: u64) -> Vec<
 
 #[test]
 fn pieces_are_whole_and_never_too_few() {
-    let mut dice = SimDice::new(1);
+    let mut rng = SimRng::new(1);
     for round in 0..3000 {
         let kind = if round % 2 == 0 { Kind::Leaf } else { Kind::Branch };
         let fill = if round % 3 == 0 { Fill::Append } else { Fill::Even };
-        let count = 2 + dice.below(300);
-        let key_most = [20, 400, 5000][dice.below(3) as usize];
+        let count = 2 + rng.below(300);
+        let key_most = [20, 400, 5000][rng.below(3) as usize];
         let value_most = if kind == Kind::Leaf { [30, 900, 9000][round % 3] } else { 1 };
-        let elems = elems(&mut dice, count, key_most, value_most);
+        let elems = elems(&mut rng, count, key_most, value_most);
         // Repeated here instead of calling `elements_min`: bbolt panics on a branch with one child.
         let fewest = if kind == Kind::Branch { 2 } else { 1 };
         let ends = piece_ends(kind, &elems, 4096, fill);
@@ -47,10 +47,10 @@ fn pieces_are_whole_and_never_too_few() {
 
 #[test]
 fn appended_rows_fill_their_pages() {
-    let mut dice = SimDice::new(2);
+    let mut rng = SimRng::new(2);
     for bytes in [10, 100, 500, 1100, 1500, 2100, 3000, 5000, 9000, 100_000] {
         let rows: Vec<_> = (0..400)
-            .map(|_| Elem { value: vec![0; bytes].into(), ..elems(&mut dice, 1, 17, 1).remove(0) })
+            .map(|_| Elem { value: vec![0; bytes].into(), ..elems(&mut rng, 1, 17, 1).remove(0) })
             .collect();
         let mut start = 0;
         let mut pages = 0;

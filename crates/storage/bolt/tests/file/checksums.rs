@@ -8,8 +8,8 @@ use bytes::Bytes;
 use mainstay_bolt::{
     Bolt, ChecksumLocation, ChecksumState, Error, Goal, Options, Result, WriteBatch,
 };
-use mainstay_env::{Dice, Disk, OpenMode};
-use mainstay_env_sim::{FailingCall, SimDice, SimDisk, Unsynced};
+use mainstay_env::{Disk, OpenMode, Rng};
+use mainstay_env_sim::{FailingCall, SimDisk, SimRng, Unsynced};
 
 use crate::support::{Generator, PATH, State, options, read_all};
 
@@ -150,11 +150,11 @@ fn a_record_of_a_commit_that_was_cut_short_does_not_come_back() {
 fn every_flipped_bit_is_found_or_harmless() {
     let (disk, state) = sample(3, 25);
     let len = open(&disk).reader().size();
-    let mut dice = SimDice::new(17);
+    let mut rng = SimRng::new(17);
     let (mut found, mut harmless) = (0, 0);
     for round in 0..600 {
         let disk = disk.copy();
-        let (at, bit) = (dice.below(len), dice.below(8) as u8);
+        let (at, bit) = (rng.below(len), rng.below(8) as u8);
         disk.flip(PATH, at, bit);
         match try_open(&disk, options(1024)) {
             Ok(bolt) => {
@@ -177,7 +177,7 @@ fn every_flipped_bit_is_found_or_harmless() {
 #[test]
 fn damage_under_an_open_file_goes_nowhere() {
     let (disk, state) = sample(4, 25);
-    let mut dice = SimDice::new(18);
+    let mut rng = SimRng::new(18);
     let mut refused = [0; 5];
     for round in 0..100 {
         let disk = disk.copy();
@@ -185,7 +185,7 @@ fn damage_under_an_open_file_goes_nowhere() {
         let reader = bolt.reader();
         let len = reader.size();
         for _ in 0..3 {
-            disk.flip(PATH, 2048 + dice.below(len - 2048), dice.below(8) as u8);
+            disk.flip(PATH, 2048 + rng.below(len - 2048), rng.below(8) as u8);
         }
         for (name, rows) in &state {
             let keys: Vec<&[u8]> = rows.keys().map(|key| &key[..]).collect();
@@ -232,13 +232,13 @@ fn damage_under_an_open_file_goes_nowhere() {
 fn shrink_and_delete(disk: &SimDisk, bolt: &mut Bolt, state: &State, round: u64) -> bool {
     let mut state = state.clone();
     bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: true });
-    let mut dice = SimDice::new(round);
+    let mut rng = SimRng::new(round);
     let mut refused = false;
     for _ in 0..6 {
         let mut batch = WriteBatch::new();
         let before = state.clone();
         for (name, rows) in &mut state {
-            let n = dice.below(7) as usize;
+            let n = rng.below(7) as usize;
             let keys: Vec<Vec<u8>> = rows.keys().skip(n).step_by(9).cloned().collect();
             for key in keys {
                 rows.remove(&key);
@@ -299,11 +299,11 @@ fn a_scrub_finds_what_nobody_reads() {
     drop(reader);
     bolt.commit(generator.batch(&mut state)).unwrap();
     let reader = bolt.reader();
-    let mut dice = SimDice::new(1);
+    let mut rng = SimRng::new(1);
     let mut flipped: Vec<u64> = (0..20)
         .map(|_| {
-            let at = dice.below(reader.size() - 2048) + 2048;
-            disk.flip(PATH, at, dice.below(8) as u8);
+            let at = rng.below(reader.size() - 2048) + 2048;
+            disk.flip(PATH, at, rng.below(8) as u8);
             at / 1024
         })
         .collect();
@@ -381,12 +381,12 @@ fn a_cut_or_a_kill_at_any_step_calls_nothing_damaged() {
         let mut generator = Generator::new(seed);
         let mut state = State::new();
         for _ in 0..25 {
-            if generator.dice.one_in(4) {
-                let pack = generator.dice.one_in(2);
+            if generator.rng.one_in(4) {
+                let pack = generator.rng.one_in(2);
                 bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack });
             }
             bolt.commit_moving(generator.batch(&mut state), 8 << 10).unwrap();
-            if generator.dice.one_in(8) {
+            if generator.rng.one_in(8) {
                 drop(bolt);
                 bolt = open(&disk);
             }
@@ -437,12 +437,12 @@ fn sums_that_do_not_fit_are_dropped() {
 fn damaged_sums_are_dropped_and_never_in_the_way() {
     let (disk, state) = sample(7, 12);
     let bytes = disk.contents(CHECKSUM_PATH).unwrap();
-    let mut dice = SimDice::new(3);
+    let mut rng = SimRng::new(3);
     for _ in 0..300 {
         let disk = disk.copy();
-        match dice.below(3) {
-            0 => disk.install(CHECKSUM_PATH, &bytes[..dice.below(bytes.len() as u64) as usize]),
-            _ => disk.flip(CHECKSUM_PATH, dice.below(bytes.len() as u64), dice.below(8) as u8),
+        match rng.below(3) {
+            0 => disk.install(CHECKSUM_PATH, &bytes[..rng.below(bytes.len() as u64) as usize]),
+            _ => disk.flip(CHECKSUM_PATH, rng.below(bytes.len() as u64), rng.below(8) as u8),
         }
         let bolt = open(&disk);
         assert!(is_dropped(&bolt), "{:?}", bolt.checksum_state());

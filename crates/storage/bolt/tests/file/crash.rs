@@ -62,7 +62,7 @@ fn trace(seed: u64, commits: usize) -> u64 {
         allowed.lock().unwrap().in_flight = Some(state.clone());
         bolt.commit(batch).unwrap();
         allowed.lock().unwrap().acknowledged = Some(state.clone());
-        if generator.dice.one_in(8) {
+        if generator.rng.one_in(8) {
             drop(bolt);
             bolt = open(&disk, 1024);
         }
@@ -114,8 +114,8 @@ fn a_full_disk_changes_nothing_and_may_be_tried_again() {
         disk.set_capacity(Some(len));
         let before = state.clone();
         let batch = generator.batch(&mut state);
-        if generator.dice.one_in(6) {
-            bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: generator.dice.one_in(2) });
+        if generator.rng.one_in(6) {
+            bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: generator.rng.one_in(2) });
         }
         match bolt.commit_moving(batch.clone(), 16 << 10) {
             Ok(_) => {}

@@ -1,8 +1,8 @@
 //! Damaged files cause errors that name the page, and never a panic.
 
 use mainstay_bolt::{Bolt, Error, MetaFault, Reader, Result, WriteBatch};
-use mainstay_env::Dice;
-use mainstay_env_sim::{SimDice, SimDisk};
+use mainstay_env::Rng;
+use mainstay_env_sim::{SimDisk, SimRng};
 
 use crate::support::{Generator, PATH, State, open, options};
 
@@ -51,16 +51,16 @@ fn exercise(disk: &SimDisk) -> Result<()> {
 #[test]
 fn flipped_bits_are_reported_and_never_panic() {
     let (bytes, _) = sample(3);
-    let mut dice = SimDice::new(9);
+    let mut rng = SimRng::new(9);
     let (mut named, mut unnoticed) = (0, 0);
     for round in 0..1500 {
         let disk = SimDisk::new(round);
         disk.install(PATH, &bytes);
-        for _ in 0..1 + dice.below(3) {
+        for _ in 0..1 + rng.below(3) {
             // Headers and elements lie at the start of a page, so half of the flips go there.
-            let page = dice.below(bytes.len() as u64 / 1024);
-            let within = if dice.one_in(2) { dice.below(64) } else { dice.below(1024) };
-            disk.flip(PATH, page * 1024 + within, dice.below(8) as u8);
+            let page = rng.below(bytes.len() as u64 / 1024);
+            let within = if rng.one_in(2) { rng.below(64) } else { rng.below(1024) };
+            disk.flip(PATH, page * 1024 + within, rng.below(8) as u8);
         }
         match exercise(&disk) {
             // The flip hit a value, padding or a free page, for which the format has no checksum.
@@ -79,19 +79,19 @@ fn flipped_bits_are_reported_and_never_panic() {
 #[test]
 fn bits_that_flip_under_an_open_file_never_panic() {
     let (bytes, _) = sample(4);
-    let mut dice = SimDice::new(10);
+    let mut rng = SimRng::new(10);
     for round in 0..300 {
         let disk = SimDisk::new(round);
         disk.install(PATH, &bytes);
         let mut bolt = open(&disk, 1024);
         let mut generator = Generator::new(round);
         for _ in 0..4 {
-            let page = dice.below(bytes.len() as u64 / 1024);
-            disk.flip(PATH, page * 1024 + dice.below(64), dice.below(8) as u8);
+            let page = rng.below(bytes.len() as u64 / 1024);
+            disk.flip(PATH, page * 1024 + rng.below(64), rng.below(8) as u8);
             let mut batch = WriteBatch::new();
             for name in ["a", "key", "lease", "meta"] {
                 batch.create_bucket(name.as_bytes());
-                for n in 0..generator.dice.below(60) {
+                for n in 0..generator.rng.below(60) {
                     let key = format!("key-{}", n * 50).into_bytes();
                     match n % 2 {
                         0 => batch.delete(name.as_bytes(), key.into()),

@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::support::{Generator, PATH, State, open, options, read_all};
 use bytes::Bytes;
 use mainstay_bolt::{Bolt, Reader, WriteBatch, write_compacted};
-use mainstay_env::{Dice, Disk};
+use mainstay_env::{Disk, Rng};
 use mainstay_env_sim::SimDisk;
 
 /// Compares lookups, seeks and backward iteration with the model.
@@ -24,7 +24,7 @@ fn probe(reader: &Reader, state: &State, generator: &mut Generator) {
         let first = rows.iter().next().map(|(k, _)| k.clone());
         assert_eq!(back.next().unwrap().map(|(k, _)| k.to_vec()), first, "turned round");
         for _ in 0..20 {
-            let n = generator.dice.below(3100);
+            let n = generator.rng.below(3100);
             let wanted = format!("key-{n}").into_bytes();
             assert_eq!(reader.get(name, &wanted).unwrap().as_ref(), rows.get(&wanted));
             let mut cursor = reader.cursor(name).unwrap();
@@ -46,13 +46,13 @@ fn check_batch_get(
     rows: &BTreeMap<Vec<u8>, Bytes>,
     generator: &mut Generator,
 ) {
-    let one_in = 1 + generator.dice.below(30);
+    let one_in = 1 + generator.rng.below(30);
     let mut keys: Vec<Vec<u8>> = Vec::new();
     for key in rows.keys() {
-        if generator.dice.one_in(one_in) {
+        if generator.rng.one_in(one_in) {
             keys.push(key.clone());
         }
-        if generator.dice.one_in(one_in * 10) {
+        if generator.rng.one_in(one_in * 10) {
             keys.push([key, &b"-"[..]].concat());
             keys.push(key.clone());
         }
@@ -77,23 +77,23 @@ fn run(seed: u64, page_size: usize, batches: usize) {
         bolt.commit(batch).unwrap();
         let reader = bolt.reader();
         assert_eq!(read_all(&reader), state, "seed {seed}, batch {i}");
-        if generator.dice.one_in(4) {
+        if generator.rng.one_in(4) {
             probe(&reader, &state, &mut generator);
         }
-        if generator.dice.one_in(5) {
+        if generator.rng.one_in(5) {
             assert_eq!(bolt.check().unwrap(), [], "seed {seed}, batch {i}");
         }
-        if generator.dice.one_in(6) {
+        if generator.rng.one_in(6) {
             held.push((reader, state.clone()));
         } else {
             drop(reader);
         }
         if held.len() > 3 {
-            let (reader, then) = held.remove(generator.dice.below(4) as usize);
+            let (reader, then) = held.remove(generator.rng.below(4) as usize);
             assert_eq!(read_all(&reader), then, "seed {seed}: a held reader changed");
             assert_eq!(reader.check().unwrap(), []);
         }
-        if generator.dice.one_in(15) {
+        if generator.rng.one_in(15) {
             held.clear();
             let before = (bolt.reader().size(), bolt.reader().in_use());
             drop(bolt);
@@ -153,7 +153,7 @@ fn copies_are_files_of_their_own() {
     let mut bytes = vec![0; copy.len() as usize + 100];
     let mut at = 0;
     while at < copy.len() as usize {
-        let n = 1 + generator.dice.below(9000) as usize;
+        let n = 1 + generator.rng.below(9000) as usize;
         let end = (at + n).min(bytes.len());
         let read = copy.read_at(at as u64, &mut bytes[at..end]).unwrap();
         assert!(read > 0);

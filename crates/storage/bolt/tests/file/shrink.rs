@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mainstay_bolt::{Bolt, Goal, Reader, ShrinkProgress, WriteBatch};
-use mainstay_env::Dice;
+use mainstay_env::Rng;
 use mainstay_env_sim::{SimDisk, Unsynced};
 
 use crate::crash::AllowedStates;
@@ -16,16 +16,16 @@ const SLICE: u64 = 16 << 10;
 
 /// Randomly starts, stops or continues shrinking. Returns the number of bytes to move.
 fn change_shrinking(bolt: &mut Bolt, generator: &mut Generator) -> u64 {
-    match generator.dice.below(12) {
+    match generator.rng.below(12) {
         0..2 => {
             let (size, in_use) = (bolt.reader().size(), bolt.reader().in_use());
-            let bytes = in_use + generator.dice.below(size - in_use + 1);
-            bolt.shrink(Goal { bytes, pack: generator.dice.one_in(3) });
+            let bytes = in_use + generator.rng.below(size - in_use + 1);
+            bolt.shrink(Goal { bytes, pack: generator.rng.one_in(3) });
         }
-        2 if generator.dice.one_in(3) => bolt.stop_shrinking(),
+        2 if generator.rng.one_in(3) => bolt.stop_shrinking(),
         _ => {}
     }
-    let moved = if generator.dice.one_in(4) { 0 } else { SLICE };
+    let moved = if generator.rng.one_in(4) { 0 } else { SLICE };
     assert!(bolt.shrink_progress().is_ok() && bolt.take_shrink_error().is_none());
     moved
 }
@@ -69,7 +69,7 @@ fn run(seed: u64, page_size: usize, batches: usize) -> u64 {
         let what = format!("seed {seed}, batch {i}");
         let bytes = change_shrinking(&mut bolt, &mut generator);
         let before = (bolt.reader().txid(), state.clone());
-        let empty = generator.dice.one_in(3);
+        let empty = generator.rng.one_in(3);
         let batch = if empty { WriteBatch::new() } else { generator.batch(&mut state) };
         bolt.commit_moving(batch, bytes).unwrap();
         let reader = bolt.reader();
@@ -87,13 +87,13 @@ fn run(seed: u64, page_size: usize, batches: usize) -> u64 {
         }
         cuts += u64::from(file.len() < len);
         len = file.len();
-        if generator.dice.one_in(6) {
+        if generator.rng.one_in(6) {
             held.push((reader, state.clone()));
         } else {
             drop(reader);
         }
-        if held.len() > 2 || generator.dice.one_in(4) && !held.is_empty() {
-            let n = generator.dice.below(held.len() as u64) as usize;
+        if held.len() > 2 || generator.rng.one_in(4) && !held.is_empty() {
+            let n = generator.rng.below(held.len() as u64) as usize;
             let (reader, then) = held.remove(n);
             assert_eq!(read_all(&reader), then, "{what}: a held reader changed");
             assert_eq!(reader.check().unwrap(), [], "{what}");
@@ -103,7 +103,7 @@ fn run(seed: u64, page_size: usize, batches: usize) -> u64 {
             let copy = Reader::open(&disk, Path::new("/copy")).unwrap();
             assert_eq!(read_all(&copy), then, "{what}: a copy of a held reader");
         }
-        if generator.dice.one_in(15) {
+        if generator.rng.one_in(15) {
             held.clear();
             let before = (bolt.reader().size(), bolt.reader().in_use());
             drop(bolt);
@@ -150,12 +150,12 @@ fn trace(seed: u64, commits: usize) -> (u64, u64) {
     allowed.lock().unwrap().acknowledged = Some(state.clone());
     for _ in 0..commits {
         let bytes = change_shrinking(&mut bolt, &mut generator);
-        let empty = generator.dice.one_in(3);
+        let empty = generator.rng.one_in(3);
         let batch = if empty { WriteBatch::new() } else { generator.batch(&mut state) };
         allowed.lock().unwrap().in_flight = Some(state.clone());
         bolt.commit_moving(batch, bytes).unwrap();
         allowed.lock().unwrap().acknowledged = Some(state.clone());
-        if generator.dice.one_in(8) {
+        if generator.rng.one_in(8) {
             drop(bolt);
             bolt = open(&disk, 1024);
         }

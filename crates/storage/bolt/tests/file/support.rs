@@ -5,8 +5,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use mainstay_bolt::{Bolt, Options, Reader, WriteBatch};
-use mainstay_env::{Dice, Disk};
-use mainstay_env_sim::SimDice;
+use mainstay_env::{Disk, Rng};
+use mainstay_env_sim::SimRng;
 
 /// The expected content of a file: rows by bucket name.
 pub(crate) type State = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Bytes>>;
@@ -39,18 +39,18 @@ pub(crate) fn read_all(reader: &Reader) -> State {
 
 /// Generator of batches that produce every shape of the tree.
 pub(crate) struct Generator {
-    pub(crate) dice: SimDice,
+    pub(crate) rng: SimRng,
     revision: u64,
 }
 
 impl Generator {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { dice: SimDice::new(seed), revision: 0 }
+        Self { rng: SimRng::new(seed), revision: 0 }
     }
 
     fn key(&mut self) -> Vec<u8> {
-        let n = self.dice.below(3000);
-        match self.dice.below(40) {
+        let n = self.rng.below(3000);
+        match self.rng.below(40) {
             0 => format!("{n:0>400}").into_bytes(),
             1 => vec![1 + (n % 255) as u8; 1 + (n % 3) as usize],
             _ => format!("key-{n}").into_bytes(),
@@ -58,12 +58,12 @@ impl Generator {
     }
 
     fn value(&mut self) -> Bytes {
-        let len = match self.dice.below(60) {
-            0 => self.dice.below(40_000),
-            1..10 => self.dice.below(3_000),
-            _ => self.dice.below(120),
+        let len = match self.rng.below(60) {
+            0 => self.rng.below(40_000),
+            1..10 => self.rng.below(3_000),
+            _ => self.rng.below(120),
         };
-        let fill = self.dice.below(256) as u8;
+        let fill = self.rng.below(256) as u8;
         Bytes::from(vec![fill; len as usize])
     }
 
@@ -80,7 +80,7 @@ impl Generator {
 
     /// Adds rows at the right edge, as etcd does in the bucket `key`.
     fn append(&mut self, state: &mut State, batch: &mut WriteBatch, bucket: &[u8]) {
-        for _ in 0..self.dice.below(200) {
+        for _ in 0..self.rng.below(200) {
             self.revision += 1;
             let key = [&b"z"[..], &self.revision.to_be_bytes(), b"_00000000"].concat();
             self.put(state, batch, bucket, key);
@@ -90,12 +90,12 @@ impl Generator {
     /// Deletes most rows of a range, as a compaction does.
     fn delete_most(&mut self, state: &mut State, batch: &mut WriteBatch, bucket: &[u8]) {
         let rows = state[bucket].len() as u64;
-        let skip = self.dice.below(rows + 1) as usize;
-        let take = self.dice.below(rows + 1) as usize;
-        let keep_one_in = 1 + self.dice.below(20);
+        let skip = self.rng.below(rows + 1) as usize;
+        let take = self.rng.below(rows + 1) as usize;
+        let keep_one_in = 1 + self.rng.below(20);
         let keys: Vec<_> = state[bucket].keys().skip(skip).take(take).cloned().collect();
         for key in keys {
-            if keep_one_in == 1 || !self.dice.one_in(keep_one_in) {
+            if keep_one_in == 1 || !self.rng.one_in(keep_one_in) {
                 self.delete(state, batch, bucket, key);
             }
         }
@@ -105,14 +105,14 @@ impl Generator {
     pub(crate) fn batch(&mut self, state: &mut State) -> WriteBatch {
         let mut batch = WriteBatch::new();
         let names: [&[u8]; 4] = [b"key", b"meta", b"a", b"lease"];
-        for _ in 0..1 + self.dice.below(4) {
-            let bucket = names[self.dice.below(4) as usize];
+        for _ in 0..1 + self.rng.below(4) {
+            let bucket = names[self.rng.below(4) as usize];
             if !state.contains_key(bucket) {
                 batch.create_bucket(bucket);
                 state.insert(bucket.to_vec(), BTreeMap::new());
             }
-            match self.dice.below(12) {
-                0 if self.dice.one_in(6) => {
+            match self.rng.below(12) {
+                0 if self.rng.one_in(6) => {
                     batch.delete_bucket(bucket);
                     state.remove(bucket);
                 }
@@ -123,9 +123,9 @@ impl Generator {
                     self.put(state, &mut batch, bucket, key);
                 }
                 _ => {
-                    for _ in 0..self.dice.below(150) {
+                    for _ in 0..self.rng.below(150) {
                         let key = self.key();
-                        if self.dice.one_in(3) {
+                        if self.rng.one_in(3) {
                             self.delete(state, &mut batch, bucket, key);
                         } else {
                             self.put(state, &mut batch, bucket, key);

@@ -4,8 +4,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use mainstay_env::{Dice, Disk};
-use mainstay_env_sim::{SimDice, SimDisk, Unsynced};
+use mainstay_env::{Disk, Rng};
+use mainstay_env_sim::{SimDisk, SimRng, Unsynced};
 use mainstay_raft::{Entry, HardState};
 use mainstay_types::Index;
 
@@ -112,7 +112,7 @@ impl ExpectedLog {
 /// Runs random operations, and simulates a crash on copies of the disk before every disk operation.
 struct CrashTest {
     disk: SimDisk,
-    dice: SimDice,
+    rng: SimRng,
     expected_log: Arc<Mutex<ExpectedLog>>,
     term: u64,
     /// Number of disk operations before which a crash was simulated.
@@ -129,7 +129,7 @@ impl CrashTest {
         let promise = Arc::new(Mutex::new(ExpectedLog::default()));
         let crashes = Arc::default();
         let mut run =
-            CrashTest { disk, dice: SimDice::new(seed), expected_log: promise, term: 1, crashes };
+            CrashTest { disk, rng: SimRng::new(seed), expected_log: promise, term: 1, crashes };
         run.watch();
         run
     }
@@ -137,7 +137,7 @@ impl CrashTest {
     fn watch(&mut self) {
         let promise = Arc::clone(&self.expected_log);
         let crashes = Arc::clone(&self.crashes);
-        let mut judge = self.dice.fork();
+        let mut judge = self.rng.fork();
         self.disk.observe(move |disk, step| {
             crashes.fetch_add(1, Ordering::Relaxed);
             let promise = promise.lock().unwrap().clone();
@@ -159,10 +159,10 @@ impl CrashTest {
             promise.marks = vec![SnapshotMark::default()];
         });
         for _ in 0..operations {
-            if self.dice.one_in(20) {
-                self.disk.cut_at(self.disk.steps() + 1 + self.dice.below(12));
+            if self.rng.one_in(20) {
+                self.disk.cut_at(self.disk.steps() + 1 + self.rng.below(12));
             }
-            let done = match self.dice.below(20) {
+            let done = match self.rng.below(20) {
                 0..12 => self.save(&mut wal),
                 12..15 => self.commit(&mut wal),
                 15 => self.vote(&mut wal),
@@ -193,7 +193,7 @@ impl CrashTest {
     /// Reopens the log after a crash of the process, or of the whole machine.
     fn recover(&mut self) -> Wal {
         assert!(self.disk.is_cut());
-        if self.dice.one_in(2) {
+        if self.rng.one_in(2) {
             self.disk.revive();
         } else {
             self.disk = self.disk.crash();
@@ -225,17 +225,17 @@ impl CrashTest {
         let before = self.with(|promise| promise.clone());
         let mut last = before.entries.len() as u64;
         let committed = before.newest.commit.0;
-        if self.dice.one_in(10) && last > committed {
+        if self.rng.one_in(10) && last > committed {
             self.term += 1;
-            last = committed + self.dice.below(last - committed);
+            last = committed + self.rng.below(last - committed);
         }
-        let largest = [50, 300, 9000][self.dice.below(3) as usize];
-        let count = 1 + self.dice.below(6);
+        let largest = [50, 300, 9000][self.rng.below(3) as usize];
+        let count = 1 + self.rng.below(6);
         let entries: Vec<Entry> = (last + 1..=last + count)
-            .map(|index| entry(self.term, index, data(&mut self.dice, largest)))
+            .map(|index| entry(self.term, index, data(&mut self.rng, largest)))
             .collect();
         let now = HardState { term: mainstay_types::Term(self.term), ..before.newest };
-        let told = (now != before.newest || self.dice.one_in(2)).then_some(&now);
+        let told = (now != before.newest || self.rng.one_in(2)).then_some(&now);
         self.with(|promise| {
             promise.newest = now;
             promise.saving = entries.clone();
@@ -259,7 +259,7 @@ impl CrashTest {
     fn commit(&mut self, wal: &mut Wal) -> Result<(), WalError> {
         let before = self.with(|promise| promise.clone());
         let room = before.entries.len() as u64 - before.newest.commit.0;
-        let commit = Index(before.newest.commit.0 + self.dice.below(room + 1));
+        let commit = Index(before.newest.commit.0 + self.rng.below(room + 1));
         let now = HardState { commit, ..before.newest };
         self.with(|promise| promise.newest = now);
         wal.save(Some(&now), &[], false)
@@ -283,7 +283,7 @@ impl CrashTest {
         if before.newest.commit <= newest {
             return Ok(());
         }
-        let index = newest.0 + 1 + self.dice.below(before.newest.commit.0 - newest.0);
+        let index = newest.0 + 1 + self.rng.below(before.newest.commit.0 - newest.0);
         let mark = mark(before.entries[index as usize - 1].term.0, index);
         self.with(|promise| promise.saving_mark = Some(mark.clone()));
         wal.save_snapshot(&mark)?;
@@ -360,9 +360,9 @@ fn saves_that_waited_for_room_tear_like_others() {
     let disk = SimDisk::new(4);
     let mut wal = create(&disk, small_segments(1 << 20));
     ["/", "/data"].iter().for_each(|dir| disk.sync_dir(dir.as_ref()).unwrap());
-    let mut dice = SimDice::new(5);
+    let mut rng = SimRng::new(5);
     let mut save = |wal: &mut Wal, index: u64| {
-        let entries = [entry(1, index, data(&mut dice, 700))];
+        let entries = [entry(1, index, data(&mut rng, 700))];
         wal.save(Some(&state(1, 1, index - 1)), &entries, true)
     };
     disk.set_capacity(Some(1 << 20));

@@ -1,6 +1,6 @@
 //! Every kind of damage is detected and described, and no torn tail is taken for damage.
 
-use mainstay_env_sim::{SimDice, SimDisk};
+use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_raft::{Entry, HardState};
 
 use super::support::{create, data, dir, entry, last_segment, mark, open, small_segments, state};
@@ -22,12 +22,12 @@ impl Log {
     /// Creates a log of one segment with all kinds of records, without preallocated zeros.
     fn small_log(saves: u64, size: u64) -> Log {
         let disk = SimDisk::new(saves);
-        let mut dice = SimDice::new(saves);
+        let mut rng = SimRng::new(saves);
         let options = small_segments(1 << 20);
         let mut wal = create(&disk, options);
         for index in 1..=saves {
             let term = 1 + index / 3;
-            let saved = [entry(term, index, data(&mut dice, size))];
+            let saved = [entry(term, index, data(&mut rng, size))];
             wal.save(Some(&state(term, index % 3, index - 1)), &saved, true).unwrap();
             if index % 4 == 0 {
                 wal.save_snapshot(&mark(1 + (index - 1) / 3, index - 1)).unwrap();

@@ -1,8 +1,8 @@
 //! Salvage of damaged logs: entries reported as intact are those that were written, and all others
 //! are reported as lost.
 
-use mainstay_env::Dice as _;
-use mainstay_env_sim::{SimDice, SimDisk};
+use mainstay_env::Rng as _;
+use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_raft::{Entry, HardState};
 use mainstay_types::Index;
 
@@ -12,19 +12,19 @@ use crate::{SnapshotMark, WalError};
 
 /// Writes a log of three terms, in which some entries replace others. Returns its final content.
 fn written(disk: &SimDisk, seed: u64) -> (Vec<Entry>, HardState) {
-    let mut dice = SimDice::new(seed);
+    let mut rng = SimRng::new(seed);
     let mut wal = create(disk, small_segments(6000));
     let (mut entries, mut term) = (Vec::<Entry>::new(), 1);
     let mut last = state(term, 1, 0);
     for save in 0..60 {
         if save % 20 == 10 {
             term += 1;
-            let keep = entries.len().saturating_sub(dice.below(3) as usize);
+            let keep = entries.len().saturating_sub(rng.below(3) as usize);
             entries.truncate(keep);
         }
         let from = entries.len();
-        for _ in 0..=dice.below(3) {
-            let payload = data(&mut dice, 200);
+        for _ in 0..=rng.below(3) {
+            let payload = data(&mut rng, 200);
             entries.push(entry(term, entries.len() as u64 + 1, payload));
         }
         // Committed entries are never replaced.
@@ -173,20 +173,20 @@ fn an_old_snapshot_at_the_begin_of_a_log_is_no_gap() {
 /// Fills a random sector or page with zeros or random bytes.
 #[test]
 fn a_lost_sector_is_gone_around_or_refused() {
-    let mut dice = SimDice::new(3);
+    let mut rng = SimRng::new(3);
     let disk = SimDisk::new(2);
     let (entries, last) = written(&disk, 2);
     let mut salvaged = 0;
     for round in 0..400 {
         let damaged = disk.copy();
         let paths = segments(&damaged);
-        let path = &paths[dice.below(paths.len() as u64) as usize];
+        let path = &paths[rng.below(paths.len() as u64) as usize];
         let mut bytes = damaged.contents(path).expect("it is there");
         let len = [64, 512, 4096][round % 3];
-        let at = dice.below(bytes.len() as u64) as usize / len * len;
+        let at = rng.below(bytes.len() as u64) as usize / len * len;
         let end = bytes.len().min(at + len);
-        let zeros = dice.one_in(2);
-        bytes[at..end].fill_with(|| if zeros { 0 } else { dice.roll() as u8 });
+        let zeros = rng.one_in(2);
+        bytes[at..end].fill_with(|| if zeros { 0 } else { rng.next_u64() as u8 });
         damaged.install(path, &bytes);
         let what = format!("round {round}: {path}, {len} bytes at {at}");
         salvaged += u32::from(is_true(&damaged, &entries, last, &what));

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_env::{Dice, Disk};
-use mainstay_env_sim::{SimDice, SimDisk};
+use mainstay_env::{Disk, Rng};
+use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_raft::{ConfState, Entry, EntryKind, HardState};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
 
@@ -60,11 +60,11 @@ pub(super) fn last_segment(disk: &SimDisk) -> String {
 }
 
 /// Returns up to `max` random bytes, sometimes with zeros at the end, as real data may have.
-pub(super) fn data(dice: &mut SimDice, max: u64) -> Bytes {
-    let len = dice.below(max + 1) as usize;
-    let mut bytes: Vec<u8> = (0..len).map(|_| dice.roll() as u8).collect();
-    if dice.one_in(8) {
-        let zeros = dice.below(len as u64 + 1) as usize;
+pub(super) fn data(rng: &mut SimRng, max: u64) -> Bytes {
+    let len = rng.below(max + 1) as usize;
+    let mut bytes: Vec<u8> = (0..len).map(|_| rng.next_u64() as u8).collect();
+    if rng.one_in(8) {
+        let zeros = rng.below(len as u64 + 1) as usize;
         bytes[len - zeros..].fill(0);
     }
     bytes.into()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_cli::duration;
-use mainstay_env_os::OsDice;
+use mainstay_env_os::OsRng;
 use mainstay_types::limits::RESERVED_FDS;
 use rustix::net::sockopt;
 use rustix::process::{Resource, getrlimit};
@@ -30,7 +30,7 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
 struct Gateway {
     targets: RefCell<Targets>,
-    dice: RefCell<OsDice>,
+    rng: RefCell<OsRng>,
     retry_delay: Duration,
 }
 
@@ -41,7 +41,7 @@ pub(super) async fn run(
     retry_delay: Duration,
 ) -> Infallible {
     let targets = RefCell::new(Targets::new(targets));
-    let gateway = Rc::new(Gateway { targets, dice: RefCell::default(), retry_delay });
+    let gateway = Rc::new(Gateway { targets, rng: RefCell::default(), retry_delay });
     let places = Arc::new(Semaphore::new(connections_max()));
     let accepting = async {
         spawn_local(redial_unreachable(Rc::clone(&gateway)));
@@ -106,7 +106,7 @@ impl Gateway {
     /// Connects to the first member that answers, and marks the others as away.
     async fn dial_member(&self) -> Option<TcpStream> {
         loop {
-            let next = self.targets.borrow_mut().next(&mut *self.dice.borrow_mut())?;
+            let next = self.targets.borrow_mut().next(&mut *self.rng.borrow_mut())?;
             let address = self.targets.borrow().all[next].address.clone();
             match dial(&address).await {
                 Ok(socket) => return Some(socket),

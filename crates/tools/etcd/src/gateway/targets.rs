@@ -1,6 +1,6 @@
 //! Selects the member for the next connection: RFC 2782, as etcd's gateway reads it.
 
-use mainstay_env::Dice;
+use mainstay_env::Rng;
 
 /// While some members have a weight, one in this many connections goes to a member without one.
 const UNWEIGHTED_ONE_IN: u64 = 100;
@@ -39,7 +39,7 @@ impl Targets {
     /// Selects a member among those that are reachable and have the lowest priority number. Members
     /// with a weight are drawn by weight, the others take turns. Returns `None` when all members
     /// are away.
-    pub(super) fn next(&mut self, dice: &mut dyn Dice) -> Option<usize> {
+    pub(super) fn next(&mut self, rng: &mut dyn Rng) -> Option<usize> {
         let there = || self.all.iter().enumerate().filter(|(_, target)| !target.unreachable);
         let first = there().map(|(_, target)| target.priority).min()?;
         let (weighted, others): (Vec<_>, Vec<_>) = there()
@@ -47,12 +47,12 @@ impl Targets {
             .map(|(at, target)| (at, u64::from(target.weight)))
             .partition(|(_, weight)| *weight > 0);
         let sum: u64 = weighted.iter().map(|(_, weight)| weight).sum();
-        if sum == 0 || !others.is_empty() && dice.below(UNWEIGHTED_ONE_IN) == 0 {
+        if sum == 0 || !others.is_empty() && rng.below(UNWEIGHTED_ONE_IN) == 0 {
             let (at, _) = others[self.unweighted_connections % others.len()];
             self.unweighted_connections = self.unweighted_connections.wrapping_add(1);
             return Some(at);
         }
-        let mut left = dice.below(sum);
+        let mut left = rng.below(sum);
         let falls_on = |(_, weight): &&(usize, u64)| match left.checked_sub(*weight) {
             Some(rest) => {
                 left = rest;
@@ -69,10 +69,10 @@ mod tests {
     use super::*;
 
     /// Goes through all numbers evenly.
-    struct EvenDice(u64);
+    struct EvenRng(u64);
 
-    impl Dice for EvenDice {
-        fn roll(&mut self) -> u64 {
+    impl Rng for EvenRng {
+        fn next_u64(&mut self) -> u64 {
             self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
             self.0
         }
@@ -86,9 +86,9 @@ mod tests {
 
     fn shares(targets: &mut Targets) -> Vec<usize> {
         let mut shares = vec![0; targets.all.len()];
-        let mut dice = EvenDice(1);
+        let mut rng = EvenRng(1);
         for _ in 0..10_000 {
-            shares[targets.next(&mut dice).expect("somebody is there")] += 1;
+            shares[targets.next(&mut rng).expect("somebody is there")] += 1;
         }
         shares
     }
@@ -97,8 +97,8 @@ mod tests {
     fn without_weights_all_get_their_turn() {
         let mut all = targets(&[(0, 0), (0, 0), (0, 0), (0, 0)]);
         all.all[1].unreachable = true;
-        let mut dice = EvenDice(1);
-        let order: Vec<_> = (0..6).map(|_| all.next(&mut dice)).collect();
+        let mut rng = EvenRng(1);
+        let order: Vec<_> = (0..6).map(|_| all.next(&mut rng)).collect();
         assert_eq!(order, [0, 2, 3, 0, 2, 3].map(Some));
     }
 
@@ -116,6 +116,6 @@ mod tests {
         all.all[3].unreachable = true;
         near(&shares(&mut all), [10_000, 0, 0, 0]);
         all.all[0].unreachable = true;
-        assert_eq!(all.next(&mut EvenDice(1)), None);
+        assert_eq!(all.next(&mut EvenRng(1)), None);
     }
 }

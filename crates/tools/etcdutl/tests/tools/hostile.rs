@@ -34,9 +34,9 @@ const READING: &[&str] = &[
 ];
 
 /// Reproducible random numbers (xorshift).
-struct Dice(u64);
+struct XorShift64(u64);
 
-impl Dice {
+impl XorShift64 {
     fn below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -54,29 +54,29 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Damages one file: a bit, some bytes, or its end. Returns a description.
-fn damage(dir: &Path, files: &[PathBuf], dice: &mut Dice) -> String {
-    let path = &files[dice.below(files.len())];
+fn damage(dir: &Path, files: &[PathBuf], rng: &mut XorShift64) -> String {
+    let path = &files[rng.below(files.len())];
     let mut bytes = fs::read(dir.join(path)).expect("a file");
     // The position is mostly in a part of the file that is in use.
     let used = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |at| at + 1);
-    let at = dice.below(used);
-    let what = match dice.below(8) {
+    let at = rng.below(used);
+    let what = match rng.below(8) {
         0 => {
             bytes.truncate(at);
             "cut"
         }
         1 => {
-            let end = (at + 1 + dice.below(600)).min(bytes.len());
+            let end = (at + 1 + rng.below(600)).min(bytes.len());
             bytes[at..end].fill(0);
             "zeroed"
         }
         2 => {
-            let end = (at + 1 + dice.below(64)).min(bytes.len());
-            bytes[at..end].iter_mut().for_each(|byte| *byte = dice.below(256) as u8);
+            let end = (at + 1 + rng.below(64)).min(bytes.len());
+            bytes[at..end].iter_mut().for_each(|byte| *byte = rng.below(256) as u8);
             "scrambled"
         }
         _ => {
-            bytes[at] ^= 1 << dice.below(8);
+            bytes[at] ^= 1 << rng.below(8);
             "flipped"
         }
     };
@@ -112,10 +112,10 @@ fn no_command_falls_over_damaged_files() {
     // `ETCDUTL_SEEDS` sets the number of seeds. Some figures below apply to the first forty.
     let asked = std::env::var("ETCDUTL_SEEDS").ok().and_then(|text| text.parse().ok());
     for seed in 1..=asked.unwrap_or(40) {
-        let mut dice = Dice(0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(seed));
+        let mut rng = XorShift64(0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(seed));
         let folder = Folder::new();
         copy(&sound.0, &folder.0);
-        let what = damage(&folder.0, &files, &mut dice);
+        let what = damage(&folder.0, &files, &mut rng);
         let before = tree(&folder.0);
         for line in READING {
             // The command may fail, but it must end without a panic.

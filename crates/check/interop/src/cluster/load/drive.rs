@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mainstay_client::{Client, Options};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::SplitMix64;
 use pb::request_op::Request;
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_local};
@@ -14,7 +15,6 @@ use tokio::task::{JoinSet, spawn_local};
 use super::record::{Failure, Read, Record, Write};
 use super::{KEYS, LoadCommand, PREFIX, READ_PAUSE, REPLY_TIMEOUT, WRITE_PAUSE, WRITERS, watcher};
 use crate::load::observe::History;
-use crate::load::writer::Numbers;
 
 /// Pause after a failure.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -138,7 +138,7 @@ async fn with_timeout<T>(
 }
 
 async fn write(shared: Rc<Shared>, at: (usize, String), writer: usize, seed: u64) {
-    let mut numbers = Numbers::new(seed ^ (writer as u64 + 1) << 32);
+    let mut numbers = SplitMix64::new(seed ^ (writer as u64 + 1) << 32);
     let mut line = MemberClient::new(at);
     let mut sequence = 0u64;
     while line.is_active(&shared) {
@@ -190,7 +190,7 @@ fn record_result(
 
 /// Returns random puts, whose first value is unique, and sometimes a key to delete.
 fn next_write(
-    numbers: &mut Numbers,
+    numbers: &mut SplitMix64,
     writer: usize,
     sequence: u64,
 ) -> (Vec<(String, String)>, Option<String>) {
@@ -237,7 +237,7 @@ async fn send(
 }
 
 async fn read(shared: Rc<Shared>, at: (usize, String), seed: u64) {
-    let mut numbers = Numbers::new(seed ^ (at.0 as u64 + 1) << 48);
+    let mut numbers = SplitMix64::new(seed ^ (at.0 as u64 + 1) << 48);
     let mut line = MemberClient::new(at);
     while line.is_active(&shared) {
         let members = shared.members.borrow().len() as u64;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mainstay_env::Disk;
-use mainstay_env_os::{OsClock, OsDice};
+use mainstay_env_os::{OsClock, OsRng};
 use mainstay_env_sim::{SimDisk, Unsynced};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{ConfState, Entry, HardState};
@@ -70,7 +70,7 @@ fn cut_at_every_step(disk: &SimDisk, options: &Options, times: usize) -> Vec<Cra
         options.clone(),
         Arc::new(disk.clone()),
         Arc::new(OsClock::new()),
-        &mut OsDice::new(),
+        &mut OsRng::new(),
         Arc::new(NoPeers),
         &mut SmallSegments,
     )

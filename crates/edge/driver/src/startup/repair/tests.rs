@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mainstay_env::Disk;
-use mainstay_env_os::{OsClock, OsDice};
+use mainstay_env_os::{OsClock, OsRng};
 use mainstay_env_sim::{SimDisk, Unsynced};
 use mainstay_membership::{Change, Member, Membership};
 use mainstay_proto::etcdserverpb as pb;
@@ -90,9 +90,9 @@ fn run_member(disk: &SimDisk, times: usize) {
     let mut driver = loop {
         let disk = Arc::new(disk.clone());
         let clock = Arc::new(OsClock::new());
-        let dice = &mut OsDice::new();
+        let rng = &mut OsRng::new();
         let alone = Arc::new(NoPeers);
-        match Driver::start_with_hooks(options(), disk, clock, dice, alone, &mut SmallSegments) {
+        match Driver::start_with_hooks(options(), disk, clock, rng, alone, &mut SmallSegments) {
             Ok(driver) => break driver,
             // A thread of the previous run, which is not joined, may hold the directory a moment
             // longer.

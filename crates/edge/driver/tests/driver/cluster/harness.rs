@@ -9,7 +9,7 @@ use mainstay_driver::{
     Bootstrap, CallError, DbCopy, Driver, Handle, Options, PeerAnswer, PeerCall, PeerFeatures,
     PeerHash, PendingAnswer, RequestError, RequestField, Transport,
 };
-use mainstay_env_os::{OsClock, OsDice, OsDisk};
+use mainstay_env_os::{OsClock, OsDisk, OsRng};
 use mainstay_membership::{self as membership, Member, Membership};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{Message, MessageKind};
@@ -232,8 +232,8 @@ impl Cluster {
         let options = Options { force_new_cluster, ..self.options(me, founding) };
         let wire = TestTransport { me: me.id, network: Arc::clone(&self.network) };
         let clock = Arc::new(OsClock::new());
-        let mut dice = OsDice::new();
-        let driver = Driver::start(options, Arc::new(OsDisk), clock, &mut dice, Arc::new(wire))
+        let mut rng = OsRng::new();
+        let driver = Driver::start(options, Arc::new(OsDisk), clock, &mut rng, Arc::new(wire))
             .expect("starts");
         self.network
             .connected_since

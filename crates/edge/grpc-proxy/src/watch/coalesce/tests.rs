@@ -9,9 +9,9 @@ use mainstay_types::KeyRange;
 use super::*;
 
 /// Reproducible random numbers (Marsaglia's xorshift64).
-struct Dice(u64);
+struct XorShift64(u64);
 
-impl Dice {
+impl XorShift64 {
     fn below(&mut self, count: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -114,7 +114,7 @@ struct Client {
 }
 
 struct World {
-    dice: Dice,
+    rng: XorShift64,
     relay: WatchCoalescer,
     cluster: Cluster,
     clients: BTreeMap<ClientId, Client>,
@@ -153,11 +153,11 @@ impl World {
     }
 
     fn create(&mut self, client: ClientId) {
-        let key = vec![b'a' + self.dice.below(3) as u8];
-        let range_end = if self.dice.below(2) == 0 { vec![] } else { vec![key[0] + 2] };
-        let start_revision = match self.dice.below(2) {
+        let key = vec![b'a' + self.rng.below(3) as u8];
+        let range_end = if self.rng.below(2) == 0 { vec![] } else { vec![key[0] + 2] };
+        let start_revision = match self.rng.below(2) {
             0 => 0,
-            _ => 1 + self.dice.below(self.cluster.revision() as u64 + 3) as i64,
+            _ => 1 + self.rng.below(self.cluster.revision() as u64 + 3) as i64,
         };
         let known = self.clients.get_mut(&client).expect("it is a client");
         let range = KeyRange::from_wire(key.clone().into(), range_end.clone().into());
@@ -183,13 +183,13 @@ impl World {
     }
 
     fn step(&mut self) {
-        let client = self.dice.below(4);
+        let client = self.rng.below(4);
         let is_away = self.clients.get(&client).is_some_and(|known| known.detached.is_some());
-        match self.dice.below(16) {
-            0..4 => self.cluster.keys.push(b'a' + self.dice.below(5) as u8),
+        match self.rng.below(16) {
+            0..4 => self.cluster.keys.push(b'a' + self.rng.below(5) as u8),
             4..8 => self.cluster.handle_request(),
             8..10 => {
-                let leg = 1 + self.dice.below(self.relay.last_upstream_watch as u64 + 1) as i64;
+                let leg = 1 + self.rng.below(self.relay.last_upstream_watch as u64 + 1) as i64;
                 self.cluster.send_events(leg);
             }
             10..12 => {
@@ -207,10 +207,10 @@ impl World {
                         Some(watchers);
                 }
             },
-            15 => match self.dice.below(16) {
+            15 => match self.rng.below(16) {
                 0 | 1 => self.reconnect(),
                 2 => {
-                    let revision = self.dice.below(self.cluster.revision() as u64 + 1) as i64;
+                    let revision = self.rng.below(self.cluster.revision() as u64 + 1) as i64;
                     self.cluster.compacted = self.cluster.compacted.max(revision);
                 }
                 _ => {}
@@ -255,8 +255,8 @@ fn every_watcher_sees_its_events_once_and_in_order() {
     for seed in 1..=2_000 {
         let clients = (0..4).map(|n| (n, Client::default())).collect();
         let relay = WatchCoalescer::default();
-        let (dice, cluster) = (Dice(seed), Cluster::default());
-        let mut world = World { dice, relay, cluster, clients, compacted: 0 };
+        let (rng, cluster) = (XorShift64(seed), Cluster::default());
+        let mut world = World { rng, relay, cluster, clients, compacted: 0 };
         (0..300).for_each(|_| world.step());
         world.deliver_all();
         for (client, known) in &world.clients {

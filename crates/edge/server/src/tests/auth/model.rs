@@ -47,9 +47,9 @@ const AT_ONCE: usize = 32;
 /// Number of permission changes that fit into the time limit of the test.
 const CHANGES: usize = 100;
 
-struct Dice(u64);
+struct KeyGenerator(u64);
 
-impl Dice {
+impl KeyGenerator {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 =
             self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -98,9 +98,9 @@ impl Model {
     }
 
     /// Grants or revokes one permission, with at most twelve granted at a time.
-    async fn change(&mut self, dice: &mut Dice, client: &Client, root: &str) {
-        if !self.0.is_empty() && (self.0.len() > 12 || dice.below(3) == 0) {
-            let (_, key, end) = self.0.swap_remove(dice.below(self.0.len() as u64) as usize);
+    async fn change(&mut self, rng: &mut KeyGenerator, client: &Client, root: &str) {
+        if !self.0.is_empty() && (self.0.len() > 12 || rng.below(3) == 0) {
+            let (_, key, end) = self.0.swap_remove(rng.below(self.0.len() as u64) as usize);
             let revoke = pb::AuthRoleRevokePermissionRequest {
                 role: "r".into(),
                 key: key.into(),
@@ -109,13 +109,13 @@ impl Model {
             change(client, root, "RoleRevokePermission", &revoke).await;
             return;
         }
-        let (key, end) = dice.range();
+        let (key, end) = rng.range();
         // Two permissions with the same key are a special case (semantics 11.6), which has its own
         // test.
         if self.0.iter().any(|one| one.1 == key) {
             return;
         }
-        let kind = [Type::Read, Type::Write, Type::Readwrite][dice.below(3) as usize];
+        let kind = [Type::Read, Type::Write, Type::Readwrite][rng.below(3) as usize];
         grant(client, root, "r", permission(kind, &key, &end)).await;
         self.0.push((kind, key, end));
     }
@@ -128,25 +128,25 @@ struct GeneratedRequest {
     needs: Vec<Access>,
 }
 
-fn generate_request(dice: &mut Dice) -> GeneratedRequest {
-    let (key, end) = dice.range();
+fn generate_request(rng: &mut KeyGenerator) -> GeneratedRequest {
+    let (key, end) = rng.range();
     let wire = |text: &str| Bytes::from(text.to_owned());
     let reads = (Type::Read, key.clone(), end.clone());
     let writes = (Type::Write, key.clone(), end.clone());
     let range = pb::RangeRequest {
         key: wire(&key),
         range_end: wire(&end),
-        serializable: dice.below(2) == 0,
-        count_only: dice.below(2) == 0,
+        serializable: rng.below(2) == 0,
+        count_only: rng.below(2) == 0,
         ..Default::default()
     };
-    let prev_kv = dice.below(2) == 0;
+    let prev_kv = rng.below(2) == 0;
     let delete = pb::DeleteRangeRequest { key: wire(&key), range_end: wire(&end), prev_kv };
     let mut needs = vec![writes];
     if prev_kv {
         needs.push(reads.clone());
     }
-    let (path, message, needs) = match dice.below(5) {
+    let (path, message, needs) = match rng.below(5) {
         0 => ("/etcdserverpb.KV/Range", range.encode_to_vec(), vec![reads]),
         1 => ("/etcdserverpb.KV/RangeStream", range.encode_to_vec(), vec![reads]),
         2 => ("/etcdserverpb.KV/DeleteRange", delete.encode_to_vec(), needs),
@@ -155,23 +155,23 @@ fn generate_request(dice: &mut Dice) -> GeneratedRequest {
             needs.iter_mut().for_each(|place| place.2.clear());
             ("/etcdserverpb.KV/Put", put.encode_to_vec(), needs)
         }
-        _ if dice.below(2) == 0 => return nested(dice, Op::RequestRange(range), vec![reads]),
-        _ => return nested(dice, Op::RequestDeleteRange(delete), needs),
+        _ if rng.below(2) == 0 => return nested(rng, Op::RequestRange(range), vec![reads]),
+        _ => return nested(rng, Op::RequestDeleteRange(delete), needs),
     };
     GeneratedRequest { path, message, needs }
 }
 
 /// Puts the operation into nested transactions, in a branch that is executed or in one that is not.
-fn nested(dice: &mut Dice, op: Op, mut needs: Vec<Access>) -> GeneratedRequest {
+fn nested(rng: &mut KeyGenerator, op: Op, mut needs: Vec<Access>) -> GeneratedRequest {
     let mut op = pb::RequestOp { request: Some(op) };
-    for _ in 0..dice.below(4) {
+    for _ in 0..rng.below(4) {
         let mut txn = pb::TxnRequest::default();
-        if dice.below(2) == 0 { &mut txn.success } else { &mut txn.failure }.push(op);
+        if rng.below(2) == 0 { &mut txn.success } else { &mut txn.failure }.push(op);
         op = pb::RequestOp { request: Some(Op::RequestTxn(txn)) };
     }
     let mut txn = pb::TxnRequest::default();
-    if dice.below(3) == 0 {
-        let compared = dice.key();
+    if rng.below(3) == 0 {
+        let compared = rng.key();
         txn.compare.push(pb::Compare {
             key: compared.clone().into(),
             target: pb::compare::CompareTarget::Version.into(),
@@ -180,7 +180,7 @@ fn nested(dice: &mut Dice, op: Op, mut needs: Vec<Access>) -> GeneratedRequest {
         });
         needs.push((Type::Read, compared, String::new()));
     }
-    if dice.below(2) == 0 { &mut txn.success } else { &mut txn.failure }.push(op);
+    if rng.below(2) == 0 { &mut txn.success } else { &mut txn.failure }.push(op);
     GeneratedRequest { path: "/etcdserverpb.KV/Txn", message: txn.encode_to_vec(), needs }
 }
 
@@ -188,11 +188,11 @@ fn nested(dice: &mut Dice, op: Op, mut needs: Vec<Access>) -> GeneratedRequest {
 async fn send_requests(
     clients: &[Client],
     token: &str,
-    dice: &mut Dice,
+    rng: &mut KeyGenerator,
 ) -> Vec<(GeneratedRequest, String)> {
     let mut asking = JoinSet::new();
     for client in clients.iter().cycle().take(AT_ONCE) {
-        let (client, token, question) = (client.clone(), token.to_owned(), generate_request(dice));
+        let (client, token, question) = (client.clone(), token.to_owned(), generate_request(rng));
         asking.spawn(async move {
             let answer = send(&client, &token, question.path, question.message.clone()).await;
             (question, answer.text)
@@ -216,7 +216,7 @@ fn random_questions_are_answered_as_the_model_answers_them() {
     let questions: usize = variable.and_then(|text| text.parse().ok()).unwrap_or(4000);
     let member = member("auth-model");
     let (root, token) = run(async { set_up(&Client::connect(&member.address).await).await });
-    let (mut dice, mut model, mut asked, mut allowed) = (Dice(42), Model::default(), 0, 0);
+    let (mut rng, mut model, mut asked, mut allowed) = (KeyGenerator(42), Model::default(), 0, 0);
     while asked < questions {
         run(async {
             let mut clients = Vec::new();
@@ -224,11 +224,11 @@ fn random_questions_are_answered_as_the_model_answers_them() {
                 clients.push(Client::connect(&member.address).await);
             }
             for _ in 0..CHANGES.min((questions - asked).div_ceil(2 * AT_ONCE)) {
-                let (before, mut others) = (model.clone(), Dice(dice.below(u64::MAX)));
-                let change = model.change(&mut dice, &clients[0], &root);
+                let (before, mut others) = (model.clone(), KeyGenerator(rng.below(u64::MAX)));
+                let change = model.change(&mut rng, &clients[0], &root);
                 let (racing, ()) =
                     tokio::join!(send_requests(&clients, &token, &mut others), change);
-                let after = send_requests(&clients, &token, &mut dice).await;
+                let after = send_requests(&clients, &token, &mut rng).await;
                 let racing = racing.into_iter().map(|answer| (&before, answer));
                 let after = after.into_iter().map(|answer| (&model, answer));
                 for (earlier, (question, text)) in racing.chain(after) {

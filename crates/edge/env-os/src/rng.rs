@@ -1,6 +1,6 @@
 //! Random numbers from the kernel.
 
-use mainstay_env::Dice;
+use mainstay_env::Rng;
 use rustix::io::Errno;
 use rustix::rand::{GetRandomFlags, getrandom};
 
@@ -10,14 +10,14 @@ const FETCH: usize = 32;
 
 /// Random numbers of the kernel (`getrandom`), 32 at a time.
 #[derive(Debug, Default)]
-pub struct OsDice {
+pub struct OsRng {
     waiting: Vec<u64>,
 }
 
-impl OsDice {
+impl OsRng {
     /// Makes a generator without buffered numbers.
-    pub fn new() -> OsDice {
-        OsDice::default()
+    pub fn new() -> OsRng {
+        OsRng::default()
     }
 
     fn fetch(&mut self) {
@@ -39,8 +39,8 @@ impl OsDice {
     }
 }
 
-impl Dice for OsDice {
-    fn roll(&mut self) -> u64 {
+impl Rng for OsRng {
+    fn next_u64(&mut self) -> u64 {
         loop {
             if let Some(number) = self.waiting.pop() {
                 return number;
