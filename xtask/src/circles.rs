@@ -10,24 +10,13 @@ use std::path::{Path, PathBuf};
 /// Most modules that may import each other in a circle.
 const CIRCLE_MODULES_MAX: usize = 3;
 
-/// Crates with longer circles: (folder, number of modules in them). The numbers may only fall, and
-/// no crate may be added.
-const LONGER_TODAY: &[(&str, usize)] = &[
-    ("crates/check/sim", 5),
-    ("crates/edge/server", 6),
-    ("crates/storage/bolt", 4),
-    ("crates/state/mvcc", 5),
-    ("crates/tools/bench", 4),
-    ("crates/edge/grpc-proxy", 4),
-];
-
 /// Most re-exports that are followed for one name.
 const REEXPORTS_MAX: usize = 8;
 
 /// Source of each module of a crate, by path: `storage::committer`, and nothing for the root.
 type Modules = BTreeMap<String, String>;
 
-/// Adds a fault for each crate whose import circles have grown.
+/// Adds a fault for each import circle that is too long.
 pub(crate) fn check(sources: &[PathBuf], faults: &mut Vec<String>) {
     let mut crates: BTreeMap<String, Modules> = BTreeMap::new();
     for path in sources {
@@ -37,16 +26,11 @@ pub(crate) fn check(sources: &[PathBuf], faults: &mut Vec<String>) {
         }
     }
     for (folder, modules) in &crates {
-        let circles = circles(modules);
-        let count: usize = circles.iter().map(Vec::len).sum();
-        let allowed = LONGER_TODAY.iter().find(|(name, _)| name == folder).map_or(0, |(_, n)| *n);
-        if count > allowed {
-            let listed: Vec<String> = circles.iter().map(|circle| circle.join(", ")).collect();
+        for circle in circles(modules) {
             faults.push(format!(
-                "{folder}: {count} modules import each other in circles of more than \
-                 {CIRCLE_MODULES_MAX}, at most {allowed} allowed (xtask/src/circles.rs). Move the \
-                 types that they share into a file of their own:\n  {}",
-                listed.join("\n  ")
+                "{folder}: more than {CIRCLE_MODULES_MAX} modules import each other in a circle. \
+                 Move the types that they share into a file of their own: {}",
+                circle.join(", ")
             ));
         }
     }

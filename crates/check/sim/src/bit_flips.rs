@@ -15,9 +15,8 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::MemberId;
 
 use crate::node::{Node, RunningNode, digest, snap_dir};
-use crate::operator::member;
 use crate::ops::Operation;
-use crate::plan::SECOND;
+use crate::plan::{SECOND, member};
 use crate::schedule::Event;
 use crate::world::World;
 

@@ -110,3 +110,10 @@ impl Ctx {
         }
     }
 }
+
+/// Ends the injection of faults, and repairs the network.
+pub(crate) fn end_of_faults(ctx: &mut Ctx) {
+    ctx.faults = false;
+    ctx.net.heal();
+    ctx.net.is_reliable = true;
+}

@@ -4,7 +4,6 @@ use mainstay_env::Rng as _;
 use mainstay_env_sim::FailingCall;
 use mainstay_types::MemberId;
 
-use crate::ctx::Ctx;
 use crate::node::{Node, NodeEnd, NodeEvent, RATE_ERROR_MAX};
 use crate::ops::Operation;
 use crate::plan::{MS, SECOND};
@@ -368,11 +367,4 @@ impl World {
             self.boot_later(id, longest + 2 * SECOND);
         }
     }
-}
-
-/// Ends the injection of faults, and repairs the network.
-pub(crate) fn end_of_faults(ctx: &mut Ctx) {
-    ctx.faults = false;
-    ctx.net.heal();
-    ctx.net.is_reliable = true;
 }

@@ -7,7 +7,7 @@ use mainstay_types::MemberId;
 
 use crate::node::Node;
 use crate::ops::Operation;
-use crate::plan::{MS, SECOND};
+use crate::plan::{MS, SECOND, member};
 use crate::schedule::Event;
 use crate::world::World;
 
@@ -15,11 +15,6 @@ use crate::world::World;
 const MEMBERS_MAX: usize = 6;
 /// Id of the first added member.
 const FIRST_JOINER: u64 = 100;
-
-/// Returns an initial member, as the first configuration describes it.
-pub(crate) fn member(id: MemberId) -> Member {
-    Member { id, peer_urls: vec![format!("http://n{id}:2380")], ..Member::default() }
-}
 
 impl World {
     /// Returns the membership of the member that has applied most entries.

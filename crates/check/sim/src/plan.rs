@@ -2,6 +2,8 @@
 
 use mainstay_env::Rng;
 use mainstay_env_sim::SimRng;
+use mainstay_membership::Member;
+use mainstay_types::MemberId;
 
 /// Simulated time in microseconds since the start of the run.
 pub(crate) type Time = u64;
@@ -90,4 +92,9 @@ impl Plan {
             end: minutes * 60 * SECOND,
         }
     }
+}
+
+/// Returns an initial member, as the first configuration describes it.
+pub(crate) fn member(id: MemberId) -> Member {
+    Member { id, peer_urls: vec![format!("http://n{id}:2380")], ..Member::default() }
 }

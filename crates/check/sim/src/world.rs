@@ -12,13 +12,11 @@ use mainstay_watch::{Create, Filters, StreamId};
 use crate::bug::Bug;
 use crate::checkers::watch::{StreamState, WatchChecker};
 use crate::clients::{Clients, propose};
-use crate::ctx::Ctx;
-use crate::faults::end_of_faults;
+use crate::ctx::{Ctx, end_of_faults};
 use crate::figure8::Figure8;
 use crate::node::Node;
-use crate::operator::member;
 use crate::ops::{OpId, PendingOperation};
-use crate::plan::{MS, Plan, SECOND, Time};
+use crate::plan::{MS, Plan, SECOND, Time, member};
 use crate::schedule::Event;
 use crate::stats::Stats;
 

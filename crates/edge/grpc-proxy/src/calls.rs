@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, TE};
-use http::{HeaderMap, HeaderValue, Request, Response};
+use http::header::{CONTENT_LENGTH, HOST};
+use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
 use mainstay_grpc::method::{Kind, Method, Rpc, route};
 use mainstay_grpc::{Code, Encoding, Status};
@@ -14,20 +14,13 @@ use mainstay_types::limits::GRPC_OVERHEAD_BYTES;
 use tokio::task::spawn_local;
 
 use crate::Proxy;
-use crate::grpc::{Body, Messages, Refusal, Reservation, framed, refuse, respond, stream};
-use crate::kv::read;
+use crate::grpc::{Body, Messages, Refusal, Reservation, framed, read, refuse, respond, stream};
 use crate::lease::forward_renewals;
 use crate::metrics::CallMetrics;
 use crate::upstream::refusal;
 
 /// Maximum bytes of a lease renewal, with a margin.
 const RENEWAL_BYTES_MAX: usize = 1 << 10;
-
-/// Returns the headers of the proxy's own calls.
-pub(crate) fn own_headers() -> HeaderMap {
-    let grpc = (CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    [grpc, (TE, HeaderValue::from_static("trailers"))].into_iter().collect()
-}
 
 impl Proxy {
     /// Handles a call.

@@ -7,11 +7,12 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
-use http::header::CONTENT_TYPE;
+use http::header::{CONTENT_TYPE, TE};
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::{Body as _, Frame};
 use hyper::body::Incoming;
 use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, first_message, message, trailers};
+use mainstay_proto::Message;
 
 use crate::metrics::CallMetrics;
 use crate::outbox::{Outbox, Reader};
@@ -293,6 +294,20 @@ fn split_message(
 ) -> Result<Option<Bytes>, Status> {
     let Some(len) = first_message(waiting, encoding, bytes_max)? else { return Ok(None) };
     message(waiting.split_to(len).freeze(), bytes_max).map(Some)
+}
+
+/// Returns the headers of the proxy's own calls.
+pub(crate) fn own_headers() -> HeaderMap {
+    let grpc = (CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    [grpc, (TE, HeaderValue::from_static("trailers"))].into_iter().collect()
+}
+
+/// Decodes a message.
+pub(crate) fn read<M: Message + Default>(message: Bytes) -> Result<M, Refusal> {
+    M::decode(message).map_err(|error| {
+        let text = format!("grpc: failed to unmarshal the received message: {error}");
+        Status::internal(text).into()
+    })
 }
 
 #[cfg(test)]

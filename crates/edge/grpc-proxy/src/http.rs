@@ -12,8 +12,7 @@ use mainstay_proto::{Message as _, etcdserverpb as pb};
 use pb::watch_request::RequestUnion;
 
 use crate::Proxy;
-use crate::calls::own_headers;
-use crate::grpc::Body;
+use crate::grpc::{Body, own_headers};
 
 /// Timeouts of the health checks, for a read and for a new watch (etcd, `grpcproxy/health.go`).
 const READ_TIMEOUT: Duration = Duration::from_secs(1);

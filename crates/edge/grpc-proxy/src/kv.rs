@@ -14,7 +14,7 @@ use mainstay_types::{KeyRange, RangeEnd};
 use pb::request_op::Request;
 
 use crate::cache::{Cache, CacheKey};
-use crate::grpc::Refusal;
+use crate::grpc::{Refusal, read};
 use crate::metrics::{Metrics, count};
 use crate::namespace::Namespace;
 use crate::upstream::Upstream;
@@ -284,13 +284,6 @@ fn written_ranges(txn: &pb::TxnRequest, written: &mut Vec<KeyRange>) {
 /// Refuses an empty key, which the namespace's prefix would turn into a valid one.
 fn not_empty(key: &Bytes) -> Result<(), Refusal> {
     if key.is_empty() { Err(errors::EMPTY_KEY.status().into()) } else { Ok(()) }
-}
-
-pub(crate) fn read<M: Message + Default>(message: Bytes) -> Result<M, Refusal> {
-    M::decode(message).map_err(|error| {
-        let text = format!("grpc: failed to unmarshal the received message: {error}");
-        Status::internal(text).into()
-    })
 }
 
 /// Returns the revision in a reply's header. All replies have the header in the same field, so any

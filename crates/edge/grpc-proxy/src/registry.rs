@@ -8,9 +8,8 @@ use mainstay_grpc::method::Rpc;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use serde_json::{Value, json};
 
-use crate::calls::own_headers;
-use crate::grpc::Refusal;
-use crate::kv::{Kv, read};
+use crate::grpc::{Refusal, own_headers, read};
+use crate::kv::Kv;
 use crate::upstream::Upstream;
 
 /// Pause after a failed registration (etcd, `registerRetryRate`).

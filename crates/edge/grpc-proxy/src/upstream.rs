@@ -24,9 +24,7 @@ use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::Instant;
 
 use crate::CALLS_MAX;
-use crate::calls::own_headers;
-use crate::grpc::{Body, ByteBudget, Messages, Refusal, framed, lost};
-use crate::kv::read;
+use crate::grpc::{Body, ByteBudget, Messages, Refusal, framed, lost, own_headers, read};
 
 /// Timeout for connecting to a member, and for a call that waits for a connection (as for Go's
 /// client in etcd's proxy).

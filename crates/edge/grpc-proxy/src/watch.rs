@@ -28,8 +28,7 @@ use tokio::task::spawn_local;
 use tokio::time::Instant;
 
 use crate::CALLS_MAX;
-use crate::grpc::{Body, ByteBudget, Messages, Refusal, framed, framed_before};
-use crate::kv::read;
+use crate::grpc::{Body, ByteBudget, Messages, Refusal, framed, framed_before, read};
 use crate::metrics::Metrics;
 use crate::namespace::Namespace;
 use crate::outbox::{Outbox, Reader};
@@ -83,7 +82,7 @@ impl StreamKey {
     }
 
     fn headers(&self) -> HeaderMap {
-        let mut headers = crate::calls::own_headers();
+        let mut headers = crate::grpc::own_headers();
         for (name, value) in FORWARDED_HEADERS.into_iter().zip(&self.headers) {
             // The bytes come from a valid header value, so this always succeeds.
             if let Some(Ok(value)) = value.as_ref().map(|v| http::HeaderValue::from_bytes(v)) {

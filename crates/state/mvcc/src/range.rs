@@ -2,14 +2,13 @@
 
 use bytes::Bytes;
 use mainstay_backend::{KeyValueRef, encode_key_value};
-use mainstay_proto::{etcdserverpb as pb, mvccpb};
+use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 use mainstay_types::{KeyRange, Revision};
 use pb::range_request::{SortOrder, SortTarget};
 
 use crate::error::MvccError;
 use crate::index::{KeyIndex, Step};
 use crate::item::KeyState;
-use crate::txn::decode;
 
 /// Response to a range request, without its header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -225,4 +224,10 @@ pub(crate) fn all(
         if matches!(result, Ok(Some(true))) { Step::Continue } else { Step::Stop }
     });
     result
+}
+
+/// Decodes the row of a revision.
+pub(crate) fn decode(revision: Revision, value: Bytes) -> Result<mvccpb::KeyValue, MvccError> {
+    mvccpb::KeyValue::decode(value)
+        .map_err(|_| MvccError::Row { revision, what: "not a key-value" })
 }

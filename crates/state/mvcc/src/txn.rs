@@ -4,13 +4,13 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use mainstay_backend::{KeyRow, KeyValueRef, encode_key_value};
-use mainstay_proto::{Message as _, mvccpb};
+use mainstay_proto::mvccpb;
 use mainstay_types::{KeyRange, LeaseId, Revision};
 
 use crate::error::MvccError;
 use crate::index::Step;
 use crate::item::KeyState;
-use crate::range::{self, RangeReply, RangeSource};
+use crate::range::{self, RangeReply, RangeSource, decode};
 use crate::store::Store;
 
 /// One change of one key, for watchers.
@@ -270,11 +270,6 @@ impl RangeSource for WriteTxn<'_> {
         };
         revisions.iter().map(value).collect()
     }
-}
-
-pub(crate) fn decode(revision: Revision, value: Bytes) -> Result<mvccpb::KeyValue, MvccError> {
-    mvccpb::KeyValue::decode(value)
-        .map_err(|_| MvccError::Row { revision, what: "not a key-value" })
 }
 
 /// Returns the key as a slice of the encoded `KeyValue`, which begins with it.

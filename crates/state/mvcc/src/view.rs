@@ -59,7 +59,7 @@ impl View {
     /// When the disk fails or the row is damaged.
     pub fn get(&self, key: &[u8]) -> Result<Option<mvccpb::KeyValue>, MvccError> {
         let Some(found) = self.index.get(key) else { return Ok(None) };
-        crate::txn::decode(found.modified, self.value(found.modified)?).map(Some)
+        range::decode(found.modified, self.value(found.modified)?).map(Some)
     }
 
     /// Returns the revisions and the version of a key from the index, without a disk access. Value

@@ -1,19 +1,10 @@
 //! Consistency checks: those of bbolt, and one of the free list.
 
-use crate::error::Result;
+use crate::error::{Problem, Result};
 use crate::meta::NO_FREELIST;
 use crate::page::{HEADER, Header, u64_at};
 use crate::walk::{Walk, freelist_pages};
 use crate::{Bolt, Reader};
-
-/// An inconsistency in a file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
-    /// The page with the problem.
-    pub page: u64,
-    /// Description of the problem.
-    pub what: String,
-}
 
 /// A count of 0xFFFF means that the first id is the actual count (bbolt).
 const COUNT_OVERFLOW: u16 = 0xFFFF;

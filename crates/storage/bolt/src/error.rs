@@ -121,3 +121,12 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub(crate) fn text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
+
+/// An inconsistency in a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem {
+    /// The page with the problem.
+    pub page: u64,
+    /// Description of the problem.
+    pub what: String,
+}

@@ -41,11 +41,10 @@ mod walk;
 
 pub use batch::WriteBatch;
 pub use bolt::{Bolt, CommitStats, Options};
-pub use check::Problem;
 pub use checksum_file::{ChecksumLocation, ChecksumState};
 pub use cursor::Cursor;
 pub use defrag::write_compacted;
-pub use error::{Error, MetaFault, Result};
+pub use error::{Error, MetaFault, Problem, Result};
 pub use pager::OnDamage;
 pub use reader::{Bucket, FileImage, Reader};
 pub use scrub::Scrubbed;

@@ -1,9 +1,8 @@
 //! Walk over all pages that a state uses. At open, the walk finds the free pages and passes the
 //! rows of one bucket to the caller. In a check, it collects all problems.
 
-use crate::check::Problem;
 use crate::checksums::{PageChecksums, UNKNOWN, page_checksum};
-use crate::error::{Error, Result};
+use crate::error::{Error, Problem, Result};
 use crate::meta::{Meta, NO_FREELIST};
 use crate::page::{
     BUCKET_HEADER, BucketHeader, DEPTH_MAX, FLAG_BUCKET, FREELIST, HEADER, Header, Kind, Page,

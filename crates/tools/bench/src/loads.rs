@@ -6,9 +6,9 @@ use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 use prost::Message as _;
 
+use crate::fanout::Fanout;
 use crate::grpc_client::{Call, Connection, Endpoint, GrpcError, frame};
 use crate::rng::LoadRng;
-use crate::watch_fanout::Fanout;
 
 /// Kinds of load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,6 +5,7 @@ mod cluster;
 mod compare;
 mod disk_probe;
 mod failover;
+mod fanout;
 mod figures;
 mod fill;
 mod grpc_client;

@@ -12,43 +12,13 @@ use mainstay_proto::etcdserverpb as pb;
 use prost::Message as _;
 use tokio::time::Instant;
 
+use crate::fanout::Fanout;
 use crate::grpc_client::{Call, Connection, GrpcError, frame};
 use crate::measure::{Plan, RowResult, Target, Window};
 use crate::request_schedule::RequestSchedule;
 use crate::rng::LoadRng;
 use crate::rows::Loop;
 
-/// Numbers of watchers and streams.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Fanout {
-    /// Number of watchers on all streams.
-    pub(crate) watchers: u64,
-    /// Number of watch streams, with equal numbers of watchers.
-    pub(crate) streams: u64,
-    /// Whether each watcher watches its own key. Otherwise all watch one prefix.
-    pub(crate) own_key: bool,
-}
-
-impl Fanout {
-    /// Parses `1000s100`: 1000 watchers on 100 streams.
-    pub(crate) fn parse(text: &str, own_key: bool) -> Option<Fanout> {
-        let (watchers, streams) = text.split_once('s')?;
-        let (watchers, streams) = (watchers.parse().ok()?, streams.parse().ok()?);
-        (streams > 0 && watchers >= streams).then_some(Fanout { watchers, streams, own_key })
-    }
-
-    /// Returns the number of connections for the streams.
-    pub(crate) fn connections(self) -> usize {
-        self.streams.min(CONNECTIONS) as usize
-    }
-
-    fn deliveries_per_put(self) -> u64 {
-        if self.own_key { 1 } else { self.watchers }
-    }
-}
-
-/// Maximum number of connections for watch streams.
-const CONNECTIONS: u64 = 10;
 /// Maximum number of puts in flight in an open loop.
 const PUTTERS: usize = 64;
 /// Timeout for events after the last put.
