@@ -1,40 +1,20 @@
 //! `bench`: load generator for one server, and comparison of two servers.
 
-mod big;
-mod cluster;
-mod compare;
-mod disk_probe;
-mod failover;
-mod fanout;
-mod figures;
-mod fill;
-mod grpc_client;
-mod hostile;
-mod learner;
-mod leases;
-mod loads;
-mod login;
-mod maintenance;
 mod measure;
 mod options;
-mod probe;
-mod process;
-mod report;
-mod request_schedule;
-mod rng;
-mod rows;
-mod servers;
-mod space;
-mod stats;
-mod watch_fanout;
+mod scenarios;
 
 use std::process::ExitCode;
 
-use compare::Pair;
-use loads::Space;
+use measure::loads::Space;
+use measure::report::print_line;
+use measure::rows::Row;
+use measure::{fill, grpc_client, loads, process, report, rows, runner, servers, stats};
 use options::Options;
-use report::print_line;
-use rows::Row;
+use scenarios::compare::Pair;
+use scenarios::{
+    big, cluster, compare, failover, hostile, learner, leases, login, maintenance, space,
+};
 
 const HELP: &str = "bench: load for etcd, measured on the server
 
@@ -285,15 +265,15 @@ async fn run(options: &Options) -> Result<(), String> {
         fill::fill(&endpoint, plan).await.map_err(|e| e.to_string())?;
     }
     let pinned = loads::revision(&endpoint).await.map_err(|e| e.to_string())?;
-    let goal = measure::Target { endpoints: vec![endpoint], pids: vec![pid] };
+    let goal = runner::Target { endpoints: vec![endpoint], pids: vec![pid] };
     for row in rows {
-        let plan = measure::Plan {
+        let plan = runner::Plan {
             row,
             space: Space { keys, value_bytes, pinned },
             warm_up: options.seconds("warm-up", 1.0)?,
             time: options.seconds("seconds", 4.0)?,
         };
-        let shown = measure::run(&goal, &plan).await.map_err(|e| format!("{row}: {e}"))?;
+        let shown = runner::run(&goal, &plan).await.map_err(|e| format!("{row}: {e}"))?;
         report::print_result("", &row, &shown);
     }
     Ok(())

@@ -10,12 +10,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::sync::mpsc::Sender;
 
-use crate::cluster::{Cluster, MEMBERS};
-use crate::compare::Pair;
-use crate::grpc_client::{Connection, Endpoint};
-use crate::report::{format_ratio, print_line};
-use crate::servers::{Server, version};
-use crate::stats::{Side, turns};
+use crate::measure::grpc_client::{Connection, Endpoint};
+use crate::measure::report::{format_ratio, print_line};
+use crate::measure::servers::{Server, version};
+use crate::measure::stats::{Side, turns};
+use crate::scenarios::cluster::{Cluster, MEMBERS};
+use crate::scenarios::compare::Pair;
 
 /// Timeout of a put. A member never replies to a put that it has forwarded to a failed leader,
 /// neither in etcd nor in Mainstay.

@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use mainstay_proto::etcdserverpb as pb;
 
-use crate::cluster::{Cluster, MEMBERS};
-use crate::compare::Pair;
-use crate::fill::{Fill, fill};
-use crate::grpc_client::{Connection, Endpoint};
-use crate::loads::{Client, Kind, Space};
-use crate::process::{self, MB, Reading};
-use crate::report::{format_ratio, print_line};
-use crate::request_schedule::RequestSchedule;
-use crate::servers::{Recipe, Server, remove, version};
-use crate::stats::{Side, median, turns};
+use crate::measure::fill::{Fill, fill};
+use crate::measure::grpc_client::{Connection, Endpoint};
+use crate::measure::loads::{Client, Kind, Space};
+use crate::measure::process::{self, MB, Reading};
+use crate::measure::report::{format_ratio, print_line};
+use crate::measure::request_schedule::RequestSchedule;
+use crate::measure::servers::{Recipe, Server, remove, version};
+use crate::measure::stats::{Side, median, turns};
+use crate::scenarios::cluster::{Cluster, MEMBERS};
+use crate::scenarios::compare::Pair;
 
 /// Puts per second over all members.
 const PUTS: f64 = 200.0;

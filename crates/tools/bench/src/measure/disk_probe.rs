@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::figures::Span;
+use crate::measure::figures::Span;
 
 /// Pause between two syncs: short enough to notice longer pauses of the disk, and long enough to
 /// add little load.

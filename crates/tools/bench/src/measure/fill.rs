@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 
-use crate::grpc_client::{Connection, Endpoint, GrpcError, frame};
-use crate::loads::key;
-use crate::rng::LoadRng;
+use crate::measure::grpc_client::{Connection, Endpoint, GrpcError, frame};
+use crate::measure::loads::key;
+use crate::measure::rng::LoadRng;
 
 /// Settings for filling a server.
 #[derive(Clone, Copy)]

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::time::Instant;
 
-use crate::grpc_client::{Connection, Endpoint, GrpcError, frame};
-use crate::loads::key;
-use crate::report::print_line;
-use crate::request_schedule::RequestSchedule;
+use crate::measure::grpc_client::{Connection, Endpoint, GrpcError, frame};
+use crate::measure::loads::key;
+use crate::measure::report::print_line;
+use crate::measure::request_schedule::RequestSchedule;
 
 /// Rate of each kind of probe, per second.
 const RATE: f64 = 1000.0;

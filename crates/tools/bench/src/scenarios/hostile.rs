@@ -23,12 +23,12 @@ use rustls_pki_types::ServerName;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::compare::Pair;
-use crate::grpc_client::{Connection, Endpoint};
-use crate::process::{self, MB};
-use crate::report::print_line;
-use crate::servers::{Certificates, Recipe, Server, remove};
-use crate::stats::{Side, turns};
+use crate::measure::grpc_client::{Connection, Endpoint};
+use crate::measure::process::{self, MB};
+use crate::measure::report::print_line;
+use crate::measure::servers::{Certificates, Recipe, Server, remove};
+use crate::measure::stats::{Side, turns};
+use crate::scenarios::compare::Pair;
 use attacks::{ALL, Attack, Outcome, Plan};
 
 /// Key that the healthy client writes.
@@ -250,7 +250,7 @@ async fn run_healthy_client(
 }
 
 async fn request(connection: &Connection, n: u32) -> Result<(), String> {
-    let told = |e: crate::grpc_client::GrpcError| e.to_string();
+    let told = |e: crate::measure::grpc_client::GrpcError| e.to_string();
     if n.is_multiple_of(2) {
         let put =
             pb::PutRequest { key: KEY.into(), value: vec![7; 256].into(), ..Default::default() };

@@ -13,13 +13,13 @@ use mainstay_proto::etcdserverpb as pb;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::compare::Pair;
-use crate::figures::{Figures, Turns};
-use crate::grpc_client::{Connection, Endpoint, GrpcError};
-use crate::process;
-use crate::report::print_line;
-use crate::servers::{Recipe, Server, remove, version};
-use crate::stats::{median, turns};
+use crate::measure::figures::{Figures, Turns};
+use crate::measure::grpc_client::{Connection, Endpoint, GrpcError};
+use crate::measure::process;
+use crate::measure::report::print_line;
+use crate::measure::servers::{Recipe, Server, remove, version};
+use crate::measure::stats::{median, turns};
+use crate::scenarios::compare::Pair;
 
 /// Number of clients that log in concurrently.
 const CLIENTS: usize = 64;

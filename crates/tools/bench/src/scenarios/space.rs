@@ -9,15 +9,15 @@ use std::time::Duration;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::time::Instant;
 
-use crate::compare::Pair;
-use crate::figures::{Figures, ReadAndPutProbes, Turns, during, seconds};
-use crate::fill::{Fill, fill};
-use crate::grpc_client::{Connection, Endpoint, GrpcError};
-use crate::loads::{key, revision};
-use crate::process::{self, MB};
-use crate::report::print_line;
-use crate::servers::{Recipe, Server, remove, version};
-use crate::stats::turns;
+use crate::measure::figures::{Figures, ReadAndPutProbes, Turns, during, seconds};
+use crate::measure::fill::{Fill, fill};
+use crate::measure::grpc_client::{Connection, Endpoint, GrpcError};
+use crate::measure::loads::{key, revision};
+use crate::measure::process::{self, MB};
+use crate::measure::report::print_line;
+use crate::measure::servers::{Recipe, Server, remove, version};
+use crate::measure::stats::turns;
+use crate::scenarios::compare::Pair;
 
 /// One key in this many is kept.
 const KEPT_ONE_IN: u64 = 10;

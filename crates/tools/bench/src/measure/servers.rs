@@ -12,8 +12,8 @@ use rustls::ClientConfig;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::grpc_client::{Connection, Endpoint};
-use crate::measure::Target;
+use crate::measure::grpc_client::{Connection, Endpoint};
+use crate::measure::runner::Target;
 
 /// Certificates of one comparison: an authority, and one certificate for server and clients.
 pub(crate) struct Certificates {

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use tokio::time::Instant;
 
-use crate::grpc_client::{Endpoint, GrpcError};
-use crate::probe::{Probes, latency_max, quantile};
-use crate::report::{format_ratio, print_line};
-use crate::stats::{Side, median};
+use crate::measure::grpc_client::{Endpoint, GrpcError};
+use crate::measure::probe::{Probes, latency_max, quantile};
+use crate::measure::report::{format_ratio, print_line};
+use crate::measure::stats::{Side, median};
 
 /// Position of a figure in the table, and its name.
 type Name = (u8, String);

@@ -7,14 +7,14 @@ use mainstay_proto::etcdserverpb as pb;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::compare::Pair;
-use crate::figures::{Figures, ReadAndPutProbes, Turns, during, seconds};
-use crate::grpc_client::{Connection, GrpcError};
-use crate::loads::key;
-use crate::process::{self, MB};
-use crate::report::print_line;
-use crate::servers::{Recipe, Server, remove, version};
-use crate::stats::turns;
+use crate::measure::figures::{Figures, ReadAndPutProbes, Turns, during, seconds};
+use crate::measure::grpc_client::{Connection, GrpcError};
+use crate::measure::loads::key;
+use crate::measure::process::{self, MB};
+use crate::measure::report::print_line;
+use crate::measure::servers::{Recipe, Server, remove, version};
+use crate::measure::stats::turns;
+use crate::scenarios::compare::Pair;
 
 /// Number of concurrent clients that grant leases, on one connection.
 const CLIENTS: u64 = 1_000;

@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::fill::{Fill, fill};
-use crate::loads::{Space, revision};
-use crate::measure::{Plan, RowResult, run};
-use crate::process;
-use crate::report::{self, Line, print_line};
-use crate::rows::Row;
-use crate::servers::{Certificates, Recipe, Server, ServerHost, remove};
-use crate::stats::{Side, turns};
+use crate::measure::fill::{Fill, fill};
+use crate::measure::loads::{Space, revision};
+use crate::measure::process;
+use crate::measure::report::{self, Line, print_line};
+use crate::measure::rows::Row;
+use crate::measure::runner::{Plan, RowResult, run};
+use crate::measure::servers::{Certificates, Recipe, Server, ServerHost, remove};
+use crate::measure::stats::{Side, turns};
 
 /// Binaries of both sides, and the settings of a comparison.
 #[derive(Clone, Debug)]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::loads::Kind;
+use crate::measure::loads::Kind;
 
 /// One row of a table.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -84,7 +84,7 @@ impl Row {
     }
 
     /// Returns the targets for CPU time and p99, as maximum ratios to etcd's. Pages and counts have
-    /// targets at a million keys; see [`crate::big`].
+    /// targets at a million keys; see [`crate::scenarios::big`].
     pub(crate) fn targets(self) -> Option<[f64; 2]> {
         matches!(self.kind, Kind::Put | Kind::Range | Kind::Txn).then_some([0.5, 1.0])
     }

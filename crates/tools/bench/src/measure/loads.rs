@@ -6,9 +6,9 @@ use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 use prost::Message as _;
 
-use crate::fanout::Fanout;
-use crate::grpc_client::{Call, Connection, Endpoint, GrpcError, frame};
-use crate::rng::LoadRng;
+use crate::measure::fanout::Fanout;
+use crate::measure::grpc_client::{Call, Connection, Endpoint, GrpcError, frame};
+use crate::measure::rng::LoadRng;
 
 /// Kinds of load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(crate) enum Kind {
     Txn,
     /// Keepalives on a separate stream for each client, each with its own lease.
     KeepAlive,
-    /// Events to many watchers; see [`crate::watch_fanout`].
+    /// Events to many watchers; see [`crate::measure::watch_fanout`].
     Watch(Fanout),
 }
 

@@ -2,9 +2,9 @@
 
 use std::io::Write as _;
 
-use crate::measure::RowResult;
-use crate::rows::Row;
-use crate::stats::{Side, median, ratio, spread_percent};
+use crate::measure::rows::Row;
+use crate::measure::runner::RowResult;
+use crate::measure::stats::{Side, median, ratio, spread_percent};
 
 /// Results of one row for both sides, with a value for each turn.
 pub(crate) struct Line {

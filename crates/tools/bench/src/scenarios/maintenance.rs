@@ -11,17 +11,17 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use crate::compare::Pair;
-use crate::disk_probe::DiskProbe;
-use crate::figures::{Figures, ReadAndPutProbes, Span, Turns, during, seconds};
-use crate::fill::{Fill, fill};
-use crate::grpc_client::{Connection, GrpcError};
-use crate::probe::{latency_max, quantile};
-use crate::process::{self, MB};
-use crate::report::print_line;
-use crate::servers::{Recipe, Server, remove, version};
-use crate::space::{bytes_of, compact, defragment};
-use crate::stats::{Side, median, turns};
+use crate::measure::disk_probe::DiskProbe;
+use crate::measure::figures::{Figures, ReadAndPutProbes, Span, Turns, during, seconds};
+use crate::measure::fill::{Fill, fill};
+use crate::measure::grpc_client::{Connection, GrpcError};
+use crate::measure::probe::{latency_max, quantile};
+use crate::measure::process::{self, MB};
+use crate::measure::report::print_line;
+use crate::measure::servers::{Recipe, Server, remove, version};
+use crate::measure::stats::{Side, median, turns};
+use crate::scenarios::compare::Pair;
+use crate::scenarios::space::{bytes_of, compact, defragment};
 
 /// Number of rounds without any maintenance.
 const BASELINE_ROUNDS: usize = 5;

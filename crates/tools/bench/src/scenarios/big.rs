@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::compare::Pair;
-use crate::fill::{Fill, fill};
-use crate::loads::{Kind, Space, revision};
-use crate::measure::{Plan, run};
-use crate::probe::probe_hash_kv;
-use crate::process::{self, MB};
-use crate::report::{format_ratio, print_line, print_result, verdict};
-use crate::rows::{Loop, Row};
-use crate::servers::{Recipe, Server, remove};
-use crate::stats::{median, turns};
+use crate::measure::fill::{Fill, fill};
+use crate::measure::loads::{Kind, Space, revision};
+use crate::measure::probe::probe_hash_kv;
+use crate::measure::process::{self, MB};
+use crate::measure::report::{format_ratio, print_line, print_result, verdict};
+use crate::measure::rows::{Loop, Row};
+use crate::measure::runner::{Plan, run};
+use crate::measure::servers::{Recipe, Server, remove};
+use crate::measure::stats::{median, turns};
+use crate::scenarios::compare::Pair;
 
 /// Position of a figure in the table, and its name.
 type Name = (u8, &'static str);

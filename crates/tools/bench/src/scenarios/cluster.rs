@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 use mainstay_bench::{Hosts, free_ports};
 use mainstay_proto::etcdserverpb as pb;
 
-use crate::compare::Pair;
-use crate::fill::{Fill, fill};
-use crate::grpc_client::Connection;
-use crate::loads::{Space, revision};
-use crate::measure::{Plan, RowResult, Target, run};
-use crate::process;
-use crate::report::{self, Line, print_line};
-use crate::rows::Row;
-use crate::servers::{Certificates, Recipe, Server, ServerHost, remove};
-use crate::stats::{Side, turns};
+use crate::measure::fill::{Fill, fill};
+use crate::measure::grpc_client::Connection;
+use crate::measure::loads::{Space, revision};
+use crate::measure::process;
+use crate::measure::report::{self, Line, print_line};
+use crate::measure::rows::Row;
+use crate::measure::runner::{Plan, RowResult, Target, run};
+use crate::measure::servers::{Certificates, Recipe, Server, ServerHost, remove};
+use crate::measure::stats::{Side, turns};
+use crate::scenarios::compare::Pair;
 
 /// Number of members.
 pub(crate) const MEMBERS: usize = 3;

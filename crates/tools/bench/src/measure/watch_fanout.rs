@@ -12,12 +12,12 @@ use mainstay_proto::etcdserverpb as pb;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::fanout::Fanout;
-use crate::grpc_client::{Call, Connection, GrpcError, frame};
-use crate::measure::{Plan, RowResult, Target, Window};
-use crate::request_schedule::RequestSchedule;
-use crate::rng::LoadRng;
-use crate::rows::Loop;
+use crate::measure::fanout::Fanout;
+use crate::measure::grpc_client::{Call, Connection, GrpcError, frame};
+use crate::measure::request_schedule::RequestSchedule;
+use crate::measure::rng::LoadRng;
+use crate::measure::rows::Loop;
+use crate::measure::runner::{Plan, RowResult, Target, Window};
 
 /// Maximum number of puts in flight in an open loop.
 const PUTTERS: usize = 64;

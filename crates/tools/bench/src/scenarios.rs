@@ -1,0 +1,12 @@
+//! Benchmarks that have a name on the command line.
+
+pub(crate) mod big;
+pub(crate) mod cluster;
+pub(crate) mod compare;
+pub(crate) mod failover;
+pub(crate) mod hostile;
+pub(crate) mod learner;
+pub(crate) mod leases;
+pub(crate) mod login;
+pub(crate) mod maintenance;
+pub(crate) mod space;
