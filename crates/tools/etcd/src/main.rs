@@ -7,6 +7,7 @@ mod commands;
 mod failpoints;
 mod gateway;
 mod grpc_proxy;
+mod options;
 mod preflight;
 mod run;
 mod startup_log;

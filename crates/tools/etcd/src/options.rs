@@ -1,0 +1,211 @@
+//! Translates the configuration into the options of the driver, the servers and the transport.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_bootstrap::MemberList;
+use mainstay_config::{AutoCompaction, Config, Gate, TlsFiles, Url};
+use mainstay_driver::{Bootstrap, Options};
+use mainstay_log::json_strings;
+use mainstay_membership::Member;
+use mainstay_net::Keepalive;
+use mainstay_server::{Access, Feature, ServerConfig};
+use mainstay_tls::{AllowList, ClientTls, Expiry, TlsError, TlsSettings};
+
+/// Timeout of a repair from peers, for a member whose db or log is damaged. The peers may be
+/// starting, too.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) fn texts(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(|url| url.as_str().to_owned()).collect()
+}
+
+/// Returns the members in `--initial-cluster`. Their ids have no meaning here.
+fn other_initial_members(config: &Config) -> Vec<Member> {
+    let list = MemberList::parse(&config.initial_cluster);
+    let all = list.and_then(|list| list.initial_members(&config.initial_cluster_token));
+    all.unwrap_or_default().into_iter().filter(|member| member.name != config.name).collect()
+}
+
+fn count(number: u64) -> usize {
+    usize::try_from(number).unwrap_or(usize::MAX)
+}
+
+pub(crate) fn options(config: &Config) -> Options {
+    Options {
+        name: config.name.clone(),
+        data_dir: config.data_dir.clone(),
+        wal_dir: config.wal_dir.clone(),
+        bootstrap: Bootstrap::single(
+            &config.name,
+            texts(&config.initial_advertise_peer_urls),
+            &config.initial_cluster_token,
+        ),
+        force_new_cluster: config.force_new_cluster,
+        hold_cluster_version: config.hold_cluster_version,
+        learners_max: count(config.max_learners),
+        initial_election_tick_advance: config.initial_election_tick_advance,
+        client_urls: texts(&config.advertise_client_urls),
+        initial_cluster_version: config.initial_cluster_version,
+        tick: config.heartbeat_interval,
+        election_timeout: config.election_timeout,
+        pre_vote: config.pre_vote,
+        snapshot_count: config.snapshot_count,
+        snapshot_catchup_entries: config.snapshot_catchup_entries,
+        max_snapshots: count(config.max_snapshots),
+        max_wals: count(config.max_wals),
+        quota_bytes: config
+            .backend
+            .quota_bytes
+            .map_or(-1, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX)),
+        backend_batch_interval: config.backend.batch_interval,
+        backend_batch_ops: count(config.backend.batch_limit),
+        max_txn_ops: count(config.max_txn_ops),
+        max_request_bytes: config.max_request_bytes,
+        compaction_batch: count(config.compaction.batch_limit),
+        compaction_pause: config.compaction.sleep_interval,
+        auto_compaction: match config.compaction.auto {
+            AutoCompaction::Off => None,
+            AutoCompaction::Periodic(age) => Some(mainstay_driver::AutoCompaction::Periodic(age)),
+            AutoCompaction::Revision(keep) => Some(mainstay_driver::AutoCompaction::Revision(keep)),
+        },
+        corrupt_check_every: Some(config.corrupt_check_time).filter(|every| !every.is_zero()),
+        compact_hash_check_every: config
+            .gates
+            .on(Gate::CompactHashCheck)
+            .then_some(config.compact_hash_check_time),
+        downgrade_check_every: Some(config.downgrade_check_time).filter(|every| !every.is_zero()),
+        lease_checkpoint_every: config
+            .gates
+            .on(Gate::LeaseCheckpoint)
+            .then_some(config.lease_checkpoint_interval),
+        old_members_with_auth: config.old_members_with_auth,
+        simple_token_ttl: None,
+        persist_lease_checkpoints: config.gates.on(Gate::LeaseCheckpointPersist),
+        initial_corrupt_check: config.gates.on(Gate::InitialCorruptCheck),
+        quota_auto_disarm_percent: config.backend.quota_auto_disarm_percent,
+        disk_reserve_mib: config.backend.disk_reserve_megabytes,
+        bootstrap_defrag_threshold_mib: config.backend.bootstrap_defrag_threshold_megabytes,
+        watch_progress_interval: config.watch_progress_notify_interval,
+        warning_apply: config.warning_apply_duration,
+        repair_from_peers: config.repair_from_peers,
+        repair_timeout: REPAIR_TIMEOUT,
+        scrub_period: config.scrub_period,
+        scrub_bytes_per_second: config.scrub_rate_megabytes.saturating_mul(1_000_000),
+        initial_cluster: other_initial_members(config),
+        no_fsync: config.system.no_fsync,
+    }
+}
+
+pub(crate) fn server_config(config: &Config, expiry: &Arc<Expiry>) -> ServerConfig {
+    let mainstay_config::KeepaliveConfig { interval, timeout, min_time } = config.keepalive;
+    let interval = Some(interval).filter(|time| !time.is_zero());
+    ServerConfig {
+        client_urls: texts(&config.listen_client_urls),
+        client_http_urls: texts(&config.listen_client_http_urls),
+        metrics_urls: texts(&config.listen_metrics_urls),
+        client_tls: tls(config, &config.client_tls, "", expiry),
+        expiry: Arc::clone(expiry),
+        max_concurrent_streams: config.max_concurrent_streams,
+        reuse_port: config.system.reuse_port,
+        keepalive: Keepalive { interval, timeout, min_time },
+        slow_request: config.warning_unary_request_duration,
+        access: Access { hosts: config.host_whitelist.clone(), origins: config.cors.clone() },
+        gateway: config.enable_grpc_gateway,
+        v2: config.enable_v2,
+        extensive_metrics: config.metrics_extensive,
+        features: features(config),
+        ..ServerConfig::default()
+    }
+}
+
+fn features(config: &Config) -> Vec<Feature> {
+    let gates = config.gates.states();
+    gates.map(|(name, stage, on)| Feature { name, stage, on }).collect()
+}
+
+/// Configuration of the listeners for peers. Peers have a server of their own, because they connect
+/// long before clients are served.
+pub(crate) fn peer_server_config(config: &Config, expiry: &Arc<Expiry>) -> ServerConfig {
+    ServerConfig {
+        peer_urls: texts(&config.listen_peer_urls),
+        peer_tls: tls(config, &config.peer_tls, "peer-", expiry),
+        peer_write_timeout: config.peer_write_timeout,
+        reuse_port: config.system.reuse_port,
+        shards: 1,
+        ..ServerConfig::default()
+    }
+}
+
+pub(crate) fn peer_options(config: &Config) -> mainstay_peer::Options {
+    mainstay_peer::Options {
+        peer_urls: texts(&config.initial_advertise_peer_urls),
+        // As in etcd: 1 s for the queue, and an election timeout.
+        dial_timeout: Duration::from_secs(1) + config.election_timeout,
+        read_timeout: config.peer_read_timeout,
+        write_timeout: config.peer_write_timeout,
+        local_addr: config.gates.on(Gate::SetMemberLocalAddr).then(|| local_addr(config)).flatten(),
+    }
+}
+
+/// Returns the first advertised peer address that is not a loopback address.
+fn local_addr(config: &Config) -> Option<IpAddr> {
+    let urls = &config.initial_advertise_peer_urls;
+    let addresses = urls.iter().filter_map(|url| url.host().parse::<IpAddr>().ok());
+    let found = addresses.into_iter().find(|one| !one.is_loopback() && !one.is_unspecified());
+    let shown = json_strings(texts(urls));
+    match found {
+        Some(address) => tracing::info!("LocalAddr" = %address, "setting member local address"),
+        None => tracing::warn!(
+            "advertise-peer-urls.json" = %shown,
+            "unable to set a member local address due to lack of suitable local addresses"
+        ),
+    }
+    found
+}
+
+/// Returns the certificates and authorities for dialing peers.
+pub(crate) fn dialing_tls(
+    config: &Config,
+    expiry: &Arc<Expiry>,
+) -> Result<Option<ClientTls>, TlsError> {
+    let files = &config.peer_tls;
+    let shown = match (&files.client_cert, &files.client_key) {
+        (Some(cert), Some(key)) => {
+            TlsFiles { cert: Some(cert.clone()), key: Some(key.clone()), ..files.clone() }
+        }
+        _ => files.clone(),
+    };
+    // No authority has signed the certificates of `--peer-auto-tls`.
+    let load = if files.auto { ClientTls::load_trusting_any_server } else { ClientTls::load };
+    tls(config, &shown, "peer-", expiry).map(load).transpose()
+}
+
+fn tls(
+    config: &Config,
+    files: &TlsFiles,
+    prefix: &'static str,
+    expiry: &Arc<Expiry>,
+) -> Option<TlsSettings> {
+    let (cert, key) = files.cert.as_ref().zip(files.key.as_ref())?;
+    let allowed =
+        AllowList { names: files.allowed_cns.clone(), hosts: files.allowed_hostnames.clone() };
+    Some(TlsSettings {
+        flag_prefix: prefix,
+        trusted_ca_file: files.trusted_ca.clone(),
+        client_cert_auth: files.requires_caller_cert(),
+        common_name_is_user: prefix.is_empty() && files.cert_auth,
+        crl_file: files.crl.clone(),
+        // If members dial with certificates of their own, the listener's certificate may be for
+        // servers alone.
+        servers_only: prefix == "peer-" && allowed.allows_all() && files.client_cert.is_none(),
+        allowlist: allowed,
+        check_client_san: prefix == "peer-" && !files.skip_client_san_verification,
+        min_version: config.tls_min_version,
+        max_version: config.tls_max_version,
+        cipher_suites: config.cipher_suites.clone(),
+        expiry: Arc::clone(expiry),
+        ..TlsSettings::new(cert, key)
+    })
+}
