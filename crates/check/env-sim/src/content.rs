@@ -133,17 +133,17 @@ impl Content {
     }
 
     /// Returns the content after a crash.
-    pub(crate) fn after_crash(&self, way: Unsynced, rng: &mut SimRng) -> Pages {
+    pub(crate) fn after_crash(&self, unsynced: Unsynced, rng: &mut SimRng) -> Pages {
         let mut disk = self.durable.clone();
         let all = self.pending.len();
         // Number of changes whose new length is on the disk. Data may be on the disk without the
         // length that makes it visible, and the reverse.
-        let lengths = match way {
+        let lengths = match unsynced {
             Unsynced::Kept => all,
             Unsynced::Lost => return disk,
             Unsynced::Ordered | Unsynced::Scattered => rng.below(all as u64 + 1) as usize,
         };
-        let mut fates = match way {
+        let mut outcomes = match unsynced {
             Unsynced::Scattered => BlockVersions::scattered(all, rng),
             _ => BlockVersions::ordered(lengths, rng),
         };
@@ -159,8 +159,9 @@ impl Content {
                         disk.set_len(disk.len().max(end.unwrap_or_default()));
                     }
                     for (at, bytes) in change.pieces() {
-                        let room = disk.len().saturating_sub(at).min(bytes.len() as u64) as usize;
-                        fates.write(position, &mut disk, at, &bytes[..room], rng);
+                        let capacity =
+                            disk.len().saturating_sub(at).min(bytes.len() as u64) as usize;
+                        outcomes.write(position, &mut disk, at, &bytes[..capacity], rng);
                     }
                 }
             }
@@ -239,8 +240,8 @@ fn blocks(at: u64, len: usize, size: u64) -> impl Iterator<Item = Range<usize>> 
         if start == len {
             return None;
         }
-        let room = size - (at + start as u64) % size;
-        let block = start..len.min(start + room as usize);
+        let capacity = size - (at + start as u64) % size;
+        let block = start..len.min(start + capacity as usize);
         start = block.end;
         Some(block)
     })

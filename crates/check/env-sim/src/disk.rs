@@ -128,16 +128,16 @@ impl SimDisk {
     pub fn crash(&self) -> SimDisk {
         let mut state = self.lock();
         let mut rng = state.rng.fork();
-        let way = Unsynced::any(&mut rng);
-        let after = state.crash(way, rng);
+        let unsynced = Unsynced::any(&mut rng);
+        let after = state.crash(unsynced, rng);
         drop(state);
         SimDisk::from_state(after)
     }
 
     /// Returns the disk after a power failure like [`SimDisk::crash`], with a chosen effect on
     /// unsynced changes. Equal seeds give equal disks.
-    pub fn crash_with(&self, way: Unsynced, seed: u64) -> SimDisk {
-        let after = self.lock().crash(way, SimRng::new(seed));
+    pub fn crash_with(&self, unsynced: Unsynced, seed: u64) -> SimDisk {
+        let after = self.lock().crash(unsynced, SimRng::new(seed));
         SimDisk::from_state(after)
     }
 
@@ -178,7 +178,7 @@ impl SimDisk {
     /// Flips a bit of a stored byte. Panics if the byte does not exist.
     pub fn flip(&self, path: impl AsRef<Path>, offset: u64, bit: u8) {
         let mut state = self.lock();
-        let found = state.find(path.as_ref()).ok().and_then(|place| place.inode);
+        let found = state.find(path.as_ref()).ok().and_then(|entry| entry.inode);
         let inode = found.expect("a file to flip a bit of");
         let content = &mut state.node_mut(inode).content;
         assert!(offset < content.live.len() && bit < 8, "a bit that is there");
@@ -240,11 +240,11 @@ impl SimDisk {
         };
         let (inode, handle) = if mode == OpenMode::CreateNew {
             self.step(StepKind::Create, path, |state| {
-                let place = state.find(path)?;
-                if place.inode.is_some() {
+                let entry = state.find(path)?;
+                if entry.inode.is_some() {
                     return Err(error(ErrorKind::AlreadyExists, describe(path)));
                 }
-                let inode = state.create(&place, false);
+                let inode = state.create(&entry, false);
                 // If the power fails, the caller gets no file.
                 Ok((inode, if state.powered { state.opened(inode) } else { 0 }))
             })?
@@ -310,13 +310,13 @@ impl Disk for SimDisk {
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         self.step(StepKind::Remove, path, |state| {
-            let place = state.find(path)?;
-            match place.inode {
+            let entry = state.find(path)?;
+            match entry.inode {
                 Some(inode) if state.is_dir(inode) => {
                     Err(error(ErrorKind::IsADirectory, describe(path)))
                 }
                 Some(inode) => {
-                    state.unlink(place.dir, &place.name, inode);
+                    state.unlink(entry.dir, &entry.name, inode);
                     Ok(())
                 }
                 None => Err(error(ErrorKind::NotFound, describe(path))),
@@ -327,8 +327,8 @@ impl Disk for SimDisk {
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
         self.step(StepKind::Remove, path, |state| {
             let inode = state.find_dir(path)?;
-            let place = state.find(path)?;
-            state.unlink(place.dir, &place.name, inode);
+            let entry = state.find(path)?;
+            state.unlink(entry.dir, &entry.name, inode);
             Ok(())
         })
     }
@@ -344,7 +344,7 @@ impl Disk for SimDisk {
         let state = self.lock();
         state.check_power()?;
         let found = match state.find(path) {
-            Ok(place) => place.inode,
+            Ok(entry) => entry.inode,
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };

@@ -101,12 +101,12 @@ impl Names {
     }
 
     /// Returns the names after a crash.
-    pub(crate) fn after_crash(&self, way: Unsynced, rng: &mut SimRng) -> Tree {
+    pub(crate) fn after_crash(&self, unsynced: Unsynced, rng: &mut SimRng) -> Tree {
         let mut tree = self.durable.clone();
         let mut stopped = BTreeSet::new();
         let all = rng.below(self.pending.len() as u64 + 1);
         for (position, change) in self.pending.iter().enumerate() {
-            let lost = match way {
+            let lost = match unsynced {
                 Unsynced::Kept => false,
                 Unsynced::Lost => true,
                 Unsynced::Ordered => position as u64 >= all,

@@ -94,8 +94,8 @@ impl State {
     }
 
     /// Returns the disk after a crash.
-    pub(crate) fn crash(&self, way: Unsynced, mut rng: SimRng) -> State {
-        let tree = self.names.after_crash(way, &mut rng);
+    pub(crate) fn crash(&self, unsynced: Unsynced, mut rng: SimRng) -> State {
+        let tree = self.names.after_crash(unsynced, &mut rng);
         // Keep only files that the root reaches. A real fsck removes the others.
         let (mut kept, mut nodes) = (Tree::new(), BTreeMap::new());
         let mut todo = vec![ROOT];
@@ -104,7 +104,7 @@ impl State {
             for inode in names.values() {
                 match self.nodes.get(inode) {
                     Some(node) => {
-                        let bytes = node.content.after_crash(way, &mut rng);
+                        let bytes = node.content.after_crash(unsynced, &mut rng);
                         let content = Content::synced(bytes);
                         nodes.insert(*inode, Node { content, linked: true, ..Node::default() });
                     }
@@ -219,7 +219,7 @@ impl State {
     }
 
     /// Creates a file or directory.
-    pub(crate) fn create(&mut self, place: &PathEntry, dir: bool) -> Inode {
+    pub(crate) fn create(&mut self, entry: &PathEntry, dir: bool) -> Inode {
         let inode = self.next_inode;
         self.next_inode += 1;
         if dir {
@@ -227,8 +227,8 @@ impl State {
         } else {
             self.nodes.insert(inode, Node { linked: true, ..Node::default() });
         }
-        let name = place.name.clone();
-        self.names.change(NameChange::Link { dir: place.dir, name, inode });
+        let name = entry.name.clone();
+        self.names.change(NameChange::Link { dir: entry.dir, name, inode });
         inode
     }
 
@@ -311,13 +311,13 @@ impl State {
     /// Creates a synced file, and missing directories.
     pub(crate) fn install(&mut self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         self.make_dirs(path.parent().unwrap_or(Path::new("/")))?;
-        let place = self.find(path)?;
-        let inode = match place.inode {
+        let entry = self.find(path)?;
+        let inode = match entry.inode {
             Some(inode) if self.is_dir(inode) => {
                 return Err(error(ErrorKind::IsADirectory, describe(path)));
             }
             Some(inode) => inode,
-            None => self.create(&place, false),
+            None => self.create(&entry, false),
         };
         self.node_mut(inode).content = Content::synced(Pages::from_bytes(bytes));
         let dirs: Vec<Inode> = self.names.live.keys().copied().collect();

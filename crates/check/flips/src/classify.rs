@@ -16,7 +16,7 @@ use mainstay_raft::Entry;
 use mainstay_types::Index;
 use mainstay_wal::{Replay, WalOptions};
 
-use crate::fixture::{DATA, Fixture, SEGMENT_BYTES, apply, founding};
+use crate::fixture::{DATA, Fixture, SEGMENT_BYTES, apply, bootstrap};
 use crate::replies::{Replies, read_replies};
 
 /// Paths of a snapshot file, and of the directory restored from it.
@@ -208,7 +208,7 @@ struct Started {
 fn start(disk: &SimDisk, data_dir: &str) -> Result<Started, String> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let options =
-        Options { data_dir: data_dir.into(), bootstrap: founding(), ..Options::default() };
+        Options { data_dir: data_dir.into(), bootstrap: bootstrap(), ..Options::default() };
     let mut eye = StartObserver::default();
     let booted = boot(&disk, &options, 1, &mut eye).map_err(|error| error.to_string())?;
     let mut machine = booted.machine;
@@ -285,13 +285,13 @@ fn restored_replies(bytes: &[u8], skip_hash_check: bool) -> Result<Replies, Stri
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let by_name =
         BTreeMap::from([("default".to_owned(), vec!["http://127.0.0.1:2380".to_owned()])]);
-    let founders =
+    let initial_members =
         InitialMembers::new(&by_name, "token", "default").map_err(|error| error.to_string())?;
     let wanted = Restore {
         snapshot: Path::new(FILE),
         data_dir: Path::new(RESTORED),
         wal_dir: None,
-        initial_members: &founders,
+        initial_members: &initial_members,
         skip_hash_check,
         bump_revision: 0,
         target_version: None,

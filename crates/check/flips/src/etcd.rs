@@ -200,8 +200,8 @@ impl Folder {
 
     fn last_log_lines(&self) -> String {
         let log = fs::read_to_string(self.0.join("log")).unwrap_or_default();
-        let telling = |line: &&str| line.contains("fatal") || line.contains("panic");
-        let line = log.lines().rev().find(telling).or(log.lines().last());
+        let is_error = |line: &&str| line.contains("fatal") || line.contains("panic");
+        let line = log.lines().rev().find(is_error).or(log.lines().last());
         line.unwrap_or_default().chars().take(300).collect()
     }
 }

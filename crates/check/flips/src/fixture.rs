@@ -69,12 +69,12 @@ pub(crate) fn machine_options() -> Options {
     }
 }
 
-pub(crate) fn founding() -> Bootstrap {
+pub(crate) fn bootstrap() -> Bootstrap {
     Bootstrap::single("default", vec!["http://127.0.0.1:2380".to_owned()], "token")
 }
 
-fn founder() -> Member {
-    let Bootstrap::New { members, .. } = founding() else { unreachable!("a new cluster") };
+fn initial_member() -> Member {
+    let Bootstrap::New { members, .. } = bootstrap() else { unreachable!("a new cluster") };
     members.into_iter().next().expect("a cluster of one")
 }
 
@@ -119,7 +119,7 @@ impl EntryGenerator {
     /// Returns an entry. The first ones are those of a new member, the others are clients'
     /// requests.
     fn entry(&mut self, index: u64) -> (EntryKind, Bytes) {
-        let member = founder();
+        let member = initial_member();
         let data = match index {
             1 => {
                 let (kind, context) = (ConfChangeKind::AddNode, Bytes::from(member.to_json()));
@@ -281,11 +281,12 @@ struct FixtureBuilder {
 impl FixtureBuilder {
     fn new(disk: &SimDisk, seed: u64) -> FixtureBuilder {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-        let member = founder().id;
+        let member = initial_member().id;
         let cluster = mainstay_membership::cluster_id([member]);
         disk.create_dir_all(&member_dir().join("snap")).expect("an empty disk");
-        let place = ChecksumConfig { path: member_dir().join("mainstay/pages"), cluster, member };
-        let file = OpenOptions { no_sync: false, checksums: Some(place) };
+        let checksums =
+            ChecksumConfig { path: member_dir().join("mainstay/pages"), cluster, member };
+        let file = OpenOptions { no_sync: false, checksums: Some(checksums) };
         let db = member_dir().join("snap/db");
         let machine =
             Machine::open(Arc::clone(&disk), &db, file, machine_options()).expect("a new db");
@@ -323,7 +324,7 @@ impl FixtureBuilder {
 
     fn save(&mut self) {
         let Some(last) = self.unsaved.last() else { return };
-        let state = HardState { term: TERM, vote: founder().id, commit: last.index };
+        let state = HardState { term: TERM, vote: initial_member().id, commit: last.index };
         self.wal.save(Some(&state), &self.unsaved, true).expect("a sound disk");
         self.unsaved.clear();
     }

@@ -27,7 +27,7 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     };
     let begun = Instant::now();
-    let mut tally = Tally::default();
+    let mut counts = Tally::default();
     let mut made = None;
     let mut etcd = options.etcd.as_deref().map(Etcd::new);
     for number in options.from..options.from + options.flips {
@@ -42,7 +42,7 @@ fn main() -> ExitCode {
             Some(etcd) => etcd.classify(seed, made, &flip),
             None => classify(made, &flip),
         };
-        tally.count(flip.kind, &outcome);
+        counts.count(flip.kind, &outcome);
         if let Outcome::Wrong(why) = &outcome {
             print_line(&format!(
                 "{flip}\n  {why}\n  flips --seed {} --from {number} --flips 1",
@@ -53,12 +53,12 @@ fn main() -> ExitCode {
         }
     }
     print_line(&format!(
-        "{} flips, seed {}, {:.0} s\n{tally}",
+        "{} flips, seed {}, {:.0} s\n{counts}",
         options.flips,
         options.seed,
         begun.elapsed().as_secs_f64()
     ));
-    if tally.wrong() > 0 && options.etcd.is_none() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    if counts.wrong() > 0 && options.etcd.is_none() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
 fn options() -> Option<Options> {

@@ -84,23 +84,23 @@ fn supervise(target: &Target, options: &Options) -> bool {
         command.arg("--input").arg(input);
     }
     let mut child = command.spawn().expect("this very program starts");
-    let note = input_path(target, options.seed, child.id());
-    let patience = Duration::from_secs(options.seconds) + GRACE;
+    let input_file = input_path(target, options.seed, child.id());
+    let timeout = Duration::from_secs(options.seconds) + GRACE;
     let started = std::time::Instant::now();
     let status = loop {
         if let Some(status) = child.try_wait().expect("our own child") {
             break status;
         }
-        if started.elapsed() > patience {
+        if started.elapsed() > timeout {
             print_line(&format!("{}: hangs", target.name));
             child.kill().expect("our own child");
         }
         std::thread::sleep(Duration::from_millis(50));
     };
-    let noted = std::fs::read(&note).unwrap_or_default();
-    let _ = std::fs::remove_file(&note);
+    let last_input = std::fs::read(&input_file).unwrap_or_default();
+    let _ = std::fs::remove_file(&input_file);
     if !status.success() && status.code() != Some(1) {
-        let mut pieces = Pieces::new(&noted);
+        let mut pieces = Pieces::new(&last_input);
         let len = pieces.number() as usize;
         let rest = pieces.rest();
         let input = rest[..len.min(rest.len())].to_vec();
@@ -116,8 +116,8 @@ fn run_target(target: &Target, options: &Options) -> bool {
     if let Some(path) = &options.input {
         return run_file(target, path);
     }
-    let note = input_path(target, options.seed, std::process::id());
-    let file = std::fs::File::create(&note).expect("the temporary folder takes a file");
+    let input_file = input_path(target, options.seed, std::process::id());
+    let file = std::fs::File::create(&input_file).expect("the temporary folder takes a file");
     let mut watch = |input: &[u8]| {
         // The parent reads the file if this process dies. A failed write loses only this input.
         let _ = file.write_all_at(&(input.len() as u64).to_le_bytes(), 0);

@@ -53,14 +53,14 @@ fn has_equal_history(one: &RunningNode, other: &RunningNode) -> bool {
 }
 
 /// Describes the parts of a digest other than the rows.
-fn describe_other_state(life: &RunningNode) -> String {
-    let leases = life.machine.leases();
+fn describe_other_state(incarnation: &RunningNode) -> String {
+    let leases = incarnation.machine.leases();
     let keys = leases.leases().map(|lease| (lease.id.0, leases.keys(lease.id).collect::<Vec<_>>()));
     format!(
         "{} keys, leases {:?}, members {}",
-        life.machine.view().len(),
+        incarnation.machine.view().len(),
         keys.collect::<Vec<_>>(),
-        String::from_utf8_lossy(&life.machine.snapshot_v2_json())
+        String::from_utf8_lossy(&incarnation.machine.snapshot_v2_json())
     )
 }
 
@@ -73,7 +73,7 @@ impl World {
         // The other meta page is only valid after a complete commit, because the next commit
         // overwrites the pages that it refers to.
         if node.faults.lost_log_end
-            || !node.running.as_ref().is_some_and(|life| life.last_commit_complete)
+            || !node.running.as_ref().is_some_and(|incarnation| incarnation.last_commit_complete)
         {
             return;
         }
@@ -96,13 +96,13 @@ impl World {
         node.power_off(&mut self.ctx);
         let db = node.disk.contents(snap_dir().join("db")).unwrap_or_default();
         let rows = |at: &usize| is_row_start(&db[*at..]);
-        let places: Vec<usize> = (2 * PAGE as usize..db.len()).filter(rows).collect();
+        let offsets: Vec<usize> = (2 * PAGE as usize..db.len()).filter(rows).collect();
         self.boot_later(id, 5 * SECOND);
-        if places.is_empty() {
+        if offsets.is_empty() {
             return;
         }
-        let place = places[self.ctx.rng.below(places.len() as u64) as usize] as u64;
-        let at = place + self.ctx.rng.below(2);
+        let offset = offsets[self.ctx.rng.below(offsets.len() as u64) as usize] as u64;
+        let at = offset + self.ctx.rng.below(2);
         self.flip_in_db(id, at);
         self.ctx.stats.count("fault: flipped bit of a row");
         let node = self.nodes.get_mut(&id).expect("it was there");
@@ -150,33 +150,33 @@ impl World {
         if self.nodes.get(&id).is_some_and(|node| node.faults.damage_found) {
             return self.request_removal(id);
         }
-        let Some(life) = self.running(id) else { return };
-        let at = life.machine.applied().0;
+        let Some(incarnation) = self.running(id) else { return };
+        let at = incarnation.machine.applied().0;
         let others = self.nodes.keys().filter(|other| **other != id);
         let mut others = others.filter_map(|other| self.running(*other));
         let Some(other) = others.find(|other| other.machine.applied().0 == at) else { return };
-        let hash = |life: &RunningNode| life.machine.view().hash_kv(0);
-        let whole = |life: &RunningNode| digest(&life.machine);
-        let told = match (hash(life), whole(life)) {
+        let hash = |incarnation: &RunningNode| incarnation.machine.view().hash_kv(0);
+        let whole = |incarnation: &RunningNode| digest(&incarnation.machine);
+        let result = match (hash(incarnation), whole(incarnation)) {
             (Ok(hash), Ok(digest)) => Some((hash, digest)),
             // The member reports that it cannot read its data, which also reveals the damage.
             _ => None,
         };
         let right = hash(other).and_then(|hash| Ok((hash, whole(other)?)));
         let right = right.expect("a healthy disk");
-        let same = told.map(|(_, digest)| digest) == Some(right.1);
-        let found = told.map(|(hash, _)| hash) != Some(right.0);
+        let same = result.map(|(_, digest)| digest) == Some(right.1);
+        let found = result.map(|(hash, _)| hash) != Some(right.0);
         assert!(
             same || found,
             "{id} differs at {at}, and comparing hashes does not show it: {} beside {}",
-            describe_other_state(life),
+            describe_other_state(incarnation),
             describe_other_state(other)
         );
         // Neither etcd's hashes nor ours cover some old rows: those up to the compaction revision
         // that are not the newest of their key.
-        let past = found || has_equal_history(life, other);
+        let past = found || has_equal_history(incarnation, other);
         // Only the copy in memory may have changed. After a restart, the flipped row could be back.
-        let is_written = life.machine.backend().pending_ops() == 0;
+        let is_written = incarnation.machine.backend().pending_ops() == 0;
         let node = self.nodes.get_mut(&id).expect("it runs");
         if found || !past && self.faults_ended {
             let count = if found {

@@ -80,8 +80,8 @@ impl Ctx {
         time / 2 + self.rng.below(time / 2 + 1)
     }
 
-    pub(crate) fn at_node(&mut self, delay: Time, id: MemberId, life: u32, what: NodeEvent) {
-        self.schedule.after(delay, Event::Node { id, life, what });
+    pub(crate) fn at_node(&mut self, delay: Time, id: MemberId, incarnation: u32, what: NodeEvent) {
+        self.schedule.after(delay, Event::Node { id, incarnation, what });
     }
 
     /// Kills this node with a probability of one in `one_in`, at once or very soon.

@@ -170,8 +170,9 @@ impl World {
     /// Returns the member that considers itself the leader.
     pub(crate) fn leader(&self) -> Option<MemberId> {
         let leads = |node: &&crate::node::Node| {
-            let life = node.running.as_ref();
-            life.is_some_and(|life| life.member.status().leader == Some(node.id))
+            let incarnation = node.running.as_ref();
+            incarnation
+                .is_some_and(|incarnation| incarnation.member.status().leader == Some(node.id))
         };
         self.nodes.values().find(leads).map(|node| node.id)
     }

@@ -58,11 +58,11 @@ impl World {
         self.next_phase(first, Phase::Isolated, PHASE_TIMEOUT);
     }
 
-    fn next_phase(&mut self, first: MemberId, part: Phase, patience: Time) {
+    fn next_phase(&mut self, first: MemberId, part: Phase, timeout: Time) {
         let number = self.ctx.next_id();
         self.ctx.log(|| format!("figure 8: {part:?}"));
         self.figure8 = Some(Figure8 { first, phase: part, number });
-        self.ctx.schedule.after(patience, Event::Figure8(number));
+        self.ctx.schedule.after(timeout, Event::Figure8(number));
     }
 
     /// Restricts the network to links within `group`.
@@ -99,8 +99,8 @@ impl World {
             }
             Phase::Deposed(second) if id == first => {
                 let spread = self.ctx.plan.delay * 8 + self.ctx.plan.sync * 8;
-                let patience = 100 * MS + spread + self.ctx.rng.below(SECOND);
-                self.next_phase(first, Phase::Returned(second), patience);
+                let timeout = 100 * MS + spread + self.ctx.rng.below(SECOND);
+                self.next_phase(first, Phase::Returned(second), timeout);
                 self.ctx.stats.count("figure 8: the first leader is back");
             }
             Phase::Deposed(_) | Phase::Overwritten => self.end_figure8(),
@@ -116,7 +116,8 @@ impl World {
         }
         let Phase::Returned(second) = part else { return self.end_figure8() };
         let leads = self.nodes.get(&first).and_then(|node| node.running.as_ref());
-        let leads = leads.is_some_and(|life| life.member.status().role == Role::Leader);
+        let leads =
+            leads.is_some_and(|incarnation| incarnation.member.status().role == Role::Leader);
         match self.minimal_quorum(second, first) {
             Some(group) if leads => {
                 self.connect(&group);

@@ -82,12 +82,12 @@ impl World {
     pub(crate) fn check_lost_log_end(&mut self) {
         let Some(id) = self.member_without_log_end() else { return };
         let node = self.nodes.get_mut(&id).expect("it is one of them");
-        let Some(life) = &node.running else { return };
-        let status = life.member.status();
+        let Some(incarnation) = &node.running else { return };
+        let status = incarnation.member.status();
         // A received snapshot must also be installed, because a power failure would lose it.
-        let applied = life.machine.applied().0;
+        let applied = incarnation.machine.applied().0;
         let settled = [status.commit, status.durable, applied].iter().all(|at| *at == status.last);
-        if settled && !life.member.has_lost_promises() {
+        if settled && !incarnation.member.has_lost_promises() {
             node.faults.lost_log_end = false;
             self.ctx.stats.count("members that caught up after losing the end of their log");
         }
@@ -99,8 +99,11 @@ impl World {
     pub(crate) fn is_beyond_repair(&mut self) -> bool {
         let Some(wrecked) = self.member_without_log_end() else { return false };
         let staying = self.nodes.iter().filter(|(id, _)| !self.removed_members.contains(id));
-        let lives = staying.filter_map(|(_, node)| node.running.as_ref());
-        let Some(newest) = lives.max_by_key(|life| life.machine.applied().0) else { return false };
+        let incarnations = staying.filter_map(|(_, node)| node.running.as_ref());
+        let Some(newest) = incarnations.max_by_key(|incarnation| incarnation.machine.applied().0)
+        else {
+            return false;
+        };
         let voters = newest.machine.membership().voters();
         let stays = |id: &&MemberId| **id != wrecked && !self.removed_members.contains(*id);
         let is_over = voters.iter().filter(stays).count() <= voters.len() / 2;
@@ -118,22 +121,25 @@ impl World {
         if !self.nodes.get(&id).is_some_and(|node| node.faults.lost_log_end) {
             return nothing;
         }
-        let lives = || self.nodes.values().filter_map(|node| node.running.as_ref());
-        let term = lives().map(|life| life.member.status().term).max();
-        let leads = |life: &&RunningNode| {
-            let status = life.member.status();
+        let incarnations = || self.nodes.values().filter_map(|node| node.running.as_ref());
+        let term = incarnations().map(|incarnation| incarnation.member.status().term).max();
+        let leads = |incarnation: &&RunningNode| {
+            let status = incarnation.member.status();
             status.role == Role::Leader && Some(status.term) == term
         };
-        let Some(leader) = lives().find(leads) else {
+        let Some(leader) = incarnations().find(leads) else {
             return nothing;
         };
         let status = leader.member.status();
         let members: Vec<_> = leader.machine.membership().members().cloned().collect();
         let others = members.iter().filter(|member| member.id != id);
         let answer = |other: MemberId| {
-            let life = self.nodes.get(&other).filter(|node| node.is_up())?.running.as_ref()?;
-            let sure = (status.commit, life.machine.applied().0) == (status.last, status.last);
-            let answer = TermReport { term: life.member.status().term, members: members.clone() };
+            let incarnation =
+                self.nodes.get(&other).filter(|node| node.is_up())?.running.as_ref()?;
+            let sure =
+                (status.commit, incarnation.machine.applied().0) == (status.last, status.last);
+            let answer =
+                TermReport { term: incarnation.member.status().term, members: members.clone() };
             sure.then_some((other, answer))
         };
         others.map(|other| answer(other.id)).collect::<Option<_>>().unwrap_or(nothing)

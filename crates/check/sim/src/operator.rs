@@ -19,8 +19,8 @@ const FIRST_JOINER: u64 = 100;
 impl World {
     /// Returns the membership of the member that has applied most entries.
     pub(crate) fn newest_membership(&self) -> Option<&Membership> {
-        let lives = self.nodes.values().filter_map(|node| node.running.as_ref());
-        let newest = lives.max_by_key(|life| life.machine.applied().0)?;
+        let incarnations = self.nodes.values().filter_map(|node| node.running.as_ref());
+        let newest = incarnations.max_by_key(|incarnation| incarnation.machine.applied().0)?;
         Some(newest.machine.membership())
     }
 
@@ -84,8 +84,9 @@ impl World {
 
     /// Returns whether a learner has nine tenths of the leader's log.
     fn is_ready(&self, learner: MemberId) -> bool {
-        let lives = self.nodes.values().filter_map(|node| node.running.as_ref());
-        let peers: Vec<_> = lives.flat_map(|life| life.member.peers()).collect();
+        let incarnations = self.nodes.values().filter_map(|node| node.running.as_ref());
+        let peers: Vec<_> =
+            incarnations.flat_map(|incarnation| incarnation.member.peers()).collect();
         let last = peers.iter().map(|peer| peer.matched).max().unwrap_or_default();
         let has = peers.iter().filter(|peer| peer.id == learner).map(|peer| peer.matched).max();
         has.is_some_and(|has| has.0 * 10 >= last.0 * 9)
@@ -100,8 +101,8 @@ impl World {
             }
             let known = self.newest_membership().map(|m| m.members().cloned().collect());
             let members = known.unwrap_or_default();
-            let founding = Bootstrap::Join { cluster: self.cluster, me: id, members };
-            let node = Node::new(id, founding, &mut self.ctx);
+            let bootstrap = Bootstrap::Join { cluster: self.cluster, me: id, members };
+            let node = Node::new(id, bootstrap, &mut self.ctx);
             self.nodes.insert(id, node);
             self.ctx.stats.count("members joined");
             let delay = MS + self.ctx.rng.below(10 * SECOND);

@@ -17,7 +17,7 @@ pub(crate) const SECOND: Time = 1_000 * MS;
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     /// Number of initial members.
-    pub(crate) founders: usize,
+    pub(crate) initial_members: usize,
     /// Interval of raft's ticks.
     pub(crate) tick: Time,
     /// Election timeout in ticks.
@@ -65,7 +65,7 @@ impl Plan {
         let calm = rng.one_in(3);
         let loss = if calm { 0 } else { [2, 10, 50, 150][rng.below(4) as usize] };
         Plan {
-            founders: [3, 3, 3, 5][rng.below(4) as usize],
+            initial_members: [3, 3, 3, 5][rng.below(4) as usize],
             tick,
             election_ticks: [4, 10, 10][rng.below(3) as usize],
             loss,

@@ -43,9 +43,9 @@ fn listen() {
             if std::thread::current().name().is_some_and(|name| name.starts_with("main")) {
                 before(info);
             }
-            let place = info.location().map(|at| format!("{}:{}", at.file(), at.line()));
+            let location = info.location().map(|at| format!("{}:{}", at.file(), at.line()));
             let text = info.payload_as_str().unwrap_or("a panic without words");
-            let story = format!("{text} ({})", place.unwrap_or_default());
+            let story = format!("{text} ({})", location.unwrap_or_default());
             STORY.with(|slot| *slot.borrow_mut() = Some(story));
         }));
     });

@@ -62,7 +62,7 @@ impl World {
         let election = ctx.plan.tick * u64::from(ctx.plan.election_ticks);
         ctx.checkers.kv.lease_ttl_min = (election * 3 / 2).div_ceil(SECOND) as i64;
         let members: Vec<_> =
-            (1..=ctx.plan.founders as u64).map(|id| member(MemberId(id))).collect();
+            (1..=ctx.plan.initial_members as u64).map(|id| member(MemberId(id))).collect();
         let mut nodes = BTreeMap::new();
         for member in &members {
             let node = Node::new(
@@ -130,9 +130,9 @@ impl World {
 
     fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Node { id, life, what } => {
+            Event::Node { id, incarnation, what } => {
                 if let Some(node) = self.nodes.get_mut(&id) {
-                    node.handle_event(&mut self.ctx, life, what);
+                    node.handle_event(&mut self.ctx, incarnation, what);
                 }
             }
             Event::Boot(id) => self.boot(id),
@@ -235,17 +235,17 @@ impl World {
             return self.is_beyond_repair();
         }
         let staying = self.nodes.iter().filter(|(id, _)| !self.removed_members.contains(id));
-        let lives: Option<Vec<_>> = staying.map(|(_, node)| node.running.as_ref()).collect();
-        let Some(lives) = lives else { return false };
+        let incarnations: Option<Vec<_>> = staying.map(|(_, node)| node.running.as_ref()).collect();
+        let Some(incarnations) = incarnations else { return false };
         let index = self.ctx.checkers.raft.applied_index();
-        let leader = lives[0].member.status().leader;
-        let same = lives.iter().all(|life| {
-            let status = life.member.status();
-            let members = life.machine.membership();
-            life.machine.applied().0 == index
+        let leader = incarnations[0].member.status().leader;
+        let same = incarnations.iter().all(|incarnation| {
+            let status = incarnation.member.status();
+            let members = incarnation.machine.membership();
+            incarnation.machine.applied().0 == index
                 && (status.commit, status.last) == (index, index)
                 && status.leader == leader
-                && members.members().len() == lives.len()
+                && members.members().len() == incarnations.len()
         });
         let settled = self.probed
             && self.ops.is_empty()
@@ -257,9 +257,9 @@ impl World {
         if !same || leader.is_none() || !settled {
             return false;
         }
-        for life in lives {
-            let digest = crate::node::digest(&life.machine).expect("a healthy disk");
-            let id = life.member.status().id;
+        for incarnation in incarnations {
+            let digest = crate::node::digest(&incarnation.machine).expect("a healthy disk");
+            let id = incarnation.member.status().id;
             self.ctx.checkers.raft.check_digest(id, index, digest);
         }
         true
@@ -278,17 +278,17 @@ impl World {
             text += &format!("\n  watcher at {:?} next {next}", watcher.at);
         }
         for (id, node) in &self.nodes {
-            let told = match &node.running {
-                Some(life) => format!(
+            let description = match &node.running {
+                Some(incarnation) => format!(
                     "applied {} members {:?} {:?} {:?}",
-                    life.machine.applied().0,
-                    life.member.conf_state(),
-                    life.member.status(),
-                    life.member.peers()
+                    incarnation.machine.applied().0,
+                    incarnation.member.conf_state(),
+                    incarnation.member.status(),
+                    incarnation.member.peers()
                 ),
                 None => format!("down, gone {}", self.removed_members.contains(id)),
             };
-            text += &format!("\n  {id}: {told}");
+            text += &format!("\n  {id}: {description}");
         }
         text
     }
@@ -301,8 +301,8 @@ impl World {
                 _ => KeyRange::single("k01".into()),
             };
             let prev_kv = self.ctx.rng.one_in(2);
-            let judge = WatchChecker { range, prev_kv, next: 0, events: 0 };
-            self.watchers.push(Watcher { checker: judge, at: None });
+            let checker = WatchChecker { range, prev_kv, next: 0, events: 0 };
+            self.watchers.push(Watcher { checker, at: None });
             self.ctx.schedule.after(2 * SECOND, Event::Watcher(n));
         }
     }
@@ -314,11 +314,14 @@ impl World {
         let watcher = &mut self.watchers[n];
         let Some((id, number, stream)) = watcher.at else { return self.watch_somewhere(n) };
         let node = self.nodes.get_mut(&id);
-        let life = node.and_then(|node| {
+        let incarnation = node.and_then(|node| {
             let paused = node.faults.paused;
-            node.running.as_mut().filter(|life| life.number == number).map(|life| (life, paused))
+            node.running
+                .as_mut()
+                .filter(|incarnation| incarnation.number == number)
+                .map(|incarnation| (incarnation, paused))
         });
-        let Some((life, paused)) = life else {
+        let Some((incarnation, paused)) = incarnation else {
             watcher.at = None;
             return;
         };
@@ -329,20 +332,20 @@ impl World {
             }
             return;
         }
-        for response in life.watch_take(&mut self.ctx, stream) {
+        for response in incarnation.watch_take(&mut self.ctx, stream) {
             self.ctx.log(|| format!("watcher {n} gets {response:?}"));
             let goes = watcher.checker.check_response(&self.ctx.checkers.kv, id, &response);
             if goes == StreamState::Ended {
                 self.ctx.stats.count("watchers overtaken by compactions");
-                life.watch_close(stream);
+                incarnation.watch_close(stream);
                 watcher.at = None;
                 return;
             }
         }
         match self.ctx.rng.below(40) {
-            0 | 1 => life.watch_progress(&mut self.ctx, stream),
+            0 | 1 => incarnation.watch_progress(&mut self.ctx, stream),
             2 => {
-                life.watch_close(stream);
+                incarnation.watch_close(stream);
                 watcher.at = None;
             }
             _ => {}
@@ -355,20 +358,20 @@ impl World {
         if node.faults.may_be_damaged {
             return;
         }
-        let Some(life) = &mut node.running else { return };
-        let judge = &self.watchers[n].checker;
+        let Some(incarnation) = &mut node.running else { return };
+        let checker = &self.watchers[n].checker;
         let create = Create {
-            range: judge.range.clone(),
-            start_revision: judge.next,
+            range: checker.range.clone(),
+            start_revision: checker.next,
             filters: Filters::default(),
-            prev_kv: judge.prev_kv,
+            prev_kv: checker.prev_kv,
             progress_notify: n == 0,
             fragment: false,
             watch_id: 0,
         };
         self.ctx.stats.count("watches begun");
-        let number = life.number;
-        let stream = life.watch(&mut self.ctx, create);
+        let number = incarnation.number;
+        let stream = incarnation.watch(&mut self.ctx, create);
         self.watchers[n].at = Some((id, number, stream));
     }
 }

@@ -240,8 +240,8 @@ impl Member {
             self.durable = (status.durable, self.now);
             return;
         }
-        let patience = STUCK_DISK_ELECTIONS * u64::from(self.config.raft.election_tick);
-        if self.now < self.durable.1 + patience {
+        let timeout_ticks = STUCK_DISK_ELECTIONS * u64::from(self.config.raft.election_tick);
+        if self.now < self.durable.1 + timeout_ticks {
             return;
         }
         // One transfer is attempted in that time.
@@ -280,14 +280,14 @@ impl Member {
         if message.kind != MessageKind::Prop || message.from != self.config.raft.id {
             return;
         }
-        let (patience, now) = (self.config.proposal_timeout_ticks, self.now);
+        let (timeout_ticks, now) = (self.config.proposal_timeout_ticks, self.now);
         let first = match self.refusing_peer {
-            Some((to, first, last)) if to == message.to && now <= last + patience => first,
+            Some((to, first, last)) if to == message.to && now <= last + timeout_ticks => first,
             _ => now,
         };
         self.refusing_peer = Some((message.to, first, now));
         // After that time the clients have given up, and their proposals must not take effect.
-        if now < first + patience {
+        if now < first + timeout_ticks {
             self.queue_forwarded(message, now + 1);
         }
     }

@@ -106,9 +106,9 @@ impl Raft {
     }
 
     fn check_quorum(&mut self) {
-        let heard = self.tracker.progress.iter().filter(|(_, progress)| !progress.is_learner);
-        let heard = heard.map(|(id, progress)| (*id, progress.recent_active)).collect();
-        if self.tracker.conf.vote_result(&heard) != VoteResult::Won {
+        let active = self.tracker.progress.iter().filter(|(_, progress)| !progress.is_learner);
+        let active = active.map(|(id, progress)| (*id, progress.recent_active)).collect();
+        if self.tracker.conf.vote_result(&active) != VoteResult::Won {
             self.become_follower(self.term, MemberId::NONE);
         }
         let me = self.config.id;
@@ -293,9 +293,14 @@ impl Raft {
     /// The other member cannot win while this member's vote is needed.
     fn campaign_instead(&mut self, is_real: bool) {
         let waits = self.early_campaign_in == 0 && self.role == Role::Follower;
-        let deaf =
+        let is_silent =
             self.leader != MemberId::NONE && self.election_elapsed < self.config.election_tick;
-        if self.config.retry_elections_early && self.config.pre_vote && waits && !deaf && !is_real {
+        if self.config.retry_elections_early
+            && self.config.pre_vote
+            && waits
+            && !is_silent
+            && !is_real
+        {
             self.forget_leader();
             self.early_campaign_in = 1;
         }
@@ -313,10 +318,10 @@ impl Raft {
         }
         if matches!(message.kind, MessageKind::Vote | MessageKind::PreVote) {
             let asked_by_leader = message.context == CAMPAIGN_TRANSFER;
-            let hears_leader = self.config.check_quorum
+            let has_active_leader = self.config.check_quorum
                 && self.leader != MemberId::NONE
                 && self.election_elapsed < self.config.election_tick;
-            if hears_leader && !asked_by_leader {
+            if has_active_leader && !asked_by_leader {
                 return false;
             }
         }

@@ -52,14 +52,14 @@ impl Raft {
     /// a whole term per probe.
     fn reject_append(&mut self, message: &Message) {
         let hint = message.index.min(self.log.last());
-        let meeting = self.log.find_conflict_by_term(hint, message.log_term);
+        let common = self.log.find_conflict_by_term(hint, message.log_term);
         self.send_after_persist(Message {
             kind: MessageKind::AppResp,
             to: message.from,
             index: message.index,
             reject: true,
-            reject_hint: meeting.index,
-            log_term: meeting.term,
+            reject_hint: common.index,
+            log_term: common.term,
             ..Message::default()
         });
     }

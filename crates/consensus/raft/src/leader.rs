@@ -105,9 +105,9 @@ impl Raft {
     /// Sends missing entries to `to` until its window is full, or the commit index alone.
     fn catch_up(&mut self, to: MemberId) {
         let commit = self.log.committed();
-        let tell_commit =
+        let send_commit =
             self.tracker.progress.get(&to).is_some_and(|progress| progress.can_bump_commit(commit));
-        let mut sent = self.send_append(to, tell_commit);
+        let mut sent = self.send_append(to, send_commit);
         while sent {
             sent = self.send_append(to, false);
         }
@@ -259,10 +259,10 @@ impl Raft {
             }
             return Ok(());
         }
-        let is_news = progress.maybe_update(message.index);
+        let has_advanced = progress.maybe_update(message.index);
         let confirms_probe =
             progress.matched == message.index && progress.state == ProgressState::Probe;
-        if is_news || confirms_probe {
+        if has_advanced || confirms_probe {
             self.handle_acknowledgment(message.from, message.index);
         }
         Ok(())
@@ -342,15 +342,15 @@ impl Raft {
         match self.role {
             Role::Leader => self.start_transfer(to),
             Role::Follower if self.leader != MemberId::NONE => {
-                let wish = Message {
+                let request = Message {
                     kind: MessageKind::TransferLeader,
                     to: self.leader,
                     ..Message::default()
                 };
-                self.send(wish);
+                self.send(request);
                 // The sender field names the transfer target, as in etcd.
-                if let Some(wish) = self.outbox.messages.last_mut() {
-                    wish.from = to;
+                if let Some(request) = self.outbox.messages.last_mut() {
+                    request.from = to;
                 }
             }
             Role::Follower | Role::PreCandidate | Role::Candidate => {}

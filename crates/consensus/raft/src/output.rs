@@ -84,16 +84,16 @@ impl Raft {
     pub fn take_output(&mut self) -> Output {
         self.send_due_messages();
         let hard_state = self.hard_state();
-        let told = self.outbox.last_hard_state;
-        let vote_changed = (hard_state.term, hard_state.vote) != (told.term, told.vote);
+        let published = self.outbox.last_hard_state;
+        let vote_changed = (hard_state.term, hard_state.vote) != (published.term, published.vote);
         let (entries, snapshot) = self.log.take_unstored();
         let must_sync = vote_changed || !entries.is_empty() || snapshot.is_some();
-        let commit_alone = self.outbox.commit_due && hard_state != told;
+        let commit_alone = self.outbox.commit_due && hard_state != published;
         let stores = must_sync || commit_alone;
         let committed = self.log.take_committed();
         self.reduce_uncommitted(&committed);
         let mut output = Output {
-            hard_state: (stores && hard_state != told).then_some(hard_state),
+            hard_state: (stores && hard_state != published).then_some(hard_state),
             must_sync,
             entries,
             messages: std::mem::take(&mut self.outbox.messages),
@@ -123,10 +123,10 @@ impl Raft {
     /// Whether [`Raft::take_output`] would return any work.
     pub fn has_output(&self) -> bool {
         let hard_state = self.hard_state();
-        let told = self.outbox.last_hard_state;
-        let vote_changed = (hard_state.term, hard_state.vote) != (told.term, told.vote);
+        let published = self.outbox.last_hard_state;
+        let vote_changed = (hard_state.term, hard_state.vote) != (published.term, published.vote);
         vote_changed
-            || (self.outbox.commit_due && hard_state != told)
+            || (self.outbox.commit_due && hard_state != published)
             || self.is_sending_due()
             || self.log.has_unstored()
             || self.log.has_committed()

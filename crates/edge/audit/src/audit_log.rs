@@ -74,19 +74,19 @@ impl AuditLog {
     /// The file could not be opened, or the thread could not be started.
     pub fn start(settings: Settings) -> io::Result<AuditLog> {
         let file = LogFile::open(&settings.path, settings.rotation, MODE)?;
-        let (queue, said) = mpsc::channel(AUDIT_RECORDS_WAITING_MAX);
-        let tally = Arc::<Counters>::default();
+        let (queue, commands) = mpsc::channel(AUDIT_RECORDS_WAITING_MAX);
+        let counters = Arc::<Counters>::default();
         let writer = Writer {
             file,
             path: settings.path,
-            counters: Arc::clone(&tally),
+            counters: Arc::clone(&counters),
             reported_lost: 0,
             path_checked_at: Instant::now(),
             error_logged_at: None,
         };
         let thread = std::thread::Builder::new().name("audit".to_owned());
-        thread.spawn(move || writer.run(said))?;
-        Ok(AuditLog { policy: Arc::new(settings.policy), counters: tally, queue })
+        thread.spawn(move || writer.run(commands))?;
+        Ok(AuditLog { policy: Arc::new(settings.policy), counters, queue })
     }
 
     /// Returns whether calls of this name may be recorded.
@@ -152,13 +152,13 @@ struct Writer {
 }
 
 impl Writer {
-    fn run(mut self, mut said: mpsc::Receiver<Command>) {
+    fn run(mut self, mut commands: mpsc::Receiver<Command>) {
         let mut batch = Vec::with_capacity(LINES_AT_ONCE);
-        while said.blocking_recv_many(&mut batch, LINES_AT_ONCE) > 0 {
+        while commands.blocking_recv_many(&mut batch, LINES_AT_ONCE) > 0 {
             self.reopen_if_moved();
             let (mut lines, mut count, mut flushes) = (String::new(), 0, Vec::new());
-            for said in batch.drain(..) {
-                match said {
+            for command in batch.drain(..) {
+                match command {
                     Command::Record(record) => {
                         record.push_line(&mut lines);
                         count += 1;

@@ -131,12 +131,12 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
         let name = &self.config.name;
         let advertised = &self.config.initial_advertise_peer_urls;
         let listed = list.urls_of(name).unwrap_or_default();
-        let places = UrlComparer {
+        let comparer = UrlComparer {
             resolver: &self.resolver,
             deadline: Instant::now() + self.timeouts.resolve,
             pause: self.timeouts.resolve_pause,
         };
-        let Err(why) = places.check_equal(advertised, listed).await else { return Ok(()) };
+        let Err(why) = comparer.check_equal(advertised, listed).await else { return Ok(()) };
         let lacking = |these: &[Url], those: &[Url]| -> Vec<String> {
             let missing = these.iter().filter(|url| !those.contains(url));
             missing.map(Url::to_string).collect()

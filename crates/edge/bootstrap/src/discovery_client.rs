@@ -108,7 +108,7 @@ impl<'a> DiscoveryClient<'a> {
         call: impl AsyncFnOnce(&OpenConnection) -> Result<T, Status>,
     ) -> Result<T, String> {
         let outcome = timeout(limit, async {
-            let open = self.connect().await.map_err(|trouble| trouble.to_string())?;
+            let open = self.connect().await.map_err(|failure| failure.to_string())?;
             call(open).await.map_err(|status| status.message().to_owned())
         })
         .await

@@ -78,7 +78,7 @@ impl<N: Resolver> Bootstrapper<'_, N> {
         if local.len() != existing.members.len() {
             return Err("member count is unequal".to_owned());
         }
-        let places = UrlComparer {
+        let comparer = UrlComparer {
             resolver: &self.resolver,
             deadline: Instant::now() + self.timeouts.resolve,
             pause: self.timeouts.resolve_pause,
@@ -89,7 +89,7 @@ impl<N: Resolver> Bootstrapper<'_, N> {
             let mut last = "every listed member is another".to_owned();
             let mut found = false;
             for (id, ours) in ids.iter_mut().zip(local) {
-                match places.check_equal(&theirs, &urls_of(ours)).await {
+                match comparer.check_equal(&theirs, &urls_of(ours)).await {
                     Ok(()) => {
                         *id = Some(member.id);
                         found = true;

@@ -54,8 +54,8 @@ use resolver::SystemResolver;
 pub fn bootstrap(config: &Config) -> Result<Bootstrap, Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let names = SystemResolver::from_machine();
-    let founder = Bootstrapper::new(config, names, Timeouts::default())?;
-    let outcome = runtime.block_on(founder.run());
+    let bootstrapper = Bootstrapper::new(config, names, Timeouts::default())?;
+    let outcome = runtime.block_on(bootstrapper.run());
     // Do not wait for a lookup that hangs in the system's resolver.
     runtime.shutdown_background();
     outcome

@@ -31,8 +31,8 @@ impl Proxy {
             Some(("http", rest)) => (false, rest),
             _ => (false, text),
         };
-        let (user, place, _) = split_authority(rest);
-        let target = Target::authority(tls, place);
+        let (user, host_port, _) = split_authority(rest);
+        let target = Target::authority(tls, host_port);
         let target = target.ok_or_else(|| format!("invalid proxy address {text:?}"))?;
         let authorization = user.map(basic_authorization);
         Ok(Some(Proxy { target, authorization }))

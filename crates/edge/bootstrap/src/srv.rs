@@ -66,15 +66,15 @@ async fn of_service<N: Resolver>(
     let records = names.services(service, &config.discovery_srv).await.map_err(about)?;
     let (mut members, mut error, mut number) = (Vec::new(), String::new(), 0);
     for record in &records {
-        let place = match address(names, &record.target, record.port).await {
-            Ok(place) => place,
+        let host_port = match address(names, &record.target, record.port).await {
+            Ok(host_port) => host_port,
             Err(why) => {
                 error = why;
                 continue;
             }
         };
         let mine: Option<&Url> =
-            own.iter().rev().find(|(known, _)| *known == place).map(|(_, url)| *url);
+            own.iter().rev().find(|(known, _)| *known == host_port).map(|(_, url)| *url);
         let name = if mine.is_some() && !config.name.is_empty() {
             config.name.clone()
         } else {

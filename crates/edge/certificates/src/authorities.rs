@@ -43,8 +43,8 @@ impl Pool {
     }
 
     fn named(&self, subject: &[u8]) -> impl Iterator<Item = &Certificate> {
-        let places = self.by_subject.get(subject).into_iter().flatten();
-        places.map(|place| &self.certificates[*place])
+        let positions = self.by_subject.get(subject).into_iter().flatten();
+        positions.map(|position| &self.certificates[*position])
     }
 
     fn has(&self, certificate: &Certificate) -> bool {
@@ -71,9 +71,9 @@ impl Authorities {
     /// A certificate cannot be parsed.
     pub fn new(file: &Path, certificates: &[CertificateDer<'_>]) -> Result<Authorities, String> {
         let mut all = Authorities { pool: Pool::default(), file: Some(file.to_owned()) };
-        for (place, der) in certificates.iter().enumerate() {
+        for (position, der) in certificates.iter().enumerate() {
             let certificate = Certificate::read(der)
-                .map_err(|why| format!("certificate {} in it: {why}", place + 1))?;
+                .map_err(|why| format!("certificate {} in it: {why}", position + 1))?;
             weakness::warn_if_file_weak(&certificate, file);
             all.pool.add(certificate);
         }
@@ -107,9 +107,9 @@ impl Authorities {
         now: i64,
     ) -> Result<Certificate, Refusal> {
         let mut shown = Vec::with_capacity(chain.len());
-        for (place, der) in chain.iter().enumerate() {
+        for (position, der) in chain.iter().enumerate() {
             shown.push(parse_presented(der).map_err(|refusal| {
-                refusal.of(|| format!("{} of {} that were shown", place + 1, chain.len()))
+                refusal.of(|| format!("{} of {} that were shown", position + 1, chain.len()))
             })?);
         }
         let mut shown = shown.into_iter();
@@ -200,7 +200,7 @@ impl<'a> Search<'a> {
     ) -> Result<(), Refusal> {
         let (mut hint, mut last) = (None, None);
         let trusted = self.trusted;
-        for (place, pool) in
+        for (position, pool) in
             [(ChainPosition::Root, &trusted.pool), (ChainPosition::Intermediate, others)]
         {
             for candidate in pool.issuer_candidates(child) {
@@ -216,12 +216,12 @@ impl<'a> Search<'a> {
                     hint.get_or_insert((why, candidate));
                     continue;
                 }
-                if let Err(refusal) = self.check_certificate(candidate, place, chain.len() - 1) {
+                if let Err(refusal) = self.check_certificate(candidate, position, chain.len() - 1) {
                     last = Some(refusal.of(|| trusted.describe(candidate)));
                     continue;
                 }
                 chain.push(candidate);
-                let found = match place {
+                let found = match position {
                     ChainPosition::Root => self.check_chain(chain),
                     _ => self.extend(others, chain, candidate),
                 };
@@ -240,7 +240,7 @@ impl<'a> Search<'a> {
     fn check_certificate(
         &self,
         certificate: &Certificate,
-        place: ChainPosition,
+        position: ChainPosition,
         between: usize,
     ) -> Result<(), Refusal> {
         let extensions = &certificate.extensions;
@@ -257,14 +257,16 @@ impl<'a> Search<'a> {
             );
             return Err(Refusal::new(Fault::Expired, why));
         }
-        if place == ChainPosition::Intermediate
+        if position == ChainPosition::Intermediate
             && !extensions.basic.is_some_and(|basic| basic.is_authority)
         {
             let why = "certificate is not authorized to sign other certificates";
             return Err(Refusal::new(Fault::Invalid, why));
         }
         let longest = extensions.basic.and_then(|basic| basic.path_length);
-        if place != ChainPosition::Leaf && longest.is_some_and(|longest| between as u64 > longest) {
+        if position != ChainPosition::Leaf
+            && longest.is_some_and(|longest| between as u64 > longest)
+        {
             let why = "too many intermediates for path length constraint";
             return Err(Refusal::new(Fault::Invalid, why));
         }
@@ -299,9 +301,9 @@ impl<'a> Search<'a> {
                 return refuse(Fault::Purpose, why, certificate);
             }
         }
-        for (place, authority) in chain.iter().enumerate() {
+        for (position, authority) in chain.iter().enumerate() {
             let Some(constraints) = &authority.extensions.constraints else { continue };
-            for certificate in &chain[..place] {
+            for certificate in &chain[..position] {
                 if certificate.extensions.names_der.is_none() {
                     continue;
                 }

@@ -91,9 +91,9 @@ pub(crate) fn are_satisfied(chain: &[&Certificate]) -> bool {
     let mut allowances =
         Allowances { explicit: certificates + 1, mapping: certificates + 1, any: certificates + 1 };
     let mut level = Some(Level::from([(ANY.to_vec(), BTreeSet::from([ANY.to_vec()]))]));
-    for (place, certificate) in signed.iter().enumerate().rev() {
+    for (position, certificate) in signed.iter().enumerate().rev() {
         let own = &certificate.extensions.policies;
-        let is_leaf = place == 0;
+        let is_leaf = position == 0;
         let is_self_issued = certificate.issuer == certificate.subject;
         let takes_any = allowances.any > 0 || (!is_leaf && is_self_issued);
         level =

@@ -35,8 +35,8 @@ fn warn_if_weak(certificate: &Certificate, file: Option<&Path>) {
     if reasons.is_empty() {
         return;
     }
-    let place = file.map(|file| file.display().to_string());
-    let path = place.unwrap_or_else(|| "shown in a handshake".to_owned());
+    let file_name = file.map(|file| file.display().to_string());
+    let path = file_name.unwrap_or_else(|| "shown in a handshake".to_owned());
     let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
     let is_full = logged.len() >= WEAK_CERTIFICATES_LOGGED_MAX;
     if is_full || !logged.insert((path.clone(), certificate.serial.clone())) {

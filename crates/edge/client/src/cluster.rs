@@ -94,16 +94,16 @@ impl Cluster {
     /// Connects to the first member that answers, and logs in.
     ///
     /// # Errors
-    /// No member answers within `patience`, or the login is refused.
+    /// No member answers within `timeout`, or the login is refused.
     pub(crate) async fn connect(
         endpoints: &[String],
         options: &Options,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Cluster, ConnectError> {
         let cluster = Cluster(Arc::new(Shared {
             endpoints: endpoints.to_vec(),
             options: options.clone(),
-            timeout: patience,
+            timeout,
             token: TokenCell::default(),
             state: Mutex::default(),
         }));

@@ -145,10 +145,11 @@ pub(crate) async fn connect_ready(
     let connector = Connector::new(endpoint, options, b"h2")?;
     let settings = endpoint_settings(&connector, endpoint, options)?;
     let is_plain = connector.tls.is_none();
-    let (tell, answer) = oneshot::channel();
+    let (result_sender, answer) = oneshot::channel();
     let reaching = async {
-        let channel =
-            settings.connect_with_connector(SingleConnector(Some((connector, tell)))).await?;
+        let channel = settings
+            .connect_with_connector(SingleConnector(Some((connector, result_sender))))
+            .await?;
         let answer = answer.await.map_err(|_| ConnectError::NoReply)?;
         answer.map_err(|error| if is_plain { explain_missing_tls(error) } else { error })?;
         Ok(channel)
@@ -206,8 +207,8 @@ impl tower_service::Service<Uri> for SingleConnector {
     fn call(&mut self, _uri: Uri) -> SingleConnectFuture {
         let connection = self.0.take();
         Box::pin(async move {
-            let (connector, tell) = connection.ok_or(Closed)?;
-            Ok(TokioIo::new(FirstFrame::new(connector.open().await?, tell)))
+            let (connector, result_sender) = connection.ok_or(Closed)?;
+            Ok(TokioIo::new(FirstFrame::new(connector.open().await?, result_sender)))
         })
     }
 }
@@ -285,8 +286,8 @@ fn parse(endpoint: &str, wants_tls: bool) -> Option<Target> {
         "http" => false,
         _ => return None,
     };
-    let (_, place, _) = split_authority(rest);
-    let (host, port) = place.rsplit_once(':')?;
+    let (_, host_port, _) = split_authority(rest);
+    let (host, port) = host_port.rsplit_once(':')?;
     if host.is_empty() {
         return None;
     }

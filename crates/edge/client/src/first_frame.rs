@@ -27,9 +27,9 @@ pub(crate) struct FirstFrame<S> {
 }
 
 impl<S> FirstFrame<S> {
-    /// Wraps a socket. The result is sent to `tell` once.
-    pub(crate) fn new(socket: S, tell: oneshot::Sender<SettingsResult>) -> FirstFrame<S> {
-        FirstFrame { socket, seen: Vec::new(), result_sender: Some(tell) }
+    /// Wraps a socket. The result is sent to `result_sender` once.
+    pub(crate) fn new(socket: S, result_sender: oneshot::Sender<SettingsResult>) -> FirstFrame<S> {
+        FirstFrame { socket, seen: Vec::new(), result_sender: Some(result_sender) }
     }
 
     /// Inspects the result of one read.
@@ -49,9 +49,9 @@ impl<S> FirstFrame<S> {
                 }
             }
         };
-        if let Some(tell) = self.result_sender.take() {
+        if let Some(result_sender) = self.result_sender.take() {
             // The receiver is dropped when the dial timed out.
-            let _ = tell.send(answer);
+            let _ = result_sender.send(answer);
         }
     }
 }
@@ -97,9 +97,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for FirstFrame<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (before, has_room) = (buffer.filled().len(), buffer.remaining() > 0);
+        let (before, has_capacity) = (buffer.filled().len(), buffer.remaining() > 0);
         let read = std::task::ready!(Pin::new(&mut self.socket).poll_read(context, buffer));
-        if has_room && self.result_sender.is_some() {
+        if has_capacity && self.result_sender.is_some() {
             self.inspect(&read, &buffer.filled()[before..]);
         }
         Poll::Ready(read)

@@ -144,21 +144,21 @@ impl Client {
     /// when its reply is lost. When the cluster rejects the token, the client logs in again.
     ///
     /// # Errors
-    /// No member answers within `patience`, an endpoint or a file is invalid, or the login is
+    /// No member answers within `timeout`, an endpoint or a file is invalid, or the login is
     /// refused.
     pub async fn connect_to_any(
         endpoints: &[String],
         options: &Options,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Client, ConnectError> {
-        let cluster = Cluster::connect(endpoints, options, patience).await?;
+        let cluster = Cluster::connect(endpoints, options, timeout).await?;
         Ok(Client::with_transport(ClientTransport(TransportKind::Cluster(cluster)), options))
     }
 
-    fn with_transport(conduit: ClientTransport, options: &Options) -> Client {
+    fn with_transport(transport: ClientTransport, options: &Options) -> Client {
         let (send_bytes_max, receive_bytes_max) =
             (options.send_bytes_max, options.receive_bytes_max);
-        Client { transport: conduit, send_bytes_max, receive_bytes_max }
+        Client { transport, send_bytes_max, receive_bytes_max }
     }
 
     /// Returns whether a call or stream that ended with `status` may be retried, at any endpoint or

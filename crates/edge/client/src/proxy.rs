@@ -42,9 +42,9 @@ impl Proxy {
     /// Parses a URL, which may lack `http://`.
     fn parse(text: &str) -> Option<Proxy> {
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
-        let (user, place, _) = split_authority(rest);
+        let (user, host_port, _) = split_authority(rest);
         let usual = if scheme == "https" { 443 } else { 80 };
-        let (host, port) = host_and_port(place);
+        let (host, port) = host_and_port(host_port);
         let port = port.map_or(Some(usual), |port| port.parse().ok())?;
         let authorization = user.map(basic_authorization);
         Some(Proxy { host: host.to_owned(), port, authorization }).filter(|p| !p.host.is_empty())

@@ -30,16 +30,20 @@ type Host<'a> = &'a dyn Fn() -> Option<IpAddr>;
 /// # Errors
 ///
 /// A value has a valid form but no valid meaning.
-pub(crate) fn build(s: &Source, host: Host<'_>, told: &mut Vec<Notice>) -> Result<Config, Invalid> {
-    let config = settings(s, told)?;
-    Ok(adjust_urls(config, s, host, told))
+pub(crate) fn build(
+    s: &Source,
+    host: Host<'_>,
+    notices: &mut Vec<Notice>,
+) -> Result<Config, Invalid> {
+    let config = settings(s, notices)?;
+    Ok(adjust_urls(config, s, host, notices))
 }
 
 /// Converts each setting on its own.
-fn settings(s: &Source, told: &mut Vec<Notice>) -> Result<Config, Invalid> {
+fn settings(s: &Source, notices: &mut Vec<Notice>) -> Result<Config, Invalid> {
     Ok(Config {
         name: s.text("name"),
-        data_dir: data_dir(s, told),
+        data_dir: data_dir(s, notices),
         wal_dir: s.path("wal-dir"),
         snapshot_count: or_default(s.uint("snapshot-count"), 10_000),
         snapshot_catchup_entries: or_default(s.uint("snapshot-catchup-entries"), 5_000),
@@ -63,8 +67,8 @@ fn settings(s: &Source, told: &mut Vec<Notice>) -> Result<Config, Invalid> {
         initial_cluster_token: s.text("initial-cluster-token"),
         initial_cluster_version: s.version()?,
         hold_cluster_version: s.on("hold-cluster-version"),
-        peer_read_timeout: peer_timeout(s, "raft-read-timeout", told)?,
-        peer_write_timeout: peer_timeout(s, "raft-write-timeout", told)?,
+        peer_read_timeout: peer_timeout(s, "raft-read-timeout", notices)?,
+        peer_write_timeout: peer_timeout(s, "raft-write-timeout", notices)?,
         max_snapshots: s.uint("max-snapshots"),
         max_wals: s.uint("max-wals"),
         backend: backend(s)?,
@@ -91,25 +95,25 @@ fn settings(s: &Source, told: &mut Vec<Notice>) -> Result<Config, Invalid> {
         lease_checkpoint_interval: s.duration("lease-checkpoint-interval")?,
         warning_apply_duration: s.duration("warning-apply-duration")?,
         warning_unary_request_duration: s.duration_or("warning-unary-request-duration", 300)?,
-        client_tls: s.tls("", told),
-        peer_tls: s.tls("peer-", told),
+        client_tls: s.tls("", notices),
+        peer_tls: s.tls("peer-", notices),
         self_signed_cert_validity: s.uint("self-signed-cert-validity"),
         cors: s.words("cors"),
         host_whitelist: hosts(s.words("host-whitelist")),
         tls_min_version: tls_version(&s.text("tls-min-version"))?.unwrap_or(TlsVersion::Tls12),
         tls_max_version: tls_version(&s.text("tls-max-version"))?,
-        cipher_suites: cipher_suites(s, told)?,
-        auth: auth(s, told),
-        log: log(s, told)?,
+        cipher_suites: cipher_suites(s, notices)?,
+        auth: auth(s, notices),
+        log: log(s, notices)?,
         audit: audit(s)?,
         metrics_extensive: s.text("metrics") == "extensive",
         all_defaults: s.settings.is_empty(),
     })
 }
 
-fn auth(source: &Source, told: &mut Vec<Notice>) -> AuthConfig {
+fn auth(source: &Source, notices: &mut Vec<Notice>) -> AuthConfig {
     AuthConfig {
-        bcrypt_cost: bcrypt_cost(source.uint("bcrypt-cost"), told),
+        bcrypt_cost: bcrypt_cost(source.uint("bcrypt-cost"), notices),
         token: source.text("auth-token"),
         token_ttl: Duration::from_secs(source.uint("auth-token-ttl")),
     }

@@ -65,12 +65,12 @@ fn listeners(config: &Config) -> Result<(), Invalid> {
     if config.listen_client_urls.is_empty() {
         return wrong("--listen-client-urls must name at least one URL");
     }
-    let place =
+    let address =
         |url: &Url| (url.host().to_owned(), url.port(), url.socket_path().map(str::to_owned));
     let both = |url: &&Url| {
         // Port 0 stands for a different port each time.
         let fixed = url.port() != 0 || url.socket_path().is_some();
-        fixed && config.listen_client_urls.iter().any(|other| place(other) == place(url))
+        fixed && config.listen_client_urls.iter().any(|other| address(other) == address(url))
     };
     if let Some(url) = config.listen_client_http_urls.iter().find(both) {
         return wrong(format!(
@@ -108,13 +108,13 @@ fn advertised(config: &Config) -> Result<(), Invalid> {
 fn bootstrap(config: &Config) -> Result<(), Invalid> {
     let endpoints = &config.discovery.endpoints;
     let has_url = !config.discovery_url.is_empty();
-    let ways = [
+    let methods = [
         !config.initial_cluster.is_empty(),
         !config.discovery_srv.is_empty(),
         !endpoints.is_empty(),
         has_url,
     ];
-    if ways.into_iter().filter(|on| *on).count() > 1 {
+    if methods.into_iter().filter(|on| *on).count() > 1 {
         // The text is that of the etcd release with this flag.
         let services = if has_url { "discovery" } else { "discovery-endpoints" };
         return wrong(format!(

@@ -92,27 +92,27 @@ mod tests {
 
     #[test]
     fn only_the_same_in_everything_is_right() {
-        let (sums, mut known) = (LoginHasher::new(&[7; 32]), LoginCache::default());
+        let (hasher, mut known) = (LoginHasher::new(&[7; 32]), LoginCache::default());
         let at = Duration::from_secs;
-        known.add("alice", sums.of("alice", b"hash", "secret"), at(1));
-        assert!(known.contains("alice", &sums.of("alice", b"hash", "secret"), at(2)));
+        known.add("alice", hasher.of("alice", b"hash", "secret"), at(1));
+        assert!(known.contains("alice", &hasher.of("alice", b"hash", "secret"), at(2)));
         for (user, stored, shown) in [
             ("alice", "hash", "Secret"),
             ("alice", "other", "secret"),
             ("alice", "hashs", "ecret"),
             ("bob", "hash", "secret"),
         ] {
-            let sum = sums.of(user, stored.as_bytes(), shown);
+            let sum = hasher.of(user, stored.as_bytes(), shown);
             assert!(!known.contains(user, &sum, at(2)), "{user} {stored} {shown}");
             assert!(!known.contains("alice", &sum, at(2)), "{user} {stored} {shown}");
         }
-        assert_ne!(LoginHasher::new(&[8; 32]).of("a", b"h", "s"), sums.of("a", b"h", "s"));
+        assert_ne!(LoginHasher::new(&[8; 32]).of("a", b"h", "s"), hasher.of("a", b"h", "s"));
     }
 
     #[test]
     fn cached_logins_expire() {
-        let (sums, mut known) = (LoginHasher::new(&[7; 32]), LoginCache::default());
-        let sum = sums.of("alice", b"hash", "secret");
+        let (hasher, mut known) = (LoginHasher::new(&[7; 32]), LoginCache::default());
+        let sum = hasher.of("alice", b"hash", "secret");
         let mut now = Duration::from_secs(1);
         known.add("alice", sum, now);
         assert!(!known.contains("alice", &sum, now + LOGIN_IDLE_MAX), "not used for long");
@@ -126,8 +126,8 @@ mod tests {
 
     #[test]
     fn there_is_a_bound() {
-        let (sums, mut known) = (LoginHasher::new(&[7; 32]), LoginCache::default());
-        let sum = sums.of("x", b"h", "s");
+        let (hasher, mut known) = (LoginHasher::new(&[7; 32]), LoginCache::default());
+        let sum = hasher.of("x", b"h", "s");
         for n in 0..2 * LOGINS_CACHED_MAX as u64 {
             known.add(&format!("user{n}"), sum, Duration::from_micros(n));
         }

@@ -39,26 +39,26 @@ impl<K> Default for RateLimiter<K> {
 }
 
 impl<K: Hash + Eq> RateLimiter<K> {
-    fn allows(&self, who: &K, (burst, interval): (u32, Duration), now: Duration) -> bool {
-        let paid_at = self.next_free_at.get(who).copied().unwrap_or_default();
+    fn allows(&self, key: &K, (burst, interval): (u32, Duration), now: Duration) -> bool {
+        let paid_at = self.next_free_at.get(key).copied().unwrap_or_default();
         paid_at.saturating_sub(now) + interval <= interval * burst
     }
 
-    fn add(&mut self, who: K, interval: Duration, now: Duration) {
+    fn add(&mut self, key: K, interval: Duration, now: Duration) {
         if self.next_free_at.len() >= GUESSES_REMEMBERED_MAX
-            && !self.next_free_at.contains_key(&who)
+            && !self.next_free_at.contains_key(&key)
         {
             self.evict(now);
         }
-        let paid_at = self.next_free_at.entry(who).or_insert(now);
+        let paid_at = self.next_free_at.entry(key).or_insert(now);
         *paid_at = (*paid_at).max(now) + interval;
     }
 
-    fn refund(&mut self, who: &K, interval: Duration, now: Duration) {
-        if let Some(paid_at) = self.next_free_at.get_mut(who) {
+    fn refund(&mut self, key: &K, interval: Duration, now: Duration) {
+        if let Some(paid_at) = self.next_free_at.get_mut(key) {
             *paid_at = paid_at.saturating_sub(interval);
             if *paid_at <= now {
-                self.next_free_at.remove(who);
+                self.next_free_at.remove(key);
             }
         }
     }

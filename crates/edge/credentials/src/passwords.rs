@@ -154,8 +154,8 @@ impl PasswordHasher {
         let stored = attempt.stored.map(<[u8]>::to_vec);
         self.inner.queue.add(
             from,
-            Box::new(move |fate| {
-                let answer = match fate {
+            Box::new(move |outcome| {
+                let answer = match outcome {
                     JobOutcome::Refused => Err(PasswordError::TooMany),
                     // If all callers have disconnected, the check is skipped.
                     JobOutcome::Run if inner.is_abandoned(&sum) => Err(PasswordError::TooMany),
@@ -204,9 +204,9 @@ impl PasswordHasher {
     ) -> Result<T, PasswordError> {
         self.start()?;
         let (slot, answer) = oneshot::channel();
-        self.inner.queue.add_priority(Box::new(move |fate| {
+        self.inner.queue.add_priority(Box::new(move |outcome| {
             if !slot.is_closed() {
-                let _ = slot.send(match fate {
+                let _ = slot.send(match outcome {
                     JobOutcome::Run => Ok(work()),
                     JobOutcome::Refused => Err(PasswordError::TooMany),
                 });
@@ -227,13 +227,13 @@ impl PasswordHasher {
     }
 
     fn login_hasher(&self) -> Result<Arc<LoginHasher>, PasswordError> {
-        let mut sums = self.inner.login_hasher.lock();
-        if let Some(sums) = &*sums {
-            return Ok(Arc::clone(sums));
+        let mut hasher = self.inner.login_hasher.lock();
+        if let Some(hasher) = &*hasher {
+            return Ok(Arc::clone(hasher));
         }
         let mut key = [0; 32];
         aws_lc_rs::rand::fill(&mut key).map_err(|_| PasswordError::Unavailable)?;
-        Ok(Arc::clone(sums.insert(Arc::new(LoginHasher::new(&key)))))
+        Ok(Arc::clone(hasher.insert(Arc::new(LoginHasher::new(&key)))))
     }
 
     fn start(&self) -> Result<(), PasswordError> {

@@ -47,9 +47,9 @@ impl State {
             return Some(job);
         }
         let origin = self.origin_order.pop_front()?;
-        let lane = self.by_origin.get_mut(&origin).expect("a lane has turns while it has jobs");
-        let job = lane.pop_front().expect("a lane has turns while it has jobs");
-        if lane.is_empty() {
+        let jobs = self.by_origin.get_mut(&origin).expect("a lane has turns while it has jobs");
+        let job = jobs.pop_front().expect("a lane has turns while it has jobs");
+        if jobs.is_empty() {
             self.by_origin.remove(&origin);
         } else {
             self.origin_order.push_back(origin);
@@ -60,7 +60,7 @@ impl State {
 
     /// Removes the newest job of the longest list, if that list has more than `length` jobs.
     fn pop_from_longest(&mut self, length: usize) -> Option<Job> {
-        let longest = self.by_origin.values_mut().max_by_key(|lane| lane.len())?;
+        let longest = self.by_origin.values_mut().max_by_key(|jobs| jobs.len())?;
         if longest.len() <= length {
             return None;
         }
@@ -86,9 +86,9 @@ impl Queue {
             }
         }
         state.waiting += 1;
-        let lane = state.by_origin.entry(from).or_default();
-        lane.push_back(job);
-        if lane.len() == 1 {
+        let jobs = state.by_origin.entry(from).or_default();
+        jobs.push_back(job);
+        if jobs.len() == 1 {
             state.origin_order.push_back(from);
         }
         drop(state);
@@ -147,7 +147,7 @@ mod tests {
 
     fn add(queue: &Queue, log: &Log, from: u8, n: usize) {
         let log = Arc::clone(log);
-        queue.add(origin(from), Box::new(move |fate| log.lock().push((from, n, fate))));
+        queue.add(origin(from), Box::new(move |outcome| log.lock().push((from, n, outcome))));
     }
 
     #[test]
@@ -162,7 +162,9 @@ mod tests {
         add(&queue, &log, 2, 1);
         assert_eq!(log.lock().len(), refused + 2, "others push it back");
         assert!(
-            log.lock().iter().all(|(from, _, fate)| (*from, *fate) == (1, JobOutcome::Refused))
+            log.lock()
+                .iter()
+                .all(|(from, _, outcome)| (*from, *outcome) == (1, JobOutcome::Refused))
         );
         log.lock().clear();
         queue.close();
@@ -196,7 +198,7 @@ mod tests {
         add(&queue, &log, 1, 0);
         for n in 0..PRIORITY_JOBS_WAITING_MAX + 1 {
             let log = Arc::clone(&log);
-            queue.add_priority(Box::new(move |fate| log.lock().push((0, n, fate))));
+            queue.add_priority(Box::new(move |outcome| log.lock().push((0, n, outcome))));
         }
         assert_eq!(*log.lock(), [(0, PRIORITY_JOBS_WAITING_MAX, JobOutcome::Refused)]);
         queue.close();

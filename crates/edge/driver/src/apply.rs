@@ -59,14 +59,14 @@ struct ApplyResults {
 }
 
 /// Executes orders until stopped, or until an entry cannot be applied.
-pub(crate) fn run(shared: &Shared, applier: &Mutex<Applier>, orders: &Receiver<ApplyCommand>) {
+pub(crate) fn run(shared: &Shared, applier: &Mutex<Applier>, commands: &Receiver<ApplyCommand>) {
     loop {
         let due = applier.lock().slice_due;
-        let order = match due {
-            None => orders.recv(),
-            Some(due) => orders.recv_timeout(due.saturating_sub(shared.clock.now())),
+        let command = match due {
+            None => commands.recv(),
+            Some(due) => commands.recv_timeout(due.saturating_sub(shared.clock.now())),
         };
-        match order {
+        match command {
             Ok(ApplyCommand::Apply(entries)) => {
                 applier.lock().apply(&entries);
                 shared.apply.count_executed();

@@ -369,17 +369,17 @@ impl Consensus {
 
     fn publish_status(&mut self) {
         let status = self.member.status();
-        let cells = &self.shared.status;
+        let atomics = &self.shared.status;
         let leader = status.leader.unwrap_or(MemberId::NONE);
-        cells.term.store(status.term.0, Ordering::Release);
-        cells.committed.store(status.commit.0, Ordering::Release);
-        cells.leader.store(leader.0, Ordering::Release);
+        atomics.term.store(status.term.0, Ordering::Release);
+        atomics.committed.store(status.commit.0, Ordering::Release);
+        atomics.leader.store(leader.0, Ordering::Release);
         // A lone leader's view is linearizable once it shows everything that was committed when the
         // member began to lead. After a start the log is still being applied.
         let lone = self.member.is_lone_leader();
         self.lone_leader_since = lone.then(|| self.lone_leader_since.unwrap_or(status.commit));
         let shown = self.lone_leader_since.is_some_and(|since| self.applied >= since);
-        cells.lone_leader.store(shown, Ordering::Release);
+        atomics.lone_leader.store(shown, Ordering::Release);
         self.shared.consensus.restrict_to_own_thread(lone || self.stopping);
     }
 }

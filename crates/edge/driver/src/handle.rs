@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use mainstay_apply::{Alarms, AuthInfo as Who, Machine, Reply};
+use mainstay_apply::{Alarms, AuthInfo, Machine, Reply};
 use mainstay_backend::Backend;
 use mainstay_membership::Membership;
 use mainstay_mvcc::{HashKv, MvccError, View};
@@ -34,18 +34,23 @@ use crate::watch::WatchStream;
 /// The field of `InternalRaftRequest` that names the requesting user.
 const HEADER: u32 = 100;
 
-/// Encodes an `InternalRaftRequest` with one field, in the name of `who`. Written by hand, because
+/// Encodes an `InternalRaftRequest` with one field, in the name of `auth_info`. Written by hand, because
 /// the generated message has thirty fields that would be moved for every put.
-fn encode_request<M: Message>(id: u64, who: &Who, field: RequestField, message: &M) -> Bytes {
+fn encode_request<M: Message>(
+    id: u64,
+    auth_info: &AuthInfo,
+    field: RequestField,
+    message: &M,
+) -> Bytes {
     let length = message.encoded_len();
-    let mut out = BytesMut::with_capacity(length + 56 + who.user.len());
+    let mut out = BytesMut::with_capacity(length + 56 + auth_info.user.len());
     prost::encoding::uint64::encode(1, &id, &mut out);
     let field = field as u32;
     if field < HEADER {
         prost::encoding::message::encode(field, message, &mut out);
     }
-    if who.revision != 0 {
-        let (username, auth_revision) = (who.user.clone(), who.revision);
+    if auth_info.revision != 0 {
+        let (username, auth_revision) = (auth_info.user.clone(), auth_info.revision);
         let header = pb::RequestHeader { id, username, auth_revision };
         prost::encoding::message::encode(HEADER, &header, &mut out);
     }
@@ -88,12 +93,12 @@ impl Handle {
 
     /// Term, leader, committed and applied index.
     pub fn raft_status(&self) -> RaftStatus {
-        let cells = &self.shared.status;
+        let atomics = &self.shared.status;
         RaftStatus {
-            term: Term(cells.term.load(Ordering::Acquire)),
-            leader: MemberId(cells.leader.load(Ordering::Acquire)),
-            committed: Index(cells.committed.load(Ordering::Acquire)),
-            applied: Index(cells.applied.load(Ordering::Acquire)),
+            term: Term(atomics.term.load(Ordering::Acquire)),
+            leader: MemberId(atomics.leader.load(Ordering::Acquire)),
+            committed: Index(atomics.committed.load(Ordering::Acquire)),
+            applied: Index(atomics.applied.load(Ordering::Acquire)),
         }
     }
 
@@ -150,9 +155,9 @@ impl Handle {
     /// # Errors
     /// `Timeout` when the log takes longer than the request timeout.
     pub async fn log_synced(&self) -> Result<(), RequestError> {
-        let settled = self.shared.log.progress().synced(|| self.shared.space.is_log_waiting());
-        let settled = tokio::time::timeout(self.request_timeout(), settled).await;
-        settled.map_err(|_| RequestError::Timeout)
+        let synced = self.shared.log.progress().synced(|| self.shared.space.is_log_waiting());
+        let synced = tokio::time::timeout(self.request_timeout(), synced).await;
+        synced.map_err(|_| RequestError::Timeout)
     }
 
     /// Returns whether a write of the log has hung for longer than a sync may take.
@@ -171,7 +176,7 @@ impl Handle {
         field: RequestField,
         message: &M,
     ) -> impl Future<Output = Result<Reply, RequestError>> + use<M> {
-        self.propose_as(&Who::default(), field, message)
+        self.propose_as(&AuthInfo::default(), field, message)
     }
 
     /// Proposes a request in the name of a user, and waits until it is applied here. Permissions
@@ -182,12 +187,12 @@ impl Handle {
     /// The error of the state machine, or why there is no reply.
     pub fn propose_as<M: Message>(
         &self,
-        who: &Who,
+        auth_info: &AuthInfo,
         field: RequestField,
         message: &M,
     ) -> impl Future<Output = Result<Reply, RequestError>> + use<M> {
         let this = self.clone();
-        let sent = self.start_proposal(who, field, message);
+        let sent = self.start_proposal(auth_info, field, message);
         async move {
             let (id, answer) = sent?;
             let guard = PendingGuard::new(&this.shared.pending_proposals, id);
@@ -210,10 +215,10 @@ impl Handle {
     /// The errors of [`Handle::propose`].
     pub async fn compact(
         &self,
-        who: &Who,
+        auth_info: &AuthInfo,
         request: &pb::CompactionRequest,
     ) -> Result<Reply, RequestError> {
-        let (id, mut answer) = self.start_proposal(who, RequestField::Compaction, request)?;
+        let (id, mut answer) = self.start_proposal(auth_info, RequestField::Compaction, request)?;
         let guard = PendingGuard::new(&self.shared.pending_proposals, id);
         let started = self.shared.clock.now();
         let reply = loop {
@@ -242,12 +247,12 @@ impl Handle {
 
     fn start_proposal<M: Message>(
         &self,
-        who: &Who,
+        auth_info: &AuthInfo,
         field: RequestField,
         message: &M,
     ) -> Result<(u64, oneshot::Receiver<ProposalResult>), RequestError> {
         let id = self.shared.next_request_id();
-        let data = encode_request(id, who, field, message);
+        let data = encode_request(id, auth_info, field, message);
         if data.len() as u64 > self.shared.options.max_request_bytes {
             return Err(RequestError::TooLarge);
         }
@@ -389,8 +394,8 @@ impl Handle {
     }
 
     fn check_apply_backlog(&self) -> Result<(), RequestError> {
-        let standing = self.raft_status();
-        let behind = standing.committed.0.saturating_sub(standing.applied.0);
+        let status = self.raft_status();
+        let behind = status.committed.0.saturating_sub(status.applied.0);
         if behind > mainstay_types::limits::APPLY_BACKLOG_ENTRIES_MAX {
             return Err(RequestError::TooManyRequests);
         }
@@ -431,10 +436,10 @@ mod tests {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         let whole =
             pb::InternalRaftRequest { id: 1 << 60, put: Some(put.clone()), ..Default::default() };
-        let nobody = Who::default();
-        let encoded = encode_request(1 << 60, &nobody, RequestField::Put, &put);
+        let anonymous = AuthInfo::default();
+        let encoded = encode_request(1 << 60, &anonymous, RequestField::Put, &put);
         assert_eq!(encoded, whole.encode_to_vec());
-        let alice = Who { user: "alice".into(), revision: 7 };
+        let alice = AuthInfo { user: "alice".into(), revision: 7 };
         let header = pb::RequestHeader { id: 9, username: alice.user.clone(), auth_revision: 7 };
         let whole = pb::InternalRaftRequest { id: 9, header: Some(header), ..whole };
         let encoded = encode_request(9, &alice, RequestField::Put, &put);

@@ -134,16 +134,16 @@ impl Driver {
         tuning: &mut dyn BootHooks,
     ) -> Result<Driver, BootError> {
         let seed = rng.next_u64();
-        let (booted, mended) = boot_with_repair(&disk, &options, &*transport, seed, tuning)?;
+        let (booted, repairs) = boot_with_repair(&disk, &options, &*transport, seed, tuning)?;
         let threads = |source| BootError::Disk {
             doing: "start the threads of",
             path: options.data_dir.clone(),
             source,
         };
-        let world = Environment { disk, clock, transport };
-        let driver = start_threads(options.clone(), world, booted, seed).map_err(threads)?;
-        driver.handle.stats().refetched_dbs.add(mended.dbs);
-        driver.handle.stats().restarted_logs.add(mended.logs);
+        let environment = Environment { disk, clock, transport };
+        let driver = start_threads(options.clone(), environment, booted, seed).map_err(threads)?;
+        driver.handle.stats().refetched_dbs.add(repairs.dbs);
+        driver.handle.stats().restarted_logs.add(repairs.logs);
         Ok(driver)
     }
 
@@ -199,19 +199,19 @@ struct Environment {
 
 fn start_threads(
     options: Options,
-    world: Environment,
+    environment: Environment,
     booted: Booted,
     seed: u64,
 ) -> std::io::Result<Driver> {
-    let Environment { disk, clock, transport } = world;
+    let Environment { disk, clock, transport } = environment;
     let Booted { identity, wal, backend, machine, member, applied, is_new } = booted;
     let stats = Arc::new(Stats::default());
     let (stop, space) = (StopSignal::default(), new_space_monitor(&options, &disk, identity));
     let (auth_changes, tokens) = new_auth_state(&options);
     let (consensus, commands) = bounded(PROPOSALS_WAITING_MAX);
     let consensus = Arc::new(Combiner::new(consensus));
-    let (apply, apply_orders) = ApplyHandle::new();
-    let (committer, committer_orders) = CommitterHandle::new(options.backend_batch_ops);
+    let (apply, apply_commands) = ApplyHandle::new();
+    let (committer, commit_commands) = CommitterHandle::new(options.backend_batch_ops);
     let view = Arc::new(ArcSwap::new(machine.view()));
     let (read_pool, mut joins) = ReadPool::start(read_threads(), &disk)?;
     let (watch, watch_joins) = watch::start(WatchDeps {
@@ -260,12 +260,17 @@ fn start_threads(
         options,
     });
     init_shared(&shared, applied);
-    joins.push(start_committer(&shared, log.clone(), committer_orders)?);
-    let consensus =
-        start_core_threads(&shared, (machine, apply_orders), (member, commands), &log, &mut joins)?;
-    let (ready, duties) = start_background_threads(&shared, &mut joins)?;
-    let (handle, duties, consensus) = (Handle { shared }, Some(duties), Some(consensus));
-    Ok(Driver { handle, log, ready, background: duties, consensus, joins, is_new })
+    joins.push(start_committer(&shared, log.clone(), commit_commands)?);
+    let consensus = start_core_threads(
+        &shared,
+        (machine, apply_commands),
+        (member, commands),
+        &log,
+        &mut joins,
+    )?;
+    let (ready, background) = start_background_threads(&shared, &mut joins)?;
+    let (handle, background, consensus) = (Handle { shared }, Some(background), Some(consensus));
+    Ok(Driver { handle, log, ready, background, consensus, joins, is_new })
 }
 
 /// Initializes the shared state before the first thread reads it.
@@ -316,15 +321,15 @@ fn new_lease_timers(options: &Options, clock: &Arc<dyn Clock>) -> LeaseTimers {
 fn start_committer(
     shared: &Arc<Shared>,
     log: LogHandle,
-    orders: CommitQueue,
+    commands: CommitQueue,
 ) -> std::io::Result<JoinHandle<()>> {
-    let (told, applier) = (Arc::clone(shared), shared.apply.clone());
+    let (notified, applier) = (Arc::clone(shared), shared.apply.clone());
     let committer = Committer {
         publish_view: Arc::new(move || applier.publish_view()),
         online_defrag: OnlineDefrag::default(),
         quota: Quota::from_flag(shared.options.quota_bytes).limit(),
         disk: Arc::clone(&shared.disk),
-        notify: Arc::new(move |note| told.report_event(note)),
+        notify: Arc::new(move |event| notified.report_event(event)),
         log,
         backend: shared.backend.clone(),
         clock: Arc::clone(&shared.clock),
@@ -337,7 +342,7 @@ fn start_committer(
         interval: shared.options.backend_batch_interval,
         ops_limit: shared.options.backend_batch_ops,
     };
-    spawn("committer", move || committer.run(&orders))
+    spawn("committer", move || committer.run(&commands))
 }
 
 /// Starts the background threads, which end when the returned sender is dropped.
@@ -345,11 +350,11 @@ fn start_background_threads(
     shared: &Arc<Shared>,
     joins: &mut Vec<JoinHandle<()>>,
 ) -> std::io::Result<(tokio::sync::watch::Receiver<bool>, Sender<()>)> {
-    let (told, ready) = tokio::sync::watch::channel(false);
+    let (ready_sender, ready) = tokio::sync::watch::channel(false);
     let (end, ended): (Sender<()>, Receiver<()>) = bounded(1);
     let (monitored, until, scrubbed) = (ended.clone(), ended.clone(), ended.clone());
-    let duties = BackgroundTasks { shared: Arc::clone(shared), ready: told };
-    joins.push(spawn("background", move || duties.run(&ended))?);
+    let background = BackgroundTasks { shared: Arc::clone(shared), ready: ready_sender };
+    joins.push(spawn("background", move || background.run(&ended))?);
     let monitor = VersionMonitor { shared: Arc::clone(shared) };
     // Not joined at the end: the thread may be waiting for another member's reply.
     drop(spawn("version", move || monitor.run(&monitored))?);

@@ -197,7 +197,7 @@ impl Options {
     }
 
     /// Returns the path of the file with the checksums of the db's pages.
-    pub fn sums_path(&self) -> PathBuf {
+    pub fn checksums_path(&self) -> PathBuf {
         self.member_dir().join("mainstay").join("pages")
     }
 }

@@ -79,8 +79,8 @@ pub(crate) struct Shared {
 
 impl Shared {
     /// Reports an event to the consensus thread. Events do not get lost.
-    pub(crate) fn report_event(&self, note: MemberEvent) {
-        self.events.push(note);
+    pub(crate) fn report_event(&self, event: MemberEvent) {
+        self.events.push(event);
         self.consensus.wake();
     }
 
@@ -90,11 +90,12 @@ impl Shared {
         let unknown = |member: &&Member| {
             membership.member(member.id).is_none() && !membership.is_removed(member.id)
         };
-        let founders: Vec<Member> = self.initial_members.iter().filter(unknown).cloned().collect();
-        if founders.is_empty() {
+        let initial_members: Vec<Member> =
+            self.initial_members.iter().filter(unknown).cloned().collect();
+        if initial_members.is_empty() {
             return self.transport.update_members(&membership);
         }
-        let members = membership.members().cloned().chain(founders);
+        let members = membership.members().cloned().chain(initial_members);
         self.transport.update_members(&Arc::new(Membership::new(members)));
     }
 

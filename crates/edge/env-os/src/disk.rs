@@ -110,9 +110,9 @@ impl Disk for OsDisk {
     }
 
     fn fs_stats(&self, path: &Path) -> io::Result<FsStats> {
-        let told = statvfs(path)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(told.f_frsize);
-        Ok(FsStats { total: bytes(told.f_blocks), free: bytes(told.f_bavail) })
+        let stats = statvfs(path)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+        Ok(FsStats { total: bytes(stats.f_blocks), free: bytes(stats.f_bavail) })
     }
 
     fn set_io_hook(&self, pause: fn()) {

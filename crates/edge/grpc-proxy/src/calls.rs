@@ -30,11 +30,11 @@ impl Proxy {
             Ok(method) => method,
             Err(text) => return refuse(&Status::unimplemented(text).into(), None),
         };
-        let mut tally = self.metrics.begin(method);
+        let mut call_metrics = self.metrics.begin(method);
         let mut headers = parts.headers;
         let encoding = match Encoding::of(&headers) {
             Ok(encoding) => encoding,
-            Err(status) => return refuse(&status.into(), Some(tally)),
+            Err(status) => return refuse(&status.into(), Some(call_metrics)),
         };
         // The proxy decompresses the messages and frames them again, so these headers no longer
         // apply.
@@ -45,8 +45,8 @@ impl Proxy {
         }
         if method.rpc == Rpc::Watch {
             return match self.watches.serve(&headers, encoding, body) {
-                Ok(outbox) => stream(&outbox, tally),
-                Err(status) => refuse(&status.into(), Some(tally)),
+                Ok(outbox) => stream(&outbox, call_metrics),
+                Err(status) => refuse(&status.into(), Some(call_metrics)),
             };
         }
         let mut held = self.request_budget.reserve();
@@ -54,28 +54,28 @@ impl Proxy {
             Kind::BidiStream => Err(body),
             _ => match self.read_message(body, encoding, &mut held).await {
                 Ok(message) => Ok(message),
-                Err(refusal) => return refuse(&refusal, Some(tally)),
+                Err(refusal) => return refuse(&refusal, Some(call_metrics)),
             },
         };
         // Count the call only now, so that clients that begin calls and never finish the request
         // cannot use up the limit.
         match Arc::clone(&self.call_permits).try_acquire_owned() {
-            Ok(place) => tally.hold_permit(place),
+            Ok(permit) => call_metrics.hold_permit(permit),
             Err(_) => {
                 let text = "the cluster is busy with too many calls of this proxy";
                 let status = Status::new(Code::ResourceExhausted, text);
-                return refuse(&status.into(), Some(tally));
+                return refuse(&status.into(), Some(call_metrics));
             }
         }
         match request {
-            Ok(message) => self.one_request(method, headers, message, tally).await,
+            Ok(message) => self.one_request(method, headers, message, call_metrics).await,
             // A stream of lease renewals, the only other kind.
             Err(renewals) => {
                 let outbox = self.watches.new_outbox();
                 let requests = Messages::new(renewals, RENEWAL_BYTES_MAX).with_encoding(encoding);
                 let upstream = Rc::clone(&self.upstream);
                 spawn_local(forward_renewals(upstream, headers, requests, Rc::clone(&outbox)));
-                stream(&outbox, tally)
+                stream(&outbox, call_metrics)
             }
         }
     }
@@ -86,34 +86,34 @@ impl Proxy {
         method: &'static Method,
         headers: HeaderMap,
         message: Bytes,
-        tally: CallMetrics,
+        call_metrics: CallMetrics,
     ) -> Response<Body> {
         match method.rpc {
             Rpc::RangeStream => {
                 let text = "RangeStream is not supported by the gRPC proxy";
-                refuse(&Status::unimplemented(text).into(), Some(tally))
+                refuse(&Status::unimplemented(text).into(), Some(call_metrics))
             }
             Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn | Rpc::Compact => {
-                self.finish(self.kv.call(method.rpc, &headers, message).await, tally)
+                self.finish(self.kv.call(method.rpc, &headers, message).await, call_metrics)
             }
             Rpc::LeaseTimeToLive if !self.namespace.is_empty() => {
-                self.finish(self.time_to_live(method, &headers, &message).await, tally)
+                self.finish(self.time_to_live(method, &headers, &message).await, call_metrics)
             }
             Rpc::MemberList if !self.registry.address.is_empty() => {
                 let members = self.registry.members().await.encode_to_vec();
-                respond(&members, tally, self.upstream.reply_budget())
+                respond(&members, call_metrics, self.upstream.reply_budget())
             }
             _ => {
                 let body = Body::Whole(Some(framed(&[&message])), None);
-                self.forward(method, headers, body, tally).await
+                self.forward(method, headers, body, call_metrics).await
             }
         }
     }
 
-    fn finish(&self, answer: Result<Bytes, Refusal>, tally: CallMetrics) -> Response<Body> {
+    fn finish(&self, answer: Result<Bytes, Refusal>, call_metrics: CallMetrics) -> Response<Body> {
         match answer {
-            Ok(message) => respond(&message, tally, self.upstream.reply_budget()),
-            Err(refusal) => refuse(&refusal, Some(tally)),
+            Ok(message) => respond(&message, call_metrics, self.upstream.reply_budget()),
+            Err(refusal) => refuse(&refusal, Some(call_metrics)),
         }
     }
 
@@ -153,14 +153,14 @@ impl Proxy {
         method: &Method,
         headers: HeaderMap,
         body: Body,
-        tally: CallMetrics,
+        call_metrics: CallMetrics,
     ) -> Response<Body> {
         match self.upstream.send(method.path, headers, body).await {
             Ok(answer) if answer.headers().contains_key("grpc-status") => {
-                refuse(&refusal(answer.headers()), Some(tally))
+                refuse(&refusal(answer.headers()), Some(call_metrics))
             }
-            Ok(answer) => answer.map(|body| Body::Response(body, tally)),
-            Err(status) => refuse(&status.into(), Some(tally)),
+            Ok(answer) => answer.map(|body| Body::Response(body, call_metrics)),
+            Err(status) => refuse(&status.into(), Some(call_metrics)),
         }
     }
 }

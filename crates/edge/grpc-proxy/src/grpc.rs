@@ -54,9 +54,9 @@ pub(crate) fn framed_before(beginning: &[u8], rest: usize) -> Bytes {
     out.freeze()
 }
 
-/// Returns the prefix in a buffer with `room` bytes for the message.
-fn prefix(len: usize, room: usize) -> BytesMut {
-    let mut out = BytesMut::with_capacity(PREFIX_BYTES + room);
+/// Returns the prefix in a buffer with `capacity` bytes for the message.
+fn prefix(len: usize, capacity: usize) -> BytesMut {
+    let mut out = BytesMut::with_capacity(PREFIX_BYTES + capacity);
     out.extend_from_slice(&mainstay_grpc::prefix(len));
     out
 }
@@ -95,27 +95,27 @@ impl http_body::Body for Body {
             Body::Requests(reader) => {
                 reader.poll_next(cx).map(|next| Some(Ok(Frame::data(next?.ok()?))))
             }
-            Body::Response(body, tally) => {
+            Body::Response(body, call_metrics) => {
                 Pin::new(body).poll_frame(cx).map(|frame| match frame? {
                     Ok(frame) => {
                         if let Some(trailers) = frame.trailers_ref() {
-                            tally.end(trailers);
+                            call_metrics.end(trailers);
                         }
                         Some(Ok(frame))
                     }
-                    Err(_) if tally.has_ended() => None,
+                    Err(_) if call_metrics.has_ended() => None,
                     // Report a broken stream as a status, from which clients know whether to retry.
                     Err(error) => {
                         let trailers = trailers(&Err(lost(&error)));
-                        tally.end(&trailers);
+                        call_metrics.end(&trailers);
                         Some(Ok(Frame::trailers(trailers)))
                     }
                 })
             }
-            Body::Outbox(reader, tally) => reader.poll_next(cx).map(|next| match next {
+            Body::Outbox(reader, call_metrics) => reader.poll_next(cx).map(|next| match next {
                 Some(Ok(message)) => Some(Ok(Frame::data(message))),
                 Some(Err(trailers)) => {
-                    tally.end(&trailers);
+                    call_metrics.end(&trailers);
                     Some(Ok(Frame::trailers(trailers)))
                 }
                 None => None,
@@ -140,20 +140,24 @@ pub(crate) fn lost(error: &dyn std::error::Error) -> Status {
 }
 
 /// Returns a response with one message.
-pub(crate) fn respond(message: &[u8], mut tally: CallMetrics, room: &ByteBudget) -> Response<Body> {
-    let mut held = room.reserve();
+pub(crate) fn respond(
+    message: &[u8],
+    mut call_metrics: CallMetrics,
+    budget: &ByteBudget,
+) -> Response<Body> {
+    let mut held = budget.reserve();
     if let Err(status) = held.resize(message.len()) {
-        return refuse(&status.into(), Some(tally));
+        return refuse(&status.into(), Some(call_metrics));
     }
     let trailers = trailers(&Ok(()));
-    tally.end(&trailers);
+    call_metrics.end(&trailers);
     with_type(Body::Reserved(Some(framed(&[message])), Some(trailers), held))
 }
 
 /// Returns the response of a failed call: HTTP headers that contain the trailers, without a body.
-pub(crate) fn refuse(refusal: &Refusal, tally: Option<CallMetrics>) -> Response<Body> {
-    if let Some(mut tally) = tally {
-        tally.end(&refusal.0);
+pub(crate) fn refuse(refusal: &Refusal, call_metrics: Option<CallMetrics>) -> Response<Body> {
+    if let Some(mut call_metrics) = call_metrics {
+        call_metrics.end(&refusal.0);
     }
     let mut response = with_type(Body::Whole(None, None));
     for (name, value) in &refusal.0 {
@@ -163,8 +167,8 @@ pub(crate) fn refuse(refusal: &Refusal, tally: Option<CallMetrics>) -> Response<
 }
 
 /// Returns a response with the messages of `outbox`.
-pub(crate) fn stream(outbox: &Rc<Outbox>, tally: CallMetrics) -> Response<Body> {
-    with_type(Body::Outbox(Reader::new(outbox), tally))
+pub(crate) fn stream(outbox: &Rc<Outbox>, call_metrics: CallMetrics) -> Response<Body> {
+    with_type(Body::Outbox(Reader::new(outbox), call_metrics))
 }
 
 fn with_type(body: Body) -> Response<Body> {
@@ -253,9 +257,9 @@ impl Messages {
         Messages { encoding, ..self }
     }
 
-    /// Reserves the bytes of incomplete messages in `room`.
-    pub(crate) fn with_budget(self, room: &ByteBudget) -> Messages {
-        Messages { reservation: Some(room.reserve()), ..self }
+    /// Reserves the bytes of incomplete messages in `budget`.
+    pub(crate) fn with_budget(self, budget: &ByteBudget) -> Messages {
+        Messages { reservation: Some(budget.reserve()), ..self }
     }
 
     /// Returns the trailers, after the last message was read.

@@ -109,10 +109,14 @@ impl Proxy {
         let kv =
             Kv::new(Rc::clone(&upstream), namespace.clone(), Rc::clone(&counts), settings.in_order);
         let kv = Rc::new(kv);
-        let (room, places) =
+        let (budget, permits) =
             (ByteBudget::new(REQUESTS_BYTES_MAX), Arc::new(Semaphore::new(CALLS_MAX)));
-        let watches =
-            Watches::new(Rc::clone(&upstream), namespace.clone(), Rc::clone(&counts), room.clone());
+        let watches = Watches::new(
+            Rc::clone(&upstream),
+            namespace.clone(),
+            Rc::clone(&counts),
+            budget.clone(),
+        );
         let registry = Registry {
             upstream: Rc::clone(&upstream),
             kv: Rc::clone(&kv),
@@ -128,8 +132,8 @@ impl Proxy {
             registry,
             own,
             logs_calls,
-            request_budget: room,
-            call_permits: places,
+            request_budget: budget,
+            call_permits: permits,
         }))
     }
 }

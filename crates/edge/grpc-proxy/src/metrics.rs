@@ -123,8 +123,8 @@ impl CallMetrics {
     }
 
     /// Holds the permit until the call ends.
-    pub(crate) fn hold_permit(&mut self, place: OwnedSemaphorePermit) {
-        self.permit = Some(place);
+    pub(crate) fn hold_permit(&mut self, permit: OwnedSemaphorePermit) {
+        self.permit = Some(permit);
     }
 
     /// Returns whether the end is counted.

@@ -65,8 +65,8 @@ impl Outbox {
         let bytes = message.len() + OVERHEAD_BYTES;
         inner.bytes += bytes;
         self.all_bytes.set(self.all_bytes.get() + bytes);
-        let is_crowded = self.all_bytes.get() >= WATCH_OUTBOXES_BYTES_MAX;
-        let most = if is_crowded { GUARANTEED_BYTES } else { WATCH_OUTBOX_BYTES_MAX };
+        let is_over_budget = self.all_bytes.get() >= WATCH_OUTBOXES_BYTES_MAX;
+        let most = if is_over_budget { GUARANTEED_BYTES } else { WATCH_OUTBOX_BYTES_MAX };
         inner.was_full |= inner.bytes >= most;
         inner.messages.push_back(message);
         inner.wake();

@@ -70,7 +70,7 @@ impl Proxy {
         serving: ConnectionSettings,
         stop: impl Future<Output = ()>,
     ) {
-        let places = Arc::new(Semaphore::new(connections_max()));
+        let permits = Arc::new(Semaphore::new(connections_max()));
         for listener in listeners {
             if let Some(tls) = listener.tls.clone() {
                 spawn_local(async move {
@@ -80,8 +80,8 @@ impl Proxy {
                     }
                 });
             }
-            let (proxy, places) = (Rc::clone(&self), Arc::clone(&places));
-            spawn_local(accept(proxy, Rc::new(listener), serving, places));
+            let (proxy, permits) = (Rc::clone(&self), Arc::clone(&permits));
+            spawn_local(accept(proxy, Rc::new(listener), serving, permits));
         }
         self.registry.keep_registered(stop).await;
     }
@@ -127,17 +127,17 @@ async fn accept(
     proxy: Rc<Proxy>,
     listener: Rc<Listener>,
     serving: ConnectionSettings,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 ) {
     loop {
         // At the limit, connections wait in the system's queue. (The semaphore is never closed.)
-        let place = Arc::clone(&places).acquire_owned().await.ok();
+        let permit = Arc::clone(&permits).acquire_owned().await.ok();
         match listener.socket.accept().await {
             Ok((socket, remote)) => {
                 let (proxy, listener) = (Rc::clone(&proxy), Rc::clone(&listener));
                 spawn_local(async move {
                     handshake(proxy, &listener, serving, socket, remote).await;
-                    drop(place);
+                    drop(permit);
                 });
             }
             Err(error) => {
@@ -163,8 +163,8 @@ async fn handshake(
     let Some(tls) = &listener.tls else {
         return serve_connection(proxy, metrics_only, serving, socket, remote).await;
     };
-    let shaking = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(socket)).await;
-    match shaking.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(socket)).await;
+    match handshake.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
         Ok((socket, let_in)) => {
             let speaking = serve_connection(proxy, metrics_only, serving, socket, remote);
             run_until_revoked(let_in.as_ref(), speaking).await;
@@ -192,8 +192,8 @@ async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
             async move { Ok::<_, Infallible>(proxy.handle(request, remote, metrics_only).await) },
         )
     });
-    let looking = tokio::time::timeout(HEADER_TIMEOUT, Rewind::peek_protocol(io));
-    let Ok(Ok((opening, io))) = looking.await else { return };
+    let peeking = tokio::time::timeout(HEADER_TIMEOUT, Rewind::peek_protocol(io));
+    let Ok(Ok((opening, io))) = peeking.await else { return };
     let ended = match opening {
         Protocol::Closed => return,
         Protocol::Http2 => {
@@ -204,7 +204,7 @@ async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
                 .max_header_list_size(HEADER_BYTES_MAX as u32)
                 .keep_alive_interval(serving.keepalive.interval)
                 .keep_alive_timeout(serving.keepalive.timeout);
-            let says_nothing = async {
+            let idle_timeout = async {
                 tokio::time::sleep(HEADER_TIMEOUT).await;
                 if has_asked.get() {
                     std::future::pending().await
@@ -212,7 +212,7 @@ async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
             };
             tokio::select! {
                 ended = builder.serve_connection(TokioIo::new(io), service) => ended,
-                () = says_nothing => return,
+                () = idle_timeout => return,
             }
         }
         Protocol::Http1 | Protocol::Tls => {

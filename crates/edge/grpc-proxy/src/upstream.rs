@@ -413,8 +413,8 @@ async fn connect(
             .keep_alive_interval(pings.map(|_| options.keepalive_time))
             .keep_alive_timeout(options.keepalive_timeout)
             .keep_alive_while_idle(pings.unwrap_or(false));
-        let shaken = builder.handshake(TokioIo::new(socket)).await;
-        let (mut sender, connection) = shaken.map_err(|e| e.to_string())?;
+        let handshake = builder.handshake(TokioIo::new(socket)).await;
+        let (mut sender, connection) = handshake.map_err(|e| e.to_string())?;
         // Test the connection with a call, because the system also accepts connections for a frozen
         // process. Any reply will do.
         let mut request = Request::new(Body::Whole(Some(framed(&[])), None));

@@ -119,17 +119,17 @@ impl Watches {
         upstream: Rc<Upstream>,
         namespace: Namespace,
         counts: Rc<Metrics>,
-        room: ByteBudget,
+        budget: ByteBudget,
     ) -> Rc<Watches> {
-        let (trunks, last_client, waiting) = Default::default();
+        let (upstream_streams, last_client, waiting) = Default::default();
         Rc::new(Watches {
             upstream,
             namespace,
             counts,
-            upstream_streams: trunks,
+            upstream_streams,
             last_client,
             waiting_bytes: waiting,
-            request_budget: room,
+            request_budget: budget,
         })
     }
 
@@ -146,13 +146,17 @@ impl Watches {
         let outbox = self.new_outbox();
         let client = self.last_client.get() + 1;
         self.last_client.set(client);
-        let trunk = self.upstream_stream(StreamKey::of(headers))?;
-        let seat =
-            Subscriber { watches: Rc::clone(self), trunk, client, outbox: Rc::clone(&outbox) };
-        seat.subscribe(Watchers::default());
+        let upstream_stream = self.upstream_stream(StreamKey::of(headers))?;
+        let subscriber = Subscriber {
+            watches: Rc::clone(self),
+            upstream_stream,
+            client,
+            outbox: Rc::clone(&outbox),
+        };
+        subscriber.subscribe(Watchers::default());
         let requests = Messages::new(requests, REQUEST_BYTES_MAX).with_encoding(encoding);
         let requests = requests.with_budget(&self.request_budget);
-        spawn_local(seat.serve_client(requests));
+        spawn_local(subscriber.serve_client(requests));
         Ok(outbox)
     }
 
@@ -163,14 +167,14 @@ impl Watches {
 
     /// Returns the upstream stream for this key, and opens one if there is none.
     fn upstream_stream(self: &Rc<Self>, key: StreamKey) -> Result<Rc<UpstreamStream>, Status> {
-        if let Some(trunk) = self.upstream_streams.borrow().get(&key) {
-            return Ok(Rc::clone(trunk));
+        if let Some(upstream_stream) = self.upstream_streams.borrow().get(&key) {
+            return Ok(Rc::clone(upstream_stream));
         }
         if self.upstream_streams.borrow().len() >= UPSTREAM_STREAMS_MAX {
             let text = "the proxy has too many streams of watches";
             return Err(Status::new(Code::ResourceExhausted, text));
         }
-        let trunk = Rc::new(UpstreamStream {
+        let upstream_stream = Rc::new(UpstreamStream {
             key: key.clone(),
             coalescer: RefCell::default(),
             requests: RefCell::default(),
@@ -180,53 +184,63 @@ impl Watches {
             reopen: Notify::new(),
             progress_pending: Cell::new(false),
         });
-        self.upstream_streams.borrow_mut().insert(key, Rc::clone(&trunk));
-        spawn_local(Rc::clone(self).run(Rc::clone(&trunk)));
-        Ok(trunk)
+        self.upstream_streams.borrow_mut().insert(key, Rc::clone(&upstream_stream));
+        spawn_local(Rc::clone(self).run(Rc::clone(&upstream_stream)));
+        Ok(upstream_stream)
     }
 
     /// Keeps an upstream stream open as long as it has clients.
-    async fn run(self: Rc<Self>, trunk: Rc<UpstreamStream>) {
+    async fn run(self: Rc<Self>, upstream_stream: Rc<UpstreamStream>) {
         // Time since which no stream has received a response.
         let mut lost: Option<Instant> = None;
-        while !trunk.clients.borrow().is_empty() {
-            let has_heard = Cell::new(false);
-            let Some(ended) = self.run_stream(&trunk, &has_heard).await else { continue };
-            if has_heard.get() {
+        while !upstream_stream.clients.borrow().is_empty() {
+            let has_response = Cell::new(false);
+            let Some(ended) = self.run_stream(&upstream_stream, &has_response).await else {
+                continue;
+            };
+            if has_response.get() {
                 lost = None;
             }
             let since = *lost.get_or_insert_with(Instant::now);
             let status = ended.status();
-            let is_over = trunk.key.wants_leader() && since.elapsed() >= LEADER_TIMEOUT;
+            let is_over = upstream_stream.key.wants_leader() && since.elapsed() >= LEADER_TIMEOUT;
             if is_final(&status) || is_over {
-                let told = if is_over { errors::NO_LEADER.status().into() } else { ended };
-                trunk.clients.borrow().values().for_each(|outbox| outbox.end(told.0.clone()));
+                let refusal = if is_over { errors::NO_LEADER.status().into() } else { ended };
+                upstream_stream
+                    .clients
+                    .borrow()
+                    .values()
+                    .for_each(|outbox| outbox.end(refusal.0.clone()));
                 break;
             }
             tracing::debug!(error = %status, "a stream of watches is begun anew");
             tokio::time::sleep(RETRY).await;
         }
         // There is no await point since the check for clients, so none can have been added.
-        self.upstream_streams.borrow_mut().remove(&trunk.key);
+        self.upstream_streams.borrow_mut().remove(&upstream_stream.key);
     }
 
     /// Runs one stream until it ends. Returns the cluster's status, or `None` when the stream must
     /// be reopened or is no longer needed.
-    async fn run_stream(&self, trunk: &UpstreamStream, has_heard: &Cell<bool>) -> Option<Refusal> {
+    async fn run_stream(
+        &self,
+        upstream_stream: &UpstreamStream,
+        has_response: &Cell<bool>,
+    ) -> Option<Refusal> {
         let asks = Rc::<Outbox>::default();
-        *trunk.requests.borrow_mut() = Rc::clone(&asks);
+        *upstream_stream.requests.borrow_mut() = Rc::clone(&asks);
         let body = Body::Requests(Reader::new(&asks));
-        self.with_coalescer(trunk, WatchCoalescer::resume_watches);
+        self.with_coalescer(upstream_stream, WatchCoalescer::resume_watches);
         let path = Rpc::Watch.method().path;
-        let talking = async {
-            let response = self.upstream.send(path, trunk.key.headers(), body).await?;
+        let sending = async {
+            let response = self.upstream.send(path, upstream_stream.key.headers(), body).await?;
             if response.headers().contains_key("grpc-status") {
                 return Ok(refusal(response.headers()));
             }
             let bytes_max = self.upstream.options().receive_bytes_max;
             let mut messages = Messages::new(response.into_body(), bytes_max);
             while let Some(message) = messages.next().await? {
-                has_heard.set(true);
+                has_response.set(true);
                 let mut response: pb::WatchResponse = read(message)?;
                 let kvs = response.events.iter_mut();
                 let kvs = kvs.flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv));
@@ -234,28 +248,30 @@ impl Watches {
                 let is_progress = response.watch_id == -1 && !response.created;
                 // Detached clients do not get this response, so progress is requested again for
                 // them.
-                if is_progress && trunk.detached.borrow().is_empty() {
-                    trunk.progress_pending.set(false);
+                if is_progress && upstream_stream.detached.borrow().is_empty() {
+                    upstream_stream.progress_pending.set(false);
                 }
-                self.with_coalescer(trunk, |relay| relay.handle_response(response));
+                self.with_coalescer(upstream_stream, |coalescer| {
+                    coalescer.handle_response(response)
+                });
             }
             Ok(refusal(&messages.trailers().unwrap_or_default()))
         };
         let reminding = async {
             loop {
                 tokio::time::sleep(PROGRESS_EVERY).await;
-                if trunk.progress_pending.get() {
-                    self.with_coalescer(trunk, WatchCoalescer::ask_progress);
+                if upstream_stream.progress_pending.get() {
+                    self.with_coalescer(upstream_stream, WatchCoalescer::ask_progress);
                 }
             }
         };
         let ended = tokio::select! {
             // Biased: once one of the first two is notified, later responses must not be delivered.
             biased;
-            () = trunk.no_clients.notified() => None,
-            () = trunk.reopen.notified() => None,
-            ended = talking => Some(ended.unwrap_or_else(|refusal: Refusal| refusal)),
-            () = reminding, if trunk.key.only_client.is_some() => None,
+            () = upstream_stream.no_clients.notified() => None,
+            () = upstream_stream.reopen.notified() => None,
+            ended = sending => Some(ended.unwrap_or_else(|refusal: Refusal| refusal)),
+            () = reminding, if upstream_stream.key.only_client.is_some() => None,
         };
         // HTTP/2 closes a stream when both sides have ended it. A member that waits for its
         // responses to be read does not notice the end before that.
@@ -267,15 +283,16 @@ impl Watches {
     /// clients.
     fn with_coalescer<T>(
         &self,
-        trunk: &UpstreamStream,
+        upstream_stream: &UpstreamStream,
         decide: impl FnOnce(&mut WatchCoalescer) -> T,
     ) -> T {
-        let mut relay = trunk.coalescer.borrow_mut();
-        let before = relay.counts();
-        let result = decide(&mut relay);
-        let (asks, clients, mut sent) = (trunk.requests.borrow(), trunk.clients.borrow(), 0);
+        let mut coalescer = upstream_stream.coalescer.borrow_mut();
+        let before = coalescer.counts();
+        let result = decide(&mut coalescer);
+        let (asks, clients, mut sent) =
+            (upstream_stream.requests.borrow(), upstream_stream.clients.borrow(), 0);
         loop {
-            let out = relay.take_output();
+            let out = coalescer.take_output();
             if out.is_empty() {
                 break;
             }
@@ -283,15 +300,15 @@ impl Watches {
             for out in out {
                 match out {
                     Output::RequestUpstream(ask) => asks.push(framed(&[&ask.encode_to_vec()])),
-                    Output::Respond(client, told) => {
+                    Output::Respond(client, refusal) => {
                         let Some(outbox) = clients.get(&client) else { continue };
-                        sent += u64::from(!told.events.is_empty());
-                        let head = told.head.encode_to_vec();
-                        if told.events.len() < SHARED_BYTES {
-                            outbox.push(framed(&[&head, &told.events]));
+                        sent += u64::from(!refusal.events.is_empty());
+                        let head = refusal.head.encode_to_vec();
+                        if refusal.events.len() < SHARED_BYTES {
+                            outbox.push(framed(&[&head, &refusal.events]));
                         } else {
-                            outbox.push(framed_before(&head, told.events.len()));
-                            outbox.push(told.events);
+                            outbox.push(framed_before(&head, refusal.events.len()));
+                            outbox.push(refusal.events);
                         }
                         if outbox.is_full() {
                             behind.push(client);
@@ -307,15 +324,15 @@ impl Watches {
                 }
             }
             for client in behind {
-                let mut resting = trunk.detached.borrow_mut();
-                resting.entry(client).or_insert_with(|| relay.remove_client(client));
+                let mut resting = upstream_stream.detached.borrow_mut();
+                resting.entry(client).or_insert_with(|| coalescer.remove_client(client));
             }
         }
         let events = &self.counts.events_coalescing;
         events.set(events.get() + sent.saturating_sub(1));
-        let shared = |(watchers, legs): (usize, usize)| watchers - legs;
+        let shared = |(watchers, upstream_ids): (usize, usize)| watchers - upstream_ids;
         let all = &self.counts.watchers_coalescing;
-        all.set(all.get() + shared(relay.counts()) - shared(before));
+        all.set(all.get() + shared(coalescer.counts()) - shared(before));
         result
     }
 }
@@ -330,7 +347,7 @@ fn is_final(status: &Status) -> bool {
 /// A client on its upstream stream.
 struct Subscriber {
     watches: Rc<Watches>,
-    trunk: Rc<UpstreamStream>,
+    upstream_stream: Rc<UpstreamStream>,
     client: ClientId,
     outbox: Rc<Outbox>,
 }
@@ -343,35 +360,38 @@ impl Drop for Subscriber {
 
 impl Subscriber {
     fn subscribe(&self, watchers: Watchers) {
-        self.trunk.clients.borrow_mut().insert(self.client, Rc::clone(&self.outbox));
-        self.watches.with_coalescer(&self.trunk, |relay| relay.add_client(self.client, watchers));
+        self.upstream_stream.clients.borrow_mut().insert(self.client, Rc::clone(&self.outbox));
+        self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
+            coalescer.add_client(self.client, watchers)
+        });
     }
 
     fn unsubscribe(&self) -> Watchers {
-        let watchers =
-            self.watches.with_coalescer(&self.trunk, |relay| relay.remove_client(self.client));
-        let resting = self.trunk.detached.borrow_mut().remove(&self.client);
-        let mut clients = self.trunk.clients.borrow_mut();
+        let watchers = self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
+            coalescer.remove_client(self.client)
+        });
+        let resting = self.upstream_stream.detached.borrow_mut().remove(&self.client);
+        let mut clients = self.upstream_stream.clients.borrow_mut();
         clients.remove(&self.client);
         if clients.is_empty() {
-            self.trunk.no_clients.notify_one();
+            self.upstream_stream.no_clients.notify_one();
         }
         resting.unwrap_or(watchers)
     }
 
     /// Serves the client until it has left.
     async fn serve_client(mut self, mut requests: Messages) {
-        let (mut is_asking, mut heard) = (true, None);
+        let (mut is_asking, mut received) = (true, None);
         while !self.outbox.is_reader_dropped() {
             if !self.outbox.is_full() {
                 self.reattach();
             }
-            let is_resting = self.trunk.detached.borrow().contains_key(&self.client);
-            let asks = Rc::clone(&self.trunk.requests.borrow());
+            let is_resting = self.upstream_stream.detached.borrow().contains_key(&self.client);
+            let asks = Rc::clone(&self.upstream_stream.requests.borrow());
             let is_busy = asks.is_full();
             if !is_resting
                 && !is_busy
-                && let Some(request) = heard.take()
+                && let Some(request) = received.take()
             {
                 if let Err(refusal) = self.handle_request(request) {
                     return self.outbox.end(refusal.0);
@@ -381,8 +401,8 @@ impl Subscriber {
             tokio::select! {
                 () = self.outbox.drained() => {}
                 () = asks.drained(), if is_busy => {}
-                request = requests.next(), if is_asking && heard.is_none() => match request {
-                    Ok(Some(request)) => heard = Some(request),
+                request = requests.next(), if is_asking && received.is_none() => match request {
+                    Ok(Some(request)) => received = Some(request),
                     // The client has ended its requests, but still reads responses.
                     Ok(None) => is_asking = false,
                     Err(status) => return self.outbox.end(Refusal::from(status).0),
@@ -393,11 +413,15 @@ impl Subscriber {
 
     /// Attaches the client's watchers again if they were detached.
     fn reattach(&self) {
-        let Some(watchers) = self.trunk.detached.borrow_mut().remove(&self.client) else { return };
-        self.watches.with_coalescer(&self.trunk, |relay| relay.add_client(self.client, watchers));
-        if self.trunk.key.only_client.is_some() {
+        let Some(watchers) = self.upstream_stream.detached.borrow_mut().remove(&self.client) else {
+            return;
+        };
+        self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
+            coalescer.add_client(self.client, watchers)
+        });
+        if self.upstream_stream.key.only_client.is_some() {
             // A progress response that is in transit does not apply to these watchers.
-            self.trunk.reopen.notify_one();
+            self.upstream_stream.reopen.notify_one();
         }
     }
 
@@ -408,18 +432,21 @@ impl Subscriber {
             Some(RequestUnion::CreateRequest(mut create)) => {
                 let namespace = &self.watches.namespace;
                 namespace.range(&mut create.key, &mut create.range_end);
-                self.watches.with_coalescer(&self.trunk, |relay| relay.create(client, create));
+                self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
+                    coalescer.create(client, create)
+                });
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
-                self.watches
-                    .with_coalescer(&self.trunk, |relay| relay.cancel(client, cancel.watch_id));
+                self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
+                    coalescer.cancel(client, cancel.watch_id)
+                });
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                if self.trunk.key.only_client.is_none() {
+                if self.upstream_stream.key.only_client.is_none() {
                     self.use_own_stream()?;
                 }
-                self.trunk.progress_pending.set(true);
-                self.watches.with_coalescer(&self.trunk, WatchCoalescer::ask_progress);
+                self.upstream_stream.progress_pending.set(true);
+                self.watches.with_coalescer(&self.upstream_stream, WatchCoalescer::ask_progress);
             }
             None => {}
         }
@@ -428,10 +455,10 @@ impl Subscriber {
 
     /// Moves the client to an upstream stream of its own.
     fn use_own_stream(&mut self) -> Result<(), Status> {
-        let key = StreamKey { only_client: Some(self.client), ..self.trunk.key.clone() };
-        let trunk = self.watches.upstream_stream(key)?;
+        let key = StreamKey { only_client: Some(self.client), ..self.upstream_stream.key.clone() };
+        let upstream_stream = self.watches.upstream_stream(key)?;
         let watchers = self.unsubscribe();
-        self.trunk = trunk;
+        self.upstream_stream = upstream_stream;
         self.subscribe(watchers);
         Ok(())
     }

@@ -40,8 +40,8 @@ const BLOCK_BYTES: usize = 32;
 impl ObjectSplitter {
     /// Adds a piece of the stream. The caller must limit [`ObjectSplitter::buffered_bytes`].
     pub fn add(&mut self, piece: &[u8]) {
-        let (len, looked_at) = (self.buffer.len(), self.seen == self.buffer.len());
-        if looked_at && len > 0 && len + piece.len() > PART_BYTES {
+        let (len, is_scanned) = (self.buffer.len(), self.seen == self.buffer.len());
+        if is_scanned && len > 0 && len + piece.len() > PART_BYTES {
             self.seen = 0;
             let next = BytesMut::with_capacity(PART_BYTES.max(piece.len()));
             self.begun.push(std::mem::replace(&mut self.buffer, next));
@@ -91,9 +91,10 @@ impl ObjectSplitter {
         if !self.in_text || self.escaped {
             return;
         }
-        let tells = |byte: u8| byte == b'"' || byte == b'\\';
+        let is_special = |byte: u8| byte == b'"' || byte == b'\\';
         let blocks = self.buffer[self.seen..].chunks_exact(BLOCK_BYTES);
-        let plain = blocks.take_while(|block| !block.iter().fold(false, |any, b| any | tells(*b)));
+        let plain =
+            blocks.take_while(|block| !block.iter().fold(false, |any, b| any | is_special(*b)));
         self.seen += plain.count() * BLOCK_BYTES;
     }
 

@@ -157,7 +157,7 @@ fn is_stamp(text: &str) -> bool {
 #[derive(Debug)]
 pub(crate) struct Compressor {
     /// Wakes the thread. One message is enough, because each pass compresses all files.
-    orders: Option<SyncSender<()>>,
+    wakeups: Option<SyncSender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -167,19 +167,19 @@ impl Compressor {
     /// # Errors
     /// The thread could not be started.
     pub(crate) fn start(backups: Backups) -> io::Result<Compressor> {
-        let (orders, ordered) = sync_channel(1);
-        let work = move || compress_on_wakeup(&backups, &ordered);
+        let (wakeups, woken) = sync_channel(1);
+        let work = move || compress_on_wakeup(&backups, &woken);
         let thread = std::thread::Builder::new().name("log-compress".to_owned()).spawn(work)?;
-        let compressor = Compressor { orders: Some(orders), thread: Some(thread) };
+        let compressor = Compressor { wakeups: Some(wakeups), thread: Some(thread) };
         compressor.wake();
         Ok(compressor)
     }
 
     /// Wakes the thread after a rotation.
     pub(crate) fn wake(&self) {
-        if let Some(orders) = &self.orders {
+        if let Some(wakeups) = &self.wakeups {
             // If the channel is full, the next pass will include this file.
-            let _ = orders.try_send(());
+            let _ = wakeups.try_send(());
         }
     }
 }
@@ -187,7 +187,7 @@ impl Compressor {
 impl Drop for Compressor {
     /// Waits until all files are compressed.
     fn drop(&mut self) {
-        self.orders = None;
+        self.wakeups = None;
         if let Some(thread) = self.thread.take() {
             // A panic was already reported.
             let _ = thread.join();
@@ -195,10 +195,10 @@ impl Drop for Compressor {
     }
 }
 
-fn compress_on_wakeup(backups: &Backups, ordered: &Receiver<()>) {
+fn compress_on_wakeup(backups: &Backups, woken: &Receiver<()>) {
     // Applies to the current thread only. Errors are ignored.
     let _ = rustix::process::setpriority_process(None, NICENESS);
-    while ordered.recv().is_ok() {
+    while woken.recv().is_ok() {
         // Errors are not logged, because that would write to the rotating file. The next pass tries
         // again.
         let _ = backups.compress_all();

@@ -34,9 +34,9 @@ impl Sampler {
     }
 
     /// Returns whether the next line of this location is written.
-    pub(crate) fn admits(&self, place: &Metadata<'_>, now_micros: i64) -> bool {
+    pub(crate) fn admits(&self, callsite: &Metadata<'_>, now_micros: i64) -> bool {
         let mut hasher = DefaultHasher::new();
-        (place.file(), place.line(), place.level()).hash(&mut hasher);
+        (callsite.file(), callsite.line(), callsite.level()).hash(&mut hasher);
         let at = usize::try_from(hasher.finish() % COUNTERS as u64).unwrap_or_default();
         self.0[at].next(now_micros)
     }

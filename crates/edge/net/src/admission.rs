@@ -98,19 +98,19 @@ impl UntrustedConnection {
 
 impl State {
     fn remove(&mut self, number: u64) -> Option<UntrustedConnection> {
-        let guest = self.connections.remove(&number)?;
-        self.bytes -= guest.bytes;
-        if guest.closing {
-            self.closing_bytes -= guest.bytes;
+        let connection = self.connections.remove(&number)?;
+        self.bytes -= connection.bytes;
+        if connection.closing {
+            self.closing_bytes -= connection.bytes;
         }
-        Some(guest)
+        Some(connection)
     }
 
     fn add(&mut self, number: u64, bytes: usize) {
-        let Some(guest) = self.connections.get_mut(&number) else { return };
-        guest.bytes += bytes;
+        let Some(connection) = self.connections.get_mut(&number) else { return };
+        connection.bytes += bytes;
         self.bytes += bytes;
-        if guest.closing {
+        if connection.closing {
             self.closing_bytes += bytes;
         }
     }
@@ -118,20 +118,21 @@ impl State {
     /// Returns the open connection with the most data, and whether that is more than
     /// `LOBBY_LITTLE_BYTES`.
     fn largest(&self) -> Option<(u64, bool)> {
-        let stay = self.connections.iter().filter(|(_, guest)| !guest.closing);
-        let (number, guest) = stay.max_by_key(|(_, guest)| guest.received_bytes())?;
-        Some((*number, guest.received_bytes() > UNTRUSTED_GUARANTEED_BYTES))
+        let stay = self.connections.iter().filter(|(_, connection)| !connection.closing);
+        let (number, connection) =
+            stay.max_by_key(|(_, connection)| connection.received_bytes())?;
+        Some((*number, connection.received_bytes() > UNTRUSTED_GUARANTEED_BYTES))
     }
 
     /// Closes a connection. Its memory counts until the connection is dropped.
     fn evict(&mut self, number: u64) {
-        let Some(guest) = self.connections.get_mut(&number) else { return };
-        guest.closing = true;
-        self.closing_bytes += guest.bytes;
-        guest.cancel_token.cancel();
+        let Some(connection) = self.connections.get_mut(&number) else { return };
+        connection.closing = true;
+        self.closing_bytes += connection.bytes;
+        connection.cancel_token.cancel();
         self.evicted += 1;
         let now = Instant::now();
-        if self.last_logged.is_none_or(|told| now - told >= LOG_INTERVAL) {
+        if self.last_logged.is_none_or(|logged_at| now - logged_at >= LOG_INTERVAL) {
             self.last_logged = Some(now);
             let count = std::mem::take(&mut self.evicted);
             tracing::warn!(
@@ -178,11 +179,11 @@ impl AdmissionControl {
         if state.connections.len() < self.connections_max && !full {
             return Ok(());
         }
-        let first = state.connections.iter().find(|(_, guest)| !guest.closing);
-        let Some((&first, guest)) = first else { return Err(EVICTION_AGE_MIN) };
-        let stood = guest.since.elapsed();
-        if stood < EVICTION_AGE_MIN {
-            return Err(EVICTION_AGE_MIN - stood);
+        let first = state.connections.iter().find(|(_, connection)| !connection.closing);
+        let Some((&first, connection)) = first else { return Err(EVICTION_AGE_MIN) };
+        let age = connection.since.elapsed();
+        if age < EVICTION_AGE_MIN {
+            return Err(EVICTION_AGE_MIN - age);
         }
         state.evict(first);
         // The new connection is admitted once the old one is dropped.
@@ -191,28 +192,28 @@ impl AdmissionControl {
 
     /// Admits a connection.
     pub fn admit(self: &Arc<AdmissionControl>) -> Admission {
-        let ender = CancelToken::default();
+        let cancel_token = CancelToken::default();
         let mut state = self.state.lock();
         let number = state.next;
         state.next += 1;
         let (since, base, bytes) =
             (Instant::now(), UNTRUSTED_CONNECTION_BYTES, UNTRUSTED_CONNECTION_BYTES);
-        let guest = UntrustedConnection {
+        let connection = UntrustedConnection {
             since,
             base,
             bytes,
             closing: false,
             paused: None,
             waiting_since: None,
-            cancel_token: ender.clone(),
+            cancel_token: cancel_token.clone(),
         };
-        state.connections.insert(number, guest);
+        state.connections.insert(number, connection);
         state.bytes += bytes;
         drop(state);
         Admission {
             control: Arc::clone(self),
             number,
-            cancel_token: ender,
+            cancel_token,
             trusted: Cell::new(false),
             exempt: Cell::new(false),
         }
@@ -238,17 +239,18 @@ impl AdmissionControl {
     fn resume(&self, state: &mut State) {
         if state.paused && state.bytes <= self.large_senders_bytes_max() {
             state.paused = false;
-            let paused = state.connections.values_mut().filter_map(|guest| guest.paused.take());
+            let paused =
+                state.connections.values_mut().filter_map(|connection| connection.paused.take());
             paused.for_each(Waker::wake);
         }
     }
 
     fn reset_received(&self, number: u64) {
         let mut state = self.state.lock();
-        let Some(guest) = state.connections.get_mut(&number) else { return };
-        let (freed, leaving) = (guest.received_bytes(), guest.closing);
-        guest.bytes = guest.base;
-        guest.waiting_since = None;
+        let Some(connection) = state.connections.get_mut(&number) else { return };
+        let (freed, leaving) = (connection.received_bytes(), connection.closing);
+        connection.bytes = connection.base;
+        connection.waiting_since = None;
         state.bytes -= freed;
         if leaving {
             state.closing_bytes -= freed;
@@ -259,24 +261,24 @@ impl AdmissionControl {
     fn poll_read(&self, number: u64, cx: &Context<'_>) -> Poll<()> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        let Some(guest) = state.connections.get_mut(&number) else { return Poll::Ready(()) };
-        let little = guest.received_bytes() <= UNTRUSTED_GUARANTEED_BYTES;
-        if state.bytes <= if little { self.bytes_max } else { self.large_senders_bytes_max() } {
+        let Some(connection) = state.connections.get_mut(&number) else { return Poll::Ready(()) };
+        let is_small = connection.received_bytes() <= UNTRUSTED_GUARANTEED_BYTES;
+        if state.bytes <= if is_small { self.bytes_max } else { self.large_senders_bytes_max() } {
             return Poll::Ready(());
         }
-        guest.paused = Some(cx.waker().clone());
-        let waited = guest.waiting_since.get_or_insert_with(Instant::now).elapsed();
+        connection.paused = Some(cx.waker().clone());
+        let waited = connection.waiting_since.get_or_insert_with(Instant::now).elapsed();
         state.paused = true;
         // Closed connections may free enough memory soon, so their share is left out.
         if state.bytes - state.closing_bytes > self.large_senders_bytes_max()
-            && let Some((most, much)) = state.largest()
+            && let Some((most, is_large)) = state.largest()
         {
-            let patience = match most == number {
+            let timeout = match most == number {
                 true => LARGEST_WAIT_MAX,
-                false if little && much => Duration::ZERO,
+                false if is_small && is_large => Duration::ZERO,
                 false => EVICTION_AGE_MIN,
             };
-            if waited >= patience {
+            if waited >= timeout {
                 state.evict(most);
             }
         }
@@ -332,8 +334,8 @@ impl Admission {
         }
         let mut state = self.control.state.lock();
         state.add(self.number, bytes);
-        if let Some(guest) = state.connections.get_mut(&self.number) {
-            guest.base += bytes;
+        if let Some(connection) = state.connections.get_mut(&self.number) {
+            connection.base += bytes;
         }
     }
 

@@ -85,14 +85,14 @@ impl FairQueue {
     fn admit_next(&self) -> bool {
         let mut waiting = self.0.waiting.borrow_mut();
         let Some(line) = waiting.pop_front() else { return false };
-        let place = line.borrow_mut().pop_front().expect("a line that waits is not empty");
+        let waiter = line.borrow_mut().pop_front().expect("a line that waits is not empty");
         if !line.borrow().is_empty() {
             waiting.push_back(line);
         }
         drop(waiting);
-        place.is_admitted.set(true);
+        waiter.is_admitted.set(true);
         // A task that was dropped in the meantime is woken without effect.
-        if let Some(task) = place.task.take() {
+        if let Some(task) = waiter.task.take() {
             task.wake();
         }
         true
@@ -101,34 +101,34 @@ impl FairQueue {
 
 impl Flow {
     /// Ready when the task is admitted.
-    pub(crate) fn poll_acquire(&self, place: &Rc<Waiter>, cx: &Context<'_>) -> Poll<()> {
-        if place.is_admitted.replace(false) {
+    pub(crate) fn poll_acquire(&self, waiter: &Rc<Waiter>, cx: &Context<'_>) -> Poll<()> {
+        if waiter.is_admitted.replace(false) {
             return Poll::Ready(());
         }
-        let Inner { per_round: at_once, admitted: passed, waiting, scheduler: keeper } =
+        let Inner { per_round: at_once, admitted: passed, waiting, scheduler: runner } =
             &*self.queue.0;
         if passed.get() < *at_once {
             passed.set(passed.get() + 1);
-            if let Some(keeper) = &*keeper.borrow() {
-                keeper.wake_by_ref();
+            if let Some(runner) = &*runner.borrow() {
+                runner.wake_by_ref();
             }
             return Poll::Ready(());
         }
         // A task that already waits is in the queue, and only updates its waker.
-        if place.task.replace(Some(cx.waker().clone())).is_none() {
+        if waiter.task.replace(Some(cx.waker().clone())).is_none() {
             let mut line = self.wait_list.borrow_mut();
             if line.is_empty() {
                 waiting.borrow_mut().push_back(Rc::clone(&self.wait_list));
             }
-            line.push_back(Rc::clone(place));
+            line.push_back(Rc::clone(waiter));
         }
         Poll::Pending
     }
 
     /// Waits until the queue admits the caller.
     pub async fn acquire(&self) {
-        let place = Rc::default();
-        poll_fn(|cx| self.poll_acquire(&place, cx)).await;
+        let waiter = Rc::default();
+        poll_fn(|cx| self.poll_acquire(&waiter, cx)).await;
     }
 
     /// Returns whether a task of this connection is waiting.
@@ -156,9 +156,9 @@ mod tests {
             for _ in 0..10 {
                 let (way, order) = (turnstile.flow(), Rc::clone(&order));
                 all.push(spawn_local(async move {
-                    let place = Rc::default();
+                    let waiter = Rc::default();
                     for _ in 0..3 {
-                        poll_fn(|cx| way.poll_acquire(&place, cx)).await;
+                        poll_fn(|cx| way.poll_acquire(&waiter, cx)).await;
                         order.borrow_mut().push('c');
                     }
                 }));

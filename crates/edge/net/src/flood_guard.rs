@@ -65,43 +65,43 @@ pub struct FloodGuard<IO> {
 
 impl<IO> FloodGuard<IO> {
     /// Wraps an HTTP/1 connection.
-    pub fn http1(io: IO, ticket: Rc<Admission>, way: Flow) -> FloodGuard<IO> {
-        ticket.add_fixed_bytes(HTTP1_BYTES);
-        FloodGuard::new(io, ticket, way, None, PollTick::default(), None)
+    pub fn http1(io: IO, admission: Rc<Admission>, flow: Flow) -> FloodGuard<IO> {
+        admission.add_fixed_bytes(HTTP1_BYTES);
+        FloodGuard::new(io, admission, flow, None, PollTick::default(), None)
     }
 
     /// Wraps an HTTP/2 connection, beginning with the client's preface. Pauses reading while calls
     /// wait in `streams`. `pings` limits the client's pings.
     pub fn http2(
         io: IO,
-        ticket: Rc<Admission>,
-        way: Flow,
+        admission: Rc<Admission>,
+        flow: Flow,
         streams: Rc<Flow>,
         turn: PollTick,
         pings: Option<PingPolicy>,
     ) -> FloodGuard<IO> {
-        ticket.add_fixed_bytes(HTTP2_BYTES);
+        admission.add_fixed_bytes(HTTP2_BYTES);
         let frames = Some(FrameBudget::new(pings));
-        FloodGuard::new(io, ticket, way, Some(streams), turn, frames)
+        FloodGuard::new(io, admission, flow, Some(streams), turn, frames)
     }
 
     fn new(
         io: IO,
-        ticket: Rc<Admission>,
-        way: Flow,
+        admission: Rc<Admission>,
+        flow: Flow,
         streams: Option<Rc<Flow>>,
         turn: PollTick,
         frames: Option<FrameBudget>,
     ) -> FloodGuard<IO> {
-        let (place, again, crowds) = (Rc::default(), None, false);
+        let (waiter, again, reads_small) = (Rc::default(), None, false);
         FloodGuard {
             io,
-            admission: ticket,
-            flow: way,
-            waiter: place,
+            admission,
+            flow,
+            waiter,
             recheck_timer: again,
             streams,
-            reads_small: crowds,
+            reads_small,
             tick: turn,
             frames,
         }
@@ -114,9 +114,9 @@ impl<IO> FloodGuard<IO> {
         if self.tick.0.take() {
             frames.started_calls = 0;
         }
-        let crowded = self.streams.as_ref().is_some_and(|streams| streams.has_waiters());
-        self.reads_small |= crowded;
-        crowded || frames.started_calls >= NEW_CALLS_PER_POLL_MAX
+        let has_waiters = self.streams.as_ref().is_some_and(|streams| streams.has_waiters());
+        self.reads_small |= has_waiters;
+        has_waiters || frames.started_calls >= NEW_CALLS_PER_POLL_MAX
     }
 
     /// Ready when an untrusted connection, or one with waiting streams, may be read.
@@ -150,9 +150,9 @@ impl<IO: AsyncRead + Unpin> AsyncRead for FloodGuard<IO> {
             ready!(Pin::new(&mut this.io).poll_read(cx, buf))?;
         } else {
             ready!(this.poll_may_read(cx));
-            let mut little = [0; UNTRUSTED_READ_BYTES];
-            let room = buf.remaining().min(UNTRUSTED_READ_BYTES);
-            let mut part = ReadBuf::new(&mut little[..room]);
+            let mut small_buffer = [0; UNTRUSTED_READ_BYTES];
+            let capacity = buf.remaining().min(UNTRUSTED_READ_BYTES);
+            let mut part = ReadBuf::new(&mut small_buffer[..capacity]);
             ready!(Pin::new(&mut this.io).poll_read(cx, &mut part))?;
             buf.put_slice(part.filled());
             this.reads_small = false;
@@ -250,7 +250,11 @@ impl FrameBudget {
     ///
     /// # Errors
     /// Too many empty frames.
-    pub(super) fn count_frames(&mut self, mut bytes: &[u8], ticket: &Admission) -> io::Result<()> {
+    pub(super) fn count_frames(
+        &mut self,
+        mut bytes: &[u8],
+        admission: &Admission,
+    ) -> io::Result<()> {
         while !bytes.is_empty() {
             if self.skip > 0 {
                 let skipped = self.skip.min(bytes.len());
@@ -264,20 +268,20 @@ impl FrameBudget {
             bytes = &bytes[count..];
             if self.seen == HEADER_BYTES {
                 self.seen = 0;
-                self.frame(ticket)?;
+                self.frame(admission)?;
             }
         }
         Ok(())
     }
 
-    fn frame(&mut self, ticket: &Admission) -> io::Result<()> {
+    fn frame(&mut self, admission: &Admission) -> io::Result<()> {
         let [high, middle, low, kind, flags, stream @ ..] = self.header;
         let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
         self.skip = length;
         match kind {
             HEADERS => {
                 self.started_calls += 1;
-                ticket.count_call(length);
+                admission.count_call(length);
                 if let Some(pings) = &mut self.pings {
                     pings.on_headers(u32::from_be_bytes(stream) & (u32::MAX >> 1));
                 }
@@ -286,7 +290,7 @@ impl FrameBudget {
                 return Ok(());
             }
             CONTINUATION => {
-                ticket.count_received(UNTRUSTED_HEADERS_FACTOR * length);
+                admission.count_received(UNTRUSTED_HEADERS_FACTOR * length);
                 return Ok(());
             }
             DATA if length > 0 => {

@@ -66,7 +66,7 @@ impl Listener {
     ///
     /// # Errors
     /// The error of the operating system, with the address in the text.
-    pub fn bind(face: ListenerKind, place: Address, reuse_port: bool) -> io::Result<Listener> {
+    pub fn bind(kind: ListenerKind, addr: Address, reuse_port: bool) -> io::Result<Listener> {
         // Operators search logs for these texts of Go.
         let named = |error: io::Error, what: &str| {
             let why = match error.kind() {
@@ -76,13 +76,13 @@ impl Listener {
             };
             io::Error::new(error.kind(), format!("listen {what}: {why}"))
         };
-        let (socket, place) = match place {
+        let (socket, addr) = match addr {
             Address::Tcp(host) => {
                 let listener = bind_tcp(&host, reuse_port);
                 let listener = listener.map_err(|e| named(e, &format!("tcp {host}")))?;
                 listener.set_nonblocking(true)?;
-                let place = Address::Tcp(listener.local_addr()?.to_string());
-                (BoundSocket::Tcp(listener), place)
+                let addr = Address::Tcp(listener.local_addr()?.to_string());
+                (BoundSocket::Tcp(listener), addr)
             }
             Address::Unix(path) => {
                 let named = |error| named(error, &format!("unix {path}"));
@@ -102,13 +102,7 @@ impl Listener {
                 (BoundSocket::Unix(listener), Address::Unix(path))
             }
         };
-        Ok(Listener {
-            kind: face,
-            plain: false,
-            tls: None,
-            addr: place,
-            socket: Mutex::new(Some(socket)),
-        })
+        Ok(Listener { kind, plain: false, tls: None, addr, socket: Mutex::new(Some(socket)) })
     }
 
     /// Returns the URLs of the listener.

@@ -50,9 +50,9 @@ impl GoAway {
 }
 
 impl PingPolicy {
-    /// Allows pings that are `min_time` apart while `calls` are open. `farewell` receives the frame
+    /// Allows pings that are `min_time` apart while `calls` are open. `go_away` receives the frame
     /// for a client that pings too often.
-    pub fn new(min_time: Duration, calls: InFlightCount, farewell: GoAway) -> PingPolicy {
+    pub fn new(min_time: Duration, calls: InFlightCount, go_away: GoAway) -> PingPolicy {
         PingPolicy {
             min_time,
             calls,
@@ -60,7 +60,7 @@ impl PingPolicy {
             strikes: 0,
             answered: false,
             stream: 0,
-            goaway: farewell,
+            goaway: go_away,
         }
     }
 
@@ -127,13 +127,13 @@ mod tests {
 
     #[test]
     fn the_farewell_names_the_last_stream_and_the_reason() {
-        let farewell = GoAway::default();
+        let go_away = GoAway::default();
         let mut pings =
-            PingPolicy::new(Duration::from_secs(5), InFlightCount::default(), farewell.clone());
+            PingPolicy::new(Duration::from_secs(5), InFlightCount::default(), go_away.clone());
         pings.on_headers(7);
-        assert_eq!(farewell.frame(), None);
+        assert_eq!(go_away.frame(), None);
         assert_eq!(refused(&mut pings, &[0, 1, 2, 3]), Some(3));
-        let frame = farewell.frame().expect("it was refused");
+        let frame = go_away.frame().expect("it was refused");
         assert_eq!(frame[..17], [0, 0, 22, 7, 0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 11]);
         assert_eq!(&frame[17..], b"too_many_pings");
     }

@@ -121,10 +121,10 @@ pub async fn drain_body<B>(request: Request<Incoming>, response: &mut Response<B
 
 /// Reads the body, and returns whether it ended within the limit.
 async fn drain(mut body: Incoming) -> bool {
-    let mut room = REQUEST_DRAIN_BYTES_MAX;
+    let mut capacity = REQUEST_DRAIN_BYTES_MAX;
     loop {
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-        if announced > room {
+        if announced > capacity {
             return false;
         }
         match poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
@@ -132,8 +132,8 @@ async fn drain(mut body: Incoming) -> bool {
             Some(Err(_)) => return false,
             Some(Ok(frame)) => {
                 let len = frame.data_ref().map_or(0, Bytes::len);
-                let Some(less) = room.checked_sub(len) else { return false };
-                room = less;
+                let Some(less) = capacity.checked_sub(len) else { return false };
+                capacity = less;
             }
         }
     }

@@ -43,8 +43,8 @@ impl<IO: AsyncRead + Unpin> Rewind<IO> {
                 break opening;
             }
             let mut buffer = [0; PREFACE.len()];
-            let room = PREFACE.len() - seen.len();
-            let count = io.read(&mut buffer[..room]).await?;
+            let capacity = PREFACE.len() - seen.len();
+            let count = io.read(&mut buffer[..capacity]).await?;
             if count == 0 {
                 break if seen.is_empty() { Protocol::Closed } else { Protocol::Http1 };
             }

@@ -22,8 +22,11 @@ impl Shutdown {
     /// Makes a signal and its trigger.
     pub fn pair() -> (ShutdownTrigger, Shutdown) {
         let flag = Arc::new(AtomicBool::new(false));
-        let (tell, told) = watch::channel(false);
-        (ShutdownTrigger { flag: Arc::clone(&flag), signal: tell }, Shutdown { flag, signal: told })
+        let (sender, receiver) = watch::channel(false);
+        (
+            ShutdownTrigger { flag: Arc::clone(&flag), signal: sender },
+            Shutdown { flag, signal: receiver },
+        )
     }
 
     /// Returns whether the server is shutting down.
@@ -33,9 +36,9 @@ impl Shutdown {
 
     /// Waits until the server shuts down.
     pub async fn wait(&self) {
-        let mut told = self.signal.clone();
+        let mut receiver = self.signal.clone();
         // An error means that the server is already gone.
-        let _ = told.wait_for(|ended| *ended).await;
+        let _ = receiver.wait_for(|ended| *ended).await;
     }
 }
 

@@ -30,8 +30,8 @@ pub enum Socket {
 }
 
 impl From<DetachedSocket> for Socket {
-    fn from(loose: DetachedSocket) -> Socket {
-        Socket::Detached(loose)
+    fn from(detached: DetachedSocket) -> Socket {
+        Socket::Detached(detached)
     }
 }
 
@@ -51,7 +51,7 @@ impl Socket {
             Socket::Detached(DetachedSocket::Unix(stream)) => {
                 Socket::Unix(UnixStream::from_std(stream)?)
             }
-            settled => settled,
+            registered => registered,
         };
         Ok(())
     }
@@ -64,7 +64,7 @@ impl Socket {
         *self = match std::mem::replace(self, Socket::Lost) {
             Socket::Tcp(stream) => Socket::Detached(DetachedSocket::Tcp(stream.into_std()?)),
             Socket::Unix(stream) => Socket::Detached(DetachedSocket::Unix(stream.into_std()?)),
-            loose => loose,
+            detached => detached,
         };
         Ok(())
     }

@@ -24,8 +24,8 @@ impl LocalRaft for Handle {
     }
 
     fn leader_and_applied(&self) -> (MemberId, Index) {
-        let standing = Handle::raft_status(self);
-        (standing.leader, standing.applied)
+        let status = Handle::raft_status(self);
+        (status.leader, status.applied)
     }
 
     fn export_db(&self) -> DbExportFuture {

@@ -67,12 +67,12 @@ pub(crate) fn member_id(text: &str) -> Option<MemberId> {
 /// Checks versions and cluster of a request. The error is the body of the refusal (status 412).
 pub(crate) fn check(headers: &HeaderMap, me: (ClusterId, MemberId)) -> Result<(), &'static str> {
     let (cluster, member) = me;
-    let said = |name: &HeaderName| match text(headers, name) {
+    let version_in = |name: &HeaderName| match text(headers, name) {
         "" => Some(ASSUMED_VERSION),
         version => version.parse().ok(),
     };
     let remote = text(headers, &SERVER_FROM);
-    let (server, min_cluster) = (said(&SERVER_VERSION), said(&MIN_CLUSTER_VERSION));
+    let (server, min_cluster) = (version_in(&SERVER_VERSION), version_in(&MIN_CLUSTER_VERSION));
     let fits = server.is_some_and(|server| server.without_patch() >= MIN_CLUSTER)
         && min_cluster.is_some_and(|min| min.without_patch() <= ETCD_VERSION.without_patch());
     if !fits {

@@ -193,11 +193,11 @@ async fn an_answer_is_read_up_to_its_bound_and_no_further() {
 }
 
 #[test]
-fn only_so_many_strangers_are_remembered() {
+fn the_number_of_remotes_is_limited() {
     let (_transport, shared) = start_idle();
-    for stranger in 0..2 * PEER_REMOTES_MAX {
+    for remote in 0..2 * PEER_REMOTES_MAX {
         let url = "http://127.0.0.1:1".to_owned();
-        add_remote(&shared, MemberId(0x1000 + stranger as u64), &[url]);
+        add_remote(&shared, MemberId(0x1000 + remote as u64), &[url]);
     }
     assert_eq!(shared.table.load().remotes.len(), PEER_REMOTES_MAX);
 }

@@ -84,11 +84,11 @@ impl Peer {
     /// Ends all tasks of the peer. Messages queued for a stream are still sent, and messages queued
     /// for a POST are lost.
     pub(crate) fn stop(&self) {
-        for lane in [&self.apps, &self.plain] {
-            if lane.is_attached() {
+        for queue in [&self.apps, &self.plain] {
+            if queue.is_attached() {
                 self.status.stream_closed(Direction::Out);
             }
-            lane.close();
+            queue.close();
         }
         self.tasks.lock().clear();
         self.status.clear_active();
@@ -127,8 +127,8 @@ impl Peer {
         if let Some(version) = version
             && self.record_version(shared, version).is_err()
         {
-            for lane in [&self.apps, &self.plain] {
-                if lane.disconnect() {
+            for queue in [&self.apps, &self.plain] {
+                if queue.disconnect() {
                     self.status.stream_closed(Direction::Out);
                 }
             }
@@ -149,9 +149,9 @@ impl Peer {
         let kind = message.kind;
         // A snapshot may be large and would block a stream for long.
         if kind != MessageKind::Snap {
-            let lanes = [(kind == MessageKind::App).then_some(&self.apps), Some(&self.plain)];
-            for lane in lanes.into_iter().flatten() {
-                match lane.push(message) {
+            let queues = [(kind == MessageKind::App).then_some(&self.apps), Some(&self.plain)];
+            for queue in queues.into_iter().flatten() {
+                match queue.push(message) {
                     Pushed::Queued(waker) => return Sent::Queued(waker),
                     Pushed::Full => return self.dropped(kind),
                     Pushed::Detached(back) => message = back,

@@ -78,13 +78,13 @@ impl ConnectionStatus {
     }
 
     /// Counts a stream that has opened.
-    pub(crate) fn stream_opened(&self, way: Direction) {
-        self.links.lock().count(way, |count| count + 1);
+    pub(crate) fn stream_opened(&self, direction: Direction) {
+        self.links.lock().count(direction, |count| count + 1);
     }
 
     /// Counts a stream that has ended.
-    pub(crate) fn stream_closed(&self, way: Direction) {
-        self.links.lock().count(way, |count| count.saturating_sub(1));
+    pub(crate) fn stream_closed(&self, direction: Direction) {
+        self.links.lock().count(direction, |count| count.saturating_sub(1));
     }
 
     /// Returns whether there is a stream in either direction. Then the peer's process lives, even
@@ -110,12 +110,12 @@ impl ConnectionStatus {
 }
 
 impl Links {
-    fn count(&mut self, way: Direction, change: impl FnOnce(u32) -> u32) {
-        self.count_at(Instant::now(), way, change);
+    fn count(&mut self, direction: Direction, change: impl FnOnce(u32) -> u32) {
+        self.count_at(Instant::now(), direction, change);
     }
 
-    fn count_at(&mut self, now: Instant, way: Direction, change: impl FnOnce(u32) -> u32) {
-        let count = match way {
+    fn count_at(&mut self, now: Instant, direction: Direction, change: impl FnOnce(u32) -> u32) {
+        let count = match direction {
             Direction::In => &mut self.incoming,
             Direction::Out => &mut self.outgoing,
         };

@@ -32,7 +32,7 @@ pub(crate) struct ThreadHandle {
 impl TransportThread {
     pub(crate) fn start() -> io::Result<(TransportThread, ThreadHandle)> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (guests, mut waiting) = mpsc::unbounded_channel::<LocalTask>();
+        let (local_tasks, mut waiting) = mpsc::unbounded_channel::<LocalTask>();
         let (stop, mut stopped) = oneshot::channel();
         let join = std::thread::Builder::new().name("peer".to_owned()).spawn(move || {
             let local = LocalSet::new();
@@ -42,7 +42,7 @@ impl TransportThread {
                         biased;
                         // A dropped sender is a stop as well.
                         _ = &mut stopped => return,
-                        Some(guest) = waiting.recv() => drop(tokio::task::spawn_local(guest())),
+                        Some(task) = waiting.recv() => drop(tokio::task::spawn_local(task())),
                     }
                 }
             });
@@ -50,13 +50,13 @@ impl TransportThread {
             // Running reads of a file may take a moment, and nothing waits for them.
             runtime.shutdown_background();
         })?;
-        Ok((TransportThread(guests), ThreadHandle { stop, join }))
+        Ok((TransportThread(local_tasks), ThreadHandle { stop, join }))
     }
 
     /// Runs a task on the thread, until the task or the thread ends.
-    pub(crate) fn spawn_local(&self, guest: LocalTask) {
+    pub(crate) fn spawn_local(&self, task: LocalTask) {
         // An error means that the thread has ended, with all of its tasks.
-        let _ = self.0.send(guest);
+        let _ = self.0.send(task);
     }
 
     /// Runs `future` on the thread, for as long as the returned task is kept.

@@ -81,9 +81,9 @@ impl PeerTransport {
             db_exports: AtomicUsize::new(0),
             message_budget: MessageBudget::default(),
         });
-        let looking = Arc::clone(&shared);
+        let for_reload = Arc::clone(&shared);
         shared.thread.spawn_local(Box::new(|| {
-            Box::pin(async move { looking.dialer.reload_certificates().await })
+            Box::pin(async move { for_reload.dialer.reload_certificates().await })
         }));
         Ok(Arc::new(PeerTransport {
             shared,
@@ -116,8 +116,8 @@ impl PeerTransport {
 
     /// Runs a task on the transport's thread until the transport ends. The server of the peer
     /// listeners is such a task, see `Server::serve_on`.
-    pub fn spawn_local(&self, guest: LocalTask) {
-        self.shared.thread.spawn_local(guest);
+    pub fn spawn_local(&self, task: LocalTask) {
+        self.shared.thread.spawn_local(task);
     }
 
     /// Ends every connection and the thread. Queued messages are lost.

@@ -40,21 +40,21 @@ impl PendingRecord {
     /// Begins the record of a call, once the log has room for it. Returns `None` if the policy
     /// excludes the call.
     pub(crate) async fn start(
-        trail: Option<&AuditLog>,
+        audit_log: Option<&AuditLog>,
         call: &Call,
         request: Option<&Bytes>,
     ) -> Option<PendingRecord> {
-        let trail = trail?;
+        let audit_log = audit_log?;
         let record = new_record(call);
-        if !trail.may_record(record.call) {
+        if !audit_log.may_record(record.call) {
             return None;
         }
         let begun = Instant::now();
         // The slot is not kept: calls may wait for hours, and would block all other records.
-        drop(trail.reserve().await);
+        drop(audit_log.reserve().await);
         let request = Rc::new(RefCell::new(request.cloned()));
-        let (trail, rpc) = (trail.clone(), call.method.rpc);
-        Some(PendingRecord { audit_log: trail, rpc, request, record: Some(record), begun })
+        let (audit_log, rpc) = (audit_log.clone(), call.method.rpc);
+        Some(PendingRecord { audit_log, rpc, request, record: Some(record), begun })
     }
 
     /// Sets the caller of the record.
@@ -103,23 +103,23 @@ impl Drop for PendingRecord {
 
 /// Records one message of a stream.
 pub(crate) fn record_message(
-    trail: &AuditLog,
+    audit_log: &AuditLog,
     call: &Call,
     caller: Option<&Caller>,
     asked: impl FnOnce() -> RequestSummary,
     result: Result<(), &Status>,
 ) {
     let mut record = new_record(call);
-    if !trail.may_record(record.call) {
+    if !audit_log.may_record(record.call) {
         return;
     }
-    let Some(slot) = trail.try_reserve() else { return };
+    let Some(slot) = audit_log.try_reserve() else { return };
     if let Some(caller) = caller {
         set_user(&mut record, caller);
     }
     record.request = Some(asked());
     finish(&mut record, result);
-    trail.record(slot, record);
+    audit_log.record(slot, record);
 }
 
 fn new_record(call: &Call) -> Record {
@@ -171,10 +171,13 @@ pub(crate) struct FirstMessageTap<R> {
 }
 
 impl<R> FirstMessageTap<R> {
-    /// Wraps `requests`. The first message becomes the request in the record of `noted`, if there
+    /// Wraps `requests`. The first message becomes the request in the record of `pending_record`, if there
     /// is one.
-    pub(crate) fn new(requests: R, noted: Option<&PendingRecord>) -> FirstMessageTap<R> {
-        FirstMessageTap { requests, first_message: noted.map(|noted| Rc::clone(&noted.request)) }
+    pub(crate) fn new(requests: R, pending_record: Option<&PendingRecord>) -> FirstMessageTap<R> {
+        FirstMessageTap {
+            requests,
+            first_message: pending_record.map(|pending_record| Rc::clone(&pending_record.request)),
+        }
     }
 }
 
@@ -182,9 +185,9 @@ impl<R: RequestMessages> RequestMessages for FirstMessageTap<R> {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let next = self.requests.poll_next(cx);
         if let Poll::Ready(Some(Ok(request))) = &next
-            && let Some(heard) = self.first_message.take()
+            && let Some(received) = self.first_message.take()
         {
-            *heard.borrow_mut() = Some(request.clone());
+            *received.borrow_mut() = Some(request.clone());
         }
         next
     }

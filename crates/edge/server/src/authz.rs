@@ -51,21 +51,21 @@ pub(crate) trait AccessRule {
     /// newest state, because a member that lags does not know yet which permissions were granted.
     const PROPOSED: bool = false;
 
-    /// Checks whether `who` may make the request. Returns etcd's error if not. Only called while
+    /// Checks whether `auth_info` may make the request. Returns etcd's error if not. Only called while
     /// authentication is on.
-    fn check(&self, auth: &Auth, who: &AuthInfo) -> Result<(), AuthError>;
+    fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError>;
 }
 
 /// Accepts every authenticated user.
-fn require_user(who: &AuthInfo) -> Result<(), AuthError> {
-    if who.revision == 0 { Err(AuthError::UserEmpty) } else { Ok(()) }
+fn require_user(auth_info: &AuthInfo) -> Result<(), AuthError> {
+    if auth_info.revision == 0 { Err(AuthError::UserEmpty) } else { Ok(()) }
 }
 
 /// Implements [`AccessRule`] for checks that are one expression.
 macro_rules! rules {
-    ($($request:ty: |$this:ident, $auth:ident, $who:ident| $rule:expr;)*) => {
+    ($($request:ty: |$this:ident, $auth:ident, $auth_info:ident| $rule:expr;)*) => {
         $(impl AccessRule for $request {
-            fn check(&self, $auth: &Auth, $who: &AuthInfo) -> Result<(), AuthError> {
+            fn check(&self, $auth: &Auth, $auth_info: &AuthInfo) -> Result<(), AuthError> {
                 let $this = self;
                 $rule
             }
@@ -74,22 +74,22 @@ macro_rules! rules {
 }
 
 rules! {
-    pb::RangeRequest: |range, auth, who| auth.check_read(who, &range.key, &range.range_end);
+    pb::RangeRequest: |range, auth, auth_info| auth.check_read(auth_info, &range.key, &range.range_end);
     // An empty key means the smallest key (semantics 6.1).
-    pb::WatchCreateRequest: |watch, auth, who| {
+    pb::WatchCreateRequest: |watch, auth, auth_info| {
         let smallest = bytes::Bytes::from_static(b"\0");
         let key = if watch.key.is_empty() { &smallest } else { &watch.key };
-        auth.check_read(who, key, &watch.range_end)
+        auth.check_read(auth_info, key, &watch.range_end)
     };
-    pb::LeaseGrantRequest: |_grant, _auth, who| require_user(who);
+    pb::LeaseGrantRequest: |_grant, _auth, auth_info| require_user(auth_info);
     // The permission for the attached keys is checked when the entry is applied.
-    pb::LeaseRevokeRequest: |_revoke, _auth, who| require_user(who);
-    pb::MemberListRequest: |_list, _auth, who| require_user(who);
-    pb::StatusRequest: |_status, _auth, who| require_user(who);
-    mainstaypb::StatusRequest: |_status, _auth, who| require_user(who);
-    pb::AlarmRequest: |alarm, auth, who| match alarm.action() {
-        AlarmAction::Get => require_user(who),
-        AlarmAction::Activate | AlarmAction::Deactivate => auth.check_admin(who),
+    pb::LeaseRevokeRequest: |_revoke, _auth, auth_info| require_user(auth_info);
+    pb::MemberListRequest: |_list, _auth, auth_info| require_user(auth_info);
+    pb::StatusRequest: |_status, _auth, auth_info| require_user(auth_info);
+    mainstaypb::StatusRequest: |_status, _auth, auth_info| require_user(auth_info);
+    pb::AlarmRequest: |alarm, auth, auth_info| match alarm.action() {
+        AlarmAction::Get => require_user(auth_info),
+        AlarmAction::Activate | AlarmAction::Deactivate => auth.check_admin(auth_info),
     };
 }
 
@@ -100,8 +100,8 @@ macro_rules! proposals {
         $(impl AccessRule for $request {
             const PROPOSED: bool = true;
 
-            fn check(&self, auth: &Auth, who: &AuthInfo) -> Result<(), AuthError> {
-                $rule(auth, who, self)
+            fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
+                $rule(auth, auth_info, self)
             }
         })*
     };
@@ -117,8 +117,8 @@ proposals! {
 macro_rules! only_root {
     ($($request:ty),* $(,)?) => {
         $(impl AccessRule for $request {
-            fn check(&self, auth: &Auth, who: &AuthInfo) -> Result<(), AuthError> {
-                auth.check_admin(who)
+            fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
+                auth.check_admin(auth_info)
             }
         }
         impl RootOnly for $request {})*
@@ -180,8 +180,8 @@ struct AnyRootRequest;
 impl AccessRule for AnyRootRequest {
     const PROPOSED: bool = true;
 
-    fn check(&self, auth: &Auth, who: &AuthInfo) -> Result<(), AuthError> {
-        auth.check_admin(who)
+    fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
+        auth.check_admin(auth_info)
     }
 }
 
@@ -213,8 +213,8 @@ pub(crate) fn authorize_now<M: MemberApi, T: AccessRule>(
     request: T,
 ) -> Result<Authorized<T>, (Status, T)> {
     if !member.auth_enabled() {
-        let who = AuthInfo::default();
-        return Ok(Authorized::new(request, who, false));
+        let auth_info = AuthInfo::default();
+        return Ok(Authorized::new(request, auth_info, false));
     }
     let auth = member.auth();
     if auth.is_enabled()
@@ -268,13 +268,13 @@ pub(crate) async fn authorize_lease<M: MemberApi, T>(
 async fn check_lease_keys<M: MemberApi>(
     member: &M,
     auth: &Arc<Auth>,
-    who: &AuthInfo,
+    auth_info: &AuthInfo,
     (leases, what): (Vec<i64>, LeaseAccess),
 ) -> Result<(), Status> {
-    let (auth, who) = (Arc::clone(auth), who.clone());
+    let (auth, auth_info) = (Arc::clone(auth), auth_info.clone());
     let checked = member.check_leases(leases, move |next| match what {
-        LeaseAccess::Renew => auth.check_write_all(&who, next),
-        LeaseAccess::ListKeys => auth.check_read_all(&who, next),
+        LeaseAccess::Renew => auth.check_write_all(&auth_info, next),
+        LeaseAccess::ListKeys => auth.check_read_all(&auth_info, next),
     });
     checked.await
 }
@@ -286,11 +286,11 @@ async fn check_lease_keys<M: MemberApi>(
 /// As [`authorize`].
 pub(crate) fn check_keys_readable<M: MemberApi>(
     member: &M,
-    who: &AuthInfo,
+    auth_info: &AuthInfo,
     keys: &[bytes::Bytes],
 ) -> Result<(), Status> {
     let (auth, point) = (member.auth(), bytes::Bytes::new());
-    let readable = keys.iter().try_for_each(|key| auth.check_read(who, key, &point));
+    let readable = keys.iter().try_for_each(|key| auth.check_read(auth_info, key, &point));
     readable.map_err(IntoStatus::into_status)
 }
 

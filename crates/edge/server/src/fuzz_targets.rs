@@ -45,7 +45,7 @@ impl Api {
 
 /// Returns the token in the headers of a request, and whether the client's certificate would count
 /// without a token.
-pub fn credentials(door: Api, headers: &[(&[u8], &[u8])]) -> (Option<String>, bool) {
+pub fn credentials(api: Api, headers: &[(&[u8], &[u8])]) -> (Option<String>, bool) {
     let mut map = HeaderMap::new();
     for (name, value) in headers {
         if let (Ok(name), Ok(value)) =
@@ -54,7 +54,7 @@ pub fn credentials(door: Api, headers: &[(&[u8], &[u8])]) -> (Option<String>, bo
             map.append(name, value);
         }
     }
-    let metadata = match door {
+    let metadata = match api {
         Api::Grpc => map,
         Api::Json => gateway::metadata_of_json(&map),
         Api::Websocket => gateway::metadata_of_websocket(&map),

@@ -43,8 +43,8 @@ pub(crate) struct Gateway<S> {
 
 impl<S: Clone> Clone for Gateway<S> {
     fn clone(&self) -> Gateway<S> {
-        let (services, cells) = (self.services.clone(), Rc::clone(&self.counters));
-        Gateway { services, counters: cells, limits: self.limits.clone() }
+        let (services, counters) = (self.services.clone(), Rc::clone(&self.counters));
+        Gateway { services, counters, limits: self.limits.clone() }
     }
 }
 
@@ -57,16 +57,16 @@ enum StartedCall {
 }
 
 impl<S: Service> Gateway<S> {
-    /// Makes a gateway to `services` for messages of up to `message` bytes. Up to `room` bytes of
+    /// Makes a gateway to `services` for messages of up to `message` bytes. Up to `budget_bytes` bytes of
     /// JSON may be buffered at the same time.
     pub(crate) fn new(
         services: S,
-        cells: &Rc<GrpcCounters>,
+        counters: &Rc<GrpcCounters>,
         message: usize,
-        room: usize,
+        budget_bytes: usize,
     ) -> Gateway<S> {
-        let bounds = BodyLimits::new(message, room);
-        Gateway { services, counters: Rc::clone(cells), limits: bounds }
+        let bounds = BodyLimits::new(message, budget_bytes);
+        Gateway { services, counters: Rc::clone(counters), limits: bounds }
     }
 
     /// Answers a request whose path is [below](routes::gateway_path) the gateway.
@@ -116,22 +116,22 @@ impl<S: Service> Gateway<S> {
     {
         let (method, shapes) = (route.method, route.call);
         if method.kind == Kind::BidiStream {
-            let tally = CallMetrics::start(&self.counters, method);
+            let call_metrics = CallMetrics::start(&self.counters, method);
             let requests =
                 JsonRequests::new(&self.limits, method, shapes.request, &self.counters, body);
-            let streaming = grpc::streaming(self.services.clone(), call, requests, tally);
+            let streaming = grpc::streaming(self.services.clone(), call, requests, call_metrics);
             return Ok(StartedCall::Stream(JsonStream::new(streaming, shapes.response)));
         }
         let message = requests::read_single(&self.limits, shapes.request, body, whole).await?;
-        let mut tally = CallMetrics::start(&self.counters, method);
-        tally.received(message.len());
+        let mut call_metrics = CallMetrics::start(&self.counters, method);
+        call_metrics.received(message.len());
         if method.kind == Kind::ServerStream {
             let only = SingleMessage(Some(message));
-            let streaming = grpc::streaming(self.services.clone(), call, only, tally);
+            let streaming = grpc::streaming(self.services.clone(), call, only, call_metrics);
             return Ok(StartedCall::Stream(JsonStream::new(streaming, shapes.response)));
         }
         let mut out = BytesMut::new();
-        grpc::unary(&self.services, &call, message, &mut out, &mut tally).await?;
+        grpc::unary(&self.services, &call, message, &mut out, &mut call_metrics).await?;
         let mut text = Vec::with_capacity(out.len() * 2);
         json::write(shapes.response, &out, &mut text).map_err(json_stream::encode_error)?;
         Ok(StartedCall::Unary(text, call.reservation.take()))

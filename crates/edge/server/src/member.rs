@@ -356,11 +356,11 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
         request: &Authorized<pb::SnapshotRequest>,
     ) -> impl Future<Output = Result<Arc<dyn DbCopy>, Status>>;
 
-    /// Serves a watch stream until the client ends it. `doorkeeper` checks every watcher, and again
+    /// Serves a watch stream until the client ends it. `authorizer` checks every watcher, and again
     /// when users or roles change.
     fn watch(
         &self,
-        doorkeeper: impl WatchAuthorizer,
+        authorizer: impl WatchAuthorizer,
         requests: impl RequestMessages,
         responses: impl ResponseSink,
     ) -> impl Future<Output = Result<(), Status>>;

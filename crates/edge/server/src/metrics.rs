@@ -66,13 +66,13 @@ impl Registry {
         features: Vec<Feature>,
         network: Arc<NetworkStats>,
         expiry: Arc<Expiry>,
-        trail: Option<AuditLog>,
+        audit_log: Option<AuditLog>,
     ) -> Registry {
-        let cells = |_| Arc::new(grpc::ShardCounters::new(extensive));
+        let counters = |_| Arc::new(grpc::ShardCounters::new(extensive));
         let stops = |f: &Feature| f.on && f.name == STOPS_ON_DEFRAG;
         let serving = Health::new(features.iter().any(stops));
         Registry {
-            shards: (0..shards).map(cells).collect(),
+            shards: (0..shards).map(counters).collect(),
             clients: ClientVersions::default(),
             requests: Requests::default(),
             health: HealthCounters::default(),
@@ -80,7 +80,7 @@ impl Registry {
             features,
             network,
             expiry,
-            audit_log: trail,
+            audit_log,
             stream_failures: ["watch", "lease-keepalive"].map(|api| (api, Counter::default())),
             scrapes: Counter::default(),
         }

@@ -75,7 +75,7 @@ impl<M: MemberApi> Services<M> {
         registry: Arc<Registry>,
         stop: Shutdown,
         slow: Duration,
-        trail: Option<AuditLog>,
+        audit_log: Option<AuditLog>,
         answers: ResponseBudget,
     ) -> Services<M> {
         let last_client = RefCell::new(None);
@@ -84,7 +84,7 @@ impl<M: MemberApi> Services<M> {
             registry,
             shutdown: stop,
             slow_threshold: slow,
-            audit_log: trail,
+            audit_log,
             response_budget: answers,
             last_client,
         }))
@@ -103,10 +103,10 @@ impl<M: MemberApi> Services<M> {
         &self,
         call: &Call,
         unary: bool,
-        noted: &mut Option<PendingRecord>,
+        pending_record: &mut Option<PendingRecord>,
     ) -> Result<Caller, Status> {
-        let standing = self.member().raft_status();
-        if standing.learner {
+        let raft_status = self.member().raft_status();
+        if raft_status.learner {
             let allowed = match call.method.rpc {
                 Rpc::Snapshot | Rpc::Status => true,
                 // Learners serve serializable reads. The handler refuses others.
@@ -123,12 +123,12 @@ impl<M: MemberApi> Services<M> {
         } else {
             calls.stream.inc()
         }
-        if standing.leader == MemberId::NONE && call.requires_leader() {
+        if raft_status.leader == MemberId::NONE && call.requires_leader() {
             return Err(errors::NO_LEADER.status());
         }
         let caller = authz::authenticate(self.member(), call).await?;
-        if let Some(noted) = noted {
-            noted.set_caller(&caller);
+        if let Some(pending_record) = pending_record {
+            pending_record.set_caller(&caller);
         }
         authz::authorize_call(self.member(), call, &caller).await?;
         Ok(caller)
@@ -271,8 +271,8 @@ impl<M: MemberApi> Services<M> {
         if rpc == Rpc::Observe {
             return Box::pin(async move { self.observe(&call, requests, responses).await });
         }
-        let trail = self.0.audit_log.clone();
-        let session = || StreamAuth::new(self.member().clone(), call, caller.clone(), trail);
+        let audit_log = self.0.audit_log.clone();
+        let session = || StreamAuth::new(self.member().clone(), call, caller.clone(), audit_log);
         // Each future is boxed on its own. One box for all of them would have the size of the
         // largest.
         match rpc {
@@ -361,14 +361,17 @@ impl<M: MemberApi> Services<M> {
 
 impl<M: MemberApi> Service for Services<M> {
     async fn unary(&self, call: &Call, request: Bytes, out: &mut BytesMut) -> Result<(), Status> {
-        let mut noted = PendingRecord::start(self.0.audit_log.as_ref(), call, Some(&request)).await;
+        let mut pending_record =
+            PendingRecord::start(self.0.audit_log.as_ref(), call, Some(&request)).await;
         let before = out.len();
-        let result = match self.check_call(call, true, &mut noted).await {
+        let result = match self.check_call(call, true, &mut pending_record).await {
             Ok(caller) => self.dispatch_unary(&caller, call, request, out).await,
             Err(status) => Err(status),
         };
-        if let Some(noted) = noted {
-            noted.end(result.as_ref().copied(), out.get(before..).unwrap_or_default()).await;
+        if let Some(pending_record) = pending_record {
+            pending_record
+                .end(result.as_ref().copied(), out.get(before..).unwrap_or_default())
+                .await;
         }
         result
     }
@@ -378,19 +381,19 @@ impl<M: MemberApi> Service for Services<M> {
         R: RequestMessages,
         W: ResponseSink,
     {
-        let mut noted = PendingRecord::start(self.0.audit_log.as_ref(), &call, None).await;
-        let result = match self.check_call(&call, false, &mut noted).await {
+        let mut pending_record = PendingRecord::start(self.0.audit_log.as_ref(), &call, None).await;
+        let result = match self.check_call(&call, false, &mut pending_record).await {
             Ok(caller) => {
                 if matches!(call.method.rpc, Rpc::Watch | Rpc::LeaseKeepAlive) {
-                    noted.take().into_iter().for_each(PendingRecord::discard);
+                    pending_record.take().into_iter().for_each(PendingRecord::discard);
                 }
-                let requests = FirstMessageTap::new(requests, noted.as_ref());
+                let requests = FirstMessageTap::new(requests, pending_record.as_ref());
                 self.serve_stream(caller, call, requests, responses).await
             }
             Err(status) => Err(status),
         };
-        if let Some(noted) = noted {
-            noted.end(result.as_ref().copied(), &[]).await;
+        if let Some(pending_record) = pending_record {
+            pending_record.end(result.as_ref().copied(), &[]).await;
         }
         result
     }

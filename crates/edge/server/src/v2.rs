@@ -56,8 +56,8 @@ pub(crate) struct V2<S> {
 impl<S: Service> V2<S> {
     /// Makes the API for values of up to `message` bytes. An escaped byte in a form takes three
     /// bytes.
-    pub(crate) fn new(services: S, message: usize, room: ByteBudget) -> V2<S> {
-        V2 { services, body_max: message.saturating_mul(3), budget: room }
+    pub(crate) fn new(services: S, message: usize, budget: ByteBudget) -> V2<S> {
+        V2 { services, body_max: message.saturating_mul(3), budget }
     }
 
     /// Answers a request below `/v2/`.
@@ -120,11 +120,11 @@ impl<S: Service> V2<S> {
         let body = self.body(asked).await?;
         let query = asked.request.uri().query().unwrap_or_default();
         let form = Form::read([&body[..], query.as_bytes()]);
-        let Request { path, operation: wish } = Request::read(method, path, &form)?;
+        let Request { path, operation } = Request::read(method, path, &form)?;
         let calls =
             InternalClient::with_metadata(self.services.clone(), gateway_metadata(), &asked.client);
-        let silent = matches!(&wish, Operation::Put(put) if put.silent);
-        let (mut event, revision) = match wish {
+        let silent = matches!(&operation, Operation::Put(put) if put.silent);
+        let (mut event, revision) = match operation {
             Operation::Wait { recursive, stream, since } => {
                 return wait_for_event(
                     member,
@@ -139,9 +139,9 @@ impl<S: Service> V2<S> {
                 let node = Some(view.listed(&path, recursive)?);
                 (Event { action: response::Action::Get, node, prev: None }, view.revision)
             }
-            wish => {
-                let patience = member.settings().request_timeout;
-                let changing = tokio::time::timeout(patience, change(&calls, &path, &wish));
+            operation => {
+                let timeout = member.settings().request_timeout;
+                let changing = tokio::time::timeout(timeout, change(&calls, &path, &operation));
                 changing.await.map_err(|_| internal_error(&errors::TIMEOUT.status()))??
             }
         };
@@ -197,9 +197,9 @@ fn json_response(status: StatusCode, text: Vec<u8>) -> Response<Body> {
 }
 
 fn with_position<M: MemberApi>(member: &M, mut response: Response<Body>) -> Response<Body> {
-    let standing = member.raft_status();
-    response.headers_mut().insert(RAFT_INDEX, standing.committed.0.into());
-    response.headers_mut().insert(RAFT_TERM, standing.term.0.into());
+    let raft_status = member.raft_status();
+    response.headers_mut().insert(RAFT_INDEX, raft_status.committed.0.into());
+    response.headers_mut().insert(RAFT_TERM, raft_status.term.0.into());
     response
 }
 
@@ -244,12 +244,12 @@ async fn read_view<S: Service>(
 async fn change<S: Service>(
     calls: &InternalClient<S>,
     path: &str,
-    wish: &Operation,
+    operation: &Operation,
 ) -> Result<(Event, i64), V2Error> {
     loop {
-        let empties = matches!(wish, Operation::Delete { dir: true, recursive: false, .. });
+        let empties = matches!(operation, Operation::Delete { dir: true, recursive: false, .. });
         let view = read_view(calls, path, empties, false).await?;
-        let plan = match wish {
+        let plan = match operation {
             Operation::Delete { dir, recursive, previous } => {
                 change::delete(&view, path, *dir, *recursive, previous)?
             }

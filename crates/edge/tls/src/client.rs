@@ -35,10 +35,11 @@ impl ClientTls {
         ClientTls::load_with(files, true)
     }
 
-    fn load_with(files: TlsSettings, anyone: bool) -> Result<ClientTls, TlsError> {
+    fn load_with(files: TlsSettings, trust_any_server: bool) -> Result<ClientTls, TlsError> {
         let revoked = files.load_crl()?;
         let known = revoked.clone();
-        let make = move |files: &TlsSettings| load::client_config(files, anyone, known.clone());
+        let make =
+            move |files: &TlsSettings| load::client_config(files, trust_any_server, known.clone());
         let config = HotReload::load(files, Box::new(make))?;
         Ok(ClientTls { config, revoked, server_name: None })
     }

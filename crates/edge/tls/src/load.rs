@@ -181,11 +181,11 @@ pub(super) fn server_config(files: &TlsSettings) -> Result<Arc<ServerConfig>, Tl
     Ok(Arc::new(config))
 }
 
-/// Loads all files and builds the configuration for connections to other members. If `anyone`,
+/// Loads all files and builds the configuration for connections to other members. If `trust_any_server`,
 /// accepts every server certificate.
 pub(super) fn client_config(
     files: &TlsSettings,
-    anyone: bool,
+    trust_any_server: bool,
     revoked: Option<Arc<RevocationList>>,
 ) -> Result<Arc<ClientConfig>, TlsError> {
     let provider = provider(files)?;
@@ -198,7 +198,7 @@ pub(super) fn client_config(
         Some((authorities, all)) => (Some(authorities), all),
         None => (None, Vec::new()),
     };
-    let verifier: Arc<dyn ServerCertVerifier> = if anyone {
+    let verifier: Arc<dyn ServerCertVerifier> = if trust_any_server {
         Arc::new(AcceptAnyServer)
     } else {
         let inner = ServerVerifier::new(trusted.unwrap_or_else(Authorities::of_system));

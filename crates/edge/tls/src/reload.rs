@@ -36,12 +36,12 @@ impl ReloadThread {
             return Ok(None);
         }
         let (stop, stopped) = channel();
-        let look = move || {
+        let reload = move || {
             while stopped.recv_timeout(EVERY) == Err(RecvTimeoutError::Timeout) {
                 all.iter().for_each(|tls| tls.reload_if_changed());
             }
         };
-        let thread = std::thread::Builder::new().name("certificates".to_owned()).spawn(look)?;
+        let thread = std::thread::Builder::new().name("certificates".to_owned()).spawn(reload)?;
         Ok(Some(ReloadThread { stop: Some(stop), thread: Some(thread) }))
     }
 }

@@ -44,10 +44,10 @@ pub(crate) async fn check_contained(
     {
         return Ok(());
     }
-    let place = remote.map_or_else(|| "a unix socket".to_owned(), |remote| remote.to_string());
+    let address = remote.map_or_else(|| "a unix socket".to_owned(), |remote| remote.to_string());
     Err(format!(
         "client certificate authentication failed: certificate {cert} is for clients alone and \
-         does not name {place}; if a member shows it, add its address to the certificate, or \
+         does not name {address}; if a member shows it, add its address to the certificate, or \
          name the certificate in --peer-cert-allowed-cn"
     ))
 }

@@ -93,10 +93,8 @@ impl ServerTls {
         shown: Option<&[CertificateDer<'static>]>,
         remote: &str,
     ) -> Result<(), String> {
-        let TlsSettings { servers_only, check_client_san: check_client_place, .. } =
-            self.config.files;
-        let Some(cert) =
-            shown.and_then(<[_]>::first).filter(|_| servers_only || check_client_place)
+        let TlsSettings { servers_only, check_client_san, .. } = self.config.files;
+        let Some(cert) = shown.and_then(<[_]>::first).filter(|_| servers_only || check_client_san)
         else {
             return Ok(());
         };
@@ -105,7 +103,7 @@ impl ServerTls {
         if servers_only && !cert.may_serve() {
             san::check_contained(&cert, remote).await?;
         }
-        match remote.filter(|_| check_client_place) {
+        match remote.filter(|_| check_client_san) {
             Some(remote) => san::check(&cert, remote).await,
             None => Ok(()),
         }

@@ -86,8 +86,8 @@ pub fn decode(entry: &Entry) -> Result<Decoded, StopError> {
         }
         EntryKind::ConfChangeV2 => return Err(stop(EntryFault::ConfChangeV2)),
     };
-    let Head { id: request_id, auth_info: who } = head;
-    Ok(Decoded { index: entry.index, term: entry.term, request_id, auth_info: who, command })
+    let Head { id: request_id, auth_info } = head;
+    Ok(Decoded { index: entry.index, term: entry.term, request_id, auth_info, command })
 }
 
 fn decode_change(data: &Bytes) -> Result<(u64, Command), EntryFault> {

@@ -178,13 +178,14 @@ impl Machine {
     fn check_and_execute(
         &mut self,
         turn: &mut EntryContext,
-        who: &AuthInfo,
+        auth_info: &AuthInfo,
         request: Request,
     ) -> Result<Reply, Failure> {
         let cost = guard::cost(&request);
         let fits = cost == 0 || self.options.quota.allows(self.backend.size(), cost);
         guard::check(&self.alarms, &request)?;
-        permission::check(&self.auth, &self.leases, who, &request).map_err(ApplyError::from)?;
+        permission::check(&self.auth, &self.leases, auth_info, &request)
+            .map_err(ApplyError::from)?;
         let reply = self.execute(turn, request)?;
         if !fits {
             // The NOSPACE alarm is not active, because the guard would have refused the request.

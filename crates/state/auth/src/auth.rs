@@ -213,14 +213,14 @@ impl Auth {
     ///
     /// # Errors
     /// When the identity is empty, or when the user does not exist or does not have role `root`.
-    pub fn check_admin(&self, who: &AuthInfo) -> Result<(), AuthError> {
+    pub fn check_admin(&self, auth_info: &AuthInfo) -> Result<(), AuthError> {
         if !self.enabled {
             return Ok(());
         }
-        if who.user.is_empty() {
+        if auth_info.user.is_empty() {
             return Err(AuthError::UserEmpty);
         }
-        let is_root = self.account(&who.user)?.is_root();
+        let is_root = self.account(&auth_info.user)?.is_root();
         if is_root { Ok(()) } else { Err(AuthError::PermissionDenied) }
     }
 
@@ -231,11 +231,11 @@ impl Auth {
     /// user lacks the permission for a part of the range.
     pub fn check_read(
         &self,
-        who: &AuthInfo,
+        auth_info: &AuthInfo,
         key: &Bytes,
         range_end: &Bytes,
     ) -> Result<(), AuthError> {
-        self.check_keys(who, |access| access.read.covers(key, range_end))
+        self.check_keys(auth_info, |access| access.read.covers(key, range_end))
     }
 
     /// Checks that a user may put or delete a key, or delete a range.
@@ -244,11 +244,11 @@ impl Auth {
     /// As [`Auth::check_read`].
     pub fn check_write(
         &self,
-        who: &AuthInfo,
+        auth_info: &AuthInfo,
         key: &Bytes,
         range_end: &Bytes,
     ) -> Result<(), AuthError> {
-        self.check_keys(who, |access| access.write.covers(key, range_end))
+        self.check_keys(auth_info, |access| access.write.covers(key, range_end))
     }
 
     /// Checks that a user may read every key of a sorted set. `next` returns the first key of the
@@ -259,10 +259,10 @@ impl Auth {
     /// As [`Auth::check_read`].
     pub fn check_read_all<'a>(
         &self,
-        who: &AuthInfo,
+        auth_info: &AuthInfo,
         next: impl Fn(&Bytes) -> Option<&'a Bytes>,
     ) -> Result<(), AuthError> {
-        self.check_all(who, next, |access| &access.read)
+        self.check_all(auth_info, next, |access| &access.read)
     }
 
     /// Checks that a user may put or delete every key of a sorted set, as [`Auth::check_read_all`]
@@ -272,15 +272,15 @@ impl Auth {
     /// As [`Auth::check_read`].
     pub fn check_write_all<'a>(
         &self,
-        who: &AuthInfo,
+        auth_info: &AuthInfo,
         next: impl Fn(&Bytes) -> Option<&'a Bytes>,
     ) -> Result<(), AuthError> {
-        self.check_all(who, next, |access| &access.write)
+        self.check_all(auth_info, next, |access| &access.write)
     }
 
     fn check_all<'a>(
         &self,
-        who: &AuthInfo,
+        auth_info: &AuthInfo,
         next: impl Fn(&Bytes) -> Option<&'a Bytes>,
         granted: impl Fn(&Access) -> &Intervals,
     ) -> Result<(), AuthError> {
@@ -289,7 +289,7 @@ impl Auth {
             // `check_keys` does not call the closure for users that may access all keys. `end` then
             // stays empty.
             let mut end = Bytes::new();
-            self.check_keys(who, |access| {
+            self.check_keys(auth_info, |access| {
                 let reach = granted(access).covered_until(key);
                 end = reach.cloned().unwrap_or_default();
                 reach.is_some()
@@ -305,19 +305,19 @@ impl Auth {
 
     fn check_keys(
         &self,
-        who: &AuthInfo,
+        auth_info: &AuthInfo,
         covers: impl FnOnce(&Access) -> bool,
     ) -> Result<(), AuthError> {
         if !self.enabled {
             return Ok(());
         }
-        if who.revision == 0 {
+        if auth_info.revision == 0 {
             return Err(AuthError::UserEmpty);
         }
-        if who.revision < self.revision {
+        if auth_info.revision < self.revision {
             return Err(AuthError::OldRevision);
         }
-        let account = self.account(&who.user).map_err(|_| AuthError::PermissionDenied)?;
+        let account = self.account(&auth_info.user).map_err(|_| AuthError::PermissionDenied)?;
         if account.is_root() {
             return Ok(());
         }

@@ -108,17 +108,17 @@ mod tests {
     fn identities_are_etcds() {
         // etcd 3.5.16 --name n1 --initial-cluster n1=http://127.0.0.1:23800.
         let one = by_name(&[("n1", "http://127.0.0.1:23800")]);
-        let founders = InitialMembers::new(&one, "etcd-cluster", "n1").expect("one member");
-        assert_eq!(founders.me().to_string(), "2e1259d415f2a040");
-        assert_eq!(founders.cluster(), ClusterId(324_952_591_200_643_719));
+        let initial_members = InitialMembers::new(&one, "etcd-cluster", "n1").expect("one member");
+        assert_eq!(initial_members.me().to_string(), "2e1259d415f2a040");
+        assert_eq!(initial_members.cluster(), ClusterId(324_952_591_200_643_719));
     }
 
     #[test]
     fn invalid_initial_members_are_refused() {
         let two = by_name(&[("b", "http://b:1"), ("a", "http://a:1")]);
-        let founders = InitialMembers::new(&two, "t", "b").expect("two members");
-        assert!(founders.members().is_sorted_by_key(|member| member.id));
-        let me = founders.members().iter().find(|m| m.id == founders.me());
+        let initial_members = InitialMembers::new(&two, "t", "b").expect("two members");
+        assert!(initial_members.members().is_sorted_by_key(|member| member.id));
+        let me = initial_members.members().iter().find(|m| m.id == initial_members.me());
         assert_eq!(me.expect("it is one of them").name, "b");
         let error = InitialMembers::new(&two, "t", "c").expect_err("nobody");
         let text = "couldn't find local name \"c\" in the initial cluster configuration";

@@ -22,12 +22,12 @@ pub(crate) fn write(
     disk: &Arc<dyn Disk>,
     wal_dir: &Path,
     snap_dir: &Path,
-    founders: &InitialMembers,
+    initial_members: &InitialMembers,
     options: WalOptions,
 ) -> Result<(), BackupError> {
-    let metadata = Metadata { member: founders.me(), cluster: founders.cluster() };
+    let metadata = Metadata { member: initial_members.me(), cluster: initial_members.cluster() };
     let mut wal = Wal::create_with(Arc::clone(disk), wal_dir, metadata, options)?;
-    let members = founders.members();
+    let members = initial_members.members();
     let entries: Vec<Entry> = members
         .iter()
         .zip(1..)

@@ -76,18 +76,18 @@ pub struct Restored {
 pub fn restore(
     disk: &Arc<dyn Disk>,
     wanted: &Restore<'_>,
-    told: &mut dyn FnMut(Event),
+    on_event: &mut dyn FnMut(Event),
 ) -> Result<Restored, BackupError> {
     let metadata =
         Metadata { member: wanted.initial_members.me(), cluster: wanted.initial_members.cluster() };
-    let mut place = StagingDir::prepare(&**disk, wanted.data_dir, wanted.wal_dir, metadata)?;
-    match build(disk, wanted, &mut place, told) {
+    let mut staging_dir = StagingDir::prepare(&**disk, wanted.data_dir, wanted.wal_dir, metadata)?;
+    match build(disk, wanted, &mut staging_dir, on_event) {
         Ok(restored) => {
-            place.remove_staging();
+            staging_dir.remove_staging();
             Ok(restored)
         }
         Err(error) => {
-            place.roll_back();
+            staging_dir.roll_back();
             Err(error)
         }
     }
@@ -96,23 +96,23 @@ pub fn restore(
 fn build(
     disk: &Arc<dyn Disk>,
     wanted: &Restore<'_>,
-    place: &mut StagingDir<'_>,
-    told: &mut dyn FnMut(Event),
+    staging_dir: &mut StagingDir<'_>,
+    on_event: &mut dyn FnMut(Event),
 ) -> Result<Restored, BackupError> {
-    let snap_dir = place.snap_dir();
+    let snap_dir = staging_dir.snap_dir();
     let db = snap_dir.join("db");
-    told(Event::Begun);
+    on_event(Event::Begun);
     copy_db(&**disk, wanted.snapshot, &db, wanted.skip_hash_check)?;
-    told(Event::Rewriting);
+    on_event(Event::Rewriting);
     let changes = Rewrite {
         members: wanted.initial_members.members(),
         bump_revision: wanted.bump_revision,
         target: wanted.target_version,
     };
     let restored = rewrite(&**disk, &db, &changes)?;
-    told(Event::Rewritten(restored));
-    log::write(disk, &place.wal_dir()?, &snap_dir, wanted.initial_members, wanted.wal)?;
-    told(Event::Logged);
-    place.rename_into_place()?;
+    on_event(Event::Rewritten(restored));
+    log::write(disk, &staging_dir.wal_dir()?, &snap_dir, wanted.initial_members, wanted.wal)?;
+    on_event(Event::Logged);
+    staging_dir.rename_into_place()?;
     Ok(restored)
 }

@@ -154,14 +154,14 @@ impl<'a> StagingDir<'a> {
         let staging = outside.filter(|_| !is_inside).unwrap_or(inside);
         make_dir(disk, &staging)?;
         let path = staging.join(OWNER_FILE);
-        let note = disk.open(&path, OpenMode::CreateNew).doing("create", &path)?;
-        if !note.try_lock(LockKind::Flock).doing("lock", &path)? {
+        let owner_file = disk.open(&path, OpenMode::CreateNew).doing("create", &path)?;
+        if !owner_file.try_lock(LockKind::Flock).doing("lock", &path)? {
             return Err(BackupError::Busy(staging));
         }
         let wal = below.unwrap_or_default();
         let data_dir = data_dir.to_owned();
         let has_log_named = false;
-        let place = StagingDir {
+        let staging_dir = StagingDir {
             disk,
             data_dir,
             data_dir_exists: is_inside,
@@ -169,12 +169,12 @@ impl<'a> StagingDir<'a> {
             wal,
             external_wal: elsewhere,
             is_wal_renamed: has_log_named,
-            owner_file: note,
+            owner_file,
         };
-        match place.write_owner(metadata) {
-            Ok(()) => Ok(place),
+        match staging_dir.write_owner(metadata) {
+            Ok(()) => Ok(staging_dir),
             Err(error) => {
-                place.roll_back();
+                staging_dir.roll_back();
                 Err(error)
             }
         }
@@ -219,8 +219,8 @@ impl<'a> StagingDir<'a> {
         if let Some(elsewhere) = &self.external_wal {
             let (wal_dir, building) = (&elsewhere.wal_dir, &elsewhere.staging_wal());
             sync_tree(self.disk, building)?;
-            let note = self.staging.join(OWNER_FILE);
-            self.owner_file.sync().doing("sync", &note)?;
+            let owner_file = self.staging.join(OWNER_FILE);
+            self.owner_file.sync().doing("sync", &owner_file)?;
             self.disk.sync_dir(&self.staging).doing("sync", &self.staging)?;
             sync_parent(self.disk, &self.staging)?;
             elsewhere.rename_into_place(self.disk)?;
@@ -300,9 +300,9 @@ impl Leftovers {
             if disk.metadata(staging).doing("stat", staging)?.is_none() {
                 continue;
             }
-            let noted = read_owner(disk, staging)?;
+            let owner = read_owner(disk, staging)?;
             if let Some(ExternalWal { wal_dir, .. }) = elsewhere
-                && noted == owner_text(metadata, Some(wal_dir))
+                && owner == owner_text(metadata, Some(wal_dir))
                 && log::is_untouched(disk, wal_dir, metadata)?
             {
                 left.log = Some(wal_dir.clone());
@@ -349,14 +349,14 @@ fn read_owner(disk: &dyn Disk, staging: &Path) -> Result<String, BackupError> {
     if disk.metadata(&path).doing("stat", &path)?.is_none() {
         return Ok(String::new());
     }
-    let note = disk.open(&path, OpenMode::ReadWrite).doing("open", &path)?;
-    if !note.try_lock(LockKind::Flock).doing("lock", &path)? {
+    let owner_file = disk.open(&path, OpenMode::ReadWrite).doing("open", &path)?;
+    if !owner_file.try_lock(LockKind::Flock).doing("lock", &path)? {
         return Err(BackupError::Busy(staging.to_owned()));
     }
     /// Longer than any path.
     const OWNER_BYTES_MAX: usize = 16 << 10;
     let mut bytes = vec![0; OWNER_BYTES_MAX];
-    let len = note.read_at(0, &mut bytes).doing("read", &path)?;
+    let len = owner_file.read_at(0, &mut bytes).doing("read", &path)?;
     Ok(String::from_utf8_lossy(&bytes[..len]).into_owned())
 }
 

@@ -88,9 +88,9 @@ pub(crate) struct OtherRows {
 pub(crate) fn check_buckets(reader: &Reader) -> Result<(), BackupError> {
     let found = reader.buckets()?;
     let is_known = |name: &Bytes| Bucket::ALL.iter().any(|bucket| bucket.name() == name);
-    let has_strange = !found.iter().all(is_known);
+    let has_unknown = !found.iter().all(is_known);
     for bucket in Bucket::ALL {
-        let is_needed = has_strange || matches!(bucket, Bucket::Key | Bucket::Meta);
+        let is_needed = has_unknown || matches!(bucket, Bucket::Key | Bucket::Meta);
         if is_needed && !found.iter().any(|name| name == bucket.name()) {
             let name = String::from_utf8_lossy(bucket.name()).into_owned();
             return Err(BackupError::NotEtcd(name));
@@ -179,16 +179,16 @@ pub(crate) fn rows_of(reader: &Reader, bucket: Bucket) -> Result<Vec<(Bytes, Byt
     Ok(rows)
 }
 
-/// Passes every row of a bucket to `look`, and converts its error into one of that row.
+/// Passes every row of a bucket to `visit`, and converts its error into one of that row.
 fn for_each_row(
     reader: &Reader,
     bucket: Bucket,
-    mut look: impl FnMut(&[u8], Bytes) -> Result<(), String>,
+    mut visit: impl FnMut(&[u8], Bytes) -> Result<(), String>,
 ) -> Result<(), BackupError> {
     let mut cursor = reader.cursor(bucket.name())?;
     let mut next = cursor.first()?;
     while let Some((key, value)) = next {
-        look(&key, value).map_err(|why| BackupError::Row {
+        visit(&key, value).map_err(|why| BackupError::Row {
             bucket: String::from_utf8_lossy(bucket.name()).into_owned(),
             key: key.to_vec(),
             why,

@@ -76,13 +76,13 @@ impl LeaseTable {
     /// Creates the table from the rows of the lease bucket. The caller attaches the keys
     /// afterwards.
     pub fn load(ttl_min: i64, rows: impl IntoIterator<Item = Lease>) -> LeaseTable {
-        let mut book = LeaseTable::new(ttl_min);
+        let mut table = LeaseTable::new(ttl_min);
         for row in rows {
             let terms = LeaseTimes { ttl: row.ttl.max(ttl_min), remaining: row.remaining };
-            book.leases.insert(row.id, terms);
-            book.update_checkpointed(row.id, row.remaining);
+            table.leases.insert(row.id, terms);
+            table.update_checkpointed(row.id, row.remaining);
         }
-        book
+        table
     }
 
     /// Adds a lease and returns it with its effective time to live.

@@ -71,14 +71,14 @@ pub struct Progress {
 pub fn may_add(
     cluster: &Membership,
     member: &Member,
-    sight: Connections<'_>,
+    connections: Connections<'_>,
 ) -> Result<(), Refusal> {
     if !member.is_learner && !enough_started_to_add(cluster) {
         return Err(Refusal::NotEnoughStarted);
     }
     let voters = voters(cluster).count();
     // A single voter may always add another one. The new member counts as disconnected.
-    if voters != 1 && sight.connected(cluster) < quorum(voters + 1) {
+    if voters != 1 && connections.connected(cluster) < quorum(voters + 1) {
         return Err(Refusal::Unhealthy);
     }
     Ok(())
@@ -91,7 +91,7 @@ pub fn may_add(
 pub fn may_remove(
     cluster: &Membership,
     id: MemberId,
-    sight: Connections<'_>,
+    connections: Connections<'_>,
 ) -> Result<(), Refusal> {
     if cluster.member(id).is_some_and(|member| member.is_learner) {
         return Ok(());
@@ -101,11 +101,11 @@ pub fn may_remove(
         return Err(Refusal::NotEnoughStarted);
     }
     // A disconnected member does not belong to the active quorum.
-    if id != sight.me && (sight.connected_for)(id).is_none() {
+    if id != connections.me && (connections.connected_for)(id).is_none() {
         return Ok(());
     }
     let voters = voters(cluster).count();
-    let left = sight.connected(cluster).saturating_sub(1);
+    let left = connections.connected(cluster).saturating_sub(1);
     if left < 1 + voters.saturating_sub(1) / 2 { Err(Refusal::Unhealthy) } else { Ok(()) }
 }
 

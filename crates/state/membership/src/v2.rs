@@ -116,12 +116,12 @@ impl Membership {
             root.create(&path, index, value);
         };
         for member in self.members.values() {
-            let home = format!("/0/members/{}", member.id);
+            let member_path = format!("/0/members/{}", member.id);
             let raft = gojson::to_string(&RaftAttributesJson::from(member));
-            create(format!("{home}/raftAttributes"), raft);
+            create(format!("{member_path}/raftAttributes"), raft);
             if !member.client_urls.is_empty() {
                 let attributes = gojson::to_string(&AttributesJson::from(member));
-                create(format!("{home}/attributes"), attributes);
+                create(format!("{member_path}/attributes"), attributes);
             }
         }
         for id in &self.removed {

@@ -52,12 +52,11 @@ impl View {
         let mut found = History { events: Vec::new(), next: self.revision + 1 };
         let (mut revisions, mut bytes, mut last) = (0, 0, 0);
         let mut rows = self.rows().rows(Revision::new(from, 0), self.revision)?;
-        let mut looked_at = 0;
+        let mut scanned = 0;
         while let Some(row) = rows.next()? {
             let main = row.revision.main;
-            looked_at += 1;
-            let full =
-                looked_at > SLICE_ROWS_MAX || revisions >= revisions_max || bytes >= bytes_max;
+            scanned += 1;
+            let full = scanned > SLICE_ROWS_MAX || revisions >= revisions_max || bytes >= bytes_max;
             if main != last && full {
                 found.next = main;
                 break;

@@ -263,7 +263,7 @@ impl KeyIndex {
     pub(crate) fn compact(
         &mut self,
         from: &[u8],
-        stretch: CompactionLimits,
+        limits: CompactionLimits,
         at: i64,
         gone: &mut impl FnMut(Revision, bool),
     ) -> Option<Vec<u8>> {
@@ -271,7 +271,7 @@ impl KeyIndex {
         let mut seen = 0;
         let mut next = None;
         self.walk_items(from, &mut |key, item| {
-            if seen == stretch.keys || due.len() == stretch.histories {
+            if seen == limits.keys || due.len() == limits.histories {
                 next = Some(key.to_vec());
                 return Step::Stop;
             }
@@ -282,8 +282,8 @@ impl KeyIndex {
             Step::Continue
         });
         for key in due {
-            let mut tell = |c: Change| gone(c.modified, !c.is_live());
-            compact_in(&mut self.root, &key, at, &mut tell);
+            let mut report = |c: Change| gone(c.modified, !c.is_live());
+            compact_in(&mut self.root, &key, at, &mut report);
         }
         // A branch without children is replaced by an empty leaf.
         if let Node::Branch(branch) = &*self.root

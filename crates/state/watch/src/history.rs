@@ -158,8 +158,8 @@ impl Hub {
         let prev =
             hull(all.clone().filter(|watcher| watcher.prev_kv).map(|watcher| &watcher.range));
         let range = range.expect("a read is for somebody");
-        let under_way = members.iter().map(|&ix| (ix, self.watcher(ix).serial)).collect();
-        self.reader.pending.insert(id, under_way);
+        let catching_up = members.iter().map(|&ix| (ix, self.watcher(ix).serial)).collect();
+        self.reader.pending.insert(id, catching_up);
         port.read(HistoryRead {
             id,
             range,

@@ -94,7 +94,7 @@ pub struct WatchCounts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// Receives each batch as it is published. The fields are the watcher's position in the index.
-    Synced { group: u32, place: u32 },
+    Synced { group: u32, position: u32 },
     /// Lags, and waits for the next slice of history.
     Unsynced,
     /// Lags, and the stream's outbox is full.
@@ -391,8 +391,8 @@ impl Hub {
         let mut choices = EncodedSelections::default();
         // Backwards, because a removed member is replaced by the last one, which must already be
         // served.
-        for place in (0..self.synced.group(number).members.len()).rev() {
-            let ix = self.synced.group(number).members[place];
+        for position in (0..self.synced.group(number).members.len()).rev() {
+            let ix = self.synced.group(number).members[position];
             if self.watcher(ix).next > revision {
                 continue;
             }
@@ -443,8 +443,8 @@ impl Hub {
         debug_assert_eq!(watcher.phase, Phase::CatchingUp);
         let entry = self.streams.get_mut(&watcher.stream).expect(OPEN);
         if watcher.next > self.revision {
-            let (group, place) = self.synced.add(&watcher.range, ix);
-            watcher.phase = Phase::Synced { group, place };
+            let (group, position) = self.synced.add(&watcher.range, ix);
+            watcher.phase = Phase::Synced { group, position };
             entry.unsynced_watchers -= 1;
             self.lagging -= 1;
         } else if watcher.next < self.compacted {
@@ -469,11 +469,11 @@ impl Hub {
         let watcher = self.watchers[ix as usize].as_mut().expect(HELD);
         let entry = self.streams.get_mut(&watcher.stream).expect(OPEN);
         match std::mem::replace(&mut watcher.phase, Phase::CatchingUp) {
-            Phase::Synced { group, place } => {
+            Phase::Synced { group, position } => {
                 entry.unsynced_watchers += 1;
                 self.lagging += 1;
-                if let Some(moved) = self.synced.remove(group, place) {
-                    self.watcher_mut(moved).phase = Phase::Synced { group, place };
+                if let Some(moved) = self.synced.remove(group, position) {
+                    self.watcher_mut(moved).phase = Phase::Synced { group, position };
                 }
             }
             Phase::Unsynced => {

@@ -43,10 +43,10 @@ impl WatcherIndex {
     }
 
     /// Removes the member at a position. Returns the member that moved to this position.
-    pub(crate) fn remove(&mut self, group: u32, place: u32) -> Option<u32> {
+    pub(crate) fn remove(&mut self, group: u32, position: u32) -> Option<u32> {
         let members = &mut self.groups[group as usize].members;
-        members.swap_remove(place as usize);
-        let moved = members.get(place as usize).copied();
+        members.swap_remove(position as usize);
+        let moved = members.get(position as usize).copied();
         if members.is_empty() {
             self.drop_group(group);
         }

@@ -53,9 +53,9 @@ impl Recent {
         let batches = &mut self.batches.make_contiguous()[first..];
         let mut bytes = 0;
         let fits = |shared: &&mut Shared| {
-            let room = bytes < WATCH_CATCHUP_BYTES_MAX;
+            let has_capacity = bytes < WATCH_CATCHUP_BYTES_MAX;
             bytes += shared.batch.bytes();
-            room
+            has_capacity
         };
         let count = batches.iter_mut().take(WATCH_CATCHUP_REVISIONS_MAX).take_while(fits).count();
         &mut batches[..count]

@@ -131,9 +131,9 @@ mod tests {
             assert_eq!(tail.chunk(), b"");
         }
         let tail = run();
-        for (room, expected) in [(0, ""), (1, "one"), (2, "onethree"), (9, "onethree4")] {
+        for (has_capacity, expected) in [(0, ""), (1, "one"), (2, "onethree"), (9, "onethree4")] {
             let mut slices = [IoSlice::new(&[]); 9];
-            let filled = tail.chunks_vectored(&mut slices[..room]);
+            let filled = tail.chunks_vectored(&mut slices[..has_capacity]);
             let seen: Vec<u8> = slices[..filled].iter().flat_map(|slice| slice.to_vec()).collect();
             assert_eq!(seen, expected.as_bytes());
         }

@@ -400,9 +400,15 @@ fn open_file(
         Ok((revision, tombstone)) => visit(revision, tombstone, value),
         Err(error) => bad = Some(error),
     };
-    let (sums, name) = (options.checksum_location(disk), Bucket::Key.name());
-    let mut bolt =
-        Bolt::open_with_checksums(&**disk, path, bolt_options(options), sums, name, &mut show)?;
+    let (checksums, name) = (options.checksum_location(disk), Bucket::Key.name());
+    let mut bolt = Bolt::open_with_checksums(
+        &**disk,
+        path,
+        bolt_options(options),
+        checksums,
+        name,
+        &mut show,
+    )?;
     if let Some(error) = bad {
         return Err(error.into());
     }

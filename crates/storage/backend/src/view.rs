@@ -51,8 +51,8 @@ impl BackendView {
             }
         }
         in_file.sort_unstable();
-        let (keys, places): (Vec<_>, Vec<_>) = in_file.into_iter().unzip();
-        for (value, at) in self.keys.get_many(&keys)?.into_iter().zip(places) {
+        let (keys, positions): (Vec<_>, Vec<_>) = in_file.into_iter().unzip();
+        for (value, at) in self.keys.get_many(&keys)?.into_iter().zip(positions) {
             found[at] = value;
         }
         Ok(found)

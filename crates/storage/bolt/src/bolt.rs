@@ -104,7 +104,7 @@ impl Bolt {
     /// at `sums`. Commits update the stored checksums.
     ///
     /// Without checksums, or with those of another file or state, pages are accepted unverified.
-    /// [`Bolt::sums_found`] returns the outcome. A failure to read or write checksums never makes
+    /// [`Bolt::checksums_found`] returns the outcome. A failure to read or write checksums never makes
     /// this call fail.
     pub fn open_with_checksums(
         disk: &dyn Disk,
@@ -133,7 +133,7 @@ impl Bolt {
         let identity = DbIdentity::new(&meta, meta::read_other(&*file, &meta).as_ref());
         let page_size = meta.page_size as usize;
         let kept = checksum_file::load_checksums(sums.as_ref(), &meta, identity, path)?;
-        let ledger = sums.map(|at| ChecksumFile::new(at, page_size, kept.append_at));
+        let checksum_file = sums.map(|at| ChecksumFile::new(at, page_size, kept.append_at));
         let pager = Arc::new(Pager::new(path.to_owned(), file, page_size, kept.sums));
         let mut walk = Walk::new(&pager, meta, false).with_missing_checksums(kept.mismatched);
         walk.run(bucket, visit)?;
@@ -142,7 +142,7 @@ impl Bolt {
             free.add(first, pages);
             pager.checksums.clear(first, pages);
         });
-        let sums_found = kept.state.with_differing(walk.differing());
+        let checksums_found = kept.state.with_differing(walk.differing());
         let stored_freelist = match meta.freelist {
             NO_FREELIST => None,
             id => Some((id, freelist_pages(&pager, &meta)?)),
@@ -161,8 +161,8 @@ impl Bolt {
             high_water_before: None,
             has_unused_end: lowered,
             identity,
-            checksum_file: ledger,
-            checksum_state: sums_found,
+            checksum_file,
+            checksum_state: checksums_found,
         };
         bolt.refresh_checksum_file();
         Ok(bolt)
@@ -181,18 +181,18 @@ impl Bolt {
     }
 
     /// Sets the callback for damaged pages. Only the first call has an effect.
-    pub fn on_damage(&self, tell: OnDamage) {
+    pub fn on_damage(&self, callback: OnDamage) {
         // An error means that a callback is already set.
-        let _ = self.pager.on_damage.set(tell);
+        let _ = self.pager.on_damage.set(callback);
     }
 
     /// Rewrites the checksum file when it is due.
     fn refresh_checksum_file(&mut self) {
         let pages = self.current.meta().high_water;
-        if let Some(ledger) =
-            self.checksum_file.as_mut().filter(|ledger| ledger.needs_rewrite(pages))
+        if let Some(checksum_file) =
+            self.checksum_file.as_mut().filter(|checksum_file| checksum_file.needs_rewrite(pages))
         {
-            ledger.write(self.identity, &self.pager.checksums, pages);
+            checksum_file.write(self.identity, &self.pager.checksums, pages);
         }
     }
 
@@ -311,10 +311,10 @@ impl Bolt {
     fn make_durable(&mut self, meta: &Meta, sums: &[(u64, Vec<u32>)]) -> Result<()> {
         self.refresh_checksum_file();
         let identity = DbIdentity::new(meta, Some(self.current.meta()));
-        if let Some(ledger) = &mut self.checksum_file {
+        if let Some(checksum_file) = &mut self.checksum_file {
             let mut record = Record::new(identity);
             sums.iter().for_each(|(first, sums)| record.add_run(*first, sums));
-            ledger.append(record);
+            checksum_file.append(record);
         }
         if !self.no_sync {
             self.sync()?;

@@ -64,11 +64,11 @@ impl ChecksumLocation {
         let mut bytes = [0; HEADER_BYTES];
         let file = disk.open(path, OpenMode::Read).ok()?;
         file.read_exact_at(0, &mut bytes).ok()?;
-        let (said, mut sum) = bytes.split_at(HEADER_BYTES - 4);
-        if !said.starts_with(MAGIC) || crc32c::crc32c(said) != sum.get_u32_le() {
+        let (fields, mut sum) = bytes.split_at(HEADER_BYTES - 4);
+        if !fields.starts_with(MAGIC) || crc32c::crc32c(fields) != sum.get_u32_le() {
             return None;
         }
-        let mut ids = &said[HEADER_BYTES - 20..];
+        let mut ids = &fields[HEADER_BYTES - 20..];
         let (cluster, member) = (ids.get_u64_le(), ids.get_u64_le());
         Some(ChecksumLocation { disk, path: path.to_owned(), cluster, member })
     }
@@ -207,9 +207,9 @@ pub(crate) fn load_checksums(
             state: ChecksumState::Valid,
             ..LoadedChecksums::default()
         },
-        Some(Err(doubt)) if doubt.newest_lost => {
+        Some(Err(mismatch)) if mismatch.newest_lost => {
             let page = 1 - meta.slot();
-            let (why, txid) = (doubt.why, meta.txid);
+            let (why, txid) = (mismatch.why, meta.txid);
             return Err(Error::Damaged {
                 path: path.to_owned(),
                 page,
@@ -217,8 +217,8 @@ pub(crate) fn load_checksums(
                 expected: format!("the meta of a later transaction than {txid} expected: {why}"),
             });
         }
-        Some(Err(doubt)) => {
-            let MismatchedFile { why, sums, .. } = *doubt;
+        Some(Err(mismatch)) => {
+            let MismatchedFile { why, sums, .. } = *mismatch;
             let found = ChecksumState::Discarded { why, differ: 0 };
             LoadedChecksums { mismatched: Some(sums), state: found, ..LoadedChecksums::default() }
         }
@@ -233,15 +233,15 @@ fn read(
     pages: u64,
     found: DbIdentity,
 ) -> Option<std::result::Result<MatchingFile, Box<MismatchedFile>>> {
-    let doubt = |why: String| {
+    let mismatch = |why: String| {
         Box::new(MismatchedFile { why, sums: PageChecksums::default(), newest_lost: false })
     };
     let bytes = match read_file(at, pages) {
         Ok(bytes) => bytes?,
-        Err(error) => return Some(Err(doubt(format!("cannot be read: {error}")))),
+        Err(error) => return Some(Err(mismatch(format!("cannot be read: {error}")))),
     };
     if let Err(why) = check_header(&bytes, at, page_size) {
-        return Some(Err(doubt(why)));
+        return Some(Err(mismatch(why)));
     }
     Some(replay(&bytes, pages, found))
 }
@@ -282,8 +282,8 @@ fn check_header(
     if found == header(at, page_size) {
         return Ok(());
     }
-    let (said, mut sum) = found.split_at(HEADER_BYTES - 4);
-    if !said.starts_with(MAGIC) || crc32c::crc32c(said) != sum.get_u32_le() {
+    let (fields, mut sum) = found.split_at(HEADER_BYTES - 4);
+    if !fields.starts_with(MAGIC) || crc32c::crc32c(fields) != sum.get_u32_le() {
         return Err("its header is damaged".to_owned());
     }
     Err("it is of another version, page size, cluster or member".to_owned())
@@ -383,7 +383,7 @@ impl ChecksumFile {
         page_size: usize,
         goes_on_at: Option<RecordsEnd>,
     ) -> Self {
-        let mut ledger = Self {
+        let mut checksum_file = Self {
             at,
             page_size,
             file: None,
@@ -394,13 +394,13 @@ impl ChecksumFile {
             failure: None,
         };
         if let Some(RecordsEnd { end, appended }) = goes_on_at {
-            match ledger.at.disk.open(&ledger.at.path, OpenMode::ReadWrite) {
-                Ok(file) => ledger.file = Some(file),
-                Err(error) => ledger.fail(&error),
+            match checksum_file.at.disk.open(&checksum_file.at.path, OpenMode::ReadWrite) {
+                Ok(file) => checksum_file.file = Some(file),
+                Err(error) => checksum_file.fail(&error),
             }
-            (ledger.end, ledger.appended) = (end, appended);
+            (checksum_file.end, checksum_file.appended) = (end, appended);
         }
-        ledger
+        checksum_file
     }
 
     /// Whether the file must be written, because there is none or it has become too long.

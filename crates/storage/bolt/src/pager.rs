@@ -97,8 +97,8 @@ impl Pager {
             offset: self.offset(page),
             expected: expected.into(),
         };
-        if let Some(tell) = self.on_damage.get() {
-            tell(&error);
+        if let Some(callback) = self.on_damage.get() {
+            callback(&error);
         }
         error
     }

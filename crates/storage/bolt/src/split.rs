@@ -50,14 +50,14 @@ pub(crate) fn piece_ends(kind: Kind, elems: &[Elem], page_size: usize, fill: Fil
 /// Returns the number of bytes to which a node of `size` bytes may grow.
 fn piece_bytes_max(kind: Kind, size: usize, page_size: usize, fill: Fill) -> usize {
     let pages = size.div_ceil(page_size);
-    let room = pages * page_size;
+    let capacity = pages * page_size;
     // More than a quarter of the space would stay empty. In a larger node, the next rows fill the
     // gap.
-    let wasteful = (room - size) * 4 > room;
+    let wasteful = (capacity - size) * 4 > capacity;
     if kind == Kind::Leaf && fill == Fill::Append && wasteful && size > HEADER {
         return page_size * pages.max(APPEND_PAGES_MAX);
     }
-    room
+    capacity
 }
 
 /// If the last piece is too short, moves elements to it from the previous one, or merges both.

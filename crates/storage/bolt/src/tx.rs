@@ -233,14 +233,8 @@ impl Tx<'_> {
             }
         }
         elems.extend((i..view.count).map(|i| page.elem(i)));
-        let sociable = shrunk || moves;
-        Ok(changed.then_some(OpenNode {
-            kind: Kind::Leaf,
-            elems,
-            shrunk,
-            may_merge: sociable,
-            fill,
-        }))
+        let may_merge = shrunk || moves;
+        Ok(changed.then_some(OpenNode { kind: Kind::Leaf, elems, shrunk, may_merge, fill }))
     }
 
     fn apply_branch(

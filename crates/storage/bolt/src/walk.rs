@@ -114,15 +114,15 @@ pub(crate) struct ChecksumFill {
 }
 
 impl<'a> Walk<'a> {
-    /// Creates a walk. With `gather` it collects all problems, else it stops at the first one.
-    pub(crate) fn new(pager: &'a Pager, meta: Meta, gather: bool) -> Self {
+    /// Creates a walk. With `collect_problems` it collects all problems, else it stops at the first one.
+    pub(crate) fn new(pager: &'a Pager, meta: Meta, collect_problems: bool) -> Self {
         let words = meta.high_water.div_ceil(64);
         Self {
             pager,
             meta,
             seen: vec![0; usize::try_from(words).expect("ids are bounded by the file's length")],
             pages: 0,
-            problems: gather.then(Vec::new),
+            problems: collect_problems.then(Vec::new),
             window: Window::default(),
             window_first: 0,
             missing_checksums: None,
@@ -131,8 +131,11 @@ impl<'a> Walk<'a> {
 
     /// Lets the walk compute the checksum of every reached page that has none. Pages that differ
     /// from `mismatched` are counted.
-    pub(crate) fn with_missing_checksums(self, doubted: Option<PageChecksums>) -> Self {
-        Self { missing_checksums: Some(ChecksumFill { mismatched: doubted, differing: 0 }), ..self }
+    pub(crate) fn with_missing_checksums(self, unverified: Option<PageChecksums>) -> Self {
+        Self {
+            missing_checksums: Some(ChecksumFill { mismatched: unverified, differing: 0 }),
+            ..self
+        }
     }
 
     /// Returns the number of pages that differ from the doubted checksums.
@@ -148,7 +151,7 @@ impl<'a> Walk<'a> {
                 continue;
             }
             let found = page_checksum(id, page);
-            let before = take.mismatched.as_ref().map_or(UNKNOWN, |doubted| doubted.get(id));
+            let before = take.mismatched.as_ref().map_or(UNKNOWN, |unverified| unverified.get(id));
             take.differing += u64::from(before != UNKNOWN && before != found);
             self.pager.checksums.set(id, found);
         }

@@ -41,8 +41,8 @@ pub fn read(disk: &dyn Disk, dir: &Path, from: &SnapshotMark) -> Result<Replay, 
     let names = segments_from(disk, dir, from.index)?;
     let segments = open_segments(disk, dir, &names, OpenMode::Read)?;
     let mut collector = Collector::new(from);
-    let end = read_all(&segments, &mut |place: &RecordPosition<'_>, content| {
-        collector.add_content(place, content)
+    let end = read_all(&segments, &mut |position: &RecordPosition<'_>, content| {
+        collector.add_content(position, content)
     })?;
     collector.finish(dir, &end)
 }
@@ -61,10 +61,13 @@ pub fn valid_snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<SnapshotMark>,
     check_sequence(dir, &names)?;
     let segments = open_segments(disk, dir, &names, OpenMode::Read)?;
     let (mut marks, mut commit) = (Vec::new(), Index(0));
-    read_all(&segments, &mut |place: &RecordPosition<'_>, content| {
+    read_all(&segments, &mut |position: &RecordPosition<'_>, content| {
         match content {
             Content::Snapshot(mark) => {
-                marks.push((mark, segments.iter().position(|segment| segment.path == place.file)));
+                marks.push((
+                    mark,
+                    segments.iter().position(|segment| segment.path == position.file),
+                ));
             }
             Content::State(state) => commit = state.commit,
             Content::Metadata(_) | Content::Entry(_) | Content::Crc => {}
@@ -197,7 +200,7 @@ impl Collector {
 
     pub(crate) fn add_content(
         &mut self,
-        place: &RecordPosition<'_>,
+        position: &RecordPosition<'_>,
         content: Content,
     ) -> Result<(), WalError> {
         match content {
@@ -206,7 +209,7 @@ impl Collector {
                 let known = *self.metadata.get_or_insert(metadata);
                 if known != metadata {
                     let (expected, found) = (describe_owner(known), describe_owner(metadata));
-                    return Err(place.corrupt(&expected, &found));
+                    return Err(position.corrupt(&expected, &found));
                 }
             }
             Content::State(state) => {
@@ -225,7 +228,7 @@ impl Collector {
                     if mark.term != self.from.term {
                         let expected = format!("a snapshot of term {}", self.from.term);
                         let found = format!("term {} at index {}", mark.term, mark.index);
-                        return Err(place.corrupt(&expected, &found));
+                        return Err(position.corrupt(&expected, &found));
                     }
                     self.found = true;
                     if self.ties == SnapshotLink::Unlinked {
@@ -250,7 +253,7 @@ impl Collector {
                 self.last_index = entry.index;
                 self.ties = self.link_after(&entry);
                 if entry.index > self.from.index {
-                    self.add_entry(place, entry)?;
+                    self.add_entry(position, entry)?;
                 } else {
                     // An entry replaces all later ones, also those after the snapshot. (etcd keeps
                     // them here, with an older term.)
@@ -279,12 +282,18 @@ impl Collector {
     }
 
     /// Adds an entry. Earlier entries at its index and after are replaced.
-    fn add_entry(&mut self, place: &RecordPosition<'_>, entry: Entry) -> Result<(), WalError> {
+    fn add_entry(
+        &mut self,
+        record_position: &RecordPosition<'_>,
+        entry: Entry,
+    ) -> Result<(), WalError> {
         let position = entry.index.0 - self.from.index.0 - 1;
         if position > self.entries.len() as u64 {
             let next = self.from.index.0 + self.entries.len() as u64 + 1;
             let expected = format!("an entry at index {next} or before");
-            return Err(place.corrupt(&expected, &format!("one at index {}", entry.index)));
+            return Err(
+                record_position.corrupt(&expected, &format!("one at index {}", entry.index))
+            );
         }
         self.entries.truncate(position as usize);
         self.entries.push(entry);
@@ -334,8 +343,8 @@ pub(crate) fn open(
     let names = segments_from(&**disk, dir, from.index)?;
     let segments = open_segments(&**disk, dir, &names, OpenMode::ReadWrite)?;
     let mut collector = Collector::new(from);
-    let end = read_all(&segments, &mut |place: &RecordPosition<'_>, content| {
-        collector.add_content(place, content)
+    let end = read_all(&segments, &mut |position: &RecordPosition<'_>, content| {
+        collector.add_content(position, content)
     })?;
     let last_index = collector.last_index;
     let replay = collector.finish(dir, &end)?;

@@ -69,12 +69,12 @@ impl Salvage {
     /// As [`crate::Wal::open`], when the damage could hide the loss of further entries or of a
     /// vote.
     pub fn open(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Salvage, WalError> {
-        let (segments, mut sound) = all_segments(disk, dir)?;
-        let end = read_all(&segments, &mut sound)?;
-        sound.close(dir)?;
+        let (segments, mut intact) = all_segments(disk, dir)?;
+        let end = read_all(&segments, &mut intact)?;
+        intact.close(dir)?;
         clean_tail(&**disk, dir, segments.last().expect("there is one"), &end)?;
-        sound.keep_valid_marks(&segments);
-        Ok(Salvage { dir: dir.to_owned(), segments, crc: end.crc, intact: sound })
+        intact.keep_valid_marks(&segments);
+        Ok(Salvage { dir: dir.to_owned(), segments, crc: end.crc, intact })
     }
 
     /// Opens a log that [`Salvage::open`] refuses. Later entries, votes and terms than those read
@@ -83,23 +83,23 @@ impl Salvage {
     /// # Errors
     /// When no segment names the owner, the log is locked, or the disk fails.
     pub fn open_without_end(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Salvage, WalError> {
-        let (segments, mut sound) = all_segments(disk, dir)?;
-        match read_all(&segments, &mut sound) {
+        let (segments, mut intact) = all_segments(disk, dir)?;
+        match read_all(&segments, &mut intact) {
             Err(error) if !error.is_corrupt() => return Err(error),
             // The damage, or a missing newest segment, ends the reading.
             Err(_) | Ok(_) => {}
         }
         // Each segment begins with the metadata.
         let heads = || segments.iter().rev().find_map(|segment| owner_of(segment).ok());
-        sound.metadata = sound.metadata.or_else(heads);
-        if sound.metadata.is_none() {
+        intact.metadata = intact.metadata.or_else(heads);
+        if intact.metadata.is_none() {
             return Err(missing_owner_error(dir));
         }
-        sound.keep_valid_marks(&segments);
+        intact.keep_valid_marks(&segments);
         // The new segment must not continue the checksum of the old ones. While they exist, it
         // cannot be taken for their end.
         let crc = 0;
-        Ok(Salvage { dir: dir.to_owned(), segments, crc, intact: sound })
+        Ok(Salvage { dir: dir.to_owned(), segments, crc, intact })
     }
 
     /// Returns the owner of the log.
@@ -225,13 +225,17 @@ fn missing_owner_error(dir: &Path) -> WalError {
 }
 
 impl RecordVisitor for IntactLog {
-    fn on_content(&mut self, place: &RecordPosition<'_>, content: Content) -> Result<(), WalError> {
+    fn on_content(
+        &mut self,
+        position: &RecordPosition<'_>,
+        content: Content,
+    ) -> Result<(), WalError> {
         match content {
             Content::Crc => {}
             Content::Metadata(metadata) => {
                 let known = *self.metadata.get_or_insert(metadata);
                 if known != metadata {
-                    return Err(place.corrupt("the log of one member", "that of another"));
+                    return Err(position.corrupt("the log of one member", "that of another"));
                 }
             }
             Content::State(state) => {
@@ -244,16 +248,18 @@ impl RecordVisitor for IntactLog {
                     // A leader's snapshot may have replaced the log here. Salvage does not handle
                     // this case.
                     let found = format!("a snapshot of term {}", mark.term);
-                    return Err(place.corrupt(&format!("one of term {term}, as the entry"), &found));
+                    return Err(
+                        position.corrupt(&format!("one of term {term}, as the entry"), &found)
+                    );
                 }
                 if self.last.is_none_or(|last| mark.index > last) {
                     // Later entries continue the snapshot.
                     self.entries.clear();
                     self.last = Some(mark.index);
                 }
-                self.marks.push((mark, place.file.to_owned()));
+                self.marks.push((mark, position.file.to_owned()));
             }
-            Content::Entry(entry) => self.entry(place, entry)?,
+            Content::Entry(entry) => self.entry(position, entry)?,
         }
         Ok(())
     }
@@ -308,7 +314,7 @@ impl IntactLog {
         self.entries.get(at).map(|entry| entry.term)
     }
 
-    fn entry(&mut self, place: &RecordPosition<'_>, entry: Entry) -> Result<(), WalError> {
+    fn entry(&mut self, position: &RecordPosition<'_>, entry: Entry) -> Result<(), WalError> {
         let index = entry.index;
         let before = Index(index.0.saturating_sub(1));
         let gap = self.open.take();
@@ -320,7 +326,7 @@ impl IntactLog {
         };
         if most.is_some_and(|most| index > most) {
             let expected = format!("an entry at index {} or before", next.unwrap_or_default());
-            return Err(place.corrupt(&expected, &format!("one at index {index}")));
+            return Err(position.corrupt(&expected, &format!("one at index {index}")));
         }
         let kept = match self.entries.first() {
             Some(first) if gap.is_none() && index >= first.index => index.0 - first.index.0,

@@ -67,7 +67,11 @@ pub(crate) struct SegmentEnd {
 /// Callbacks for the records of a segment.
 pub(crate) trait RecordVisitor {
     /// Receives a record and its position.
-    fn on_content(&mut self, place: &RecordPosition<'_>, content: Content) -> Result<(), WalError>;
+    fn on_content(
+        &mut self,
+        position: &RecordPosition<'_>,
+        content: Content,
+    ) -> Result<(), WalError>;
 
     /// Whether reading may continue after damage.
     fn continues_after_damage(&self) -> bool {
@@ -89,8 +93,12 @@ pub(crate) trait RecordVisitor {
 }
 
 impl<F: FnMut(&RecordPosition<'_>, Content) -> Result<(), WalError>> RecordVisitor for F {
-    fn on_content(&mut self, place: &RecordPosition<'_>, content: Content) -> Result<(), WalError> {
-        self(place, content)
+    fn on_content(
+        &mut self,
+        position: &RecordPosition<'_>,
+        content: Content,
+    ) -> Result<(), WalError> {
+        self(position, content)
     }
 }
 
@@ -105,19 +113,19 @@ pub(crate) fn read_segment(
     visit: &mut dyn RecordVisitor,
 ) -> Result<SegmentEnd, WalError> {
     let mut reader = Reader::new(segment)?;
-    let mut place = RecordPosition { file: &segment.path, offset: 0 };
+    let mut position = RecordPosition { file: &segment.path, offset: 0 };
     let mut crc = 0;
     let mut ordinal = 0_u64;
     loop {
-        let found = match reader.frame(place.offset)? {
+        let found = match reader.frame(position.offset)? {
             Some((record, end)) if record.has_valid_crc(crc) => {
                 Some((record.kind, record.crc, end))
             }
             _ => None,
         };
         let Some((kind, stored, end)) = found else {
-            let judged = match reader.examine(
-                &place,
+            let examined = match reader.examine(
+                &position,
                 crc,
                 last,
                 ordinal >= 2 && visit.continues_after_damage(),
@@ -130,11 +138,11 @@ pub(crate) fn read_segment(
                     if error.is_corrupt() && ordinal >= 2 && visit.continues_after_damage() =>
                 {
                     let bytes = reader.load(0..reader.len)?;
-                    let Some(resumed) = resync(&bytes, place.offset as usize, crc) else {
+                    let Some(resumed) = resync(&bytes, position.offset as usize, crc) else {
                         return Err(error);
                     };
-                    visit.on_damage(&place, resumed.gap, error)?;
-                    (crc, place.offset) = (resumed.crc, resumed.end as u64);
+                    visit.on_damage(&position, resumed.gap, error)?;
+                    (crc, position.offset) = (resumed.crc, resumed.end as u64);
                     ordinal += 1;
                     continue;
                 }
@@ -145,23 +153,23 @@ pub(crate) fn read_segment(
             if ordinal < 2 {
                 // The first three records are synced before the segment gets its name, so a crash
                 // cannot tear them.
-                return Err(place.corrupt("the head of a segment", &format!("{judged}")));
+                return Err(position.corrupt("the head of a segment", &format!("{examined}")));
             }
-            return Ok(judged.into_end(&place, crc, reader.completions));
+            return Ok(examined.into_end(&position, crc, reader.completions));
         };
-        check_position(&place, ordinal, kind)?;
+        check_position(&position, ordinal, kind)?;
         if kind == Kind::Crc {
-            check_chain(&place, segment.name, before, stored)?;
+            check_chain(&position, segment.name, before, stored)?;
         }
         crc = stored;
-        match reader.content(kind, place.offset).map_err(|why| place.decode_error(why)) {
-            Ok(content) => visit.on_content(&place, content)?,
+        match reader.content(kind, position.offset).map_err(|why| position.decode_error(why)) {
+            Ok(content) => visit.on_content(&position, content)?,
             Err(error) if error.is_corrupt() && ordinal >= 2 && visit.continues_after_damage() => {
-                visit.on_damage(&place, Gap::One(None), error)?;
+                visit.on_damage(&position, Gap::One(None), error)?;
             }
             Err(error) => return Err(error),
         }
-        place.offset = end;
+        position.offset = end;
         ordinal += 1;
     }
 }
@@ -171,26 +179,26 @@ pub(crate) fn owner_of(segment: &Segment) -> Result<Metadata, WalError> {
     let mut reader = Reader::new(segment)?;
     let (mut offset, mut crc) = (0, 0);
     for kind in [Kind::Crc, Kind::Metadata] {
-        let place = RecordPosition { file: &segment.path, offset };
+        let position = RecordPosition { file: &segment.path, offset };
         let Some((record, end)) = reader
             .frame(offset)?
             .filter(|(record, _)| record.kind == kind && record.has_valid_crc(crc))
         else {
-            return Err(place.corrupt("the head of a segment", "something else"));
+            return Err(position.corrupt("the head of a segment", "something else"));
         };
         crc = record.crc;
-        let content = reader.content(kind, offset).map_err(|why| place.decode_error(why))?;
+        let content = reader.content(kind, offset).map_err(|why| position.decode_error(why))?;
         if let Content::Metadata(metadata) = content {
             return Ok(metadata);
         }
         offset = end;
     }
-    let place = RecordPosition { file: &segment.path, offset: 0 };
-    Err(place.corrupt("the head of a segment", "no metadata"))
+    let position = RecordPosition { file: &segment.path, offset: 0 };
+    Err(position.corrupt("the head of a segment", "no metadata"))
 }
 
 /// Checks that a segment starts with a checksum and the metadata, and that neither comes later.
-fn check_position(place: &RecordPosition<'_>, ordinal: u64, kind: Kind) -> Result<(), WalError> {
+fn check_position(position: &RecordPosition<'_>, ordinal: u64, kind: Kind) -> Result<(), WalError> {
     let expected = match (ordinal, kind) {
         (0, Kind::Crc) | (1, Kind::Metadata) => return Ok(()),
         (0, _) => "a crc record",
@@ -198,11 +206,11 @@ fn check_position(place: &RecordPosition<'_>, ordinal: u64, kind: Kind) -> Resul
         (_, Kind::Crc | Kind::Metadata) => "an entry, state or snapshot record",
         _ => return Ok(()),
     };
-    Err(place.corrupt(expected, &format!("a {kind:?} record")))
+    Err(position.corrupt(expected, &format!("a {kind:?} record")))
 }
 
 fn check_chain(
-    place: &RecordPosition<'_>,
+    position: &RecordPosition<'_>,
     name: SegmentName,
     before: Option<u32>,
     stored: u32,
@@ -210,7 +218,7 @@ fn check_chain(
     // The first segment of a log starts with checksum 0.
     let expected = before.or((name.seq == 0).then_some(0));
     match expected {
-        Some(expected) if expected != stored => Err(place.corrupt(
+        Some(expected) if expected != stored => Err(position.corrupt(
             &format!("to continue the segment before, which ends with crc {expected:#010x}"),
             &format!("crc {stored:#010x}: records between them are missing"),
         )),
@@ -272,14 +280,14 @@ impl std::fmt::Display for Tail {
 impl Tail {
     fn into_end(
         self,
-        place: &RecordPosition<'_>,
+        position: &RecordPosition<'_>,
         crc: u32,
-        mends: Vec<(u64, Vec<u8>)>,
+        corrections: Vec<(u64, Vec<u8>)>,
     ) -> SegmentEnd {
-        let offset = place.offset;
+        let offset = position.offset;
         let torn = match self {
             Tail::Torn { end, following } => Some(TornTail {
-                file: place.file.to_owned(),
+                file: position.file.to_owned(),
                 offset,
                 bytes: end - offset,
                 following,
@@ -287,7 +295,13 @@ impl Tail {
             }),
             Tail::Zeros | Tail::StrayBytes => None,
         };
-        SegmentEnd { offset, crc, dirty: !matches!(self, Tail::Zeros), torn, completions: mends }
+        SegmentEnd {
+            offset,
+            crc,
+            dirty: !matches!(self, Tail::Zeros),
+            torn,
+            completions: corrections,
+        }
     }
 }
 
@@ -305,8 +319,8 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn new(segment: &'a Segment) -> Result<Reader<'a>, WalError> {
         let len = segment.file.len().context("measure", &segment.path)?;
-        let (window, mends, turned_back) = Default::default();
-        Ok(Reader { segment, len, window, start: 0, completions: mends, turned_back })
+        let (window, corrections, turned_back) = Default::default();
+        Ok(Reader { segment, len, window, start: 0, completions: corrections, turned_back })
     }
 
     /// Returns the bytes of a range within the file.
@@ -327,8 +341,8 @@ impl<'a> Reader<'a> {
         // Completed records may extend beyond the end of the file.
         let there = file.len().context("measure", path)?.min(range.end).saturating_sub(range.start);
         file.read_exact_at(range.start, &mut bytes[..there as usize]).context("read", path)?;
-        for (at, mend) in self.completions.iter().chain(&self.turned_back) {
-            for (at, byte) in (*at..).zip(mend) {
+        for (at, correction) in self.completions.iter().chain(&self.turned_back) {
+            for (at, byte) in (*at..).zip(correction) {
                 if range.contains(&at) {
                     bytes[(at - range.start) as usize] = *byte;
                 }
@@ -367,23 +381,26 @@ impl<'a> Reader<'a> {
     /// Examines a position without a valid record.
     fn examine(
         &mut self,
-        place: &RecordPosition<'_>,
+        position: &RecordPosition<'_>,
         crc: u32,
         last: bool,
         turns_back: bool,
     ) -> Result<ExaminedPosition, WalError> {
-        if self.is_zero_from(place.offset)? {
+        if self.is_zero_from(position.offset)? {
             return Ok(ExaminedPosition::Tail(Tail::Zeros));
         }
         let bytes = self.load(0..self.len)?;
-        let scene = Suspect { bytes: &bytes, at: place.offset as usize, crc, last };
-        match scene.diagnose() {
+        let suspect = Suspect { bytes: &bytes, at: position.offset as usize, crc, last };
+        match suspect.diagnose() {
             Diagnosis::End => Ok(ExaminedPosition::Tail(Tail::StrayBytes)),
             Diagnosis::Torn { end, following } => {
                 Ok(ExaminedPosition::Tail(Tail::Torn { end, following }))
             }
             Diagnosis::Completable { at, bytes } => {
-                let again = self.completions.iter().any(|mend| (mend.0, &mend.1) == (at, &bytes));
+                let again = self
+                    .completions
+                    .iter()
+                    .any(|correction| (correction.0, &correction.1) == (at, &bytes));
                 assert!(!again, "a mended record is valid");
                 self.len = self.len.max(at + bytes.len() as u64);
                 self.completions.push((at, bytes));
@@ -391,7 +408,7 @@ impl<'a> Reader<'a> {
                 Ok(ExaminedPosition::Completed)
             }
             Diagnosis::Corrupt { offset, expected, found, whole } => {
-                let error = RecordPosition { offset, ..*place }.corrupt(&expected, &found);
+                let error = RecordPosition { offset, ..*position }.corrupt(&expected, &found);
                 // If the same correction was already applied, the record has other damage, too.
                 let is_new = |whole: &Vec<u8>| {
                     !self.turned_back.iter().any(|done| (done.0, &done.1) == (offset, whole))

@@ -519,12 +519,12 @@ impl Wal {
         let Segment { file, path, .. } = self.segments.back().expect("there is always a tail");
         let end = self.offset + bytes as u64;
         if end > self.allocated {
-            let ample = end.next_multiple_of(GROW_BYTES);
-            let given = match file.allocate(ample).context("reserve space for", path) {
+            let rounded_end = end.next_multiple_of(GROW_BYTES);
+            let given = match file.allocate(rounded_end).context("reserve space for", path) {
                 Err(error) if error.is_full() => {
                     file.allocate(end).context("reserve space for", path).map(|()| end)
                 }
-                done => done.map(|()| ample),
+                done => done.map(|()| rounded_end),
             };
             self.allocated = given?;
         }

@@ -26,12 +26,12 @@ pub enum HostsError {
     #[error("ip: {0}")]
     Missing(io::Error),
     /// The process may not make network namespaces.
-    #[error("{command}: {told}")]
+    #[error("{command}: {output}")]
     Refused {
         /// The command that failed.
         command: String,
         /// Error output of the command.
-        told: String,
+        output: String,
     },
 }
 
@@ -142,8 +142,8 @@ impl Hosts {
     pub fn heal(&self) -> Result<(), HostsError> {
         for n in 0..self.count {
             let pref = RULE_FROM.to_string();
-            let told = self.output_inside(n, &["rule", "show", "pref", &pref])?;
-            for _ in told.lines() {
+            let output = self.output_inside(n, &["rule", "show", "pref", &pref])?;
+            for _ in output.lines() {
                 self.inside(n, &["rule", "del", "pref", &pref])?;
             }
         }
@@ -216,7 +216,7 @@ fn free_network(from: u32) -> Result<u32, HostsError> {
     let mut all = (0..NETWORKS).map(|n| (from % NETWORKS + n) % NETWORKS);
     all.find(is_free).ok_or_else(|| HostsError::Refused {
         command: "ip address".to_owned(),
-        told: "all networks for tests are taken".to_owned(),
+        output: "all networks for tests are taken".to_owned(),
     })
 }
 
@@ -232,7 +232,7 @@ fn ip_output(args: &[&str]) -> Result<String, HostsError> {
     }
     Err(HostsError::Refused {
         command: format!("ip {}", args.join(" ")),
-        told: String::from_utf8_lossy(&stderr).trim().to_owned(),
+        output: String::from_utf8_lossy(&stderr).trim().to_owned(),
     })
 }
 
@@ -244,9 +244,9 @@ mod tests {
     /// reachable.
     fn reaches(hosts: &Hosts, from: usize, to: usize) -> bool {
         let connect = format!("exec timeout 1 bash -c 'echo > /dev/tcp/{}/9'", hosts.address(to));
-        let told = hosts.command(from, Path::new("bash")).args(["-c", &connect]).output();
-        let told = told.expect("ip runs");
-        String::from_utf8_lossy(&told.stderr).contains("refused")
+        let output = hosts.command(from, Path::new("bash")).args(["-c", &connect]).output();
+        let output = output.expect("ip runs");
+        String::from_utf8_lossy(&output.stderr).contains("refused")
     }
 
     #[test]

@@ -30,15 +30,16 @@ pub(crate) fn start(config: Option<&AuditConfig>) -> Result<Option<AuditLog>, Bo
     };
     let rotation = config.rotation.map(startup_log::rotation);
     let settings = Settings { path: config.path.clone(), rotation, policy };
-    let trail = AuditLog::start(settings).map_err(|error| format!("--audit-log-path: {error}"))?;
+    let audit_log =
+        AuditLog::start(settings).map_err(|error| format!("--audit-log-path: {error}"))?;
     tracing::info!(path = %config.path.display(), "calls are recorded in the audit log");
-    Ok(Some(trail))
+    Ok(Some(audit_log))
 }
 
-/// Waits until all recorded lines are in the file, for at most `patience`. Lines that are not
+/// Waits until all recorded lines are in the file, for at most `timeout`. Lines that are not
 /// written by then are lost.
-pub(crate) async fn finish(trail: Option<AuditLog>, patience: Duration) {
-    if let Some(trail) = trail {
-        let _ = tokio::time::timeout(patience, trail.flush()).await;
+pub(crate) async fn finish(audit_log: Option<AuditLog>, timeout: Duration) {
+    if let Some(audit_log) = audit_log {
+        let _ = tokio::time::timeout(timeout, audit_log.flush()).await;
     }
 }

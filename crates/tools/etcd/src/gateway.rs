@@ -128,8 +128,8 @@ pub(crate) async fn discovered(
 ) -> Result<Vec<(String, SrvRecord)>, String> {
     let dns = Dns::from_machine();
     let mut found = dns.lookup_client_srv(domain, line.text("discovery-srv-name")).await?;
-    let told = |found: &[(String, _)]| json_strings(found.iter().map(|(endpoint, _)| endpoint));
-    let endpoints = told(&found);
+    let to_json = |found: &[(String, _)]| json_strings(found.iter().map(|(endpoint, _)| endpoint));
+    let endpoints = to_json(&found);
     tracing::info!(
         "srv-server" = domain,
         "endpoints.json" = %endpoints,
@@ -154,7 +154,7 @@ pub(crate) async fn discovered(
         } else {
             tracing::warn!(
                 "srv-server" = domain,
-                "endpoints.json" = %told(&found),
+                "endpoints.json" = %to_json(&found),
                 error = %errors.join(","),
                 "failed to validate discovered endpoints"
             );
@@ -206,8 +206,8 @@ async fn check_no_loop(listens_on: &str, targets: &[Target]) -> Result<(), Strin
     Ok(())
 }
 
-async fn addresses(place: &str) -> std::io::Result<BTreeSet<IpAddr>> {
-    Ok(lookup_host(place).await?.map(|address| address.ip()).collect())
+async fn addresses(host_port: &str) -> std::io::Result<BTreeSet<IpAddr>> {
+    Ok(lookup_host(host_port).await?.map(|address| address.ip()).collect())
 }
 
 #[cfg(test)]

@@ -114,11 +114,11 @@ pub(crate) fn data_dir(dir: &Path) -> Result<(), Box<dyn Error>> {
 /// The member starts all the same, as in etcd, because a parent folder often keeps other users out.
 /// The data directory itself is checked where it is opened.
 pub(crate) fn check_permissions(options: &Options) {
-    let mut places = vec![options.member_dir()];
-    places.extend(options.wal_dir.clone().filter(|dir| !dir.starts_with(options.member_dir())));
+    let mut dirs = vec![options.member_dir()];
+    dirs.extend(options.wal_dir.clone().filter(|dir| !dir.starts_with(options.member_dir())));
     let mut open = AccessibleFiles::default();
-    for place in places {
-        open.scan(&place, FOLDER_DEPTH_MAX);
+    for root in dirs {
+        open.scan(&root, FOLDER_DEPTH_MAX);
     }
     let Some((path, mode)) = open.first else { return };
     warn!(

@@ -54,16 +54,16 @@ pub(crate) fn run(
     let login = tokens::login(config)?;
     options.simple_token_ttl = login.simple_ttl;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let _inside = runtime.enter();
+    let _runtime_guard = runtime.enter();
     let clock = Arc::new(OsClock::new());
     // Bind before the member boots: a start that fails because an address is in use must not create
     // a member.
     let expiry = Arc::<Expiry>::default();
     let sockets = BoundListeners::bind(server_config(config, &expiry))?;
     let peer_sockets = BoundListeners::bind(peer_server_config(config, &expiry))?;
-    let trail = audit::start(config.audit.as_ref())?;
-    if let Some(founding) = preflight::bootstrap(config, &options)? {
-        options.bootstrap = founding;
+    let audit_log = audit::start(config.audit.as_ref())?;
+    if let Some(bootstrap) = preflight::bootstrap(config, &options)? {
+        options.bootstrap = bootstrap;
     }
     let transport = PeerTransport::start(peer_options(config), dialing_tls(config, &expiry)?)?;
     let mut driver =
@@ -73,16 +73,16 @@ pub(crate) fn run(
     let mut signals = Signals::listen()?;
     let handle = driver.handle();
     transport.attach(Arc::new(handle.clone()));
-    let bridge = local_member(config, &handle, login.login);
+    let member = local_member(config, &handle, login.login);
     // Serve peers first: clients need a quorum.
-    let peers = Server::new(peer_sockets, bridge.clone()).with_audit(trail.clone());
+    let peers = Server::new(peer_sockets, member.clone()).with_audit(audit_log.clone());
     let peer_urls = peers.peer_urls();
     let peers =
-        peers.with_raft(transport.handler()).serve_on(|guest| transport.spawn_local(guest))?;
+        peers.with_raft(transport.handler()).serve_on(|task| transport.spawn_local(task))?;
     let (ready, accepts_clients) = watch::channel(false);
-    let server = Server::new(sockets, bridge)
+    let server = Server::new(sockets, member)
         .with_network(transport.stats())
-        .with_audit(trail.clone())
+        .with_audit(audit_log.clone())
         .accept_clients_when(accepts_clients);
     let bound = BoundUrls::of(&server, peer_urls);
     // Probes and scrapes get responses from here on, with or without a quorum.
@@ -107,7 +107,7 @@ pub(crate) fn run(
     driver.stop();
     transport.stop();
     peers.shutdown(Duration::ZERO);
-    runtime.block_on(audit::finish(trail, DRAIN_TIMEOUT));
+    runtime.block_on(audit::finish(audit_log, DRAIN_TIMEOUT));
     end_process(config, end)
 }
 

@@ -47,7 +47,7 @@ pub(crate) async fn perf(session: &Session) -> Result<(), Failure> {
     let (load, clients) = begin(session, prefix, "'").await?;
     let begun = Instant::now();
     let interval = Duration::from_secs(1) / load.puts_per_second;
-    let pace = PutSchedule {
+    let schedule = PutSchedule {
         begun,
         next: begun,
         interval,
@@ -55,7 +55,7 @@ pub(crate) async fn perf(session: &Session) -> Result<(), Failure> {
         puts_started: 0,
         puts_max: u64::MAX,
     };
-    let figures = puts(&clients, prefix, [256, 1_024], pace).await?;
+    let figures = puts(&clients, prefix, [256, 1_024], schedule).await?;
     if let Err(failure) = clean_up(session, &clients[0]).await {
         print_line(&format!(
             "FAIL: Cleanup failed during key deletion: ERROR({})",
@@ -103,9 +103,9 @@ pub(crate) async fn data_scale(session: &Session) -> Result<(), Failure> {
     ));
     let begun = Instant::now();
     let (interval, time) = (Duration::ZERO, Duration::MAX);
-    let pace =
+    let schedule =
         PutSchedule { begun, next: begun, interval, time, puts_started: 0, puts_max: load.keys };
-    let figures = puts(&clients, prefix, [512, 512], pace).await?;
+    let figures = puts(&clients, prefix, [512, 512], schedule).await?;
     let after = memory(session, "after").await;
     clean_up(session, &clients[0]).await?;
     let used = (after? - before) / f64::from(1 << 20);
@@ -127,8 +127,8 @@ async fn begin(
     let clients = connect(session, load).await?;
     if has_keys(&clients[0], prefix).await? {
         let name = quote(prefix.as_bytes());
-        let way = format!("{mark}etcdctl del --prefix {}{mark}", prefix.display());
-        let text = format!("prefix {name} has keys. Delete with {way} first");
+        let command = format!("{mark}etcdctl del --prefix {}{mark}", prefix.display());
+        let text = format!("prefix {name} has keys. Delete with {command} first");
         return Err(Failure::new(INVALID_INPUT, text));
     }
     Ok((load, clients))
@@ -227,18 +227,20 @@ async fn puts(
     clients: &[Client],
     prefix: &OsStr,
     [key, value]: [usize; 2],
-    pace: PutSchedule,
+    schedule: PutSchedule,
 ) -> Result<Figures, Failure> {
     let mut stop = StopSignals::listen()?;
-    let (begun, pace) = (pace.begun, Arc::new(Mutex::new(pace)));
+    let (begun, schedule) = (schedule.begun, Arc::new(Mutex::new(schedule)));
     let value = Bytes::from(vec![0; value]);
     let mut putting: JoinSet<Figures> = clients
         .iter()
-        .map(|client| put(client.clone(), prefix.to_owned(), key, value.clone(), Arc::clone(&pace)))
+        .map(|client| {
+            put(client.clone(), prefix.to_owned(), key, value.clone(), Arc::clone(&schedule))
+        })
         .collect();
     let mut all = Figures::default();
-    let mut told = tokio::time::interval(Duration::from_secs(1));
-    let lock = || pace.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut progress_ticks = tokio::time::interval(Duration::from_secs(1));
+    let lock = || schedule.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
         tokio::select! {
             done = putting.join_next() => {
@@ -250,7 +252,7 @@ async fn puts(
                 }
             }
             () = stop.recv() => lock().puts_max = 0,
-            _ = told.tick() => {
+            _ = progress_ticks.tick() => {
                 let percent = lock().percent();
                 if stdout().is_terminal() {
                     write(format!("\r{percent:.0}%\x1b[K").as_bytes());
@@ -271,14 +273,14 @@ async fn put(
     prefix: OsString,
     length: usize,
     value: Bytes,
-    pace: Arc<Mutex<PutSchedule>>,
+    schedule: Arc<Mutex<PutSchedule>>,
 ) -> Figures {
     /// The factor is odd, so that different numbers give different keys, and large, so that the
     /// keys are scattered.
     const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
     let mut figures = Figures::default();
     loop {
-        let turn = pace.lock().unwrap_or_else(PoisonError::into_inner).next_put();
+        let turn = schedule.lock().unwrap_or_else(PoisonError::into_inner).next_put();
         let Some((number, at)) = turn else { return figures };
         let mut key = prefix.clone().into_vec();
         key.extend(number.wrapping_mul(SCATTER).to_be_bytes());

@@ -86,7 +86,7 @@ pub(crate) async fn keep_alive(session: &Session) -> Result<(), Failure> {
 /// Pause after an error that a new connection or login does not remove (Go's client).
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Renews a lease until it ends, and calls `tell` for each renewal. `ends` is when the lease
+/// Renews a lease until it ends, and calls `on_renewal` for each renewal. `ends` is when the lease
 /// expires without a renewal, if that is known.
 ///
 /// No error ends the renewals while the lease lasts: any member may renew it, and a user may regain
@@ -96,10 +96,10 @@ pub(crate) async fn renew_until_end(
     client: &Client,
     id: i64,
     mut ends: Option<Instant>,
-    tell: OnRenewal<'_>,
+    on_renewal: OnRenewal<'_>,
 ) -> Result<(), Failure> {
     let first = Instant::now() + session.line.duration("command-timeout");
-    while let Some(broken) = renew(session, client, id, &mut ends, tell).await? {
+    while let Some(broken) = renew(session, client, id, &mut ends, on_renewal).await? {
         let Some(end) = ends else {
             // No renewal has succeeded yet, so the lease's time to live is unknown.
             match tokio::time::timeout_at(first, session.can_resume(client, &broken)).await {
@@ -127,7 +127,7 @@ async fn renew(
     client: &Client,
     id: i64,
     ends: &mut Option<Instant>,
-    tell: OnRenewal<'_>,
+    on_renewal: OnRenewal<'_>,
 ) -> Result<Option<tonic::Status>, Failure> {
     let once = session.line.is("once");
     let (requests, stream) = mpsc::channel(1);
@@ -140,7 +140,7 @@ async fn renew(
     // Half of the remaining time is left for the next attempt.
     let left = ends.map(|end| end.saturating_duration_since(Instant::now()) / 2);
     let short = session.line.duration("command-timeout");
-    let mut patience = left.map_or(short, |left| left.min(short));
+    let mut timeout = left.map_or(short, |left| left.min(short));
     loop {
         let answering = async {
             let answers = match &mut answers {
@@ -151,7 +151,7 @@ async fn renew(
         };
         // If a member is frozen, another one must get the chance to renew the lease.
         let lost = |why| Ok(Some(tonic::Status::unavailable(why)));
-        let answer = match tokio::time::timeout(patience, answering).await {
+        let answer = match tokio::time::timeout(timeout, answering).await {
             Ok(Ok(Some(answer))) => answer,
             Ok(Ok(None)) => return lost("the member ended the stream"),
             Ok(Err(status)) => return Ok(Some(status)),
@@ -163,12 +163,12 @@ async fn renew(
             }
             return Ok(None);
         }
-        tell(&answer)?;
+        on_renewal(&answer)?;
         if once {
             return Ok(None);
         }
         let lasts = Duration::from_secs(answer.ttl.unsigned_abs());
-        patience = lasts / 3;
+        timeout = lasts / 3;
         *ends = Some(Instant::now() + lasts);
         // Go's client renews three times within the time to live. The next reply reports a
         // connection that breaks meanwhile.

@@ -39,8 +39,8 @@ pub(crate) async fn add(session: &Session) -> Result<(), Failure> {
     };
     urls::check(peer_urls).map_err(Failure::error)?;
     let client = session.client().await?;
-    let patience = if when_ready { HEALTHY_TIMEOUT } else { Duration::ZERO };
-    let answer = add_when_healthy(session, &client, request, patience).await?;
+    let timeout = if when_ready { HEALTHY_TIMEOUT } else { Duration::ZERO };
+    let answer = add_when_healthy(session, &client, request, timeout).await?;
     session.printer.member_add(&answer)?;
     session.printer.print_start_variables(name, peer_urls, &answer);
     if when_ready {
@@ -102,12 +102,12 @@ pub(crate) async fn promote(session: &Session) -> Result<(), Failure> {
     session.printer.member_promote(id, &answer.into_inner())
 }
 
-/// Adds a member. While not all members are connected, retries for up to `patience`.
+/// Adds a member. While not all members are connected, retries for up to `timeout`.
 async fn add_when_healthy(
     session: &Session,
     client: &Client,
     request: pb::MemberAddRequest,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<pb::MemberAddResponse, Failure> {
     let mut progress = Progress::new("the cluster".to_owned());
     loop {
@@ -121,7 +121,7 @@ async fn add_when_healthy(
             }
             Err(failure) => failure,
         };
-        if failure.message != UNHEALTHY_CLUSTER || progress.begun.elapsed() >= patience {
+        if failure.message != UNHEALTHY_CLUSTER || progress.begun.elapsed() >= timeout {
             progress.end();
             return Err(failure);
         }
@@ -144,7 +144,7 @@ async fn promote_when_ready(session: &Session, client: &Client, id: u64) -> Resu
             Err(failure) if is_transient(&failure) => {
                 let state = match failure.message.as_str() {
                     NOT_READY => learner_progress(session, client, id).await,
-                    trouble => trouble.to_owned(),
+                    problem => problem.to_owned(),
                 };
                 progress.update(&state);
             }
@@ -216,9 +216,9 @@ struct Progress {
 }
 
 impl Progress {
-    fn new(whom: String) -> Progress {
+    fn new(member: String) -> Progress {
         let terminal = std::io::stderr().is_terminal();
-        Progress { subject: whom, begun: Instant::now(), last_printed: String::new(), terminal }
+        Progress { subject: member, begun: Instant::now(), last_printed: String::new(), terminal }
     }
 
     fn update(&mut self, state: &str) {

@@ -104,8 +104,8 @@ impl Session {
     /// Tries all endpoints until one answers or the command's timeout has passed, as Go's client
     /// does.
     async fn connect_any(&self, endpoints: &[String]) -> Result<Client, ConnectError> {
-        let patience = self.line.duration("command-timeout");
-        let reached = Client::connect_to_any(endpoints, &self.options(), patience).await;
+        let timeout = self.line.duration("command-timeout");
+        let reached = Client::connect_to_any(endpoints, &self.options(), timeout).await;
         if let Err(ConnectError::Unreachable(failed)) = &reached {
             start_log();
             for (endpoint, error) in failed {

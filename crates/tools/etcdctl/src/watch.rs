@@ -47,7 +47,7 @@ struct Watches {
 
 pub(crate) async fn run(session: &Session) -> Result<(), Failure> {
     // The sender stays in this function, so that without `-i` the channel remains open and empty.
-    let (orders, mut ordered) = mpsc::channel(16);
+    let (commands, mut queued) = mpsc::channel(16);
     let env = environment();
     if env.0.is_none()
         && let Some(end) = &env.1
@@ -65,11 +65,11 @@ pub(crate) async fn run(session: &Session) -> Result<(), Failure> {
         let create = create.map_err(Failure::bad_args)?;
         watches.unconfirmed.push_back(Watch { create, exec });
     } else {
-        let orders = orders.clone();
-        std::thread::spawn(move || read_lines(&orders, &env));
+        let commands = commands.clone();
+        std::thread::spawn(move || read_lines(&commands, &env));
     }
     // If a member fails, resume on another one, or later on the same one, with the events since.
-    while let Some(broken) = run_stream(session, &client, &mut ordered, &mut watches).await? {
+    while let Some(broken) = run_stream(session, &client, &mut queued, &mut watches).await? {
         if broken.message() == NO_LEADER || !session.can_resume(&client, &broken).await {
             print_error(&format!("watch was canceled ({})", status_text(&broken)));
             break;
@@ -83,7 +83,7 @@ pub(crate) async fn run(session: &Session) -> Result<(), Failure> {
 async fn run_stream(
     session: &Session,
     client: &Client,
-    ordered: &mut mpsc::Receiver<InteractiveCommand>,
+    queued: &mut mpsc::Receiver<InteractiveCommand>,
     watches: &mut Watches,
 ) -> Result<Option<tonic::Status>, Failure> {
     watches.unconfirmed.extend(std::mem::take(&mut watches.running).into_values());
@@ -100,10 +100,10 @@ async fn run_stream(
     let mut answers = None;
     loop {
         // Take an order only when the request channel has room, which polling `opening` makes.
-        let order = async { Some((requests.reserve().await.ok()?, ordered.recv().await?)) };
+        let command = async { Some((requests.reserve().await.ok()?, queued.recv().await?)) };
         let answer = tokio::select! {
-            Some((room, order)) = order => {
-                let asked = match order {
+            Some((permit, command)) = command => {
+                let asked = match command {
                     InteractiveCommand::Progress => {
                         request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
                     }
@@ -113,7 +113,7 @@ async fn run_stream(
                         asked
                     }
                 };
-                room.send(asked);
+                permit.send(asked);
                 continue;
             }
             answer = async {
@@ -268,12 +268,12 @@ fn create_request(
 }
 
 /// Reads the lines of `watch -i`: `watch [flags] key [end] [-- command]`, or `progress`.
-fn read_lines(orders: &mpsc::Sender<InteractiveCommand>, env: &Environment) {
+fn read_lines(commands: &mpsc::Sender<InteractiveCommand>, env: &Environment) {
     for line in std::io::stdin().lock().split(b'\n') {
         let Ok(line) = line else { break };
         match interactive(&line, env) {
-            Ok(Ok(order)) => {
-                if orders.blocking_send(order).is_err() {
+            Ok(Ok(command)) => {
+                if commands.blocking_send(command).is_err() {
                     return;
                 }
             }

@@ -46,9 +46,9 @@ impl<'a> Context<'a> {
         run
     }
 
-    /// Shows the progress of work that takes longer than `patience` on `to`.
-    pub fn show_progress(&mut self, to: Box<dyn Write + Send>, patience: Duration) {
-        let progress = Arc::new(Progress::new(to, patience));
+    /// Shows the progress of work that takes longer than `timeout` on `to`.
+    pub fn show_progress(&mut self, to: Box<dyn Write + Send>, timeout: Duration) {
+        let progress = Arc::new(Progress::new(to, timeout));
         self.disk = Arc::new(CountingDisk(self.disk.clone(), progress.clone()));
         self.progress = Some(progress);
     }

@@ -98,23 +98,23 @@ pub(crate) fn lock_db(
 ) -> Result<Box<dyn File>, Failure> {
     must_exist(run, path)?;
     let file = run.disk.open(path, OpenMode::Read).map_err(|e| path_error("open", path, &e))?;
-    let patience = line.duration("timeout");
+    let timeout = line.duration("timeout");
     let began = run.clock.now();
-    let mut said = false;
+    let mut has_warned = false;
     loop {
         if file.try_lock(LockKind::Flock).map_err(|e| path_error("flock", path, &e))? {
             return Ok(file);
         }
         let waited = run.clock.now().saturating_sub(began);
-        if patience > Duration::ZERO && waited >= patience {
+        if timeout > Duration::ZERO && waited >= timeout {
             return Err(in_use(path));
         }
-        if !said && waited >= LOCK_MESSAGE_DELAY {
-            said = true;
+        if !has_warned && waited >= LOCK_MESSAGE_DELAY {
+            has_warned = true;
             let fields = Object::default().text("path", &path.display().to_string());
             run.info("waiting for the lock of the db file, which another process holds", fields);
         }
-        std::thread::sleep(LOCK_RETRY.min(patience.max(LOCK_RETRY)));
+        std::thread::sleep(LOCK_RETRY.min(timeout.max(LOCK_RETRY)));
     }
 }
 
@@ -150,8 +150,8 @@ pub(crate) fn open_db(run: &Context<'_>, path: &Path) -> Result<Reader, Failure>
 /// Opens a db like [`open_db`], and compares its pages with the member's checksums if they belong
 /// to this file.
 pub(crate) fn open_member_db(run: &Context<'_>, path: &Path) -> Result<Reader, Failure> {
-    let sums = checksum_path(path);
-    match ChecksumLocation::open_existing(Arc::clone(&run.disk), &sums) {
+    let checksums = checksum_path(path);
+    match ChecksumLocation::open_existing(Arc::clone(&run.disk), &checksums) {
         Some(at) => {
             let (reader, _) =
                 Reader::open_with_checksums(&*run.disk, path, &at).map_err(to_failure)?;
@@ -164,8 +164,8 @@ pub(crate) fn open_member_db(run: &Context<'_>, path: &Path) -> Result<Reader, F
 /// Opens a db like [`open_member_db`] for changes. Every page is checked first, and the checksums are
 /// kept up to date. Without checksums, later readers could not detect damaged pages.
 pub(crate) fn open_member_db_for_changes(run: &Context<'_>, path: &Path) -> Result<Bolt, Failure> {
-    let sums = ChecksumLocation::open_existing(Arc::clone(&run.disk), &checksum_path(path));
-    Bolt::open_with_checksums(&*run.disk, path, Options::default(), sums, b"", &mut |_, _| {})
+    let checksums = ChecksumLocation::open_existing(Arc::clone(&run.disk), &checksum_path(path));
+    Bolt::open_with_checksums(&*run.disk, path, Options::default(), checksums, b"", &mut |_, _| {})
         .map_err(to_failure)
 }
 
@@ -176,12 +176,12 @@ fn checksum_path(db: &Path) -> PathBuf {
 /// Removes the page checksums of a member's db, before another file replaces the db. Rewritten
 /// files restart their transaction count, so old checksums could seem to match.
 pub(crate) fn remove_checksums(run: &Context<'_>, db: &Path) -> Result<(), Failure> {
-    let sums = checksum_path(db);
-    if run.disk.metadata(&sums).map_err(|e| path_error("stat", &sums, &e))?.is_none() {
+    let checksums = checksum_path(db);
+    if run.disk.metadata(&checksums).map_err(|e| path_error("stat", &checksums, &e))?.is_none() {
         return Ok(());
     }
-    run.disk.remove_file(&sums).map_err(|e| path_error("remove", &sums, &e))?;
-    let folder = folder_of(&sums);
+    run.disk.remove_file(&checksums).map_err(|e| path_error("remove", &checksums, &e))?;
+    let folder = folder_of(&checksums);
     run.disk.sync_dir(folder).map_err(|e| path_error("sync", folder, &e))
 }
 

@@ -63,37 +63,37 @@ pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
         }
         false => start_snapshot(line, run, &dir)?,
     };
-    let said = wal_scan::read_log(run, &dir.wal, behind)?;
+    let content = wal_scan::read_log(run, &dir.wal, behind)?;
     let end = line.uint("end-index");
-    print_heading(run, &said);
+    print_heading(run, &content);
     let entries: Vec<&raftpb::Entry> =
-        said.entries.iter().filter(|entry| entry.index.unwrap_or(0) < end).collect();
+        content.entries.iter().filter(|entry| entry.index.unwrap_or(0) < end).collect();
     run.print_line(&format!("WAL entries: {}", entries.len()));
     if let Some(last) = entries.last() {
         run.print_line(&format!("lastIndex={}", last.index.unwrap_or(0)));
     }
     list(line, run, &entries)?;
-    check_complete(&said, behind, from_index, end)
+    check_complete(&content, behind, from_index, end)
 }
 
 /// Returns an error if the log was damaged or incomplete.
 fn check_complete(
-    said: &LogContent,
+    content: &LogContent,
     behind: u64,
     from_index: bool,
     end: u64,
 ) -> Result<(), Failure> {
-    if let Some(damage) = &said.damage {
+    if let Some(damage) = &content.damage {
         let file = damage.path.display();
         let (at, why) = (damage.offset, &damage.why);
         return Err(Failure::error(format!(
             "Failed reading WAL: {file} is damaged at offset {at}: {why}; what is printed is all before it"
         )));
     }
-    if !from_index && behind > 0 && !said.snapshots.iter().any(|(index, _)| *index == behind) {
+    if !from_index && behind > 0 && !content.snapshots.iter().any(|(index, _)| *index == behind) {
         return Err(Failure::error("Failed reading WAL: wal: snapshot not found"));
     }
-    match said.gap {
+    match content.gap {
         Some((before, next)) if end == u64::MAX => Err(Failure::error(format!(
             "Failed reading WAL: entries between index {before} and {next} are missing"
         ))),
@@ -166,8 +166,8 @@ fn conf_state_json(state: &ConfState) -> Json {
         .end()
 }
 
-fn print_heading(run: &mut Context<'_>, said: &LogContent) {
-    let (metadata, state) = (&said.metadata, &said.state);
+fn print_heading(run: &mut Context<'_>, content: &LogContent) {
+    let (metadata, state) = (&content.metadata, &content.state);
     run.print_line("WAL metadata:");
     run.print_line(&format!(
         "nodeID={:x} clusterID={:x} term={} commitIndex={} vote={:x}",

@@ -43,9 +43,9 @@ pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
         run.error("Failed to finalize config", fields);
     })?;
     // Check the migration, which `--force` can override, step by step.
-    let way = plan(current, target)
+    let migration = plan(current, target)
         .and_then(|steps| may_go_down(current, target, needed).map(|()| steps));
-    let steps = match way {
+    let steps = match migration {
         Ok(steps) => steps,
         Err(failure) if line.is("force") => {
             let fields = Object::default().text("error", &failure.message);
@@ -147,8 +147,8 @@ fn version_of_log(run: &Context<'_>, dir: &DataDir) -> Result<Option<Version>, F
         };
         // Only this request is unknown to 3.5.
         if let Some(test) = request.downgrade_version_test {
-            let says = test.ver.parse::<Version>().unwrap_or(V3_6);
-            newest = newest.max(Some(says.max(V3_6)));
+            let declared = test.ver.parse::<Version>().unwrap_or(V3_6);
+            newest = newest.max(Some(declared.max(V3_6)));
         }
     }
     Ok(newest)
@@ -176,10 +176,10 @@ mod tests {
         let line = |minor| Version::major_minor(3, minor);
         assert_eq!(plan(line(5), line(7)), Ok(vec![line(6), line(7)]));
         assert_eq!(plan(line(7), line(5)), Ok(vec![line(6), line(5)]));
-        let says = |from, to| plan(from, to).expect_err("refused").message;
+        let declared = |from, to| plan(from, to).expect_err("refused").message;
         let unknown = "cannot create migration plan: version \"3.8.0\" is not supported";
-        assert_eq!(says(line(5), line(9)), unknown);
-        assert_eq!(says(line(8), line(5)), unknown);
-        assert!(says(line(5), Version::major_minor(4, 0)).contains("major"));
+        assert_eq!(declared(line(5), line(9)), unknown);
+        assert_eq!(declared(line(8), line(5)), unknown);
+        assert!(declared(line(5), Version::major_minor(4, 0)).contains("major"));
     }
 }

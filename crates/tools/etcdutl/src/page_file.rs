@@ -160,15 +160,15 @@ impl PageFile {
         let len = file.len().map_err(|e| path_error("stat", path, &e))?;
         let mut pages =
             PageFile { path: path.to_owned(), file, len, page_size: 4096, metas: [None; 2] };
-        let sound = |pages: &PageFile, at: u64| -> Result<Option<Meta>, Failure> {
+        let valid_meta = |pages: &PageFile, at: u64| -> Result<Option<Meta>, Failure> {
             let bytes = pages.read(at, 80)?;
             Ok(Meta::read(&bytes).filter(|meta| meta.fault(&bytes).is_none()))
         };
-        let first = sound(&pages, 0)?;
+        let first = valid_meta(&pages, 0)?;
         let sizes = (0..15).map(|shift| 1024_u64 << shift);
         let mut second = None;
         for size in first.map_or(sizes.collect(), |meta| vec![u64::from(meta.page_size)]) {
-            second = sound(&pages, size)?.filter(|meta| u64::from(meta.page_size) == size);
+            second = valid_meta(&pages, size)?.filter(|meta| u64::from(meta.page_size) == size);
             if second.is_some() {
                 break;
             }
@@ -203,8 +203,8 @@ impl PageFile {
 
     /// Returns the number of pages in the current meta, but at most those in the file.
     pub(crate) fn high_water(&self) -> u64 {
-        let says = self.valid_metas().first().map_or(u64::MAX, |meta| meta.high_water);
-        says.min(self.count())
+        let declared = self.valid_metas().first().map_or(u64::MAX, |meta| meta.high_water);
+        declared.min(self.count())
     }
 
     /// Reads `len` bytes, or fewer at the end of the file.

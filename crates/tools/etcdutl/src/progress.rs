@@ -34,9 +34,9 @@ struct Line {
 }
 
 impl Progress {
-    pub(crate) fn new(to: Box<dyn Write + Send>, patience: Duration) -> Progress {
+    pub(crate) fn new(to: Box<dyn Write + Send>, timeout: Duration) -> Progress {
         let (begun, what, total, percent) = (Instant::now(), "", 0, None);
-        let line = Mutex::new(Line { to, show_delay: patience, what, total, begun, percent });
+        let line = Mutex::new(Line { to, show_delay: timeout, what, total, begun, percent });
         Progress { read: AtomicU64::new(0), line }
     }
 

@@ -113,8 +113,8 @@ pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
             best.member
         )));
     }
-    let mut told = report::Conclusions::of(best, &survivors, &voters);
-    told.print(run);
+    let mut conclusions = report::Conclusions::of(best, &survivors, &voters);
+    conclusions.print(run);
     let made = match line.is("apply") {
         false => {
             Err(Failure::error("nothing was changed (--to DIR --apply makes the new cluster)"))
@@ -127,9 +127,9 @@ pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
         }
     };
     if made.is_ok() {
-        told.new_dir = Some(to.display().to_string());
+        conclusions.new_dir = Some(to.display().to_string());
     }
-    told.print_next_steps(run, &survivors);
+    conclusions.print_next_steps(run, &survivors);
     made
 }
 

@@ -97,7 +97,7 @@ fn print_status(status: &Status, run: &mut Context<'_>) {
 /// The flags contradict each other, a directory exists already, or the file is damaged.
 pub fn restore(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
     let asked = RestoreFlags::read(line)?;
-    let founders = peers::initial_members(
+    let initial_members = peers::initial_members(
         line.text("name"),
         line.text("initial-advertise-peer-urls"),
         line.text("initial-cluster"),
@@ -108,7 +108,7 @@ pub fn restore(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
         snapshot: &asked.file,
         data_dir: &asked.data_dir,
         wal_dir: Some(&asked.wal_dir),
-        initial_members: &founders,
+        initial_members: &initial_members,
         skip_hash_check: line.is("skip-hash-check"),
         bump_revision: asked.bump_revision,
         target_version: asked.target,
@@ -116,7 +116,7 @@ pub fn restore(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
     };
     let disk = run.disk.clone();
     let restored = mainstay_backup::restore(&disk, &wanted, &mut |event| {
-        log(run, event, &founders, &asked);
+        log(run, event, &initial_members, &asked);
     });
     restored.map_err(|error| Failure::error(error.to_string()))?;
     run.info("restored snapshot", asked.fields());
@@ -172,7 +172,12 @@ impl RestoreFlags {
 }
 
 /// Logs the lines that etcd's restore logs.
-fn log(run: &mut Context<'_>, event: Event, founders: &InitialMembers, asked: &RestoreFlags) {
+fn log(
+    run: &mut Context<'_>,
+    event: Event,
+    initial_members: &InitialMembers,
+    asked: &RestoreFlags,
+) {
     match event {
         Event::Begun => {
             run.info("restoring snapshot", asked.fields());
@@ -184,10 +189,10 @@ fn log(run: &mut Context<'_>, event: Event, founders: &InitialMembers, asked: &R
         }
         Event::Rewritten(restored) => log_exchanged(run, &restored, asked.bump_revision),
         Event::Logged => {
-            for member in founders.members() {
+            for member in initial_members.members() {
                 let urls = member.peer_urls.iter().cloned().map(Json::Text).collect();
                 let fields = Object::default()
-                    .text("cluster-id", &founders.cluster().to_string())
+                    .text("cluster-id", &initial_members.cluster().to_string())
                     .text("local-member-id", "0")
                     .text("added-peer-id", &member.id.to_string())
                     .with("added-peer-peer-urls", Json::List(urls))

@@ -54,9 +54,9 @@ pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-fn found(place: &str) -> Failure {
+fn found(location: &str) -> Failure {
     Failure::error(format!(
-        "detected custom content in v2store ({place}); etcd 3.6 and later will not start with it"
+        "detected custom content in v2store ({location}); etcd 3.6 and later will not start with it"
     ))
 }
 

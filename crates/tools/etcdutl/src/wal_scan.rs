@@ -206,20 +206,20 @@ pub(crate) fn read_log(
         return Err(Failure::error(format!("{}: wal: file not found", wal.display())));
     }
     all.drain(..start.unwrap_or(0));
-    let mut said = LogContent::default();
+    let mut content = LogContent::default();
     let mut crc = None;
     for (at, name) in all.iter().enumerate() {
         let segment = load(run, wal, name)?;
-        match said.segment(&segment, behind, &mut crc) {
+        match content.segment(&segment, behind, &mut crc) {
             None => {}
             Some((offset, why)) => {
                 let last = at + 1 == all.len();
-                said.damage = Some(Damage { path: segment.path, offset, why, last });
+                content.damage = Some(Damage { path: segment.path, offset, why, last });
                 break;
             }
         }
     }
-    Ok(said)
+    Ok(content)
 }
 
 impl LogContent {

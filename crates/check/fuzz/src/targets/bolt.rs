@@ -136,11 +136,11 @@ fn count(bucket: &Bucket, forward: bool) -> mainstay_bolt::Result<usize> {
 
 /// Writes to an opened file. A valid file must remain valid.
 fn write(mut bolt: Bolt, writes: u8, disk: &SimDisk, kind: &mut Kind) {
-    let sound = match bolt.check() {
+    let is_valid = match bolt.check() {
         Ok(problems) => problems.is_empty(),
         Err(error) => return kind.add_text(&error.to_string()),
     };
-    assert!(sound, "opening checks all that a check does: {:?}", bolt.check());
+    assert!(is_valid, "opening checks all that a check does: {:?}", bolt.check());
     walk(&bolt.reader(), kind);
     for round in 0..u32::from(writes % 4) {
         let mut batch = WriteBatch::new();

@@ -34,8 +34,8 @@ fn run(input: &[u8]) -> u64 {
         kind.add(u64::from(list.has_duplicate_url()));
         // A printed list must be parsed to an equal one.
         assert_eq!(MemberList::parse(&list.to_string()).as_ref(), Ok(&list));
-        let founders = list.initial_members("token");
-        kind.add(u64::from(founders.is_ok()));
+        let initial_members = list.initial_members("token");
+        kind.add(u64::from(initial_members.is_ok()));
     }
     kind.end()
 }

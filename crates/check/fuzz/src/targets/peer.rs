@@ -102,14 +102,14 @@ fn run(bytes: &[u8]) -> u64 {
         APPENDS => {
             let read = |step| {
                 let mut decoder = AppDecoder::new(MemberId(1), MemberId(2));
-                pieces(rest, step, |intake| decoder.decode(intake))
+                pieces(rest, step, |chunks| decoder.decode(chunks))
             };
             stream(read, *step, rest.len())
         }
         MESSAGES => {
             let read = |step| {
                 let mut decoder = PlainDecoder::new(MESSAGE_BYTES_MAX);
-                pieces(rest, step, |intake| decoder.decode(intake))
+                pieces(rest, step, |chunks| decoder.decode(chunks))
             };
             stream(read, *step, rest.len())
         }
@@ -148,11 +148,11 @@ fn pieces(
     step: usize,
     mut decode: impl FnMut(&mut ChunkQueue) -> Result<Option<StreamItem>, Malformed>,
 ) -> Read {
-    let (mut intake, mut arrivals) = (ChunkQueue::default(), Vec::new());
+    let (mut chunks, mut arrivals) = (ChunkQueue::default(), Vec::new());
     for piece in bytes.chunks(step.max(1)) {
-        intake.push(Bytes::copy_from_slice(piece));
+        chunks.push(Bytes::copy_from_slice(piece));
         loop {
-            match decode(&mut intake) {
+            match decode(&mut chunks) {
                 Ok(None) => break,
                 Ok(Some(arrival)) => arrivals.push(arrival),
                 Err(error) => return (arrivals, Some(error)),

@@ -115,13 +115,14 @@ fn headers(text: &[u8], kind: &mut Kind) {
         Some((&line[..colon], line[colon + 1..].trim_ascii()))
     });
     let pairs: Vec<(&[u8], &[u8])> = pairs.collect();
-    for door in fuzz_targets::Api::ALL {
-        let (token, certificate) = fuzz_targets::credentials(door, &pairs);
+    for api in fuzz_targets::Api::ALL {
+        let (token, certificate) = fuzz_targets::credentials(api, &pairs);
         kind.add(u64::from(token.is_some()) << 1 | u64::from(certificate));
-        assert!(!certificate || door == fuzz_targets::Api::Grpc);
+        assert!(!certificate || api == fuzz_targets::Api::Grpc);
         let Some(token) = token.filter(|token| !token.is_empty()) else { continue };
-        let says = |value: &[u8]| value.windows(token.len()).any(|at| at == token.as_bytes());
-        assert!(pairs.iter().any(|(_, value)| says(value)), "{token:?} is in none");
+        let contains_token =
+            |value: &[u8]| value.windows(token.len()).any(|at| at == token.as_bytes());
+        assert!(pairs.iter().any(|(_, value)| contains_token(value)), "{token:?} is in none");
         self::token(&token, kind);
     }
 }
@@ -155,12 +156,14 @@ fn claims(text: &[u8], kind: &mut Kind) {
     let signed = format!("{text}.{}", part(hmac::sign(&key, text.as_bytes()).as_ref()));
     match issuers().signers[0].verify(&signed, NOW) {
         Err(refusal) => kind.add_text(&refusal.to_string()),
-        Ok(told) => {
-            let said: Value = serde_json::from_slice(claims).expect("it was read");
-            assert_eq!(said["username"].as_str(), Some(&*told.user));
-            let exp = said["exp"].as_f64().filter(|exp| *exp != 0.0);
+        Ok(verified) => {
+            let parsed: Value = serde_json::from_slice(claims).expect("it was read");
+            assert_eq!(parsed["username"].as_str(), Some(&*verified.user));
+            let exp = parsed["exp"].as_f64().filter(|exp| *exp != 0.0);
             assert!(exp.is_none_or(|exp| exp > NOW.as_secs_f64()), "{exp:?} is over");
-            kind.add(u64::from(told.revision > 7) << 1 | u64::from(told.password.is_some()));
+            kind.add(
+                u64::from(verified.revision > 7) << 1 | u64::from(verified.password.is_some()),
+            );
         }
     }
 }

@@ -74,9 +74,9 @@ pub(crate) fn check(mut calls: Vec<Call>, steps_max: usize) -> Verdict {
                 break;
             }
             let Some(next) = after(state, call.operation) else { continue };
-            let place = search_state(first, &placed, at, next);
-            if seen.insert(place.clone()) {
-                todo.push(place);
+            let visited = search_state(first, &placed, at, next);
+            if seen.insert(visited.clone()) {
+                todo.push(visited);
             }
         }
     }

@@ -259,10 +259,10 @@ impl RunningNode {
             return Ok(());
         };
         self.maybe_cut_power(ctx, 30, 25);
-        let again = |life: &mut RunningNode, ctx: &mut Ctx, recorded| {
-            life.requested_snapshot =
+        let again = |incarnation: &mut RunningNode, ctx: &mut Ctx, recorded| {
+            incarnation.requested_snapshot =
                 Some(SnapshotRequest { snapshot: snapshot.clone(), recorded });
-            life.after(ctx, SECOND, NodeEvent::Snapshot);
+            incarnation.after(ctx, SECOND, NodeEvent::Snapshot);
         };
         if !self.commit(ctx)? {
             again(self, ctx, recorded);

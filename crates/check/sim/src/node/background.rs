@@ -19,7 +19,7 @@ impl RunningNode {
     pub(super) fn run_background_tasks(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
         self.after(ctx, TASK_INTERVAL, NodeEvent::BackgroundTasks);
         if self.reserve.is_used_up()
-            && self.sim.fs_stats(&snap_dir()).is_ok_and(|room| self.reserve.refill(room))
+            && self.sim.fs_stats(&snap_dir()).is_ok_and(|fs_stats| self.reserve.refill(fs_stats))
         {
             ctx.stats.count("reserves taken back");
         }

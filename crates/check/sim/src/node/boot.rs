@@ -46,10 +46,10 @@ pub(super) fn received_db(index: Index) -> PathBuf {
 }
 
 /// Returns the options of a member.
-pub(super) fn options(plan: &Plan, founding: Bootstrap) -> Options {
+pub(super) fn options(plan: &Plan, bootstrap: Bootstrap) -> Options {
     Options {
         data_dir: PathBuf::from(DATA_DIR),
-        bootstrap: founding,
+        bootstrap,
         learners_max: 2,
         tick: Duration::from_micros(plan.tick),
         election_timeout: Duration::from_micros(plan.tick * u64::from(plan.election_ticks)),
@@ -187,7 +187,7 @@ impl Node {
         });
         let view = machine.view();
         let watch = WatchState::new(&view, self.id.0);
-        let mut life = RunningNode {
+        let mut incarnation = RunningNode {
             id: self.id,
             number: self.incarnations,
             clocks: self.clocks,
@@ -227,10 +227,10 @@ impl Node {
             seen_lead: Default::default(),
         };
         if ctx.has(Bug::LeaseNotExtended) {
-            life.promote(ctx);
+            incarnation.promote(ctx);
         }
-        let started = life.start(ctx);
-        self.running = Some(life);
+        let started = incarnation.start(ctx);
+        self.running = Some(incarnation);
         if let Err(death) = started {
             self.end_with(ctx, death);
         }
@@ -243,8 +243,8 @@ impl RunningNode {
         self.after(ctx, tick, NodeEvent::Tick);
         let commit = MS + ctx.jittered(ctx.plan.commit);
         self.after(ctx, commit, NodeEvent::Commit);
-        let duties = ctx.rng.below(SECOND / 2);
-        self.after(ctx, duties, NodeEvent::BackgroundTasks);
+        let background_delay = ctx.rng.below(SECOND / 2);
+        self.after(ctx, background_delay, NodeEvent::BackgroundTasks);
         let space = ctx.rng.below(40 * SECOND);
         self.after(ctx, space, NodeEvent::Space);
         self.resume_compaction(ctx);
@@ -258,14 +258,14 @@ impl RunningNode {
 /// Runs the driver's boot.
 fn boot(disk: &Arc<dyn Disk>, options: &Options, ctx: &mut Ctx) -> Result<Booted, String> {
     let seed = ctx.rng.below(u64::MAX);
-    let told = PreparedReplies(std::mem::take(&mut ctx.term_reports));
+    let replies = PreparedReplies(std::mem::take(&mut ctx.term_reports));
     let mut eye = SimHooks { ctx, disk, changes: Vec::new() };
-    let booted = if told.0.is_empty() {
+    let booted = if replies.0.is_empty() {
         mainstay_driver::boot(disk, options, seed, &mut eye)
     } else {
-        mainstay_driver::boot_with_repair(disk, options, &told, seed, &mut eye).map(
-            |(booted, mended)| {
-                eye.ctx.stats.add("logs begun anew without their end", mended.logs);
+        mainstay_driver::boot_with_repair(disk, options, &replies, seed, &mut eye).map(
+            |(booted, repairs)| {
+                eye.ctx.stats.add("logs begun anew without their end", repairs.logs);
                 booted
             },
         )

@@ -297,11 +297,11 @@ impl RunningNode {
     /// refused changes.
     fn check_configuration(&self, ctx: &Ctx) {
         let applied = self.machine.applied().0;
-        let comes = self.apply.iter().any(|order| matches!(order, ApplyCommand::Install(_)))
-            || self.log.iter().any(|order| matches!(order, LogCommand::Install(..)));
+        let comes = self.apply.iter().any(|command| matches!(command, ApplyCommand::Install(_)))
+            || self.log.iter().any(|command| matches!(command, LogCommand::Install(..)));
         // Raft uses the configuration of a received snapshot, and the initial members, before they
         // are applied.
-        if comes || applied.0 < ctx.plan.founders as u64 {
+        if comes || applied.0 < ctx.plan.initial_members as u64 {
             return;
         }
         let (raft, members) = (self.member.conf_state(), self.machine.conf_state());

@@ -54,27 +54,27 @@ impl RunningNode {
     /// Returns an extra delay after a snapshot. The disk is busy after it has received a whole db,
     /// so later requests wait and become one write.
     fn install_time(&self, ctx: &mut Ctx) -> Time {
-        let installs = self.log.iter().any(|order| matches!(order, LogCommand::Install(..)));
+        let installs = self.log.iter().any(|command| matches!(command, LogCommand::Install(..)));
         if installs && ctx.rng.one_in(2) { ctx.rng.below(2 * SECOND) } else { 0 }
     }
 
     pub(super) fn log_turn(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
         self.log_due = false;
-        let mut gathered = Persist::default();
+        let mut batch = Persist::default();
         let mut last = Mark(0);
         self.wal.grow_only(self.reserve.is_used_up());
-        while let Some(order) = self.log.pop_front() {
-            if !matches!(order, LogCommand::Persist(_)) && !self.has_disk_space(&order) {
+        while let Some(command) = self.log.pop_front() {
+            if !matches!(command, LogCommand::Persist(_)) && !self.has_disk_space(&command) {
                 // Like the driver, wait for free space before writing a snapshot.
-                self.log.push_front(order);
+                self.log.push_front(command);
                 ctx.stats.count("snapshots that waited for room");
-                self.save(ctx, std::mem::take(&mut gathered)).map(|mark| last = mark.max(last))?;
+                self.save(ctx, std::mem::take(&mut batch)).map(|mark| last = mark.max(last))?;
                 return self.retry_log_later(ctx, last);
             }
-            match order {
-                LogCommand::Persist(persist) => merge_persist(&mut gathered, persist),
+            match command {
+                LogCommand::Persist(persist) => merge_persist(&mut batch, persist),
                 LogCommand::Install(snapshot, persist) => {
-                    last = self.save(ctx, std::mem::take(&mut gathered))?.max(last);
+                    last = self.save(ctx, std::mem::take(&mut batch))?.max(last);
                     self.maybe_cut_power(ctx, 3, 10);
                     self.record_install(ctx, &snapshot, &persist)?;
                     let mut behind = persist;
@@ -93,7 +93,7 @@ impl RunningNode {
                     self.schedule_apply(ctx);
                 }
                 LogCommand::Record(mark) => {
-                    last = self.save(ctx, std::mem::take(&mut gathered))?.max(last);
+                    last = self.save(ctx, std::mem::take(&mut batch))?.max(last);
                     self.record_taken(ctx, &mark).map_err(NodeEnd::disk)?;
                 }
             }
@@ -102,7 +102,7 @@ impl RunningNode {
                 break;
             }
         }
-        last = self.save(ctx, gathered)?.max(last);
+        last = self.save(ctx, batch)?.max(last);
         if self.log_is_full {
             return self.retry_log_later(ctx, last);
         }
@@ -131,14 +131,14 @@ impl RunningNode {
 
     /// Returns whether the disk has space for a snapshot and its records. Releases the reserve if
     /// necessary.
-    fn has_disk_space(&self, order: &LogCommand) -> bool {
-        let bytes = match order {
+    fn has_disk_space(&self, command: &LogCommand) -> bool {
+        let bytes = match command {
             LogCommand::Install(snapshot, _) => {
                 snapshot.data.len() as u64 + SNAPSHOT_OVERHEAD_BYTES
             }
             LogCommand::Persist(_) | LogCommand::Record(_) => RECORD_BYTES,
         };
-        let fits = || self.sim.fs_stats(&snap_dir()).is_ok_and(|room| room.free >= bytes);
+        let fits = || self.sim.fs_stats(&snap_dir()).is_ok_and(|fs_stats| fs_stats.free >= bytes);
         self.sim.is_cut() || fits() || (self.reserve.release() > 0 && fits())
     }
 
@@ -191,12 +191,12 @@ impl RunningNode {
         let (index, term) = (snapshot.index, snapshot.term);
         let mark = SnapshotMark { index, term, conf_state: Some(snapshot.conf_state.clone()) };
         let together = ctx.has(Bug::StateWithEntries);
-        let record = |life: &mut RunningNode, ctx: &mut Ctx| -> Result<(), WalError> {
-            life.maybe_cut_power(ctx, 8, 4);
+        let record = |incarnation: &mut RunningNode, ctx: &mut Ctx| -> Result<(), WalError> {
+            incarnation.maybe_cut_power(ctx, 8, 4);
             if together {
-                return life.wal.save_snapshot(&mark);
+                return incarnation.wal.save_snapshot(&mark);
             }
-            life.wal.save_received(&mark, persist.hard_state)
+            incarnation.wal.save_received(&mark, persist.hard_state)
         };
         let early = ctx.has(Bug::RecordBeforeSnap);
         if early {
@@ -240,10 +240,10 @@ impl RunningNode {
     }
 }
 
-fn merge_persist(gathered: &mut Persist, persist: Persist) {
-    gathered.hard_state = persist.hard_state.or(gathered.hard_state.take());
-    gathered.entries.extend(persist.entries);
-    gathered.must_sync |= persist.must_sync;
-    gathered.mark = persist.mark;
-    gathered.then_send.extend(persist.then_send);
+fn merge_persist(batch: &mut Persist, persist: Persist) {
+    batch.hard_state = persist.hard_state.or(batch.hard_state.take());
+    batch.entries.extend(persist.entries);
+    batch.must_sync |= persist.must_sync;
+    batch.mark = persist.mark;
+    batch.then_send.extend(persist.then_send);
 }

@@ -196,13 +196,13 @@ pub(crate) struct RunningNode {
 }
 
 impl Node {
-    pub(crate) fn new(id: MemberId, founding: Bootstrap, ctx: &mut Ctx) -> Node {
+    pub(crate) fn new(id: MemberId, bootstrap: Bootstrap, ctx: &mut Ctx) -> Node {
         Node {
             id,
             disk: SimDisk::new(ctx.rng.below(u64::MAX)),
             running: None,
             faults: Faults::default(),
-            options: boot::options(&ctx.plan, founding),
+            options: boot::options(&ctx.plan, bootstrap),
             incarnations: 0,
             clocks: Clocks::new(ctx.now(), ctx.rng.below(2 * RATE_ERROR_MAX + 1)),
             paused_events: Vec::new(),
@@ -210,11 +210,11 @@ impl Node {
     }
 
     /// Handles an event.
-    pub(crate) fn handle_event(&mut self, ctx: &mut Ctx, life: u32, what: NodeEvent) {
+    pub(crate) fn handle_event(&mut self, ctx: &mut Ctx, incarnation: u32, what: NodeEvent) {
         let Some(running) = &mut self.running else {
             return handle_while_down(ctx, self.id, what);
         };
-        if life != 0 && life != running.number {
+        if incarnation != 0 && incarnation != running.number {
             return;
         }
         if self.faults.paused {
@@ -282,14 +282,14 @@ impl Node {
             let now = ctx.now();
             self.set_clocks(self.clocks.resumed(now, now - since));
         }
-        let Some(life) = &self.running else { return };
+        let Some(incarnation) = &self.running else { return };
         // After a pause, the node may handle its own events and its clients' requests before
         // messages from peers.
         let deaf = if ctx.rng.one_in(2) { 2 * MS } else { 0 };
         for what in std::mem::take(&mut self.paused_events) {
             let hears = matches!(what, NodeEvent::Packet(_));
             let delay = ctx.rng.below(2 * MS) + if hears { deaf } else { 0 };
-            ctx.at_node(delay, self.id, life.number, what);
+            ctx.at_node(delay, self.id, incarnation.number, what);
         }
     }
 
@@ -299,16 +299,16 @@ impl Node {
 
     pub(crate) fn set_clocks(&mut self, clocks: Clocks) {
         self.clocks = clocks;
-        if let Some(life) = &mut self.running {
-            life.clocks = clocks;
+        if let Some(incarnation) = &mut self.running {
+            incarnation.clocks = clocks;
         }
     }
 
     /// Marks the db as undamaged.
     pub(crate) fn clear_damage(&mut self) {
         self.faults.may_be_damaged = false;
-        if let Some(life) = &mut self.running {
-            life.may_be_damaged = false;
+        if let Some(incarnation) = &mut self.running {
+            incarnation.may_be_damaged = false;
         }
     }
 

@@ -44,10 +44,10 @@ impl RunningNode {
             state @ (ShrinkProgress::Moving | ShrinkProgress::Finishing) => {
                 self.planted_before_cut(ctx, state == ShrinkProgress::Finishing)?;
                 self.maybe_cut_power(ctx, 40, 12);
-                let has_room = self.commit_moving(ctx, slice)?;
+                let has_space = self.commit_moving(ctx, slice)?;
                 // Drop the older view, because it holds pages of the file.
                 self.view = self.machine.view();
-                if has_room { MS + ctx.rng.below(200 * MS) } else { SECOND }
+                if has_space { MS + ctx.rng.below(200 * MS) } else { SECOND }
             }
         };
         self.after(ctx, rest, NodeEvent::Space);
@@ -83,8 +83,8 @@ impl RunningNode {
         if backend.size() < pass.size {
             ctx.stats.count("dbs made smaller");
         }
-        let looked = backend.scrub(0, u64::MAX).map_err(NodeEnd::disk)?;
-        ctx.stats.add("pages compared with their checksums", looked.pages);
+        let scrubbed = backend.scrub(0, u64::MAX).map_err(NodeEnd::disk)?;
+        ctx.stats.add("pages compared with their checksums", scrubbed.pages);
         let rest = ctx.rng.below(PASS_PAUSE_MAX);
         self.after(ctx, rest, NodeEvent::Space);
         Ok(())

@@ -46,15 +46,8 @@ pub(crate) struct ApplyHandle {
 
 impl ApplyHandle {
     pub(crate) fn new() -> (ApplyHandle, Receiver<ApplyCommand>) {
-        let (orders, queue) = bounded(QUEUE_MAX);
-        (
-            ApplyHandle {
-                commands: orders,
-                queued: Arc::default(),
-                queued_queries: Arc::default(),
-            },
-            queue,
-        )
+        let (commands, queue) = bounded(QUEUE_MAX);
+        (ApplyHandle { commands, queued: Arc::default(), queued_queries: Arc::default() }, queue)
     }
 
     /// Returns how many orders are queued or being executed.

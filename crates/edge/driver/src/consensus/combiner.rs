@@ -16,8 +16,8 @@ use crate::threads::queue::{Receiver, Sender, TrySendError};
 
 /// Passes over the queue before the rest is left to the consensus thread. A shard makes few,
 /// because it has connections to serve.
-fn passes_max(place: ThreadKind) -> usize {
-    if place == ThreadKind::Shard { 2 } else { 8 }
+fn passes_max(thread_kind: ThreadKind) -> usize {
+    if thread_kind == ThreadKind::Shard { 2 } else { 8 }
 }
 
 /// State behind a [`Combiner`], which works on the queued commands.
@@ -119,29 +119,29 @@ impl Combiner {
 
     /// Processes the queue on the caller's thread if that is allowed. Otherwise the lock holder or
     /// the consensus thread does.
-    pub(crate) fn run_pending(&self, place: ThreadKind) {
+    pub(crate) fn run_pending(&self, thread_kind: ThreadKind) {
         if self.own_thread_only.load(Ordering::Acquire) {
-            return match place {
+            return match thread_kind {
                 // Shards and peer threads have queued a command, so the queue is not empty.
                 ThreadKind::Shard | ThreadKind::Peer => self.wake_if_queued(),
                 ThreadKind::Consensus | ThreadKind::Log | ThreadKind::Apply => self.wake(),
             };
         }
         self.request_pass();
-        for _ in 0..passes_max(place) {
+        for _ in 0..passes_max(thread_kind) {
             // If the lock is taken, its holder sees the flag.
-            let Some(mut seat) = self.state.try_lock() else { return };
-            let Some(work) = seat.as_mut() else { return };
+            let Some(mut guard) = self.state.try_lock() else { return };
+            let Some(work) = guard.as_mut() else { return };
             if !work.has_capacity() {
                 break;
             }
             self.pass_requested.swap(false, Ordering::SeqCst);
-            if work.run_turn(place) == Flow::Stop {
+            if work.run_turn(thread_kind) == Flow::Stop {
                 // The consensus thread finishes the stop.
                 self.restrict_to_own_thread(true);
                 break;
             }
-            drop(seat);
+            drop(guard);
             if !self.is_pass_requested() {
                 return;
             }
@@ -151,15 +151,15 @@ impl Combiner {
 
     /// Runs the consensus thread until the member stops.
     pub(crate) fn run(&self, commands: &Receiver<Command>) {
-        let mut patience = self.with_state(|work| work.start());
+        let mut timeout = self.with_state(|work| work.start());
         loop {
             if !self.is_pass_requested() {
-                commands.wait(patience);
+                commands.wait(timeout);
             }
             self.pass_requested.swap(false, Ordering::SeqCst);
             let flow = self.with_state(|work| {
                 let flow = work.run_turn(ThreadKind::Consensus);
-                patience = work.time_to_deadline();
+                timeout = work.time_to_deadline();
                 flow
             });
             if flow == Flow::Stop {
@@ -175,8 +175,8 @@ impl Combiner {
     }
 
     fn with_state<T>(&self, run: impl FnOnce(&mut dyn Work) -> T) -> T {
-        let mut seat = self.state.lock();
-        run(&mut **seat.as_mut().expect("the state is there until its thread ends"))
+        let mut guard = self.state.lock();
+        run(&mut **guard.as_mut().expect("the state is there until its thread ends"))
     }
 }
 

@@ -62,9 +62,9 @@ pub(super) fn reply_all(
     slots: impl Iterator<Item = ReadReplySender>,
     answer: &Result<(), RequestError>,
 ) {
-    let mut post = ReplyBatch::default();
+    let mut batch = ReplyBatch::default();
     for ReadReplySender { sender, mailbox } in slots {
-        post.add(mailbox, QueuedReply::Read(sender, answer.clone()));
+        batch.add(mailbox, QueuedReply::Read(sender, answer.clone()));
     }
 }
 

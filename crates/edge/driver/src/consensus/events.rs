@@ -50,8 +50,8 @@ pub(crate) enum MemberEvent {
 pub(crate) struct EventQueue(Mutex<Vec<MemberEvent>>);
 
 impl EventQueue {
-    pub(crate) fn push(&self, note: MemberEvent) {
-        self.0.lock().push(note);
+    pub(crate) fn push(&self, event: MemberEvent) {
+        self.0.lock().push(event);
     }
 
     /// Returns all events since the last call, in order.

@@ -40,8 +40,8 @@ impl Consensus {
 
     /// Feeds the events of this member's other threads to raft.
     pub(super) fn drain_events(&mut self) {
-        for note in self.shared.events.drain() {
-            match note {
+        for event in self.shared.events.drain() {
+            match event {
                 MemberEvent::ConfChanged(change) => self.feed(Input::ConfChangeApplied(change)),
                 MemberEvent::SnapshotTaken { index } => self.feed(Input::SnapshotTaken { index }),
                 MemberEvent::SnapshotReady { to, snapshot, db } => {
@@ -108,7 +108,7 @@ impl Consensus {
     pub(super) fn leader_changed(&mut self, role: Role, leader: MemberId, term: Term) {
         let (before, before_term) = std::mem::replace(&mut self.last_logged_leader, (leader, term));
         let me = self.shared.identity.member;
-        let cells = &self.shared.status;
+        let atomics = &self.shared.status;
         if leader == MemberId::NONE {
             tracing::info!("raft.node: {me} lost leader {before} at term {term}");
         } else if before == MemberId::NONE {
@@ -123,8 +123,8 @@ impl Consensus {
         }
         if leader != MemberId::NONE {
             let now = u64::try_from(self.shared.clock.now().as_millis()).unwrap_or(u64::MAX);
-            cells.leader_since_ms.store(now, Ordering::Release);
-            cells.leader_changes.fetch_add(1, Ordering::Relaxed);
+            atomics.leader_since_ms.store(now, Ordering::Release);
+            atomics.leader_changes.fetch_add(1, Ordering::Relaxed);
         }
     }
 

@@ -76,8 +76,8 @@ impl Handle {
     }
 
     async fn wait_until_revoked(&self, lease: LeaseId) {
-        let patience = tokio::time::Instant::now() + self.request_timeout();
-        while self.lease_times(lease).is_some() && tokio::time::Instant::now() < patience {
+        let deadline = tokio::time::Instant::now() + self.request_timeout();
+        while self.lease_times(lease).is_some() && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }

@@ -58,11 +58,11 @@ impl BackgroundTasks {
         // The receiver may have been dropped.
         let _ = self.ready.send(true);
         let mut compactor = self.shared.options.auto_compaction.map(AutoCompactor::new);
-        let mut told = self.shared.space.has_raised_nospace().then_some(Duration::ZERO);
+        let mut raised_at = self.shared.space.has_raised_nospace().then_some(Duration::ZERO);
         let mut checkpoints = LeaseCheckpoints::default();
         while let Err(RecvError::Timeout) = stop.recv_timeout(TASK_INTERVAL) {
             self.shared.space.refresh();
-            self.update_nospace_alarm(&mut told);
+            self.update_nospace_alarm(&mut raised_at);
             self.warn_of_slow_log();
             if let Some(tokens) = &self.shared.tokens {
                 tokens.remove_expired(self.shared.clock.now());
@@ -175,8 +175,8 @@ impl BackgroundTasks {
     /// was raised for the disk, which has space again, and the quota allows it. Or the db has
     /// become as small as `--quota-auto-disarm-percent` says.
     ///
-    /// `told` is the time when the alarm was last raised for the disk.
-    fn update_nospace_alarm(&self, told: &mut Option<Duration>) {
+    /// `raised_at` is the time when the alarm was last raised for the disk.
+    fn update_nospace_alarm(&self, raised_at: &mut Option<Duration>) {
         let shared = &self.shared;
         let now = shared.clock.now();
         let me = shared.identity.member.0;
@@ -185,7 +185,7 @@ impl BackgroundTasks {
         if shared.space.is_full() {
             // An alarm that exists already has another cause, and is not this thread's to clear.
             if !alarmed {
-                *told = Some(now);
+                *raised_at = Some(now);
                 shared.space.set_nospace_raised(true);
                 tracing::warn!(
                     path = %shared.options.data_dir.display(),
@@ -194,7 +194,7 @@ impl BackgroundTasks {
                 );
                 shared.raise_nospace();
             }
-        } else if told.is_some() && alarmed {
+        } else if raised_at.is_some() && alarmed {
             let quota = Quota::from_flag(shared.options.quota_bytes);
             if quota.allows(shared.backend.size(), 0) {
                 tracing::info!(
@@ -209,8 +209,8 @@ impl BackgroundTasks {
                 "the db is far below its quota again: disarming NOSPACE"
             );
             shared.propose_nospace(pb::alarm_request::AlarmAction::Deactivate);
-        } else if !alarmed && told.is_some_and(|at| now >= at + ALARM_TIMEOUT) {
-            *told = None;
+        } else if !alarmed && raised_at.is_some_and(|at| now >= at + ALARM_TIMEOUT) {
+            *raised_at = None;
             shared.space.set_nospace_raised(false);
         }
     }

@@ -72,9 +72,9 @@ impl CorruptionChecker {
         let own = shared.view.load_full().hash_kv(0);
         let own = own.map_err(|error| format!("{me} failed to fetch hash ({error})"))?;
         let mut differ = Vec::new();
-        for (peer, said) in query_hashes(shared, own.revision) {
-            let Some(said) = said.filter(|said| said.hash != own.hash) else { continue };
-            let same_compaction = said.compact_revision == own.compact_revision;
+        for (peer, report) in query_hashes(shared, own.revision) {
+            let Some(report) = report.filter(|report| report.hash != own.hash) else { continue };
+            let same_compaction = report.compact_revision == own.compact_revision;
             let what = if same_compaction { "hash" } else { "compact revision" };
             tracing::warn!(
                 "local-member-id" = %me,
@@ -82,8 +82,8 @@ impl CorruptionChecker {
                 "local-member-compact-revision" = own.compact_revision,
                 "local-member-hash" = own.hash,
                 "remote-peer-id" = %peer,
-                "remote-peer-compact-revision" = said.compact_revision,
-                "remote-peer-hash" = said.hash,
+                "remote-peer-compact-revision" = report.compact_revision,
+                "remote-peer-hash" = report.hash,
                 "found different {what} values from remote peer"
             );
             if same_compaction {
@@ -115,7 +115,7 @@ impl CorruptionChecker {
             tracing::warn!("member-id" = %member, "{why}");
             self.raise_alarm(member);
         }
-        let checked = peers.iter().filter(|(_, said)| said.is_some()).count();
+        let checked = peers.iter().filter(|(_, report)| report.is_some()).count();
         tracing::info!("number-of-peers-checked" = checked, "finished peer corruption check");
         Ok(())
     }
@@ -128,13 +128,13 @@ impl CorruptionChecker {
         tracing::info!("local-member-id" = %me, "starting compact hash check");
         let mut hashes = shared.hashes.all();
         hashes.retain(|hash| hash.revision > self.checked);
-        let mut looked_at = 0;
+        let mut checked = 0;
         for own in hashes.iter().rev() {
             let peers = query_hashes(&shared, own.revision);
             if peers.is_empty() {
                 continue;
             }
-            looked_at += 1;
+            checked += 1;
             match HashTally::count(me, own, &peers).outcome() {
                 hash_comparison::Outcome::Same => {
                     self.checked = own.revision;
@@ -155,7 +155,7 @@ impl CorruptionChecker {
                 }
             }
         }
-        tracing::info!("number-of-hashes-checked" = looked_at, "finished compaction hash check");
+        tracing::info!("number-of-hashes-checked" = checked, "finished compaction hash check");
     }
 
     fn linearizable(&self) -> Result<(), String> {
@@ -190,12 +190,13 @@ fn query_hashes(shared: &Shared, revision: i64) -> Vec<PeerReport> {
     let others = membership.members().map(|member| member.id).filter(|id| *id != me);
     let asked: Vec<_> =
         others.map(|id| (id, shared.transport.call(id, PeerCall::HashKv { revision }))).collect();
-    let hear = |(id, answer): (MemberId, crate::PendingAnswer)| match answer.blocking_recv() {
+    let await_report = |(id, answer): (MemberId, crate::PendingAnswer)| match answer.blocking_recv()
+    {
         Ok(Ok(PeerAnswer::HashKv(hash))) => (id, Some(hash)),
         other => {
             tracing::warn!("remote-peer-id" = %id, ?other, "cannot fetch hash from remote peer");
             (id, None)
         }
     };
-    asked.into_iter().map(hear).collect()
+    asked.into_iter().map(await_report).collect()
 }

@@ -34,20 +34,19 @@ impl VersionMonitor {
     pub(crate) fn run(self, stop: &Receiver<()>) {
         let clock = Arc::clone(&self.shared.clock);
         // The current term, with the times of its first and last check.
-        let mut looked: Option<(Term, Duration, Duration)> = None;
+        let mut last_check: Option<(Term, Duration, Duration)> = None;
         let mut checked = clock.now();
         loop {
             let version = self.shared.membership.load().version();
-            let patience =
-                if version.is_none() { START_CHECK_INTERVAL } else { CHECK_INTERVAL / 8 };
-            let Err(RecvError::Timeout) = stop.recv_timeout(patience) else { return };
+            let timeout = if version.is_none() { START_CHECK_INTERVAL } else { CHECK_INTERVAL / 8 };
+            let Err(RecvError::Timeout) = stop.recv_timeout(timeout) else { return };
             if !self.leads_and_is_published() {
-                looked = None;
+                last_check = None;
                 continue;
             }
             let term = Term(self.shared.status.term.load(Ordering::Acquire));
             let now = clock.now();
-            let (first, last) = match looked {
+            let (first, last) = match last_check {
                 Some((known, first, last)) if known == term => (first, Some(last)),
                 _ => (now, None),
             };
@@ -57,7 +56,7 @@ impl VersionMonitor {
                 Some(_) => CHECK_INTERVAL,
             };
             if last.is_none_or(|last| now >= last + every) {
-                looked = Some((term, first, now));
+                last_check = Some((term, first, now));
                 self.update_version(term, now >= first + INITIAL_VERSION_TIMEOUT);
             }
             let every = self.shared.options.downgrade_check_every;
@@ -78,7 +77,7 @@ impl VersionMonitor {
             && me.is_some_and(|me| me.name == options.name && me.client_urls == options.client_urls)
     }
 
-    fn update_version(&self, term: Term, patient_no_more: bool) {
+    fn update_version(&self, term: Term, timed_out: bool) {
         let membership = self.shared.membership.load_full();
         let servers = self.server_versions();
         let lowest = servers.as_ref().and_then(|servers| servers.iter().min().copied());
@@ -89,7 +88,7 @@ impl VersionMonitor {
             downgrade: membership.downgrade(),
         };
         let version = rule.next(membership.version(), lowest);
-        let early = version == Some(UNKNOWN_VERSION) && !patient_no_more;
+        let early = version == Some(UNKNOWN_VERSION) && !timed_out;
         if let Some(version) = version.filter(|_| !early) {
             self.propose_version(term, membership.version(), version);
         }

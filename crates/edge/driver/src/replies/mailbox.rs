@@ -48,19 +48,19 @@ pub(crate) struct ReplyBatch {
 
 impl ReplyBatch {
     /// Adds a reply. Without a mailbox the reply is sent at once.
-    pub(crate) fn add(&mut self, mailbox: Option<Arc<Mailbox>>, letter: QueuedReply) {
-        let Some(mailbox) = mailbox else { return letter.send() };
+    pub(crate) fn add(&mut self, mailbox: Option<Arc<Mailbox>>, reply: QueuedReply) {
+        let Some(mailbox) = mailbox else { return reply.send() };
         match self.by_mailbox.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &mailbox)) {
-            Some((_, letters)) => letters.push(letter),
-            None => self.by_mailbox.push((mailbox, vec![letter])),
+            Some((_, replies)) => replies.push(reply),
+            None => self.by_mailbox.push((mailbox, vec![reply])),
         }
     }
 }
 
 impl Drop for ReplyBatch {
     fn drop(&mut self) {
-        for (mailbox, letters) in self.by_mailbox.drain(..) {
-            mailbox.deliver(letters);
+        for (mailbox, replies) in self.by_mailbox.drain(..) {
+            mailbox.deliver(replies);
         }
     }
 }
@@ -83,21 +83,21 @@ struct State {
 
 impl Mailbox {
     /// Queues replies, and wakes the thread once for all of them.
-    pub(crate) fn deliver(&self, letters: Vec<QueuedReply>) {
+    pub(crate) fn deliver(&self, replies: Vec<QueuedReply>) {
         let mut state = self.state.lock();
         if state.closed {
             drop(state);
-            return send_all(letters);
+            return send_all(replies);
         }
         if state.replies.is_empty() {
-            state.replies = letters;
+            state.replies = replies;
         } else {
-            state.replies.extend(letters);
+            state.replies.extend(replies);
         }
-        let courier = state.delivery_waker.take();
+        let delivery_waker = state.delivery_waker.take();
         drop(state);
-        if let Some(courier) = courier {
-            courier.wake();
+        if let Some(delivery_waker) = delivery_waker {
+            delivery_waker.wake();
         }
     }
 
@@ -109,10 +109,10 @@ impl Mailbox {
             return sleeper.wake();
         }
         state.stream_wakers.push_back(sleeper);
-        let courier = state.delivery_waker.take();
+        let delivery_waker = state.delivery_waker.take();
         drop(state);
-        if let Some(courier) = courier {
-            courier.wake();
+        if let Some(delivery_waker) = delivery_waker {
+            delivery_waker.wake();
         }
     }
 
@@ -131,16 +131,16 @@ impl Mailbox {
     fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
-        let (letters, sleepers) =
+        let (replies, sleepers) =
             (std::mem::take(&mut state.replies), std::mem::take(&mut state.stream_wakers));
         drop(state);
-        send_all(letters);
+        send_all(replies);
         sleepers.into_iter().for_each(Waker::wake);
     }
 }
 
-fn send_all(letters: Vec<QueuedReply>) {
-    letters.into_iter().for_each(QueuedReply::send);
+fn send_all(replies: Vec<QueuedReply>) {
+    replies.into_iter().for_each(QueuedReply::send);
 }
 
 /// Thread-local state of a thread that gathers.
@@ -165,10 +165,11 @@ pub(crate) fn current() -> Option<Arc<Mailbox>> {
 /// none: then the caller must announce the command.
 pub(crate) fn defer_wakeup() -> bool {
     THREAD_MAILBOX.with_borrow_mut(|here| {
-        let Some(ThreadMailbox { task: Some(task), wakeup_deferred: owes, .. }) = here else {
+        let Some(ThreadMailbox { task: Some(task), wakeup_deferred: is_deferred, .. }) = here
+        else {
             return false;
         };
-        if !std::mem::replace(owes, true) {
+        if !std::mem::replace(is_deferred, true) {
             task.wake_by_ref();
         }
         true
@@ -201,28 +202,28 @@ impl Drop for MailboxGuard {
 pub(crate) async fn run_mailbox(announce: impl Fn()) {
     let mailbox = Arc::<Mailbox>::default();
     // Dropped before `announce`. The next tick processes commands that were not announced.
-    let _seat = MailboxGuard::install(&mailbox);
+    let _guard = MailboxGuard::install(&mailbox);
     poll_fn(|cx| {
-        let owes = THREAD_MAILBOX.with_borrow_mut(|here| {
+        let is_deferred = THREAD_MAILBOX.with_borrow_mut(|here| {
             let here = here.as_mut().expect("this thread has a mailbox");
             if here.task.as_ref().is_none_or(|task| !task.will_wake(cx.waker())) {
                 here.task = Some(cx.waker().clone());
             }
             std::mem::take(&mut here.wakeup_deferred)
         });
-        if owes {
+        if is_deferred {
             announce();
         }
         loop {
-            let (letters, sleepers) = mailbox.collect(cx);
-            if letters.is_empty() && sleepers.is_empty() {
+            let (replies, sleepers) = mailbox.collect(cx);
+            if replies.is_empty() && sleepers.is_empty() {
                 return Poll::<()>::Pending;
             }
-            send_all(letters);
+            send_all(replies);
             if !sleepers.is_empty() {
-                let is_crowd = sleepers.len() == WATCH_WAKES_PER_BATCH;
+                let is_full_batch = sleepers.len() == WATCH_WAKES_PER_BATCH;
                 sleepers.into_iter().for_each(Waker::wake);
-                if is_crowd {
+                if is_full_batch {
                     // Other threads work on replies as well, and the scheduler would let them wait
                     // for milliseconds.
                     mainstay_env_os::yield_core();
@@ -261,14 +262,14 @@ mod tests {
                 let (first, one) = oneshot::channel();
                 let (second, two) = oneshot::channel();
                 let (third, three) = oneshot::channel();
-                let mut post = ReplyBatch::default();
+                let mut batch = ReplyBatch::default();
                 let mailbox = current().expect("this thread gathers");
                 let there = || Some(Arc::clone(&mailbox));
-                post.add(there(), QueuedReply::Proposal(first, Err(RequestError::TooLarge)));
-                post.add(there(), QueuedReply::Read(second, Err(RequestError::NoLeader)));
-                post.add(None, QueuedReply::Read(third, Ok(())));
+                batch.add(there(), QueuedReply::Proposal(first, Err(RequestError::TooLarge)));
+                batch.add(there(), QueuedReply::Read(second, Err(RequestError::NoLeader)));
+                batch.add(None, QueuedReply::Read(third, Ok(())));
                 assert_eq!(three.await, Ok(Ok(())), "nobody gathers there");
-                std::thread::spawn(move || drop(post)).join().expect("delivered");
+                std::thread::spawn(move || drop(batch)).join().expect("delivered");
                 assert_eq!(one.await, Ok(Err(RequestError::TooLarge)));
                 assert_eq!(two.await, Ok(Err(RequestError::NoLeader)));
 

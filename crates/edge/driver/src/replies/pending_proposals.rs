@@ -48,10 +48,10 @@ impl PendingProposals {
 
     /// Fills many slots. A thread that gathers replies wakes once.
     pub(crate) fn complete_all(&self, answers: Vec<(u64, ProposalResult)>) {
-        let mut post = ReplyBatch::default();
+        let mut batch = ReplyBatch::default();
         for (id, answer) in answers {
             let Some(slot) = self.shard(id).lock().remove(&id) else { continue };
-            post.add(slot.mailbox, QueuedReply::Proposal(slot.sender, answer));
+            batch.add(slot.mailbox, QueuedReply::Proposal(slot.sender, answer));
         }
     }
 

@@ -278,8 +278,8 @@ fn open_machine(
     identity: Identity,
 ) -> Result<Machine, BootError> {
     let Identity { cluster, member } = identity;
-    let sums = ChecksumConfig { path: options.sums_path(), cluster, member };
-    let file = OpenOptions { no_sync: options.no_fsync, checksums: Some(sums) };
+    let checksums = ChecksumConfig { path: options.checksums_path(), cluster, member };
+    let file = OpenOptions { no_sync: options.no_fsync, checksums: Some(checksums) };
     let machine =
         Machine::open(Arc::clone(disk), &options.db_path(), file, apply_options(options))?;
     log_checksum_state(&machine.backend().checksum_state(), options);
@@ -292,13 +292,13 @@ fn log_checksum_state(found: &ChecksumState, options: &Options) {
         ChecksumState::Disabled | ChecksumState::Valid => {}
         ChecksumState::Missing => {
             tracing::info!(
-                path = %options.sums_path().display(),
+                path = %options.checksums_path().display(),
                 "took the pages of the db as they are: there were no checksums of them"
             );
         }
         ChecksumState::Discarded { why, differ } => {
             tracing::warn!(
-                path = %options.sums_path().display(),
+                path = %options.checksums_path().display(),
                 why,
                 "pages-that-differ" = differ,
                 "took the pages of the db as they are: the checksums are not those of this db \
@@ -359,8 +359,8 @@ impl Start<'_> {
             Bootstrap::New { members, .. } => Member::bootstrap(config, bootstrap_peers(members))?,
             // A joining member learns everything from the leader.
             Bootstrap::Join { .. } => {
-                let (none, nobody) = (HardState::default(), ConfState::default());
-                Member::new(config, none, nobody, LogStart::default())?
+                let (none, no_members) = (HardState::default(), ConfState::default());
+                Member::new(config, none, no_members, LogStart::default())?
             }
         };
         Ok(Booted { identity, wal, backend, machine, member, applied: Index(0), is_new: true })

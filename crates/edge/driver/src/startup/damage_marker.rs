@@ -141,9 +141,9 @@ fn parse_line(bytes: &[u8], expected: &str) -> Result<String, String> {
     if format != Some(expected) {
         return Err(format!("it does not begin with {expected}"));
     }
-    let said = sum.and_then(|sum| u32::from_str_radix(sum, 16).ok());
+    let stored = sum.and_then(|sum| u32::from_str_radix(sum, 16).ok());
     let is = crc32c::crc32c(json.as_bytes());
-    if said != Some(is) {
+    if stored != Some(is) {
         return Err(format!("its crc is {is:08x}, not {}", sum.unwrap_or_default()));
     }
     Ok(json.to_owned())

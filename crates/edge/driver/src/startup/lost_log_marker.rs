@@ -34,14 +34,14 @@ fn path(options: &Options) -> PathBuf {
     options.member_dir().join("mainstay").join("forgotten")
 }
 
-/// Writes the marker: the member `whose` may have made promises in all terms up to `term`.
+/// Writes the marker: the member `owner` may have made promises in all terms up to `term`.
 pub(crate) fn write(
     disk: &Arc<dyn Disk>,
     options: &Options,
-    whose: Identity,
+    owner: Identity,
     term: Term,
 ) -> Result<(), BootError> {
-    let (cluster, member) = (whose.cluster.to_string(), whose.member.to_string());
+    let (cluster, member) = (owner.cluster.to_string(), owner.member.to_string());
     let json = serde_json::to_string(&MarkerJson { cluster, member, term: term.0 });
     let path = path(options);
     json.map_err(Into::into)
@@ -56,7 +56,7 @@ pub(crate) fn write(
 pub(crate) fn load(
     disk: &Arc<dyn Disk>,
     options: &Options,
-    whose: Identity,
+    owner: Identity,
     last: Term,
     (wal, state): (&mut Wal, &mut HardState),
 ) -> Result<Term, BootError> {
@@ -75,13 +75,13 @@ pub(crate) fn load(
         ))
     })?;
     let term = Term(term);
-    let is_of_another = (cluster, member) != (whose.cluster.to_string(), whose.member.to_string());
+    let is_of_another = (cluster, member) != (owner.cluster.to_string(), owner.member.to_string());
     if is_of_another || last > term || options.force_new_cluster {
         clear_marker(&**disk, &path).map_err(disk_error("remove", &path))?;
         return Ok(Term(0));
     }
     if state.term <= term {
-        *state = HardState { term: Term(term.0 + 1), vote: whose.member, ..*state };
+        *state = HardState { term: Term(term.0 + 1), vote: owner.member, ..*state };
         wal.save(Some(state), &[], true)?;
     }
     tracing::warn!(

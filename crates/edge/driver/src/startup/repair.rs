@@ -84,24 +84,24 @@ pub fn boot_with_repair(
     seed: u64,
     tuning: &mut dyn BootHooks,
 ) -> Result<(Booted, RepairCounts), BootError> {
-    let place = Repair { disk, options, transport };
-    let mut mended = RepairCounts::default();
+    let repair = Repair { disk, options, transport };
+    let mut repairs = RepairCounts::default();
     loop {
-        let (why, is_cut) = match place.recorded_damage()? {
+        let (why, is_cut) = match repair.recorded_damage()? {
             Some(why) => (why, false),
-            None => match boot(place.disk, place.options, seed, tuning) {
-                Ok(booted) => return Ok((booted, mended)),
+            None => match boot(repair.disk, repair.options, seed, tuning) {
+                Ok(booted) => return Ok((booted, repairs)),
                 Err(error) if error.is_db_damage() || error.is_log_damage() => {
                     (error.to_string(), matches!(error, BootError::LogCut { .. }))
                 }
                 Err(error) => return Err(error),
             },
         };
-        if mended.dbs + mended.logs >= REPAIRS_MAX {
+        if repairs.dbs + repairs.logs >= REPAIRS_MAX {
             return Err(BootError::Directory(format!("{why}, and it comes back: check the disk")));
         }
         tracing::warn!(error = %why, "found damage at the start");
-        place.repair(why, is_cut, &mut mended)?;
+        repair.repair(why, is_cut, &mut repairs)?;
     }
 }
 
@@ -149,19 +149,19 @@ impl Repair<'_> {
         &self,
         why: String,
         is_cut: bool,
-        mended: &mut RepairCounts,
+        repairs: &mut RepairCounts,
     ) -> Result<(), BootError> {
-        let mut ground = SurvivingLog::open(self, is_cut)?;
-        if ground.lacks_end() {
-            self.learn_promised_term(&ground, &why)?;
+        let mut surviving = SurvivingLog::open(self, is_cut)?;
+        if surviving.lacks_end() {
+            self.learn_promised_term(&surviving, &why)?;
         }
-        let (is_log, found) = (ground.is_damaged(), self.find_db(&ground, &why)?);
+        let (is_log, found) = (surviving.is_damaged(), self.find_db(&surviving, &why)?);
         let (index, term) = (found.index.0, found.term.0);
-        self.install(&mut ground, &found)?;
+        self.install(&mut surviving, &found)?;
         if is_log {
-            mended.logs += 1;
+            repairs.logs += 1;
             let kept = self.options.wal_path().join("*.wal.broken");
-            let what = match ground.lacks_end() {
+            let what = match surviving.lacks_end() {
                 true => "the damaged log has begun anew; the leader sends what it has lost",
                 false => "the damaged log has begun anew; nothing of it was lost",
             };
@@ -173,7 +173,7 @@ impl Repair<'_> {
         }
         let marker = self.marker();
         clear_marker(&**self.disk, &marker).map_err(disk_error("remove", &marker))?;
-        mended.dbs += 1;
+        repairs.dbs += 1;
         tracing::warn!(
             "applied-index" = index,
             "applied-term" = term,
@@ -189,19 +189,21 @@ impl Repair<'_> {
         self.options.snap_path().join("db.broken")
     }
 
-    fn install(&self, ground: &mut SurvivingLog, found: &VerifiedDb) -> Result<(), BootError> {
-        let way = ground
+    fn install(&self, surviving: &mut SurvivingLog, found: &VerifiedDb) -> Result<(), BootError> {
+        let fit = surviving
             .fit(found.index, found.term)
             .map_err(|why| self.not_repaired(why, "it does not fit the log of this member"))?;
-        match way {
+        match fit {
             LogFit::Continues => self.replace_db(&found.path),
-            LogFit::StartsAnew if found.is_own(self) => ground.restart_from(self, &found.snapshot),
+            LogFit::StartsAnew if found.is_own(self) => {
+                surviving.restart_from(self, &found.snapshot)
+            }
             LogFit::StartsAnew => {
                 let received = received_db_path(&self.options.snap_path(), found.index);
                 if found.path != received {
                     self.rename(&found.path, &received)?;
                 }
-                ground.restart_from(self, &found.snapshot)?;
+                surviving.restart_from(self, &found.snapshot)?;
                 self.replace_db(&received)
             }
         }
@@ -210,11 +212,11 @@ impl Repair<'_> {
     /// Keeps the old db under another name, and gives its name to the new one.
     fn replace_db(&self, new: &Path) -> Result<(), BootError> {
         let (db, broken) = (self.options.db_path(), self.broken_db_path());
-        let sums = self.options.sums_path();
-        if self.exists(&sums)? {
+        let checksums = self.options.checksums_path();
+        if self.exists(&checksums)? {
             // The checksums belong to the old db.
-            self.disk.remove_file(&sums).map_err(disk_error("remove", &sums))?;
-            let folder = sums.parent().expect("they lie in the member's folder");
+            self.disk.remove_file(&checksums).map_err(disk_error("remove", &checksums))?;
+            let folder = checksums.parent().expect("they lie in the member's folder");
             self.disk.sync_dir(folder).map_err(disk_error("sync", folder))?;
         }
         if self.exists(&db)? {

@@ -68,52 +68,54 @@ pub(crate) struct Committer {
 
 impl Committer {
     /// Runs until stopped.
-    pub(crate) fn run(mut self, orders: &CommitQueue) {
+    pub(crate) fn run(mut self, commands: &CommitQueue) {
         let mut due: Option<Duration> = None;
         self.disk.set_io_hook(yield_core);
         self.schedule_defrag();
         loop {
             let next = [due, self.online_defrag.due].into_iter().flatten().min();
-            let order = match next {
-                None => orders.queue.recv(),
-                Some(at) => orders.queue.recv_timeout(at.saturating_sub(self.clock.now())),
+            let command = match next {
+                None => commands.queue.recv(),
+                Some(at) => commands.queue.recv_timeout(at.saturating_sub(self.clock.now())),
             };
             if matches!(
-                order,
+                command,
                 Ok(CommitCommand::Commit(_)
                     | CommitCommand::Defragment(_)
                     | CommitCommand::ExportDb(_))
             ) {
-                orders.client_commands.fetch_sub(1, Ordering::AcqRel);
+                commands.client_commands.fetch_sub(1, Ordering::AcqRel);
             }
-            let result = match order {
+            let result = match command {
                 Ok(CommitCommand::RowsPending) => {
                     due.get_or_insert(self.clock.now() + self.interval);
                     if self.backend.pending_ops() < self.ops_limit || self.space.is_db_full() {
                         continue;
                     }
-                    self.commit(orders)
+                    self.commit(commands)
                 }
-                Ok(CommitCommand::Commit(slot)) => reply(slot, self.commit(orders)),
+                Ok(CommitCommand::Commit(slot)) => reply(slot, self.commit(commands)),
                 // Pending rows keep their due time.
-                Ok(CommitCommand::Defragment(slot)) => match self.defragment(orders, slot) {
+                Ok(CommitCommand::Defragment(slot)) => match self.defragment(commands, slot) {
                     Ok(()) => continue,
                     failed => failed,
                 },
                 Ok(CommitCommand::Snapshot(state)) => {
                     self.requested_snapshot = Some(state);
-                    self.snapshot(orders)
+                    self.snapshot(commands)
                 }
-                Ok(CommitCommand::SnapshotFor(to)) => self.snapshot_for(orders, to),
-                Ok(CommitCommand::ExportDb(slot)) => self.export_db(orders, slot),
-                Err(RecvError::Timeout) if self.is_defrag_due(orders) => {
-                    match self.defrag_step(orders) {
+                Ok(CommitCommand::SnapshotFor(to)) => self.snapshot_for(commands, to),
+                Ok(CommitCommand::ExportDb(slot)) => self.export_db(commands, slot),
+                Err(RecvError::Timeout) if self.is_defrag_due(commands) => {
+                    match self.defrag_step(commands) {
                         StepOutcome::NothingCommitted => continue,
-                        StepOutcome::Committed(done) => done.and_then(|()| self.snapshot(orders)),
+                        StepOutcome::Committed(done) => done.and_then(|()| self.snapshot(commands)),
                     }
                 }
-                Err(RecvError::Timeout) => self.commit(orders).and_then(|()| self.snapshot(orders)),
-                Ok(CommitCommand::Stop) | Err(RecvError::Closed) => return self.end(orders),
+                Err(RecvError::Timeout) => {
+                    self.commit(commands).and_then(|()| self.snapshot(commands))
+                }
+                Ok(CommitCommand::Stop) | Err(RecvError::Closed) => return self.end(commands),
             };
             due = match result {
                 Ok(()) => {
@@ -137,9 +139,9 @@ impl Committer {
         }
     }
 
-    fn end(&mut self, orders: &CommitQueue) {
+    fn end(&mut self, commands: &CommitQueue) {
         self.stop_defrag();
-        if let Err(failure) = self.commit(orders) {
+        if let Err(failure) = self.commit(commands) {
             let error = failure.to_string();
             tracing::error!(%error, "failed to commit at the end; the log has it all");
         }
@@ -164,16 +166,16 @@ impl Committer {
         None
     }
 
-    fn commit(&self, orders: &CommitQueue) -> Result<(), Failure> {
-        self.commit_moving(orders, 0).map(drop)
+    fn commit(&self, commands: &CommitQueue) -> Result<(), Failure> {
+        self.commit_moving(commands, 0).map(drop)
     }
 
     /// Commits pending rows, and moves `bytes` of pages if the file is being shrunk. Returns the
     /// number of committed operations.
-    fn commit_moving(&self, orders: &CommitQueue, bytes: u64) -> Result<usize, Failure> {
+    fn commit_moving(&self, commands: &CommitQueue, bytes: u64) -> Result<usize, Failure> {
         // Cleared before the check, so that rows appended later notify the committer again.
-        orders.notified.store(false, Ordering::Release);
-        orders.notified_full.store(false, Ordering::Release);
+        commands.notified.store(false, Ordering::Release);
+        commands.notified_full.store(false, Ordering::Release);
         if self.backend.pending_ops() == 0 && bytes == 0 {
             return Ok(0);
         }
@@ -183,7 +185,7 @@ impl Committer {
             tracing::warn!(why, "failed to keep the checksums of the database's pages");
         }
         self.stats.backend_commit.observe(self.clock.now().saturating_sub(before));
-        if orders.is_compacting() {
+        if commands.is_compacting() {
             // The published view holds the freed pages. Without other traffic no new view replaces
             // it, and the file would grow by everything that a compaction rewrites.
             (self.publish_view)();
@@ -194,13 +196,13 @@ impl Committer {
     /// Takes the requested snapshot, if there is one. The order matters (disk.md 3): first the db,
     /// then `.snap`, then the log record that makes the snapshot count, then the removal of
     /// obsolete files.
-    fn snapshot(&mut self, orders: &CommitQueue) -> Result<(), Failure> {
+    fn snapshot(&mut self, commands: &CommitQueue) -> Result<(), Failure> {
         let Some(SnapshotRequest { index, term, conf_state, data }) =
             self.requested_snapshot.clone()
         else {
             return Ok(());
         };
-        self.commit(orders)?;
+        self.commit(commands)?;
         let before = self.clock.now();
         let mark = SnapshotMark { index, term, conf_state: Some(conf_state.clone()) };
         let snapshot = Snapshot { data, index, term, conf_state };
@@ -231,8 +233,8 @@ impl Committer {
 
     /// Commits and pins the db for a member that has lost its own. If the db cannot be read, only
     /// this request fails.
-    fn export_db(&self, orders: &CommitQueue, slot: ExportSender) -> Result<(), Failure> {
-        let committed = self.commit(orders);
+    fn export_db(&self, commands: &CommitQueue, slot: ExportSender) -> Result<(), Failure> {
+        let committed = self.commit(commands);
         let made = match &committed {
             Ok(()) => mainstay_apply::committed_state(&self.backend).map_err(|e| e.to_string()),
             Err(failure) => Err(failure.to_string()),
@@ -249,8 +251,8 @@ impl Committer {
 
     /// Commits and pins the db for a follower. If the db cannot be read, only this snapshot fails,
     /// and raft retries it.
-    fn snapshot_for(&self, orders: &CommitQueue, to: MemberId) -> Result<(), Failure> {
-        let committed = self.commit(orders);
+    fn snapshot_for(&self, commands: &CommitQueue, to: MemberId) -> Result<(), Failure> {
+        let committed = self.commit(commands);
         let made = match &committed {
             Ok(()) => mainstay_apply::committed_state(&self.backend).map_err(|e| e.to_string()),
             Err(failure) => Err(failure.to_string()),
@@ -326,11 +328,11 @@ impl Failure {
 
 /// Sends a client the result, and returns it to the caller.
 fn reply(slot: ReplySender, result: Result<(), Failure>) -> Result<(), Failure> {
-    let told = match &result {
+    let outcome = match &result {
         Ok(()) => Ok(()),
         Err(failure) => Err(RequestError::Storage(failure.to_string())),
     };
     // The client may have gone.
-    let _ = slot.send(told);
+    let _ = slot.send(outcome);
     result
 }

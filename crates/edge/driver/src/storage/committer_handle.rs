@@ -62,13 +62,13 @@ pub(crate) struct CommitterHandle {
 
 impl CommitterHandle {
     pub(crate) fn new(ops_limit: usize) -> (CommitterHandle, CommitQueue) {
-        let (orders, queue) = bounded(QUEUE_MAX);
+        let (commands, queue) = bounded(QUEUE_MAX);
         let gathering = Arc::new(AtomicBool::new(false));
         let full = Arc::new(AtomicBool::new(false));
         let asked = Arc::new(AtomicUsize::new(0));
         let compacting = Arc::new(AtomicBool::new(false));
         let handle = CommitterHandle {
-            commands: orders,
+            commands,
             notified: gathering,
             notified_full: full,
             client_commands: asked,
@@ -144,11 +144,11 @@ impl CommitterHandle {
 
     async fn request<T>(
         &self,
-        order: fn(oneshot::Sender<Result<T, RequestError>>) -> CommitCommand,
+        command: fn(oneshot::Sender<Result<T, RequestError>>) -> CommitCommand,
     ) -> Result<T, RequestError> {
         let (slot, answer) = oneshot::channel();
         let asked = if self.client_commands.fetch_add(1, Ordering::AcqRel) < CLIENT_COMMANDS_MAX {
-            self.commands.try_send(order(slot))
+            self.commands.try_send(command(slot))
         } else {
             Err(TrySendError::Full)
         };
@@ -183,9 +183,9 @@ mod tests {
     /// find space.
     #[test]
     fn pending_rows_are_reported_once_while_the_committer_is_busy() {
-        let (handle, orders) = CommitterHandle::new(10);
+        let (handle, commands) = CommitterHandle::new(10);
         (0..QUEUE_MAX * 2).for_each(|pending| handle.report_pending(pending));
-        let told = std::iter::from_fn(|| orders.queue.try_recv());
-        assert_eq!(told.filter(|order| matches!(order, CommitCommand::RowsPending)).count(), 2);
+        let told = std::iter::from_fn(|| commands.queue.try_recv());
+        assert_eq!(told.filter(|command| matches!(command, CommitCommand::RowsPending)).count(), 2);
     }
 }

@@ -139,16 +139,16 @@ impl LogHandle {
             return None;
         };
         let mark = persist.mark;
-        let mut gathered = PersistBatch::from(persist);
+        let mut batch = PersistBatch::from(persist);
         let begun = self.log.clock.now();
         writer.may_wait.store(false, Ordering::Relaxed);
         self.log.progress.count_given();
-        match writer.save(&gathered) {
+        match writer.save(&batch) {
             Ok(()) => self.log.progress.complete(1),
             Err(error) if error.is_full() => {
                 // The file system had promised the space. The WAL still has the records, and the
                 // log thread may wait for space.
-                let then_send = std::mem::take(&mut gathered.then_send);
+                let then_send = std::mem::take(&mut batch.then_send);
                 self.log.progress.complete(1);
                 self.persist(Persist { must_sync: true, mark, then_send, ..Persist::default() });
                 return None;
@@ -162,9 +162,9 @@ impl LogHandle {
         if ended.saturating_sub(begun) > SLOW_WRITE {
             self.log.slow_until_ms.store(millis(ended + SLOW_FOR), Ordering::Relaxed);
         }
-        if !gathered.then_send.is_empty() {
+        if !batch.then_send.is_empty() {
             fail_point!("raftBeforeFollowerSend");
-            self.log.transport.send(gathered.then_send);
+            self.log.transport.send(batch.then_send);
         }
         if writer.wants_segment() {
             // A full queue means that the thread is awake and will check by itself.
@@ -257,7 +257,7 @@ pub(crate) struct LogWriter {
     /// Whether the thread that writes now may wait for disk space.
     may_wait: Arc<AtomicBool>,
     /// See [`LogHandle::stop_waiting_for_space`].
-    hurry: Arc<AtomicBool>,
+    stop_waiting: Arc<AtomicBool>,
     progress: Arc<SyncProgress>,
 }
 
@@ -283,7 +283,7 @@ impl LogWriter {
             retry_at: Duration::ZERO,
             failed: false,
             may_wait: Arc::default(),
-            hurry: Arc::default(),
+            stop_waiting: Arc::default(),
             progress: Arc::default(),
         }
         .with_full_disk_handler()
@@ -292,18 +292,19 @@ impl LogWriter {
     /// Registers the handler for a full disk.
     fn with_full_disk_handler(mut self) -> LogWriter {
         let (space, may_wait) = (self.space.clone(), Arc::clone(&self.may_wait));
-        let hurry = Arc::clone(&self.hurry);
-        self.wal
-            .when_full(Box::new(move |error| handle_full_disk(&space, &may_wait, &hurry, error)));
+        let stop_waiting = Arc::clone(&self.stop_waiting);
+        self.wal.when_full(Box::new(move |error| {
+            handle_full_disk(&space, &may_wait, &stop_waiting, error)
+        }));
         self
     }
 
-    fn save(&mut self, gathered: &PersistBatch) -> Result<(), WalError> {
+    fn save(&mut self, batch: &PersistBatch) -> Result<(), WalError> {
         if self.failed {
             return Err(WalError::Stopped);
         }
         self.wal.grow_only(self.space.is_reserve_used_up());
-        let saved = self.timed(|writer| writer.save_all(gathered));
+        let saved = self.timed(|writer| writer.save_all(batch));
         match &saved {
             Ok(()) if self.space.set_log_waiting(false) => {
                 tracing::info!("there is room for the log again: what waited is on the disk");
@@ -329,16 +330,16 @@ impl LogWriter {
         done
     }
 
-    fn save_all(&mut self, gathered: &PersistBatch) -> Result<(), WalError> {
-        if let Some(snapshot) = &gathered.snapshot {
+    fn save_all(&mut self, batch: &PersistBatch) -> Result<(), WalError> {
+        if let Some(snapshot) = &batch.snapshot {
             fail_point!("raftBeforeSaveSnap");
-            self.install_snapshot(snapshot, gathered.hard_state)?;
+            self.install_snapshot(snapshot, batch.hard_state)?;
             fail_point!("raftAfterSaveSnap");
         }
         fail_point!("raftBeforeSave");
-        self.wal.save(gathered.hard_state.as_ref(), &gathered.entries, gathered.must_sync)?;
+        self.wal.save(batch.hard_state.as_ref(), &batch.entries, batch.must_sync)?;
         fail_point!("raftAfterSave");
-        if let Some(snapshot) = &gathered.snapshot {
+        if let Some(snapshot) = &batch.snapshot {
             self.release_to(snapshot.index)?;
             fail_point!("raftAfterWALRelease");
         }
@@ -402,7 +403,7 @@ impl LogWriter {
     ) -> Result<(), WalError> {
         while let Err(error) = snap::save(&*self.disk, &self.snap_dir, snapshot) {
             let again = error.is_full()
-                && handle_full_disk(&self.space, &self.may_wait, &self.hurry, &error);
+                && handle_full_disk(&self.space, &self.may_wait, &self.stop_waiting, &error);
             if !again {
                 return Err(error);
             }
@@ -471,8 +472,9 @@ impl LogThread {
     /// Starts the thread.
     pub(crate) fn start(mut self) -> std::io::Result<(LogHandle, JoinHandle<()>)> {
         self.writer.observe_syncs();
-        let (orders, queue) = bounded(QUEUE_MAX);
-        let (clock, hurry) = (Arc::clone(&self.writer.clock), Arc::clone(&self.writer.hurry));
+        let (commands, queue) = bounded(QUEUE_MAX);
+        let (clock, stop_waiting) =
+            (Arc::clone(&self.writer.clock), Arc::clone(&self.writer.stop_waiting));
         let progress = Arc::clone(&self.writer.progress);
         let log = Arc::new(SharedLog {
             slow_until_ms: AtomicU64::new(0),
@@ -481,11 +483,11 @@ impl LogThread {
             queued: AtomicUsize::new(0),
             progress,
             persisted: Mutex::new(None),
-            stopping: hurry,
+            stopping: stop_waiting,
             stop: self.stop,
             transport: self.transport,
         });
-        let handle = LogHandle { commands: orders, log: Arc::clone(&log) };
+        let handle = LogHandle { commands, log: Arc::clone(&log) };
         let consensus = self.consensus;
         let join = std::thread::Builder::new()
             .name("log".into())
@@ -498,12 +500,12 @@ fn run(log: &SharedLog, queue: &Receiver<LogCommand>, consensus: &Combiner) {
     loop {
         // The next segment is prepared while the thread is idle.
         let first = match queue.try_recv() {
-            Some(order) => order,
+            Some(command) => command,
             None => {
                 log.writer.lock().prepare_next();
                 let wanting = !log.writer.lock().wal.has_prepared_segment();
                 match if wanting { queue.recv_timeout(SEGMENT_RETRY) } else { queue.recv() } {
-                    Ok(order) => order,
+                    Ok(command) => command,
                     Err(RecvError::Timeout) => continue,
                     Err(RecvError::Closed) => return,
                 }
@@ -532,31 +534,31 @@ impl SharedLog {
         queue: &Receiver<LogCommand>,
         consensus: &Combiner,
     ) -> Result<bool, WalError> {
-        let mut gathered = PersistBatch::default();
+        let mut batch = PersistBatch::default();
         let mut next = Some(first);
-        while let Some(order) = next {
-            match order {
+        while let Some(command) = next {
+            match command {
                 LogCommand::Persist(persist) => {
                     if persist.snapshot.is_some() {
-                        self.flush(std::mem::take(&mut gathered), consensus)?;
+                        self.flush(std::mem::take(&mut batch), consensus)?;
                     }
-                    gathered.add(persist);
+                    batch.add(persist);
                 }
                 LogCommand::Snapshot { mark, done } => {
-                    self.flush(std::mem::take(&mut gathered), consensus)?;
+                    self.flush(std::mem::take(&mut batch), consensus)?;
                     self.lock_may_wait().record_snapshot(&mark)?;
                     done();
                 }
                 LogCommand::CheckSegment => {}
                 LogCommand::Stop => {
-                    self.flush(gathered, consensus)?;
+                    self.flush(batch, consensus)?;
                     self.lock_may_wait().end()?;
                     return Ok(false);
                 }
             }
             next = queue.try_recv();
         }
-        self.flush(gathered, consensus)?;
+        self.flush(batch, consensus)?;
         Ok(true)
     }
 
@@ -567,16 +569,16 @@ impl SharedLog {
         writer
     }
 
-    fn flush(&self, gathered: PersistBatch, consensus: &Combiner) -> Result<(), WalError> {
-        let Some(mark) = gathered.mark else { return Ok(()) };
-        self.lock_may_wait().save(&gathered)?;
-        if !gathered.then_send.is_empty() {
+    fn flush(&self, batch: PersistBatch, consensus: &Combiner) -> Result<(), WalError> {
+        let Some(mark) = batch.mark else { return Ok(()) };
+        self.lock_may_wait().save(&batch)?;
+        if !batch.then_send.is_empty() {
             fail_point!("raftBeforeFollowerSend");
-            self.transport.send(gathered.then_send);
+            self.transport.send(batch.then_send);
         }
         *self.persisted.lock() = Some(mark);
-        self.queued.fetch_sub(gathered.count, Ordering::AcqRel);
-        self.progress.complete(gathered.count);
+        self.queued.fetch_sub(batch.count, Ordering::AcqRel);
+        self.progress.complete(batch.count);
         consensus.run_pending(ThreadKind::Log);
         Ok(())
     }
@@ -596,9 +598,9 @@ struct PersistBatch {
 
 impl From<Persist> for PersistBatch {
     fn from(persist: Persist) -> PersistBatch {
-        let mut gathered = PersistBatch::default();
-        gathered.add(persist);
-        gathered
+        let mut batch = PersistBatch::default();
+        batch.add(persist);
+        batch
     }
 }
 

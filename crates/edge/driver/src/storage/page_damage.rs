@@ -24,10 +24,10 @@ const LOGGED_PAGES_MAX: usize = 1024;
 
 /// Registers the handler for damaged pages.
 pub(crate) fn register_handler(shared: &Arc<Shared>) {
-    let told = Arc::downgrade(shared);
+    let weak = Arc::downgrade(shared);
     let met = Mutex::new(BTreeSet::new());
     shared.backend.on_damage(Arc::new(move |error| {
-        let Some(shared) = told.upgrade() else { return };
+        let Some(shared) = weak.upgrade() else { return };
         if let Error::Damaged { path, page, offset, expected } = error {
             let mut met = met.lock();
             if met.len() < LOGGED_PAGES_MAX && met.insert(*page) {

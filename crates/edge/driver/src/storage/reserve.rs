@@ -105,13 +105,13 @@ impl Reserve {
 
     /// Fills the reserve, if enough other space stays free for the member to accept writes. Returns
     /// whether the reserve is filled now.
-    pub fn refill(&self, room: FsStats) -> bool {
-        self.0.refill(room)
+    pub fn refill(&self, fs_stats: FsStats) -> bool {
+        self.0.refill(fs_stats)
     }
 
     /// Returns the watermarks for this file system, or `None` without a reserve.
-    pub fn watermarks(&self, room: FsStats) -> Option<Watermarks> {
-        let size = self.0.size(room);
+    pub fn watermarks(&self, fs_stats: FsStats) -> Option<Watermarks> {
+        let size = self.0.size(fs_stats);
         (size > 0).then_some(Watermarks { low: size, high: size.saturating_mul(2) })
     }
 
@@ -134,8 +134,8 @@ impl Reserve {
 
 impl Inner {
     /// Returns the size of the reserve: as configured, but only a share of a small file system.
-    fn size(&self, room: FsStats) -> u64 {
-        self.configured_bytes.min(room.total / RESERVE_DISK_DIVISOR)
+    fn size(&self, fs_stats: FsStats) -> u64 {
+        self.configured_bytes.min(fs_stats.total / RESERVE_DISK_DIVISOR)
     }
 
     fn open(&self) -> io::Result<()> {
@@ -163,13 +163,13 @@ impl Inner {
             disk.sync_dir(folder)?;
         }
         drop(state);
-        let room = disk.fs_stats(folder)?;
-        self.shrink_to(self.size(room))?;
-        if !self.refill(room) {
+        let fs_stats = disk.fs_stats(folder)?;
+        self.shrink_to(self.size(fs_stats))?;
+        if !self.refill(fs_stats) {
             tracing::warn!(
                 path = %self.path.display(),
-                "free-bytes" = room.free,
-                "wanted-bytes" = self.size(room),
+                "free-bytes" = fs_stats.free,
+                "wanted-bytes" = self.size(fs_stats),
                 "not enough room on the disk for the reserve"
             );
         }
@@ -204,9 +204,9 @@ impl Inner {
         }
     }
 
-    fn refill(&self, room: FsStats) -> bool {
+    fn refill(&self, fs_stats: FsStats) -> bool {
         let mut state = self.state.lock();
-        let size = self.size(room);
+        let size = self.size(fs_stats);
         if size == 0 {
             return false;
         }
@@ -217,7 +217,9 @@ impl Inner {
         // again soon.
         let held = state.len.saturating_sub(RESERVE_HEADER_BYTES);
         let needed = size.saturating_mul(3).saturating_sub(held);
-        let Some(file) = state.file.as_ref().filter(|_| room.free >= needed) else { return false };
+        let Some(file) = state.file.as_ref().filter(|_| fs_stats.free >= needed) else {
+            return false;
+        };
         let made = file.allocate(RESERVE_HEADER_BYTES + size).and_then(|()| file.sync());
         if let Err(error) = made {
             tracing::debug!(path = %self.path.display(), %error, "the reserve cannot be made yet");
@@ -259,10 +261,10 @@ fn read_header(file: &dyn File, identity: Identity) -> Result<bool, String> {
     if words.next() != Some(FORMAT) {
         return Err(format!("it does not begin with {FORMAT}"));
     }
-    let said = words.next().and_then(|sum| u32::from_str_radix(sum, 16).ok());
+    let stored = words.next().and_then(|sum| u32::from_str_radix(sum, 16).ok());
     let json = words.next().unwrap_or_default();
     let found = crc32c::crc32c(json.as_bytes());
-    if said != Some(found) {
+    if stored != Some(found) {
         return Err(format!("its checksum is not {found:08x}"));
     }
     let line: HeaderJson = serde_json::from_str(json).map_err(|error| error.to_string())?;

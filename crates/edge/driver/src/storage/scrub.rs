@@ -49,7 +49,7 @@ impl Scrub {
         let (mut at, mut pages, mut damaged) = (0, 0, 0);
         let begun = shared.clock.now();
         loop {
-            let looked = match shared.backend.scrub(at, slice) {
+            let scrubbed = match shared.backend.scrub(at, slice) {
                 Ok(done) => {
                     pages += done.pages;
                     shared.stats.scrubbed_pages.add(done.pages);
@@ -68,7 +68,7 @@ impl Scrub {
                     break;
                 }
             };
-            let pause = Duration::from_secs_f64((looked * page_bytes) as f64 / rate as f64);
+            let pause = Duration::from_secs_f64((scrubbed * page_bytes) as f64 / rate as f64);
             if !matches!(stop.recv_timeout(pause), Err(RecvError::Timeout)) {
                 return false;
             }

@@ -65,7 +65,7 @@ impl SnapshotReceiver {
         let target = received_db_path(&snap_dir, index);
         let file = disk.open(&temporary, OpenMode::CreateNew)?;
         let file = Some(file);
-        let (written, looked, of, counting) = (0, None, None, None);
+        let (written, checked_at, of, counting) = (0, None, None, None);
         Ok(SnapshotReceiver {
             disk,
             snap_dir,
@@ -73,7 +73,7 @@ impl SnapshotReceiver {
             target,
             file,
             written,
-            space_checked_at: looked,
+            space_checked_at: checked_at,
             expected_index: of,
             timer: counting,
         })
@@ -98,7 +98,10 @@ impl SnapshotReceiver {
     /// # Errors
     /// When the disk fails, is full, or would be nearly full.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.space_checked_at.is_none_or(|looked| self.written - looked >= SPACE_CHECK_BYTES) {
+        if self
+            .space_checked_at
+            .is_none_or(|checked_at| self.written - checked_at >= SPACE_CHECK_BYTES)
+        {
             self.space_checked_at = Some(self.written);
             self.check_disk_space()?;
         }
@@ -111,9 +114,9 @@ impl SnapshotReceiver {
     /// Checks the free disk space. The length of the file is unknown, and must not use up the space
     /// of the log.
     fn check_disk_space(&self) -> io::Result<()> {
-        let room = self.disk.fs_stats(&self.snap_dir)?;
-        let left = PEER_SNAPSHOT_DISK_FREE_BYTES_MIN.min(room.total / RESERVE_DISK_DIVISOR);
-        if room.free < left + SPACE_CHECK_BYTES {
+        let fs_stats = self.disk.fs_stats(&self.snap_dir)?;
+        let left = PEER_SNAPSHOT_DISK_FREE_BYTES_MIN.min(fs_stats.total / RESERVE_DISK_DIVISOR);
+        if fs_stats.free < left + SPACE_CHECK_BYTES {
             let text = format!("it would leave less than {left} bytes on the disk");
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
@@ -124,9 +127,9 @@ impl SnapshotReceiver {
     fn verify(&self, of: Index) -> io::Result<()> {
         let wrong = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         mainstay_backup::verify(&*self.disk, &self.temporary).map_err(|e| wrong(e.to_string()))?;
-        let told = |e: mainstay_bolt::Error| wrong(e.to_string());
-        let reader = mainstay_bolt::Reader::open(&*self.disk, &self.temporary).map_err(told)?;
-        let row = reader.get(Bucket::Meta.name(), meta::CONSISTENT_INDEX).map_err(told)?;
+        let to_error = |e: mainstay_bolt::Error| wrong(e.to_string());
+        let reader = mainstay_bolt::Reader::open(&*self.disk, &self.temporary).map_err(to_error)?;
+        let row = reader.get(Bucket::Meta.name(), meta::CONSISTENT_INDEX).map_err(to_error)?;
         let found = row.and_then(|row| Some(u64::from_be_bytes(*row.first_chunk()?)));
         if found != Some(of.0) {
             let found = found.unwrap_or_default();

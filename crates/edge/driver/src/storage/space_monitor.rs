@@ -52,15 +52,15 @@ pub(crate) enum DiskUser {
 
 impl SpaceMonitor {
     /// Creates the state for a member that has just started, and checks the disk.
-    pub(crate) fn new(place: MemberDirs) -> SpaceMonitor {
+    pub(crate) fn new(dirs: MemberDirs) -> SpaceMonitor {
         // The reserve was used up before a restart, which does not make the disk any larger.
-        let spent = place.reserve.is_used_up() && place.reserve.has_raised_nospace();
-        let cells = SpaceState {
+        let spent = dirs.reserve.is_used_up() && dirs.reserve.has_raised_nospace();
+        let state = SpaceState {
             reserve_used_up: AtomicBool::new(spent),
-            dirs: Some(place),
+            dirs: Some(dirs),
             ..SpaceState::default()
         };
-        let space = SpaceMonitor(Arc::new(cells));
+        let space = SpaceMonitor(Arc::new(state));
         space.refresh();
         space
     }
@@ -99,13 +99,13 @@ impl SpaceMonitor {
 
     /// Returns whether writes that make the store grow have to be refused.
     pub(crate) fn is_full(&self) -> bool {
-        let cells = &*self.0;
+        let state = &*self.0;
         [
-            &cells.db_full,
-            &cells.log_full,
-            &cells.log_waits,
-            &cells.below_low_mark,
-            &cells.reserve_used_up,
+            &state.db_full,
+            &state.log_full,
+            &state.log_waits,
+            &state.below_low_mark,
+            &state.reserve_used_up,
         ]
         .iter()
         .any(|cell| cell.load(Ordering::Acquire))
@@ -118,21 +118,21 @@ impl SpaceMonitor {
 
     /// Returns how many bytes are in reserve.
     pub(crate) fn reserved_bytes(&self) -> u64 {
-        self.0.dirs.as_ref().map_or(0, |place| place.reserve.reserved_bytes())
+        self.0.dirs.as_ref().map_or(0, |dirs| dirs.reserve.reserved_bytes())
     }
 
     /// Gives up the reserve for a writer that found the disk full. Returns whether any space was
     /// freed.
     pub(crate) fn release_reserve(&self, writing: DiskUser) -> bool {
-        let Some(place) = &self.0.dirs else { return false };
-        if writing == DiskUser::Log && place.log_folder.is_some() {
+        let Some(dirs) = &self.0.dirs else { return false };
+        if writing == DiskUser::Log && dirs.log_folder.is_some() {
             return false;
         }
-        let freed = place.reserve.release();
+        let freed = dirs.reserve.release();
         if freed > 0 {
             self.0.reserve_used_up.store(true, Ordering::Release);
             tracing::warn!(
-                path = %place.reserve.path().display(),
+                path = %dirs.reserve.path().display(),
                 "freed-bytes" = freed,
                 "the disk is full: gave up the reserve"
             );
@@ -142,47 +142,47 @@ impl SpaceMonitor {
 
     /// Checks the free space, and refills the reserve when there is enough.
     pub(crate) fn refresh(&self) {
-        let Some(place) = &self.0.dirs else { return };
-        let Some(room) = place.room(&place.folder) else { return };
-        self.0.free.store(room.free, Ordering::Relaxed);
-        self.check_watermarks(place, room);
-        if !place.reserve.is_used_up() {
+        let Some(dirs) = &self.0.dirs else { return };
+        let Some(fs_stats) = dirs.fs_stats(&dirs.folder) else { return };
+        self.0.free.store(fs_stats.free, Ordering::Relaxed);
+        self.check_watermarks(dirs, fs_stats);
+        if !dirs.reserve.is_used_up() {
             return;
         }
-        if place.reserve.refill(room) && self.0.reserve_used_up.swap(false, Ordering::AcqRel) {
+        if dirs.reserve.refill(fs_stats) && self.0.reserve_used_up.swap(false, Ordering::AcqRel) {
             tracing::info!(
-                path = %place.reserve.path().display(),
-                bytes = place.reserve.reserved_bytes(),
+                path = %dirs.reserve.path().display(),
+                bytes = dirs.reserve.reserved_bytes(),
                 "there is room on the disk again: took the reserve back"
             );
         }
     }
 
-    fn check_watermarks(&self, place: &MemberDirs, room: FsStats) {
-        let Some(marks) = place.reserve.watermarks(room) else { return };
-        let mut found = vec![(&place.folder, room, marks)];
-        if let Some(folder) = &place.log_folder
-            && let Some(room) = place.room(folder)
-            && let Some(marks) = place.reserve.watermarks(room)
+    fn check_watermarks(&self, dirs: &MemberDirs, fs_stats: FsStats) {
+        let Some(marks) = dirs.reserve.watermarks(fs_stats) else { return };
+        let mut found = vec![(&dirs.folder, fs_stats, marks)];
+        if let Some(folder) = &dirs.log_folder
+            && let Some(fs_stats) = dirs.fs_stats(folder)
+            && let Some(marks) = dirs.reserve.watermarks(fs_stats)
         {
-            found.push((folder, room, marks));
+            found.push((folder, fs_stats, marks));
         }
         let low = &self.0.below_low_mark;
-        if let Some((folder, room, marks)) = found.iter().find(|(_, r, m)| r.free < m.low) {
+        if let Some((folder, fs_stats, marks)) = found.iter().find(|(_, r, m)| r.free < m.low) {
             if !low.swap(true, Ordering::AcqRel) {
                 tracing::warn!(
                     path = %folder.display(),
-                    "free-bytes" = room.free,
+                    "free-bytes" = fs_stats.free,
                     "low-water-bytes" = marks.low,
                     "the disk is nearly full: refusing writes that make the store grow"
                 );
             }
-        } else if found.iter().all(|(_, room, marks)| room.free >= marks.high)
+        } else if found.iter().all(|(_, fs_stats, marks)| fs_stats.free >= marks.high)
             && low.swap(false, Ordering::AcqRel)
         {
             tracing::info!(
-                path = %place.folder.display(),
-                "free-bytes" = room.free,
+                path = %dirs.folder.display(),
+                "free-bytes" = fs_stats.free,
                 "the disk is no longer nearly full"
             );
         }
@@ -190,19 +190,19 @@ impl SpaceMonitor {
 
     /// Returns whether this member has raised NOSPACE for its disk.
     pub(crate) fn has_raised_nospace(&self) -> bool {
-        self.0.dirs.as_ref().is_some_and(|place| place.reserve.has_raised_nospace())
+        self.0.dirs.as_ref().is_some_and(|dirs| dirs.reserve.has_raised_nospace())
     }
 
     /// Records whether this member has raised NOSPACE for its disk.
     pub(crate) fn set_nospace_raised(&self, raised: bool) {
-        if let Some(place) = &self.0.dirs {
-            place.reserve.set_nospace_raised(raised);
+        if let Some(dirs) = &self.0.dirs {
+            dirs.reserve.set_nospace_raised(raised);
         }
     }
 }
 
 impl MemberDirs {
-    fn room(&self, folder: &Path) -> Option<FsStats> {
+    fn fs_stats(&self, folder: &Path) -> Option<FsStats> {
         // Without an answer from the file system there are no watermarks, but writers still find a
         // full disk.
         self.disk.fs_stats(folder).ok()

@@ -149,23 +149,23 @@ impl<T> Receiver<T> {
         })
     }
 
-    /// Returns the next item. Blocks for `patience` at most.
-    pub(crate) fn recv_timeout(&self, patience: Duration) -> Result<T, RecvError> {
+    /// Returns the next item. Blocks for `timeout` at most.
+    pub(crate) fn recv_timeout(&self, timeout: Duration) -> Result<T, RecvError> {
         let mut woken = true;
         self.recv_with(|inner, state| {
             let again = std::mem::replace(&mut woken, false);
-            again && !inner.filled.wait_for(state, patience).timed_out()
+            again && !inner.filled.wait_for(state, timeout).timed_out()
         })
     }
 
-    /// Waits until the queue has an item, or until `patience` has passed. The item stays in the
+    /// Waits until the queue has an item, or until `timeout` has passed. The item stays in the
     /// queue.
-    pub(crate) fn wait(&self, patience: Duration) {
+    pub(crate) fn wait(&self, timeout: Duration) {
         let mut state = self.0.state.lock();
         if state.items.is_empty() {
             state.asleep += 1;
             // In time or not, the caller checks everything.
-            let _ = self.0.filled.wait_for(&mut state, patience);
+            let _ = self.0.filled.wait_for(&mut state, timeout);
             state.asleep -= 1;
         }
     }
@@ -184,7 +184,7 @@ impl<T> Receiver<T> {
         mut wait: impl FnMut(&Inner<T>, &mut parking_lot::MutexGuard<'_, State<T>>) -> bool,
     ) -> Result<T, RecvError> {
         let mut state = self.0.state.lock();
-        let mut patient = true;
+        let mut may_wait = true;
         loop {
             if let Some(item) = state.items.pop_front() {
                 self.wake_blocked_sender(&state);
@@ -193,11 +193,11 @@ impl<T> Receiver<T> {
             if self.0.senders.load(Ordering::Acquire) == 0 {
                 return Err(RecvError::Closed);
             }
-            if !patient {
+            if !may_wait {
                 return Err(RecvError::Timeout);
             }
             state.asleep += 1;
-            patient = wait(&self.0, &mut state);
+            may_wait = wait(&self.0, &mut state);
             state.asleep -= 1;
         }
     }

@@ -48,13 +48,18 @@ impl ReadPool {
         disk: &Arc<dyn Disk>,
     ) -> std::io::Result<(ReadPool, Vec<JoinHandle<()>>)> {
         let (queue, work) = bounded(QUEUE_MAX);
-        let (patient, patient_work) = bounded(QUEUE_MAX);
+        let (low_priority, low_priority_work) = bounded(QUEUE_MAX);
         let mut joins = Vec::new();
         for n in 0..threads {
             joins.push(spawn_worker(format!("read-{n}"), work.clone(), disk, || ())?);
         }
-        joins.push(spawn_worker("read-background".to_owned(), patient_work, disk, lower_priority)?);
-        Ok((ReadPool { queue, threads, low_priority: patient }, joins))
+        joins.push(spawn_worker(
+            "read-background".to_owned(),
+            low_priority_work,
+            disk,
+            lower_priority,
+        )?);
+        Ok((ReadPool { queue, threads, low_priority }, joins))
     }
 
     /// Queues work.
@@ -82,11 +87,11 @@ fn spawn_worker(
     name: String,
     work: Receiver<PoolCommand>,
     disk: &Arc<dyn Disk>,
-    settle: fn(),
+    on_start: fn(),
 ) -> std::io::Result<JoinHandle<()>> {
     let disk = Arc::clone(disk);
     std::thread::Builder::new().name(name).spawn(move || {
-        settle();
+        on_start();
         disk.set_io_hook(yield_core);
         while let Ok(PoolCommand::Run(job)) = work.recv() {
             job();

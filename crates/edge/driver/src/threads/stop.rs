@@ -52,14 +52,14 @@ impl StopSignal {
     /// Waits for a reason.
     pub(crate) async fn wait(&self) -> StopReason {
         loop {
-            let told = self.inner.stopped.notified();
-            tokio::pin!(told);
+            let notified = self.inner.stopped.notified();
+            tokio::pin!(notified);
             // Registered before the check, so that no notification falls between the two.
-            told.as_mut().enable();
+            notified.as_mut().enable();
             if let Some(reason) = self.reason() {
                 return reason;
             }
-            told.await;
+            notified.await;
         }
     }
 }

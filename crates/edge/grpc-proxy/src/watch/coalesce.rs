@@ -168,12 +168,12 @@ impl WatchCoalescer {
     pub(super) fn remove_client(&mut self, client: ClientId) -> Watchers {
         let mut watchers = self.clients.remove(&client).unwrap_or_default();
         for (&id, watcher) in &mut watchers.by_id {
-            if let Some(leg) =
+            if let Some(upstream) =
                 self.upstream_watches.get(&watcher.upstream_watch).filter(|_| watcher.created)
             {
                 // Skip the revisions that the upstream watch has passed: they have no events, and
                 // may be compacted by now.
-                watcher.next = watcher.next.max(leg.at.map_or(leg.start, |at| at + 1));
+                watcher.next = watcher.next.max(upstream.at.map_or(upstream.start, |at| at + 1));
             }
             self.detach(watcher.upstream_watch, client, id);
         }
@@ -183,13 +183,13 @@ impl WatchCoalescer {
     /// Adds a watcher for a client's request.
     pub(super) fn create(&mut self, client: ClientId, request: pb::WatchCreateRequest) {
         let watchers = self.clients.entry(client).or_default();
-        let has_room = watchers.by_id.len() < WATCHERS_MAX;
-        let Some(id) = watchers.name(request.watch_id).filter(|_| has_room) else {
+        let has_capacity = watchers.by_id.len() < WATCHERS_MAX;
+        let Some(id) = watchers.name(request.watch_id).filter(|_| has_capacity) else {
             let refused = pb::WatchResponse {
                 watch_id: NO_WATCH,
                 created: true,
                 canceled: true,
-                cancel_reason: if has_room { DUPLICATE_ID } else { TOO_MANY }.to_owned(),
+                cancel_reason: if has_capacity { DUPLICATE_ID } else { TOO_MANY }.to_owned(),
                 ..self.head()
             };
             return self.respond(client, refused);
@@ -235,15 +235,15 @@ impl WatchCoalescer {
     pub(super) fn resume_watches(&mut self) {
         self.unconfirmed.clear();
         self.output.retain(|out| matches!(out, Output::Respond(..)));
-        let legs: Vec<UpstreamWatchId> = self.upstream_watches.keys().copied().collect();
-        for id in legs {
-            if let Some(leg) = self.upstream_watches.get_mut(&id)
-                && let Some(at) = leg.at.take()
+        let upstream_ids: Vec<UpstreamWatchId> = self.upstream_watches.keys().copied().collect();
+        for id in upstream_ids {
+            if let Some(upstream) = self.upstream_watches.get_mut(&id)
+                && let Some(at) = upstream.at.take()
             {
                 let clients = &self.clients;
                 let next = |(client, id): &(ClientId, i64)| clients.get(client)?.by_id.get(id);
-                let wanted = leg.watchers.iter().filter_map(next).map(|watcher| watcher.next);
-                leg.start = wanted.min().unwrap_or(0).max(at + 1);
+                let wanted = upstream.watchers.iter().filter_map(next).map(|watcher| watcher.next);
+                upstream.start = wanted.min().unwrap_or(0).max(at + 1);
             }
             self.request_watch(id);
         }
@@ -264,8 +264,10 @@ impl WatchCoalescer {
             self.handle_events(response.watch_id, response);
         } else if response.watch_id == NO_WATCH {
             // A reply to `ask_progress` applies to all upstream watches.
-            for leg in self.upstream_watches.values_mut().filter(|leg| leg.at.is_some()) {
-                leg.at = leg.at.max(Some(self.header.revision));
+            for upstream in
+                self.upstream_watches.values_mut().filter(|upstream| upstream.at.is_some())
+            {
+                upstream.at = upstream.at.max(Some(self.header.revision));
             }
             let clients: Vec<ClientId> = self.clients.keys().copied().collect();
             for client in clients {
@@ -284,16 +286,17 @@ impl WatchCoalescer {
             .into_iter()
             .flatten()
             .take(CANDIDATES_MAX);
-        let fits = |leg: &UpstreamWatch| match leg.at {
-            Some(at) => at < watcher.next && leg.is_synced(),
-            None => leg.start == watcher.next,
+        let fits = |upstream: &UpstreamWatch| match upstream.at {
+            Some(at) => at < watcher.next && upstream.is_synced(),
+            None => upstream.start == watcher.next,
         };
-        let fitting = known.copied().find(|leg| self.upstream_watches.get(leg).is_some_and(fits));
+        let fitting =
+            known.copied().find(|upstream| self.upstream_watches.get(upstream).is_some_and(fits));
         watcher.upstream_watch = fitting.unwrap_or_else(|| self.create_upstream_watch(&watcher));
-        let Some(leg) = self.upstream_watches.get_mut(&watcher.upstream_watch) else { return };
-        leg.watchers.insert((client, id));
+        let Some(upstream) = self.upstream_watches.get_mut(&watcher.upstream_watch) else { return };
+        upstream.watchers.insert((client, id));
         self.watcher_count += 1;
-        if leg.at.is_some() && !watcher.created {
+        if upstream.at.is_some() && !watcher.created {
             watcher.created = true;
             let created = pb::WatchResponse { watch_id: id, created: true, ..self.head() };
             self.respond(client, created);
@@ -304,27 +307,27 @@ impl WatchCoalescer {
     /// Creates an upstream watch that starts where the watcher does.
     fn create_upstream_watch(&mut self, watcher: &Watcher) -> UpstreamWatchId {
         self.last_upstream_watch += 1;
-        let (id, sight) = (self.last_upstream_watch, watcher.sharing_key.clone());
-        self.by_sharing_key.entry(sight.clone()).or_default().insert(id);
+        let (id, sharing_key) = (self.last_upstream_watch, watcher.sharing_key.clone());
+        self.by_sharing_key.entry(sharing_key.clone()).or_default().insert(id);
         let (start, watchers) = (watcher.next, BTreeSet::new());
-        let leg = UpstreamWatch { sharing_key: sight, start, at: None, past: 0, watchers };
-        self.upstream_watches.insert(id, leg);
+        let upstream = UpstreamWatch { sharing_key, start, at: None, past: 0, watchers };
+        self.upstream_watches.insert(id, upstream);
         self.request_watch(id);
         id
     }
 
     fn request_watch(&mut self, id: UpstreamWatchId) {
-        let Some(leg) = self.upstream_watches.get(&id) else { return };
-        let sight = leg.sharing_key.clone();
+        let Some(upstream) = self.upstream_watches.get(&id) else { return };
+        let sharing_key = upstream.sharing_key.clone();
         let create = pb::WatchCreateRequest {
-            key: sight.key,
-            range_end: sight.range_end,
-            start_revision: leg.start,
+            key: sharing_key.key,
+            range_end: sharing_key.range_end,
+            start_revision: upstream.start,
             // Progress responses move the start revision forward while no events arrive. Otherwise
             // it might be compacted before the stream is reopened.
             progress_notify: true,
-            filters: sight.filters,
-            prev_kv: sight.prev_kv,
+            filters: sharing_key.filters,
+            prev_kv: sharing_key.prev_kv,
             watch_id: id,
             fragment: false,
         };
@@ -334,23 +337,23 @@ impl WatchCoalescer {
 
     /// Removes a watcher from its upstream watch, which is canceled when it has no watchers left.
     fn detach(&mut self, id: UpstreamWatchId, client: ClientId, watcher: i64) {
-        let Some(leg) = self.upstream_watches.get_mut(&id) else { return };
-        self.watcher_count -= usize::from(leg.watchers.remove(&(client, watcher)));
-        if leg.watchers.is_empty() {
+        let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
+        self.watcher_count -= usize::from(upstream.watchers.remove(&(client, watcher)));
+        if upstream.watchers.is_empty() {
             self.remove_upstream_watch(id);
             self.request(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
         }
     }
 
     fn remove_upstream_watch(&mut self, id: UpstreamWatchId) -> Option<UpstreamWatch> {
-        let leg = self.upstream_watches.remove(&id)?;
-        if let Some(legs) = self.by_sharing_key.get_mut(&leg.sharing_key) {
-            legs.remove(&id);
-            if legs.is_empty() {
-                self.by_sharing_key.remove(&leg.sharing_key);
+        let upstream = self.upstream_watches.remove(&id)?;
+        if let Some(upstream_ids) = self.by_sharing_key.get_mut(&upstream.sharing_key) {
+            upstream_ids.remove(&id);
+            if upstream_ids.is_empty() {
+                self.by_sharing_key.remove(&upstream.sharing_key);
             }
         }
-        Some(leg)
+        Some(upstream)
     }
 
     /// Handles the `created` response of an upstream watch, which may also be a refusal.
@@ -359,10 +362,10 @@ impl WatchCoalescer {
             return self.handle_canceled(id, response);
         }
         // A watch that is no longer in the table is being canceled already.
-        let Some(leg) = self.upstream_watches.get_mut(&id) else { return };
-        let at = if leg.start == 0 { self.header.revision } else { leg.start - 1 };
-        (leg.at, leg.past) = (Some(at), self.header.revision);
-        for &(client, number) in &leg.watchers {
+        let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
+        let at = if upstream.start == 0 { self.header.revision } else { upstream.start - 1 };
+        (upstream.at, upstream.past) = (Some(at), self.header.revision);
+        for &(client, number) in &upstream.watchers {
             let Some(watcher) = watcher(&mut self.clients, client, number) else { continue };
             if watcher.next == 0 {
                 watcher.next = at + 1;
@@ -378,9 +381,9 @@ impl WatchCoalescer {
 
     /// Removes an upstream watch that the cluster has canceled or refused.
     fn handle_canceled(&mut self, id: UpstreamWatchId, response: pb::WatchResponse) {
-        let Some(leg) = self.remove_upstream_watch(id) else { return };
-        self.watcher_count -= leg.watchers.len();
-        for (client, number) in leg.watchers {
+        let Some(upstream) = self.remove_upstream_watch(id) else { return };
+        self.watcher_count -= upstream.watchers.len();
+        for (client, number) in upstream.watchers {
             let watchers = self.clients.get_mut(&client);
             let gone = watchers.and_then(|watchers| watchers.by_id.remove(&number));
             let Some(watcher) = gone else { continue };
@@ -402,12 +405,12 @@ impl WatchCoalescer {
 
     /// Passes events on to the watchers that need them.
     fn handle_events(&mut self, id: UpstreamWatchId, mut response: pb::WatchResponse) {
-        let Some(leg) = self.upstream_watches.get_mut(&id) else { return };
+        let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
         let events = std::mem::take(&mut response.events);
         let last = events.last().map_or(0, revision);
-        leg.at = leg.at.max(Some(last));
+        upstream.at = upstream.at.max(Some(last));
         let encoded = Encoded::of(&events);
-        for &(client, number) in &leg.watchers {
+        for &(client, number) in &upstream.watchers {
             let Some(watcher) = watcher(&mut self.clients, client, number) else { continue };
             let seen = events.partition_point(|event| revision(event) < watcher.next);
             if seen == events.len() {
@@ -427,9 +430,9 @@ impl WatchCoalescer {
 
     /// Handles a progress response: no matching events up to the header's revision.
     fn handle_progress(&mut self, id: UpstreamWatchId, response: &pb::WatchResponse) {
-        let Some(leg) = self.upstream_watches.get_mut(&id) else { return };
-        leg.at = leg.at.max(Some(self.header.revision));
-        for &(client, number) in &leg.watchers {
+        let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
+        upstream.at = upstream.at.max(Some(self.header.revision));
+        for &(client, number) in &upstream.watchers {
             let watcher = watcher(&mut self.clients, client, number);
             if watcher.is_some_and(|watcher| watcher.progress_notify) {
                 let head = pb::WatchResponse { watch_id: number, ..response.clone() };
@@ -443,13 +446,17 @@ impl WatchCoalescer {
     /// Moves the watchers of an upstream watch to an equal one that is not ahead, and cancels the
     /// first.
     fn join(&mut self, id: UpstreamWatchId) {
-        let Some(leg) = self.upstream_watches.get(&id) else { return };
+        let Some(upstream) = self.upstream_watches.get(&id) else { return };
         let fits = |other: &UpstreamWatchId| {
             let found = self.upstream_watches.get(other);
-            *other != id && found.is_some_and(|other| other.is_synced() && other.at <= leg.at)
+            *other != id && found.is_some_and(|other| other.is_synced() && other.at <= upstream.at)
         };
-        let others =
-            self.by_sharing_key.get(&leg.sharing_key).into_iter().flatten().take(CANDIDATES_MAX);
+        let others = self
+            .by_sharing_key
+            .get(&upstream.sharing_key)
+            .into_iter()
+            .flatten()
+            .take(CANDIDATES_MAX);
         let Some(other) = others.copied().find(fits) else { return };
         let Some(UpstreamWatch { watchers, at: Some(at), .. }) = self.remove_upstream_watch(id)
         else {

@@ -342,9 +342,9 @@ mod tests {
 
     #[test]
     fn the_codes_leave_no_gap() {
-        let room: u64 =
+        let capacity: u64 =
             CODES.iter().map(|(length, codes)| u64::from(*codes) << (30 - length)).sum();
-        assert_eq!(room, 1 << 30);
+        assert_eq!(capacity, 1 << 30);
         assert_eq!(CODES.iter().map(|(_, codes)| codes).sum::<u32>(), 257);
     }
 

@@ -119,25 +119,25 @@ impl AppDecoder {
     ///
     /// # Errors
     /// When the stream is malformed, so that it cannot be continued.
-    pub fn decode(&mut self, intake: &mut ChunkQueue) -> Result<Option<StreamItem>, Malformed> {
+    pub fn decode(&mut self, input: &mut ChunkQueue) -> Result<Option<StreamItem>, Malformed> {
         loop {
             self.step = match std::mem::replace(&mut self.step, Step::Type) {
-                Step::Type => match intake.byte() {
+                Step::Type => match input.byte() {
                     None => return Ok(None),
                     Some(HEARTBEAT) => return Ok(Some(StreamItem::Heartbeat)),
                     Some(ENTRIES) => Step::Count,
                     Some(MESSAGE) => Step::Length,
                     Some(_) => return Err(Malformed("an append is of an unknown type")),
                 },
-                Step::Count => match intake.number() {
+                Step::Count => match input.number() {
                     None => return self.wait(Step::Count),
                     Some(count) => self.begin_entries(count)?,
                 },
-                Step::Entry(mut partial) => match partial.entry(intake)? {
+                Step::Entry(mut partial) => match partial.entry(input)? {
                     None => return self.wait(Step::Entry(partial)),
                     Some(entry) => self.add_entry(partial, entry)?,
                 },
-                Step::Commit(mut message) => match intake.number() {
+                Step::Commit(mut message) => match input.number() {
                     None => return self.wait(Step::Commit(message)),
                     Some(commit) => {
                         message.commit = Index(commit);
@@ -145,11 +145,11 @@ impl AppDecoder {
                         return Ok(Some(StreamItem::Message(message)));
                     }
                 },
-                Step::Length => match intake.number() {
+                Step::Length => match input.number() {
                     None => return self.wait(Step::Length),
                     Some(length) => Step::Message(bounded(length)?),
                 },
-                Step::Message(length) => match intake.take(length) {
+                Step::Message(length) => match input.take(length) {
                     None => return self.wait(Step::Message(length)),
                     Some(bytes) => {
                         let message = decode_message(bytes)?;
@@ -213,11 +213,11 @@ impl AppDecoder {
 }
 
 impl Partial {
-    fn entry(&mut self, intake: &mut ChunkQueue) -> Result<Option<Entry>, Malformed> {
+    fn entry(&mut self, input: &mut ChunkQueue) -> Result<Option<Entry>, Malformed> {
         let length = match self.length {
             Some(length) => length,
             None => {
-                let Some(length) = intake.number() else { return Ok(None) };
+                let Some(length) = input.number() else { return Ok(None) };
                 let length = bounded(length)?;
                 self.bytes += length;
                 bounded(self.bytes as u64)?;
@@ -225,7 +225,7 @@ impl Partial {
             }
         };
         self.length = Some(length);
-        let Some(bytes) = intake.take(length) else { return Ok(None) };
+        let Some(bytes) = input.take(length) else { return Ok(None) };
         self.length = None;
         decode_entry(bytes).map(Some)
     }

@@ -162,8 +162,8 @@ pub(crate) fn check_numbers(message: &Message) -> Result<(), Malformed> {
     let own = [term.0, log_term.0, index.0, commit.0, reject_hint.0];
     let snapshot = message.snapshot.iter().flat_map(|of| [of.index.0, of.term.0]);
     let entries = message.entries.iter().flat_map(|of| [of.index.0, of.term.0]);
-    let absurd = own.into_iter().chain(snapshot).chain(entries).any(|n| n > NUMBER_MAX);
-    if absurd { Err(Malformed("a term or an index is out of range")) } else { Ok(()) }
+    let too_large = own.into_iter().chain(snapshot).chain(entries).any(|n| n > NUMBER_MAX);
+    if too_large { Err(Malformed("a term or an index is out of range")) } else { Ok(()) }
 }
 
 /// Largest term and index in our own raft.

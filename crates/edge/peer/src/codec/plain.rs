@@ -38,23 +38,23 @@ impl PlainDecoder {
     ///
     /// # Errors
     /// When the stream is malformed, so that it cannot be continued.
-    pub fn decode(&mut self, intake: &mut ChunkQueue) -> Result<Option<StreamItem>, Malformed> {
+    pub fn decode(&mut self, input: &mut ChunkQueue) -> Result<Option<StreamItem>, Malformed> {
         let length = match self.length {
             Some(length) => length,
             None => {
-                let Some(length) = intake.number() else { return Ok(None) };
+                let Some(length) = input.number() else { return Ok(None) };
                 let length = usize::try_from(length).ok().filter(|len| *len <= self.bytes_max);
                 // Go's text.
                 length.ok_or(Malformed("rafthttp: error limit exceeded"))?
             }
         };
         self.length = Some(length);
-        let Some(bytes) = intake.take(length) else { return Ok(None) };
+        let Some(bytes) = input.take(length) else { return Ok(None) };
         self.length = None;
         let message = decode_message(bytes)?;
-        let nobody = message.from == MemberId::NONE && message.to == MemberId::NONE;
+        let has_no_members = message.from == MemberId::NONE && message.to == MemberId::NONE;
         Ok(Some(match message.kind {
-            MessageKind::Heartbeat if nobody => StreamItem::Heartbeat,
+            MessageKind::Heartbeat if has_no_members => StreamItem::Heartbeat,
             _ => StreamItem::Message(message),
         }))
     }

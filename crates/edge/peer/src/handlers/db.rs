@@ -45,7 +45,7 @@ pub(super) async fn handle<B>(
     let response = match requesting_member(shared, request) {
         Err(refusal) => *refusal,
         Ok(_) if request.uri().query() == Some(STATUS_QUERY) => status_response(shared),
-        Ok(asker) => send_db(shared, asker, remote).await,
+        Ok(requester) => send_db(shared, requester, remote).await,
     };
     with_cluster_id(shared, response)
 }
@@ -77,8 +77,8 @@ fn status_response(shared: &Shared) -> Response<RaftBody> {
     response
 }
 
-async fn send_db(shared: &Arc<Shared>, asker: MemberId, remote: &str) -> Response<RaftBody> {
-    let Some(place) = TransferPermit::acquire(shared) else {
+async fn send_db(shared: &Arc<Shared>, requester: MemberId, remote: &str) -> Response<RaftBody> {
+    let Some(permit) = TransferPermit::acquire(shared) else {
         let text = "too many members fetch this db; try again";
         return error_response(StatusCode::SERVICE_UNAVAILABLE, text);
     };
@@ -88,14 +88,14 @@ async fn send_db(shared: &Arc<Shared>, asker: MemberId, remote: &str) -> Respons
     };
     let (index, term, bytes) = (offer.index, offer.term, offer.copy.len());
     tracing::info!(
-        "remote-peer-id" = %asker,
+        "remote-peer-id" = %requester,
         "remote-addr" = remote,
         "applied-index" = index.0,
         bytes,
         size = format_bytes(bytes),
         "sending the database to a member that has lost its own"
     );
-    let mut response = Response::new(body(offer.copy, place));
+    let mut response = Response::new(body(offer.copy, permit));
     let head = response.headers_mut();
     head.insert(DB_INDEX, value(index));
     head.insert(DB_TERM, value(term));
@@ -108,9 +108,9 @@ struct TransferPermit(Arc<Shared>);
 
 impl TransferPermit {
     fn acquire(shared: &Arc<Shared>) -> Option<TransferPermit> {
-        let place = TransferPermit(Arc::clone(shared));
+        let permit = TransferPermit(Arc::clone(shared));
         let before = shared.db_exports.fetch_add(1, Ordering::AcqRel);
-        (before < PEER_DB_TRANSFERS_MAX).then_some(place)
+        (before < PEER_DB_TRANSFERS_MAX).then_some(permit)
     }
 }
 
@@ -122,7 +122,7 @@ impl Drop for TransferPermit {
 
 /// Returns the file as a body. A thread that may block reads it as fast as the receiver takes it.
 /// After a read error or a stall the body breaks off, because the transfer pins the file.
-fn body(copy: Arc<dyn DbCopy>, place: TransferPermit) -> RaftBody {
+fn body(copy: Arc<dyn DbCopy>, permit: TransferPermit) -> RaftBody {
     let left = copy.len() + CHECKSUM_BYTES;
     let (read, mut chunks) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
     let (parts, taken) = mpsc::channel(1);
@@ -132,7 +132,7 @@ fn body(copy: Arc<dyn DbCopy>, place: TransferPermit) -> RaftBody {
         }
     });
     tokio::task::spawn_local(async move {
-        let _place = place;
+        let _permit = permit;
         while let Some(chunk) = chunks.recv().await {
             let taking = tokio::time::timeout(STALL_TIMEOUT, parts.send(chunk)).await;
             if !matches!(taking, Ok(Ok(()))) {

@@ -99,16 +99,16 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let (mut intake, mut unfinished) = (ChunkQueue::default(), shared.message_budget.share());
+    let (mut input, mut unfinished) = (ChunkQueue::default(), shared.message_budget.share());
     while let Some(chunk) = next_chunk(&mut body).await? {
-        intake.push(chunk);
-        let fits = unfinished.set(intake.len()).is_ok();
-        if !fits || intake.len() > PEER_MESSAGE_BYTES_MAX {
+        input.push(chunk);
+        let fits = unfinished.set(input.len()).is_ok();
+        if !fits || input.len() > PEER_MESSAGE_BYTES_MAX {
             return Err("rafthttp: error limit exceeded".to_owned());
         }
     }
-    let length = intake.len();
-    Ok(intake.take(length).unwrap_or_default())
+    let length = input.len();
+    Ok(input.take(length).unwrap_or_default())
 }
 
 /// Returns the next piece of a body, or `None` at its end.

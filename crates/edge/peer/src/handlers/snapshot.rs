@@ -47,7 +47,7 @@ where
         return refusal;
     }
     add_sender(shared, &request);
-    let Some(_room) = TransferPermit::acquire(shared) else {
+    let Some(_permit) = TransferPermit::acquire(shared) else {
         unknown();
         let text = "failed to save KV snapshot (too many snapshots arrive)";
         return with_cluster_id(shared, error_response(StatusCode::INTERNAL_SERVER_ERROR, text));
@@ -61,9 +61,9 @@ struct TransferPermit<'a>(&'a Shared);
 
 impl<'a> TransferPermit<'a> {
     fn acquire(shared: &'a Shared) -> Option<TransferPermit<'a>> {
-        let room = TransferPermit(shared);
+        let permit = TransferPermit(shared);
         let before = shared.incoming_snapshots.fetch_add(1, Ordering::AcqRel);
-        (before < PEER_SNAPSHOTS_RECEIVED_MAX).then_some(room)
+        (before < PEER_SNAPSHOTS_RECEIVED_MAX).then_some(permit)
     }
 }
 
@@ -80,8 +80,8 @@ where
     B::Error: std::fmt::Display,
 {
     let (began, me) = (Instant::now(), shared.me().1);
-    let mut intake = ChunkQueue::default();
-    let message = match read_message(shared, &mut body, &mut intake).await {
+    let mut input = ChunkQueue::default();
+    let message = match read_message(shared, &mut body, &mut input).await {
         Ok(message) => message,
         Err(problem) => {
             tracing::warn!(
@@ -95,7 +95,7 @@ where
         }
     };
     let stats = stats_of(shared, message.from);
-    let under_way = stats.snapshots_received.begin();
+    let transfer = stats.snapshots_received.begin();
     if let Err(refusal) = check_message(shared, &message) {
         return *refusal;
     }
@@ -106,7 +106,7 @@ where
         "incoming-snapshot-index" = index.0,
         "receiving database snapshot"
     );
-    let bytes = match save(shared, &message, body, intake).await {
+    let bytes = match save(shared, &message, body, input).await {
         Ok(bytes) => bytes,
         Err(problem) => {
             tracing::warn!(
@@ -132,7 +132,7 @@ where
     );
     match deliver(shared, message) {
         Ok(()) => {
-            under_way.done(began.elapsed());
+            transfer.done(began.elapsed());
             no_content()
         }
         Err(refusal) => *refusal,
@@ -166,7 +166,7 @@ fn stats_of(shared: &Shared, from: MemberId) -> Arc<PeerStats> {
 async fn read_message<B>(
     shared: &Shared,
     body: &mut B,
-    intake: &mut ChunkQueue,
+    input: &mut ChunkQueue,
 ) -> Result<Message, String>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -175,14 +175,14 @@ where
     let mut unfinished = shared.message_budget.share();
     let mut decoder = PlainDecoder::new(PEER_SNAPSHOT_MESSAGE_BYTES_MAX);
     loop {
-        match decoder.decode(intake).map_err(|error| error.to_string())? {
+        match decoder.decode(input).map_err(|error| error.to_string())? {
             Some(StreamItem::Message(message)) => return Ok(message),
             Some(StreamItem::Heartbeat) => return Err("a heartbeat".to_owned()),
             None => {}
         }
         let chunk = next_chunk(body).await?.ok_or("unexpected EOF")?;
-        intake.push(chunk);
-        unfinished.set(intake.len()).map_err(|_| "peers send too much at once")?;
+        input.push(chunk);
+        unfinished.set(input.len()).map_err(|_| "peers send too much at once")?;
     }
 }
 
@@ -191,7 +191,7 @@ async fn save<B>(
     shared: &Arc<Shared>,
     message: &Message,
     mut body: B,
-    mut intake: ChunkQueue,
+    mut input: ChunkQueue,
 ) -> Result<u64, String>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -201,7 +201,7 @@ where
     let (local, message) = (Arc::clone(shared.local()), message.clone());
     let writing = tokio::task::spawn_blocking(move || write_all(&*local, &message, waiting));
     let carrying = async {
-        for chunk in intake.drain() {
+        for chunk in input.drain() {
             pieces.send(Piece::Bytes(chunk)).await.map_err(|_| String::new())?;
         }
         let (began, mut arrived) = (Instant::now(), 0);

@@ -19,10 +19,10 @@ pub(super) async fn handle<B>(shared: &Shared, request: &Request<B>) -> Response
     }
     let response = match requesting_member(shared, request) {
         Err(refusal) => *refusal,
-        Ok(asker) => match shared.local().term_report().await {
+        Ok(requester) => match shared.local().term_report().await {
             Ok(answer) => {
                 tracing::info!(
-                    "remote-peer-id" = %asker,
+                    "remote-peer-id" = %requester,
                     term = answer.term.0,
                     "told a member that has lost the end of its log what it may have promised"
                 );

@@ -119,10 +119,10 @@ impl Dialer {
         Ok(Connection { sender, task: AbortOnDrop(task) })
     }
 
-    async fn connect_tcp(&self, place: &str) -> io::Result<TcpStream> {
+    async fn connect_tcp(&self, host_port: &str) -> io::Result<TcpStream> {
         match self.local_addr {
-            Some(from) => connect_from(from, place).await,
-            None => TcpStream::connect(place).await,
+            Some(from) => connect_from(from, host_port).await,
+            None => TcpStream::connect(host_port).await,
         }
     }
 
@@ -134,8 +134,8 @@ impl Dialer {
             io::Error::new(error.kind(), format!("dial {host}: {error}"))
         };
         let socket: Box<dyn Io> = match &origin.addr {
-            Address::Tcp(place) => {
-                let connecting = tokio::time::timeout(self.timeout, self.connect_tcp(place));
+            Address::Tcp(host_port) => {
+                let connecting = tokio::time::timeout(self.timeout, self.connect_tcp(host_port));
                 let socket = connecting.await.map_err(|_| named(timed_out()))?.map_err(named)?;
                 set_socket_options(&socket, self.write_timeout);
                 Box::new(socket)
@@ -168,9 +168,10 @@ impl Dialer {
 }
 
 /// Connects from the address `from`. Peer addresses of another family are skipped.
-async fn connect_from(from: IpAddr, place: &str) -> io::Result<TcpStream> {
+async fn connect_from(from: IpAddr, host_port: &str) -> io::Result<TcpStream> {
     let mut last = io::Error::other("it has no address of the family of the member's own");
-    for to in tokio::net::lookup_host(place).await?.filter(|to| to.is_ipv4() == from.is_ipv4()) {
+    for to in tokio::net::lookup_host(host_port).await?.filter(|to| to.is_ipv4() == from.is_ipv4())
+    {
         let socket = if from.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         socket.bind(SocketAddr::new(from, 0))?;
         match socket.connect(to).await {

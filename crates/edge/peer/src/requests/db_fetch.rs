@@ -122,15 +122,15 @@ impl QueryClient<'_> {
             return Ok((head.headers, body));
         }
         let limited = http_body_util::Limited::new(body, PEER_RESPONSE_BYTES_MAX);
-        let said = limited.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-        let said = String::from_utf8_lossy(&said).trim_end().to_owned();
+        let reason = limited.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
+        let reason = String::from_utf8_lossy(&reason).trim_end().to_owned();
         Err(match head.status {
             StatusCode::NOT_FOUND => Refusal::permanent(
                 "it does not know the question: it is etcd's own, or an older Mainstay",
             ),
             StatusCode::GONE => Refusal::permanent("this member was removed from the cluster"),
-            StatusCode::PRECONDITION_FAILED => Refusal::permanent(said),
-            status => Refusal::temporary(format!("{status}: {said}")),
+            StatusCode::PRECONDITION_FAILED => Refusal::permanent(reason),
+            status => Refusal::temporary(format!("{status}: {reason}")),
         })
     }
 }
@@ -145,8 +145,8 @@ impl DbFetcher<'_> {
 
     async fn fetch(&self, pieces: &mpsc::Sender<Piece>) -> Result<FetchedDb, FetchError> {
         let mut refusals = Vec::new();
-        for giver in self.rank_donors().await? {
-            let Donor { id, origin, applied, is_leader: leads } = &giver;
+        for donor in self.rank_donors().await? {
+            let Donor { id, origin, applied, is_leader: leads } = &donor;
             tracing::info!(
                 "remote-peer-id" = %id,
                 "remote-peer-url" = %origin,
@@ -154,7 +154,7 @@ impl DbFetcher<'_> {
                 leads,
                 "fetching the database of another member"
             );
-            match self.download(&giver, pieces).await {
+            match self.download(&donor, pieces).await {
                 Ok(fetched) => return Ok(fetched),
                 // No part of the db was passed on yet.
                 Err(TransferError::NotStarted(no)) => {
@@ -171,40 +171,44 @@ impl DbFetcher<'_> {
     /// Asks all members for their applied index. Returns those with a sufficient db, the best
     /// first.
     async fn rank_donors(&self) -> Result<Vec<Donor>, FetchError> {
-        let looks = self.request.others.iter().map(|(id, urls)| self.query_donor(*id, urls));
-        let mut givers = Vec::new();
-        let (mut said, mut for_good) = (Vec::new(), true);
-        for (found, (id, _)) in join_all(looks).await.into_iter().zip(&self.request.others) {
+        let queries = self.request.others.iter().map(|(id, urls)| self.query_donor(*id, urls));
+        let mut donors = Vec::new();
+        let (mut reason, mut is_permanent) = (Vec::new(), true);
+        for (found, (id, _)) in join_all(queries).await.into_iter().zip(&self.request.others) {
             match found {
-                Ok(giver) if giver.applied >= self.request.min_index => givers.push(giver),
-                Ok(giver) => {
-                    for_good = false;
-                    let (has, least) = (giver.applied, self.request.min_index);
-                    said.push(format!("member {id} has applied {has}, and {least} is needed"));
+                Ok(donor) if donor.applied >= self.request.min_index => donors.push(donor),
+                Ok(donor) => {
+                    is_permanent = false;
+                    let (has, least) = (donor.applied, self.request.min_index);
+                    reason.push(format!("member {id} has applied {has}, and {least} is needed"));
                 }
                 Err(no) => {
-                    for_good &= no.is_permanent;
-                    said.push(format!("member {id}: {}", no.why));
+                    is_permanent &= no.is_permanent;
+                    reason.push(format!("member {id}: {}", no.why));
                 }
             }
         }
-        if givers.is_empty() {
-            let said = said.join("; ");
-            return Err(if for_good { FetchError::Never(said) } else { FetchError::NotYet(said) });
+        if donors.is_empty() {
+            let reason = reason.join("; ");
+            return Err(if is_permanent {
+                FetchError::Never(reason)
+            } else {
+                FetchError::NotYet(reason)
+            });
         }
         // Sorted by: not in `last`, leader, applied index.
-        let rank = |giver: &Donor| {
-            (!self.request.unusable.contains(&giver.id), giver.is_leader, giver.applied)
+        let rank = |donor: &Donor| {
+            (!self.request.unusable.contains(&donor.id), donor.is_leader, donor.applied)
         };
-        givers.sort_by_key(|giver| std::cmp::Reverse(rank(giver)));
-        Ok(givers)
+        donors.sort_by_key(|donor| std::cmp::Reverse(rank(donor)));
+        Ok(donors)
     }
 
     async fn query_donor(&self, id: MemberId, urls: &[String]) -> Result<Donor, Refusal> {
         let mut last = Refusal::temporary("it has no URL that can be dialed");
         for origin in urls.iter().filter_map(|url| parse_peer_url(url)) {
             match timeout(STATUS_TIMEOUT, self.query_donor_at(id, &origin)).await {
-                Ok(Ok(giver)) => return Ok(giver),
+                Ok(Ok(donor)) => return Ok(donor),
                 Ok(Err(no)) => last = no,
                 Err(_) => last = Refusal::temporary(format!("{origin}: no answer")),
             }
@@ -225,11 +229,11 @@ impl DbFetcher<'_> {
 
     async fn download(
         &self,
-        giver: &Donor,
+        donor: &Donor,
         pieces: &mpsc::Sender<Piece>,
     ) -> Result<FetchedDb, TransferError> {
         let getting = async {
-            let (connection, response) = self.client.get(&giver.origin, DB_PATH).await?;
+            let (connection, response) = self.client.get(&donor.origin, DB_PATH).await?;
             Ok((connection, self.client.check_response(response).await?))
         };
         let got = timeout(HEAD_TIMEOUT, getting)
@@ -243,8 +247,8 @@ impl DbFetcher<'_> {
                 "an answer that does not say what it gives",
             )));
         };
-        forward_body(giver.id, body, bytes, pieces).await.map_err(TransferError::Interrupted)?;
-        Ok(FetchedDb { from: giver.id, index: Index(index), term: Term(term), bytes })
+        forward_body(donor.id, body, bytes, pieces).await.map_err(TransferError::Interrupted)?;
+        Ok(FetchedDb { from: donor.id, index: Index(index), term: Term(term), bytes })
     }
 }
 
@@ -263,7 +267,7 @@ async fn forward_body(
 ) -> Result<(), Refusal> {
     let mut arriving =
         DbDownload { bytes, at: 0, sum: digest::Context::new(&SHA256), trailer: Vec::new() };
-    let mut said = Instant::now();
+    let mut reason = Instant::now();
     loop {
         let frame = timeout(STALL_TIMEOUT, body.frame()).await;
         let Some(frame) = frame.map_err(|_| Refusal::temporary("nothing more arrives"))? else {
@@ -274,8 +278,8 @@ async fn forward_body(
         if !chunk.is_empty() && pieces.send(Piece::Bytes(chunk)).await.is_err() {
             return Err(Refusal::temporary("it could not be written"));
         }
-        if said.elapsed() >= PROGRESS_INTERVAL {
-            said = Instant::now();
+        if reason.elapsed() >= PROGRESS_INTERVAL {
+            reason = Instant::now();
             let (got, of) = (format_bytes(arriving.at), format_bytes(bytes));
             tracing::info!("remote-peer-id" = %from, got, of, "still fetching the database");
         }

@@ -70,11 +70,11 @@ pub(crate) async fn send(
         size = format_bytes(bytes),
         "sending database snapshot"
     );
-    let under_way = peer.stats.snapshots_sent.begin();
+    let transfer = peer.stats.snapshots_sent.begin();
     let result = post(&shared, &peer, &message, db).await;
     match &result {
         Ok(()) => {
-            under_way.done(began.elapsed());
+            transfer.done(began.elapsed());
             peer.stats.sent_bytes.add(bytes);
             peer.status.activate();
             tracing::info!(
@@ -86,7 +86,7 @@ pub(crate) async fn send(
             );
         }
         Err(error) => {
-            drop(under_way);
+            drop(transfer);
             peer.stats.sent_failures.inc();
             tracing::warn!(
                 "snapshot-index" = index.0,
@@ -166,7 +166,7 @@ async fn feed(
     let (remote, bytes) = (peer.id, db.len());
     let (read, mut chunks) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
     tokio::task::spawn_blocking(move || read_all(&*db, &read));
-    let (mut fed, mut told) = (0, Instant::now());
+    let (mut fed, mut logged_at) = (0, Instant::now());
     let mut next: Option<io::Result<Bytes>> = Some(Ok(head));
     while let Some(chunk) = next {
         let problem = |error: &io::Error| io::Error::new(error.kind(), error.to_string());
@@ -182,8 +182,8 @@ async fn feed(
             return Err(error);
         }
         fed += length as u64;
-        if told.elapsed() >= PROGRESS_INTERVAL {
-            told = Instant::now();
+        if logged_at.elapsed() >= PROGRESS_INTERVAL {
+            logged_at = Instant::now();
             tracing::info!("remote-peer-id" = %remote, sent = fed, bytes, "still sending database snapshot");
         }
         next = chunks.recv().await;

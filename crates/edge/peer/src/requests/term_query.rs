@@ -42,8 +42,11 @@ async fn query_member(
             Err(_) => last = Refusal::temporary(format!("{origin}: no answer")),
         }
     }
-    let said = format!("member {id}: {}", last.why);
-    (id, Err(if last.is_permanent { FetchError::Never(said) } else { FetchError::NotYet(said) }))
+    let reason = format!("member {id}: {}", last.why);
+    (
+        id,
+        Err(if last.is_permanent { FetchError::Never(reason) } else { FetchError::NotYet(reason) }),
+    )
 }
 
 async fn query_url(caller: &QueryClient<'_>, origin: &Origin) -> Result<TermReport, Refusal> {

@@ -168,8 +168,8 @@ mod tests {
         }
     }
 
-    fn push(lane: &StreamQueue) -> Option<Waker> {
-        match lane.push(Message::default()) {
+    fn push(queue: &StreamQueue) -> Option<Waker> {
+        match queue.push(Message::default()) {
             Pushed::Queued(waker) => waker,
             Pushed::Full | Pushed::Detached(_) => panic!("there is room"),
         }
@@ -177,67 +177,67 @@ mod tests {
 
     #[test]
     fn a_batch_wakes_once() {
-        let lane = StreamQueue::default();
-        assert!(matches!(lane.push(Message::default()), Pushed::Detached(_)));
-        let stream = lane.attach().expect("open").stream;
+        let queue = StreamQueue::default();
+        assert!(matches!(queue.push(Message::default()), Pushed::Detached(_)));
+        let stream = queue.attach().expect("open").stream;
         let waker = Waker::from(Arc::new(Woken::default()));
         let mut taken = VecDeque::new();
-        assert_eq!(lane.poll(stream, &mut taken, &waker), Polled::Empty);
-        assert!(push(&lane).is_some());
-        assert!(push(&lane).is_none());
-        assert_eq!(lane.poll(stream, &mut taken, &waker), Polled::Messages);
+        assert_eq!(queue.poll(stream, &mut taken, &waker), Polled::Empty);
+        assert!(push(&queue).is_some());
+        assert!(push(&queue).is_none());
+        assert_eq!(queue.poll(stream, &mut taken, &waker), Polled::Messages);
         assert_eq!(taken.len(), 2);
         taken.clear();
-        assert!(push(&lane).is_none(), "the connection is awake and looks again");
-        assert_eq!(lane.poll(stream, &mut taken, &waker), Polled::Messages);
+        assert!(push(&queue).is_none(), "the connection is awake and looks again");
+        assert_eq!(queue.poll(stream, &mut taken, &waker), Polled::Messages);
     }
 
     #[test]
     fn a_full_lane_takes_no_more() {
-        let lane = StreamQueue::default();
-        lane.attach();
+        let queue = StreamQueue::default();
+        queue.attach();
         for _ in 0..PEER_STREAM_QUEUE_MAX {
-            push(&lane);
+            push(&queue);
         }
-        assert!(matches!(lane.push(Message::default()), Pushed::Full));
+        assert!(matches!(queue.push(Message::default()), Pushed::Full));
     }
 
     #[test]
     fn a_new_stream_ends_the_old_one() {
-        let lane = StreamQueue::default();
-        let old = lane.attach().expect("open").stream;
+        let queue = StreamQueue::default();
+        let old = queue.attach().expect("open").stream;
         let woken = Arc::new(Woken::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut taken = VecDeque::new();
-        assert_eq!(lane.poll(old, &mut taken, &waker), Polled::Empty);
-        push(&lane);
-        let new = lane.attach().expect("open");
+        assert_eq!(queue.poll(old, &mut taken, &waker), Polled::Empty);
+        push(&queue);
+        let new = queue.attach().expect("open");
         assert_eq!((new.replaced, new.lost.len()), (true, 1));
-        assert_eq!(lane.poll(old, &mut taken, &waker), Polled::End);
-        assert_eq!(lane.detach(old), None, "it is not the attached one");
-        assert_eq!(lane.poll(new.stream, &mut taken, &waker), Polled::Empty);
-        lane.close();
+        assert_eq!(queue.poll(old, &mut taken, &waker), Polled::End);
+        assert_eq!(queue.detach(old), None, "it is not the attached one");
+        assert_eq!(queue.poll(new.stream, &mut taken, &waker), Polled::Empty);
+        queue.close();
         assert_eq!(woken.0.load(Ordering::Relaxed), 1);
-        assert_eq!(lane.poll(new.stream, &mut taken, &waker), Polled::End);
-        assert_eq!(lane.attach(), None);
+        assert_eq!(queue.poll(new.stream, &mut taken, &waker), Polled::End);
+        assert_eq!(queue.attach(), None);
     }
 
     /// A leader that has applied a member's removal must still tell that member that the entry is
     /// committed. Otherwise a client that requested the removal there gets no reply.
     #[test]
     fn queued_messages_are_sent_before_the_stream_ends() {
-        let lane = StreamQueue::default();
-        let stream = lane.attach().expect("open").stream;
+        let queue = StreamQueue::default();
+        let stream = queue.attach().expect("open").stream;
         let waker = Waker::from(Arc::new(Woken::default()));
-        push(&lane);
-        lane.close();
-        assert!(matches!(lane.push(Message::default()), Pushed::Detached(_)), "it takes no more");
-        assert_eq!(lane.attach(), None);
+        push(&queue);
+        queue.close();
+        assert!(matches!(queue.push(Message::default()), Pushed::Detached(_)), "it takes no more");
+        assert_eq!(queue.attach(), None);
         let mut taken = VecDeque::new();
-        assert_eq!(lane.poll(stream, &mut taken, &waker), Polled::Messages);
+        assert_eq!(queue.poll(stream, &mut taken, &waker), Polled::Messages);
         assert_eq!(taken.len(), 1);
         taken.clear();
-        assert_eq!(lane.poll(stream, &mut taken, &waker), Polled::End);
-        assert_eq!(lane.detach(stream), None, "it has ended as it should");
+        assert_eq!(queue.poll(stream, &mut taken, &waker), Polled::End);
+        assert_eq!(queue.detach(stream), None, "it has ended as it should");
     }
 }

@@ -214,7 +214,7 @@ struct StreamReader<'a> {
     shared: &'a Shared,
     peer: &'a Peer,
     decoder: Decoder,
-    intake: ChunkQueue,
+    input: ChunkQueue,
     budget: BudgetShare,
 }
 
@@ -225,13 +225,13 @@ impl<'a> StreamReader<'a> {
             StreamKind::Plain => Decoder::Plain(PlainDecoder::new(PEER_MESSAGE_BYTES_MAX)),
         };
         let unfinished = shared.message_budget.share();
-        StreamReader { shared, peer, decoder, intake: ChunkQueue::default(), budget: unfinished }
+        StreamReader { shared, peer, decoder, input: ChunkQueue::default(), budget: unfinished }
     }
 
     async fn run(mut self, mut body: Incoming) -> StreamEnd {
-        let patience = self.shared.options.read_timeout;
-        let mut silence = std::pin::pin!(tokio::time::sleep(patience));
-        let mut heard = Instant::now();
+        let timeout = self.shared.options.read_timeout;
+        let mut silence = std::pin::pin!(tokio::time::sleep(timeout));
+        let mut last_received = Instant::now();
         loop {
             let frame = tokio::select! {
                 biased;
@@ -239,14 +239,14 @@ impl<'a> StreamReader<'a> {
                 // The timer is not reset for every piece, because a check when it expires is
                 // cheaper.
                 () = &mut silence => {
-                    if heard.elapsed() >= patience {
+                    if last_received.elapsed() >= timeout {
                         return io::Error::new(io::ErrorKind::TimedOut, "i/o timeout").into();
                     }
-                    silence.as_mut().reset(heard + patience);
+                    silence.as_mut().reset(last_received + timeout);
                     continue;
                 }
             };
-            heard = Instant::now();
+            last_received = Instant::now();
             if self.peer.is_refused() {
                 return io::Error::other("it is not talked to any more").into();
             }
@@ -265,12 +265,12 @@ impl<'a> StreamReader<'a> {
     /// Passes every complete message to the member.
     fn decode_chunk(&mut self, chunk: Bytes) -> Result<(), Malformed> {
         self.peer.stats.received_bytes.add(chunk.len() as u64);
-        self.intake.push(chunk);
+        self.input.push(chunk);
         let mut handed = false;
         let read = loop {
             let arrival = match &mut self.decoder {
-                Decoder::App(decoder) => decoder.decode(&mut self.intake),
-                Decoder::Plain(decoder) => decoder.decode(&mut self.intake),
+                Decoder::App(decoder) => decoder.decode(&mut self.input),
+                Decoder::Plain(decoder) => decoder.decode(&mut self.input),
             };
             match arrival {
                 Ok(None) => break Ok(()),
@@ -289,7 +289,7 @@ impl<'a> StreamReader<'a> {
             self.shared.local().process_enqueued();
         }
         read?;
-        let waiting = self.intake.len() + self.decoder.partial_bytes();
+        let waiting = self.input.len() + self.decoder.partial_bytes();
         self.budget.set(waiting).map_err(|_| Malformed("peers send too much at once"))
     }
 

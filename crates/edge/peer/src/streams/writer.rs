@@ -128,8 +128,8 @@ impl http_body::Body for StreamWriter {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = &mut *self;
         if this.taken.is_empty() {
-            let lane = this.peer.stream_queue(this.kind);
-            if lane.poll(this.stream, &mut this.taken, cx.waker()) == Polled::End {
+            let queue = this.peer.stream_queue(this.kind);
+            if queue.poll(this.stream, &mut this.taken, cx.waker()) == Polled::End {
                 return Poll::Ready(None);
             }
         }

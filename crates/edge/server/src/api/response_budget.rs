@@ -85,16 +85,16 @@ impl ResponseBudget {
         Arc::clone(&self.0.build_permits).acquire_owned().await.ok()
     }
 
-    /// Reserves about `bytes` for a response on the connection of `ender`, and waits up to
-    /// `patience` for them. Returns `None` for a small response.
+    /// Reserves about `bytes` for a response on the connection of `cancel_token`, and waits up to
+    /// `timeout` for them. Returns `None` for a small response.
     ///
     /// # Errors
     /// `ResourceExhausted` when the time is up.
     pub(crate) async fn reserve(
         &self,
         bytes: usize,
-        ender: &CancelToken,
-        patience: Duration,
+        cancel_token: &CancelToken,
+        timeout: Duration,
     ) -> Result<Option<ResponseReservation>, Status> {
         if bytes < LARGE_RESPONSE_BYTES {
             return Ok(None);
@@ -102,15 +102,15 @@ impl ResponseBudget {
         let begun = Instant::now();
         loop {
             let freed = self.0.freed.notified();
-            if let Some(keep) = self.try_reserve(bytes, ender) {
+            if let Some(keep) = self.try_reserve(bytes, cancel_token) {
                 return Ok(Some(keep));
             }
-            if begun.elapsed() >= patience {
+            if begun.elapsed() >= timeout {
                 let text = "mainstay: too many large answers are under way, try again";
                 return Err(Status::new(Code::ResourceExhausted, text));
             }
             // The budget is checked again after a notification and after a timeout.
-            let _ = tokio::time::timeout(SLOW_READER_CHECK_INTERVAL.min(patience), freed).await;
+            let _ = tokio::time::timeout(SLOW_READER_CHECK_INTERVAL.min(timeout), freed).await;
             self.cancel_slow_readers();
         }
     }
@@ -120,25 +120,25 @@ impl ResponseBudget {
     pub(crate) fn reserve_unchecked(
         &self,
         bytes: usize,
-        ender: &CancelToken,
+        cancel_token: &CancelToken,
     ) -> Option<ResponseReservation> {
-        (bytes >= LARGE_RESPONSE_BYTES).then(|| self.put(bytes, ender))
+        (bytes >= LARGE_RESPONSE_BYTES).then(|| self.put(bytes, cancel_token))
     }
 
     /// Reserves `bytes` if they fit. A response larger than the whole budget is admitted when no
     /// other one is in memory.
-    fn try_reserve(&self, bytes: usize, ender: &CancelToken) -> Option<ResponseReservation> {
+    fn try_reserve(&self, bytes: usize, cancel_token: &CancelToken) -> Option<ResponseReservation> {
         let taken = self.0.state.lock().taken;
         let fits = taken == 0 || taken.saturating_add(bytes) <= self.0.max;
-        fits.then(|| self.put(bytes, ender))
+        fits.then(|| self.put(bytes, cancel_token))
     }
 
-    fn put(&self, bytes: usize, ender: &CancelToken) -> ResponseReservation {
+    fn put(&self, bytes: usize, cancel_token: &CancelToken) -> ResponseReservation {
         let mut state = self.0.state.lock();
         let number = state.next;
         state.next += 1;
         state.taken += bytes;
-        let large = LargeResponse { since: Instant::now(), bytes, cancel: ender.clone() };
+        let large = LargeResponse { since: Instant::now(), bytes, cancel: cancel_token.clone() };
         state.large.insert(number, large);
         ResponseReservation { budget: self.clone(), number }
     }
@@ -179,15 +179,15 @@ mod tests {
 
     const BIG: usize = 10 * LARGE_RESPONSE_BYTES;
 
-    fn is_cancelled(ender: &CancelToken) -> bool {
+    fn is_cancelled(cancel_token: &CancelToken) -> bool {
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        runtime.block_on(ender.run_until_cancelled(std::future::ready(()))).is_none()
+        runtime.block_on(cancel_token.run_until_cancelled(std::future::ready(()))).is_none()
     }
 
     #[tokio::test(flavor = "current_thread")]
     async fn large_responses_wait_for_memory() {
-        let (answers, ender) = (ResponseBudget::new(BIG), CancelToken::default());
-        let room = |bytes| answers.reserve(bytes, &ender, Duration::from_millis(50));
+        let (answers, cancel_token) = (ResponseBudget::new(BIG), CancelToken::default());
+        let room = |bytes| answers.reserve(bytes, &cancel_token, Duration::from_millis(50));
         assert!(room(1).await.expect("small").is_none());
         let alone = room(3 * BIG).await.expect("alone").expect("large");
         let waited = room(BIG).await;

@@ -53,10 +53,10 @@ impl RateLimit {
 }
 
 impl HandshakeRefusals {
-    pub(crate) fn new(trail: AuditLog) -> HandshakeRefusals {
+    pub(crate) fn new(audit_log: AuditLog) -> HandshakeRefusals {
         let (allowed, filled) = (AUDIT_REFUSALS_BURST, Instant::now());
-        let pace = RateLimit { allowed, filled, skipped: 0 };
-        HandshakeRefusals { audit_log: trail, rate_limit: Arc::new(Mutex::new(pace)) }
+        let rate_limit = RateLimit { allowed, filled, skipped: 0 };
+        HandshakeRefusals { audit_log, rate_limit: Arc::new(Mutex::new(rate_limit)) }
     }
 
     /// Records a refused handshake, unless the rate limit is reached.
@@ -90,14 +90,14 @@ mod tests {
     #[test]
     fn a_flood_of_refusals_is_a_few_lines_that_count_the_rest() {
         let begun = Instant::now();
-        let mut pace = RateLimit { allowed: AUDIT_REFUSALS_BURST, filled: begun, skipped: 0 };
-        let told = (0..100_000).filter(|_| pace.next(begun).is_some()).count();
+        let mut rate_limit = RateLimit { allowed: AUDIT_REFUSALS_BURST, filled: begun, skipped: 0 };
+        let told = (0..100_000).filter(|_| rate_limit.next(begun).is_some()).count();
         assert_eq!(told, AUDIT_REFUSALS_BURST as usize);
         let later = begun + AUDIT_REFUSALS_INTERVAL;
-        assert_eq!(pace.next(later), Some(100_000 - u64::from(AUDIT_REFUSALS_BURST)));
-        assert_eq!(pace.next(later), None);
+        assert_eq!(rate_limit.next(later), Some(100_000 - u64::from(AUDIT_REFUSALS_BURST)));
+        assert_eq!(rate_limit.next(later), None);
         let much_later = later + AUDIT_REFUSALS_INTERVAL * 10 * AUDIT_REFUSALS_BURST;
-        let told = (0..100_000).filter(|_| pace.next(much_later).is_some()).count();
+        let told = (0..100_000).filter(|_| rate_limit.next(much_later).is_some()).count();
         assert_eq!(told, AUDIT_REFUSALS_BURST as usize, "no more is saved up");
     }
 }

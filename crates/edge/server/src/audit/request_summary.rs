@@ -124,22 +124,22 @@ fn about_keys(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryRe
     Ok(())
 }
 
-fn range(asked: &mut RequestSummary, place: Branch, range: &pb::RangeRequest) {
+fn range(asked: &mut RequestSummary, branch: Branch, range: &pb::RangeRequest) {
     asked.push_item(
-        place.word(["range", "then range", "else range"]),
+        branch.word(["range", "then range", "else range"]),
         &range.key,
         &range.range_end,
     );
 }
 
-fn put(asked: &mut RequestSummary, place: Branch, put: &pb::PutRequest) {
-    asked.push_item(place.word(["put", "then put", "else put"]), &put.key, b"");
+fn put(asked: &mut RequestSummary, branch: Branch, put: &pb::PutRequest) {
+    asked.push_item(branch.word(["put", "then put", "else put"]), &put.key, b"");
     asked.lease = asked.lease.or(Some(put.lease).filter(|lease| *lease != 0));
 }
 
-fn delete_range(asked: &mut RequestSummary, place: Branch, delete: &pb::DeleteRangeRequest) {
+fn delete_range(asked: &mut RequestSummary, branch: Branch, delete: &pb::DeleteRangeRequest) {
     let words = ["delete_range", "then delete_range", "else delete_range"];
-    asked.push_item(place.word(words), &delete.key, &delete.range_end);
+    asked.push_item(branch.word(words), &delete.key, &delete.range_end);
 }
 
 /// Recursion depth is bounded by [`nested::decode_txn`].
@@ -147,12 +147,12 @@ fn txn(asked: &mut RequestSummary, request: &pb::TxnRequest) {
     for compare in &request.compare {
         asked.push_item("compare", &compare.key, &compare.range_end);
     }
-    for (place, ops) in [(Branch::Then, &request.success), (Branch::Else, &request.failure)] {
+    for (branch, ops) in [(Branch::Then, &request.success), (Branch::Else, &request.failure)] {
         for op in ops {
             match &op.request {
-                Some(Op::RequestRange(one)) => range(asked, place, one),
-                Some(Op::RequestPut(one)) => put(asked, place, one),
-                Some(Op::RequestDeleteRange(one)) => delete_range(asked, place, one),
+                Some(Op::RequestRange(one)) => range(asked, branch, one),
+                Some(Op::RequestPut(one)) => put(asked, branch, one),
+                Some(Op::RequestDeleteRange(one)) => delete_range(asked, branch, one),
                 Some(Op::RequestTxn(one)) => txn(asked, one),
                 None => {}
             }

@@ -53,16 +53,17 @@ impl AuthChanges {
     /// while there is none.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !matches!(self.seen.has_changed(), Ok(true)) {
-            let waits = |bell: &Arc<ChangeWaker>| {
-                !bell.woken.load(Ordering::Acquire) && bell.task.will_wake(cx.waker())
+            let waits = |change_waker: &Arc<ChangeWaker>| {
+                !change_waker.woken.load(Ordering::Acquire)
+                    && change_waker.task.will_wake(cx.waker())
             };
             if self.waker.as_ref().is_some_and(waits) {
                 return Poll::Pending;
             }
-            let bell =
+            let change_waker =
                 Arc::new(ChangeWaker { task: cx.waker().clone(), woken: AtomicBool::new(false) });
-            let waker = Waker::from(Arc::clone(&bell));
-            self.waker = Some(bell);
+            let waker = Waker::from(Arc::clone(&change_waker));
+            self.waker = Some(change_waker);
             if self.next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
                 return Poll::Pending;
             }

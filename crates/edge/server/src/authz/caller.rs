@@ -99,8 +99,8 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Ca
         && let Some(index) = token_index(token).filter(|_| member.has_simple_tokens())
     {
         // The entry that created the token may not be applied here yet.
-        let patience = call.timeout.unwrap_or(Duration::MAX);
-        let patience = patience.min(member.settings().request_timeout);
+        let timeout = call.timeout.unwrap_or(Duration::MAX);
+        let timeout = timeout.min(member.settings().request_timeout);
         let applied = async {
             let mut pause = APPLIED_CHECK_PAUSE;
             while member.raft_status().applied.0 < index {
@@ -109,7 +109,7 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Ca
             }
         };
         // After a timeout the token is treated as unknown.
-        let _ = tokio::time::timeout(patience, applied).await;
+        let _ = tokio::time::timeout(timeout, applied).await;
     }
     identify_now(member, call)
 }
@@ -134,15 +134,15 @@ fn identify_by_token<M: MemberApi>(member: &M, token: &str) -> Result<Caller, St
         tracing::warn!("token-fingerprint" = fingerprint(token), "invalid auth token");
         errors::INVALID_AUTH_TOKEN.status()
     };
-    let bearer = member.token_owner(token).ok_or_else(invalid)?;
+    let owner = member.token_owner(token).ok_or_else(invalid)?;
     let auth = member.auth();
-    let password = auth.password_of(&bearer.user);
+    let password = auth.password_of(&owner.user);
     // A signed token may name a user that was deleted.
     if password == Password::NoUser {
         return Err(invalid());
     }
-    let own_revision = bearer.revision.is_some();
-    let revision = bearer.revision.unwrap_or_else(|| auth.revision());
-    let who = AuthInfo { user: bearer.user, revision };
-    Ok(Caller { identity: who, credential: Credential::Token { password, own_revision } })
+    let own_revision = owner.revision.is_some();
+    let revision = owner.revision.unwrap_or_else(|| auth.revision());
+    let auth_info = AuthInfo { user: owner.user, revision };
+    Ok(Caller { identity: auth_info, credential: Credential::Token { password, own_revision } })
 }

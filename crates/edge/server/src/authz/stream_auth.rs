@@ -30,10 +30,10 @@ impl<M: MemberApi> StreamAuth<M> {
         member: M,
         call: Box<Call>,
         caller: Caller,
-        trail: Option<AuditLog>,
+        audit_log: Option<AuditLog>,
     ) -> StreamAuth<M> {
         let changes = AuthChanges::new(member.auth_changes());
-        StreamAuth { member, call, caller, changes, audit_log: trail }
+        StreamAuth { member, call, caller, changes, audit_log }
     }
 
     /// Records one message of the stream in the audit log. `caller` is `None` if it could not be
@@ -44,8 +44,8 @@ impl<M: MemberApi> StreamAuth<M> {
         asked: impl FnOnce() -> RequestSummary,
         result: Result<(), &Status>,
     ) {
-        if let Some(trail) = &self.audit_log {
-            audit::record_message(trail, &self.call, caller, asked, result);
+        if let Some(audit_log) = &self.audit_log {
+            audit::record_message(audit_log, &self.call, caller, asked, result);
         }
     }
 

@@ -14,7 +14,7 @@ const PREFIX: &str = "grpc-metadata-";
 /// Returns the metadata of a call: `Authorization` as it is, and every `Grpc-Metadata-NAME` as
 /// NAME. Skips values that are not printable, and names that gRPC reserves for itself.
 pub(crate) fn metadata(headers: &HeaderMap) -> HeaderMap {
-    let mut told = gateway_metadata();
+    let mut metadata = gateway_metadata();
     for (name, value) in headers {
         let inner = name.as_str().strip_prefix(PREFIX).map(str::as_bytes);
         let name = match inner.map(HeaderName::from_bytes) {
@@ -23,18 +23,18 @@ pub(crate) fn metadata(headers: &HeaderMap) -> HeaderMap {
             _ => continue,
         };
         if is_printable(value) {
-            told.append(name, value.clone());
+            metadata.append(name, value.clone());
         }
     }
-    told
+    metadata
 }
 
 /// Returns metadata that marks the call as one of the gateway. Such a call cannot authenticate with
 /// the certificate of its connection (CVE-2018-16886).
 pub(crate) fn gateway_metadata() -> HeaderMap {
-    let mut told = HeaderMap::new();
-    told.insert(GATEWAY_MARK, HeaderValue::from_static("*/*"));
-    told
+    let mut metadata = HeaderMap::new();
+    metadata.insert(GATEWAY_MARK, HeaderValue::from_static("*/*"));
+    metadata
 }
 
 /// The mark that etcd uses too.
@@ -54,7 +54,7 @@ pub(crate) fn client_timeout(headers: &HeaderMap) -> Result<Option<Duration>, St
     };
     match timeout::parse(value.as_bytes()) {
         // Zero means no timeout, as in grpc-gateway.
-        Ok(patience) => Ok(Some(patience).filter(|patience| !patience.is_zero())),
+        Ok(timeout) => Ok(Some(timeout).filter(|timeout| !timeout.is_zero())),
         Err(_) => {
             let shown = String::from_utf8_lossy(value.as_bytes());
             let text = format!("invalid grpc-timeout: {shown}");

@@ -34,9 +34,9 @@ impl BodyLimits {
     /// Makes limits for messages of up to `message` bytes. The JSON may be twice as long. Base64
     /// needs a third more than the bytes, and the rest is for field names and quotes. Larger JSON,
     /// with much white space or many escapes, must be sent over gRPC.
-    pub(crate) fn new(message: usize, room: usize) -> BodyLimits {
+    pub(crate) fn new(message: usize, budget_bytes: usize) -> BodyLimits {
         let text = message.saturating_mul(2);
-        BodyLimits { message, text, budget: ByteBudget::new(room.max(text)) }
+        BodyLimits { message, text, budget: ByteBudget::new(budget_bytes.max(text)) }
     }
 
     fn message(&self, shape: &'static Shape, text: &[u8]) -> Result<Bytes, Status> {
@@ -140,14 +140,14 @@ impl<B> JsonRequests<B> {
         bounds: &BodyLimits,
         method: &'static Method,
         shape: &'static Shape,
-        cells: &Rc<GrpcCounters>,
+        counters: &Rc<GrpcCounters>,
         body: B,
     ) -> JsonRequests<B> {
         JsonRequests {
             limits: bounds.clone(),
             method,
             shape,
-            counters: Rc::clone(cells),
+            counters: Rc::clone(counters),
             values: ObjectSplitter::default(),
             reservation: bounds.budget.reservation(),
             body: Some(body),

@@ -48,7 +48,7 @@ pub(super) fn upgrade<S: Service>(
     gateway: &Gateway<S>,
     asked: &HttpRequest,
     path: String,
-    takeover: &Upgrade,
+    upgrade: &Upgrade,
 ) -> Response<Body> {
     let headers = asked.request.headers();
     let key = match handshake(asked.request.method(), headers) {
@@ -87,7 +87,7 @@ pub(super) fn upgrade<S: Service>(
             serve(socket, &feed, begun).await;
         })
     });
-    takeover.set(session);
+    upgrade.set(session);
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let answer = response.headers_mut();
@@ -131,16 +131,16 @@ fn accept(key: &HeaderValue) -> HeaderValue {
 
 /// Returns metadata with the token of a websocket: from its cookie, else from its subprotocol.
 pub(crate) fn metadata(headers: &HeaderMap) -> HeaderMap {
-    let mut told = gateway_metadata();
+    let mut metadata = gateway_metadata();
     let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
     let cookies = text(COOKIE).unwrap_or_default().split(';');
     let cookie = cookies.filter_map(|pair| pair.trim().strip_prefix("token=")).next();
     let subprotocol = text(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.split_once("Bearer,"));
     let token = cookie.or(subprotocol.map(|(_, token)| token.trim()));
     if let Some(Ok(value)) = token.map(|token| HeaderValue::from_str(&format!("Bearer {token}"))) {
-        told.insert(AUTHORIZATION, value);
+        metadata.insert(AUTHORIZATION, value);
     }
-    told
+    metadata
 }
 
 /// Serves a call over a websocket until the call or the connection ends.

@@ -213,11 +213,15 @@ impl ResponseSink for Sink {
 }
 
 impl Streaming {
-    pub(crate) fn new(handler: Handler, outlet: ResponseReceiver, tally: CallMetrics) -> Streaming {
+    pub(crate) fn new(
+        handler: Handler,
+        receiver: ResponseReceiver,
+        call_metrics: CallMetrics,
+    ) -> Streaming {
         Streaming {
             handler,
-            queue: outlet.0,
-            metrics: tally,
+            queue: receiver.0,
+            metrics: call_metrics,
             phase: Phase::Running,
             in_flight: None,
         }

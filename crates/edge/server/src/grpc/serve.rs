@@ -63,7 +63,7 @@ pub(crate) fn refuse_without_name<B>(request: &Request<B>) -> Option<Response<Bo
 pub(crate) async fn serve<S, B>(
     service: &S,
     limits: &Limits,
-    cells: &Rc<GrpcCounters>,
+    counters: &Rc<GrpcCounters>,
     peer: &Rc<ClientConn>,
     streams: &Flow,
     request: Request<B>,
@@ -92,18 +92,19 @@ where
     if method.kind == Kind::BidiStream {
         // Boxed, like all futures that run a call, so that a call without a message takes little
         // memory.
-        return Box::pin(stream(service.clone(), call, messages, cells)).await;
+        return Box::pin(stream(service.clone(), call, messages, counters)).await;
     }
     match with_timeout(timeout, pin!(messages.next())).await {
         Err(status) | Ok(Some(Err(status))) => error_response(StatusCode::OK, &status),
         Ok(None) => error_response(StatusCode::OK, &Status::internal("unexpected EOF")),
         Ok(Some(Ok(message))) if method.kind == Kind::ServerStream => {
-            let mut tally = CallMetrics::start(cells, method);
-            tally.received(message.len());
-            let streaming = streaming(service.clone(), call, SingleMessage(Some(message)), tally);
+            let mut call_metrics = CallMetrics::start(counters, method);
+            call_metrics.received(message.len());
+            let streaming =
+                streaming(service.clone(), call, SingleMessage(Some(message)), call_metrics);
             Box::pin(begin(streaming)).await
         }
-        Ok(Some(Ok(message))) => Box::pin(unary_response(service, &call, message, cells)).await,
+        Ok(Some(Ok(message))) => Box::pin(unary_response(service, &call, message, counters)).await,
     }
 }
 
@@ -145,13 +146,13 @@ async fn unary_response<S: Service>(
     service: &S,
     call: &Call,
     message: Bytes,
-    cells: &Rc<GrpcCounters>,
+    counters: &Rc<GrpcCounters>,
 ) -> Response<Body> {
-    let mut tally = CallMetrics::start(cells, call.method);
-    tally.received(message.len());
+    let mut call_metrics = CallMetrics::start(counters, call.method);
+    call_metrics.received(message.len());
     let mut out = BytesMut::with_capacity(UNARY_BYTES_GUESS);
     out.put_bytes(0, PREFIX_BYTES);
-    if let Err(status) = unary(service, call, message, &mut out, &mut tally).await {
+    if let Err(status) = unary(service, call, message, &mut out, &mut call_metrics).await {
         return error_response(StatusCode::OK, &status);
     }
     let len = out.len() - PREFIX_BYTES;
@@ -162,8 +163,8 @@ async fn unary_response<S: Service>(
         return error_response(StatusCode::OK, &Status::new(Code::ResourceExhausted, text));
     }
     out[..PREFIX_BYTES].copy_from_slice(&prefix(len));
-    tally.sent(1);
-    tally.sent_bytes(len as u64);
+    call_metrics.sent(1);
+    call_metrics.sent_bytes(len as u64);
     let message = Frame::plain(out.freeze()).with_reservation(call.reservation.take());
     respond(Body::Unary(Some(message), Some(trailers(&Ok(())))))
 }
@@ -174,11 +175,11 @@ pub(crate) async fn unary<S: Service>(
     call: &Call,
     message: Bytes,
     out: &mut BytesMut,
-    tally: &mut CallMetrics,
+    call_metrics: &mut CallMetrics,
 ) -> Result<(), Status> {
     let answer = with_timeout(call.timeout, pin!(service.unary(call, message, out))).await;
     let result = answer.and_then(|result| result);
-    tally.end(&result);
+    call_metrics.end(&result);
     result
 }
 
@@ -189,15 +190,15 @@ async fn stream<S, B>(
     service: S,
     call: Call,
     messages: Messages<B>,
-    cells: &Rc<GrpcCounters>,
+    counters: &Rc<GrpcCounters>,
 ) -> Response<Body>
 where
     S: Service,
     B: http_body::Body<Data = Bytes> + Unpin + 'static,
 {
-    let tally = CallMetrics::start(cells, call.method);
-    let counted = CountedMessages { messages, counters: Rc::clone(cells), method: call.method };
-    begin(streaming(service, call, counted, tally)).await
+    let call_metrics = CallMetrics::start(counters, call.method);
+    let counted = CountedMessages { messages, counters: Rc::clone(counters), method: call.method };
+    begin(streaming(service, call, counted, call_metrics)).await
 }
 
 /// Makes a streaming call, which ends at its timeout.
@@ -205,9 +206,9 @@ pub(crate) fn streaming<S: Service>(
     service: S,
     call: Call,
     requests: impl crate::api::RequestMessages,
-    tally: CallMetrics,
+    call_metrics: CallMetrics,
 ) -> Streaming {
-    let (sink, outlet) = ResponseReceiver::new();
+    let (sink, receiver) = ResponseReceiver::new();
     let timeout = call.timeout;
     // Boxed, because each future that passes these values on would have its own copy of them.
     let (call, requests) = (Box::new(call), Box::new(requests));
@@ -215,7 +216,7 @@ pub(crate) fn streaming<S: Service>(
         let serving = pin!(service.stream(call, requests, sink));
         with_timeout(timeout, serving).await.and_then(|result| result)
     };
-    Streaming::new(Box::pin(handler), outlet, tally)
+    Streaming::new(Box::pin(handler), receiver, call_metrics)
 }
 
 async fn begin(mut streaming: Streaming) -> Response<Body> {

@@ -26,7 +26,7 @@ pub(super) async fn handle<M: MemberApi>(
             None => health(http, asked).await,
         });
     }
-    for (place, (endpoint, checks)) in ENDPOINTS.iter().enumerate() {
+    for (position, (endpoint, checks)) in ENDPOINTS.iter().enumerate() {
         let Some(rest) = path.strip_prefix('/').and_then(|path| path.strip_prefix(endpoint)) else {
             continue;
         };
@@ -46,7 +46,7 @@ pub(super) async fn handle<M: MemberApi>(
         if let Some(refusal) = only_get(asked) {
             return Some(refusal);
         }
-        return Some(run(http, asked, place, &chosen).await);
+        return Some(run(http, asked, position, &chosen).await);
     }
     None
 }
@@ -62,17 +62,17 @@ async fn run<M: MemberApi>(
     let mut failed = false;
     for n in chosen.iter().copied() {
         let name = checks[n].name();
-        let cells = &http.registry.health.checks[endpoint][n];
+        let counters = &http.registry.health.checks[endpoint][n];
         match check(&http.member, checks[n]).await {
             Ok(()) => {
                 lines.push_str(&format!("[+]{name} ok\n"));
-                cells.success.inc();
-                cells.last.set(1);
+                counters.success.inc();
+                counters.last.set(1);
             }
             Err(why) => {
                 lines.push_str(&format!("[-]{name} failed: {why}\n"));
-                cells.failures.inc();
-                cells.last.set(0);
+                counters.failures.inc();
+                counters.last.set(0);
                 failed = true;
             }
         }
@@ -136,14 +136,14 @@ async fn read<M: MemberApi>(member: &M, serializable: bool) -> Result<(), String
 }
 
 async fn health<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<Body> {
-    let cells = &http.registry.health;
+    let counters = &http.registry.health;
     match health_problem(&http.member, asked).await {
         None => {
-            cells.success.inc();
+            counters.success.inc();
             with_type(TEXT, r#"{"health":"true","reason":""}"#)
         }
         Some(reason) => {
-            cells.failures.inc();
+            counters.failures.inc();
             let reason = serde_json::Value::from(reason);
             let body = format!(r#"{{"health":"false","reason":{reason}}}"#);
             tracing::warn!(output = body, "/health error");

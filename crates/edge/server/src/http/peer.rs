@@ -48,11 +48,11 @@ enum BadBody {
 }
 
 impl HttpRequest {
-    /// Reads the body within `patience`.
-    async fn read(&mut self, patience: Duration) -> Result<Bytes, BadBody> {
+    /// Reads the body within `timeout`.
+    async fn read(&mut self, timeout: Duration) -> Result<Bytes, BadBody> {
         let Some(body) = self.body.take() else { return Ok(Bytes::new()) };
         let reading = Limited::new(body, PEER_REQUEST_BYTES_MAX).collect();
-        match tokio::time::timeout(patience, reading).await {
+        match tokio::time::timeout(timeout, reading).await {
             Ok(Ok(body)) => Ok(body.to_bytes()),
             Ok(Err(why)) if why.is::<LengthLimitError>() => Err(BadBody::TooLarge),
             Ok(Err(_)) | Err(_) => Err(BadBody::Broken),
@@ -116,16 +116,16 @@ async fn promote<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<
 
 /// Returns the error for a failed promotion. The asking members compare these texts.
 fn promotion_error(message: &str) -> Response<Body> {
-    let says = |known: EtcdError| known.text == message;
-    if says(errors::MEMBER_NOT_FOUND) {
+    let is_error = |known: EtcdError| known.text == message;
+    if is_error(errors::MEMBER_NOT_FOUND) {
         let text = membership::ValidateError::IdNotFound.to_string();
         return error(StatusCode::NOT_FOUND, &text);
     }
-    if says(errors::MEMBER_NOT_LEARNER) {
+    if is_error(errors::MEMBER_NOT_LEARNER) {
         let text = membership::ValidateError::NotLearner.to_string();
         return error(StatusCode::PRECONDITION_FAILED, &text);
     }
-    if says(errors::LEARNER_NOT_READY) {
+    if is_error(errors::LEARNER_NOT_READY) {
         return error(StatusCode::PRECONDITION_FAILED, errors::LEARNER_NOT_READY.text);
     }
     let body = json!({ "message": "Internal Server Error" }).to_string();

@@ -16,18 +16,18 @@ pub(super) fn handle<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Respo
     }
     let cmdline: Vec<String> = std::env::args().collect();
     let memory = process::read().map_or(0, |process| process.resident_bytes);
-    let standing = http.member.raft_status();
+    let raft_status = http.member.raft_status();
     let id = http.member.identity().member.to_string();
-    let is_leader = http.member.identity().member == standing.leader;
+    let is_leader = http.member.identity().member == raft_status.leader;
     let state = if is_leader { "StateLeader" } else { "StateFollower" };
     let raft = json!({
         "id": id,
-        "term": standing.term.0,
+        "term": raft_status.term.0,
         "vote": "0",
-        "commit": standing.committed.0,
-        "lead": standing.leader.to_string(),
+        "commit": raft_status.committed.0,
+        "lead": raft_status.leader.to_string(),
         "raftState": state,
-        "applied": standing.applied.0,
+        "applied": raft_status.applied.0,
         "progress": {},
         "leadtransferee": "0",
     });

@@ -131,13 +131,13 @@ impl MemberApi for LocalMember {
     }
 
     fn raft_status(&self) -> RaftStatus {
-        let standing = self.handle.raft_status();
+        let raft_status = self.handle.raft_status();
         RaftStatus {
-            term: standing.term,
-            leader: standing.leader,
-            committed: standing.committed,
-            applied: standing.applied,
-            learner: self.is_learner(standing.leader),
+            term: raft_status.term,
+            leader: raft_status.leader,
+            committed: raft_status.committed,
+            applied: raft_status.applied,
+            learner: self.is_learner(raft_status.leader),
         }
     }
 
@@ -214,8 +214,8 @@ impl MemberApi for LocalMember {
     }
 
     async fn change_auth(&self, request: Authorized<AuthRequest>) -> Result<Reply, Status> {
-        let (request, who) = request.into_parts();
-        self.propose_auth(&who, request).await
+        let (request, auth_info) = request.into_parts();
+        self.propose_auth(&auth_info, request).await
     }
 
     async fn check_leases(
@@ -224,8 +224,8 @@ impl MemberApi for LocalMember {
         check: impl Fn(&NextKey<'_>) -> Result<(), AuthError> + Send + 'static,
     ) -> Result<(), Status> {
         let checked = move |machine: &mainstay_apply::Machine| {
-            let (book, mut leases) = (machine.leases(), leases.into_iter().map(LeaseId));
-            leases.try_for_each(|lease| check(&|from: &Bytes| book.key_from(lease, from)))
+            let (lease_table, mut leases) = (machine.leases(), leases.into_iter().map(LeaseId));
+            leases.try_for_each(|lease| check(&|from: &Bytes| lease_table.key_from(lease, from)))
         };
         let checked = self.handle.query_state(checked).await.map_err(IntoStatus::into_status)?;
         checked.map_err(IntoStatus::into_status)
@@ -320,11 +320,11 @@ impl MemberApi for LocalMember {
         &self,
         request: Authorized<pb::LeaseGrantRequest>,
     ) -> Result<pb::LeaseGrantResponse, Status> {
-        let (mut request, who) = request.into_parts();
+        let (mut request, auth_info) = request.into_parts();
         if request.id == 0 {
             request.id = self.handle.next_lease_id().0;
         }
-        let proposed = self.handle.propose_as(&who, RequestField::LeaseGrant, &request);
+        let proposed = self.handle.propose_as(&auth_info, RequestField::LeaseGrant, &request);
         match proposed.await.map_err(IntoStatus::into_status)? {
             Reply::LeaseGrant(reply) => Ok(reply),
             other => unexpected_reply(other),
@@ -444,7 +444,7 @@ impl MemberApi for LocalMember {
 
     fn watch(
         &self,
-        doorkeeper: impl WatchAuthorizer,
+        authorizer: impl WatchAuthorizer,
         requests: impl RequestMessages,
         responses: impl ResponseSink,
     ) -> impl Future<Output = Result<(), Status>> {
@@ -459,7 +459,7 @@ impl MemberApi for LocalMember {
             }
         };
         let fragment = (self.settings.max_request_bytes + GRPC_OVERHEAD_BYTES) as usize;
-        watch::serve(link, header, fragment, doorkeeper, requests, responses)
+        watch::serve(link, header, fragment, authorizer, requests, responses)
     }
 }
 

@@ -68,7 +68,7 @@ pub(crate) async fn serve(
     mut link: impl WatchLink,
     header: impl Fn() -> Header,
     fragment_bytes: usize,
-    mut doorkeeper: impl WatchAuthorizer,
+    mut authorizer: impl WatchAuthorizer,
     mut requests: impl RequestMessages,
     mut responses: impl ResponseSink,
 ) -> Result<(), Status> {
@@ -76,14 +76,14 @@ pub(crate) async fn serve(
     let mut turns = FairPoll { responses: 0, open: true };
     let mut watched = PermittedRanges::default();
     loop {
-        match poll_fn(|cx| turns.poll(cx, &mut link, &mut doorkeeper, &mut requests)).await {
+        match poll_fn(|cx| turns.poll(cx, &mut link, &mut authorizer, &mut requests)).await {
             StreamEvent::Changed(outcome) => {
                 outcome?;
-                watched.recheck(&doorkeeper, &mut link);
+                watched.recheck(&authorizer, &mut link);
             }
             StreamEvent::Request(None) => turns.open = false,
             StreamEvent::Request(Some(request)) => {
-                match parse_request(request?, &mut doorkeeper, &mut watched)? {
+                match parse_request(request?, &mut authorizer, &mut watched)? {
                     Some(ParsedRequest::Request(ask)) => link.send(ask),
                     Some(ParsedRequest::Refused(reason)) => {
                         let refused = Response::refused(link.revision(), reason);
@@ -101,7 +101,7 @@ pub(crate) async fn serve(
                     continue;
                 }
                 if watched.needs_recheck && response.body == Body::Created {
-                    watched.recheck(&doorkeeper, &mut link);
+                    watched.recheck(&authorizer, &mut link);
                 }
                 if let Some(delay) = fail_delay!("beforeSendWatchResponse") {
                     tokio::time::sleep(delay).await;
@@ -140,12 +140,12 @@ impl FairPoll {
         &mut self,
         cx: &mut Context<'_>,
         link: &mut impl WatchLink,
-        doorkeeper: &mut impl WatchAuthorizer,
+        authorizer: &mut impl WatchAuthorizer,
         requests: &mut impl RequestMessages,
     ) -> Poll<StreamEvent> {
         // Permission changes come first, because later events must not be sent before the
         // permissions are checked again.
-        if let Poll::Ready(outcome) = doorkeeper.poll_changed(cx) {
+        if let Poll::Ready(outcome) = authorizer.poll_changed(cx) {
             return Poll::Ready(StreamEvent::Changed(outcome));
         }
         let asks_first = self.responses >= RESPONSES_PER_REQUEST;
@@ -200,12 +200,12 @@ struct Range {
 
 impl PermittedRanges {
     /// Checks the permission of every watcher, and cancels those that have lost it.
-    fn recheck(&mut self, doorkeeper: &impl WatchAuthorizer, link: &mut impl WatchLink) {
-        let barred = &mut self.revoked;
-        self.watchers.retain(|id, range| match doorkeeper.recheck(&range.key, &range.end) {
+    fn recheck(&mut self, authorizer: &impl WatchAuthorizer, link: &mut impl WatchLink) {
+        let revoked = &mut self.revoked;
+        self.watchers.retain(|id, range| match authorizer.recheck(&range.key, &range.end) {
             Ok(()) => true,
             Err(reason) => {
-                barred.insert(*id, reason);
+                revoked.insert(*id, reason);
                 link.send(WatchCommand::Cancel(*id));
                 false
             }
@@ -248,7 +248,7 @@ enum ParsedRequest {
 /// Decodes and authorizes a request. Returns `None` for an empty request, which is ignored.
 fn parse_request(
     request: Bytes,
-    doorkeeper: &mut impl WatchAuthorizer,
+    authorizer: &mut impl WatchAuthorizer,
     watched: &mut PermittedRanges,
 ) -> Result<Option<ParsedRequest>, Status> {
     let request = pb::WatchRequest::decode(request).map_err(|error| {
@@ -261,12 +261,12 @@ fn parse_request(
             watched.requested.push_back(None);
             WatchCommand::Create(translate_create(create))
         }
-        Some(RequestUnion::CreateRequest(create)) => match doorkeeper.authorize(create) {
+        Some(RequestUnion::CreateRequest(create)) => match authorizer.authorize(create) {
             Err(reason) => return Ok(Some(ParsedRequest::Refused(reason))),
             Ok(create) => {
                 let (create, _) = create.into_parts();
                 let (key, end) = (create.key.clone(), create.range_end.clone());
-                let range = doorkeeper.needs_recheck().then_some(Range { key, end });
+                let range = authorizer.needs_recheck().then_some(Range { key, end });
                 watched.requested.push_back(range);
                 WatchCommand::Create(translate_create(create))
             }

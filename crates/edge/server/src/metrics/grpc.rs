@@ -58,8 +58,8 @@ const HANDLING_BOUNDS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.
 pub(crate) struct GrpcCounters(Arc<ShardCounters>);
 
 impl GrpcCounters {
-    pub(crate) fn new(cells: Arc<ShardCounters>) -> Rc<GrpcCounters> {
-        Rc::new(GrpcCounters(cells))
+    pub(crate) fn new(counters: Arc<ShardCounters>) -> Rc<GrpcCounters> {
+        Rc::new(GrpcCounters(counters))
     }
 
     /// Counts a received message.
@@ -79,11 +79,12 @@ pub(crate) struct CallMetrics {
 }
 
 impl CallMetrics {
-    pub(crate) fn start(cells: &Rc<GrpcCounters>, method: &'static Method) -> CallMetrics {
-        let begun = cells.0.handling.as_ref().map(|_| Instant::now());
-        let tally = CallMetrics { counters: Rc::clone(cells), method, begun, ended: false };
-        add(&tally.own().started, 1);
-        tally
+    pub(crate) fn start(counters: &Rc<GrpcCounters>, method: &'static Method) -> CallMetrics {
+        let begun = counters.0.handling.as_ref().map(|_| Instant::now());
+        let call_metrics =
+            CallMetrics { counters: Rc::clone(counters), method, begun, ended: false };
+        add(&call_metrics.own().started, 1);
+        call_metrics
     }
 
     pub(crate) fn received(&mut self, bytes: usize) {

@@ -73,11 +73,11 @@ impl HealthCounters {
     /// Returns the counters of all checks that have run.
     pub(crate) fn counts(&self) -> Vec<CheckCount> {
         let mut counts = Vec::new();
-        for ((endpoint, checks), cells) in ENDPOINTS.iter().zip(&self.checks) {
-            for (check, cells) in checks.iter().zip(cells) {
-                let (success, failures) = (cells.success.get(), cells.failures.get());
+        for ((endpoint, checks), counters) in ENDPOINTS.iter().zip(&self.checks) {
+            for (check, counters) in checks.iter().zip(counters) {
+                let (success, failures) = (counters.success.get(), counters.failures.get());
                 if success + failures > 0 {
-                    let last = cells.last.get();
+                    let last = counters.last.get();
                     let check = check.name();
                     counts.push(CheckCount { endpoint, check, last, success, failures });
                 }

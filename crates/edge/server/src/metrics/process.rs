@@ -57,8 +57,8 @@ fn network() -> Option<(u64, u64)> {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt: "));
     let (names, values) = (lines.next()?, lines.next()?);
     let named = |wanted: &str| {
-        let place = names.split(' ').position(|name| name == wanted)?;
-        values.split(' ').nth(place)?.parse().ok()
+        let position = names.split(' ').position(|name| name == wanted)?;
+        values.split(' ').nth(position)?.parse().ok()
     };
     Some((named("InOctets")?, named("OutOctets")?))
 }

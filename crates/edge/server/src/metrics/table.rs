@@ -78,20 +78,24 @@ pub(super) fn families<M: MemberApi>(
 }
 
 fn server<M: MemberApi>(t: &mut Table, member: &M) {
-    let (standing, sizes, stats) = (member.raft_status(), member.sizes(), member.stats());
+    let (raft_status, sizes, stats) = (member.raft_status(), member.sizes(), member.stats());
     let identity = member.identity();
     let flag = |on: bool| if on { 1.0 } else { 0.0 };
     t.gauge(
         "etcd_server_has_leader",
         "Whether this member knows a leader.",
-        flag(standing.leader != MemberId::NONE),
+        flag(raft_status.leader != MemberId::NONE),
     );
     t.gauge(
         "etcd_server_is_leader",
         "Whether this member leads.",
-        flag(standing.leader == identity.member),
+        flag(raft_status.leader == identity.member),
     );
-    t.gauge("etcd_server_is_learner", "Whether this member is a learner.", flag(standing.learner));
+    t.gauge(
+        "etcd_server_is_learner",
+        "Whether this member is a learner.",
+        flag(raft_status.learner),
+    );
     t.counter(
         "etcd_server_leader_changes_seen_total",
         "Leaders gained after another or none.",
@@ -125,16 +129,16 @@ fn server<M: MemberApi>(t: &mut Table, member: &M) {
 }
 
 fn proposals<M: MemberApi>(t: &mut Table, member: &M) {
-    let (standing, sizes, stats) = (member.raft_status(), member.sizes(), member.stats());
+    let (raft_status, sizes, stats) = (member.raft_status(), member.sizes(), member.stats());
     t.gauge(
         "etcd_server_proposals_committed_total",
         "Index of the last committed entry.",
-        standing.committed.0 as f64,
+        raft_status.committed.0 as f64,
     );
     t.gauge(
         "etcd_server_proposals_applied_total",
         "Index of the last applied entry.",
-        standing.applied.0 as f64,
+        raft_status.applied.0 as f64,
     );
     t.gauge(
         "etcd_server_proposals_pending",
@@ -571,8 +575,8 @@ fn health(t: &mut Table, registry: &Registry) {
 
 fn grpc(t: &mut Table, registry: &Registry) {
     let sum = |pick: &dyn Fn(&MethodCounters) -> &AtomicU64, method: &Method| -> f64 {
-        let cells = registry.shards.iter().map(|shard| &shard.methods[method.rpc as usize]);
-        cells.map(|cells| pick(cells).load(Ordering::Relaxed)).sum::<u64>() as f64
+        let counters = registry.shards.iter().map(|shard| &shard.methods[method.rpc as usize]);
+        counters.map(|counters| pick(counters).load(Ordering::Relaxed)).sum::<u64>() as f64
     };
     let labels = |method: &'static Method| -> Labels {
         vec![
@@ -583,9 +587,9 @@ fn grpc(t: &mut Table, registry: &Registry) {
     };
     type Pick = fn(&MethodCounters) -> &AtomicU64;
     let plain: [(&'static str, &'static str, Pick); 3] = [
-        ("grpc_server_started_total", "Calls started.", |cells| &cells.started),
-        ("grpc_server_msg_received_total", "Messages received.", |cells| &cells.received),
-        ("grpc_server_msg_sent_total", "Messages sent.", |cells| &cells.sent),
+        ("grpc_server_started_total", "Calls started.", |counters| &counters.started),
+        ("grpc_server_msg_received_total", "Messages received.", |counters| &counters.received),
+        ("grpc_server_msg_sent_total", "Messages sent.", |counters| &counters.sent),
     ];
     for (name, help, pick) in plain {
         let samples =
@@ -597,7 +601,7 @@ fn grpc(t: &mut Table, registry: &Registry) {
         for code in Code::ALL {
             let mut labels = labels(method);
             labels.insert(0, ("grpc_code", code.name().to_owned()));
-            let count = sum(&|cells| &cells.handled[code as usize], method);
+            let count = sum(&|counters| &counters.handled[code as usize], method);
             handled.push(Sample::Value(labels, count));
         }
     }

@@ -231,8 +231,9 @@ impl<M: MemberApi> ConnectionContext<M> {
     /// Counts a new request.
     fn begin_request(self: &Rc<Self>, path: &str, headers: &HeaderMap, http1: bool) -> InFlight<M> {
         self.in_flight.set(self.in_flight.get() + 1);
-        let telling = !self.admission.is_trusted() && self.proves_access(path, headers, http1);
-        InFlight { context: Rc::clone(self), proves_access: telling }
+        let proves_access =
+            !self.admission.is_trusted() && self.proves_access(path, headers, http1);
+        InFlight { context: Rc::clone(self), proves_access }
     }
 }
 

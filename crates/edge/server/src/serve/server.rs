@@ -398,7 +398,7 @@ impl<M: MemberApi> Server<M> {
         move || {
             let counters = GrpcCounters::new(Arc::clone(&registry.shards[number]));
             let shards = registry.shards.len().max(1);
-            let room = GATEWAY_JSON_BYTES_MAX / shards;
+            let budget_bytes = GATEWAY_JSON_BYTES_MAX / shards;
             let unfinished =
                 ByteBudget::new((MESSAGES_UNFINISHED_BYTES_MAX / shards).max(2 * message_bytes));
             let services = Services::new(
@@ -409,7 +409,7 @@ impl<M: MemberApi> Server<M> {
                 audit_log,
                 response_budget,
             );
-            let gateway = || Gateway::new(services.clone(), &counters, message_bytes, room);
+            let gateway = || Gateway::new(services.clone(), &counters, message_bytes, budget_bytes);
             let gateway = config.gateway.then(gateway);
             let v2 = || V2::new(services.clone(), message_bytes, unfinished.clone());
             let v2 = config.v2.then(v2);

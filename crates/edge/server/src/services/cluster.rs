@@ -50,8 +50,8 @@ impl<M: MemberApi> Services<M> {
             is_learner: request.is_learner,
             ..membership::Member::default()
         };
-        self.check("member add", added.id, |cluster, sight| {
-            reconfigure::may_add(cluster, &added, sight)
+        self.check("member add", added.id, |cluster, connections| {
+            reconfigure::may_add(cluster, &added, connections)
         })?;
         let members =
             self.member().change_membership(request.map(Change::Add(added.clone()))).await?;
@@ -72,8 +72,8 @@ impl<M: MemberApi> Services<M> {
         let request: pb::MemberRemoveRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
         let id = MemberId(request.id);
-        let may_remove = |cluster: &Membership, sight: Connections<'_>| {
-            reconfigure::may_remove(cluster, id, sight)
+        let may_remove = |cluster: &Membership, connections: Connections<'_>| {
+            reconfigure::may_remove(cluster, id, connections)
         };
         self.check("member remove", id, may_remove)?;
         let change = request.map(Change::Remove(id));
@@ -128,8 +128,9 @@ impl<M: MemberApi> Services<M> {
             return Ok(());
         }
         let connected_for = |id| member.connected_for(id);
-        let sight = Connections { me: member.identity().member, connected_for: &connected_for };
-        let Err(refusal) = rule(&member.membership(), sight) else { return Ok(()) };
+        let connections =
+            Connections { me: member.identity().member, connected_for: &connected_for };
+        let Err(refusal) = rule(&member.membership(), connections) else { return Ok(()) };
         let why = match refusal {
             Refusal::Unhealthy => "local member has not been connected to a majority of members",
             _ => "not enough healthy members",

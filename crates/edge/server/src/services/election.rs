@@ -32,8 +32,8 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: CampaignRequest = decode(request)?;
-        let inside = InternalClient::new(self.clone(), call);
-        let reply = wait_in_queue(Candidate::enter(inside, request), self.until_shutdown()).await?;
+        let client = InternalClient::new(self.clone(), call);
+        let reply = wait_in_queue(Candidate::enter(client, request), self.until_shutdown()).await?;
         encode(out, &reply)
     }
 
@@ -45,9 +45,9 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: ProclaimRequest = decode(request)?;
         let leader = request.leader.ok_or_else(no_leader_key)?;
-        let inside = InternalClient::new(self.clone(), call);
-        let lease = inside.lease(leader.lease).await?;
-        let header = proclaim(&inside, leader.key, leader.rev, lease, request.value).await?;
+        let client = InternalClient::new(self.clone(), call);
+        let lease = client.lease(leader.lease).await?;
+        let header = proclaim(&client, leader.key, leader.rev, lease, request.value).await?;
         encode(out, &ProclaimResponse { header })
     }
 
@@ -59,8 +59,8 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: ResignRequest = decode(request)?;
         let leader = request.leader.ok_or_else(no_leader_key)?;
-        let inside = InternalClient::new(self.clone(), call);
-        let header = resign(&inside, leader.key, leader.rev).await?;
+        let client = InternalClient::new(self.clone(), call);
+        let header = resign(&client, leader.key, leader.rev).await?;
         encode(out, &ResignResponse { header })
     }
 
@@ -71,9 +71,9 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: LeaderRequest = decode(request)?;
-        let inside = InternalClient::new(self.clone(), call);
+        let client = InternalClient::new(self.clone(), call);
         let first = by_creation(&prefix_of(&request.name), SortOrder::Ascend);
-        let found = inside.range(&first).await?;
+        let found = client.range(&first).await?;
         let kv = found.kvs.into_iter().next();
         let kv = kv.ok_or_else(|| Status::new(Code::Unknown, "election: no leader"))?;
         encode(out, &LeaderResponse { header: found.header, kv: Some(kv) })
@@ -89,8 +89,8 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let Some(request) = requests.next().await else { return Ok(()) };
         let request: LeaderRequest = decode(request?)?;
-        let inside = InternalClient::new(self.clone(), call);
-        observe(&inside, &prefix_of(&request.name), &mut responses).await
+        let client = InternalClient::new(self.clone(), call);
+        observe(&client, &prefix_of(&request.name), &mut responses).await
     }
 }
 
@@ -99,18 +99,18 @@ fn no_leader_key() -> Status {
 }
 
 async fn observe<S: Service>(
-    inside: &InternalClient<S>,
+    client: &InternalClient<S>,
     prefix: &Bytes,
     responses: &mut impl ResponseSink,
 ) -> Result<(), Status> {
     loop {
-        let found = inside.range(&by_creation(prefix, SortOrder::Ascend)).await?;
+        let found = client.range(&by_creation(prefix, SortOrder::Ascend)).await?;
         let (header, kv) = match found.kvs.into_iter().next() {
             Some(kv) => (found.header, kv),
-            None => first_put(inside, prefix, found.header).await?,
+            None => first_put(client, prefix, found.header).await?,
         };
         let after = header.as_ref().map_or(0, |header| header.revision) + 1;
-        let mut watching = inside.watch(kv.key.clone(), Bytes::new(), after);
+        let mut watching = client.watch(kv.key.clone(), Bytes::new(), after);
         send_leader(responses, header, kv).await;
         'leads: loop {
             let response = watching.next().await?;
@@ -133,12 +133,12 @@ async fn send_leader(responses: &mut impl ResponseSink, header: Header, kv: KeyV
 
 /// Waits for the first key below a prefix that had no keys at `header`'s revision.
 async fn first_put<S: Service>(
-    inside: &InternalClient<S>,
+    client: &InternalClient<S>,
     prefix: &Bytes,
     header: Header,
 ) -> Result<(Header, KeyValue), Status> {
     let from = header.map_or(0, |header| header.revision);
-    let mut watching = inside.watch(prefix.clone(), prefix_end(prefix), from);
+    let mut watching = client.watch(prefix.clone(), prefix_end(prefix), from);
     loop {
         let response = watching.next().await?;
         let put = response.events.into_iter().find(|event| !is_delete(event));
@@ -153,7 +153,7 @@ async fn first_put<S: Service>(
 }
 
 async fn proclaim<S: Service>(
-    inside: &InternalClient<S>,
+    client: &InternalClient<S>,
     key: Bytes,
     revision: i64,
     lease: i64,
@@ -165,7 +165,7 @@ async fn proclaim<S: Service>(
         success: vec![operation(Op::RequestPut(put))],
         failure: Vec::new(),
     };
-    let reply = inside.txn(&txn).await?;
+    let reply = client.txn(&txn).await?;
     if !reply.succeeded {
         return Err(Status::new(Code::Unknown, "election: not leader"));
     }
@@ -173,7 +173,7 @@ async fn proclaim<S: Service>(
 }
 
 async fn resign<S: Service>(
-    inside: &InternalClient<S>,
+    client: &InternalClient<S>,
     key: Bytes,
     revision: i64,
 ) -> Result<Header, Status> {
@@ -183,7 +183,7 @@ async fn resign<S: Service>(
         success: vec![operation(Op::RequestDeleteRange(delete))],
         failure: Vec::new(),
     };
-    Ok(inside.txn(&txn).await?.header)
+    Ok(client.txn(&txn).await?.header)
 }
 
 /// A candidate's key in the queue for leadership.
@@ -197,11 +197,11 @@ struct Candidate<S> {
 
 impl<S: Service> Candidate<S> {
     async fn enter(
-        inside: InternalClient<S>,
+        client: InternalClient<S>,
         request: CampaignRequest,
     ) -> Result<Candidate<S>, Status> {
         let CampaignRequest { name, lease, value } = request;
-        let lease = inside.lease(lease).await?;
+        let lease = client.lease(lease).await?;
         let prefix = prefix_of(&name);
         let key = key_of(&prefix, lease);
         let put =
@@ -212,22 +212,22 @@ impl<S: Service> Candidate<S> {
             success: vec![operation(Op::RequestPut(put))],
             failure: vec![operation(Op::RequestRange(own))],
         };
-        let mut reply = inside.txn(&txn).await?;
+        let mut reply = client.txn(&txn).await?;
         let (header, is_new) = (reply.header, reply.succeeded);
         let mut rev = header.map_or(0, |header| header.revision);
         if !is_new {
             let own = first_of(&mut reply, 0);
             rev = own.as_ref().map_or(0, |kv| kv.create_revision);
             if own.is_none_or(|kv| kv.value != value)
-                && let Err(status) = proclaim(&inside, key.clone(), rev, lease, value).await
+                && let Err(status) = proclaim(&client, key.clone(), rev, lease, value).await
             {
                 // A candidate that cannot set its value gives up its key, as in etcd.
-                let _ = resign(&inside, key, rev).await;
+                let _ = resign(&client, key, rev).await;
                 return Err(status);
             }
         }
         let leader = LeaderKey { name, key, rev, lease };
-        Ok(Candidate { client: inside, prefix, leader, is_new, header })
+        Ok(Candidate { client, prefix, leader, is_new, header })
     }
 }
 

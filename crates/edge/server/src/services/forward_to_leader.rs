@@ -34,7 +34,7 @@ pub(crate) async fn renew_lease<M: MemberApi>(
 ) -> Result<Option<i64>, Status> {
     let lease = request.id;
     let question = PeerCall::LeaseRenew { lease: LeaseId(lease) };
-    let hear = |answer| match answer {
+    let handle_reply = |answer| match answer {
         Ok(PeerAnswer::LeaseRenewed(0)) => LeaderReply::Final(Ok(None)),
         Ok(PeerAnswer::LeaseRenewed(ttl)) => LeaderReply::Final(Ok(Some(ttl))),
         Err(CallError::Refused { status: 404, .. }) => LeaderReply::Final(Ok(None)),
@@ -51,7 +51,7 @@ pub(crate) async fn renew_lease<M: MemberApi>(
             answer => Ok(answer),
         }
     };
-    forward_to_leader(member, here, &question, hear).await
+    forward_to_leader(member, here, &question, handle_reply).await
 }
 
 /// Returns the times of a lease, and its keys if the request wants them. A TTL of -1 means that the
@@ -62,7 +62,7 @@ pub(crate) async fn lease_times<M: MemberApi>(
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
     let (id, keys) = (request.id, request.keys);
     let missing = || pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
-    let hear = |answer| match answer {
+    let handle_reply = |answer| match answer {
         Ok(PeerAnswer::LeaseTimes { ttl, granted, keys }) => {
             let times =
                 pb::LeaseTimeToLiveResponse { header: None, id, ttl, granted_ttl: granted, keys };
@@ -78,7 +78,7 @@ pub(crate) async fn lease_times<M: MemberApi>(
         wait_until_applied(member).await?;
         member.lease_time_to_live(request).await
     };
-    forward_to_leader(member, here, &question, hear).await
+    forward_to_leader(member, here, &question, handle_reply).await
 }
 
 /// Waits until this member has applied all entries that are committed now. A deposed leader that
@@ -92,7 +92,7 @@ pub(crate) async fn promote<M: MemberApi>(
     member: &M,
     request: &Authorized<pb::MemberPromoteRequest>,
 ) -> Result<Vec<mainstay_membership::Member>, Status> {
-    let hear = |answer| match answer {
+    let handle_reply = |answer| match answer {
         Ok(PeerAnswer::Promoted(members)) => LeaderReply::Final(Ok(members)),
         Err(CallError::Refused { status: 404, .. }) => {
             LeaderReply::Final(Err(errors::MEMBER_NOT_FOUND.status()))
@@ -108,7 +108,7 @@ pub(crate) async fn promote<M: MemberApi>(
         _ => LeaderReply::Retry,
     };
     let question = PeerCall::Promote { member: MemberId(request.id) };
-    forward_to_leader(member, || promote_if_leader(member, request), &question, hear).await
+    forward_to_leader(member, || promote_if_leader(member, request), &question, handle_reply).await
 }
 
 /// Promotes a learner if this member leads.
@@ -181,7 +181,7 @@ async fn forward_to_leader<M, T, F>(
     member: &M,
     mut here: impl FnMut() -> F,
     question: &PeerCall,
-    mut hear: impl FnMut(Result<PeerAnswer, CallError>) -> LeaderReply<T>,
+    mut handle_reply: impl FnMut(Result<PeerAnswer, CallError>) -> LeaderReply<T>,
 ) -> Result<T, Status>
 where
     M: MemberApi,
@@ -198,7 +198,7 @@ where
             } else if leader != MemberId::NONE {
                 // The answer is lost if the transport shuts down.
                 if let Ok(answer) = member.call(leader, question.clone()).await
-                    && let LeaderReply::Final(result) = hear(answer)
+                    && let LeaderReply::Final(result) = handle_reply(answer)
                 {
                     return result;
                 }

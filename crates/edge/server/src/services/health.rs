@@ -44,12 +44,12 @@ pub(super) async fn watch(
         return std::future::pending().await;
     }
     let mut reasons = health.subscribe();
-    let mut told = None;
+    let mut last_sent = None;
     loop {
         let now = status(*reasons.borrow_and_update());
-        if told != Some(now) {
+        if last_sent != Some(now) {
             responses.send(Bytes::from(response(now).encode_to_vec())).await;
-            told = Some(now);
+            last_sent = Some(now);
         }
         if reasons.changed().await.is_err() {
             // The sender is dropped only with the server.

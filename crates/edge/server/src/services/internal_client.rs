@@ -109,10 +109,11 @@ impl<S: Service> InternalClient<S> {
         let union = pb::watch_request::RequestUnion::CreateRequest(create);
         let request = pb::WatchRequest { request_union: Some(union) };
         let requests = SingleMessage(Some(request.encode_to_vec().into()));
-        let heard = WatchResponses::default();
+        let received = WatchResponses::default();
         let services = self.services.clone();
-        let serving = services.stream(Box::new(self.new_call(Rpc::Watch)), requests, heard.clone());
-        WatchHandle { stream: Box::pin(serving), responses: heard }
+        let serving =
+            services.stream(Box::new(self.new_call(Rpc::Watch)), requests, received.clone());
+        WatchHandle { stream: Box::pin(serving), responses: received }
     }
 
     /// Waits until no key is left below `prefix` that was created at or before `revision`.

@@ -60,10 +60,10 @@ impl<M: MemberApi> Services<M> {
             encode_range(out, Some(&header), &answer);
             return Ok(());
         }
-        let patience = self.member().settings().request_timeout;
-        let (answers, ender) = (&self.0.response_budget, &call.client.cancel);
+        let timeout = self.member().settings().request_timeout;
+        let (answers, cancel_token) = (&self.0.response_budget, &call.client.cancel);
         let bytes = estimated_bytes(self.member(), &request, &request);
-        let keep = answers.reserve(bytes, ender, patience).await?;
+        let keep = answers.reserve(bytes, cancel_token, timeout).await?;
         let turn = if keep.is_some() { answers.build_permit().await } else { None };
         // The response is encoded on the read pool too, because copying a large one would block the
         // shard.
@@ -88,7 +88,7 @@ impl<M: MemberApi> Services<M> {
         let bytes = out.len();
         match &keep {
             Some(keep) => keep.resize(bytes),
-            None => call.reservation.set(answers.reserve_unchecked(bytes, ender)),
+            None => call.reservation.set(answers.reserve_unchecked(bytes, cancel_token)),
         }
         if keep.is_some() {
             call.reservation.set(keep);

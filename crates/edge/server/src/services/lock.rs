@@ -26,8 +26,8 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: LockRequest = decode(request)?;
-        let inside = InternalClient::new(self.clone(), call);
-        let reply = wait_in_queue(LockEntry::enter(inside, request), self.until_shutdown()).await?;
+        let client = InternalClient::new(self.clone(), call);
+        let reply = wait_in_queue(LockEntry::enter(client, request), self.until_shutdown()).await?;
         encode(out, &reply)
     }
 
@@ -57,10 +57,10 @@ struct LockEntry<S> {
 
 impl<S: Service> LockEntry<S> {
     async fn enter(
-        inside: InternalClient<S>,
+        client: InternalClient<S>,
         request: LockRequest,
     ) -> Result<LockEntry<S>, Status> {
-        let lease = inside.lease(request.lease).await?;
+        let lease = client.lease(request.lease).await?;
         let prefix = prefix_of(&request.name);
         let key = key_of(&prefix, lease);
         let put = pb::PutRequest { key: key.clone(), lease, ..Default::default() };
@@ -71,7 +71,7 @@ impl<S: Service> LockEntry<S> {
             success: vec![operation(Op::RequestPut(put)), owner()],
             failure: vec![operation(Op::RequestRange(own)), owner()],
         };
-        let mut reply = inside.txn(&txn).await?;
+        let mut reply = client.txn(&txn).await?;
         let is_new = reply.succeeded;
         let revision = if is_new {
             reply.header.as_ref().map_or(0, |header| header.revision)
@@ -81,7 +81,7 @@ impl<S: Service> LockEntry<S> {
         let owner = first_of(&mut reply, 1);
         let is_first = owner.is_none_or(|owner| owner.create_revision == revision);
         let first = is_first.then_some(reply.header);
-        Ok(LockEntry { client: inside, prefix, key, revision, is_new, first })
+        Ok(LockEntry { client, prefix, key, revision, is_new, first })
     }
 }
 

@@ -43,9 +43,9 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn status(&self, caller: &Caller, out: &mut BytesMut) -> Result<(), Status> {
         self.authorize(caller, pb::StatusRequest {}).await?;
         let member = self.member();
-        let (standing, sizes) = (member.raft_status(), member.sizes());
+        let (raft_status, sizes) = (member.raft_status(), member.sizes());
         let mut errors = Vec::new();
-        if standing.leader == MemberId::NONE {
+        if raft_status.leader == MemberId::NONE {
             errors.push(errors::NO_LEADER.text.to_owned());
         }
         for alarm in member.alarms().await? {
@@ -57,13 +57,13 @@ impl<M: MemberApi> Services<M> {
             header: Some(self.header()),
             version: ETCD_VERSION.to_string(),
             db_size: sizes.db as i64,
-            leader: standing.leader.0,
-            raft_index: standing.committed.0,
-            raft_term: standing.term.0,
-            raft_applied_index: standing.applied.0,
+            leader: raft_status.leader.0,
+            raft_index: raft_status.committed.0,
+            raft_term: raft_status.term.0,
+            raft_applied_index: raft_status.applied.0,
             errors,
             db_size_in_use: sizes.db_in_use as i64,
-            is_learner: standing.learner,
+            is_learner: raft_status.learner,
             storage_version: storage_version.map(|v| v.to_string()).unwrap_or_default(),
             db_size_quota: member.settings().quota_bytes.unwrap_or(0) as i64,
             downgrade_info: Some(self.downgrade_info()),

@@ -91,12 +91,12 @@ impl<M: MemberApi> Services<M> {
             .members()
             .map(|of| (of, (of.id != own).then(|| member.call(of.id, PeerCall::Version))))
             .collect();
-        let patience = Instant::now() + member.settings().request_timeout / 2;
+        let deadline = Instant::now() + member.settings().request_timeout / 2;
         let mut answered = Vec::with_capacity(asked.len());
         for (of, answer) in asked {
             let (server, known) = match answer {
                 None => (Some(ETCD_VERSION), cluster.version()),
-                Some(answer) => match timeout_at(patience, answer).await {
+                Some(answer) => match timeout_at(deadline, answer).await {
                     Ok(Ok(Ok(PeerAnswer::Version { server, cluster }))) => (Some(server), cluster),
                     _ => (None, None),
                 },

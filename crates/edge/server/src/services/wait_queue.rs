@@ -38,34 +38,34 @@ pub(super) async fn wait_in_queue<P: QueueEntry>(
     enter: impl Future<Output = Result<P, Status>> + 'static,
     stopped: impl Future<Output = Status> + 'static,
 ) -> Result<P::Reply, Status> {
-    let (mut tell, told) = oneshot::channel();
+    let (mut sender, receiver) = oneshot::channel();
     let task = async move {
-        let mut place = match enter.await {
-            Ok(place) => place,
+        let mut entry = match enter.await {
+            Ok(entry) => entry,
             // If the caller is gone, the error is dropped.
-            Err(status) => return drop(tell.send(Err(status))),
+            Err(status) => return drop(sender.send(Err(status))),
         };
         let waited = tokio::select! {
             biased;
-            () = tell.closed() => Err((CallerState::Disconnected, gone())),
+            () = sender.closed() => Err((CallerState::Disconnected, gone())),
             status = stopped => Err((CallerState::Disconnected, status)),
-            waited = place.wait_until_first() => waited.map_err(|status| (CallerState::Connected, status)),
+            waited = entry.wait_until_first() => waited.map_err(|status| (CallerState::Connected, status)),
         };
         match waited {
             Ok(reply) => {
                 // A key that already existed belongs to an earlier call, so it stays.
-                if tell.send(Ok(reply)).is_err() && place.is_new() {
-                    place.give_up(CallerState::Disconnected).await;
+                if sender.send(Ok(reply)).is_err() && entry.is_new() {
+                    entry.give_up(CallerState::Disconnected).await;
                 }
             }
             Err((caller, status)) => {
-                place.give_up(caller).await;
-                let _ = tell.send(Err(status));
+                entry.give_up(caller).await;
+                let _ = sender.send(Err(status));
             }
         }
     };
     drop(tokio::task::spawn_local(task));
-    told.await.unwrap_or_else(|_| Err(gone()))
+    receiver.await.unwrap_or_else(|_| Err(gone()))
 }
 
 fn gone() -> Status {

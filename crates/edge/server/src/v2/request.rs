@@ -186,7 +186,7 @@ impl Request {
             return Err(V2Error::new(Code::PrevValueRequired, "\"prevValue\" cannot be empty"));
         }
         let mut put = Put::read(form)?;
-        let wish = if wait {
+        let operation = if wait {
             Operation::Wait { recursive, stream, since }
         } else if is_read {
             Operation::Get { recursive, quorum }
@@ -203,7 +203,7 @@ impl Request {
             };
             Operation::Put(put)
         };
-        Ok(Request { path, operation: wish })
+        Ok(Request { path, operation })
     }
 }
 

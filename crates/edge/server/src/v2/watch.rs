@@ -36,9 +36,9 @@ impl EventFilter {
     pub(super) fn matching_events(&self, changes: &[mvccpb::Event]) -> Vec<Event> {
         let mut events = Vec::new();
         for group in changes.chunk_by(|a, b| revision(a) == revision(b)) {
-            let told = group.iter().find(|change| key(change) == tree::EVENT.as_bytes());
-            match told {
-                Some(told) => events.extend(made(told, group)),
+            let primary = group.iter().find(|change| key(change) == tree::EVENT.as_bytes());
+            match primary {
+                Some(primary) => events.extend(made(primary, group)),
                 None => events.extend(expired(group)),
             }
         }
@@ -56,8 +56,8 @@ fn key(change: &mvccpb::Event) -> &[u8] {
 }
 
 /// Returns the event of a change that was made through the v2 API.
-fn made(told: &mvccpb::Event, group: &[mvccpb::Event]) -> Option<Event> {
-    let fields: Value = serde_json::from_slice(&told.kv.as_ref()?.value).ok()?;
+fn made(primary: &mvccpb::Event, group: &[mvccpb::Event]) -> Option<Event> {
+    let fields: Value = serde_json::from_slice(&primary.kv.as_ref()?.value).ok()?;
     let (action, path) = (Action::from_name(fields["action"].as_str()?)?, fields["key"].as_str()?);
     if fields["refresh"] == true {
         return None;

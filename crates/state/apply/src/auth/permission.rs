@@ -22,15 +22,15 @@ const POINT: Bytes = Bytes::new();
 pub(crate) fn check(
     auth: &Auth,
     leases: &LeaseTable,
-    who: &AuthInfo,
+    auth_info: &AuthInfo,
     request: &Request,
 ) -> Result<(), AuthError> {
     if !auth.is_enabled() {
         return Ok(());
     }
-    let asked = PermissionCheck { auth, leases: Some(leases), auth_info: who };
+    let asked = PermissionCheck { auth, leases: Some(leases), auth_info };
     match request {
-        Request::Range(range) => auth.check_read(who, &range.key, &range.range_end),
+        Request::Range(range) => auth.check_read(auth_info, &range.key, &range.range_end),
         Request::Put(put) => asked.put(put),
         Request::DeleteRange(delete) => asked.delete(delete),
         Request::Txn(txn) => asked.txn(txn),
@@ -52,8 +52,8 @@ pub(crate) fn check(
 ///
 /// # Errors
 /// The reason for a refusal.
-pub fn put(auth: &Auth, who: &AuthInfo, put: &pb::PutRequest) -> Result<(), AuthError> {
-    check_before_proposal(auth, who, |asked| asked.put(put))
+pub fn put(auth: &Auth, auth_info: &AuthInfo, put: &pb::PutRequest) -> Result<(), AuthError> {
+    check_before_proposal(auth, auth_info, |asked| asked.put(put))
 }
 
 /// Checks a delete before its proposal, as [`put`] does.
@@ -62,35 +62,39 @@ pub fn put(auth: &Auth, who: &AuthInfo, put: &pb::PutRequest) -> Result<(), Auth
 /// The reason for a refusal.
 pub fn delete_range(
     auth: &Auth,
-    who: &AuthInfo,
+    auth_info: &AuthInfo,
     delete: &pb::DeleteRangeRequest,
 ) -> Result<(), AuthError> {
-    check_before_proposal(auth, who, |asked| asked.delete(delete))
+    check_before_proposal(auth, auth_info, |asked| asked.delete(delete))
 }
 
 /// Checks all operations of a transaction before its proposal, as [`put`] does.
 ///
 /// # Errors
 /// The reason for a refusal.
-pub fn txn(auth: &Auth, who: &AuthInfo, txn: &pb::TxnRequest) -> Result<(), AuthError> {
-    check_before_proposal(auth, who, |asked| asked.txn(txn))
+pub fn txn(auth: &Auth, auth_info: &AuthInfo, txn: &pb::TxnRequest) -> Result<(), AuthError> {
+    check_before_proposal(auth, auth_info, |asked| asked.txn(txn))
 }
 
 /// Checks a request about users and roles before its proposal, as [`put`] does.
 ///
 /// # Errors
 /// The reason for a refusal.
-pub fn auth_request(auth: &Auth, who: &AuthInfo, request: &AuthRequest) -> Result<(), AuthError> {
-    check_before_proposal(auth, who, |asked| asked.auth_request(request))
+pub fn auth_request(
+    auth: &Auth,
+    auth_info: &AuthInfo,
+    request: &AuthRequest,
+) -> Result<(), AuthError> {
+    check_before_proposal(auth, auth_info, |asked| asked.auth_request(request))
 }
 
 fn check_before_proposal(
     auth: &Auth,
-    who: &AuthInfo,
+    auth_info: &AuthInfo,
     check: impl FnOnce(&PermissionCheck<'_>) -> Result<(), AuthError>,
 ) -> Result<(), AuthError> {
     if auth.is_enabled() {
-        check(&PermissionCheck { auth, leases: None, auth_info: who })
+        check(&PermissionCheck { auth, leases: None, auth_info })
     } else {
         Ok(())
     }

@@ -9,12 +9,12 @@ use super::{Backend, BackendError, ChecksumConfig, Inner, OpenOptions, fail, fol
 
 impl OpenOptions {
     pub(super) fn checksum_location(&self, disk: &Arc<dyn Disk>) -> Option<ChecksumLocation> {
-        let place = self.checksums.as_ref()?;
+        let location = self.checksums.as_ref()?;
         Some(ChecksumLocation {
             disk: Arc::clone(disk),
-            path: place.path.clone(),
-            cluster: place.cluster.0,
-            member: place.member.0,
+            path: location.path.clone(),
+            cluster: location.cluster.0,
+            member: location.member.0,
         })
     }
 }
@@ -36,8 +36,8 @@ impl Inner {
 
 impl Inner {
     pub(super) fn register_damage_callback(&self, bolt: &Bolt) {
-        if let Some(tell) = self.on_damage.get() {
-            bolt.on_damage(Arc::clone(tell));
+        if let Some(callback) = self.on_damage.get() {
+            bolt.on_damage(Arc::clone(callback));
         }
     }
 }
@@ -46,9 +46,9 @@ impl Backend {
     /// Sets the callback for damaged pages. Called on the thread that read the page, with the error
     /// that the reader gets. The callback must not call the backend. Only the first call of this
     /// function has an effect.
-    pub fn on_damage(&self, tell: OnDamage) {
+    pub fn on_damage(&self, callback: OnDamage) {
         // An error means that a callback is already set.
-        let _ = self.0.on_damage.set(tell);
+        let _ = self.0.on_damage.set(callback);
         if let Some(bolt) = self.0.writer.lock().as_ref() {
             self.0.register_damage_callback(bolt);
         }

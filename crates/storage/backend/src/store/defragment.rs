@@ -85,10 +85,11 @@ impl Backend {
         *writer = None;
         let folder = folder_of(&inner.path);
         inner.disk.sync_dir(folder).map_err(|e| fail("sync", folder, e))?;
-        let (options, sums) =
+        let (options, checksums) =
             (bolt_options(&inner.options), inner.options.checksum_location(&inner.disk));
         let visit = &mut |_: &[u8], _: &[u8]| {};
-        let bolt = Bolt::open_with_checksums(&*inner.disk, &inner.path, options, sums, b"", visit)?;
+        let bolt =
+            Bolt::open_with_checksums(&*inner.disk, &inner.path, options, checksums, b"", visit)?;
         inner.register_damage_callback(&bolt);
         let reader = bolt.reader();
         let keys = key_bucket(&reader)?;

@@ -22,18 +22,28 @@ pub(crate) struct Figures(BTreeMap<Name, f64>);
 
 impl Figures {
     /// Adds a figure.
-    pub(crate) fn add(&mut self, place: u8, name: impl Into<String>, value: f64) {
-        self.0.insert((place, name.into()), value);
+    pub(crate) fn add(&mut self, position: u8, name: impl Into<String>, value: f64) {
+        self.0.insert((position, name.into()), value);
     }
 
     /// Adds the latencies of puts and reads in `span`.
-    pub(crate) fn add_latencies(&mut self, place: u8, when: &str, seen: &ProbeTimes, span: Span) {
+    pub(crate) fn add_latencies(
+        &mut self,
+        position: u8,
+        when: &str,
+        seen: &ProbeTimes,
+        span: Span,
+    ) {
         let ms = |wait: std::time::Duration| wait.as_secs_f64() * 1e3;
         let [reads, puts] = seen;
-        self.add(place, format!("{when}: p99 of puts, ms"), ms(quantile(puts, span, 0.99)));
-        self.add(place + 1, format!("{when}: p99.9 of puts, ms"), ms(quantile(puts, span, 0.999)));
-        self.add(place + 2, format!("{when}: longest put, ms"), ms(latency_max(puts, span)));
-        self.add(place + 3, format!("{when}: longest read, ms"), ms(latency_max(reads, span)));
+        self.add(position, format!("{when}: p99 of puts, ms"), ms(quantile(puts, span, 0.99)));
+        self.add(
+            position + 1,
+            format!("{when}: p99.9 of puts, ms"),
+            ms(quantile(puts, span, 0.999)),
+        );
+        self.add(position + 2, format!("{when}: longest put, ms"), ms(latency_max(puts, span)));
+        self.add(position + 3, format!("{when}: longest read, ms"), ms(latency_max(reads, span)));
     }
 }
 

@@ -47,11 +47,11 @@ impl Kind {
             "txn" => Kind::Txn,
             "keepalive" => Kind::KeepAlive,
             _ => {
-                let fan = match name.strip_prefix("watchkeys") {
-                    Some(fan) => Fanout::parse(fan, true),
+                let fanout = match name.strip_prefix("watchkeys") {
+                    Some(fanout) => Fanout::parse(fanout, true),
                     None => Fanout::parse(name.strip_prefix("watch")?, false),
                 };
-                Kind::Watch(fan?)
+                Kind::Watch(fanout?)
             }
         })
     }
@@ -68,9 +68,9 @@ impl fmt::Display for Kind {
             Kind::Count => f.write_str("count"),
             Kind::Txn => f.write_str("txn"),
             Kind::KeepAlive => f.write_str("keepalive"),
-            Kind::Watch(fan) => {
-                let name = if fan.own_key { "watchkeys" } else { "watch" };
-                write!(f, "{name}{}s{}", fan.watchers, fan.streams)
+            Kind::Watch(fanout) => {
+                let name = if fanout.own_key { "watchkeys" } else { "watch" };
+                write!(f, "{name}{}s{}", fanout.watchers, fanout.streams)
             }
         }
     }

@@ -20,9 +20,9 @@ const IN_FLIGHT: usize = 64;
 const BASELINE_TIME: Duration = Duration::from_secs(1);
 /// Maximum latency of the probes before the call starts. Otherwise a server that still recovers
 /// from its start would seem to be delayed by the call.
-const CALM_LATENCY_MAX: Duration = Duration::from_millis(50);
+const IDLE_LATENCY_MAX: Duration = Duration::from_millis(50);
 /// Timeout of the wait for low latency.
-const CALM_TIMEOUT: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of the call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum duration of the probes.
@@ -45,7 +45,7 @@ pub(crate) async fn probe_hash_kv(endpoint: &Endpoint) -> Result<HashKvLatency, 
     let reads = Probes::start(endpoint, false).await?;
     let puts = Probes::start(endpoint, true).await?;
     let connection = Connection::open(endpoint).await?;
-    let quiet = wait_until_calm([&reads, &puts]).await;
+    let quiet = wait_until_idle([&reads, &puts]).await;
     let called = Instant::now();
     let request = pb::HashKvRequest::default();
     let answer = connection.unary("/etcdserverpb.Maintenance/HashKV", &request);
@@ -67,17 +67,17 @@ pub(crate) async fn probe_hash_kv(endpoint: &Endpoint) -> Result<HashKvLatency, 
 }
 
 /// Waits until the latency of the probes is low, and returns the last checked span.
-async fn wait_until_calm(probes: [&Probes; 2]) -> (Instant, Instant) {
-    let patience = Instant::now() + CALM_TIMEOUT;
+async fn wait_until_idle(probes: [&Probes; 2]) -> (Instant, Instant) {
+    let deadline = Instant::now() + IDLE_TIMEOUT;
     loop {
         let from = Instant::now();
         tokio::time::sleep(BASELINE_TIME).await;
         let span = (from, Instant::now());
-        let is_calm = probes.iter().all(|probes| {
+        let is_idle = probes.iter().all(|probes| {
             let seen = probes.seen.lock().unwrap_or_else(PoisonError::into_inner);
             has_low_latency(&seen.latencies, span)
         });
-        if is_calm || span.1 > patience {
+        if is_idle || span.1 > deadline {
             return span;
         }
     }
@@ -87,7 +87,7 @@ async fn wait_until_calm(probes: [&Probes; 2]) -> (Instant, Instant) {
 fn has_low_latency(waits: &[(Instant, Instant)], (from, to): (Instant, Instant)) -> bool {
     let wanted = ((to - from).as_secs_f64() * RATE / 2.0) as usize;
     let answered = waits.iter().filter(|(_, answered)| (from..to).contains(answered)).count();
-    answered >= wanted && latency_max(waits, (from, to)) <= CALM_LATENCY_MAX
+    answered >= wanted && latency_max(waits, (from, to)) <= IDLE_LATENCY_MAX
 }
 
 /// Returns the longest latency of the probes that were waiting at any time in `from..to`.
@@ -136,14 +136,14 @@ impl Probes {
     /// Starts probes with puts or with reads.
     pub(crate) async fn start(endpoint: &Endpoint, put: bool) -> Result<Probes, GrpcError> {
         let connection = Connection::open(endpoint).await?;
-        let pace = RequestSchedule::start(RATE, Instant::now() + PROBE_TIME_MAX)?;
+        let schedule = RequestSchedule::start(RATE, Instant::now() + PROBE_TIME_MAX)?;
         let seen = Arc::new(Mutex::new(ProbeLog::default()));
         let (path, framed) = request(put);
         let tasks = (0..IN_FLIGHT)
             .map(|_| {
-                let (connection, pace) = (connection.clone(), Arc::clone(&pace));
+                let (connection, schedule) = (connection.clone(), Arc::clone(&schedule));
                 let (seen, framed) = (Arc::clone(&seen), framed.clone());
-                tokio::spawn(probe(connection, pace, seen, path, framed))
+                tokio::spawn(probe(connection, schedule, seen, path, framed))
             })
             .collect();
         Ok(Probes { tasks, seen })
@@ -179,12 +179,12 @@ fn request(put: bool) -> (&'static str, Bytes) {
 
 async fn probe(
     connection: Connection,
-    pace: Arc<RequestSchedule>,
+    schedule: Arc<RequestSchedule>,
     seen: Arc<Mutex<ProbeLog>>,
     path: &str,
     framed: Bytes,
 ) {
-    while let Some(meant) = pace.next().await {
+    while let Some(meant) = schedule.next().await {
         let result = connection.unary_bytes(path, framed.clone()).await;
         let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
         match result {

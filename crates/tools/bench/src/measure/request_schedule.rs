@@ -39,7 +39,7 @@ impl RequestSchedule {
         let wake = TimeSpec::from_duration(step.max(WAKE_MIN));
         let start = Instant::now();
         let last = released_by(end - start, step);
-        let pace = RequestSchedule {
+        let schedule = RequestSchedule {
             due: Semaphore::new(0),
             started: AtomicU64::new(0),
             last,
@@ -49,9 +49,9 @@ impl RequestSchedule {
         timer.set(Expiration::Interval(wake), TimerSetTimeFlags::empty())?;
         #[expect(deprecated, reason = "its successor is unsafe; an OwnedFd stays open while held")]
         let timer = AsyncFd::new(OwnedFd::from(timer))?;
-        let pace = Arc::new(pace);
-        tokio::spawn(release(Arc::clone(&pace), timer));
-        Ok(pace)
+        let schedule = Arc::new(schedule);
+        tokio::spawn(release(Arc::clone(&schedule), timer));
+        Ok(schedule)
     }
 
     /// Waits for the next start time and returns it, or `None` after the last.
@@ -66,11 +66,11 @@ impl RequestSchedule {
     }
 }
 
-async fn release(pace: Arc<RequestSchedule>, timer: AsyncFd<OwnedFd>) {
+async fn release(schedule: Arc<RequestSchedule>, timer: AsyncFd<OwnedFd>) {
     let mut released = 0;
-    while released < pace.last {
-        let now = released_by(pace.start.elapsed(), pace.step).min(pace.last);
-        pace.due.add_permits((now - released) as usize);
+    while released < schedule.last {
+        let now = released_by(schedule.start.elapsed(), schedule.step).min(schedule.last);
+        schedule.due.add_permits((now - released) as usize);
         released = now;
         let Ok(mut ready) = timer.readable().await else { return };
         let mut count = [0; 8];
@@ -105,11 +105,11 @@ mod tests {
     #[tokio::test]
     async fn hands_out_every_intended_time_once_and_in_order() {
         let begun = Instant::now();
-        let pace =
+        let schedule =
             RequestSchedule::start(1000.0, begun + Duration::from_millis(50)).expect("a timer");
         let mut last = None;
         let mut count = 0;
-        while let Some(due) = pace.next().await {
+        while let Some(due) = schedule.next().await {
             assert!(due <= Instant::now(), "handed out before its time");
             assert!(last.is_none_or(|l| due - l == Duration::from_millis(1)));
             last = Some(due);

@@ -72,8 +72,8 @@ impl Row {
     /// Returns the number of connections that the clients share, as in the baseline: 9 for 64, 30
     /// for 1000. A watch row has the connections of its streams, and one for the puts.
     pub(crate) fn connections(self) -> usize {
-        if let Kind::Watch(fan) = self.kind {
-            return fan.connections() + 1;
+        if let Kind::Watch(fanout) = self.kind {
+            return fanout.connections() + 1;
         }
         match self.loop_ {
             Loop::Open(_) => 9,

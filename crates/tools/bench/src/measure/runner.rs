@@ -70,32 +70,32 @@ struct WindowCounts {
 impl Window {
     pub(crate) fn new(warm_up: Duration, time: Duration) -> Window {
         let begin = Instant::now() + warm_up;
-        let tally = WindowCounts {
+        let counts = WindowCounts {
             latency: Histogram::new(3).expect("three digits are legal"),
             finished: 0,
             errors: 0,
             last_error: String::new(),
         };
-        Window { begin, end: begin + time, counts: Arc::new(Mutex::new(tally)) }
+        Window { begin, end: begin + time, counts: Arc::new(Mutex::new(counts)) }
     }
 
     /// Records one operation. In an open loop, `began` is the intended start.
     pub(crate) fn count(&self, began: Instant, ended: Instant) {
-        let mut tally = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         if (self.begin..self.end).contains(&ended) {
-            tally.finished += 1;
+            counts.finished += 1;
         }
         if (self.begin..self.end).contains(&began) {
             let nanos = ended.saturating_duration_since(began).as_nanos() as u64;
-            tally.latency.record(nanos).expect("an auto-resizing histogram");
+            counts.latency.record(nanos).expect("an auto-resizing histogram");
         }
     }
 
     /// Records failed operations.
     pub(crate) fn fail(&self, count: u64, error: impl ToString) {
-        let mut tally = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        tally.errors += count;
-        tally.last_error = error.to_string();
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        counts.errors += count;
+        counts.last_error = error.to_string();
     }
 
     /// Waits for start and end of the window, and reads the counters at both.
@@ -108,29 +108,29 @@ impl Window {
 
     /// Computes the results from the counters at both ends of the window.
     pub(crate) fn result(&self, [before, after]: &[Counters; 2]) -> RowResult {
-        let tally = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        let finished = tally.finished.max(1) as f64;
-        let ms = |quantile| tally.latency.value_at_quantile(quantile) as f64 / 1e6;
+        let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let finished = counts.finished.max(1) as f64;
+        let ms = |quantile| counts.latency.value_at_quantile(quantile) as f64 / 1e6;
         let seconds = (self.end - self.begin).as_secs_f64();
         let server = after.server.cpu_ns.saturating_sub(before.server.cpu_ns) as f64;
         let client = after.client.cpu_ns.saturating_sub(before.client.cpu_ns) as f64;
         let busy = after.busy_ns.saturating_sub(before.busy_ns) as f64;
         let cpus = std::thread::available_parallelism().map_or(1.0, |n| n.get() as f64);
         RowResult {
-            per_second: tally.finished as f64 / seconds,
+            per_second: counts.finished as f64 / seconds,
             seconds,
             p50_ms: ms(0.5),
             p99_ms: ms(0.99),
             p999_ms: ms(0.999),
-            max_ms: tally.latency.max() as f64 / 1e6,
+            max_ms: counts.latency.max() as f64 / 1e6,
             cpu_us: server / 1e3 / finished,
             client_cpu_us: client / 1e3 / finished,
             others_percent: ((busy - server - client) / (seconds * cpus * 1e7)).max(0.0),
             rss_mb: after.server.rss as f64 / MB,
             anon_mb: after.server.rss_anon as f64 / MB,
             written_mb: after.server.written.saturating_sub(before.server.written) as f64 / MB,
-            errors: tally.errors,
-            last_error: tally.last_error.clone(),
+            errors: counts.errors,
+            last_error: counts.last_error.clone(),
         }
     }
 }
@@ -172,7 +172,7 @@ impl Target {
 /// Runs `plan` against `target`.
 pub(crate) async fn run(target: &Target, plan: &Plan) -> Result<RowResult, GrpcError> {
     match plan.row.kind {
-        Kind::Watch(fan) => watch_fanout::run(target, plan, fan).await,
+        Kind::Watch(fanout) => watch_fanout::run(target, plan, fanout).await,
         Kind::PagePinned(_) => run_beside_writes(target, plan).await,
         _ => run_alone(target, plan).await,
     }
@@ -223,7 +223,7 @@ impl Load {
         for number in 0..plan.row.connections() {
             connections.push(Connection::open(target.endpoint(number)).await?);
         }
-        let pace = match plan.row.loop_ {
+        let schedule = match plan.row.loop_ {
             Loop::Open(rate) => Some(RequestSchedule::start(rate, window.end)?),
             Loop::Closed(_) => None,
         };
@@ -233,7 +233,7 @@ impl Load {
                 let connection = connections[number % connections.len()].clone();
                 let (number, of) = (number as u64, clients as u64);
                 let client = Client::new(connection, plan.row.kind, plan.space, number, of);
-                tokio::spawn(one_client(client, window.clone(), pace.clone()))
+                tokio::spawn(one_client(client, window.clone(), schedule.clone()))
             })
             .collect();
         Ok(Load { tasks, window: window.clone() })
@@ -252,11 +252,11 @@ impl Load {
     }
 }
 
-async fn one_client(mut client: Client, window: Window, pace: Option<Arc<RequestSchedule>>) {
+async fn one_client(mut client: Client, window: Window, schedule: Option<Arc<RequestSchedule>>) {
     loop {
         // In an open loop, latency counts from the intended start.
-        let began = match &pace {
-            Some(pace) => match pace.next().await {
+        let began = match &schedule {
+            Some(schedule) => match schedule.next().await {
                 Some(due) => due,
                 None => return,
             },

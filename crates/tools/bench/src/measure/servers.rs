@@ -98,9 +98,9 @@ pub(crate) struct Server {
 
 /// Returns the first line that `--version` prints.
 pub(crate) fn version(binary: &Path) -> Result<String, String> {
-    let told = Command::new(binary).arg("--version").output();
-    let told = told.map_err(|e| format!("{}: {e}", binary.display()))?;
-    Ok(String::from_utf8_lossy(&told.stdout).lines().next().unwrap_or("").to_owned())
+    let output = Command::new(binary).arg("--version").output();
+    let output = output.map_err(|e| format!("{}: {e}", binary.display()))?;
+    Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("").to_owned())
 }
 
 /// Removes a data folder if it exists.

@@ -28,7 +28,7 @@ const CREATE_BATCH: u64 = 100;
 
 /// State that all tasks of a run share.
 struct Shared {
-    fan: Fanout,
+    fanout: Fanout,
     window: Window,
     epoch: Instant,
     value_bytes: usize,
@@ -39,19 +39,23 @@ struct Shared {
 }
 
 /// Runs the row.
-pub(crate) async fn run(target: &Target, plan: &Plan, fan: Fanout) -> Result<RowResult, GrpcError> {
+pub(crate) async fn run(
+    target: &Target,
+    plan: &Plan,
+    fanout: Fanout,
+) -> Result<RowResult, GrpcError> {
     let mut connections = Vec::new();
-    for number in 0..fan.connections() {
+    for number in 0..fanout.connections() {
         connections.push(Connection::open(target.endpoint(number)).await?);
     }
     let mut calls = Vec::new();
-    for stream in 0..fan.streams {
+    for stream in 0..fanout.streams {
         let connection = &connections[(stream % connections.len() as u64) as usize];
-        calls.push(create(connection, fan, stream).await?);
+        calls.push(create(connection, fanout, stream).await?);
     }
     let putting = Connection::open(target.endpoint(0)).await?;
     let shared = Arc::new(Shared {
-        fan,
+        fanout,
         window: Window::new(plan.warm_up, plan.time),
         epoch: Instant::now(),
         value_bytes: plan.space.value_bytes.max(8),
@@ -75,12 +79,12 @@ fn key(number: u64) -> Bytes {
 }
 
 /// Opens stream `number` and creates its watchers in batches. Returns when all are created.
-async fn create(connection: &Connection, fan: Fanout, number: u64) -> Result<Call, GrpcError> {
+async fn create(connection: &Connection, fanout: Fanout, number: u64) -> Result<Call, GrpcError> {
     let mut call = connection.stream("/etcdserverpb.Watch/Watch").await?;
-    let mine: Vec<u64> = (number..fan.watchers).step_by(fan.streams as usize).collect();
+    let mine: Vec<u64> = (number..fanout.watchers).step_by(fanout.streams as usize).collect();
     for some in mine.chunks(CREATE_BATCH as usize) {
         for watcher in some {
-            let (key, range_end) = match fan.own_key {
+            let (key, range_end) = match fanout.own_key {
                 true => (key(*watcher), Bytes::new()),
                 false => (Bytes::from_static(b"watched/"), Bytes::from_static(b"watched0")),
             };
@@ -140,13 +144,13 @@ fn start_putters(
     plan: &Plan,
     shared: &Arc<Shared>,
 ) -> Result<Vec<tokio::task::JoinHandle<()>>, GrpcError> {
-    let (count, pace) = match plan.row.loop_ {
+    let (count, schedule) = match plan.row.loop_ {
         Loop::Closed(clients) => (clients, None),
         Loop::Open(rate) => (PUTTERS, Some(RequestSchedule::start(rate, shared.window.end)?)),
     };
     Ok((0..count)
         .map(|number| {
-            let task = put(connection.clone(), Arc::clone(shared), pace.clone(), number as u64);
+            let task = put(connection.clone(), Arc::clone(shared), schedule.clone(), number as u64);
             tokio::spawn(task)
         })
         .collect())
@@ -155,13 +159,13 @@ fn start_putters(
 async fn put(
     connection: Connection,
     shared: Arc<Shared>,
-    pace: Option<Arc<RequestSchedule>>,
+    schedule: Option<Arc<RequestSchedule>>,
     seed: u64,
 ) {
     let mut rng = LoadRng::new(seed);
     loop {
-        let meant = match &pace {
-            Some(pace) => match pace.next().await {
+        let meant = match &schedule {
+            Some(schedule) => match schedule.next().await {
                 Some(due) => due,
                 None => return,
             },
@@ -174,7 +178,7 @@ async fn put(
         let age = meant.saturating_duration_since(shared.epoch).as_nanos() as u64;
         value[..8].copy_from_slice(&age.to_be_bytes());
         let request = pb::PutRequest {
-            key: key(rng.below(shared.fan.watchers)),
+            key: key(rng.below(shared.fanout.watchers)),
             value: Bytes::from(value),
             ..Default::default()
         };
@@ -189,7 +193,7 @@ async fn put(
 }
 
 async fn wait_for_events(shared: &Shared) {
-    let expected = shared.puts.load(Ordering::Relaxed) * shared.fan.deliveries_per_put();
+    let expected = shared.puts.load(Ordering::Relaxed) * shared.fanout.deliveries_per_put();
     let deadline = Instant::now() + EVENT_TIMEOUT;
     loop {
         let events = shared.events.load(Ordering::Relaxed);
@@ -237,8 +241,11 @@ mod tests {
 
     #[test]
     fn reads_watchers_and_streams() {
-        let fan = Fanout::parse("1000s100", false).expect("a fan");
-        assert_eq!((fan.watchers, fan.streams, fan.deliveries_per_put()), (1000, 100, 1000));
+        let fanout = Fanout::parse("1000s100", false).expect("a fan");
+        assert_eq!(
+            (fanout.watchers, fanout.streams, fanout.deliveries_per_put()),
+            (1000, 100, 1000)
+        );
         assert_eq!(Fanout::parse("10s2", true).expect("a fan").deliveries_per_put(), 1);
         for text in ["", "10", "0s1", "1s2", "5s0", "s"] {
             assert!(Fanout::parse(text, false).is_none(), "{text}");

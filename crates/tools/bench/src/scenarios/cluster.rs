@@ -117,16 +117,16 @@ impl<'a> Cluster<'a> {
         while ports.len() < MEMBERS {
             ports.push(free_ports());
         }
-        let place = |n: usize| ServerHost(hosts.map(|hosts| (hosts, n)));
+        let host_of = |n: usize| ServerHost(hosts.map(|hosts| (hosts, n)));
         let mut members = Vec::new();
         for (n, name) in NAMES.into_iter().enumerate() {
-            let listens = |of: usize| format!("{}:{}", place(of).address(), ports[of].1);
+            let listens = |of: usize| format!("{}:{}", host_of(of).address(), ports[of].1);
             let others = (0..MEMBERS).filter(|other| *other != n);
             let recipe = Recipe {
                 name,
                 data_dir: like.data_dir.with_file_name(format!("{}-{name}.etcd", like.name)),
                 ports: ports[n],
-                host: place(n),
+                host: host_of(n),
                 others: others.map(|of| (NAMES[of].to_owned(), listens(of))).collect(),
                 ..like.clone()
             };

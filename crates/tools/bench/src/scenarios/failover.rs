@@ -49,8 +49,8 @@ const LEADER_FAULTS: [(LeaderFault, &str, &str); 4] = [
 /// table.
 pub(crate) async fn failover(pair: &Pair, times: usize, fault: Option<&str>) -> Result<(), String> {
     let wanted = |of: &str| fault.is_none_or(|fault| fault == of);
-    let fates: Vec<_> = LEADER_FAULTS.into_iter().filter(|(_, key, _)| wanted(key)).collect();
-    if fates.is_empty() {
+    let faults: Vec<_> = LEADER_FAULTS.into_iter().filter(|(_, key, _)| wanted(key)).collect();
+    if faults.is_empty() {
         return Err("--fault is one of kill, pause, end, partition".into());
     }
     print_line(&format!("ours: {}; theirs: {}", version(&pair.ours)?, version(&pair.theirs)?));
@@ -59,8 +59,8 @@ pub(crate) async fn failover(pair: &Pair, times: usize, fault: Option<&str>) -> 
     );
     print_line("| what | p50 ms ours / theirs | ratio | p99 ms | ratio | worst ms | rounds |");
     print_line("| --- | --- | --- | --- | --- | --- | --- |");
-    for (fate, _, name) in fates {
-        let hosts = match fate {
+    for (leader_fault, _, name) in faults {
+        let hosts = match leader_fault {
             LeaderFault::CutOff => match Hosts::new(MEMBERS) {
                 Ok(hosts) => Some(hosts),
                 Err(why) if fault.is_some() => return Err(why.to_string()),
@@ -75,7 +75,7 @@ pub(crate) async fn failover(pair: &Pair, times: usize, fault: Option<&str>) -> 
         for side in turns(times.div_ceil(ROUNDS_PER_TURN)) {
             let gaps = &mut gaps[side as usize];
             let rounds = ROUNDS_PER_TURN.min(times - gaps.len());
-            gaps.extend(rounds_of(pair, side, fate, rounds, hosts.as_ref()).await?);
+            gaps.extend(rounds_of(pair, side, leader_fault, rounds, hosts.as_ref()).await?);
         }
         gaps.iter_mut().for_each(|gaps| gaps.sort_by(f64::total_cmp));
         let at = |quantile: f64| {
@@ -102,7 +102,7 @@ pub(crate) async fn failover(pair: &Pair, times: usize, fault: Option<&str>) -> 
 async fn rounds_of(
     pair: &Pair,
     side: Side,
-    fate: LeaderFault,
+    fault: LeaderFault,
     rounds: usize,
     hosts: Option<&Hosts>,
 ) -> Result<Vec<f64>, String> {
@@ -118,7 +118,7 @@ async fn rounds_of(
             .map(|(_, member)| member.server.endpoint.clone())
             .collect();
         let pid = Pid::from_raw(cluster.members[leader].server.pid() as i32);
-        let strike = || match (fate, hosts) {
+        let strike = || match (fault, hosts) {
             (LeaderFault::Killed, _) => send(pid, Signal::SIGKILL),
             (LeaderFault::Paused, _) => send(pid, Signal::SIGSTOP),
             (LeaderFault::Ended, _) => send(pid, Signal::SIGTERM),
@@ -132,7 +132,7 @@ async fn rounds_of(
         if let Some(hosts) = hosts {
             hosts.reconnect(leader).map_err(|e| e.to_string())?;
         }
-        recover(&mut cluster, leader, fate, pid).await?;
+        recover(&mut cluster, leader, fault, pid).await?;
     }
     Ok(gaps)
 }
@@ -197,10 +197,10 @@ async fn put(connection: &Connection) -> bool {
 async fn recover(
     cluster: &mut Cluster<'_>,
     leader: usize,
-    fate: LeaderFault,
+    fault: LeaderFault,
     pid: Pid,
 ) -> Result<(), String> {
-    match fate {
+    match fault {
         LeaderFault::Paused => send(pid, Signal::SIGCONT)?,
         LeaderFault::CutOff => {}
         LeaderFault::Killed | LeaderFault::Ended => {

@@ -116,7 +116,7 @@ impl AttackResult {
         let p99 = |histogram: &Histogram<u64>| histogram.value_at_quantile(0.99) as f64 / 1e6;
         let (quiet, during) = (p99(&self.quiet), p99(&self.during));
         let ratio = during / quiet;
-        let judged = |met: bool| if met { "" } else { " MISSED" };
+        let verdict = |met: bool| if met { "" } else { " MISSED" };
         let growth = self.growth as f64 / MB;
         let bounded = !attack.anonymous() || growth <= RSS_MB_MAX;
         let failed = match self.failed {
@@ -125,8 +125,8 @@ impl AttackResult {
         };
         let well = ratio <= P99_RATIO_MAX && self.failed == 0;
         [
-            format!("{quiet:.2}, {during:.2} ms ({ratio:.1}{}){failed}", judged(well)),
-            format!("{growth:.0}{}", judged(bounded)),
+            format!("{quiet:.2}, {during:.2} ms ({ratio:.1}{}){failed}", verdict(well)),
+            format!("{growth:.0}{}", verdict(bounded)),
         ]
     }
 }
@@ -250,16 +250,16 @@ async fn run_healthy_client(
 }
 
 async fn request(connection: &Connection, n: u32) -> Result<(), String> {
-    let told = |e: crate::measure::grpc_client::GrpcError| e.to_string();
+    let to_text = |e: crate::measure::grpc_client::GrpcError| e.to_string();
     if n.is_multiple_of(2) {
         let put =
             pb::PutRequest { key: KEY.into(), value: vec![7; 256].into(), ..Default::default() };
         let put = connection.unary::<_, pb::PutResponse>("/etcdserverpb.KV/Put", &put).await;
-        return put.map(drop).map_err(told);
+        return put.map(drop).map_err(to_text);
     }
     let get = pb::RangeRequest { key: KEY.into(), ..Default::default() };
     let get = connection.unary::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", &get).await;
-    get.map(drop).map_err(told)
+    get.map(drop).map_err(to_text)
 }
 
 /// Returns the first message of a TLS handshake, or nothing for a plain endpoint.

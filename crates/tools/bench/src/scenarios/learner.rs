@@ -96,8 +96,8 @@ async fn one_turn(pair: &Pair, side: Side) -> Result<Figures, String> {
     // process started.
     let _ = std::fs::write(format!("/proc/{pid}/clear_refs"), "5");
     let before = process::read(pid);
-    let newcomer = learner_recipe(&cluster, pair, side)?;
-    let joined = add_and_promote(pair, side, &endpoint, &newcomer, pid).await?;
+    let new_member = learner_recipe(&cluster, pair, side)?;
+    let joined = add_and_promote(pair, side, &endpoint, &new_member, pid).await?;
     puts.record_latency(
         &mut figures,
         [
@@ -123,7 +123,7 @@ async fn one_turn(pair: &Pair, side: Side) -> Result<Figures, String> {
     }
     cluster.wait_ready().await?;
     joined.server.kill();
-    remove(&newcomer.data_dir)?;
+    remove(&new_member.data_dir)?;
     Ok(figures)
 }
 
@@ -183,13 +183,13 @@ async fn add_and_promote(
     wait_for_list(leader, begun).await?;
     let server = Server::spawn(recipe)?;
     let (mut learner_anon, mut leader_anon) = (0, 0);
-    let mut looked = tokio::time::interval(MEMORY_INTERVAL);
+    let mut sampling = tokio::time::interval(MEMORY_INTERVAL);
     let voting = adding.end(leader);
     tokio::pin!(voting);
     loop {
         tokio::select! {
             ended = &mut voting => break ended?,
-            _ = looked.tick() => {
+            _ = sampling.tick() => {
                 learner_anon = process::read(server.pid()).rss_anon.max(learner_anon);
                 leader_anon = process::read(leader_pid).rss_anon.max(leader_anon);
                 if begun.elapsed() > PROMOTION_TIMEOUT {
@@ -302,13 +302,13 @@ impl Puts {
         let seen = PutStats { latency: new_histogram(), failed: 0 };
         let seen = Arc::new(Mutex::new(seen));
         let end = tokio::time::Instant::now() + BASELINE_TIME + 2 * PROMOTION_TIMEOUT;
-        let pace = RequestSchedule::start(PUTS, end).map_err(|e| e.to_string())?;
+        let schedule = RequestSchedule::start(PUTS, end).map_err(|e| e.to_string())?;
         let mut tasks = Vec::new();
         for number in 0..CLIENTS {
             let endpoint = &endpoints[number % endpoints.len()];
             let connection = Connection::open(endpoint).await.map_err(|e| e.to_string())?;
             let client = Client::new(connection, Kind::Put, space, number as u64, CLIENTS as u64);
-            tasks.push(tokio::spawn(put(client, Arc::clone(&pace), Arc::clone(&seen))));
+            tasks.push(tokio::spawn(put(client, Arc::clone(&schedule), Arc::clone(&seen))));
         }
         Ok(Puts { tasks, seen })
     }
@@ -337,8 +337,8 @@ fn new_histogram() -> Histogram<u64> {
     Histogram::new(3).expect("three digits are legal")
 }
 
-async fn put(mut client: Client, pace: Arc<RequestSchedule>, seen: Arc<Mutex<PutStats>>) {
-    while let Some(due) = pace.next().await {
+async fn put(mut client: Client, schedule: Arc<RequestSchedule>, seen: Arc<Mutex<PutStats>>) {
+    while let Some(due) = schedule.next().await {
         let answered = client.send_request().await.is_ok();
         let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
         if answered {

@@ -95,10 +95,10 @@ async fn measure(server: &Server, pair: &Pair, figures: &mut Figures) -> Result<
     figures.add(30, "gone a second", gone as f64 / seconds(going));
     figures.add(31, "memory at the end, MB", memory());
     let seen = probes.stop().await?;
-    for (place, name, span) in
+    for (position, name, span) in
         [(40, "before", quiet), (50, "while listing", listing), (60, "while they go", going)]
     {
-        figures.add_latencies(place, name, &seen, span);
+        figures.add_latencies(position, name, &seen, span);
     }
     Ok(())
 }

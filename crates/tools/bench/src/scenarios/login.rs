@@ -92,7 +92,7 @@ async fn measure(server: &Server, time: Duration, figures: &mut Figures) -> Resu
     let healthy = healthy.with_token(&token);
     let puts = steady_puts(&healthy, time).await?;
     figures.add(0, "alone: p99 of puts, ms", puts);
-    for (place, kind) in [(10, Kind::Correct), (20, Kind::Wrong), (30, Kind::Unknown)] {
+    for (position, kind) in [(10, Kind::Correct), (20, Kind::Wrong), (30, Kind::Unknown)] {
         tokio::time::sleep(PHASE_PAUSE).await;
         let before = process::read(server.pid());
         let storm = LoginLoad::begin(&server.endpoint, kind).await?;
@@ -102,11 +102,15 @@ async fn measure(server: &Server, time: Duration, figures: &mut Figures) -> Resu
         let spent = process::read(server.pid()).cpu_ns.saturating_sub(before.cpu_ns);
         let seconds = begun.elapsed().as_secs_f64();
         let name = kind.name();
-        figures.add(place, format!("{name}: answered a second"), answered as f64 / seconds);
-        figures.add(place + 1, format!("{name}: told to wait, a second"), refused as f64 / seconds);
-        figures.add(place + 2, format!("{name}: p99 of puts, ms"), puts);
+        figures.add(position, format!("{name}: answered a second"), answered as f64 / seconds);
         figures.add(
-            place + 3,
+            position + 1,
+            format!("{name}: told to wait, a second"),
+            refused as f64 / seconds,
+        );
+        figures.add(position + 2, format!("{name}: p99 of puts, ms"), puts);
+        figures.add(
+            position + 3,
             format!("{name}: CPU of the server, cores"),
             spent as f64 / 1e9 / seconds,
         );

@@ -132,9 +132,9 @@ async fn one_turn(recipe: &Recipe<'_>, pair: &Pair, chosen: &Selection) -> Resul
 
 /// Probes the disk without a server. No server can be faster than the disk.
 async fn probe_disk_alone(folder: &Path, figures: &mut Figures) -> std::io::Result<()> {
-    let bare = DiskProbe::start(folder)?;
+    let disk_probe = DiskProbe::start(folder)?;
     let whole = during(tokio::time::sleep(DISK_PROBE_TIME)).await.1;
-    add_disk_probe(figures, 0, "no server", &bare.stop()?, whole);
+    add_disk_probe(figures, 0, "no server", &disk_probe.stop()?, whole);
     Ok(())
 }
 
@@ -221,7 +221,7 @@ async fn compaction(
     (folder, quiet): (&Path, f64),
     figures: &mut Figures,
 ) -> Result<(), GrpcError> {
-    let (probes, bare) =
+    let (probes, disk_probe) =
         (ReadAndPutProbes::start(&server.endpoint).await?, DiskProbe::start(folder)?);
     let before = process::disk_bytes_written(folder);
     let (compacted, span) = during(compact(&server.endpoint, connection)).await;
@@ -231,13 +231,13 @@ async fn compaction(
     tokio::time::sleep(ROUND_TIME).await;
     let whole = (process::disk_bytes_written(folder) - before) as f64;
     let whole = whole - quiet * (seconds(span) + ROUND_TIME.as_secs_f64());
-    let (seen, bare) = (probes.stop().await?, bare.stop()?);
+    let (seen, disk_probe) = (probes.stop().await?, disk_probe.stop()?);
     figures.add(40, "compaction, s", seconds(span));
     figures.add(41, "compaction: written meanwhile, MB", written / MB);
     figures.add(42, "compaction: written until 20 s later, MB", whole / MB);
     let (name, whole) = ("compaction and 20 s after", (span.0, Instant::now()));
     figures.add_latencies(43, name, &seen, whole);
-    add_disk_probe(figures, 47, name, &bare, whole);
+    add_disk_probe(figures, 47, name, &disk_probe, whole);
     Ok(())
 }
 
@@ -262,7 +262,7 @@ async fn run_baseline_rounds(
 ) -> Result<Baseline, GrpcError> {
     let (mut found, mut waited) = (Vec::new(), 0.0_f64);
     let (before, begun) = (process::disk_bytes_written(folder), Instant::now());
-    let bare = DiskProbe::start(folder)?;
+    let disk_probe = DiskProbe::start(folder)?;
     for _ in 0..rounds {
         let probes = ReadAndPutProbes::start(&server.endpoint).await?;
         let span = during(tokio::time::sleep(ROUND_TIME)).await.1;
@@ -271,14 +271,14 @@ async fn run_baseline_rounds(
         waited = waited.max(latency_max(&puts, span).as_secs_f64() * 1e3);
     }
     let written = (process::disk_bytes_written(folder) - before) as f64;
-    let bare = latency_max(&bare.stop()?, (begun, Instant::now()));
+    let disk_probe = latency_max(&disk_probe.stop()?, (begun, Instant::now()));
     let largest = found.iter().copied().fold(f64::MIN, f64::max);
     let smallest = found.iter().copied().fold(f64::MAX, f64::min);
     Ok(Baseline {
         p999: median(found.iter().copied()),
         worst_ratio: largest / smallest,
         longest: waited,
-        disk_probe: bare.as_secs_f64() * 1e3,
+        disk_probe: disk_probe.as_secs_f64() * 1e3,
         written: written / begun.elapsed().as_secs_f64(),
     })
 }
@@ -298,12 +298,12 @@ fn keep_last_snapshot(saved: &[PathBuf], as_one: &Path) -> Result<(), String> {
 /// probes.
 async fn repeat_task(
     (server, folder): (&Server, &Path),
-    place: u8,
+    position: u8,
     name: &str,
     mut work: impl AsyncFnMut() -> Result<(), GrpcError>,
     figures: &mut Figures,
 ) -> Result<(), GrpcError> {
-    let (probes, bare) =
+    let (probes, disk_probe) =
         (ReadAndPutProbes::start(&server.endpoint).await?, DiskProbe::start(folder)?);
     let begun = Instant::now();
     let mut spans: Vec<Span> = Vec::new();
@@ -315,24 +315,30 @@ async fn repeat_task(
         tokio::time::sleep(REPETITION_PAUSE).await;
     }
     let whole = (begun, Instant::now());
-    let (seen, bare) = (probes.stop().await?, bare.stop()?);
-    figures.add(place, format!("{name}, s"), median(spans.iter().map(|span| seconds(*span))));
-    figures.add_latencies(place + 1, name, &seen, whole);
-    add_disk_probe(figures, place + 5, name, &bare, whole);
+    let (seen, disk_probe) = (probes.stop().await?, disk_probe.stop()?);
+    figures.add(position, format!("{name}, s"), median(spans.iter().map(|span| seconds(*span))));
+    figures.add_latencies(position + 1, name, &seen, whole);
+    add_disk_probe(figures, position + 5, name, &disk_probe, whole);
     Ok(())
 }
 
 /// Records the longest write of the disk probe in `span`.
-fn add_disk_probe(figures: &mut Figures, place: u8, when: &str, bare: &[Span], span: Span) {
-    let longest = latency_max(bare, span).as_secs_f64() * 1e3;
-    figures.add(place, format!("{when}: longest write of a bare file, ms"), longest);
+fn add_disk_probe(
+    figures: &mut Figures,
+    position: u8,
+    when: &str,
+    disk_probe: &[Span],
+    span: Span,
+) {
+    let longest = latency_max(disk_probe, span).as_secs_f64() * 1e3;
+    figures.add(position, format!("{when}: longest write of a bare file, ms"), longest);
 }
 
 async fn run_ctl(ctl: &Path, words: &[&str]) -> Result<(), String> {
-    let told = Command::new(ctl).args(words).env("ETCDCTL_API", "3").output().await;
-    let told = told.map_err(|e| format!("{}: {e}", ctl.display()))?;
-    if told.status.success() {
+    let output = Command::new(ctl).args(words).env("ETCDCTL_API", "3").output().await;
+    let output = output.map_err(|e| format!("{}: {e}", ctl.display()))?;
+    if output.status.success() {
         return Ok(());
     }
-    Err(format!("{} {}: {}", ctl.display(), words[1], String::from_utf8_lossy(&told.stderr)))
+    Err(format!("{} {}: {}", ctl.display(), words[1], String::from_utf8_lossy(&output.stderr)))
 }

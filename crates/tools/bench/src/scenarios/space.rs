@@ -92,10 +92,10 @@ async fn measure(
     figures.add(32, "in use after 60 s, MB", status.db_size_in_use as f64 / MB);
     figures.add(33, "written in these 60 s, MB", written as f64 / MB);
     let seen = probes.stop().await?;
-    for (place, name, span) in
+    for (position, name, span) in
         [(40, "before", quiet), (50, "compacting", compaction), (60, "60 s after", shrinking)]
     {
-        figures.add_latencies(place, name, &seen, span);
+        figures.add_latencies(position, name, &seen, span);
     }
     delete_most(&server.endpoint, &connection, pair).await?;
     compact(&server.endpoint, &connection).await?;

@@ -42,19 +42,19 @@ pub(super) async fn run(
 ) -> Infallible {
     let targets = RefCell::new(Targets::new(targets));
     let gateway = Rc::new(Gateway { targets, rng: RefCell::default(), retry_delay });
-    let places = Arc::new(Semaphore::new(connections_max()));
+    let permits = Arc::new(Semaphore::new(connections_max()));
     let accepting = async {
         spawn_local(redial_unreachable(Rc::clone(&gateway)));
         loop {
             // At the limit, connections wait in the system's queue. (The semaphore is never
             // closed.)
-            let place = Arc::clone(&places).acquire_owned().await.ok();
+            let permit = Arc::clone(&permits).acquire_owned().await.ok();
             match listener.accept().await {
                 Ok((client, _)) => {
                     let gateway = Rc::clone(&gateway);
                     spawn_local(async move {
                         gateway.forward(client).await;
-                        drop(place);
+                        drop(permit);
                     });
                 }
                 Err(error) => {

@@ -68,14 +68,14 @@ impl Decoder {
     /// Ends the program, and prints its standard error.
     pub(super) fn end(mut self, run: &mut Context<'_>) -> Result<(), Failure> {
         drop(self.stdin);
-        let mut said = String::new();
+        let mut output = String::new();
         if let Some(mut errors) = self.child.stderr.take() {
             // Unreadable error output is dropped.
-            let _ = errors.read_to_string(&mut said);
+            let _ = errors.read_to_string(&mut output);
         }
         let status = self.child.wait().map_err(to_failure)?;
-        if !said.is_empty() {
-            run.print_error(&format!("decoder stderr: {said}"));
+        if !output.is_empty() {
+            run.print_error(&format!("decoder stderr: {output}"));
         }
         match status.success() {
             true => Ok(()),

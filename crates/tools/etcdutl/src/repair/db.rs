@@ -176,28 +176,28 @@ pub(super) fn examine(
         // Some faults show only in a check of the whole tree.
         let problems = open_member_db(run, &dir.db)?.check().map_err(to_failure)?;
         for problem in problems {
-            let hole = UnreadableRange {
+            let unreadable = UnreadableRange {
                 bucket: Vec::new(),
                 page: problem.page,
                 why: problem.what,
                 from: None,
                 until: None,
             };
-            plan.damaged.push(damage(&pages, &hole));
+            plan.damaged.push(damage(&pages, &unreadable));
         }
         if !plan.damaged.is_empty() {
             plan.steps.push(Step::RebuildDb);
         }
         return Ok(Some(db));
     }
-    for hole in &salvage.unreadable {
-        plan.damaged.push(damage(&pages, hole));
-        if hole.bucket.is_empty() {
+    for unreadable in &salvage.unreadable {
+        plan.damaged.push(damage(&pages, unreadable));
+        if unreadable.bucket.is_empty() {
             plan.refused.push(missing("the page with the names of the buckets cannot be read"));
-        } else if hole.bucket == Bucket::Meta.name() {
+        } else if unreadable.bucket == Bucket::Meta.name() {
             plan.refused.push(missing("it does not say any more up to which entry it has got"));
         }
-        plan.lost.push(hole.describe());
+        plan.lost.push(unreadable.describe());
     }
     let found = salvage.orphans(db.compacted)?;
     if found > 0 {
@@ -209,9 +209,12 @@ pub(super) fn examine(
     Ok(Some(db))
 }
 
-fn damage(pages: &PageFile, hole: &UnreadableRange) -> (std::path::PathBuf, Option<u64>, String) {
-    let offset = hole.page.saturating_mul(pages.page_size);
-    (pages.path.clone(), Some(offset), format!("page {}: {}", hole.page, hole.why))
+fn damage(
+    pages: &PageFile,
+    unreadable: &UnreadableRange,
+) -> (std::path::PathBuf, Option<u64>, String) {
+    let offset = unreadable.page.saturating_mul(pages.page_size);
+    (pages.path.clone(), Some(offset), format!("page {}: {}", unreadable.page, unreadable.why))
 }
 
 /// Callback for a row: bucket, key, value.
@@ -221,7 +224,7 @@ type Visit<'v> = dyn FnMut(&[u8], &[u8], &[u8]) -> Result<(), Failure> + 'v;
 struct Salvage<'p> {
     pages: &'p PageFile,
     /// Reader with the checksums of the reachable pages, if the member has them.
-    sums: Option<Reader>,
+    checksums: Option<Reader>,
     reached: BTreeSet<u64>,
     unreadable: Vec<UnreadableRange>,
     /// Rows of the bucket `key` on unreachable pages.
@@ -247,10 +250,10 @@ impl<'p> Salvage<'p> {
     /// Returns a traversal of the member's own db. If the root is invalid, pages are not compared
     /// with checksums, and the traversal reports the damage.
     fn of(run: &Context<'_>, dir: &DataDir, pages: &'p PageFile) -> Salvage<'p> {
-        let sums = open_member_db(run, &dir.db).ok();
+        let checksums = open_member_db(run, &dir.db).ok();
         Salvage {
             pages,
-            sums,
+            checksums,
             reached: BTreeSet::new(),
             unreadable: Vec::new(),
             orphans: Vec::new(),
@@ -305,7 +308,7 @@ impl<'p> Salvage<'p> {
 
     /// Returns the page, or the fault if its checksum is wrong.
     fn verified(&self, id: u64, node: Node) -> Result<Node, String> {
-        match self.sums.as_ref().and_then(|sums| sums.check_pages(id, &node.bytes)) {
+        match self.checksums.as_ref().and_then(|checksums| checksums.check_pages(id, &node.bytes)) {
             None => Ok(node),
             Some(why) => Err(why),
         }
@@ -386,11 +389,11 @@ impl<'p> Salvage<'p> {
         let lost: Vec<Span> = self
             .unreadable
             .iter()
-            .filter(|hole| hole.bucket == key && hole.until.is_some())
-            .map(|hole| Span {
-                bucket: hole.bucket.clone(),
-                from: hole.from.clone(),
-                until: hole.until.clone(),
+            .filter(|unreadable| unreadable.bucket == key && unreadable.until.is_some())
+            .map(|unreadable| Span {
+                bucket: unreadable.bucket.clone(),
+                from: unreadable.from.clone(),
+                until: unreadable.until.clone(),
             })
             .collect();
         if lost.is_empty() {

@@ -42,15 +42,15 @@ pub(super) fn apply(run: &mut Context<'_>, dir: &DataDir, plan: &mut Plan) -> Re
 /// directory.
 fn create_originals_dir(run: &Context<'_>, dir: &DataDir) -> Result<PathBuf, Failure> {
     let stamp = crate::context::rfc3339(run.clock.wall().as_secs()).replace([':', '-'], "");
-    let home = folder_of(&dir.snap).join("mainstay");
-    let mut kept = home.join(format!("damaged-{stamp}"));
+    let own_dir = folder_of(&dir.snap).join("mainstay");
+    let mut kept = own_dir.join(format!("damaged-{stamp}"));
     let mut n = 1;
     while run.disk.metadata(&kept).map_err(|e| path_error("stat", &kept, &e))?.is_some() {
-        kept = home.join(format!("damaged-{stamp}-{n}"));
+        kept = own_dir.join(format!("damaged-{stamp}-{n}"));
         n += 1;
     }
     run.disk.create_dir_all(&kept).map_err(|e| path_error("mkdir", &kept, &e))?;
-    for made in [&home, &kept] {
+    for made in [&own_dir, &kept] {
         copy_owner(folder_of(&dir.snap), made);
         sync(run, folder_of(made))?;
     }

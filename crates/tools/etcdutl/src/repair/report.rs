@@ -37,9 +37,10 @@ pub(super) fn print_result(run: &mut Context<'_>, plan: &Plan, done: &Result<(),
     let texts = |texts: &[String]| Json::List(texts.iter().cloned().map(Json::Text).collect());
     let steps: Vec<String> = plan.steps.iter().map(super::Step::describe).collect();
     let damaged = plan.damaged.iter().map(|(file, offset, what)| {
-        let place = Object::default().text("path", &file.display().to_string());
-        let place = offset.iter().fold(place, |place, offset| place.number("offset", *offset));
-        place.text("what", what).end()
+        let location = Object::default().text("path", &file.display().to_string());
+        let location =
+            offset.iter().fold(location, |location, offset| location.number("offset", *offset));
+        location.text("what", what).end()
     });
     let mut object = Object::default()
         .with("damaged", Json::List(damaged.collect()))

@@ -68,9 +68,9 @@ pub(super) fn restart(
         ));
         Ok(())
     };
-    let sound = ReadableLog::read(run, dir)?;
+    let readable = ReadableLog::read(run, dir)?;
     let (applied, term) = db.applied;
-    let ids = sound.metadata.as_ref().and_then(|m| m.node_id.zip(m.cluster_id));
+    let ids = readable.metadata.as_ref().and_then(|m| m.node_id.zip(m.cluster_id));
     let Some((member, cluster)) = ids else {
         return refuse("the log does not say any more whose it is");
     };
@@ -79,16 +79,16 @@ pub(super) fn restart(
             "the db does not say up to which entry and configuration it has got (etcd before 3.5)",
         );
     };
-    if sound.newest_mark > applied {
+    if readable.newest_mark > applied {
         return refuse("the db is older than the snapshot that the log goes on from");
     }
     let membership = match membership(run, dir, db, applied)? {
         Ok(membership) => membership,
         Err(what) => return refuse(&what),
     };
-    let (entries, lost) = sound.entries_after(applied, db.voters() <= 1);
-    report_losses(&sound, applied, lost, db.voters(), plan);
-    let state = sound.hard_state(&entries, (applied, term));
+    let (entries, lost) = readable.entries_after(applied, db.voters() <= 1);
+    report_losses(&readable, applied, lost, db.voters(), plan);
+    let state = readable.hard_state(&entries, (applied, term));
     let mark = SnapshotMark {
         index: Index(applied),
         term: Term(term),
@@ -112,7 +112,7 @@ pub(super) fn restart(
 
 /// Reports the entries that are lost, and those that may be.
 fn report_losses(
-    sound: &ReadableLog,
+    readable: &ReadableLog,
     applied: u64,
     lost: Option<(u64, u64)>,
     voters: usize,
@@ -124,13 +124,13 @@ fn report_losses(
              everything up to index {applied}"
         ));
     }
-    if sound.corrected > 0 {
+    if readable.corrected > 0 {
         plan.warnings.push(format!(
             "{} records of the log have one flipped bit, which their checksums tell; it is turned back",
-            sound.corrected
+            readable.corrected
         ));
     }
-    if sound.unreadable > 0 && voters > 1 && lost.is_none() {
+    if readable.unreadable > 0 && voters > 1 && lost.is_none() {
         plan.warnings.push(
             "a vote may have been in what cannot be read: before this member starts, make sure \
              that its cluster has a leader"
@@ -182,27 +182,29 @@ fn membership(
 fn with_roles(known: &Membership, db: &Db) -> Membership {
     let learns = |id| db.conf_state.as_ref().is_some_and(|state| state.learners.contains(&id));
     let members = known.members().cloned();
-    let mut told = Membership::new(members.map(|one| Member { is_learner: learns(one.id), ..one }));
+    let mut membership =
+        Membership::new(members.map(|one| Member { is_learner: learns(one.id), ..one }));
     for id in known.removed() {
         // The id as text is the key of its row.
-        let _ = told.load_removed(id.to_string().as_bytes());
+        let _ = membership.load_removed(id.to_string().as_bytes());
     }
     if let Some(version) = known.version() {
-        told.set_version(version);
+        membership.set_version(version);
     }
-    told
+    membership
 }
 
 impl ReadableLog {
     fn read(run: &mut Context<'_>, dir: &DataDir) -> Result<ReadableLog, Failure> {
         let (names, _) = wal_scan::names(run, &dir.wal)?;
-        let mut sound = ReadableLog { runs: vec![EntryRun::default()], ..ReadableLog::default() };
+        let mut readable =
+            ReadableLog { runs: vec![EntryRun::default()], ..ReadableLog::default() };
         let mut crc = None;
         for name in names {
             let segment = wal_scan::load(run, &dir.wal, &name)?;
-            sound.segment(&segment, &mut crc);
+            readable.segment(&segment, &mut crc);
         }
-        Ok(sound)
+        Ok(readable)
     }
 
     fn segment(&mut self, segment: &Segment, crc: &mut Option<u32>) {
@@ -235,10 +237,10 @@ impl ReadableLog {
             return;
         }
         let fits = crc.is_some_and(|crc| crc32c::crc32c_append(crc, &frame.data) == frame.crc);
-        let mended = crc.filter(|_| !fits).and_then(|crc| without_flip(crc, frame));
+        let corrected = crc.filter(|_| !fits).and_then(|crc| without_flip(crc, frame));
         *crc = Some(frame.crc);
-        if let Some(mended) = mended
-            && self.record(&mended).is_some()
+        if let Some(corrected) = corrected
+            && self.record(&corrected).is_some()
         {
             self.corrected += 1;
             return;
@@ -293,10 +295,10 @@ impl ReadableLog {
     /// index and term. The vote of an older term is dropped.
     fn hard_state(&self, kept: &[Entry], db: (u64, u64)) -> HardState {
         let (last, of) = kept.last().map_or(db, |entry| (entry.index.0, entry.term.0));
-        let said = self.state.term.unwrap_or(0);
-        let vote = if said >= of { self.state.vote.unwrap_or(0) } else { 0 };
+        let stored_term = self.state.term.unwrap_or(0);
+        let vote = if stored_term >= of { self.state.vote.unwrap_or(0) } else { 0 };
         let commit = self.state.commit.unwrap_or(0).min(last).max(db.0);
-        HardState { term: Term(said.max(of)), vote: MemberId(vote), commit: Index(commit) }
+        HardState { term: Term(stored_term.max(of)), vote: MemberId(vote), commit: Index(commit) }
     }
 
     /// Returns the entries behind the index `applied` that can be kept, and the range of lost
@@ -305,19 +307,20 @@ impl ReadableLog {
     /// Entries of a sole voter are never overwritten. In a larger cluster, unreadable records may
     /// have overwritten entries that were not committed, so these are dropped.
     fn entries_after(&self, applied: u64, alone: bool) -> (Vec<Entry>, Option<(u64, u64)>) {
-        let ends = |stretch: &&EntryRun| stretch.entries.last().map_or(0, |entry| entry.index.0);
-        let seen = self.runs.iter().map(|stretch| ends(&stretch)).max().unwrap_or(0);
+        let ends =
+            |entry_run: &&EntryRun| entry_run.entries.last().map_or(0, |entry| entry.index.0);
+        let seen = self.runs.iter().map(|entry_run| ends(&entry_run)).max().unwrap_or(0);
         // Last run of entries that continues the db.
-        let joins = |stretch: &EntryRun| {
-            stretch.entries.first().is_some_and(|first| first.index.0 <= applied + 1)
-                && ends(&stretch) > applied
+        let joins = |entry_run: &EntryRun| {
+            entry_run.entries.first().is_some_and(|first| first.index.0 <= applied + 1)
+                && ends(&entry_run) > applied
         };
         let at = self.runs.iter().rposition(joins);
         let mut kept: Vec<Entry> = Vec::new();
         if let Some(at) = at {
-            let stretch = &self.runs[at];
+            let entry_run = &self.runs[at];
             let is_last = at + 1 == self.runs.len() && !self.broken;
-            let until = if is_last || alone { u64::MAX } else { stretch.commit };
+            let until = if is_last || alone { u64::MAX } else { entry_run.commit };
             let wanted = |entry: &&Entry| entry.index.0 > applied && entry.index.0 <= until;
             let mut term = 0;
             // Terms never decrease, so an entry with a lower term does not belong to this log.
@@ -326,7 +329,7 @@ impl ReadableLog {
                 term = entry.term.0;
                 rises
             };
-            kept.extend(stretch.entries.iter().filter(wanted).take_while(rises).cloned());
+            kept.extend(entry_run.entries.iter().filter(wanted).take_while(rises).cloned());
         }
         let last = kept.last().map_or(applied, |entry| entry.index.0);
         let gone = seen.max(self.state.commit.unwrap_or(0));

@@ -20,18 +20,20 @@ impl PeriodicCheck {
     /// member at most.
     pub(super) fn find_corrupt(&self, peers: &[PeerReport]) -> Option<(MemberId, &'static str)> {
         let PeriodicCheck { me, before, after } = self;
-        let same_place =
+        let same_revisions =
             before.revision == after.revision && before.compact_revision == after.compact_revision;
-        if same_place && before.hash != after.hash {
+        if same_revisions && before.hash != after.hash {
             return Some((*me, "found hash mismatch"));
         }
-        peers.iter().find_map(|(peer, said)| {
-            let said = said.as_ref()?;
-            let why = if said.revision > after.revision {
+        peers.iter().find_map(|(peer, report)| {
+            let report = report.as_ref()?;
+            let why = if report.revision > after.revision {
                 "revision from follower must be less than or equal to leader's"
-            } else if said.compact_revision > after.compact_revision {
+            } else if report.compact_revision > after.compact_revision {
                 "compact revision from follower must be less than or equal to leader's"
-            } else if said.compact_revision == before.compact_revision && said.hash != before.hash {
+            } else if report.compact_revision == before.compact_revision
+                && report.hash != before.hash
+            {
                 "same compact revision then hashes must match"
             } else {
                 return None;
@@ -63,17 +65,17 @@ pub(super) enum Outcome {
 impl HashTally {
     pub(super) fn count(me: MemberId, own: &HashKv, peers: &[PeerReport]) -> HashTally {
         let mut by_hash = BTreeMap::from([(own.hash, vec![me])]);
-        let mut said = 1;
+        let mut reported = 1;
         for (peer, answer) in peers {
             // Hashes over different compactions cannot be compared.
             let comparable =
                 answer.filter(|answer| answer.compact_revision == own.compact_revision);
             if let Some(answer) = comparable {
                 by_hash.entry(answer.hash).or_default().push(*peer);
-                said += 1;
+                reported += 1;
             }
         }
-        HashTally { by_hash, members: peers.len() + 1, reported: said }
+        HashTally { by_hash, members: peers.len() + 1, reported }
     }
 
     pub(super) fn outcome(&self) -> Outcome {

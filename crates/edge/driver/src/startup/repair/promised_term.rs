@@ -38,15 +38,15 @@ impl Repair<'_> {
     /// starts.
     pub(super) fn learn_promised_term(
         &self,
-        ground: &SurvivingLog,
+        surviving: &SurvivingLog,
         why: &str,
     ) -> Result<(), BootError> {
-        let mut others: Urls = ground.other_members(self.options).into_iter().collect();
+        let mut others: Urls = surviving.other_members(self.options).into_iter().collect();
         self.check_may_fetch(others.is_empty(), why)?;
         let deadline = Instant::now() + self.options.repair_timeout;
-        let mut said = String::new();
+        let mut last_logged = String::new();
         let term = loop {
-            let no = match self.highest_term(ground, &mut others) {
+            let no = match self.highest_term(surviving, &mut others) {
                 Ok(term) => break term,
                 Err(FetchError::Never(no)) => {
                     return Err(self.not_repaired(why, unsafe_without_replies(&no)));
@@ -56,21 +56,25 @@ impl Repair<'_> {
             if Instant::now() >= deadline {
                 return Err(self.not_repaired(why, unsafe_without_replies(&no)));
             }
-            if no != said {
+            if no != last_logged {
                 tracing::warn!(reason = %no, "not all members say what this one may have promised; asking again");
-                said = no;
+                last_logged = no;
             }
             std::thread::sleep(RETRY_INTERVAL.min(self.options.repair_timeout));
         };
         // The terms that are left in the log count as well.
-        let term = term.max(ground.term());
-        lost_log_marker::write(self.disk, self.options, ground.identity, term)
+        let term = term.max(surviving.term());
+        lost_log_marker::write(self.disk, self.options, surviving.identity, term)
     }
 
     /// Returns the highest term of all other members, of which `others` are known.
-    fn highest_term(&self, ground: &SurvivingLog, others: &mut Urls) -> Result<Term, FetchError> {
+    fn highest_term(
+        &self,
+        surviving: &SurvivingLog,
+        others: &mut Urls,
+    ) -> Result<Term, FetchError> {
         for _ in 0..DISCOVERY_ROUNDS_MAX {
-            if let Some(term) = self.highest_term_of(ground, others)? {
+            if let Some(term) = self.highest_term_of(surviving, others)? {
                 return Ok(term);
             }
         }
@@ -81,12 +85,12 @@ impl Repair<'_> {
     /// replaces `others` by the named members and returns `None`.
     fn highest_term_of(
         &self,
-        ground: &SurvivingLog,
+        surviving: &SurvivingLog,
         others: &mut Urls,
     ) -> Result<Option<Term>, FetchError> {
-        let me = ground.identity.member;
+        let me = surviving.identity.member;
         let asked: Vec<_> = others.iter().map(|(id, urls)| (*id, urls.clone())).collect();
-        let ask = TermQuery { identity: ground.identity, others: asked };
+        let ask = TermQuery { identity: surviving.identity, others: asked };
         let (mut named, mut highest, mut refused) = (Urls::new(), Term(0), BTreeMap::new());
         for (id, answer) in self.transport.query_terms(&ask) {
             match answer {

@@ -36,8 +36,8 @@ pub(super) struct VerifiedDb {
 
 impl VerifiedDb {
     /// Returns whether the db is the member's own, at its normal path.
-    pub(super) fn is_own(&self, place: &Repair<'_>) -> bool {
-        self.path == place.options.db_path()
+    pub(super) fn is_own(&self, repair: &Repair<'_>) -> bool {
+        self.path == repair.options.db_path()
     }
 }
 
@@ -65,25 +65,25 @@ impl Repair<'_> {
     /// Finds a db for the repair. `why` is the damage, for error messages.
     pub(super) fn find_db(
         &self,
-        ground: &SurvivingLog,
+        surviving: &SurvivingLog,
         why: &str,
     ) -> Result<VerifiedDb, BootError> {
         if self.options.force_new_cluster {
             return Err(self.not_repaired(why, FORCED));
         }
-        if ground.is_damaged()
+        if surviving.is_damaged()
             && self.options.repair_from_peers
             && !self.exists(&self.marker())?
-            && let Some(found) = self.own_db(ground)
+            && let Some(found) = self.own_db(surviving)
         {
             return Ok(found);
         }
-        if let Some(found) = self.earlier_db(ground)? {
+        if let Some(found) = self.earlier_db(surviving)? {
             return Ok(found);
         }
-        let others = ground.other_members(self.options);
+        let others = surviving.other_members(self.options);
         self.check_may_fetch(others.is_empty(), why)?;
-        self.fetch_until_usable(ground, why, others)
+        self.fetch_until_usable(surviving, why, others)
     }
 
     /// Fails when there are no other members, or when they must not be asked.
@@ -103,19 +103,23 @@ impl Repair<'_> {
     /// Asks the other members until one of them has sent a usable db.
     fn fetch_until_usable(
         &self,
-        ground: &SurvivingLog,
+        surviving: &SurvivingLog,
         why: &str,
         others: Vec<(MemberId, Vec<String>)>,
     ) -> Result<VerifiedDb, BootError> {
-        let least = min_index(ground.min_index());
-        let mut ask =
-            DbRequest { identity: ground.identity, others, min_index: least, unusable: Vec::new() };
+        let least = min_index(surviving.min_index());
+        let mut ask = DbRequest {
+            identity: surviving.identity,
+            others,
+            min_index: least,
+            unusable: Vec::new(),
+        };
         let deadline = Instant::now() + self.options.repair_timeout;
-        let mut said = String::new();
+        let mut last_logged = String::new();
         loop {
             let path = self.options.snap_path().join(FETCHED_DB);
             let no = match self.try_fetch(&ask, &path)? {
-                Ok(fetched) => match self.check_fetched(ground, path, fetched) {
+                Ok(fetched) => match self.check_fetched(surviving, path, fetched) {
                     Ok(found) => return Ok(found),
                     Err(no) => {
                         ask.unusable.push(fetched.from);
@@ -135,9 +139,9 @@ impl Repair<'_> {
             if Instant::now() >= deadline {
                 return Err(self.not_repaired(why, no));
             }
-            if no != said {
+            if no != last_logged {
                 tracing::warn!(reason = %no, "no member gives its database yet; asking again");
-                said = no;
+                last_logged = no;
             }
             std::thread::sleep(RETRY_INTERVAL.min(self.options.repair_timeout));
         }
@@ -167,13 +171,13 @@ impl Repair<'_> {
     /// Checks that a received db is the announced one, and that it fits the log.
     fn check_fetched(
         &self,
-        ground: &SurvivingLog,
+        surviving: &SurvivingLog,
         path: PathBuf,
         fetched: FetchedDb,
     ) -> Result<VerifiedDb, String> {
         let from = Origin::Member(fetched.from);
         let found = self
-            .verify(ground, path, from)
+            .verify(surviving, path, from)
             .map_err(|no| format!("what member {} has sent is no good: {no}", fetched.from))?;
         let (index, term) = (found.index, found.term);
         if (index, term) != (fetched.index, fetched.term) {
@@ -183,7 +187,7 @@ impl Repair<'_> {
                 fetched.from, fetched.index, fetched.term
             ));
         }
-        match ground.fit(index, term) {
+        match surviving.fit(index, term) {
             Ok(_) => Ok(found),
             Err(no) => Err(format!(
                 "what member {} has sent does not fit the log of this member: {no}",
@@ -193,8 +197,8 @@ impl Repair<'_> {
     }
 
     /// Returns the member's own db, if it contains everything that the log has lost.
-    fn own_db(&self, ground: &SurvivingLog) -> Option<VerifiedDb> {
-        let found = match self.verify(ground, self.options.db_path(), Origin::Own) {
+    fn own_db(&self, surviving: &SurvivingLog) -> Option<VerifiedDb> {
+        let found = match self.verify(surviving, self.options.db_path(), Origin::Own) {
             Ok(found) => found,
             Err(no) => {
                 tracing::warn!(reason = %no, "the database of this member is no good either");
@@ -202,13 +206,14 @@ impl Repair<'_> {
             }
         };
         // A db that is ahead of a log with a known end may belong to another member.
-        let fits = ground.may_reach(found.index) && ground.fit(found.index, found.term).is_ok();
+        let fits =
+            surviving.may_reach(found.index) && surviving.fit(found.index, found.term).is_ok();
         fits.then_some(found)
     }
 
     /// Returns a db that a leader has sent or that was fetched, and that a crash has kept from its
     /// place.
-    fn earlier_db(&self, ground: &SurvivingLog) -> Result<Option<VerifiedDb>, BootError> {
+    fn earlier_db(&self, surviving: &SurvivingLog) -> Result<Option<VerifiedDb>, BootError> {
         let folder = self.options.snap_path();
         let names = self.disk.list(&folder).map_err(disk_error("list", &folder))?;
         let index = |name: &String| {
@@ -216,12 +221,12 @@ impl Repair<'_> {
             u64::from_str_radix(hex, 16).ok().map(Index)
         };
         let newest = names.iter().filter_map(index).max();
-        let Some(index) = newest.filter(|index| *index >= min_index(ground.min_index())) else {
+        let Some(index) = newest.filter(|index| *index >= min_index(surviving.min_index())) else {
             return Ok(None);
         };
         let path = received_db_path(&folder, index);
-        match self.verify(ground, path, Origin::EarlierStart) {
-            Ok(found) if ground.fit(found.index, found.term).is_ok() => Ok(Some(found)),
+        match self.verify(surviving, path, Origin::EarlierStart) {
+            Ok(found) if surviving.fit(found.index, found.term).is_ok() => Ok(Some(found)),
             Ok(_) => Ok(None),
             Err(no) => {
                 tracing::warn!(index = index.0, reason = %no, "a database that had arrived is no good");
@@ -233,7 +238,7 @@ impl Repair<'_> {
     /// Checks every page and row, and that this member can use the db.
     fn verify(
         &self,
-        ground: &SurvivingLog,
+        surviving: &SurvivingLog,
         path: PathBuf,
         from: Origin,
     ) -> Result<VerifiedDb, String> {
@@ -242,7 +247,7 @@ impl Repair<'_> {
         let state =
             mainstay_apply::committed_state(machine.backend()).map_err(|e| e.to_string())?;
         let snapshot = state.snapshot;
-        let me = ground.identity.member;
+        let me = surviving.identity.member;
         let conf = &snapshot.conf_state;
         if !conf.voters.contains(&me) && !conf.learners.contains(&me) {
             return Err(format!("member {me} is not in the cluster any more"));

@@ -61,22 +61,22 @@ pub(super) enum LogFit {
 impl SurvivingLog {
     /// Opens the log like a normal start. A damaged log is opened as far as it is readable.
     /// `is_cut` means that the db contains entries beyond the end of the log.
-    pub(super) fn open(place: &Repair<'_>, is_cut: bool) -> Result<SurvivingLog, BootError> {
-        match SurvivingLog::open_intact(place) {
-            Err(BootError::Wal(error)) if error.is_corrupt() => SurvivingLog::open_damaged(place),
+    pub(super) fn open(repair: &Repair<'_>, is_cut: bool) -> Result<SurvivingLog, BootError> {
+        match SurvivingLog::open_intact(repair) {
+            Err(BootError::Wal(error)) if error.is_corrupt() => SurvivingLog::open_damaged(repair),
             Ok(SurvivingLog { log: LogState::Intact(wal), .. }) if is_cut || wal.may_lack_end() => {
                 drop(wal);
-                SurvivingLog::open_without_newest(place)
+                SurvivingLog::open_without_newest(repair)
             }
             Err(BootError::Wal(WalError::BeginsLate { .. })) => {
-                SurvivingLog::open_without_newest(place)
+                SurvivingLog::open_without_newest(repair)
             }
             opened => opened,
         }
     }
 
-    fn open_intact(place: &Repair<'_>) -> Result<SurvivingLog, BootError> {
-        let (disk, options) = (place.disk, place.options);
+    fn open_intact(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
+        let (disk, options) = (repair.disk, repair.options);
         let file = WalOptions { sync: !options.no_fsync, ..WalOptions::default() };
         let OpenedLog { snapshot, wal, replay, .. } = OpenedLog::open(disk, options, file)?;
         Ok(SurvivingLog {
@@ -90,37 +90,37 @@ impl SurvivingLog {
         })
     }
 
-    fn open_without_newest(place: &Repair<'_>) -> Result<SurvivingLog, BootError> {
+    fn open_without_newest(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
         tracing::warn!("the newest segment of the log may be missing");
-        let salvage = Salvage::open_without_end(place.disk, &place.options.wal_path())?;
-        SurvivingLog::from_salvage(place, salvage, LogEnd::Missing)
+        let salvage = Salvage::open_without_end(repair.disk, &repair.options.wal_path())?;
+        SurvivingLog::from_salvage(repair, salvage, LogEnd::Missing)
     }
 
-    fn open_damaged(place: &Repair<'_>) -> Result<SurvivingLog, BootError> {
-        let path = place.options.wal_path();
-        match Salvage::open(place.disk, &path) {
+    fn open_damaged(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
+        let path = repair.options.wal_path();
+        match Salvage::open(repair.disk, &path) {
             Err(error) if error.is_corrupt() => {
-                let salvage = Salvage::open_without_end(place.disk, &path)?;
-                SurvivingLog::from_salvage(place, salvage, LogEnd::Damaged)
+                let salvage = Salvage::open_without_end(repair.disk, &path)?;
+                SurvivingLog::from_salvage(repair, salvage, LogEnd::Damaged)
             }
-            salvage => SurvivingLog::from_salvage(place, salvage?, LogEnd::Known),
+            salvage => SurvivingLog::from_salvage(repair, salvage?, LogEnd::Known),
         }
     }
 
     fn from_salvage(
-        place: &Repair<'_>,
+        repair: &Repair<'_>,
         salvage: Salvage,
         end: LogEnd,
     ) -> Result<SurvivingLog, BootError> {
         let is_known = end == LogEnd::Known;
-        let snaps = place.options.snap_path();
+        let snaps = repair.options.snap_path();
         // A log without its end may have lost the record of the last snapshot. Then all `.snap`
         // files count, because only the names of the other members are needed.
         let marks = match is_known {
             true => salvage.marks(),
-            false => marks_of_all(&snap::list(&**place.disk, &snaps)?),
+            false => marks_of_all(&snap::list(&**repair.disk, &snaps)?),
         };
-        let (snapshot, _) = snap::load_newest(&**place.disk, &snaps, &marks)?;
+        let (snapshot, _) = snap::load_newest(&**repair.disk, &snaps, &marks)?;
         for damage in salvage.damage().iter().filter(|_| is_known) {
             tracing::warn!(error = %damage, "what follows the damage in the log is sound");
         }
@@ -221,10 +221,10 @@ impl SurvivingLog {
     /// db is on the disk, then `.snap`, then the log's record.
     pub(super) fn restart_from(
         &mut self,
-        place: &Repair<'_>,
+        repair: &Repair<'_>,
         snapshot: &Snapshot,
     ) -> Result<(), BootError> {
-        snap::save(&**place.disk, &place.options.snap_path(), snapshot)?;
+        snap::save(&**repair.disk, &repair.options.snap_path(), snapshot)?;
         let (mark, state) = (mark_of(snapshot), with_min_term(self.hard_state, snapshot.term));
         match std::mem::replace(&mut self.log, LogState::Taken) {
             LogState::Intact(mut wal) => {
@@ -238,7 +238,7 @@ impl SurvivingLog {
                 let kept: Vec<Entry> = kept.cloned().collect();
                 let last = kept.last().map_or(mark.index, |entry| entry.index);
                 let commit = state.commit.clamp(mark.index, last);
-                salvage.restart(place.disk, &mark, HardState { commit, ..state }, &kept)?;
+                salvage.restart(repair.disk, &mark, HardState { commit, ..state }, &kept)?;
             }
             LogState::Taken => unreachable!("it is started anew once"),
         }

@@ -127,35 +127,35 @@ impl Committer {
                 (Some(work), Some(now + SLICE_INTERVAL));
             return;
         }
-        let shrinker = &mut self.online_defrag;
-        let pressing = self.quota.is_some_and(|quota| size >= quota / 100 * NEAR_QUOTA_PERCENT);
-        let (free_min, percent) = match pressing {
+        let defrag = &mut self.online_defrag;
+        let is_urgent = self.quota.is_some_and(|quota| size >= quota / 100 * NEAR_QUOTA_PERCENT);
+        let (free_min, percent) = match is_urgent {
             true => (NEAR_QUOTA_FREE_MIN, NEAR_QUOTA_FREE_PERCENT),
             false => (FREE_MIN, LASTING_FREE_PERCENT),
         };
         if free < free_min || free * 100 <= size * percent {
-            (shrinker.mostly_free_since, shrinker.due) = (None, None);
+            (defrag.mostly_free_since, defrag.due) = (None, None);
             return;
         }
-        let since = *shrinker.mostly_free_since.get_or_insert(now);
-        if in_use + in_use / 100 < shrinker.in_use.0 || shrinker.in_use.0 == 0 {
-            shrinker.in_use = (in_use, now);
+        let since = *defrag.mostly_free_since.get_or_insert(now);
+        if in_use + in_use / 100 < defrag.in_use.0 || defrag.in_use.0 == 0 {
+            defrag.in_use = (in_use, now);
         }
-        shrinker.in_use.0 = in_use.max(shrinker.in_use.0);
-        let soon = pressing || free * 100 > size * SOON_FREE_PERCENT;
+        defrag.in_use.0 = in_use.max(defrag.in_use.0);
+        let soon = is_urgent || free * 100 > size * SOON_FREE_PERCENT;
         let lasted = since + if soon { Duration::ZERO } else { LASTING_FREE_TIME };
-        let begin = lasted.max(shrinker.in_use.1 + STEADY_TIME).max(shrinker.cooldown_until);
-        shrinker.due = Some(begin);
+        let begin = lasted.max(defrag.in_use.1 + STEADY_TIME).max(defrag.cooldown_until);
+        defrag.due = Some(begin);
     }
 
     /// Returns whether a turn is due. Unless a client waits, shrinking waits for the end of a
     /// compaction: pages that the compaction will rewrite need not be moved.
-    pub(super) fn is_defrag_due(&mut self, orders: &CommitQueue) -> bool {
+    pub(super) fn is_defrag_due(&mut self, commands: &CommitQueue) -> bool {
         let now = self.clock.now();
         let is_due = self.online_defrag.due.is_some_and(|due| due <= now);
         let work = self.online_defrag.running.as_ref();
         let waits = work.is_none_or(|work| work.request.is_none() && !work.only_truncates);
-        if is_due && waits && orders.is_compacting() {
+        if is_due && waits && commands.is_compacting() {
             self.online_defrag.due = Some(now + STEADY_TIME);
             return false;
         }
@@ -163,7 +163,7 @@ impl Committer {
     }
 
     /// Begins, continues or ends shrinking.
-    pub(super) fn defrag_step(&mut self, orders: &CommitQueue) -> StepOutcome {
+    pub(super) fn defrag_step(&mut self, commands: &CommitQueue) -> StepOutcome {
         let now = self.clock.now();
         if self.online_defrag.running.is_none() {
             self.online_defrag.mostly_free_since = None;
@@ -189,7 +189,7 @@ impl Committer {
                 StepOutcome::NothingCommitted
             }
             Ok(ShrinkProgress::Moving | ShrinkProgress::Finishing) => {
-                StepOutcome::Committed(self.slice(orders, now))
+                StepOutcome::Committed(self.slice(commands, now))
             }
         }
     }
@@ -198,7 +198,7 @@ impl Committer {
     /// result.
     pub(super) fn defragment(
         &mut self,
-        orders: &CommitQueue,
+        commands: &CommitQueue,
         slot: ReplySender,
     ) -> Result<(), Failure> {
         if let Some(asked) =
@@ -212,7 +212,7 @@ impl Committer {
             }
             return Ok(());
         }
-        if let Err(failure) = self.commit(orders) {
+        if let Err(failure) = self.commit(commands) {
             return reply(slot, Err(failure));
         }
         if let Some(text) = fail_value!("defragOpenFileError") {
@@ -275,10 +275,10 @@ impl Committer {
     }
 
     /// Commits pending rows, and moves pages with them.
-    fn slice(&mut self, orders: &CommitQueue, now: Duration) -> Result<(), Failure> {
+    fn slice(&mut self, commands: &CommitQueue, now: Duration) -> Result<(), Failure> {
         let asked = self.online_defrag.running.as_ref().is_some_and(|work| work.request.is_some());
         let bytes = if asked { REQUESTED_SLICE_BYTES } else { SLICE_BYTES };
-        let written = self.commit_moving(orders, bytes);
+        let written = self.commit_moving(commands, bytes);
         let ended = self.clock.now();
         let due = match (&written, asked) {
             (Err(_), _) => ended + super::RETRY,

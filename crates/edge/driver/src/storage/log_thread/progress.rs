@@ -98,17 +98,17 @@ impl SyncProgress {
     }
 
     /// Resolves once everything that the log was given before the call is on the disk, or once
-    /// `excused` returns true.
-    pub(crate) async fn synced(&self, excused: impl Fn() -> bool) {
+    /// `is_exempt` returns true.
+    pub(crate) async fn synced(&self, is_exempt: impl Fn() -> bool) {
         let goal = self.given.load(Ordering::Acquire);
         loop {
             let mut moved = std::pin::pin!(self.changed.notified());
             // From here on no notification is missed.
             moved.as_mut().enable();
-            if self.durable.load(Ordering::Acquire) >= goal || excused() {
+            if self.durable.load(Ordering::Acquire) >= goal || is_exempt() {
                 return;
             }
-            // `excused` may change without a notification.
+            // `is_exempt` may change without a notification.
             let _ = tokio::time::timeout(RECHECK_INTERVAL, moved).await;
         }
     }

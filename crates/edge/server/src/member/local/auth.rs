@@ -226,22 +226,28 @@ impl LocalMember {
     /// Hashes the password, if the request contains one, and proposes the request.
     pub(super) async fn propose_auth(
         &self,
-        who: &AuthInfo,
+        auth_info: &AuthInfo,
         request: AuthRequest,
     ) -> Result<Reply, Status> {
         use AuthRequest as A;
         let handle = &self.handle;
         let reply = match request {
-            A::Enable => handle.propose_as(who, F::AuthEnable, &pb::AuthEnableRequest {}).await,
-            A::Disable => handle.propose_as(who, F::AuthDisable, &pb::AuthDisableRequest {}).await,
-            A::Status => handle.propose_as(who, F::AuthStatus, &pb::AuthStatusRequest {}).await,
+            A::Enable => {
+                handle.propose_as(auth_info, F::AuthEnable, &pb::AuthEnableRequest {}).await
+            }
+            A::Disable => {
+                handle.propose_as(auth_info, F::AuthDisable, &pb::AuthDisableRequest {}).await
+            }
+            A::Status => {
+                handle.propose_as(auth_info, F::AuthStatus, &pb::AuthStatusRequest {}).await
+            }
             A::Authenticate(_) => Err(RequestError::Apply(AuthError::Failed.into())),
             A::UserAdd(mut request) => {
                 let password = std::mem::take(&mut request.password);
                 let without = request.options.is_some_and(|options| options.no_password);
                 request.hashed_password =
                     if without { String::new() } else { self.hashed(password).await? };
-                handle.propose_as(who, F::AuthUserAdd, &request).await
+                handle.propose_as(auth_info, F::AuthUserAdd, &request).await
             }
             A::UserChangePassword(mut request) => {
                 let password = std::mem::take(&mut request.password);
@@ -250,30 +256,34 @@ impl LocalMember {
                 if !password.is_empty() {
                     request.hashed_password = self.hashed(password).await?;
                 }
-                handle.propose_as(who, F::AuthUserChangePassword, &request).await
+                handle.propose_as(auth_info, F::AuthUserChangePassword, &request).await
             }
-            A::UserDelete(request) => handle.propose_as(who, F::AuthUserDelete, &request).await,
-            A::UserGet(request) => handle.propose_as(who, F::AuthUserGet, &request).await,
+            A::UserDelete(request) => {
+                handle.propose_as(auth_info, F::AuthUserDelete, &request).await
+            }
+            A::UserGet(request) => handle.propose_as(auth_info, F::AuthUserGet, &request).await,
             A::UserGrantRole(request) => {
-                handle.propose_as(who, F::AuthUserGrantRole, &request).await
+                handle.propose_as(auth_info, F::AuthUserGrantRole, &request).await
             }
             A::UserRevokeRole(request) => {
-                handle.propose_as(who, F::AuthUserRevokeRole, &request).await
+                handle.propose_as(auth_info, F::AuthUserRevokeRole, &request).await
             }
             A::UserList => {
-                handle.propose_as(who, F::AuthUserList, &pb::AuthUserListRequest {}).await
+                handle.propose_as(auth_info, F::AuthUserList, &pb::AuthUserListRequest {}).await
             }
             A::RoleList => {
-                handle.propose_as(who, F::AuthRoleList, &pb::AuthRoleListRequest {}).await
+                handle.propose_as(auth_info, F::AuthRoleList, &pb::AuthRoleListRequest {}).await
             }
-            A::RoleAdd(request) => handle.propose_as(who, F::AuthRoleAdd, &request).await,
-            A::RoleDelete(request) => handle.propose_as(who, F::AuthRoleDelete, &request).await,
-            A::RoleGet(request) => handle.propose_as(who, F::AuthRoleGet, &request).await,
+            A::RoleAdd(request) => handle.propose_as(auth_info, F::AuthRoleAdd, &request).await,
+            A::RoleDelete(request) => {
+                handle.propose_as(auth_info, F::AuthRoleDelete, &request).await
+            }
+            A::RoleGet(request) => handle.propose_as(auth_info, F::AuthRoleGet, &request).await,
             A::RoleGrantPermission(request) => {
-                handle.propose_as(who, F::AuthRoleGrantPermission, &request).await
+                handle.propose_as(auth_info, F::AuthRoleGrantPermission, &request).await
             }
             A::RoleRevokePermission(request) => {
-                handle.propose_as(who, F::AuthRoleRevokePermission, &request).await
+                handle.propose_as(auth_info, F::AuthRoleRevokePermission, &request).await
             }
         };
         reply.map_err(IntoStatus::into_status)

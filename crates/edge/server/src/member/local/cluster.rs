@@ -19,11 +19,16 @@ impl LocalMember {
     /// Proposes a request whose reply has no content.
     async fn propose_and_wait(
         &self,
-        who: &AuthInfo,
+        auth_info: &AuthInfo,
         field: RequestField,
         request: &impl Message,
     ) -> Result<(), Status> {
-        match self.handle.propose_as(who, field, request).await.map_err(IntoStatus::into_status)? {
+        match self
+            .handle
+            .propose_as(auth_info, field, request)
+            .await
+            .map_err(IntoStatus::into_status)?
+        {
             Reply::Done => Ok(()),
             other => unexpected_reply(other),
         }
@@ -57,15 +62,15 @@ impl Cluster for LocalMember {
     }
 
     async fn set_downgrade(&self, downgrade: Authorized<Downgrade>) -> Result<(), Status> {
-        let (Downgrade { target, enabled }, who) = downgrade.into_parts();
+        let (Downgrade { target, enabled }, auth_info) = downgrade.into_parts();
         let request = membershippb::DowngradeInfoSetRequest { enabled, ver: target };
-        self.propose_and_wait(&who, RequestField::DowngradeInfoSet, &request).await
+        self.propose_and_wait(&auth_info, RequestField::DowngradeInfoSet, &request).await
     }
 
     async fn set_cluster_version(&self, version: Authorized<Version>) -> Result<(), Status> {
-        let (version, who) = version.into_parts();
+        let (version, auth_info) = version.into_parts();
         let request = membershippb::ClusterVersionSetRequest { ver: version.to_string() };
-        self.propose_and_wait(&who, RequestField::ClusterVersionSet, &request).await
+        self.propose_and_wait(&auth_info, RequestField::ClusterVersionSet, &request).await
     }
 
     fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {

@@ -102,7 +102,7 @@ fn snapshots(
     pick: fn(&PeerStats) -> &SnapshotStats,
     names: [&'static str; 4],
 ) {
-    let [done, failed, under_way, duration] = names;
+    let [done, failed, in_flight, duration] = names;
     let values = |pick_one: fn(&SnapshotStats) -> u64| {
         let of = peers.iter().map(|(id, stats)| (*id, pick_one(pick(stats))));
         samples(label, of.filter(|(_, count)| *count > 0))
@@ -117,7 +117,7 @@ fn snapshots(
         let value = pick(stats).in_flight.get() as f64;
         Sample::Value(vec![(label, name(*id))], value)
     });
-    t.add(Type::Gauge, under_way, "Snapshots under way.", open.collect());
+    t.add(Type::Gauge, in_flight, "Snapshots under way.", open.collect());
     let long = peers.iter().filter(|(_, stats)| is_used(&pick(stats).duration));
     let long = long.map(|(id, s)| Sample::of(vec![(label, name(*id))], &pick(s).duration));
     t.add(Type::Histogram, duration, "How long whole snapshots took.", long.collect());

@@ -146,9 +146,9 @@ impl Plan {
     }
 
     /// Holds `count` connections that send one text and then stay silent.
-    async fn hold_connections(self: &Arc<Self>, count: usize, says: fn(&Plan) -> Vec<u8>) {
+    async fn hold_connections(self: &Arc<Self>, count: usize, payload: fn(&Plan) -> Vec<u8>) {
         let mut held = tokio::task::JoinSet::new();
-        let text: Arc<[u8]> = says(self).into();
+        let text: Arc<[u8]> = payload(self).into();
         for n in 0..count {
             if self.is_over() {
                 break;
@@ -157,11 +157,11 @@ impl Plan {
             held.spawn(async move {
                 let Some(mut socket) = plan.connect().await else { return };
                 let mut buffer = [0; 4096];
-                let talk = async {
+                let exchange = async {
                     let _ = socket.write_all(&text).await;
                     while socket.read(&mut buffer).await.is_ok_and(|count| count > 0) {}
                 };
-                if tokio::time::timeout_at(plan.until, talk).await.is_ok() {
+                if tokio::time::timeout_at(plan.until, exchange).await.is_ok() {
                     plan.outcome.closed.fetch_add(1, Ordering::Relaxed);
                 }
             });
@@ -175,12 +175,12 @@ impl Plan {
 
     /// Sends data on two connections as fast as the server reads, and reconnects when it closes
     /// them.
-    async fn flood(self: &Arc<Self>, says: impl Fn(u32) -> Bytes) {
+    async fn flood(self: &Arc<Self>, payload: impl Fn(u32) -> Bytes) {
         let one = || async {
             while !self.is_over() {
                 if let Some(socket) = self.connect().await {
-                    let talk = send_repeatedly(socket, &says);
-                    if tokio::time::timeout_at(self.until, talk).await.is_ok() {
+                    let exchange = send_repeatedly(socket, &payload);
+                    if tokio::time::timeout_at(self.until, exchange).await.is_ok() {
                         self.outcome.closed.fetch_add(1, Ordering::Relaxed);
                     }
                 }
@@ -220,25 +220,25 @@ impl Plan {
     }
 }
 
-async fn send_repeatedly(socket: TcpStream, says: &impl Fn(u32) -> Bytes) {
+async fn send_repeatedly(socket: TcpStream, payload: &impl Fn(u32) -> Bytes) {
     let (mut from, mut to) = socket.into_split();
-    let hear = async {
+    let receive = async {
         let mut buffer = [0; 65_536];
         while from.read(&mut buffer).await.is_ok_and(|count| count > 0) {}
     };
-    let say = async {
+    let send = async {
         if to.write_all(&preface(WINDOW_MAX)).await.is_err() {
             return;
         }
         for turn in 0.. {
-            if to.write_all(&says(turn)).await.is_err() {
+            if to.write_all(&payload(turn)).await.is_err() {
                 return;
             }
         }
     };
     tokio::select! {
-        () = hear => {}
-        () = say => {}
+        () = receive => {}
+        () = send => {}
     }
 }
 
