@@ -23,7 +23,7 @@ enum When {
 
 /// One term of a chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct ChainTerm {
+struct ChainStep {
     when: When,
     action: Action,
 }
@@ -31,7 +31,7 @@ struct ChainTerm {
 /// A chain of terms, of which the first one whose condition holds is applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Chain {
-    terms: Vec<ChainTerm>,
+    terms: Vec<ChainStep>,
 }
 
 /// Unit of probabilities: `P%` may have three decimals.
@@ -40,8 +40,8 @@ const CHANCE_SCALE: u32 = 100_000;
 impl Chain {
     /// Parses terms. Returns `None` if they are invalid.
     pub(crate) fn parse(text: &str) -> Option<Chain> {
-        let terms: Option<Vec<ChainTerm>> =
-            text.split("->").map(|term| ChainTerm::parse(term.trim())).collect();
+        let terms: Option<Vec<ChainStep>> =
+            text.split("->").map(|term| ChainStep::parse(term.trim())).collect();
         Some(Chain { terms: terms? })
     }
 
@@ -65,8 +65,8 @@ impl Chain {
     }
 }
 
-impl ChainTerm {
-    fn parse(text: &str) -> Option<ChainTerm> {
+impl ChainStep {
+    fn parse(text: &str) -> Option<ChainStep> {
         // Only the part before the value is searched, because the value may contain `*` or `%` too.
         let head = text.split(['(', '"']).next().unwrap_or("");
         let (when, action) = if let Some(at) = head.find('*') {
@@ -81,7 +81,7 @@ impl ChainTerm {
         } else {
             (When::Always, text)
         };
-        Some(ChainTerm { when, action: Action::parse(action)? })
+        Some(ChainStep { when, action: Action::parse(action)? })
     }
 }
 

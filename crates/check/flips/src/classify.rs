@@ -129,9 +129,9 @@ pub enum Outcome {
 
 /// Number of flips for each kind and effect.
 #[derive(Clone, Debug, Default)]
-pub struct Tally(BTreeMap<(Kind, &'static str), u64>);
+pub struct OutcomeCounts(BTreeMap<(Kind, &'static str), u64>);
 
-impl Tally {
+impl OutcomeCounts {
     /// Counts one flip.
     pub fn count(&mut self, kind: Kind, outcome: &Outcome) {
         let word = match outcome {
@@ -151,7 +151,7 @@ impl Tally {
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for OutcomeCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut before = None;
         for ((kind, word), n) in &self.0 {

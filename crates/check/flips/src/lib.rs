@@ -11,7 +11,7 @@ mod etcd;
 mod fixture;
 mod replies;
 
-pub use classify::{Flip, Kind, Outcome, Tally, classify};
+pub use classify::{Flip, Kind, Outcome, OutcomeCounts, classify};
 pub use etcd::Etcd;
 pub use fixture::Fixture;
 pub use replies::{Replies, read_replies};

@@ -8,7 +8,7 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use mainstay_flips::{Etcd, Fixture, Flip, Kind, Outcome, Tally, classify};
+use mainstay_flips::{Etcd, Fixture, Flip, Kind, Outcome, OutcomeCounts, classify};
 
 /// Number of flips in one directory.
 const EACH: u64 = 1000;
@@ -27,7 +27,7 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     };
     let begun = Instant::now();
-    let mut counts = Tally::default();
+    let mut counts = OutcomeCounts::default();
     let mut made = None;
     let mut etcd = options.etcd.as_deref().map(Etcd::new);
     for number in options.from..options.from + options.flips {

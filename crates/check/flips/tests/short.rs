@@ -1,11 +1,11 @@
 //! Tests a few flips of every kind. `flips --flips 10000` is the long run.
 
-use mainstay_flips::{Fixture, Flip, Kind, Outcome, Tally, classify};
+use mainstay_flips::{Fixture, Flip, Kind, Outcome, OutcomeCounts, classify};
 
 #[test]
 fn every_flipped_bit_is_found_or_harmless() {
     let made = Fixture::new(1);
-    let mut tally = Tally::default();
+    let mut tally = OutcomeCounts::default();
     for number in 0..150 {
         let flip = Flip::draw(&made, 1, number, None);
         let outcome = classify(&made, &flip);

@@ -26,7 +26,7 @@ use tokio::sync::Notify;
 use tokio::task::{JoinSet, LocalSet};
 
 use model::State;
-use observe::{Seen, read, watch};
+use observe::{Observed, read, watch};
 use writer::Writer;
 
 pub use verify::Figures;
@@ -47,7 +47,7 @@ pub struct Load {
     /// Highest acknowledged compaction.
     compacted: i64,
     /// Results of the watcher and the reader since the last check.
-    seen: Seen,
+    seen: Observed,
 }
 
 /// Summary of a run.
@@ -82,7 +82,7 @@ impl Load {
             verified: 1,
             initial_states: vec![State::default(); writers],
             compacted: 0,
-            seen: Seen::default(),
+            seen: Observed::default(),
         }
     }
 
@@ -118,7 +118,7 @@ impl Load {
             let client = clients[writer.number / WRITERS_PER_CONNECTION].clone();
             writing.spawn_local_on(write(writer, client, Rc::clone(&progress)), &local);
         }
-        let seen = Rc::new(RefCell::new(Seen::default()));
+        let seen = Rc::new(RefCell::new(Observed::default()));
         let at = format!("{PREFIX}{:03}/", self.numbers.below(writing.len() as u64));
         let looking = [
             local.spawn_local(watch(observers.clone(), self.verified + 1, Rc::clone(&seen))),

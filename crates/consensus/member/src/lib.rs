@@ -1,12 +1,12 @@
 //! The member state machine: raft, with queues for proposals and reads that wait for a leader, and
 //! a policy for snapshots.
 //!
-//! [`Member`] is pure. Every event is an [`Input`], and every action is an [`Effect`]. A driver
+//! [`MemberCore`] is pure. Every event is an [`Input`], and every action is an [`Effect`]. A driver
 //! feeds all waiting inputs, then flushes. All proposals of a turn share one [`Effect::Persist`]
 //! and one message per follower.
 //!
 //! ```
-//! use mainstay_member::{Effect, Input, Member, MemberConfig};
+//! use mainstay_member::{Effect, Input, MemberCore, MemberConfig};
 //! use mainstay_raft::{ConfState, HardState, LogStart};
 //! use mainstay_types::MemberId;
 //!
@@ -14,7 +14,7 @@
 //! let conf = ConfState { voters: vec![me], ..ConfState::default() };
 //! let config = MemberConfig::new(me);
 //! let mut member =
-//!     Member::new(config, HardState::default(), conf, LogStart::default()).expect("fits");
+//!     MemberCore::new(config, HardState::default(), conf, LogStart::default()).expect("fits");
 //! let mut effects = Vec::new();
 //! member.flush(&mut effects); // a lone voter campaigns at once
 //! for effect in effects {
@@ -32,5 +32,5 @@ mod policy;
 
 pub use effect::{Effect, RefuseReason};
 pub use input::Input;
-pub use member::Member;
+pub use member::MemberCore;
 pub use policy::MemberConfig;

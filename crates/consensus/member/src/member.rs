@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use mainstay_raft::{
-    ConfChange, ConfState, HardState, LogStart, Message, MessageKind, Output, Peer, PeerStatus,
-    ProposeError, Raft, Role, SoftState, StartError, Status,
+    ConfChange, ConfState, HardState, InitialVoter, LogStart, Message, MessageKind, NodeStatus,
+    Output, PeerStatus, ProposeError, Raft, Role, SoftState, StartError,
 };
 use mainstay_types::{Index, MemberId, Term, limits};
 
@@ -50,7 +50,7 @@ struct PendingRead {
 
 /// The member state machine. See the crate's documentation.
 #[derive(Debug)]
-pub struct Member {
+pub struct MemberCore {
     raft: Raft,
     config: MemberConfig,
     policy: SnapshotPolicy,
@@ -72,7 +72,7 @@ pub struct Member {
     pending_effects: Vec<Effect>,
 }
 
-impl Member {
+impl MemberCore {
     /// Creates a member from its stored state. A lone voter campaigns at once.
     ///
     /// # Errors
@@ -82,9 +82,9 @@ impl Member {
         hard_state: HardState,
         conf_state: ConfState,
         start: LogStart,
-    ) -> Result<Member, StartError> {
+    ) -> Result<MemberCore, StartError> {
         let raft = Raft::new(config.raft.clone(), hard_state, conf_state, start)?;
-        Ok(Member::with_raft(config, raft))
+        Ok(MemberCore::with_raft(config, raft))
     }
 
     /// Creates an initial member of a new cluster. `peers` are all initial members, in one order on
@@ -92,14 +92,17 @@ impl Member {
     ///
     /// # Errors
     /// When the settings contradict each other.
-    pub fn bootstrap(config: MemberConfig, peers: Vec<Peer>) -> Result<Member, StartError> {
+    pub fn bootstrap(
+        config: MemberConfig,
+        peers: Vec<InitialVoter>,
+    ) -> Result<MemberCore, StartError> {
         let raft = Raft::bootstrap(config.raft.clone(), peers)?;
-        Ok(Member::with_raft(config, raft))
+        Ok(MemberCore::with_raft(config, raft))
     }
 
-    fn with_raft(config: MemberConfig, raft: Raft) -> Member {
+    fn with_raft(config: MemberConfig, raft: Raft) -> MemberCore {
         let applied = raft.status().applied;
-        let mut member = Member {
+        let mut member = MemberCore {
             policy: SnapshotPolicy::new(&config, applied),
             raft,
             config,
@@ -125,7 +128,7 @@ impl Member {
         self.flush(effects);
     }
 
-    /// Processes an input. The next [`Member::flush`] returns the resulting effects.
+    /// Processes an input. The next [`MemberCore::flush`] returns the resulting effects.
     pub fn feed(&mut self, input: Input) {
         match input {
             Input::Tick => self.tick(),
@@ -430,7 +433,7 @@ impl Member {
     }
 
     /// Returns raft's status. Cheap.
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> NodeStatus {
         self.raft.status()
     }
 

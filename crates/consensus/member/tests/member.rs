@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use mainstay_member::{Effect, Input, Member, MemberConfig, RefuseReason};
+use mainstay_member::{Effect, Input, MemberConfig, MemberCore, RefuseReason};
 use mainstay_raft::{
     ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, LogStart, Mark, Message,
     MessageKind, Role, Snapshot,
@@ -16,10 +16,11 @@ fn voters(count: u64) -> ConfState {
     ConfState { voters: (1..=count).map(MemberId).collect(), ..ConfState::default() }
 }
 
-fn member(count: u64, configure: impl Fn(&mut MemberConfig)) -> Member {
+fn member(count: u64, configure: impl Fn(&mut MemberConfig)) -> MemberCore {
     let mut config = MemberConfig::new(ME);
     configure(&mut config);
-    Member::new(config, HardState::default(), voters(count), LogStart::default()).expect("it fits")
+    MemberCore::new(config, HardState::default(), voters(count), LogStart::default())
+        .expect("it fits")
 }
 
 fn data(text: &str) -> Bytes {
@@ -27,7 +28,7 @@ fn data(text: &str) -> Bytes {
 }
 
 /// Executes effects of storage until none is left. Returns all other effects.
-fn complete_storage(member: &mut Member) -> Vec<Effect> {
+fn complete_storage(member: &mut MemberCore) -> Vec<Effect> {
     let mut rest = Vec::new();
     loop {
         let mut effects = Vec::new();
@@ -48,7 +49,7 @@ fn complete_storage(member: &mut Member) -> Vec<Effect> {
     }
 }
 
-fn new_leader(configure: impl Fn(&mut MemberConfig)) -> Member {
+fn new_leader(configure: impl Fn(&mut MemberConfig)) -> MemberCore {
     let mut member = member(1, configure);
     complete_storage(&mut member);
     assert!(member.is_lone_leader());
@@ -270,7 +271,7 @@ fn proposals_forwarded_by_the_next_leader_come_back_to_it() {
 }
 
 /// Returns the messages that the member sends now.
-fn sent_messages(member: &mut Member) -> Vec<Message> {
+fn sent_messages(member: &mut MemberCore) -> Vec<Message> {
     let send = |effect| if let Effect::Send(messages) = effect { messages } else { Vec::new() };
     complete_storage(member).into_iter().flat_map(send).collect()
 }
@@ -344,7 +345,7 @@ fn proposals_that_did_not_get_through_are_made_again() {
     let mut member = member(3, |_| {});
     member.feed(heartbeat(MemberId(2), Term(5)));
     member.feed(Input::Propose { id: 1, data: data("first") });
-    let proposals = |member: &mut Member| {
+    let proposals = |member: &mut MemberCore| {
         let all = sent_messages(member).into_iter();
         all.filter(|message| message.kind == MessageKind::Prop).collect::<Vec<Message>>()
     };
@@ -379,7 +380,7 @@ fn proposals_that_did_not_get_through_are_made_again() {
 
 /// Members with perfect disks, whose connections can be cut.
 struct TestCluster {
-    members: BTreeMap<MemberId, Member>,
+    members: BTreeMap<MemberId, MemberCore>,
     in_flight: VecDeque<Message>,
     down: Vec<MemberId>,
     /// The member whose disk does not answer.
@@ -405,7 +406,7 @@ impl TestCluster {
                 ..LogStart::default()
             };
             let hard_state = HardState { term: Term(1), commit: Index(1), ..HardState::default() };
-            (MemberId(id), Member::new(config, hard_state, conf, start).expect("it fits"))
+            (MemberId(id), MemberCore::new(config, hard_state, conf, start).expect("it fits"))
         });
         TestCluster {
             members: members.collect(),
@@ -421,7 +422,7 @@ impl TestCluster {
     }
 
     fn leader(&self) -> MemberId {
-        let leads = |(_, member): &(&MemberId, &Member)| member.status().role == Role::Leader;
+        let leads = |(_, member): &(&MemberId, &MemberCore)| member.status().role == Role::Leader;
         *self.members.iter().find(leads).expect("someone leads").0
     }
 

@@ -58,8 +58,8 @@ pub use message::{Message, MessageKind};
 pub use output::{Output, SoftState};
 pub use progress::ProgressState;
 pub use raft::{ProposeError, Raft, StepError};
-pub use status::{PeerStatus, Status};
+pub use status::{NodeStatus, PeerStatus};
 pub use types::{
     ConfChange, ConfChangeKind, ConfChangeSingle, ConfChangeTransition, ConfChangeV2, ConfState,
-    Entry, EntryKind, HardState, Mark, Peer, ReadState, Role, Snapshot,
+    Entry, EntryKind, HardState, InitialVoter, Mark, ReadState, Role, Snapshot,
 };

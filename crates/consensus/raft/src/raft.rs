@@ -13,7 +13,7 @@ use crate::progress::Inflights;
 use crate::read::ReadRounds;
 use crate::{
     ConfChange, ConfChangeKind, ConfChangeV2, ConfState, Config, Entry, EntryKind, HardState,
-    LogStart, Message, MessageKind, Peer, Role, SoftState, StartError,
+    InitialVoter, LogStart, Message, MessageKind, Role, SoftState, StartError,
 };
 
 /// Upper bound for terms and indexes from peers, so that incrementing them never overflows.
@@ -167,14 +167,14 @@ impl Raft {
     ///
     /// # Errors
     /// When `config` contradicts itself.
-    pub fn bootstrap(config: Config, peers: Vec<Peer>) -> Result<Raft, StartError> {
+    pub fn bootstrap(config: Config, peers: Vec<InitialVoter>) -> Result<Raft, StartError> {
         if peers.is_empty() {
             return Err(StartError::Conf("a cluster has at least one member"));
         }
         let conf = ConfState::default();
         let mut raft = Raft::new(config, HardState::default(), conf, LogStart::default())?;
         raft.become_follower(Term(1), MemberId::NONE);
-        for Peer { id, context } in peers {
+        for InitialVoter { id, context } in peers {
             let change = ConfChange { id: 0, kind: ConfChangeKind::AddNode, node: id, context };
             raft.log.push(Entry {
                 term: Term(1),

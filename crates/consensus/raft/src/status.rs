@@ -7,7 +7,7 @@ use crate::{ProgressState, Role};
 
 /// The status of a member. Cheap to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Status {
+pub struct NodeStatus {
     /// The member's id.
     pub id: MemberId,
     /// The term.
@@ -59,10 +59,10 @@ pub struct PeerStatus {
 
 impl Raft {
     /// Returns the status of this member.
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> NodeStatus {
         let known = |id| (id != MemberId::NONE).then_some(id);
         let own = self.tracker.progress.get(&self.config.id);
-        Status {
+        NodeStatus {
             id: self.config.id,
             term: self.term,
             vote: self.vote,

@@ -196,7 +196,7 @@ impl From<ConfChange> for ConfChangeV2 {
 
 /// An initial member of a new cluster, see [`crate::Raft::bootstrap`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
+pub struct InitialVoter {
     /// The member's id.
     pub id: MemberId,
     /// The context of the change that adds it (etcd: the member as JSON).

@@ -17,7 +17,7 @@ mod simple;
 
 pub use jwt::{Jwt, JwtClaims, JwtError, JwtSignError, Method, password_fingerprint, wall_clock};
 pub use options::{JwtOptions, TokenKind, TokenOptionError};
-pub use origin::Origin;
+pub use origin::ClientOrigin;
 pub use passwords::{Attempt, PasswordError, PasswordHasher, cost_of};
 pub use random::simple_token_letters;
 pub use simple::{SimpleTokens, token_index};

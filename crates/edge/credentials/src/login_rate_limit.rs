@@ -1,6 +1,6 @@
 //! Rate limits for wrong passwords.
 //!
-//! There are two limits: for each user from each [`Origin`], and for each origin. There is no limit
+//! There are two limits: for each user from each [`ClientOrigin`], and for each origin. There is no limit
 //! for a user from all origins together, because an attacker could then lock the user out. Correct
 //! passwords do not count. A login that is in the cache of correct logins needs only the first
 //! limit. Without that limit, an attacker could test passwords against the cache.
@@ -15,15 +15,15 @@ use mainstay_types::limits::{
     GUESSES_REMEMBERED_MAX,
 };
 
-use crate::origin::Origin;
+use crate::origin::ClientOrigin;
 
 /// Recent wrong passwords. The current time is an argument.
 #[derive(Default)]
 pub(crate) struct LoginRateLimit {
     names: RandomState,
     /// Limit by origin and a hash of the user's name, which may be long.
-    of_user: RateLimiter<(Origin, u64)>,
-    of_origin: RateLimiter<Origin>,
+    of_user: RateLimiter<(ClientOrigin, u64)>,
+    of_origin: RateLimiter<ClientOrigin>,
 }
 
 /// Rate limiter. Each guess moves the time of its key into the future. A key that is too far ahead
@@ -82,17 +82,17 @@ const OF_USER: (u32, Duration) = (GUESSES_BURST, GUESSES_INTERVAL);
 const OF_ORIGIN: (u32, Duration) = (GUESSES_OF_ORIGIN_BURST, GUESSES_OF_ORIGIN_INTERVAL);
 
 impl LoginRateLimit {
-    fn key(&self, from: Origin, user: &str) -> (Origin, u64) {
+    fn key(&self, from: ClientOrigin, user: &str) -> (ClientOrigin, u64) {
         (from, self.names.hash_one(user))
     }
 
     /// Returns whether this origin may try one more password of this user.
-    pub(crate) fn allows(&self, from: Origin, user: &str, now: Duration) -> bool {
+    pub(crate) fn allows(&self, from: ClientOrigin, user: &str, now: Duration) -> bool {
         self.of_user.allows(&self.key(from, user), OF_USER, now)
     }
 
     /// Counts an attempt before the password is checked. Returns `false` if a limit is reached.
-    pub(crate) fn try_record(&mut self, from: Origin, user: &str, now: Duration) -> bool {
+    pub(crate) fn try_record(&mut self, from: ClientOrigin, user: &str, now: Duration) -> bool {
         let key = self.key(from, user);
         if !self.of_user.allows(&key, OF_USER, now) || !self.of_origin.allows(&from, OF_ORIGIN, now)
         {
@@ -104,7 +104,7 @@ impl LoginRateLimit {
     }
 
     /// Takes an attempt back, because the password was correct or was not checked.
-    pub(crate) fn refund(&mut self, from: Origin, user: &str, now: Duration) {
+    pub(crate) fn refund(&mut self, from: ClientOrigin, user: &str, now: Duration) {
         let key = self.key(from, user);
         self.of_user.refund(&key, GUESSES_INTERVAL, now);
         self.of_origin.refund(&from, GUESSES_OF_ORIGIN_INTERVAL, now);
@@ -115,8 +115,8 @@ impl LoginRateLimit {
 mod tests {
     use super::*;
 
-    const HERE: Origin = Origin::V4([10, 0, 0, 1]);
-    const THERE: Origin = Origin::V4([10, 0, 0, 2]);
+    const HERE: ClientOrigin = ClientOrigin::V4([10, 0, 0, 1]);
+    const THERE: ClientOrigin = ClientOrigin::V4([10, 0, 0, 2]);
 
     #[test]
     fn wrong_passwords_do_not_lock_out_other_origins_or_users() {
@@ -163,7 +163,7 @@ mod tests {
             assert!(guesses.try_record(HERE, "alice", now));
         }
         for n in 0..2 * GUESSES_REMEMBERED_MAX as u32 {
-            assert!(guesses.try_record(Origin::V4(n.to_be_bytes()), "alice", now), "{n}");
+            assert!(guesses.try_record(ClientOrigin::V4(n.to_be_bytes()), "alice", now), "{n}");
         }
         assert!(guesses.of_user.next_free_at.len() <= GUESSES_REMEMBERED_MAX);
         assert!(guesses.of_origin.next_free_at.len() <= GUESSES_REMEMBERED_MAX);

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use crate::login_cache::{LoginCache, LoginHash, LoginHasher};
 use crate::login_rate_limit::LoginRateLimit;
-use crate::origin::Origin;
+use crate::origin::ClientOrigin;
 use crate::queue::{JobOutcome, Queue};
 
 /// Reasons why a password was not compared or hashed.
@@ -47,7 +47,7 @@ pub struct Attempt<'a> {
     /// every user name.
     pub highest_cost: u32,
     /// Network address of the client.
-    pub from: Origin,
+    pub from: ClientOrigin,
     /// Current time of a monotonic clock.
     pub now: Duration,
 }

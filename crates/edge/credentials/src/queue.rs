@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use mainstay_types::limits::{PASSWORDS_WAITING_MAX, PRIORITY_JOBS_WAITING_MAX};
 use parking_lot::{Condvar, Mutex};
 
-use crate::origin::Origin;
+use crate::origin::ClientOrigin;
 
 /// Outcome for a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,9 +34,9 @@ pub(crate) struct Queue {
 struct State {
     /// Jobs of authenticated callers, which run before all others.
     priority: VecDeque<Job>,
-    by_origin: BTreeMap<Origin, VecDeque<Job>>,
+    by_origin: BTreeMap<ClientOrigin, VecDeque<Job>>,
     /// Order of the origins. Each one with waiting jobs is in the list once.
-    origin_order: VecDeque<Origin>,
+    origin_order: VecDeque<ClientOrigin>,
     waiting: usize,
     closed: bool,
 }
@@ -72,7 +72,7 @@ impl State {
 impl Queue {
     /// Adds a job to the list of its origin. If the queue is full, refuses this job or one of a
     /// longer list.
-    pub(crate) fn add(&self, from: Origin, job: Job) {
+    pub(crate) fn add(&self, from: ClientOrigin, job: Job) {
         let mut state = self.state.lock();
         let length = state.by_origin.get(&from).map_or(0, VecDeque::len);
         let mut refused = None;
@@ -139,8 +139,8 @@ mod tests {
 
     use super::*;
 
-    fn origin(n: u8) -> Origin {
-        Origin::V4([10, 0, 0, n])
+    fn origin(n: u8) -> ClientOrigin {
+        ClientOrigin::V4([10, 0, 0, n])
     }
 
     type Log = Arc<Mutex<Vec<(u8, usize, JobOutcome)>>>;

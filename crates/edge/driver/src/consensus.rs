@@ -1,4 +1,4 @@
-//! Consensus: feeds input to the member's state machine ([`Member`]) and executes its effects.
+//! Consensus: feeds input to the member's state machine ([`MemberCore`]) and executes its effects.
 //!
 //! One thread at a time works on raft, see `combiner`. A leader with followers never waits for a
 //! disk: the log thread persists entries, the apply thread applies committed ones, and each reports
@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
-use mainstay_member::{Effect, Input, Member};
+use mainstay_member::{Effect, Input, MemberCore};
 use mainstay_raft::{Entry, EntryKind, Mark, Role, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
 use parking_lot::Mutex;
@@ -53,7 +53,7 @@ const LATE_HEARTBEAT_WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// State that the lock in `combiner` protects: raft, and everything that waits for its progress.
 pub(crate) struct Consensus {
     shared: Arc<Shared>,
-    member: Member,
+    member: MemberCore,
     log: LogHandle,
     applier: Arc<Mutex<Applier>>,
     commands: Receiver<Command>,
@@ -89,7 +89,7 @@ pub(crate) struct Consensus {
 impl Consensus {
     pub(crate) fn new(
         shared: Arc<Shared>,
-        member: Member,
+        member: MemberCore,
         log: LogHandle,
         applier: Arc<Mutex<Applier>>,
         commands: Receiver<Command>,

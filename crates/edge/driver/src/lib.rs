@@ -40,7 +40,7 @@ use mainstay_apply::quota::Quota;
 use mainstay_credentials::SimpleTokens;
 use mainstay_env::{Clock, Disk, Rng};
 use mainstay_lease::TimerOptions;
-use mainstay_member::Member;
+use mainstay_member::MemberCore;
 use mainstay_types::Index;
 use mainstay_types::limits::PROPOSALS_WAITING_MAX;
 use parking_lot::Mutex;
@@ -289,14 +289,14 @@ fn new_auth_state(options: &Options) -> (tokio::sync::watch::Sender<u64>, Option
 /// Starts the apply thread and the consensus thread, each with its state and its queue.
 fn start_core_threads(
     shared: &Arc<Shared>,
-    (machine, orders): (Machine, Receiver<ApplyCommand>),
-    (member, commands): (Member, Receiver<Command>),
+    (machine, apply_commands): (Machine, Receiver<ApplyCommand>),
+    (member, commands): (MemberCore, Receiver<Command>),
     log: &LogHandle,
     joins: &mut Vec<JoinHandle<()>>,
 ) -> std::io::Result<JoinHandle<()>> {
     let applier = Arc::new(Mutex::new(Applier::new(Arc::clone(shared), machine)));
     let (of_thread, theirs) = (Arc::clone(shared), Arc::clone(&applier));
-    joins.push(spawn("apply", move || apply::run(&of_thread, &theirs, &orders))?);
+    joins.push(spawn("apply", move || apply::run(&of_thread, &theirs, &apply_commands))?);
     let combiner = Arc::clone(&shared.consensus);
     let theirs = commands.clone();
     let work = Consensus::new(Arc::clone(shared), member, log.clone(), applier, theirs);

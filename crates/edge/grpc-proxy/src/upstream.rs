@@ -50,13 +50,13 @@ pub(crate) struct Upstream {
     options: Options,
     /// Whether members are pinged also without calls in progress; `None` never pings.
     pings: Option<bool>,
-    members: RefCell<Vec<Rc<Member>>>,
+    members: RefCell<Vec<Rc<UpstreamMember>>>,
     next: Cell<usize>,
     /// Byte budget for complete replies, until they are sent to their clients.
     reply_budget: ByteBudget,
 }
 
-struct Member {
+struct UpstreamMember {
     endpoint: String,
     dialer: Dialer,
     link: RefCell<Connection>,
@@ -66,7 +66,7 @@ struct Member {
 }
 
 /// A member and its connection.
-type SelectedMember = (Rc<Member>, SendRequest<Body>);
+type SelectedMember = (Rc<UpstreamMember>, SendRequest<Body>);
 
 enum Connection {
     Dialling,
@@ -131,7 +131,7 @@ impl Upstream {
             let known = self.members.borrow().iter().find(|m| m.endpoint == *endpoint).cloned();
             members.push(match known {
                 Some(known) => known,
-                None => Rc::new(Member {
+                None => Rc::new(UpstreamMember {
                     endpoint: endpoint.clone(),
                     dialer: Dialer::new(endpoint, &self.options)?,
                     link: RefCell::new(Connection::Dialling),
@@ -345,7 +345,7 @@ pub(crate) fn refusal(headers: &HeaderMap) -> Refusal {
     Refusal(kept)
 }
 
-impl Member {
+impl UpstreamMember {
     fn set(&self, link: Connection) {
         *self.link.borrow_mut() = link;
         self.changed.notify_waiters();
@@ -360,7 +360,7 @@ impl Member {
 }
 
 /// Keeps a member connected until it is removed.
-async fn keep_connected(member: Rc<Member>, options: Options, pings: Option<bool>) {
+async fn keep_connected(member: Rc<UpstreamMember>, options: Options, pings: Option<bool>) {
     let mut pause = RETRY.0;
     loop {
         let (begun, mut was_there) = (Instant::now(), false);

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthRequest, Reply};
-use mainstay_credentials::Origin;
+use mainstay_credentials::ClientOrigin;
 use mainstay_driver::{DbCopy, Identity};
 use mainstay_grpc::Status;
 use mainstay_proto::etcdserverpb as pb;
@@ -206,7 +206,7 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     fn authenticate(
         &self,
         request: pb::AuthenticateRequest,
-        from: Origin,
+        from: ClientOrigin,
     ) -> impl Future<Output = Result<pb::AuthenticateResponse, Status>>;
 
     /// Proposes a request about users and roles. Replaces passwords by their hashes first.

@@ -6,7 +6,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use mainstay_env::{Disk, File, OpenMode};
 use mainstay_types::limits::RESTORE_CHUNK_BYTES;
 
-use crate::error::{BackupError, Doing};
+use crate::error::{BackupError, IoContext};
 
 /// Bytes of the checksum behind the db.
 const CHECKSUM_BYTES: u64 = 32;
@@ -25,18 +25,18 @@ pub(crate) fn copy_db(
     if !source.has_hash && !skip_hash_check {
         return Err(BackupError::HashMissing);
     }
-    let target = disk.open(to, OpenMode::CreateNew).doing("open", to)?;
+    let target = disk.open(to, OpenMode::CreateNew).context("open", to)?;
     let mut sum = (source.has_hash && !skip_hash_check).then(|| Context::new(&SHA256));
     source.each_piece(&mut |at, bytes| {
         if let Some(sum) = &mut sum {
             sum.update(bytes);
         }
-        target.write_at(at, bytes).doing("write", to)
+        target.write_at(at, bytes).context("write", to)
     })?;
     if let Some(sum) = sum {
         source.check_hash(sum)?;
     }
-    target.sync().doing("sync", to)?;
+    target.sync().context("sync", to)?;
     Ok(source.db_bytes)
 }
 
@@ -75,8 +75,8 @@ struct SnapshotFile<'a> {
 
 impl SnapshotFile<'_> {
     fn open<'a>(disk: &dyn Disk, path: &'a Path) -> Result<SnapshotFile<'a>, BackupError> {
-        let file = disk.open(path, OpenMode::Read).doing("open", path)?;
-        let len = file.len().doing("stat", path)?;
+        let file = disk.open(path, OpenMode::Read).context("open", path)?;
+        let len = file.len().context("stat", path)?;
         let has_hash = len % SECTOR == CHECKSUM_BYTES;
         let body = if has_hash { len - CHECKSUM_BYTES } else { len };
         Ok(SnapshotFile { path, file, has_hash, db_bytes: body })
@@ -89,7 +89,7 @@ impl SnapshotFile<'_> {
         while at < self.db_bytes {
             let rest = usize::try_from(self.db_bytes - at).unwrap_or(usize::MAX);
             let want = rest.min(piece.len());
-            self.file.read_exact_at(at, &mut piece[..want]).doing("read", self.path)?;
+            self.file.read_exact_at(at, &mut piece[..want]).context("read", self.path)?;
             take(at, &piece[..want])?;
             at += want as u64;
         }
@@ -101,7 +101,7 @@ impl SnapshotFile<'_> {
         let (mut found, mut expected) =
             ([0; CHECKSUM_BYTES as usize], [0; CHECKSUM_BYTES as usize]);
         found.copy_from_slice(sum.finish().as_ref());
-        self.file.read_exact_at(self.db_bytes, &mut expected).doing("read", self.path)?;
+        self.file.read_exact_at(self.db_bytes, &mut expected).context("read", self.path)?;
         if expected == found { Ok(()) } else { Err(BackupError::HashWrong { expected, found }) }
     }
 }

@@ -15,10 +15,10 @@ use crate::migrate::TargetError;
 #[non_exhaustive]
 pub enum BackupError {
     /// An error of the disk, with Go's text.
-    #[error("{doing} {}: {}", path.display(), go_text(source))]
+    #[error("{context} {}: {}", path.display(), go_text(source))]
     Disk {
         /// The call, as a verb.
-        doing: &'static str,
+        context: &'static str,
         /// The file or directory.
         path: PathBuf,
         /// The system's error.
@@ -95,13 +95,13 @@ impl From<bolt::Error> for BackupError {
 }
 
 /// Adds the attempted action to an error of the disk.
-pub(crate) trait Doing<T> {
-    fn doing(self, doing: &'static str, path: &Path) -> Result<T, BackupError>;
+pub(crate) trait IoContext<T> {
+    fn context(self, context: &'static str, path: &Path) -> Result<T, BackupError>;
 }
 
-impl<T> Doing<T> for io::Result<T> {
-    fn doing(self, doing: &'static str, path: &Path) -> Result<T, BackupError> {
-        self.map_err(|source| BackupError::Disk { doing, path: path.to_owned(), source })
+impl<T> IoContext<T> for io::Result<T> {
+    fn context(self, context: &'static str, path: &Path) -> Result<T, BackupError> {
+        self.map_err(|source| BackupError::Disk { context, path: path.to_owned(), source })
     }
 }
 
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn errors_have_gos_words() {
         let source = io::Error::from_raw_os_error(2);
-        let error = BackupError::Disk { doing: "open", path: "a/b".into(), source };
+        let error = BackupError::Disk { context: "open", path: "a/b".into(), source };
         assert_eq!(error.to_string(), "open a/b: no such file or directory");
         let error = BackupError::DataDirNotEmpty("m.etcd".into());
         assert_eq!(error.to_string(), "data-dir \"m.etcd\" not empty or could not be read");

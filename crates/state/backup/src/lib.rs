@@ -30,4 +30,4 @@ pub use initial_members::{InitialMembers, InitialMembersError};
 pub use migrate::{TargetError, target_version};
 pub use restore::{Event, Restore, Restored, restore};
 pub use staging::{STAGING_DIR, STAGING_SUFFIX};
-pub use status::{Status, revision, status};
+pub use status::{SnapshotStatus, revision, status};

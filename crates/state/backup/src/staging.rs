@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use mainstay_env::{Disk, File, LockKind, OpenMode};
 use mainstay_wal::Metadata;
 
-use crate::error::{BackupError, Doing};
+use crate::error::{BackupError, IoContext};
 use crate::log;
 
 /// Suffix of a folder that is being built.
@@ -61,7 +61,7 @@ struct ExternalWal {
 
 impl ExternalWal {
     fn find(disk: &dyn Disk, wal_dir: PathBuf) -> Result<ExternalWal, BackupError> {
-        let found = disk.metadata(&wal_dir).doing("stat", &wal_dir)?;
+        let found = disk.metadata(&wal_dir).context("stat", &wal_dir)?;
         if found.is_some_and(|found| !found.is_dir) {
             return Err(BackupError::WalDirExists(wal_dir));
         }
@@ -84,13 +84,13 @@ impl ExternalWal {
     fn rename_into_place(&self, disk: &dyn Disk) -> Result<(), BackupError> {
         let building = self.staging_wal();
         if !self.exists {
-            return disk.rename(&building, &self.wal_dir).doing("rename", &building);
+            return disk.rename(&building, &self.wal_dir).context("rename", &building);
         }
-        let segments = disk.list(&building).doing("list", &building)?;
+        let segments = disk.list(&building).context("list", &building)?;
         assert_eq!(segments.len(), 1, "the first entries of a cluster fit into one segment");
         let segment = building.join(&segments[0]);
         let name = self.wal_dir.join(&segments[0]);
-        disk.rename(&segment, &name).doing("rename", &segment)
+        disk.rename(&segment, &name).context("rename", &segment)
     }
 }
 
@@ -100,10 +100,10 @@ const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 /// Removes the log, and no other file in its folder.
 fn remove_wal(disk: &dyn Disk, wal_dir: &Path) -> Result<(), BackupError> {
     let path = wal_dir.join(FIRST_SEGMENT);
-    if disk.metadata(&path).doing("stat", &path)?.is_some() {
-        disk.remove_file(&path).doing("remove", &path)?;
+    if disk.metadata(&path).context("stat", &path)?.is_some() {
+        disk.remove_file(&path).context("remove", &path)?;
     }
-    disk.sync_dir(wal_dir).doing("sync", wal_dir)
+    disk.sync_dir(wal_dir).context("sync", wal_dir)
 }
 
 impl<'a> StagingDir<'a> {
@@ -116,7 +116,7 @@ impl<'a> StagingDir<'a> {
         wal_dir: Option<&Path>,
         metadata: Metadata,
     ) -> Result<StagingDir<'a>, BackupError> {
-        let found = disk.metadata(data_dir).doing("stat", data_dir)?;
+        let found = disk.metadata(data_dir).context("stat", data_dir)?;
         if found.is_some_and(|found| !found.is_dir) {
             return Err(BackupError::DataDirNotEmpty(data_dir.to_owned()));
         }
@@ -154,8 +154,8 @@ impl<'a> StagingDir<'a> {
         let staging = outside.filter(|_| !is_inside).unwrap_or(inside);
         make_dir(disk, &staging)?;
         let path = staging.join(OWNER_FILE);
-        let owner_file = disk.open(&path, OpenMode::CreateNew).doing("create", &path)?;
-        if !owner_file.try_lock(LockKind::Flock).doing("lock", &path)? {
+        let owner_file = disk.open(&path, OpenMode::CreateNew).context("create", &path)?;
+        if !owner_file.try_lock(LockKind::Flock).context("lock", &path)? {
             return Err(BackupError::Busy(staging));
         }
         let wal = below.unwrap_or_default();
@@ -186,9 +186,9 @@ impl<'a> StagingDir<'a> {
         let wal_dir = self.external_wal.as_ref().map(|elsewhere| elsewhere.wal_dir.as_path());
         self.owner_file
             .write_at(0, owner_text(metadata, wal_dir).as_bytes())
-            .doing("write", &path)?;
+            .context("write", &path)?;
         let snap = self.snap_dir();
-        self.disk.create_dir_all(&snap).doing("mkdir", &snap)
+        self.disk.create_dir_all(&snap).context("mkdir", &snap)
     }
 
     fn data(&self) -> PathBuf {
@@ -220,13 +220,13 @@ impl<'a> StagingDir<'a> {
             let (wal_dir, building) = (&elsewhere.wal_dir, &elsewhere.staging_wal());
             sync_tree(self.disk, building)?;
             let owner_file = self.staging.join(OWNER_FILE);
-            self.owner_file.sync().doing("sync", &owner_file)?;
-            self.disk.sync_dir(&self.staging).doing("sync", &self.staging)?;
+            self.owner_file.sync().context("sync", &owner_file)?;
+            self.disk.sync_dir(&self.staging).context("sync", &self.staging)?;
             sync_parent(self.disk, &self.staging)?;
             elsewhere.rename_into_place(self.disk)?;
             self.is_wal_renamed = true;
             match elsewhere.exists {
-                true => self.disk.sync_dir(wal_dir).doing("sync", wal_dir)?,
+                true => self.disk.sync_dir(wal_dir).context("sync", wal_dir)?,
                 false => sync_parent(self.disk, wal_dir)?,
             }
         }
@@ -234,7 +234,7 @@ impl<'a> StagingDir<'a> {
             true => (self.data().join("member"), self.data_dir.join("member")),
             false => (self.data(), self.data_dir.clone()),
         };
-        self.disk.rename(&from, &to).doing("rename", &from)?;
+        self.disk.rename(&from, &to).context("rename", &from)?;
         sync_parent(self.disk, &to)
     }
 
@@ -271,7 +271,7 @@ impl<'a> StagingDir<'a> {
             if *has_log_named {
                 let _ = match is_there {
                     true => remove_wal(*disk, wal_dir),
-                    false => disk.remove_dir_all(wal_dir).doing("remove", wal_dir),
+                    false => disk.remove_dir_all(wal_dir).context("remove", wal_dir),
                 };
             }
             let _ = disk.remove_dir_all(staging);
@@ -297,7 +297,7 @@ impl Leftovers {
     ) -> Result<Leftovers, BackupError> {
         let mut left = Leftovers { folders: Vec::new(), log: None };
         for staging in stagings {
-            if disk.metadata(staging).doing("stat", staging)?.is_none() {
+            if disk.metadata(staging).context("stat", staging)?.is_none() {
                 continue;
             }
             let owner = read_owner(disk, staging)?;
@@ -310,7 +310,7 @@ impl Leftovers {
             left.folders.push(staging.clone());
         }
         for staging in elsewhere.into_iter().flat_map(ExternalWal::staging_dirs) {
-            if disk.metadata(&staging).doing("stat", &staging)?.is_some() {
+            if disk.metadata(&staging).context("stat", &staging)?.is_some() {
                 left.folders.push(staging);
             }
         }
@@ -324,7 +324,7 @@ impl Leftovers {
             remove_wal(disk, wal_dir)?;
         }
         for path in self.folders.iter().rev() {
-            disk.remove_dir_all(path).doing("remove", path)?;
+            disk.remove_dir_all(path).context("remove", path)?;
             sync_parent(disk, path)?;
         }
         Ok(())
@@ -346,17 +346,17 @@ fn check_no_member(disk: &dyn Disk, data_dir: &Path) -> Result<(), BackupError> 
 /// Returns the text of the note in a staging folder, or an empty text without a note.
 fn read_owner(disk: &dyn Disk, staging: &Path) -> Result<String, BackupError> {
     let path = staging.join(OWNER_FILE);
-    if disk.metadata(&path).doing("stat", &path)?.is_none() {
+    if disk.metadata(&path).context("stat", &path)?.is_none() {
         return Ok(String::new());
     }
-    let owner_file = disk.open(&path, OpenMode::ReadWrite).doing("open", &path)?;
-    if !owner_file.try_lock(LockKind::Flock).doing("lock", &path)? {
+    let owner_file = disk.open(&path, OpenMode::ReadWrite).context("open", &path)?;
+    if !owner_file.try_lock(LockKind::Flock).context("lock", &path)? {
         return Err(BackupError::Busy(staging.to_owned()));
     }
     /// Longer than any path.
     const OWNER_BYTES_MAX: usize = 16 << 10;
     let mut bytes = vec![0; OWNER_BYTES_MAX];
-    let len = owner_file.read_at(0, &mut bytes).doing("read", &path)?;
+    let len = owner_file.read_at(0, &mut bytes).context("read", &path)?;
     Ok(String::from_utf8_lossy(&bytes[..len]).into_owned())
 }
 
@@ -381,12 +381,12 @@ fn with_staging_suffix(path: &Path) -> Result<PathBuf, BackupError> {
 fn make_dir(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
     let mut missing = Vec::new();
     for dir in path.ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
-        if disk.metadata(dir).doing("stat", dir)?.is_some() {
+        if disk.metadata(dir).context("stat", dir)?.is_some() {
             break;
         }
         missing.push(dir);
     }
-    disk.create_dir_all(path).doing("mkdir", path)?;
+    disk.create_dir_all(path).context("mkdir", path)?;
     for dir in missing.iter().rev() {
         sync_parent(disk, dir)?;
     }
@@ -397,16 +397,16 @@ fn make_dir(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
 fn sync_parent(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
     let above = path.parent().unwrap_or(Path::new("/"));
     let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
-    disk.sync_dir(above).doing("sync", above)
+    disk.sync_dir(above).context("sync", above)
 }
 
 /// Makes all names in and below a folder durable.
 fn sync_tree(disk: &dyn Disk, dir: &Path) -> Result<(), BackupError> {
-    for name in disk.list(dir).doing("list", dir)? {
+    for name in disk.list(dir).context("list", dir)? {
         let path = dir.join(name);
-        if disk.metadata(&path).doing("stat", &path)?.is_some_and(|found| found.is_dir) {
+        if disk.metadata(&path).context("stat", &path)?.is_some_and(|found| found.is_dir) {
             sync_tree(disk, &path)?;
         }
     }
-    disk.sync_dir(dir).doing("sync", dir)
+    disk.sync_dir(dir).context("sync", dir)
 }

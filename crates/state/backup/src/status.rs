@@ -1,4 +1,4 @@
-//! Summary of a snapshot file (etcd, `Status`).
+//! Summary of a snapshot file (etcd, `SnapshotStatus`).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,11 +7,11 @@ use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
 use mainstay_bolt::Reader;
 use mainstay_env::Disk;
 
-use crate::error::{BackupError, Doing};
+use crate::error::{BackupError, IoContext};
 
 /// Summary of a snapshot file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Status {
+pub struct SnapshotStatus {
     /// CRC-32C over the names of all buckets and all of their rows (disk.md 7.3).
     pub hash: u32,
     /// The revision of the last row of bucket `key`; 0 without rows.
@@ -29,10 +29,10 @@ pub struct Status {
 ///
 /// # Errors
 /// When there is no such file, or it is damaged or not etcd's.
-pub fn status(disk: &dyn Disk, path: &Path) -> Result<Status, BackupError> {
-    if disk.metadata(path).doing("stat", path)?.is_none() {
+pub fn status(disk: &dyn Disk, path: &Path) -> Result<SnapshotStatus, BackupError> {
+    if disk.metadata(path).context("stat", path)?.is_none() {
         let source = std::io::Error::from(std::io::ErrorKind::NotFound);
-        return Err(BackupError::Disk { doing: "stat", path: path.to_owned(), source });
+        return Err(BackupError::Disk { context: "stat", path: path.to_owned(), source });
     }
     let reader = Reader::open(disk, path)?;
     let problems = reader.check()?;
@@ -55,7 +55,7 @@ pub fn status(disk: &dyn Disk, path: &Path) -> Result<Status, BackupError> {
         }
     }
     let version = reader.get(Bucket::Meta.name(), meta::STORAGE_VERSION)?;
-    Ok(Status {
+    Ok(SnapshotStatus {
         hash: counted.hash,
         revision: counted.revision,
         total_keys: counted.live.len() as u64,

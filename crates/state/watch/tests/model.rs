@@ -118,11 +118,11 @@ impl Store {
 struct Outbox {
     queue: VecDeque<Response>,
     refused: bool,
-    watchers: BTreeMap<i64, Seen>,
+    watchers: BTreeMap<i64, ClientWatcher>,
 }
 
 /// A watcher from its client's point of view.
-struct Seen {
+struct ClientWatcher {
     create: Create,
     /// The next expected revision; `None` until the created message arrives.
     next: Option<i64>,
@@ -318,7 +318,7 @@ impl Run {
         } else if watchers.contains_key(&id) || watchers.values().any(|seen| seen.next.is_none()) {
             return;
         }
-        watchers.insert(id, Seen { create: create.clone(), next: None, canceled: false });
+        watchers.insert(id, ClientWatcher { create: create.clone(), next: None, canceled: false });
         self.hub.observe_store(revision);
         self.hub.create(stream, create, &mut self.world);
         // The model learns automatic ids from the created messages, so it reads up to this one.
@@ -464,7 +464,8 @@ impl Run {
                 let missing = expected(&self.world.store, seen, revision);
                 assert!(missing.is_empty(), "watcher {id} misses {missing:?}");
             }
-            let live = |seen: &Seen| !seen.canceled && seen.create.start_revision <= revision;
+            let live =
+                |seen: &ClientWatcher| !seen.canceled && seen.create.start_revision <= revision;
             let answered = !outbox.watchers.is_empty() && outbox.watchers.values().all(live);
             self.hub.progress_request(stream, &mut self.world);
             assert_eq!(self.world.outboxes[&stream].queue.len(), usize::from(answered));
@@ -476,7 +477,7 @@ impl Run {
 }
 
 /// Returns the events up to `until` that the watcher has not received.
-fn expected(store: &Store, seen: &Seen, until: i64) -> Vec<(i64, Event)> {
+fn expected(store: &Store, seen: &ClientWatcher, until: i64) -> Vec<(i64, Event)> {
     let Create { range, filters, .. } = &seen.create;
     let next = seen.next.expect("created");
     let wanted = |event: &&Event| {

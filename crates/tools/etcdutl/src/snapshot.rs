@@ -5,7 +5,7 @@ mod peers;
 use std::path::{Path, PathBuf};
 
 use mainstay_backup::{
-    BackupError, Event, InitialMembers, Restore, Restored, Status, target_version,
+    BackupError, Event, InitialMembers, Restore, Restored, SnapshotStatus, target_version,
 };
 use mainstay_cli::args::Line;
 use mainstay_cli::json::{Json, Object};
@@ -36,7 +36,7 @@ pub fn status(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
             )));
         }
         Err(source) => {
-            let error = BackupError::Disk { doing: "stat", path: path.to_owned(), source };
+            let error = BackupError::Disk { context: "stat", path: path.to_owned(), source };
             return Err(Failure::error(error.to_string()));
         }
     }
@@ -58,7 +58,7 @@ pub fn status(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-fn print_status(status: &Status, run: &mut Context<'_>) {
+fn print_status(status: &SnapshotStatus, run: &mut Context<'_>) {
     let short = [
         format!("{:x}", status.hash),
         status.revision.to_string(),

@@ -24,7 +24,7 @@ pub(crate) type Answer = (i64, String, Vec<(Bytes, Row)>);
 
 /// Results of the watcher and the reader in one run.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct Observed {
     pub(crate) watched: History,
     /// Newest reply to the reader.
     pub(crate) read: Option<Answer>,
@@ -72,7 +72,7 @@ pub(crate) fn add_response(
 }
 
 /// Watches until the member ends.
-pub(crate) async fn watch(client: Client, from: i64, seen: Rc<RefCell<Seen>>) {
+pub(crate) async fn watch(client: Client, from: i64, seen: Rc<RefCell<Observed>>) {
     let Ok((_open, mut answers)) = open_watch(&client, from).await else { return };
     while let Ok(Some(answer)) = answers.message().await {
         if add_response(&mut seen.borrow_mut().watched, &answer).is_err() {
@@ -82,7 +82,7 @@ pub(crate) async fn watch(client: Client, from: i64, seen: Rc<RefCell<Seen>>) {
 }
 
 /// Reads one writer's keys repeatedly until the member ends.
-pub(crate) async fn read(client: Client, prefix: String, seen: Rc<RefCell<Seen>>) {
+pub(crate) async fn read(client: Client, prefix: String, seen: Rc<RefCell<Observed>>) {
     while let Ok((revision, rows)) = rows(&client, &prefix).await {
         seen.borrow_mut().read = Some((revision, prefix.clone(), rows));
     }

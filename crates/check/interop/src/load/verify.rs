@@ -8,7 +8,7 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
 use super::model::{Change, Op, Row, State};
-use super::observe::{History, Seen, history, prefix_end, rows};
+use super::observe::{History, Observed, history, prefix_end, rows};
 use super::writer::Writer;
 use super::{Load, PREFIX, connect};
 
@@ -69,7 +69,7 @@ impl Load {
         figures.watched = check_seen(&self.seen, &told, &before, revision)?;
         self.check_compaction(&client).await?;
         self.verified = revision;
-        self.seen = Seen::default();
+        self.seen = Observed::default();
         self.initial_states = self.writers.iter().map(|writer| writer.state.clone()).collect();
         Ok(figures)
     }
@@ -197,7 +197,7 @@ fn check_leases(writers: &[Writer], found: &BTreeSet<i64>) -> Result<(), String>
 
 /// Checks that the results of watcher and reader match the history after the restart.
 fn check_seen(
-    seen: &Seen,
+    seen: &Observed,
     told: &History,
     before: &[State],
     revision: i64,

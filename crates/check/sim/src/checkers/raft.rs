@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use mainstay_backend::Batch;
-use mainstay_member::Member as Mind;
-use mainstay_raft::{Entry, Status};
+use mainstay_member::MemberCore;
+use mainstay_raft::{Entry, NodeStatus};
 use mainstay_types::{Index, MemberId, Term};
 
 /// Entry that was in the log of any member.
@@ -43,7 +43,7 @@ fn position(index: Index) -> usize {
 impl RaftChecker {
     /// Checks a new leader. Election safety: each term has at most one leader. Leader completeness:
     /// its log has all entries that were committed in earlier terms.
-    pub(crate) fn check_elected(&mut self, mind: &Mind, status: &Status) {
+    pub(crate) fn check_elected(&mut self, core: &MemberCore, status: &NodeStatus) {
         let before = self.leaders.insert(status.term, status.id);
         if let Some(other) = before {
             assert_eq!(other, status.id, "two leaders in term {}", status.term);
@@ -64,7 +64,7 @@ impl RaftChecker {
             if index.next() < status.first {
                 continue;
             }
-            let term = mind.entry_term(index);
+            let term = core.entry_term(index);
             assert!(
                 term == Some(committed.term),
                 "{} leads term {} with entry {index} of term {term:?}; committed is that of {}",
@@ -104,14 +104,14 @@ impl RaftChecker {
     }
 
     /// Checks that a commit index never falls, and that committed entries never change.
-    pub(crate) fn check_committed(&mut self, mind: &Mind, status: &Status, seen: Index) {
+    pub(crate) fn check_committed(&mut self, core: &MemberCore, status: &NodeStatus, seen: Index) {
         assert!(seen <= status.commit, "the commit index of {} falls from {seen}", status.id);
         if self.committed.len() < status.commit.0 as usize {
             self.committed.resize(status.commit.0 as usize, None);
         }
         for at in seen.0 + 1..=status.commit.0 {
             let index = Index(at);
-            let Some(term) = mind.entry_term(index) else { continue };
+            let Some(term) = core.entry_term(index) else { continue };
             match &mut self.committed[position(index)] {
                 Some(known) => {
                     assert!(

@@ -176,13 +176,13 @@ impl Node {
     ) {
         self.incarnations += 1;
         ctx.stats.count("boots");
-        let Booted { member: mind, mut wal, machine, identity, .. } = booted;
+        let Booted { member, mut wal, machine, identity, .. } = booted;
         let member_dir = self.options.member_dir();
         let reserve = Reserve::open(&disk, &member_dir, identity, RESERVE_BYTES);
         let theirs = reserve.clone();
         wal.when_full(Box::new(move |_| theirs.release() > 0));
         ctx.log(|| {
-            let status = mind.status();
+            let status = member.status();
             format!("{} starts: applied {}, {status:?}", self.id, machine.applied().0)
         });
         let view = machine.view();
@@ -196,7 +196,7 @@ impl Node {
             slow_disk: self.faults.slow_disk,
             disk,
             sim,
-            member: mind,
+            member,
             wal,
             reserve,
             log_is_full: false,

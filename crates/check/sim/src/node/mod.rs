@@ -26,7 +26,7 @@ use mainstay_driver::{Bootstrap, Options};
 use mainstay_env::{Disk, Rng as _};
 use mainstay_env_sim::SimDisk;
 use mainstay_lease::Timer;
-use mainstay_member::{Effect, Member as Mind};
+use mainstay_member::{Effect, MemberCore};
 use mainstay_mvcc::View;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::{Index, MemberId, Term};
@@ -157,7 +157,7 @@ pub(crate) struct RunningNode {
     pub(crate) last_commit_complete: bool,
     disk: Arc<dyn Disk>,
     sim: SimDisk,
-    pub(crate) member: Mind,
+    pub(crate) member: MemberCore,
     wal: Wal,
     /// Reserved disk space, which is released when the disk is full.
     reserve: Reserve,

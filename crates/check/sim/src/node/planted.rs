@@ -7,7 +7,7 @@ use mainstay_backend::{Batch, Bucket, meta};
 use mainstay_bolt::{Bolt, Options, WriteBatch};
 use mainstay_env::{Disk, OpenMode};
 use mainstay_member::Input;
-use mainstay_raft::{ConfChange, Entry, EntryKind, Message, MessageKind, Role, Status};
+use mainstay_raft::{ConfChange, Entry, EntryKind, Message, MessageKind, NodeStatus, Role};
 use mainstay_types::{Index, MemberId};
 use mainstay_wal::Replay;
 
@@ -72,7 +72,7 @@ impl RunningNode {
 
     /// Reports a wrong commit index of the leader to the checker, for the bug that counts entries
     /// of older terms.
-    pub(super) fn planted_commit(&self, ctx: &mut Ctx, status: &Status) {
+    pub(super) fn planted_commit(&self, ctx: &mut Ctx, status: &NodeStatus) {
         if !ctx.has(Bug::CommitOfOldTerm) || status.role != Role::Leader {
             return;
         }
@@ -80,7 +80,7 @@ impl RunningNode {
         if reached > status.commit {
             ctx.checkers.raft.check_committed(
                 &self.member,
-                &Status { commit: reached, ..*status },
+                &NodeStatus { commit: reached, ..*status },
                 status.commit,
             );
         }

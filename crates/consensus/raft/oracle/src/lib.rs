@@ -25,7 +25,7 @@ use mainstay_raft::{ConfState, Entry, EntryKind, Message, MessageKind, Snapshot}
 use mainstay_types::{Index, MemberId, Term};
 use raft::eraftpb;
 
-pub use theirs::{Seen, Theirs};
+pub use theirs::{Theirs, TurnOutput};
 
 /// Converts an entry from raft-rs to our type.
 pub fn entry_of(entry: &eraftpb::Entry) -> Entry {

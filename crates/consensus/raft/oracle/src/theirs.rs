@@ -117,7 +117,7 @@ impl Storage for Store {
 }
 
 /// Entries that one [`Theirs::turn`] appended and applied.
-pub struct Seen {
+pub struct TurnOutput {
     /// Entries that were written to storage.
     pub appended: Vec<Entry>,
     /// Entries that were applied.
@@ -254,8 +254,8 @@ impl Theirs {
 
     /// Processes the core's `Ready`: queues the write, applies entries, and adds the messages to
     /// send now to `wire`.
-    pub fn turn(&mut self, wire: &mut Vec<Message>) -> Seen {
-        let mut seen = Seen { appended: Vec::new(), applied: Vec::new() };
+    pub fn turn(&mut self, wire: &mut Vec<Message>) -> TurnOutput {
+        let mut seen = TurnOutput { appended: Vec::new(), applied: Vec::new() };
         if !self.node.has_ready() {
             return seen;
         }
@@ -310,7 +310,7 @@ impl Theirs {
         }
     }
 
-    fn apply(&mut self, entry: Entry, seen: &mut Seen) {
+    fn apply(&mut self, entry: Entry, seen: &mut TurnOutput) {
         assert_eq!(self.applied_index.next(), entry.index, "entries are applied without a gap");
         self.applied_index = entry.index;
         self.store.lock().1 = Snapshot {

@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cluster::{Disk, Node};
-use mainstay_raft::{ConfState, Config, HardState, Message, MessageKind, Role, Snapshot, Status};
+use mainstay_raft::{
+    ConfState, Config, HardState, Message, MessageKind, NodeStatus, Role, Snapshot,
+};
 use mainstay_raft_oracle::Theirs;
 use mainstay_types::SplitMix64;
 use mainstay_types::{Index, MemberId, Term};
@@ -86,7 +88,8 @@ impl Pair {
     }
 
     fn of_ours(&self, said: Vec<Message>) -> Standing {
-        let Status { term, vote, role, leader, commit, last, first, .. } = self.ours.raft.status();
+        let NodeStatus { term, vote, role, leader, commit, last, first, .. } =
+            self.ours.raft.status();
         let base = Index(first.0 - 1);
         let known = |index: u64| Some((Index(index), self.ours.raft.entry_term(Index(index))?));
         let matched = match role {

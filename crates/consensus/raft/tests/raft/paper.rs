@@ -410,7 +410,7 @@ fn nonsense_is_an_error() {
 /// member may campaign once it has applied them.
 #[test]
 fn a_new_cluster_starts_from_its_own_log() {
-    let peer = |id| mainstay_raft::Peer { id: MemberId(id), context: Bytes::new() };
+    let peer = |id| mainstay_raft::InitialVoter { id: MemberId(id), context: Bytes::new() };
     let config = Config { pre_vote: false, ..Config::new(ME) };
     let mut raft = Raft::bootstrap(config, vec![peer(1)]).expect("it fits");
     raft.campaign();

@@ -25,7 +25,7 @@ use crate::cluster::{Cluster, Node};
 use bytes::Bytes;
 use mainstay_raft::{
     ConfChange, ConfChangeKind, ConfChangeSingle, ConfChangeTransition, ConfChangeV2, ConfState,
-    Entry, EntryKind, Message, MessageKind, Role, Status,
+    Entry, EntryKind, Message, MessageKind, NodeStatus, Role,
 };
 use mainstay_types::{Index, MemberId, Term};
 
@@ -165,7 +165,7 @@ impl ScriptRunner {
             "change" => refused(at, node.raft.propose_conf_change_v2(&change(words)?), out),
             "log" => load_log(node, words)?,
             "forget" => {
-                let Status { term, leader, .. } = node.raft.status();
+                let NodeStatus { term, leader, .. } = node.raft.status();
                 let from = leader.filter(|leader| *leader != at).unwrap_or(MemberId(99));
                 let kind = MessageKind::ForgetLeader;
                 let message = Message { kind, from, to: at, term, ..Message::default() };

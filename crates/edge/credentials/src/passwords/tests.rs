@@ -7,8 +7,8 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     runtime.block_on(future)
 }
 
-const HERE: Origin = Origin::V4([10, 0, 0, 1]);
-const THERE: Origin = Origin::V4([10, 0, 0, 2]);
+const HERE: ClientOrigin = ClientOrigin::V4([10, 0, 0, 1]);
+const THERE: ClientOrigin = ClientOrigin::V4([10, 0, 0, 2]);
 
 fn attempt<'a>(user: &'a str, password: &'a str, stored: Option<&'a [u8]>) -> Attempt<'a> {
     let now = Duration::from_secs(1);

@@ -15,9 +15,9 @@ use mainstay_apply::Machine;
 use mainstay_backend::bolt::ChecksumState;
 use mainstay_backend::{Backend, BackendError, ChecksumConfig, OpenOptions};
 use mainstay_env::Disk;
-use mainstay_member::{Member, MemberConfig};
+use mainstay_member::{MemberConfig, MemberCore};
 use mainstay_membership as membership;
-use mainstay_raft::{ConfState, HardState, LogStart, Peer, Snapshot};
+use mainstay_raft::{ConfState, HardState, InitialVoter, LogStart, Snapshot};
 use mainstay_types::format_bytes;
 use mainstay_types::{Index, MemberId};
 use mainstay_wal::{Metadata, Replay, Wal, WalOptions, snap};
@@ -53,7 +53,7 @@ pub struct Booted {
     /// The replicated state.
     pub machine: Machine,
     /// The member state machine, with raft.
-    pub member: Member,
+    pub member: MemberCore,
     /// Last entry applied to `machine`.
     pub applied: Index,
     /// Whether this start created the member.
@@ -356,11 +356,13 @@ impl Start<'_> {
         let wal = Wal::create_with(Arc::clone(self.disk), &wal_path, metadata, file)?;
         let config = self.member_config(me);
         let member = match &options.bootstrap {
-            Bootstrap::New { members, .. } => Member::bootstrap(config, bootstrap_peers(members))?,
+            Bootstrap::New { members, .. } => {
+                MemberCore::bootstrap(config, bootstrap_peers(members))?
+            }
             // A joining member learns everything from the leader.
             Bootstrap::Join { .. } => {
                 let (none, no_members) = (HardState::default(), ConfState::default());
-                Member::new(config, none, no_members, LogStart::default())?
+                MemberCore::new(config, none, no_members, LogStart::default())?
             }
         };
         Ok(Booted { identity, wal, backend, machine, member, applied: Index(0), is_new: true })
@@ -419,7 +421,7 @@ impl Start<'_> {
         config.last_snapshot = snapshot_index;
         let is_empty = snapshot.is_none() && replay.entries.is_empty() && hard_state.is_empty();
         let member = match interrupted_bootstrap_peers(options, identity).filter(|_| is_empty) {
-            Some(peers) => Member::bootstrap(config, peers)?,
+            Some(peers) => MemberCore::bootstrap(config, peers)?,
             None => {
                 if is_empty {
                     tracing::warn!(
@@ -430,7 +432,7 @@ impl Start<'_> {
                     );
                 }
                 let start = LogStart { snapshot_index, snapshot_term, entries: replay.entries };
-                Member::new(config, hard_state, conf_state, start)?
+                MemberCore::new(config, hard_state, conf_state, start)?
             }
         };
         Ok(Booted { identity, wal, backend, machine, member, applied, is_new: false })
@@ -453,19 +455,19 @@ impl Start<'_> {
 
 /// Returns the initial members in the form of etcd's first entries: sorted by id, with names, but
 /// without client URLs, which are published later.
-fn bootstrap_peers(members: &[membership::Member]) -> Vec<Peer> {
+fn bootstrap_peers(members: &[membership::Member]) -> Vec<InitialVoter> {
     let mut members: Vec<&membership::Member> = members.iter().collect();
     members.sort_by_key(|member| member.id);
     let peer = |member: &membership::Member| {
         let bare = membership::Member { client_urls: Vec::new(), ..member.clone() };
-        Peer { id: member.id, context: Bytes::from(bare.to_json()) }
+        InitialVoter { id: member.id, context: Bytes::from(bare.to_json()) }
     };
     members.into_iter().map(peer).collect()
 }
 
 /// Returns the first entries of a new cluster whose first start was cut short between creating the
 /// log and writing to it. Returns `None` unless the flags still describe exactly that cluster.
-fn interrupted_bootstrap_peers(options: &Options, identity: Identity) -> Option<Vec<Peer>> {
+fn interrupted_bootstrap_peers(options: &Options, identity: Identity) -> Option<Vec<InitialVoter>> {
     let Bootstrap::New { me, members } = &options.bootstrap else { return None };
     let cluster = membership::cluster_id(members.iter().map(|member| member.id));
     let same = Identity { cluster, member: *me } == identity;

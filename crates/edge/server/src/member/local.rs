@@ -12,7 +12,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthRequest, Reply, classify};
 use mainstay_backend::bolt::{self, FileImage};
-use mainstay_credentials::Origin;
+use mainstay_credentials::ClientOrigin;
 use mainstay_driver::Identity;
 use mainstay_driver::{DbCopy, Handle, RequestError, RequestField, WatchCommand, WatchStream};
 use mainstay_grpc::{Code, Status};
@@ -208,7 +208,7 @@ impl MemberApi for LocalMember {
     async fn authenticate(
         &self,
         request: pb::AuthenticateRequest,
-        from: Origin,
+        from: ClientOrigin,
     ) -> Result<pb::AuthenticateResponse, Status> {
         self.log_in(request, from).await
     }

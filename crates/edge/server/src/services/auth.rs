@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use mainstay_apply::{AuthRequest, Reply};
-use mainstay_credentials::Origin;
+use mainstay_credentials::ClientOrigin;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
 use mainstay_proto::etcdserverpb as pb;
@@ -71,7 +71,7 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: pb::AuthenticateRequest = decode(request)?;
-        let from = Origin::of(&call.client.address);
+        let from = ClientOrigin::of(&call.client.address);
         let mut reply = self.member().authenticate(request, from).await?;
         reply.header = self.complete_header(reply.header);
         encode(out, &reply)

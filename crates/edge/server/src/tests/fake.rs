@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthRequest, Reply};
-use mainstay_credentials::Origin;
+use mainstay_credentials::ClientOrigin;
 use mainstay_driver::DbCopy;
 use mainstay_driver::Identity;
 use mainstay_driver::stats::Stats;
@@ -222,7 +222,7 @@ impl MemberApi for Fake {
     async fn authenticate(
         &self,
         _: pb::AuthenticateRequest,
-        _: Origin,
+        _: ClientOrigin,
     ) -> Result<pb::AuthenticateResponse, Status> {
         if self.auth_enabled() {
             return Ok(pb::AuthenticateResponse { header: header(0), token: "t".into() });

@@ -75,14 +75,14 @@ async fn one_turn(
 }
 
 /// Running member, and the recipe to restart it.
-pub(crate) struct Member<'a> {
+pub(crate) struct RunningMember<'a> {
     pub(crate) server: Server,
     pub(crate) recipe: Recipe<'a>,
 }
 
 /// Cluster of one side. Dropping it removes its folders.
 pub(crate) struct Cluster<'a> {
-    pub(crate) members: Vec<Member<'a>>,
+    pub(crate) members: Vec<RunningMember<'a>>,
 }
 
 const NAMES: [&str; MEMBERS] = ["one", "two", "three"];
@@ -131,7 +131,7 @@ impl<'a> Cluster<'a> {
                 ..like.clone()
             };
             remove(&recipe.data_dir)?;
-            members.push(Member { server: Server::spawn(&recipe)?, recipe });
+            members.push(RunningMember { server: Server::spawn(&recipe)?, recipe });
         }
         let mut cluster = Cluster { members };
         cluster.wait_ready().await?;
@@ -193,7 +193,7 @@ async fn is_leader(server: &Server) -> bool {
 impl Drop for Cluster<'_> {
     fn drop(&mut self) {
         for member in std::mem::take(&mut self.members) {
-            let Member { server, recipe } = member;
+            let RunningMember { server, recipe } = member;
             server.kill();
             // The next run removes a leftover folder.
             let _ = remove(&recipe.data_dir);

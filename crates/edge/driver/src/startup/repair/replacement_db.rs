@@ -27,7 +27,7 @@ const FORCED: &str = "--force-new-cluster was given";
 /// A db of which every page and row was checked.
 pub(super) struct VerifiedDb {
     pub(super) path: PathBuf,
-    pub(super) from: Origin,
+    pub(super) from: DbSource,
     pub(super) index: Index,
     pub(super) term: Term,
     /// Content of a `.snap` file for this db.
@@ -42,7 +42,7 @@ impl VerifiedDb {
 }
 
 /// Origin of a db.
-pub(super) enum Origin {
+pub(super) enum DbSource {
     /// The db is this member's own, at its normal path.
     Own,
     /// The db was fetched from this member.
@@ -51,12 +51,12 @@ pub(super) enum Origin {
     EarlierStart,
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for DbSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Origin::Own => f.write_str("this member"),
-            Origin::Member(member) => write!(f, "member {member}"),
-            Origin::EarlierStart => f.write_str("what had arrived before"),
+            DbSource::Own => f.write_str("this member"),
+            DbSource::Member(member) => write!(f, "member {member}"),
+            DbSource::EarlierStart => f.write_str("what had arrived before"),
         }
     }
 }
@@ -175,7 +175,7 @@ impl Repair<'_> {
         path: PathBuf,
         fetched: FetchedDb,
     ) -> Result<VerifiedDb, String> {
-        let from = Origin::Member(fetched.from);
+        let from = DbSource::Member(fetched.from);
         let found = self
             .verify(surviving, path, from)
             .map_err(|no| format!("what member {} has sent is no good: {no}", fetched.from))?;
@@ -198,7 +198,7 @@ impl Repair<'_> {
 
     /// Returns the member's own db, if it contains everything that the log has lost.
     fn own_db(&self, surviving: &SurvivingLog) -> Option<VerifiedDb> {
-        let found = match self.verify(surviving, self.options.db_path(), Origin::Own) {
+        let found = match self.verify(surviving, self.options.db_path(), DbSource::Own) {
             Ok(found) => found,
             Err(no) => {
                 tracing::warn!(reason = %no, "the database of this member is no good either");
@@ -225,7 +225,7 @@ impl Repair<'_> {
             return Ok(None);
         };
         let path = received_db_path(&folder, index);
-        match self.verify(surviving, path, Origin::EarlierStart) {
+        match self.verify(surviving, path, DbSource::EarlierStart) {
             Ok(found) if surviving.fit(found.index, found.term).is_ok() => Ok(Some(found)),
             Ok(_) => Ok(None),
             Err(no) => {
@@ -240,7 +240,7 @@ impl Repair<'_> {
         &self,
         surviving: &SurvivingLog,
         path: PathBuf,
-        from: Origin,
+        from: DbSource,
     ) -> Result<VerifiedDb, String> {
         let verified = mainstay_backup::verify(&**self.disk, &path).map_err(|e| e.to_string())?;
         let machine = open_machine_at(self.disk, self.options, &path).map_err(|e| e.to_string())?;

@@ -97,7 +97,7 @@ impl Cluster {
 }
 
 /// Events that a client has received for one watcher.
-struct Seen {
+struct ClientWatcher {
     range: KeyRange,
     /// Start revision: the requested one, or the next revision at the time of the `created`
     /// response.
@@ -107,7 +107,7 @@ struct Seen {
 
 #[derive(Default)]
 struct Client {
-    watchers: BTreeMap<i64, Seen>,
+    watchers: BTreeMap<i64, ClientWatcher>,
     /// Watchers of a client that has left the relay and will return.
     detached: Option<Watchers>,
     next_id: i64,
@@ -162,7 +162,7 @@ impl World {
         let known = self.clients.get_mut(&client).expect("it is a client");
         let range = KeyRange::from_wire(key.clone().into(), range_end.clone().into());
         let from = (start_revision != 0).then_some(start_revision);
-        known.watchers.insert(known.next_id, Seen { range, from, revisions: vec![] });
+        known.watchers.insert(known.next_id, ClientWatcher { range, from, revisions: vec![] });
         known.next_id += 1;
         let (key, range_end) = (key.into(), range_end.into());
         let request =
@@ -177,7 +177,7 @@ impl World {
         self.relay.cancel(client, id);
         self.deliver();
         let seen = self.clients.get_mut(&client).and_then(|known| known.watchers.remove(&id));
-        let Seen { range, from, revisions } = seen.expect("it was there");
+        let ClientWatcher { range, from, revisions } = seen.expect("it was there");
         let wanted = from.map_or(vec![], |from| self.cluster.events(&range, from));
         assert!(wanted.starts_with(&revisions), "{wanted:?} {revisions:?}");
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Password, Reply};
 use mainstay_credentials::{
-    Attempt, Jwt, Origin, PasswordError, PasswordHasher, cost_of, password_fingerprint,
+    Attempt, ClientOrigin, Jwt, PasswordError, PasswordHasher, cost_of, password_fingerprint,
     simple_token_letters, wall_clock,
 };
 use mainstay_driver::{Handle, RequestError, RequestField as F};
@@ -137,7 +137,7 @@ impl LocalMember {
     pub(super) async fn log_in(
         &self,
         request: pb::AuthenticateRequest,
-        from: Origin,
+        from: ClientOrigin,
     ) -> Result<pb::AuthenticateResponse, Status> {
         self.linearizable().await?;
         let pb::AuthenticateRequest { name, password } = request;
@@ -195,7 +195,7 @@ impl LocalMember {
         &self,
         name: &str,
         password: &str,
-        from: Origin,
+        from: ClientOrigin,
     ) -> Result<VerifiedLogin, Status> {
         let auth = self.handle.auth();
         if !auth.is_enabled() {
