@@ -47,7 +47,9 @@ pub enum UrlError {
     #[error("URL scheme must be http, https, unix, or unixs: {0}")]
     Scheme(String),
     /// The text contains control characters, spaces, a user or a query.
-    #[error("URL holds what it must not: {0:?}")]
+    #[error(
+        "URL must not contain spaces, control characters, a user, a query or a fragment: {0:?}"
+    )]
     Text(String),
 }
 

@@ -100,7 +100,7 @@ impl ProgressTracker {
             members.make_learner(*id, last);
         }
         if members.conf.voters.is_empty() && !members.progress.is_empty() {
-            return Err("it has no voters");
+            return Err("the configuration has no voters");
         }
         if members.progress.contains_key(&MemberId::NONE) {
             return Err("a member has no id");

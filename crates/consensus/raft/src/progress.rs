@@ -111,7 +111,9 @@ impl Progress {
                 self.paused = self.inflights.is_full();
             }
             ProgressState::Probe => self.paused |= count > 0,
-            ProgressState::Snapshot => panic!("nothing is sent to who waits for a snapshot"),
+            ProgressState::Snapshot => {
+                panic!("nothing is sent to a follower that waits for a snapshot")
+            }
         }
     }
 

@@ -206,7 +206,7 @@ impl Raft {
         // Only messages that other members forward may return to their sender.
         let travels = kind.is_termless() || kind == MessageKind::TransferLeader;
         if message.from == self.config.id && !travels {
-            return Err(StepError::Malformed(kind, "it claims to come from here"));
+            return Err(StepError::Malformed(kind, "the sender's id is this member's own"));
         }
         let positions = [message.index, message.commit, message.reject_hint];
         let snapshot = message.snapshot.as_ref().map(|snapshot| snapshot.index);

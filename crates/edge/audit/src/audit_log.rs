@@ -217,7 +217,7 @@ impl Writer {
             path = %self.path.display(),
             %error,
             lost = self.counters.lost.load(Ordering::Relaxed),
-            "the audit log cannot be written; calls go on without it"
+            "the audit log cannot be written; calls are served without audit records"
         );
     }
 }

@@ -61,8 +61,8 @@ impl<N: Resolver> Bootstrapper<'_, N> {
         if existing.members.iter().any(|member| member.id == me && member.is_started()) {
             warn!(
                 "local-member-id" = %me,
-                "this member has run before and its data directory is gone: what it had voted \
-                 for is forgotten. Remove it and add it again when the cluster can spare it"
+                "this member has run before and its data directory is gone: its votes are lost. \
+                 Remove the member and add it again when the cluster can spare it"
             );
         }
         Ok(Bootstrap::Join { cluster: existing.cluster, me, members: existing.members })

@@ -294,8 +294,8 @@ impl<'a> Search<'a> {
             let purposes = certificate.extensions.purposes;
             if purposes.is_some_and(|purposes| !purposes.allow(self.purpose)) {
                 let why = match self.purpose {
-                    Purpose::Client => "it is not for clients",
-                    Purpose::Server => "it is not for servers",
+                    Purpose::Client => "the certificate is not for clients",
+                    Purpose::Server => "the certificate is not for servers",
                 };
                 let why = format!("certificate specifies an incompatible key usage: {why}");
                 return refuse(Fault::Purpose, why, certificate);

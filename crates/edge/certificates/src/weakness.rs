@@ -14,9 +14,13 @@ static LOGGED: Mutex<BTreeSet<(String, Vec<u8>)>> = Mutex::new(BTreeSet::new());
 /// Returns descriptions of a certificate's weaknesses.
 fn reasons(certificate: &Certificate) -> Vec<String> {
     let bits = certificate.key.short_bits();
-    let short = bits.map(|bits| format!("its RSA key has {bits} bits, fewer than 2048"));
-    let old = (certificate.version < 3)
-        .then(|| format!("it has X.509 version {}, which knows no purposes", certificate.version));
+    let short = bits.map(|bits| format!("the RSA key has {bits} bits, fewer than 2048"));
+    let old = (certificate.version < 3).then(|| {
+        format!(
+            "the certificate has X.509 version {}, which has no key usages",
+            certificate.version
+        )
+    });
     short.into_iter().chain(old).collect()
 }
 

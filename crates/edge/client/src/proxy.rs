@@ -139,7 +139,7 @@ where
     // Read single bytes, because the bytes behind the head belong to the tunnel.
     while !head.ends_with(b"\r\n\r\n") {
         if head.len() == HEAD_BYTES_MAX {
-            return Err(refused("its answer has no end"));
+            return Err(refused("the response of the proxy has no end"));
         }
         head.push(socket.read_u8().await?);
     }

@@ -270,17 +270,17 @@ fn own_certificates(config: &Config) -> Result<(), Invalid> {
             || !files.allowed_hostnames.is_empty();
         if files.auto && checks {
             return wrong(format!(
-                "--{side}auto-tls makes a certificate that nobody vouches for, and asks callers for \
-                 none: it cannot be combined with flags that check the certificates of callers \
-                 (--{side}trusted-ca-file and others); etcd would pass over them"
+                "--{side}auto-tls makes a self-signed certificate and requests none from \
+                 callers, so the flag cannot be combined with flags that check the certificates \
+                 of callers (--{side}trusted-ca-file and others); etcd would ignore them"
             ));
         }
     }
     let clients = &config.client_tls;
     if !clients.allowed_hostnames.is_empty() && !clients.requires_caller_cert() {
         return wrong(
-            "--client-cert-allowed-hostname needs --trusted-ca-file: without it clients are asked \
-             for no certificate, and etcd would let in everybody",
+            "--client-cert-allowed-hostname needs --trusted-ca-file: without it clients are \
+             asked for no certificate, and etcd would accept every client",
         );
     }
     let makes_own = config.client_tls.auto || config.peer_tls.auto;

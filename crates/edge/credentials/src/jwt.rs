@@ -303,7 +303,7 @@ impl Jwt {
             }
             Err(error) if stamps != read.refused => {
                 let detail = error.detail().unwrap_or_default();
-                tracing::warn!(%error, detail, "the keys of tokens have changed and cannot be used; those before them are kept");
+                tracing::warn!(%error, detail, "the keys of tokens have changed and cannot be used; the previous keys are kept");
                 read.refused = stamps;
             }
             Err(_) => {}

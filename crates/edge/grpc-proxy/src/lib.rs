@@ -160,7 +160,7 @@ async fn sync_endpoints(upstream: Rc<Upstream>, interval: Duration) {
         if !endpoints.is_empty()
             && let Err(error) = upstream.set_endpoints(&endpoints)
         {
-            tracing::warn!(%error, "an endpoint that the cluster tells is of no use");
+            tracing::warn!(%error, "the cluster advertises an unusable endpoint");
         }
     }
 }

@@ -355,7 +355,7 @@ impl UpstreamMember {
         if let Some(task) = self.task.take() {
             task.abort();
         }
-        self.set(Connection::Failed("it is not asked any more".to_owned()));
+        self.set(Connection::Failed("the endpoint is no longer used".to_owned()));
     }
 }
 
@@ -369,7 +369,8 @@ async fn keep_connected(member: Rc<UpstreamMember>, options: Options, pings: Opt
                 member.set(Connection::Up(sender));
                 let ended = connection.await;
                 was_there = begun.elapsed() > RETRY.1;
-                let error = ended.err().map_or("it was closed".to_owned(), |e| e.to_string());
+                let error =
+                    ended.err().map_or("the connection was closed".to_owned(), |e| e.to_string());
                 let endpoint = &member.endpoint;
                 tracing::warn!(endpoint, error, "lost the connection to a member");
                 error
@@ -429,7 +430,7 @@ async fn connect(
         Ok((sender, connection as Running))
     };
     let connected = tokio::time::timeout(DIAL_TIMEOUT, connecting).await;
-    connected.unwrap_or_else(|_| Err("it does not answer".to_owned()))
+    connected.unwrap_or_else(|_| Err("the member does not answer".to_owned()))
 }
 
 fn uri(dialer: &Dialer, path: &str) -> Result<Uri, String> {

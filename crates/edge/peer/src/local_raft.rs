@@ -33,13 +33,13 @@ pub trait LocalRaft: Send + Sync + 'static {
 
     /// Returns the member's db, for another member that has lost its own.
     fn export_db(&self) -> DbExportFuture {
-        Box::pin(std::future::ready(Err("it has no database to give".to_owned())))
+        Box::pin(std::future::ready(Err("the member has no database to give".to_owned())))
     }
 
     /// Returns the member's term and all members of the cluster, once everything is applied that is
     /// committed now.
     fn term_report(&self) -> TermReportFuture {
-        Box::pin(std::future::ready(Err("it knows no term".to_owned())))
+        Box::pin(std::future::ready(Err("the member knows no term".to_owned())))
     }
 
     /// Returns why this member must not talk to a member of this version, or `None` if it may.

@@ -160,7 +160,7 @@ impl Expiry {
                 ),
                 (TlsMaterial::Revocations, false) => tracing::warn!(
                     side, path = %shown,
-                    "list of revoked certificates should have been replaced; it goes on to count"
+                    "list of revoked certificates should have been replaced; the list stays in use"
                 ),
                 (_, true) => tracing::warn!(
                     side, path = %shown, kind = what.name(), days, seconds,

@@ -51,7 +51,7 @@ impl Drop for ReloadThread {
         drop(self.stop.take());
         let ended = self.thread.take().map(JoinHandle::join);
         if ended.is_some_and(|ended| ended.is_err()) {
-            tracing::error!("the thread that looks at certificates has panicked");
+            tracing::error!("the thread that reloads certificates has panicked");
         }
     }
 }

@@ -60,10 +60,10 @@ pub struct StopError {
 #[derive(Debug, thiserror::Error)]
 pub enum EntryFault {
     /// The data is not a request.
-    #[error("its data is neither an InternalRaftRequest nor a v2 request: {0}")]
+    #[error("the data is neither an InternalRaftRequest nor a v2 request: {0}")]
     Undecodable(String),
     /// The entry contains no known request.
-    #[error("it holds no request known to {ours}; its fields are {fields:?}")]
+    #[error("the entry holds no request known to {ours}; its fields are {fields:?}")]
     UnknownRequest {
         /// The version of this member.
         ours: Version,
@@ -89,7 +89,7 @@ pub enum EntryFault {
         value: String,
     },
     /// The entry is a joint configuration change, which etcd never writes.
-    #[error("it is a ConfChangeV2, which etcd does not use")]
+    #[error("the entry is a ConfChangeV2, which etcd does not use")]
     ConfChangeV2,
     /// The configuration change cannot be decoded.
     #[error(transparent)]

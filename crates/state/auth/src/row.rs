@@ -31,7 +31,11 @@ pub(crate) fn read_flags(rows: &[(Bytes, Bytes)]) -> Result<(bool, u64), RowErro
             ENABLED => enabled = value.as_ref() == [1],
             REVISION => {
                 let bytes = value.as_ref().try_into().map_err(|_| {
-                    row_error("auth", key, format!("it has {} bytes instead of 8", value.len()))
+                    row_error(
+                        "auth",
+                        key,
+                        format!("the value has {} bytes instead of 8", value.len()),
+                    )
                 })?;
                 revision = u64::from_be_bytes(bytes);
             }

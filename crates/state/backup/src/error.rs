@@ -67,7 +67,7 @@ pub enum BackupError {
         why: String,
     },
     /// The file is a bolt file, but not etcd's.
-    #[error("the file has no bucket {0:?}: it is not a snapshot of etcd")]
+    #[error("the file has no bucket {0:?}, so the file is not a snapshot of etcd")]
     NotEtcd(String),
     /// The revision cannot be raised so far.
     #[error("revision {latest} cannot be raised by {by}: no store can count on from there")]

@@ -222,7 +222,8 @@ fn read_member(name: &str, node: &NodeIn) -> Result<Member, V2Error> {
             _ => return Err(node_error(&path, "etcd keeps no such node there".to_owned())),
         }
     }
-    let raft = raft.ok_or_else(|| node_error(&path, "it has no raftAttributes".to_owned()))?;
+    let raft =
+        raft.ok_or_else(|| node_error(&path, "the node has no raftAttributes".to_owned()))?;
     let (name, client_urls) = attributes.map_or_else(Default::default, |attributes| {
         (attributes.name, attributes.client_urls.unwrap_or_default())
     });
@@ -236,7 +237,7 @@ fn read_member(name: &str, node: &NodeIn) -> Result<Member, V2Error> {
 }
 
 fn node_id(name: &str, path: &str) -> Result<MemberId, V2Error> {
-    parse_member_id(name).ok_or_else(|| node_error(path, "its name is not a member id".to_owned()))
+    parse_member_id(name).ok_or_else(|| node_error(path, "the name is not a member id".to_owned()))
 }
 
 fn node_error(path: &str, why: String) -> V2Error {

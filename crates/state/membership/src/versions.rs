@@ -106,7 +106,7 @@ pub enum UpgradeBlocker {
     #[error("member {} runs {}", shown(.0, .1), .2)]
     Older(MemberId, String, Version),
     /// Only the command `etcdctl upgrade finalize` is missing.
-    #[error("it is held until `etcdctl upgrade finalize`")]
+    #[error("the cluster version is held until `etcdctl upgrade finalize`")]
     NotFinalized,
 }
 

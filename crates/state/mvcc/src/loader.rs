@@ -15,7 +15,7 @@ use crate::sort_buffer::SortBuffer;
 use crate::store::Store;
 
 const NOT_A_PAIR: &str = "not a key-value";
-const TOO_LARGE: &str = "beyond what a store can have counted to";
+const TOO_LARGE: &str = "above the highest possible revision";
 
 /// Builder of a [`Store`], which receives the rows in order while the db is opened.
 #[derive(Default)]

@@ -277,16 +277,16 @@ fn check_header(
     page_size: usize,
 ) -> std::result::Result<(), String> {
     let Some(found) = bytes.get(..HEADER_BYTES) else {
-        return Err(format!("{} bytes, shorter than its header", bytes.len()));
+        return Err(format!("{} bytes, shorter than the header", bytes.len()));
     };
     if found == header(at, page_size) {
         return Ok(());
     }
     let (fields, mut sum) = found.split_at(HEADER_BYTES - 4);
     if !fields.starts_with(MAGIC) || crc32c::crc32c(fields) != sum.get_u32_le() {
-        return Err("its header is damaged".to_owned());
+        return Err("the header is damaged".to_owned());
     }
-    Err("it is of another version, page size, cluster or member".to_owned())
+    Err("the file is of another version, page size, cluster or member".to_owned())
 }
 
 /// Reads all records. Records after the one that matches the db must belong to the next
@@ -325,10 +325,10 @@ fn replay(
     }
     let DbIdentity { txid, before, .. } = found;
     let why = match last {
-        None => "its first record is damaged".to_owned(),
+        None => "the first record is damaged".to_owned(),
         Some(last) => format!(
-            "it ends at transaction {last}{}, the db is at {txid}",
-            if rest.is_empty() { "" } else { " (what follows is damaged)" }
+            "the file ends at transaction {last}{}, the db is at {txid}",
+            if rest.is_empty() { "" } else { " (the rest is damaged)" }
         ),
     };
     let newest_lost = before == 0 && last.is_some_and(|last| last > txid.saturating_add(1));

@@ -17,7 +17,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The disk has no space for a commit. The file is unchanged, and the caller may retry.
-    #[error("{}: no room for {bytes} bytes: {source}", path.display())]
+    #[error("{}: no space for {bytes} bytes: {source}", path.display())]
     Full {
         /// The file.
         path: PathBuf,

@@ -12,9 +12,9 @@ pub enum WalError {
     /// Synced bytes have changed. The file was left as it is, because cutting it could lose
     /// acknowledged entries.
     #[error(
-        "{} is damaged at offset {offset}: expected {expected}, found {found}; the disk or \
-         whoever touched the file is at fault; nothing was changed: replace this member from its \
-         peers, or restore a backup",
+        "{} is damaged at offset {offset}: expected {expected}, found {found}; the disk or a \
+         program that changed the file is at fault; nothing was changed: replace this member from \
+         its peers, or restore a backup",
         file.display()
     )]
     Corrupt {
@@ -66,8 +66,8 @@ pub enum WalError {
     },
     /// A leader's snapshot has replaced the log's entries, and the requested snapshot is older.
     #[error(
-        "{}: a leader's snapshot at index {index} of term {term} took the place of what the log \
-         holds, and its .snap file is missing or damaged: bring the file back, or remove this \
+        "{}: a leader's snapshot at index {index} of term {term} replaced the entries of the \
+         log, and its .snap file is missing or damaged: bring the file back, or remove this \
          member from the cluster and add it again",
         dir.display()
     )]

@@ -82,7 +82,8 @@ fn make(
     let mut params = CertificateParams::new(hosts)?;
     let now = SystemTime::now();
     params.not_before = now.into();
-    params.not_after = now.checked_add(valid).ok_or("it would be valid for too long")?.into();
+    params.not_after =
+        now.checked_add(valid).ok_or("the certificate would be valid for too long")?.into();
     params.distinguished_name.push(DnType::OrganizationName, "etcd");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![

@@ -7,7 +7,7 @@ use mainstay_cli::args::{Command, Flag, Program};
 /// The command `etcd gateway`.
 pub(crate) const GATEWAY: &Program = &Program {
     name: "etcd",
-    about: "a member of a cluster, or with a command something beside it",
+    about: "a member of a cluster, or with a command a gateway or a gRPC proxy",
     commands: &[
         Command::new(
             "gateway start",
@@ -26,7 +26,7 @@ const GATEWAY_FLAGS: &[Flag] = &[
     Flag::text("endpoints", "127.0.0.1:2379", "members of the cluster, separated by commas"),
     Flag::text("discovery-srv", "", "DNS domain whose SRV records name the members"),
     Flag::text("discovery-srv-name", "", "ending of the service's name in those records"),
-    Flag::bool("insecure-discovery", "take from DNS also members without TLS, unseen"),
+    Flag::bool("insecure-discovery", "also accept members without TLS from DNS, unverified"),
     Flag::bytes(
         "trusted-ca-file",
         "",
@@ -38,7 +38,7 @@ const GATEWAY_FLAGS: &[Flag] = &[
 /// The command `etcd grpc-proxy`.
 pub(crate) const GRPC_PROXY: &Program = &Program {
     name: "etcd",
-    about: "a member of a cluster, or with a command something beside it",
+    about: "a member of a cluster, or with a command a gateway or a gRPC proxy",
     commands: &[
         Command::new(
             "grpc-proxy start",
@@ -54,32 +54,35 @@ pub(crate) const GRPC_PROXY: &Program = &Program {
 
 const GRPC_PROXY_FLAGS: &[Flag] = &[
     Flag::text("listen-addr", "127.0.0.1:23790", "address to listen on"),
-    Flag::text("metrics-addr", "", "URL for health and metrics alone, beside that address"),
+    Flag::text(
+        "metrics-addr",
+        "",
+        "URL for health and metrics alone, in addition to --listen-addr",
+    ),
     Flag::text(
         "advertise-client-url",
         "127.0.0.1:23790",
-        "where clients find the proxy, which is what they are told when they ask for the members; \
-         empty to tell them of the members",
+        "address of the proxy in the member list for clients; empty lists the real members",
     ),
     // The cluster.
     Flag::text("endpoints", "127.0.0.1:2379", "members of the cluster, separated by commas"),
-    Flag::time("endpoints-auto-sync-interval", "0s", "how often the cluster is asked for them"),
+    Flag::time(
+        "endpoints-auto-sync-interval",
+        "0s",
+        "how often the cluster is asked for its members",
+    ),
     Flag::text("discovery-srv", "", "DNS domain whose SRV records name the members"),
     Flag::text("discovery-srv-name", "", "ending of the service's name in those records"),
-    Flag::bool("insecure-discovery", "take from DNS also members without TLS, unseen"),
+    Flag::bool("insecure-discovery", "also accept members without TLS from DNS, unverified"),
     Flag::bytes("cacert", "", "authorities that the members' certificates must come from"),
     Flag::bytes("cert", "", "certificate that is shown to members; it must have no common name"),
     Flag::bytes("key", "", "its key"),
     Flag::bool("insecure-skip-tls-verify", "take any certificate of a member (for tests only)"),
-    Flag::time(
-        "dial-keepalive-time",
-        "0s",
-        "how often members are asked for signs of life; 0 never",
-    ),
-    Flag::time("dial-keepalive-timeout", "20s", "how long a member may owe one"),
-    Flag::bool("permit-without-stream", "ask members for signs of life also while nobody calls"),
+    Flag::time("dial-keepalive-time", "0s", "how often members are pinged; 0 never"),
+    Flag::time("dial-keepalive-timeout", "20s", "timeout of a ping to a member"),
+    Flag::bool("permit-without-stream", "ping members also while no call is running"),
     Flag::int("max-send-bytes", "longest message that is sent to a member").or("1572864"),
-    Flag::int("max-recv-bytes", "longest message that is taken from one").or("2147483647"),
+    Flag::int("max-recv-bytes", "longest message that is accepted from a member").or("2147483647"),
     // Clients.
     Flag::text("namespace", "", "prefix of the keys that clients see; they see no others"),
     Flag::text("resolver-prefix", "", "key below which proxies register; the same for all of them"),
@@ -89,14 +92,18 @@ const GRPC_PROXY_FLAGS: &[Flag] = &[
     Flag::bytes("trusted-ca-file", "", "authorities that clients' certificates must come from"),
     Flag::bytes("client-crl-file", "", "list of clients' certificates that are revoked"),
     Flag::bool("auto-tls", "encrypt with a certificate that the proxy makes for itself"),
-    Flag::uint("self-signed-cert-validity", "1", "years for which that one is valid"),
-    Flag::bytes("data-dir", "default.proxy", "where it lies"),
+    Flag::uint(
+        "self-signed-cert-validity",
+        "1",
+        "years for which the self-signed certificate is valid",
+    ),
+    Flag::bytes("data-dir", "default.proxy", "directory of the self-signed certificate"),
     Flag::text("listen-cipher-suites", "", "cipher suites of TLS 1.2, separated by commas"),
     Flag::text("tls-min-version", "TLS1.2", "lowest version: TLS1.2 or TLS1.3"),
     Flag::text("tls-max-version", "", "highest version: TLS1.2 or TLS1.3"),
-    Flag::time("grpc-keepalive-min-time", "5s", "taken; clients may ping as often as they like"),
+    Flag::time("grpc-keepalive-min-time", "5s", "ignored; clients may ping as often as they like"),
     Flag::time("grpc-keepalive-interval", "2h0m0s", "how often clients are pinged; 0 never"),
-    Flag::time("grpc-keepalive-timeout", "20s", "how long a client may owe an answer"),
+    Flag::time("grpc-keepalive-timeout", "20s", "timeout of a ping to a client"),
     Flag::uint("max-concurrent-streams", "4294967295", "calls at a time over one connection"),
     // The rest.
     Flag::bool(
@@ -104,7 +111,7 @@ const GRPC_PROXY_FLAGS: &[Flag] = &[
         "answer no read with an older state than one before",
     ),
     Flag::text("experimental-leasing-prefix", "", "not part of this release"),
-    Flag::bool("experimental-enable-grpc-logging", "log who calls what"),
-    Flag::bool("enable-pprof", "taken; there are no profiles"),
+    Flag::bool("experimental-enable-grpc-logging", "log each call"),
+    Flag::bool("enable-pprof", "ignored; there are no profiles"),
     Flag::bool("debug", "log more"),
 ];

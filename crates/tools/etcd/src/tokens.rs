@@ -51,7 +51,8 @@ fn signed(options: JwtOptions) -> Result<Jwt, TokenOptionError> {
     let jwt = Jwt::load(options)?;
     if !jwt.signs() {
         tracing::info!(
-            "without a private key this member makes no tokens; it takes those of others"
+            "without a private key this member makes no tokens and only accepts tokens of other \
+             members"
         );
     }
     Ok(jwt)

@@ -15,7 +15,7 @@ pub(crate) const ETCDCTL: &Program = &Program {
 /// Flags of every command. The environment sets them, too: `ETCDCTL_` and the name in capitals.
 pub(crate) const GLOBAL: &[Flag] = &[
     Flag::text("endpoints", "127.0.0.1:2379", "where to find etcd, separated by commas"),
-    Flag::bool("debug", "say on standard error what the client does"),
+    Flag::bool("debug", "log the client's actions to standard error"),
     Flag::text(
         "write-out",
         "simple",
@@ -33,7 +33,7 @@ pub(crate) const GLOBAL: &[Flag] = &[
     Flag::bool("insecure-discovery", "take cleartext endpoints from discovery").or("true"),
     Flag::bool("insecure-skip-tls-verify", "take any server certificate (for tests)"),
     Flag::bytes("cert", "", "our certificate for TLS, in PEM"),
-    Flag::bytes("key", "", "its key, in PEM"),
+    Flag::bytes("key", "", "key of the client certificate, in PEM"),
     Flag::bytes("cacert", "", "CA certificates that the server's must come from, in PEM"),
     Flag::text("auth-jwt-token", "", "a JWT to authenticate with"),
     Flag::text("user", "", "name, or name:password"),
@@ -99,7 +99,7 @@ const RESTORE: &[Flag] = &[
     Flag::bool("skip-hash-check", "take a file without its checksum (a copied db file)"),
     Flag::uint("bump-revision", "0", "how far the revision is raised; with --mark-compacted"),
     Flag::bool("mark-compacted", "mark everything below the raised revision as compacted"),
-    Flag::uint("initial-memory-map-size", "0", "taken for the sake of scripts; nothing is mapped"),
+    Flag::uint("initial-memory-map-size", "0", "ignored, because the db is not mapped into memory"),
 ];
 /// `--interactive`, which is on by default and which scripts turn off.
 const INTERACTIVE_PASSWORD: Flag =
@@ -116,12 +116,12 @@ const PERMISSION: &[Flag] = &[
 ];
 const MIRROR: &[Flag] = &[
     Flag::bytes("prefix", "", "only keys with this prefix"),
-    Flag::int("rev", "only what changed from this revision on"),
+    Flag::int("rev", "only changes from this revision on"),
     Flag::uint("max-txn-ops", "128", "most changes that are written at once"),
-    Flag::bytes("dest-prefix", "", "their prefix at the destination, in place of --prefix"),
+    Flag::bytes("dest-prefix", "", "prefix of the keys at the destination, in place of --prefix"),
     Flag::bool("no-dest-prefix", "without --prefix at the destination"),
     Flag::bytes("dest-cert", "", "our certificate for the destination, in PEM"),
-    Flag::bytes("dest-key", "", "its key, in PEM"),
+    Flag::bytes("dest-key", "", "key of the client certificate, in PEM"),
     Flag::bytes("dest-cacert", "", "CA certificates that the destination's must come from, in PEM"),
     Flag::bool("dest-insecure-transport", "no TLS unless certificates are given").or("true"),
     Flag::text("dest-user", "", "name, or name:password, at the destination"),
@@ -147,18 +147,18 @@ const COMMANDS: &[Command] = &[
     Command::new(
         "compaction",
         "<revision>",
-        "forget what is older than a revision",
-        &[Flag::bool("physical", "wait until it is off the disk")],
+        "discard the history before a revision",
+        &[Flag::bool("physical", "wait until the old revisions are deleted from the db")],
     ),
     Command::new("watch", "[key] [range_end] [-- command]", "follow changes of keys", WATCH)
         .running(),
-    Command::new("lease grant", "<ttl>", "make a lease of so many seconds", &[]),
+    Command::new("lease grant", "<ttl>", "grant a lease with a TTL in seconds", &[]),
     Command::new("lease revoke", "<lease>", "end a lease and delete its keys", &[]),
     Command::new(
         "lease timetolive",
         "<lease>",
-        "what is left of a lease",
-        &[Flag::bool("keys", "also the keys that go with it")],
+        "remaining TTL of a lease",
+        &[Flag::bool("keys", "also the keys of the lease")],
     ),
     Command::new("lease list", "", "all leases", &[]),
     Command::new(
@@ -171,13 +171,13 @@ const COMMANDS: &[Command] = &[
         "lock",
         "<name> [command] [args]...",
         "hold a lock until stopped, or while a command runs",
-        &[Flag::int("ttl", "seconds until it is free when we are gone").or("10")],
+        &[Flag::int("ttl", "TTL of the lock's lease, in seconds").or("10")],
     ),
     Command::new(
         "elect",
         "<name> [proposal]",
-        "lead under a name until stopped, or follow who leads",
-        &[Flag::bool("listen", "tell who leads").letter('l')],
+        "lead under a name until stopped, or observe the election",
+        &[Flag::bool("listen", "print each leader").letter('l')],
     ),
     Command::new("member add", "<name>", "let a member join the cluster", MEMBER_ADD),
     Command::new("member remove", "<member>", "let a member leave the cluster, for ever", &[]),
@@ -193,10 +193,10 @@ const COMMANDS: &[Command] = &[
     Command::new("downgrade validate", "<version>", "whether the cluster could be downgraded", &[]),
     Command::new("downgrade enable", "<version>", "begin to downgrade the cluster", &[]),
     Command::new("downgrade cancel", "", "end the downgrade under way", &[]),
-    Command::new("upgrade status", "", "what every member runs, and what holds the version", &[]),
+    Command::new("upgrade status", "", "versions of the members, and obstacles to an upgrade", &[]),
     Command::new("upgrade finalize", "", "raise the cluster's version to its members'", &[]),
     Command::new("endpoint health", "", "whether the endpoints are healthy", &[CLUSTER]),
-    Command::new("endpoint status", "", "what the endpoints say of themselves", &[CLUSTER]),
+    Command::new("endpoint status", "", "status of each endpoint", &[CLUSTER]),
     Command::new(
         "endpoint hashkv",
         "",
@@ -205,16 +205,16 @@ const COMMANDS: &[Command] = &[
     ),
     Command::new("alarm list", "", "raised alarms", &[]),
     Command::new("alarm disarm", "", "end all raised alarms", &[]),
-    Command::new("auth enable", "", "ask every client who it is", &[]),
-    Command::new("auth disable", "", "ask no client who it is", &[]),
-    Command::new("auth status", "", "whether clients are asked who they are", &[]),
+    Command::new("auth enable", "", "enable authentication", &[]),
+    Command::new("auth disable", "", "disable authentication", &[]),
+    Command::new("auth status", "", "whether authentication is enabled", &[]),
     Command::new("user add", "<name or name:password>", "add a user", USER_ADD),
     Command::new("user delete", "<name>", "delete a user", &[]),
     Command::new(
         "user get",
         "<name>",
         "the roles of a user",
-        &[Flag::bool("detail", "also what the roles permit")],
+        &[Flag::bool("detail", "also the permissions of the roles")],
     ),
     Command::new("user list", "", "all users", &[]),
     Command::new("user passwd", "<name>", "change a user's password", &[INTERACTIVE_PASSWORD]),
@@ -222,7 +222,7 @@ const COMMANDS: &[Command] = &[
     Command::new("user revoke-role", "<user> <role>", "take a role from a user", &[]),
     Command::new("role add", "<role>", "add a role", &[]),
     Command::new("role delete", "<role>", "delete a role, and take it from all users", &[]),
-    Command::new("role get", "<role>", "what a role permits", &[]),
+    Command::new("role get", "<role>", "the permissions of a role", &[]),
     Command::new("role list", "", "all roles", &[]),
     Command::new(
         "role grant-permission",

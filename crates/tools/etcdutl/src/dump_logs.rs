@@ -87,7 +87,7 @@ fn check_complete(
         let file = damage.path.display();
         let (at, why) = (damage.offset, &damage.why);
         return Err(Failure::error(format!(
-            "Failed reading WAL: {file} is damaged at offset {at}: {why}; what is printed is all before it"
+            "Failed reading WAL: {file} is damaged at offset {at}: {why}; the output ends before the damage"
         )));
     }
     if !from_index && behind > 0 && !content.snapshots.iter().any(|(index, _)| *index == behind) {

@@ -42,7 +42,7 @@ const RESTORE: &[Flag] = &[
     Flag::uint(
         "initial-memory-map-size",
         "10737418240",
-        "taken for the sake of scripts; nothing is mapped",
+        "ignored, because the db is not mapped into memory",
     ),
     Flag::uint("bump-revision", "0", "how far the revision is raised; with --mark-compacted"),
     Flag::bool("mark-compacted", "mark everything below the raised revision as compacted"),
@@ -73,7 +73,12 @@ pub(crate) const DUMP_LOGS: &[Flag] = &[
     Flag::bool("raw", "every record of the log as it is stored"),
 ];
 const COMMANDS: &[Command] = &[
-    Command::new("snapshot status", "<file>", "what a snapshot file holds", &[]),
+    Command::new(
+        "snapshot status",
+        "<file>",
+        "hash, revision, keys and size of a snapshot file",
+        &[],
+    ),
     Command::new(
         "snapshot restore",
         "<file>",
@@ -103,8 +108,12 @@ const COMMANDS: &[Command] = &[
     Command::new(
         "repair",
         "",
-        "say what is damaged and what would be lost; with --apply, mend it",
-        &[DATA_DIR, WAL_DIR, Flag::bool("apply", "do it; the damaged originals are kept")],
+        "report damage and the losses of a repair; with --apply, repair",
+        &[
+            DATA_DIR,
+            WAL_DIR,
+            Flag::bool("apply", "make the repair; the damaged originals are kept"),
+        ],
     ),
     Command::new(
         "recover",
@@ -121,10 +130,7 @@ const COMMANDS: &[Command] = &[
         "dump-db iterate-bucket",
         "<data dir or db> <bucket>",
         "the rows of a bucket, from the last on",
-        &[
-            Flag::uint("limit", "0", "most rows (0: all)"),
-            Flag::bool("decode", "show what the rows mean"),
-        ],
+        &[Flag::uint("limit", "0", "most rows (0: all)"), Flag::bool("decode", "decode the rows")],
     ),
     Command::new(
         "dump-db scan-keys",
@@ -133,13 +139,13 @@ const COMMANDS: &[Command] = &[
         &[],
     ),
     Command::new("dump-db hash", "<data dir or db>", "the hash of all buckets", &[]),
-    Command::new("bbolt check", "<file>", "whether the pages of a db file are sound", &[]),
+    Command::new("bbolt check", "<file>", "whether the pages of a db file are intact", &[]),
     Command::new("bbolt info", "<file>", "page size and metas of a db file", &[]),
     Command::new("bbolt buckets", "<file>", "the buckets", &[]),
     Command::new("bbolt keys", "<file> <bucket>", "the keys of a bucket", BBOLT_FORMAT),
     Command::new("bbolt get", "<file> <bucket> <key>", "the value of a key", BBOLT_GET),
-    Command::new("bbolt pages", "<file>", "every page with what it is", &[]),
-    Command::new("bbolt page", "<file> [page]...", "what pages hold", BBOLT_PAGE),
+    Command::new("bbolt pages", "<file>", "every page with its type", &[]),
+    Command::new("bbolt page", "<file> [page]...", "the contents of pages", BBOLT_PAGE),
     Command::new("bbolt stats", "<file>", "how full the pages are", &[]),
     Command::new("version", "", "versions of this program and the API", &[]),
     completion::BASH,

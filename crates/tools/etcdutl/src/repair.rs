@@ -74,7 +74,7 @@ impl Step {
                 format!("cut {} at offset {offset}", segment.display())
             }
             Step::RenameSnap(name) => format!("rename {name} to {name}.broken"),
-            Step::RebuildDb => "write the db anew from its sound pages".to_owned(),
+            Step::RebuildDb => "write the db anew from its intact pages".to_owned(),
             Step::RestartLog(restart) => format!(
                 "start the log anew behind index {}, which the db has applied, with {} entries",
                 restart.mark.index,
@@ -138,9 +138,9 @@ fn examine(
 ) -> Result<(), Failure> {
     if no_log {
         plan.refused.push(format!(
-            "{}: there is no log, and without it nobody knows who this member is and what it voted for. \
-             Remove the member from the cluster and add it again; for a cluster of one, make a new one \
-             from the db: etcdutl snapshot restore {} --skip-hash-check --data-dir NEW",
+            "{}: there is no log, so the id and the vote of this member are unknown. Remove the \
+             member from the cluster and add it again; for a cluster of one, make a new one from \
+             the db: etcdutl snapshot restore {} --skip-hash-check --data-dir NEW",
             dir.wal.display(),
             dir.db.display()
         ));
@@ -153,9 +153,9 @@ fn examine(
         && !plan.lost.is_empty()
     {
         plan.warnings.push(format!(
-            "this is one of {} voting members: what is lost here may be what the cluster counts on. \
-             Rather remove this member and add it again (etcdctl member remove, member add), \
-             unless the others are gone, too",
+            "this is one of {} voting members: the cluster may depend on the data that is lost \
+             here. Rather remove this member and add it again (etcdctl member remove, member \
+             add), unless the others are gone, too",
             db.voters()
         ));
     }

@@ -464,7 +464,10 @@ fn versions_go_down_and_up_when_they_are_told_to() {
     assert!(held.err.contains("a downgrade to 3.6.0 is under way"), "{held:?}");
     says("downgrade cancel", "Downgrade cancel success, cluster version 3.6");
     let status = ask("upgrade status").out;
-    assert!(status.contains("held: it is held until `etcdctl upgrade finalize`"), "{status}");
+    assert!(
+        status.contains("held: the cluster version is held until `etcdctl upgrade finalize`"),
+        "{status}"
+    );
     says("upgrade finalize", "Cluster version raised from 3.6.0 to 3.7.0");
     version_is("3.7.0");
 }

@@ -12,7 +12,7 @@ use mainstay_types::{ClusterId, MemberId};
 
 const PAGE: usize = 4096;
 /// Log line of a member that has replaced its damaged log.
-const LOG_REPLACED: &str = "the damaged log has begun anew; nothing of it was lost";
+const LOG_REPLACED: &str = "the damaged log was restarted; no entry was lost";
 /// Log line of a member that has copied its db from a peer.
 const DB_REPLACED: &str = "another member's database is in the place of the damaged one";
 
@@ -256,7 +256,7 @@ fn a_log_that_has_lost_its_end_comes_back() {
         load.wait_for(&mut cluster, 60);
         cluster.restart(n);
         let log = cluster.nodes[n].log();
-        let anew = "the damaged log has begun anew; the leader sends what it has lost";
+        let anew = "the damaged log was restarted; the leader sends the lost entries";
         assert!(log.contains(anew), "{what}:\n{}", cluster.nodes[n].log_tail());
         load.forbid_failures(n);
         load.wait_for_member(&mut cluster, n, 30);
@@ -297,7 +297,7 @@ fn where_nobody_may_give_it_the_member_says_so() {
     fs::copy(db(cluster.nodes[0].dir()), &kept).expect("copies");
     delete_db(cluster.nodes[0].dir());
     let said = check_refused_start(&mut cluster, 0, &[]);
-    assert!(said.contains("is missing") && said.contains("etcd's own"), "{said}");
+    assert!(said.contains("is missing") && said.contains("the peer runs etcd"), "{said}");
     assert!(said.contains("etcdctl member remove"), "{said}");
     let said = check_refused_start(&mut cluster, 0, &["--repair-from-peers=false".to_owned()]);
     assert!(said.contains("--repair-from-peers is false"), "{said}");

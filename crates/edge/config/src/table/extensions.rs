@@ -12,7 +12,7 @@ pub(super) const OURS: &[Flag] = &[
         Choice(&["3.5", "3.6", "3.7"]),
         "3.7",
         "=",
-        "Version of the cluster that a first start founds; lower lets older members join.",
+        "Version of a new cluster; a lower one lets older members join.",
     ),
     row(
         Works,
@@ -28,7 +28,7 @@ pub(super) const OURS: &[Flag] = &[
         Bool,
         "false",
         "=",
-        "With authentication on, talk to members below 3.5.33, 3.6.14 and 3.7.1, which decide some requests otherwise.",
+        "With authentication on, talk to members below 3.5.33, 3.6.14 and 3.7.1, which apply some requests differently.",
     ),
     row(
         Works,
@@ -36,7 +36,7 @@ pub(super) const OURS: &[Flag] = &[
         Duration,
         "5m0s",
         "=",
-        "Gate LeaseCheckpoint: how often the others are told what is left of a lease that has more left than this.",
+        "Gate LeaseCheckpoint: interval between checkpoints of a lease's remaining TTL. Shorter leases get none.",
     ),
     row(
         Works,
@@ -44,7 +44,7 @@ pub(super) const OURS: &[Flag] = &[
         Uint,
         "0",
         "=",
-        "Take this member's NOSPACE alarm back once its db is at most so many percent of the quota, 0 never.",
+        "Disarm this member's NOSPACE alarm once its db is at most this percentage of the quota, 0 never.",
     ),
     row(
         Works,
@@ -60,7 +60,7 @@ pub(super) const OURS: &[Flag] = &[
         Bool,
         "true",
         "=",
-        "A start that finds its db damaged, missing or behind, or part of its log damaged, fetches from another Mainstay member what it needs.",
+        "At startup, repair a damaged, missing or outdated db, or a damaged log, from another Mainstay member.",
     ),
     row(
         Works,
@@ -68,7 +68,7 @@ pub(super) const OURS: &[Flag] = &[
         Duration,
         "24h0m0s",
         "=",
-        "How often every page of the db is compared with its checksum beside the traffic; 0s is never.",
+        "How often every page of the db is compared with its checksum in the background; 0s is never.",
     ),
     row(
         Works,
@@ -76,7 +76,7 @@ pub(super) const OURS: &[Flag] = &[
         Uint,
         "16",
         "=",
-        "How fast pages are compared then, in MB per second; 0 is never.",
+        "Rate of the background comparison of pages, in MB per second; 0 is never.",
     ),
     row(
         Works,
@@ -84,7 +84,7 @@ pub(super) const OURS: &[Flag] = &[
         Text,
         "",
         "=",
-        "File to which a JSON line is appended for each call: who, from where, what, on which keys, with which result; never values. None when empty.",
+        "File to which a JSON line is appended for each call: user, address, method, keys and result; never values. None when empty.",
     ),
     row(
         Works,
@@ -100,7 +100,7 @@ pub(super) const OURS: &[Flag] = &[
         Uint,
         "100",
         "=",
-        "MiB after which the audit log's file is put aside for a new one; 0 is never.",
+        "MiB after which the audit log's file is rotated; 0 is never.",
     ),
     row(
         Works,
@@ -108,7 +108,7 @@ pub(super) const OURS: &[Flag] = &[
         Uint,
         "10",
         "=",
-        "Files of the audit log put aside that are kept; 0 keeps all.",
+        "Rotated files of the audit log to keep; 0 keeps all.",
     ),
     row(
         Works,
@@ -116,6 +116,6 @@ pub(super) const OURS: &[Flag] = &[
         Uint32,
         "0",
         "=",
-        "Days for which files of the audit log put aside are kept; 0 is for ever.",
+        "Days for which rotated files of the audit log are kept; 0 is for ever.",
     ),
 ];

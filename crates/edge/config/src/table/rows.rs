@@ -149,7 +149,7 @@ const MEMBER: &[Flag] = &[
         Bool,
         "false",
         "=",
-        "Keep what the member holds in memory from being swapped out. Needs the capability IPC_LOCK or no limit (ulimit -l).",
+        "Keep the member's memory from being swapped out. Needs the capability IPC_LOCK or no limit (ulimit -l).",
     ),
     row(
         Works,
@@ -206,7 +206,7 @@ const MEMBER: &[Flag] = &[
         Duration,
         "5s",
         "=",
-        "Time that a client has to leave between pings on an unencrypted connection; 0 means 5m. Who does not is told too_many_pings, and closed.",
+        "Time that a client has to leave between pings on an unencrypted connection; 0 means 5m. A client that pings sooner is disconnected with too_many_pings.",
     ),
     row(
         Works,
@@ -230,7 +230,7 @@ const MEMBER: &[Flag] = &[
         Bool,
         "false",
         "socket-options.reuse-port",
-        "Let others listen on the same ports, when they say so, too (SO_REUSEPORT).",
+        "Set SO_REUSEPORT on listeners, so that processes can share their ports.",
     ),
     row(
         NotNeeded("every listener has it, as in etcd"),
@@ -282,7 +282,7 @@ const CLUSTERING: &[Flag] = &[
         Urls,
         "http://localhost:2380",
         "=",
-        "Peer URLs of this member that the others are told at bootstrap.",
+        "Peer URLs of this member to advertise to other members at bootstrap.",
     ),
     row(
         Works,
@@ -298,7 +298,7 @@ const CLUSTERING: &[Flag] = &[
         Choice(&["new", "existing"]),
         "new",
         "=",
-        "new when this start founds a cluster, existing when it joins one.",
+        "new when this start creates a cluster, existing when it joins one.",
     ),
     row(
         Works,
@@ -314,7 +314,7 @@ const CLUSTERING: &[Flag] = &[
         Urls,
         "http://localhost:2379",
         "=",
-        "Client URLs of this member that clients are told.",
+        "Client URLs of this member to advertise to clients.",
     ),
     row(
         Works,
@@ -426,7 +426,7 @@ const CLUSTERING: &[Flag] = &[
         Choice(&["exit", "proxy"]),
         "exit",
         "-",
-        "What a start becomes whose discovery fails. It ends: the v2 proxy is gone.",
+        "Action when discovery fails. The member always exits, because the v2 proxy is gone.",
     ),
     row(
         Works,
@@ -460,7 +460,8 @@ const CLUSTERING: &[Flag] = &[
         Bool,
         "true",
         "=",
-        "Ask before standing for election, so that a returning member disturbs nobody.",
+        "Run a pre-vote before each election, so that a returning member does not depose the \
+         leader.",
     ),
     row(
         Works,
@@ -529,8 +530,8 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "-",
-        "Revoked client certificates: a list in DER, or lists as PEM. Read again when it changes; \
-         connections of who is in it are closed.",
+        "Revoked client certificates: a list in DER, or lists as PEM. Read again when it \
+         changes; connections with a revoked certificate are closed.",
     ),
     row(
         Works,
@@ -634,7 +635,7 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "-",
-        "Revoked peer certificates, as --client-crl-file; those that are dialled count, too.",
+        "Revoked peer certificates, as --client-crl-file; also checked for outgoing connections.",
     ),
     row(
         Works,
@@ -642,7 +643,7 @@ const SECURITY: &[Flag] = &[
         Bool,
         "false",
         "peer-transport-security.skip-client-san-verification",
-        "Do not hold the address of a member against its certificate.",
+        "Do not check the address of a member against its certificate.",
     ),
     row(
         Works,
@@ -658,7 +659,7 @@ const SECURITY: &[Flag] = &[
         Words,
         "",
         "=",
-        "TLS 1.2 cipher suites to allow, by Go's names. Those without forward secrecy or \
+        "TLS 1.2 cipher suites to allow, by Go's names. Suites without forward secrecy or \
          authenticated encryption are left out with a warning.",
     ),
     row(Works, "tls-min-version", Text, "TLS1.2", "=", "Lowest TLS version: TLS1.2 or TLS1.3."),
@@ -844,7 +845,7 @@ const TUNING: &[Flag] = &[
         Duration,
         "5s",
         "=",
-        "Time between looks at a downgrade under way, 0 never looks.",
+        "Time between checks of a running downgrade, 0 makes none.",
     ),
 ];
 
@@ -855,7 +856,7 @@ const UNSAFE: &[Flag] = &[
         Bool,
         "false",
         "=",
-        "Make this member, with what it has, the only one of its cluster.",
+        "Make this member, with its data, the only one of its cluster.",
     ),
     row(
         Works,

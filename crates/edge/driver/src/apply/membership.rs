@@ -39,7 +39,7 @@ pub(crate) fn complete_membership(
         let ids: Vec<String> = wrong.iter().map(MemberId::to_string).collect();
         tracing::info!(
             members = ids.join(", "),
-            "mended rows of members that etcd 3.5 has left behind"
+            "repaired rows of members that etcd 3.5 has left behind"
         );
         machine.backend().append(batch);
     }

@@ -99,7 +99,7 @@ impl Handle {
     /// `Storage` when the db cannot be read or is damaged, `TooManyRequests`, `Stopped`.
     pub async fn export_db(&self) -> Result<DbExport, RequestError> {
         if !self.options().repair_from_peers {
-            let why = "this member gives its database to nobody (--repair-from-peers=false)";
+            let why = "this member does not send its database to peers (--repair-from-peers=false)";
             return Err(RequestError::Storage(why.to_owned()));
         }
         let me = self.shared.identity.member.0;

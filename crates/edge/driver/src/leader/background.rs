@@ -199,7 +199,7 @@ impl BackgroundTasks {
             if quota.allows(shared.backend.size(), 0) {
                 tracing::info!(
                     "free-bytes" = shared.space.free(),
-                    "the disk has room again: disarming NOSPACE"
+                    "the disk has free space again: disarming NOSPACE"
                 );
                 shared.propose_nospace(pb::alarm_request::AlarmAction::Deactivate);
             }

@@ -141,7 +141,7 @@ impl LeaseCheckpoints {
             }
             ClusterSupport::Unknown(id) => tracing::info!(
                 "remote-peer-id" = %id,
-                "no checkpoints of leases until it is known what this member makes of them"
+                "no checkpoints of leases until this member is known to support them"
             ),
             ClusterSupport::Unsupported(id) => tracing::warn!(
                 "remote-peer-id" = %id,

@@ -83,7 +83,7 @@ pub trait Transport: Send + Sync + 'static {
 }
 
 fn unsupported() -> FetchError {
-    FetchError::Never("it has no way to other members".to_owned())
+    FetchError::Never("this member has no peer transport".to_owned())
 }
 
 /// Query for the terms of other members, by a member that has lost the end of its log.

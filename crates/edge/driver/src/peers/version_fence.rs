@@ -55,16 +55,16 @@ fn risk_under(alarms: &[AlarmMember], has_auth: bool, server: ServerVersion) -> 
     let [old, middle, new] = MIN_COMPATIBLE_VERSIONS;
     if has_auth && is_unchecked && !alarms.is_empty() {
         return Some(format!(
-            "it checks no permissions while an alarm is raised, and then takes what other members \
-             refuse: upgrade it to {MIN_CHECKED_VERSION}, or disarm the alarm"
+            "the peer checks no permissions while an alarm is raised, and then applies requests \
+             that other members refuse: upgrade it to {MIN_CHECKED_VERSION}, or disarm the alarm"
         ));
     }
     let is_full = alarms.iter().any(|alarm| alarm.alarm == AlarmType::Nospace as i32);
     if is_full && !applies_like_3_7_1(server) {
         return Some(format!(
-            "it applies puts in nested transactions while a NOSPACE alarm is raised, which other \
-             members refuse: send none until it runs at least {old}, {middle} or {new}, or the \
-             alarm is disarmed"
+            "the peer applies puts in nested transactions while a NOSPACE alarm is raised, which \
+             other members refuse: send none until it runs at least {old}, {middle} or {new}, or \
+             the alarm is disarmed"
         ));
     }
     None
@@ -91,7 +91,7 @@ pub(crate) fn version_refusal(
     let [old, middle, new] = MIN_COMPATIBLE_VERSIONS;
     let why = format!(
         "authentication is enabled in this cluster, and member {name} ({member}) runs etcd \
-         {version}, which decides some requests otherwise than {new}: it must run at least \
+         {version}, which applies some requests differently from {new}: it must run at least \
          {old}, {middle} or {new}. Upgrade it first, or take the risk with \
          --unsafe-old-members-with-auth (ETCD_UNSAFE_OLD_MEMBERS_WITH_AUTH=true)"
     );

@@ -252,7 +252,7 @@ fn defragment(options: &Options, backend: &Backend, threshold: u64) -> Result<()
     match backend.defragment() {
         // The rewrite needs space for a second file. The member runs as well with the first one.
         Err(error) if is_full(&error) => {
-            tracing::warn!(%error, "no room to defragment the database; it stays as it is");
+            tracing::warn!(%error, "not enough disk space to defragment the database; the file is unchanged");
             return Ok(());
         }
         done => done?,

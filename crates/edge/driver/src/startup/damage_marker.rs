@@ -127,7 +127,7 @@ pub(crate) fn read_json_line(
 ) -> io::Result<Option<Result<String, String>>> {
     let Some(found) = disk.metadata(path)? else { return Ok(None) };
     if found.is_dir || found.len > MARKER_BYTES_MAX {
-        return Ok(Some(Err("it is no note of ours".to_owned())));
+        return Ok(Some(Err("the file is not a marker".to_owned())));
     }
     let mut bytes = vec![0; usize::try_from(found.len).unwrap_or_default()];
     disk.open(path, OpenMode::Read)?.read_exact_at(0, &mut bytes)?;
@@ -139,12 +139,12 @@ fn parse_line(bytes: &[u8], expected: &str) -> Result<String, String> {
     let mut words = text.trim_end_matches('\n').splitn(3, ' ');
     let (format, sum, json) = (words.next(), words.next(), words.next().unwrap_or_default());
     if format != Some(expected) {
-        return Err(format!("it does not begin with {expected}"));
+        return Err(format!("the file does not begin with {expected}"));
     }
     let stored = sum.and_then(|sum| u32::from_str_radix(sum, 16).ok());
     let is = crc32c::crc32c(json.as_bytes());
     if stored != Some(is) {
-        return Err(format!("its crc is {is:08x}, not {}", sum.unwrap_or_default()));
+        return Err(format!("the crc is {is:08x}, not {}", sum.unwrap_or_default()));
     }
     Ok(json.to_owned())
 }

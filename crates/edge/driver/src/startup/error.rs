@@ -73,7 +73,7 @@ pub enum BootError {
     #[error("{0}")]
     Directory(String),
     /// Something is damaged or missing, and was not fetched from another member.
-    #[error("{found}; it is not fetched from another member: {why}. {advice}")]
+    #[error("{found}; the database is not fetched from another member: {why}. {advice}")]
     NotRepaired {
         /// The damaged or missing file.
         found: String,

@@ -70,8 +70,9 @@ pub(crate) fn load(
     let MarkerJson { cluster, member, term } = found.map_err(|why| {
         let path = path.display();
         BootError::Directory(format!(
-            "{path} says that this member has forgotten what it promised, and cannot be read ({why}): \
-             remove the member from the cluster, set its directory aside, and add it again"
+            "{path} says that this member has lost the end of its log, and cannot be read \
+             ({why}): remove the member from the cluster, set its directory aside, and add it \
+             again"
         ))
     })?;
     let term = Term(term);
@@ -86,7 +87,7 @@ pub(crate) fn load(
     }
     tracing::warn!(
         term = term.0,
-        "this member has lost the end of its log: it takes no part in elections until it has an \
+        "this member has lost the end of its log and takes no part in elections until it has an \
          entry of a later term"
     );
     Ok(term)

@@ -138,8 +138,8 @@ impl Repair<'_> {
         let Damage { file, offset, what, .. } = damage;
         let path = path.display();
         Ok(Some(format!(
-            "{file} is damaged at offset {offset}: {what} (found by an earlier life, which says so in \
-             {path}; remove that once the file is mended by hand)"
+            "{file} is damaged at offset {offset}: {what} (found by an earlier run and recorded \
+             in {path}; remove that marker after a manual repair)"
         )))
     }
 
@@ -162,8 +162,8 @@ impl Repair<'_> {
             repairs.logs += 1;
             let kept = self.options.wal_path().join("*.wal.broken");
             let what = match surviving.lacks_end() {
-                true => "the damaged log has begun anew; the leader sends what it has lost",
-                false => "the damaged log has begun anew; nothing of it was lost",
+                true => "the damaged log was restarted; the leader sends the lost entries",
+                false => "the damaged log was restarted; no entry was lost",
             };
             let kept = kept.display();
             tracing::warn!("snapshot-index" = index, "snapshot-term" = term, %kept, "{what}");
@@ -190,9 +190,9 @@ impl Repair<'_> {
     }
 
     fn install(&self, surviving: &mut SurvivingLog, found: &VerifiedDb) -> Result<(), BootError> {
-        let fit = surviving
-            .fit(found.index, found.term)
-            .map_err(|why| self.not_repaired(why, "it does not fit the log of this member"))?;
+        let fit = surviving.fit(found.index, found.term).map_err(|why| {
+            self.not_repaired(why, "the database does not fit the log of this member")
+        })?;
         match fit {
             LogFit::Continues => self.replace_db(&found.path),
             LogFit::StartsAnew if found.is_own(self) => {

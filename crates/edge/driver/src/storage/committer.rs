@@ -124,7 +124,7 @@ impl Committer {
                 }
                 Err(Failure::DiskFull(error)) => {
                     if self.space.set_db_full(true) {
-                        tracing::warn!(%error, "no room on the disk; the log has it all");
+                        tracing::warn!(%error, "no space on the disk; the uncommitted rows are safe in the log");
                     }
                     // If the reserve file was given up, the commit is retried at once.
                     let rest = !self.space.release_reserve(DiskUser::Db);
@@ -162,7 +162,7 @@ impl Committer {
             return Some(self.clock.now() + RETRY);
         }
         self.space.set_db_full(false);
-        tracing::info!("there is room on the disk again");
+        tracing::info!("there is space on the disk again");
         None
     }
 

@@ -216,7 +216,7 @@ fn handle_full_disk(
         tracing::warn!(
             %error,
             "free-bytes" = space.free(),
-            "no room on the disk for the log: nothing is acknowledged until there is"
+            "no space on the disk for the log: nothing is acknowledged until there is"
         );
     }
     let waits = may_wait.load(Ordering::Relaxed) && !stopping.load(Ordering::Acquire);
@@ -307,7 +307,9 @@ impl LogWriter {
         let saved = self.timed(|writer| writer.save_all(batch));
         match &saved {
             Ok(()) if self.space.set_log_waiting(false) => {
-                tracing::info!("there is room for the log again: what waited is on the disk");
+                tracing::info!(
+                    "there is space for the log again: the waiting entries are on the disk"
+                );
             }
             // After a full disk the records are neither lost nor durable, and the write is retried.
             Err(error) if error.is_full() => {}
@@ -437,7 +439,7 @@ impl LogWriter {
         }
         let Err(error) = self.timed(|writer| writer.wal.prepare_next()) else {
             if self.space.set_log_full(false) {
-                tracing::info!("there is room for the next WAL segment again");
+                tracing::info!("there is space for the next WAL segment again");
             }
             return;
         };
@@ -446,7 +448,7 @@ impl LogWriter {
         if !error.is_full() {
             tracing::warn!(error = %error, "failed to prepare the next WAL segment");
         } else if self.wal.spare_bytes() < LOG_RESERVE_BYTES && self.space.set_log_full(true) {
-            tracing::warn!(error = %error, "no room on the disk for the next WAL segment");
+            tracing::warn!(error = %error, "no space on the disk for the next WAL segment");
         }
     }
 }
@@ -515,7 +517,7 @@ fn run(log: &SharedLog, queue: &Receiver<LogCommand>, consensus: &Combiner) {
             Ok(true) => {}
             Ok(false) => return,
             Err(error) if error.is_full() && log.stopping.load(Ordering::Acquire) => {
-                tracing::warn!(%error, "the member ends without room for what it was about to log; none of it was acknowledged");
+                tracing::warn!(%error, "the member stops without disk space for its pending entries; none of them was acknowledged");
                 return;
             }
             Err(error) => {

@@ -51,7 +51,7 @@ fn report_damage(shared: &Shared, path: &Path, (page, offset): (u64, u64), what:
     let others = shared.membership.load().voters().iter().any(|id| *id != me);
     if !others || !shared.options.repair_from_peers {
         tracing::warn!(
-            "what is sound is served further; `etcdutl repair` says what can be saved, a snapshot \
+            "intact pages are still served; `etcdutl repair` says what can be saved, a snapshot \
              restores the rest"
         );
         return;

@@ -170,7 +170,7 @@ impl Inner {
                 path = %self.path.display(),
                 "free-bytes" = fs_stats.free,
                 "wanted-bytes" = self.size(fs_stats),
-                "not enough room on the disk for the reserve"
+                "not enough space on the disk for the reserve"
             );
         }
         Ok(())
@@ -255,22 +255,25 @@ impl Inner {
 fn read_header(file: &dyn File, identity: Identity) -> Result<bool, String> {
     let mut block = vec![0; RESERVE_HEADER_BYTES as usize];
     file.read_exact_at(0, &mut block).map_err(|error| error.to_string())?;
-    let end = block.iter().position(|byte| *byte == b'\n').ok_or("it has no end")?;
+    let end = block.iter().position(|byte| *byte == b'\n').ok_or("the header has no end")?;
     let text = std::str::from_utf8(&block[..end]).map_err(|error| error.to_string())?;
     let mut words = text.splitn(3, ' ');
     if words.next() != Some(FORMAT) {
-        return Err(format!("it does not begin with {FORMAT}"));
+        return Err(format!("the header does not begin with {FORMAT}"));
     }
     let stored = words.next().and_then(|sum| u32::from_str_radix(sum, 16).ok());
     let json = words.next().unwrap_or_default();
     let found = crc32c::crc32c(json.as_bytes());
     if stored != Some(found) {
-        return Err(format!("its checksum is not {found:08x}"));
+        return Err(format!("the header's checksum is not {found:08x}"));
     }
     let line: HeaderJson = serde_json::from_str(json).map_err(|error| error.to_string())?;
     let me = (identity.cluster.to_string(), identity.member.to_string());
     if (&line.cluster, &line.member) != (&me.0, &me.1) {
-        return Err(format!("it is member {}'s of cluster {}", line.member, line.cluster));
+        return Err(format!(
+            "the file belongs to member {} of cluster {}",
+            line.member, line.cluster
+        ));
     }
     Ok(line.raised)
 }

@@ -64,7 +64,7 @@ impl Scrub {
                     slice
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "failed to look at the pages of the database");
+                    tracing::warn!(%error, "failed to verify the pages of the database");
                     break;
                 }
             };
@@ -77,7 +77,7 @@ impl Scrub {
         let wall = shared.clock.wall().as_secs();
         shared.stats.scrub_ended.set(i64::try_from(wall).unwrap_or(i64::MAX));
         let took = shared.clock.now().saturating_sub(begun);
-        tracing::info!(pages, damaged, took = ?took, "looked at every page of the database");
+        tracing::info!(pages, damaged, took = ?took, "verified every page of the database");
         true
     }
 }

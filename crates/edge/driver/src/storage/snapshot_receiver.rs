@@ -117,7 +117,7 @@ impl SnapshotReceiver {
         let fs_stats = self.disk.fs_stats(&self.snap_dir)?;
         let left = PEER_SNAPSHOT_DISK_FREE_BYTES_MIN.min(fs_stats.total / RESERVE_DISK_DIVISOR);
         if fs_stats.free < left + SPACE_CHECK_BYTES {
-            let text = format!("it would leave less than {left} bytes on the disk");
+            let text = format!("the snapshot would leave less than {left} bytes on the disk");
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
         Ok(())
@@ -133,7 +133,9 @@ impl SnapshotReceiver {
         let found = row.and_then(|row| Some(u64::from_be_bytes(*row.first_chunk()?)));
         if found != Some(of.0) {
             let found = found.unwrap_or_default();
-            return Err(wrong(format!("it is of entry {found}, and its message of {of}")));
+            return Err(wrong(format!(
+                "the database ends with entry {found}, but its message names entry {of}"
+            )));
         }
         Ok(())
     }

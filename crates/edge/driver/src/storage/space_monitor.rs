@@ -153,7 +153,7 @@ impl SpaceMonitor {
             tracing::info!(
                 path = %dirs.reserve.path().display(),
                 bytes = dirs.reserve.reserved_bytes(),
-                "there is room on the disk again: took the reserve back"
+                "there is space on the disk again: refilled the reserve"
             );
         }
     }

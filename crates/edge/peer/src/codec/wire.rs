@@ -71,7 +71,7 @@ fn skip_group(data: &mut Bytes, number: u64) -> Result<(), Malformed> {
 
 fn take(data: &mut Bytes, count: u64) -> Result<Bytes, Malformed> {
     let count = usize::try_from(count).ok().filter(|count| *count <= data.len());
-    Ok(data.split_to(count.ok_or(Malformed("a field is longer than what holds it"))?))
+    Ok(data.split_to(count.ok_or(Malformed("a field is longer than its message"))?))
 }
 
 /// Takes a varint off `data`.

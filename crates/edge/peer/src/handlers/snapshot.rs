@@ -208,7 +208,7 @@ where
         while let Some(chunk) = next_chunk(&mut body).await? {
             arrived += chunk.len() as u64;
             if is_too_slow(arrived, began.elapsed().as_secs()) {
-                return Err("it arrives too slowly".to_owned());
+                return Err("the snapshot arrives too slowly".to_owned());
             }
             pieces.send(Piece::Bytes(chunk)).await.map_err(|_| String::new())?;
         }

@@ -24,7 +24,7 @@ pub(super) async fn handle<B>(shared: &Shared, request: &Request<B>) -> Response
                 tracing::info!(
                     "remote-peer-id" = %requester,
                     term = answer.term.0,
-                    "told a member that has lost the end of its log what it may have promised"
+                    "reported the term to a member that has lost the end of its log"
                 );
                 ok_response(Bytes::from(term_query::to_json(&answer)))
             }

@@ -169,7 +169,7 @@ impl Dialer {
 
 /// Connects from the address `from`. Peer addresses of another family are skipped.
 async fn connect_from(from: IpAddr, host_port: &str) -> io::Result<TcpStream> {
-    let mut last = io::Error::other("it has no address of the family of the member's own");
+    let mut last = io::Error::other("the peer has no address in the family of the local address");
     for to in tokio::net::lookup_host(host_port).await?.filter(|to| to.is_ipv4() == from.is_ipv4())
     {
         let socket = if from.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };

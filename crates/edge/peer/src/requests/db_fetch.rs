@@ -117,7 +117,7 @@ impl QueryClient<'_> {
         if head.status == StatusCode::OK {
             let cluster = text(&head.headers, &CLUSTER_ID);
             if cluster != self.identity.cluster.to_string() {
-                return Err(Refusal::permanent(format!("it belongs to cluster {cluster:?}")));
+                return Err(Refusal::permanent(format!("the peer belongs to cluster {cluster:?}")));
             }
             return Ok((head.headers, body));
         }
@@ -126,7 +126,7 @@ impl QueryClient<'_> {
         let reason = String::from_utf8_lossy(&reason).trim_end().to_owned();
         Err(match head.status {
             StatusCode::NOT_FOUND => Refusal::permanent(
-                "it does not know the question: it is etcd's own, or an older Mainstay",
+                "the peer does not support the request: the peer runs etcd or an older Mainstay",
             ),
             StatusCode::GONE => Refusal::permanent("this member was removed from the cluster"),
             StatusCode::PRECONDITION_FAILED => Refusal::permanent(reason),
@@ -205,7 +205,7 @@ impl DbFetcher<'_> {
     }
 
     async fn query_donor(&self, id: MemberId, urls: &[String]) -> Result<Donor, Refusal> {
-        let mut last = Refusal::temporary("it has no URL that can be dialed");
+        let mut last = Refusal::temporary("the peer has no URL that can be dialed");
         for origin in urls.iter().filter_map(|url| parse_peer_url(url)) {
             match timeout(STATUS_TIMEOUT, self.query_donor_at(id, &origin)).await {
                 Ok(Ok(donor)) => return Ok(donor),
@@ -244,7 +244,7 @@ impl DbFetcher<'_> {
         let numbers = (number(&DB_INDEX), number(&DB_TERM), number(&DB_BYTES));
         let (Some(index), Some(term), Some(bytes)) = numbers else {
             return Err(TransferError::NotStarted(Refusal::temporary(
-                "an answer that does not say what it gives",
+                "the response does not describe its database",
             )));
         };
         forward_body(donor.id, body, bytes, pieces).await.map_err(TransferError::Interrupted)?;
@@ -276,7 +276,7 @@ async fn forward_body(
         let chunk = frame.map_err(|error| Refusal::temporary(to_io_error(error)))?.into_data();
         let chunk = arriving.take(chunk.unwrap_or_default())?;
         if !chunk.is_empty() && pieces.send(Piece::Bytes(chunk)).await.is_err() {
-            return Err(Refusal::temporary("it could not be written"));
+            return Err(Refusal::temporary("the database could not be written"));
         }
         if reason.elapsed() >= PROGRESS_INTERVAL {
             reason = Instant::now();
@@ -313,14 +313,12 @@ impl DbDownload {
     fn finish(self) -> Result<(), Refusal> {
         if self.at < self.bytes || (self.trailer.len() as u64) < CHECKSUM_BYTES {
             return Err(Refusal::temporary(format!(
-                "it broke off after {} bytes of {}",
+                "the transfer broke off after {} bytes of {}",
                 self.at, self.bytes
             )));
         }
         if self.sum.finish().as_ref() != self.trailer {
-            return Err(Refusal::temporary(
-                "what arrived is not what was sent: its SHA-256 is another",
-            ));
+            return Err(Refusal::temporary("the received database has the wrong SHA-256"));
         }
         Ok(())
     }

@@ -56,7 +56,7 @@ pub(crate) async fn run(
 
 async fn post(shared: &Shared, peer: &Peer, message: &Message) -> Result<(), NoResponse> {
     let Some(origin) = peer.picker.pick() else {
-        return Err(NoResponse::Unsent(io::Error::other("it has no URL")));
+        return Err(NoResponse::Unsent(io::Error::other("the peer has no URL")));
     };
     let mut encoded = BytesMut::with_capacity(message_len(message));
     encode_message(message, &mut encoded);

@@ -49,7 +49,7 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
 
 async fn probe(shared: &Shared, peer: &Peer) -> io::Result<FullResponse> {
     let Some(origin) = peer.picker.pick() else {
-        return Err(io::Error::other("it has no URL"));
+        return Err(io::Error::other("the peer has no URL"));
     };
     let body = RequestBody::empty;
     let request = || Peer::request(shared, &origin, Method::GET, "/raft/probing", body());

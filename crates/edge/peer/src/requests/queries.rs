@@ -28,7 +28,7 @@ pub(crate) async fn query(
     peer: &Peer,
     call: &PeerCall,
 ) -> Result<PeerAnswer, CallError> {
-    let mut problem = "it has no URL".to_owned();
+    let mut problem = "the peer has no URL".to_owned();
     for origin in peer.picker.all() {
         let request = || request(shared, &origin, call);
         let asking = peer.pool.request(&shared.dialer, &origin, request);

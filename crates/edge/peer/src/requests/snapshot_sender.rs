@@ -110,7 +110,7 @@ async fn post(
     db: Arc<dyn DbCopy>,
 ) -> io::Result<()> {
     let Some(origin) = peer.picker.pick() else {
-        return Err(io::Error::other("it has no URL"));
+        return Err(io::Error::other("the peer has no URL"));
     };
     let mut head = BytesMut::new();
     encode_plain(message, &mut head);

@@ -34,7 +34,7 @@ async fn query_member(
     urls: &[String],
     id: MemberId,
 ) -> (MemberId, Result<TermReport, FetchError>) {
-    let mut last = Refusal::temporary("it has no URL that can be dialed");
+    let mut last = Refusal::temporary("the peer has no URL that can be dialed");
     for origin in urls.iter().filter_map(|url| parse_peer_url(url)) {
         match timeout(ANSWER_TIMEOUT, query_url(caller, &origin)).await {
             Ok(Ok(answer)) => return (id, Ok(answer)),

@@ -127,7 +127,7 @@ async fn dial(
     kind: StreamKind,
 ) -> io::Result<(Connection, Incoming)> {
     let Some(origin) = peer.picker.pick() else {
-        return Err(io::Error::other("it has no URL"));
+        return Err(io::Error::other("the peer has no URL"));
     };
     let path = format!("{}/{}", kind.path(), shared.me().1);
     let mut request = Peer::request(shared, &origin, Method::GET, &path, RequestBody::empty());
@@ -248,7 +248,7 @@ impl<'a> StreamReader<'a> {
             };
             last_received = Instant::now();
             if self.peer.is_refused() {
-                return io::Error::other("it is not talked to any more").into();
+                return io::Error::other("this member no longer talks to the peer").into();
             }
             let chunk = match frame {
                 None => return StreamEnd::Eof,

@@ -373,7 +373,7 @@ impl<M: MemberApi> Server<M> {
             threads.push(std::thread::Builder::new().name(name).spawn(move || {
                 if let Err(error) = accept_loop.run(number, acceptors, negotiators, new_connections)
                 {
-                    tracing::error!(error = %error, "nobody can be let in");
+                    tracing::error!(error = %error, "no accept thread is running");
                 }
             })?);
         }

@@ -89,14 +89,22 @@ fn holds_on_the_cluster_version_are_named() {
     let ours = Some("3.7.1");
     for (now, job, versions, texts) in [
         (Some("3.7.0"), None, &[ours, ours][..], &[][..]),
-        (Some("3.5.0"), None, &[ours, ours], &["it is held until `etcdctl upgrade finalize`"]),
-        (None, None, &[ours], &["it is held until `etcdctl upgrade finalize`"]),
+        (
+            Some("3.5.0"),
+            None,
+            &[ours, ours],
+            &["the cluster version is held until `etcdctl upgrade finalize`"],
+        ),
+        (None, None, &[ours], &["the cluster version is held until `etcdctl upgrade finalize`"]),
         (Some("3.5.0"), None, &[ours, Some("3.5.16")], &["member m2 (2) runs 3.5.16"]),
         (
             Some("3.5.0"),
             None,
             &[ours, Some("3.6.4")],
-            &["member m2 (2) runs 3.6.4", "it is held until `etcdctl upgrade finalize`"],
+            &[
+                "member m2 (2) runs 3.6.4",
+                "the cluster version is held until `etcdctl upgrade finalize`",
+            ],
         ),
         (
             Some("3.5.0"),

@@ -235,6 +235,6 @@ fn revisions_and_versions_that_leave_no_room_are_damage() {
         bolt.commit(write).unwrap();
         drop(bolt);
         let Err(complaint) = try_load(&disk) else { panic!("damage was accepted") };
-        assert!(complaint.contains("counted to"), "{complaint}");
+        assert!(complaint.contains("highest possible revision"), "{complaint}");
     }
 }

@@ -308,7 +308,7 @@ fn a_received_snapshot_replaces_the_log_behind_it_once_it_counts() {
     // Reading from before the snapshot fails, because the older entries were never committed (sim
     // seed 501160).
     let before = read(&disk, dir(), &ZERO).unwrap_err().to_string();
-    assert!(before.contains("snapshot at index 8 of term 2 took the place"), "{before}");
+    assert!(before.contains("snapshot at index 8 of term 2 replaced the entries"), "{before}");
     // Later entries stay, even if the snapshot is recorded again.
     let new = [entry(2, 9, "new"), entry(2, 10, "new")];
     wal.save(Some(&state(2, 0, 9)), &new, true).unwrap();

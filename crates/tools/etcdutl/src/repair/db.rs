@@ -158,12 +158,12 @@ pub(super) fn examine(
     if pages.valid_metas().is_empty() {
         plan.damaged.push((dir.db.clone(), Some(0), "neither meta page can be used".to_owned()));
         plan.refused.push(missing(
-            "without a meta page nobody knows which of its pages are current \
-             (etcdutl dump-db scan-keys still shows rows)",
+            "without a meta page the current pages are unknown (etcdutl dump-db scan-keys still \
+             shows rows)",
         ));
         return Ok(None);
     }
-    run.start_progress("looking at every page of the db", &dir.db, 2);
+    run.start_progress("checking every page of the db", &dir.db, 2);
     let mut db = Db::default();
     let mut salvage = Salvage::of(run, dir, &pages);
     salvage.all(&mut |bucket, key, value| {
@@ -195,7 +195,7 @@ pub(super) fn examine(
         if unreadable.bucket.is_empty() {
             plan.refused.push(missing("the page with the names of the buckets cannot be read"));
         } else if unreadable.bucket == Bucket::Meta.name() {
-            plan.refused.push(missing("it does not say any more up to which entry it has got"));
+            plan.refused.push(missing("the db has lost its applied index"));
         }
         plan.lost.push(unreadable.describe());
     }
@@ -333,7 +333,7 @@ impl<'p> Salvage<'p> {
                 self.add_unreadable(
                     span,
                     id,
-                    format!("the key of child {i} lies outside of what the page is for"),
+                    format!("the key of child {i} lies outside the key range of the page"),
                 );
                 continue;
             }
@@ -428,7 +428,7 @@ fn leaf_fault(node: &Node, span: &Span) -> Option<String> {
         }
         // In etcd the root has only buckets, and buckets have only rows.
         if row.is_bucket != span.bucket.is_empty() {
-            return Some(format!("element {i} is not what belongs there"));
+            return Some(format!("element {i} does not belong on this page"));
         }
         let fault = row_fault(&span.bucket, row.key, row.value).filter(|_| !row.is_bucket)?;
         Some(format!("row {}: {fault}", row.key.escape_ascii()))
@@ -446,10 +446,10 @@ fn row_fault(bucket: &[u8], key: &[u8], value: &[u8]) -> Option<String> {
             return None;
         }
         let Some(kv) = KeyValueRef::decode(value) else {
-            return Some("its value is no key-value".to_owned());
+            return Some("the value is no key-value".to_owned());
         };
         let fits = tombstone || kv.mod_revision == revision.main;
-        return (!fits).then(|| format!("its value is of revision {}", kv.mod_revision));
+        return (!fits).then(|| format!("the value is of revision {}", kv.mod_revision));
     }
     let is_json = || serde_json::from_slice::<serde_json::Value>(value).is_ok();
     let fits = match bucket {
@@ -473,7 +473,7 @@ fn row_fault(bucket: &[u8], key: &[u8], value: &[u8]) -> Option<String> {
         b if b == Bucket::Members.name() => is_json(),
         _ => true,
     };
-    (!fits).then(|| "its value cannot be read".to_owned())
+    (!fits).then(|| "the value cannot be read".to_owned())
 }
 
 /// Writes a new db to `to`, with every readable row of the damaged one.
@@ -482,7 +482,7 @@ pub(super) fn rebuild(
     dir: &DataDir,
     to: &std::path::Path,
 ) -> Result<(), Failure> {
-    run.start_progress("writing every sound row anew", &dir.db, 2);
+    run.start_progress("writing every intact row anew", &dir.db, 2);
     let pages = PageFile::open(run, &dir.db)?;
     let page_size = pages.page_size as usize;
     let options = Options { page_size, no_sync: true };
@@ -523,7 +523,7 @@ pub(super) fn rebuild(
     match open_db(run, to)?.check().map_err(to_failure)?.first() {
         None => Ok(()),
         Some(problem) => Err(to_failure(format!(
-            "the new db is not sound: page {}: {}",
+            "the new db is inconsistent: page {}: {}",
             problem.page, problem.what
         ))),
     }

@@ -120,19 +120,19 @@ fn report_losses(
 ) {
     if let Some((first, last)) = lost {
         plan.lost.push(format!(
-            "entries {first} to {last} of the log, or what of them can be read no more; the db has \
+            "entries {first} to {last} of the log, or the unreadable ones among them; the db has \
              everything up to index {applied}"
         ));
     }
     if readable.corrected > 0 {
         plan.warnings.push(format!(
-            "{} records of the log have one flipped bit, which their checksums tell; it is turned back",
+            "{} records of the log have one flipped bit, which is corrected from their checksums",
             readable.corrected
         ));
     }
     if readable.unreadable > 0 && voters > 1 && lost.is_none() {
         plan.warnings.push(
-            "a vote may have been in what cannot be read: before this member starts, make sure \
+            "a vote may have been in the unreadable part: before this member starts, make sure \
              that its cluster has a leader"
                 .to_owned(),
         );

@@ -94,7 +94,7 @@ fn long_work_shows_how_far_it_is() {
         ("defrag --data-dir $D", "writing every row anew"),
         ("defrag --data-dir $D", "comparing the new file with the old"),
         ("verify --data-dir $D", "checking every page of the db"),
-        ("repair --data-dir $D", "looking at every page of the db"),
+        ("repair --data-dir $D", "checking every page of the db"),
         ("hashkv $S", "reading every revision"),
         ("snapshot status $S", "checking every page and counting every key"),
         ("snapshot restore $S --skip-hash-check --data-dir $D/a", "copying the snapshot"),

@@ -59,11 +59,11 @@ fn flipped_in_the_log(name: &str, place: impl Fn(&[u8]) -> usize) {
     let segment = rest.newest("wal", ".wal");
     let name = segment.file_name().expect("a file").to_string_lossy().into_owned();
     flip(&segment, place(&fs::read(&segment).expect("a segment")) as u64);
-    let damage = ["is damaged at offset", &name, "bit 2 is flipped", "it is not fetched"];
+    let damage = ["is damaged at offset", &name, "bit 2 is flipped", "the database is not fetched"];
     rest.assert_refused_with(&["--repair-from-peers=false"], &damage);
     let member = rest.assert_serves();
     let log = member.log();
-    assert!(log.contains("the damaged log has begun anew; nothing of it was lost"), "{log}");
+    assert!(log.contains("the damaged log was restarted; no entry was lost"), "{log}");
     assert!(Path::new(&format!("{}.broken", segment.display())).exists(), "it is put aside");
     member.stop();
     rest.assert_serves().stop();

@@ -57,7 +57,7 @@ impl Repair<'_> {
                 return Err(self.not_repaired(why, unsafe_without_replies(&no)));
             }
             if no != last_logged {
-                tracing::warn!(reason = %no, "not all members say what this one may have promised; asking again");
+                tracing::warn!(reason = %no, "not all members have reported their term; asking again");
                 last_logged = no;
             }
             std::thread::sleep(RETRY_INTERVAL.min(self.options.repair_timeout));
@@ -124,7 +124,7 @@ fn urls<'a>(members: impl Iterator<Item = &'a Member>, me: MemberId) -> Urls {
 
 fn unsafe_without_replies(no: &str) -> String {
     format!(
-        "entries that this member acknowledged, or its vote, may be in what cannot be read, and it \
-         must not go on before all others have said what they know: {no}"
+        "entries that this member acknowledged, or its vote, may be in the unreadable part of \
+         the log, so all other members must report their term first: {no}"
     )
 }

@@ -56,7 +56,7 @@ impl fmt::Display for DbSource {
         match self {
             DbSource::Own => f.write_str("this member"),
             DbSource::Member(member) => write!(f, "member {member}"),
-            DbSource::EarlierStart => f.write_str("what had arrived before"),
+            DbSource::EarlierStart => f.write_str("an earlier download"),
         }
     }
 }
@@ -178,7 +178,7 @@ impl Repair<'_> {
         let from = DbSource::Member(fetched.from);
         let found = self
             .verify(surviving, path, from)
-            .map_err(|no| format!("what member {} has sent is no good: {no}", fetched.from))?;
+            .map_err(|no| format!("the database from member {} is invalid: {no}", fetched.from))?;
         let (index, term) = (found.index, found.term);
         if (index, term) != (fetched.index, fetched.term) {
             return Err(format!(
@@ -190,7 +190,7 @@ impl Repair<'_> {
         match surviving.fit(index, term) {
             Ok(_) => Ok(found),
             Err(no) => Err(format!(
-                "what member {} has sent does not fit the log of this member: {no}",
+                "the database from member {} does not fit the log of this member: {no}",
                 fetched.from
             )),
         }
@@ -256,7 +256,7 @@ impl Repair<'_> {
             path = %path.display(),
             revision = verified.latest.main,
             rows = verified.rows,
-            "every page and row of the database is sound"
+            "every page and row of the database is intact"
         );
         let (index, term) = (snapshot.index, snapshot.term);
         Ok(VerifiedDb { path, from, index, term, snapshot })

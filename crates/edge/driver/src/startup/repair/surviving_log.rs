@@ -122,7 +122,7 @@ impl SurvivingLog {
         };
         let (snapshot, _) = snap::load_newest(&**repair.disk, &snaps, &marks)?;
         for damage in salvage.damage().iter().filter(|_| is_known) {
-            tracing::warn!(error = %damage, "what follows the damage in the log is sound");
+            tracing::warn!(error = %damage, "the log is intact behind the damage");
         }
         let base = snapshot.as_ref().map(|snapshot| snapshot.index).unwrap_or_default();
         Ok(SurvivingLog {
@@ -195,8 +195,8 @@ impl SurvivingLog {
         let (least, commit) = (self.min_index, self.hard_state.commit);
         if index < least {
             return Err(format!(
-                "the database ends with entry {index}, and {least} is needed for what the log has lost \
-                 or begins behind"
+                "the database ends with entry {index}, and {least} is needed to cover the \
+                 entries that the log lacks"
             ));
         }
         if self.lacks_end() {

@@ -485,7 +485,10 @@ fn a_db_that_does_not_fit_is_refused_and_nothing_is_changed() {
         let booted = boot_with_repair(&shared, options, giver, 1, &mut ());
         let why = booted.map(|_| ()).expect_err("refused").to_string();
         assert_eq!(db_of(&disk), db, "{why}");
-        assert!(why.contains("no usable meta page") || why.contains("it does not fit"), "{why}");
+        assert!(
+            why.contains("no usable meta page") || why.contains("the database does not fit"),
+            "{why}"
+        );
         why
     };
     let same = || donor(&world.disk);
@@ -493,7 +496,7 @@ fn a_db_that_does_not_fit_is_refused_and_nothing_is_changed() {
     for page in flipped.db.chunks_mut(4096).skip(2) {
         page[8] ^= 0x40;
     }
-    assert!(refused(&flipped, &options()).contains("is no good"));
+    assert!(refused(&flipped, &options()).contains("is invalid"));
     let other = Donor { term: Term(9), ..same() };
     assert!(refused(&other, &options()).contains("announced"));
     let young = Donor { db: world.old.clone(), ..same() };

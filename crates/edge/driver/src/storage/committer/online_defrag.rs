@@ -303,7 +303,10 @@ impl Committer {
         self.online_defrag.due = Some(now + READER_CHECK_INTERVAL);
         let since = *work.waiting_since.get_or_insert(now);
         if work.request.is_some() && now >= since + REQUESTED_WAIT_MAX {
-            tracing::info!("a snapshot that is still read holds the rest; it follows by itself");
+            tracing::info!(
+                "a snapshot that is still read holds the remaining pages; the file shrinks when \
+                 the read ends"
+            );
             self.reply_to_clients(Ok(()));
         }
     }
