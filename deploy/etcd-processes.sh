@@ -23,7 +23,7 @@ setting() {
 
 for process in /proc/[0-9]*; do
   [ "$(cat "$process/comm" 2>/dev/null || true)" = "$program" ] || continue
-  # It may end at any moment, and another user's is closed to us.
+  # The process may end at any moment, and another user's process is unreadable.
   args=$(tr '\0' '\n' 2>/dev/null <"$process/cmdline") || continue
   environment=$(tr '\0' '\n' 2>/dev/null <"$process/environ") || environment=
   urls=$(setting listen-client-urls http://localhost:2379)

@@ -54,7 +54,7 @@ trap at_end EXIT
 trap 'exit 130' INT TERM
 fail() { say "$*"; exit 1; }
 
-# 1. What the manifest says.
+# 1. Read the manifest.
 [ -w "$manifest" ] || fail "$manifest is not there, or there is no right to change it"
 [ -r "$file" ] || fail "$file cannot be read"
 [ ! -e "$root$to" ] || fail "$root$to is there already; choose a new directory"

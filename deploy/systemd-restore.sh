@@ -58,7 +58,7 @@ trap at_end EXIT
 trap 'exit 130' INT TERM
 fail() { say "$*"; exit 1; }
 
-# 1. What the unit says: its own file, its drop-ins, and the files of its environment.
+# 1. Read the unit: its own file, its drop-ins, and the files of its environment.
 [ -r "$file" ] || fail "$file cannot be read"
 [ ! -e "$root$to" ] || fail "$root$to is there already; choose a new directory"
 files=()
@@ -110,7 +110,7 @@ cp -p -- "$place" "$place.part"
 sed -E "/$sets/s#(data-dir[= ]\"?|ETCD_DATA_DIR=\"?)$from/?([ \"]|\$)#\1$to\2#" "$place.$time" >"$place.part"
 changed=1
 mv -- "$place.part" "$place"
-# A unit that may write nothing but its own directory has to be allowed the new one. What an
+# A unit that may write nothing but its own directory has to be allowed the new one. A path that an
 # earlier restore allowed stays for the way back; "-" is for a directory that is gone.
 if grep -q '^ProtectSystem=' "${files[@]}"; then
   mkdir -p -- "${drop_in%/*}"

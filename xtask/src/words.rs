@@ -1,4 +1,4 @@
-//! Rules about the words of comments and test names.
+//! Rules about the words of comments, test names and documents.
 //!
 //! A sentence that opens with a pronoun hides its subject. A citation of a document that is not
 //! in the repository helps only the people who have that document.
@@ -12,11 +12,18 @@ const PRONOUNS: &[&str] = &[
     "its", "that", "this", "these", "those", "they",
 ];
 
+/// Words that may not open any sentence of a comment or a document.
+const SENTENCE_PRONOUNS: &[&str] = &["Who", "Whoever", "What", "Nobody", "It", "Those"];
+
+/// The record of test runs. Its dated rows are never rewritten.
+const EVIDENCE: &str = "docs/evidence.md";
+
 /// The rules. [`offences`] returns their places in this list.
-const RULES: [&str; 3] = [
+const RULES: [&str; 4] = [
     "the comment opens with a pronoun: name the subject",
     "the name of the test opens with a pronoun: name the setup and the expectation",
     "the cited document is not in the repository",
+    "a sentence opens with a pronoun: name the subject",
 ];
 
 /// Adds a fault for each offence.
@@ -27,6 +34,11 @@ pub(crate) fn check(sources: &[PathBuf], documents: &[String], faults: &mut Vec<
             format!("{}:{}: {}", path.display(), line + 1, RULES[rule])
         };
         faults.extend(offences(&text, documents).into_iter().map(fault));
+    }
+    for path in documents {
+        let text = fs::read_to_string(path).unwrap_or_default();
+        let fault = |line: usize| format!("{path}:{}: {}", line + 1, RULES[3]);
+        faults.extend(document_offences(path, &text).into_iter().map(fault));
     }
 }
 
@@ -40,6 +52,8 @@ fn offences(text: &str, documents: &[String]) -> Vec<(usize, usize)> {
         if let Some(comment) = comment {
             if !in_comment && opens_with_pronoun(comment.trim_start(), ' ') {
                 found.push((0, at));
+            } else if has_pronoun_sentence(comment) {
+                found.push((3, at));
             }
             found.extend((0..missing_documents(comment, documents)).map(|_| (2, at)));
         } else if let Some(name) = line.split("fn ").nth(1) {
@@ -53,6 +67,30 @@ fn offences(text: &str, documents: &[String]) -> Vec<(usize, usize)> {
         in_comment = comment.is_some();
     }
     found
+}
+
+/// Returns the lines of a Markdown document in which a sentence opens with a pronoun.
+fn document_offences(path: &str, text: &str) -> Vec<usize> {
+    let mut found = Vec::new();
+    let mut in_code = false;
+    for (at, line) in text.lines().enumerate() {
+        in_code ^= line.trim_start().starts_with("```");
+        let is_dated_row = path == EVIDENCE && line.starts_with("| 20");
+        if !in_code && !is_dated_row && has_pronoun_sentence(line) {
+            found.push(at);
+        }
+    }
+    found
+}
+
+/// Returns whether a sentence in the line opens with one of [`SENTENCE_PRONOUNS`].
+///
+/// These words have a capital only at the start of a sentence, a heading or a table cell. Text in
+/// backticks is code and does not count.
+fn has_pronoun_sentence(line: &str) -> bool {
+    let prose = line.split('`').step_by(2);
+    let mut words = prose.flat_map(|text| text.split(|c: char| !c.is_alphanumeric()));
+    words.any(|word| SENTENCE_PRONOUNS.contains(&word))
 }
 
 fn opens_with_pronoun(text: &str, separator: char) -> bool {
@@ -91,6 +129,14 @@ mod tests {
                     #[test]\nfn who_waits() {}\nfn what_helps() {}\n/// Rules (semantics 4.1).\n\
                     #[test]\nfn whole_words_count() {}\n// Whole words.\n";
         let documents = documents("docs/here.md\nsrc/lib.rs\n");
-        assert_eq!(offences(text, &documents), [(0, 0), (2, 3), (1, 5), (2, 7)]);
+        assert_eq!(offences(text, &documents), [(0, 0), (3, 1), (2, 3), (1, 5), (2, 7)]);
+    }
+
+    #[test]
+    fn documents_are_checked_without_code_and_dated_rows() {
+        let text = "# What works\nA log. **It** grows.\nItems, `It`, and\nwhat follows.\n\
+                    ```\nWho\n```\n| 2026-12-20 | Nobody ran |\n";
+        assert_eq!(document_offences("README.md", text), [0, 1, 7]);
+        assert_eq!(document_offences(EVIDENCE, text), [0, 1]);
     }
 }

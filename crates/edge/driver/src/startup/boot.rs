@@ -182,7 +182,7 @@ fn parent_dirs(disk: &dyn Disk, new: &Path) -> Result<Vec<ParentDir>, BootError>
 /// vote.
 ///
 /// # Errors
-/// What was found and what to do, or the error of the disk. Nothing is changed.
+/// The directory has data but no log (with advice), or the error of the disk. Nothing is changed.
 pub fn refuse_without_log(disk: &Arc<dyn Disk>, options: &Options) -> Result<(), BootError> {
     let (path, folder) = (options.db_path(), options.snap_path());
     let found = disk.metadata(&path).map_err(disk_error("look at", &path))?;
