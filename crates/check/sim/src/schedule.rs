@@ -12,7 +12,8 @@ use crate::plan::Time;
 /// Event of the simulation.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// Event for a node. `incarnation` is the number of the process that may handle it, or 0 for any.
+    /// Event for a node. `incarnation` is the number of the process that may handle it, or 0 for
+    /// any.
     Node { id: MemberId, incarnation: u32, what: NodeEvent },
     /// Start of a node's machine.
     Boot(MemberId),

@@ -34,8 +34,8 @@ use crate::watch::WatchStream;
 /// The field of `InternalRaftRequest` that names the requesting user.
 const HEADER: u32 = 100;
 
-/// Encodes an `InternalRaftRequest` with one field, in the name of `auth_info`. Written by hand, because
-/// the generated message has thirty fields that would be moved for every put.
+/// Encodes an `InternalRaftRequest` with one field, in the name of `auth_info`. Written by hand,
+/// because the generated message has thirty fields that would be moved for every put.
 fn encode_request<M: Message>(
     id: u64,
     auth_info: &AuthInfo,

@@ -210,8 +210,8 @@ fn start_threads(
     let (auth_changes, tokens) = new_auth_state(&options);
     let (consensus, commands) = bounded(PROPOSALS_WAITING_MAX);
     let consensus = Arc::new(Combiner::new(consensus));
-    let (apply, apply_commands) = ApplyHandle::new();
-    let (committer, commit_commands) = CommitterHandle::new(options.backend_batch_ops);
+    let (apply, apply_queue) = ApplyHandle::new();
+    let (committer, commit_queue) = CommitterHandle::new(options.backend_batch_ops);
     let view = Arc::new(ArcSwap::new(machine.view()));
     let (read_pool, mut joins) = ReadPool::start(read_threads(), &disk)?;
     let (watch, watch_joins) = watch::start(WatchDeps {
@@ -260,14 +260,9 @@ fn start_threads(
         options,
     });
     init_shared(&shared, applied);
-    joins.push(start_committer(&shared, log.clone(), commit_commands)?);
-    let consensus = start_core_threads(
-        &shared,
-        (machine, apply_commands),
-        (member, commands),
-        &log,
-        &mut joins,
-    )?;
+    joins.push(start_committer(&shared, log.clone(), commit_queue)?);
+    let consensus =
+        start_core_threads(&shared, (machine, apply_queue), (member, commands), &log, &mut joins)?;
     let (ready, background) = start_background_threads(&shared, &mut joins)?;
     let (handle, background, consensus) = (Handle { shared }, Some(background), Some(consensus));
     Ok(Driver { handle, log, ready, background, consensus, joins, is_new })
@@ -289,14 +284,14 @@ fn new_auth_state(options: &Options) -> (tokio::sync::watch::Sender<u64>, Option
 /// Starts the apply thread and the consensus thread, each with its state and its queue.
 fn start_core_threads(
     shared: &Arc<Shared>,
-    (machine, apply_commands): (Machine, Receiver<ApplyCommand>),
+    (machine, apply_queue): (Machine, Receiver<ApplyCommand>),
     (member, commands): (MemberCore, Receiver<Command>),
     log: &LogHandle,
     joins: &mut Vec<JoinHandle<()>>,
 ) -> std::io::Result<JoinHandle<()>> {
     let applier = Arc::new(Mutex::new(Applier::new(Arc::clone(shared), machine)));
     let (of_thread, theirs) = (Arc::clone(shared), Arc::clone(&applier));
-    joins.push(spawn("apply", move || apply::run(&of_thread, &theirs, &apply_commands))?);
+    joins.push(spawn("apply", move || apply::run(&of_thread, &theirs, &apply_queue))?);
     let combiner = Arc::clone(&shared.consensus);
     let theirs = commands.clone();
     let work = Consensus::new(Arc::clone(shared), member, log.clone(), applier, theirs);

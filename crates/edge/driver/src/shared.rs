@@ -155,9 +155,9 @@ impl Shared {
         }
     }
 
-    /// Proposes like [`Shared::propose_unacknowledged`], but only if this member still leads in `term`
-    /// when the consensus thread takes the proposal. Proposals that only a leader may make are
-    /// never forwarded.
+    /// Proposes like [`Shared::propose_unacknowledged`], but only if this member still leads in
+    /// `term` when the consensus thread takes the proposal. Proposals that only a leader may make
+    /// are never forwarded.
     pub(crate) fn propose_as_leader(&self, term: Term, mut request: pb::InternalRaftRequest) {
         request.id = self.next_request_id();
         let data = Bytes::from(request.encode_to_vec());

@@ -84,9 +84,8 @@ mod tests {
 
     #[test]
     fn urls_come_apart() {
-        let tcp = |tls, host_port: &str| {
-            Some(Origin { tls, addr: Address::Tcp(host_port.to_owned()) })
-        };
+        let tcp =
+            |tls, host_port: &str| Some(Origin { tls, addr: Address::Tcp(host_port.to_owned()) });
         assert_eq!(parse_peer_url("http://10.0.0.1:2380"), tcp(false, "10.0.0.1:2380"));
         assert_eq!(parse_peer_url("https://m1.example:2380/"), tcp(true, "m1.example:2380"));
         assert_eq!(parse_peer_url("https://[::1]:2380").expect("a URL").name(), "::1");

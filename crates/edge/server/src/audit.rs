@@ -171,8 +171,8 @@ pub(crate) struct FirstMessageTap<R> {
 }
 
 impl<R> FirstMessageTap<R> {
-    /// Wraps `requests`. The first message becomes the request in the record of `pending_record`, if there
-    /// is one.
+    /// Wraps `requests`. The first message becomes the request in the record of `pending_record`,
+    /// if there is one.
     pub(crate) fn new(requests: R, pending_record: Option<&PendingRecord>) -> FirstMessageTap<R> {
         FirstMessageTap {
             requests,

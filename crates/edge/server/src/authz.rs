@@ -51,8 +51,8 @@ pub(crate) trait AccessRule {
     /// newest state, because a member that lags does not know yet which permissions were granted.
     const PROPOSED: bool = false;
 
-    /// Checks whether `auth_info` may make the request. Returns etcd's error if not. Only called while
-    /// authentication is on.
+    /// Checks whether `auth_info` may make the request. Returns etcd's error if not. Only called
+    /// while authentication is on.
     fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError>;
 }
 

@@ -57,8 +57,8 @@ enum StartedCall {
 }
 
 impl<S: Service> Gateway<S> {
-    /// Makes a gateway to `services` for messages of up to `message` bytes. Up to `budget_bytes` bytes of
-    /// JSON may be buffered at the same time.
+    /// Makes a gateway to `services` for messages of up to `message` bytes. Up to `budget_bytes`
+    /// bytes of JSON may be buffered at the same time.
     pub(crate) fn new(
         services: S,
         counters: &Rc<GrpcCounters>,

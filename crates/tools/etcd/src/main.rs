@@ -64,7 +64,8 @@ fn main() -> ExitCode {
 /// after a rotation of logs. `XFSZ` reports a file that is too large, and the write fails anyway.
 fn ignore_signals() {
     for signal in [SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM, SIGIO, SIGXCPU, SIGXFSZ] {
-        // A registered flag replaces the default action. A system without the signal never sends it.
+        // A registered flag replaces the default action. A system without the signal never sends
+        // it.
         let _ = signal_hook::flag::register(signal, Arc::default());
     }
 }

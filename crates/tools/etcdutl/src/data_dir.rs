@@ -161,8 +161,8 @@ pub(crate) fn open_member_db(run: &Context<'_>, path: &Path) -> Result<Reader, F
     }
 }
 
-/// Opens a db like [`open_member_db`] for changes. Every page is checked first, and the checksums are
-/// kept up to date. Without checksums, later readers could not detect damaged pages.
+/// Opens a db like [`open_member_db`] for changes. Every page is checked first, and the checksums
+/// are kept up to date. Without checksums, later readers could not detect damaged pages.
 pub(crate) fn open_member_db_for_changes(run: &Context<'_>, path: &Path) -> Result<Bolt, Failure> {
     let checksums = ChecksumLocation::open_existing(Arc::clone(&run.disk), &checksum_path(path));
     Bolt::open_with_checksums(&*run.disk, path, Options::default(), checksums, b"", &mut |_, _| {})

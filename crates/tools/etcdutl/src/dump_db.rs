@@ -11,8 +11,7 @@ use mainstay_proto::{Message as _, authpb, leasepb, mvccpb};
 
 use crate::data_dir::{lock_db, must_exist_or, open_db, to_failure};
 use crate::page_file::{BucketValue, LEAF, Node, PageFile};
-use crate::protobuf_text;
-use crate::{Context, Failure};
+use crate::{Context, Failure, protobuf_text};
 
 /// Returns the db file for an argument: the path itself if it ends in `db`, else the db of this
 /// data directory.

@@ -1,7 +1,7 @@
 //! Progress of long work, on a terminal only.
 //!
-//! [`CountingDisk`] counts the bytes that a command reads, and a line shows their share of the expected
-//! total. So the commands need no code for it.
+//! [`CountingDisk`] counts the bytes that a command reads, and a line shows their share of the
+//! expected total. So the commands need no code for it.
 
 use std::io::{self, Write};
 use std::path::Path;

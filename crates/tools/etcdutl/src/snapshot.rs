@@ -10,8 +10,7 @@ use mainstay_backup::{
 use mainstay_cli::args::Line;
 use mainstay_cli::json::{Json, Object};
 use mainstay_cli::table::table;
-use mainstay_types::Version;
-use mainstay_types::format_bytes;
+use mainstay_types::{Version, format_bytes};
 use mainstay_wal::WalOptions;
 
 use crate::context::OutputFormat;

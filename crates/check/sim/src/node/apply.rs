@@ -221,7 +221,8 @@ impl RunningNode {
         self.commit_moving(ctx, 0)
     }
 
-    /// Commits like [`RunningNode::commit`], and moves up to `bytes` of the file while the file shrinks.
+    /// Commits like [`RunningNode::commit`], and moves up to `bytes` of the file while the file
+    /// shrinks.
     pub(super) fn commit_moving(&mut self, ctx: &mut Ctx, bytes: u64) -> Result<bool, NodeEnd> {
         let changes = self.machine.backend().pending_ops() > 0;
         let mut done = self.machine.backend().commit_moving(bytes);

@@ -37,7 +37,8 @@ impl Handle {
         self.enqueue_message(message).inspect(|()| self.shared.consensus.wake_if_queued())
     }
 
-    /// Accepts a message like [`Handle::receive`], but leaves it queued until [`Handle::process_enqueued`].
+    /// Accepts a message like [`Handle::receive`], but leaves it queued until
+    /// [`Handle::process_enqueued`].
     ///
     /// # Errors
     /// The errors of [`Handle::receive`].

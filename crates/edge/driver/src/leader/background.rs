@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use mainstay_apply::quota::Quota;
 use mainstay_failpoints::fail_point;
-use mainstay_proto::etcdserverpb as pb;
-use mainstay_proto::membershippb;
+use mainstay_proto::{etcdserverpb as pb, membershippb};
 use mainstay_types::limits::LEASE_REVOKES_PER_RUN;
 use tokio::sync::watch;
 

@@ -6,8 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_membership::Downgrade;
-use mainstay_proto::etcdserverpb as pb;
-use mainstay_proto::membershippb;
+use mainstay_proto::{etcdserverpb as pb, membershippb};
 use mainstay_types::{ETCD_VERSION, MemberId, Term, Version};
 
 use crate::peers::transport::{PeerAnswer, PeerCall};

@@ -18,16 +18,14 @@ use mainstay_env::Disk;
 use mainstay_member::{MemberConfig, MemberCore};
 use mainstay_membership as membership;
 use mainstay_raft::{ConfState, HardState, InitialVoter, LogStart, Snapshot};
-use mainstay_types::format_bytes;
-use mainstay_types::{Index, MemberId};
+use mainstay_types::{Index, MemberId, format_bytes};
 use mainstay_wal::{Metadata, Replay, Wal, WalOptions, snap};
 
 use crate::apply::membership::complete_membership;
 use crate::request::Identity;
 use crate::startup::error::{BootError, disk_error, is_damage};
-use crate::startup::force_new_cluster;
 use crate::startup::log::OpenedLog;
-use crate::startup::lost_log_marker;
+use crate::startup::{force_new_cluster, lost_log_marker};
 use crate::storage::snapshot_receiver::received_db_path;
 use crate::{Bootstrap, Options};
 

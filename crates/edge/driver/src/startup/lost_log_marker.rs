@@ -2,10 +2,11 @@
 //! the end of its log.
 //!
 //! The marker is durable before such a log starts anew. From then on the member takes no part in
-//! elections ([`mainstay_raft::Config::lost_promises_until`]), until its log ends with an entry of a later
-//! term. The first start that finds such an entry removes the marker.
+//! elections ([`mainstay_raft::Config::lost_promises_until`]), until its log ends with an entry of
+//! a later term. The first start that finds such an entry removes the marker.
 //!
-//! The marker is one line of text in `member/mainstay/forgotten`, see [`crate::startup::damage_marker`].
+//! The marker is one line of text in `member/mainstay/forgotten`, see
+//! [`crate::startup::damage_marker`].
 
 use std::path::PathBuf;
 use std::sync::Arc;

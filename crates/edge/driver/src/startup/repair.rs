@@ -27,8 +27,8 @@
 //! perhaps with the vote, the log starts anew only after all others have said what this member may
 //! have promised (`promised_term`). Otherwise the member might break a promise.
 //!
-//! The last damaged file is kept as `db.broken_db_path`. No db is fetched in a cluster of one, or with
-//! `--repair-from-peers=false`. With `--force-new-cluster`, nothing is repaired.
+//! The last damaged file is kept as `db.broken_db_path`. No db is fetched in a cluster of one, or
+//! with `--repair-from-peers=false`. With `--force-new-cluster`, nothing is repaired.
 
 mod promised_term;
 mod replacement_db;
@@ -76,7 +76,8 @@ struct Repair<'a> {
 /// Boots like [`boot`], and repairs a damaged directory with the help of other members.
 ///
 /// # Errors
-/// The errors of [`boot`], and [`BootError::NotRepaired`] when no other member helps or may be asked.
+/// The errors of [`boot`], and [`BootError::NotRepaired`] when no other member helps or may be
+/// asked.
 pub fn boot_with_repair(
     disk: &Arc<dyn Disk>,
     options: &Options,

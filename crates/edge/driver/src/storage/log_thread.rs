@@ -2,7 +2,8 @@
 //! one fdatasync.
 //!
 //! The log thread writes entries while they are replicated. Where no follower waits, and on
-//! followers, the thread that works on raft may write them itself, see [`LogHandle::persist_inline`].
+//! followers, the thread that works on raft may write them itself, see
+//! [`LogHandle::persist_inline`].
 
 pub(crate) mod progress;
 #[cfg(test)]

@@ -26,7 +26,8 @@ pub fn received_db_path(snap_dir: &Path, index: Index) -> PathBuf {
     snap_dir.join(format!("{:016x}.snap.db", index.0))
 }
 
-/// File that is being received. If dropped before [`SnapshotReceiver::finish`], the file is removed.
+/// File that is being received. If dropped before [`SnapshotReceiver::finish`], the file is
+/// removed.
 pub struct SnapshotReceiver {
     disk: Arc<dyn Disk>,
     snap_dir: PathBuf,
@@ -79,8 +80,8 @@ impl SnapshotReceiver {
         })
     }
 
-    /// Makes [`SnapshotReceiver::finish`] check every page and row before the file gets its name. An
-    /// unreadable db would stop the member when it is installed.
+    /// Makes [`SnapshotReceiver::finish`] check every page and row before the file gets its name.
+    /// An unreadable db would stop the member when it is installed.
     pub(crate) fn expecting(mut self, of: Index) -> SnapshotReceiver {
         self.expected_index = Some(of);
         self

@@ -1,9 +1,10 @@
 //! Free disk space, as the writers and periodic checks find it.
 //!
 //! A full disk is not a broken one. A writer that finds the disk full reports it here, gives up the
-//! [reserve](crate::storage::reserve), and tries again. Meanwhile the `background` thread raises NOSPACE, so
-//! that clients get a clear error and promised writes still fit. The thread clears the alarm when
-//! there is space again. Free space below the low-water mark has the effect of a full disk.
+//! [reserve](crate::storage::reserve), and tries again. Meanwhile the `background` thread raises
+//! NOSPACE, so that clients get a clear error and promised writes still fit. The thread clears the
+//! alarm when there is space again. Free space below the low-water mark has the effect of a full
+//! disk.
 
 #[cfg(test)]
 mod tests;

@@ -17,11 +17,10 @@ use http::{Method, Request, Response, StatusCode};
 use http_body::{Frame, SizeHint};
 use mainstay_driver::DbCopy;
 use mainstay_net::RaftBody;
-use mainstay_types::MemberId;
-use mainstay_types::format_bytes;
 use mainstay_types::limits::{
     PEER_DB_TRANSFERS_MAX, PEER_SNAPSHOT_CHUNK_BYTES, PEER_SNAPSHOT_CHUNKS_WAITING_MAX,
 };
+use mainstay_types::{MemberId, format_bytes};
 use tokio::sync::mpsc;
 
 use crate::handlers::checks::check_request;

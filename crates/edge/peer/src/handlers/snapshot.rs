@@ -10,12 +10,11 @@ use http_body::Body;
 use mainstay_driver::peer_stats::PeerStats;
 use mainstay_net::RaftBody;
 use mainstay_raft::{Message, MessageKind};
-use mainstay_types::format_bytes;
 use mainstay_types::limits::{
     PEER_SNAPSHOT_BYTES_PER_SECOND_MIN, PEER_SNAPSHOT_CHUNKS_WAITING_MAX,
     PEER_SNAPSHOT_GRACE_SECONDS, PEER_SNAPSHOT_MESSAGE_BYTES_MAX, PEER_SNAPSHOTS_RECEIVED_MAX,
 };
-use mainstay_types::{Index, MemberId};
+use mainstay_types::{Index, MemberId, format_bytes};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

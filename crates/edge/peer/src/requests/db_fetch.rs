@@ -12,10 +12,9 @@ use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use mainstay_driver::{DbRequest, FetchError, FetchedDb, Identity};
-use mainstay_types::format_bytes;
 use mainstay_types::limits::{PEER_RESPONSE_BYTES_MAX, PEER_SNAPSHOT_CHUNKS_WAITING_MAX};
 use mainstay_types::url::Origin;
-use mainstay_types::{Index, MemberId, Term};
+use mainstay_types::{Index, MemberId, Term, format_bytes};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 

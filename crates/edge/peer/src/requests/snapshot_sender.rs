@@ -9,9 +9,8 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method};
 use mainstay_driver::DbCopy;
 use mainstay_raft::Message;
-use mainstay_types::format_bytes;
 use mainstay_types::limits::{PEER_SNAPSHOT_CHUNK_BYTES, PEER_SNAPSHOT_CHUNKS_WAITING_MAX};
-use mainstay_types::{Index, MemberId};
+use mainstay_types::{Index, MemberId, format_bytes};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

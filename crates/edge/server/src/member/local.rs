@@ -13,8 +13,9 @@ use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthRequest, Reply, classify};
 use mainstay_backend::bolt::{self, FileImage};
 use mainstay_credentials::ClientOrigin;
-use mainstay_driver::Identity;
-use mainstay_driver::{DbCopy, Handle, RequestError, RequestField, WatchCommand, WatchStream};
+use mainstay_driver::{
+    DbCopy, Handle, Identity, RequestError, RequestField, WatchCommand, WatchStream,
+};
 use mainstay_grpc::{Code, Status};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::GRPC_OVERHEAD_BYTES;

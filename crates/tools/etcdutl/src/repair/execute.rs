@@ -11,8 +11,7 @@ use mainstay_wal::{Wal, WalError};
 use super::wal::Restart;
 use super::{Plan, Step, db};
 use crate::data_dir::{DataDir, copy_owner, folder_of, path_error, to_failure};
-use crate::wal_scan;
-use crate::{Context, Failure};
+use crate::{Context, Failure, wal_scan};
 
 /// Size of the copy buffer, in bytes.
 const CHUNK: usize = 1 << 20;

@@ -7,9 +7,8 @@ use mainstay_raft::{Entry, HardState, Snapshot};
 use mainstay_types::{ClusterId, Index, MemberId, Term, Version};
 use mainstay_wal::{Metadata, SnapshotMark, convert, snap};
 
-use super::Plan;
-use super::Step;
 use super::db::Db;
+use super::{Plan, Step};
 use crate::data_dir::{DataDir, to_failure};
 use crate::wal_scan::{self, CRC, ENTRY, Frame, METADATA, SNAPSHOT, STATE, ScanEnd, Segment};
 use crate::{Context, Failure};

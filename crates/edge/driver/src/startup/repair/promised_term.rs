@@ -11,8 +11,8 @@
 //! F is written to the disk (`forgotten`), and then the log starts anew after a db: the member's
 //! own, or another's. The term becomes F + 1, so that a leader that may rely on lost entries steps
 //! down. The others elect a leader without this member, and that election is the price. Until this
-//! member has an entry of a term after F, it gives no votes. [`mainstay_raft::Raft::has_lost_promises`]
-//! explains why that is enough.
+//! member has an entry of a term after F, it gives no votes.
+//! [`mainstay_raft::Raft::has_lost_promises`] explains why that is enough.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

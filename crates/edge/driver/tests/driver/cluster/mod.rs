@@ -117,7 +117,8 @@ fn leadership_moves_when_asked() {
     block_on(from.move_leader(to.expect("three"))).expect("moved");
     assert_eq!(Some(cluster.leader()), to);
     assert_eq!(from.raft_status().term.0, term.0 + 1);
-    // [`Handle::transfer_leadership`](mainstay_driver::Handle::transfer_leadership) chooses the next leader itself.
+    // [`Handle::transfer_leadership`](mainstay_driver::Handle::transfer_leadership) chooses the
+    // next leader itself.
     let leads = cluster.handle(cluster.index_of(cluster.leader()));
     block_on(leads.transfer_leadership()).expect("handed over");
     assert!(!leads.leads());
