@@ -147,8 +147,9 @@ impl Raft {
     }
 
     /// Whether this member lost durable state and has not caught up yet (see
-    /// [`Config::lost_promises_until`](crate::Config::lost_promises_until)). Until then its log may lack committed
-    /// entries that it had acknowledged, and a vote could be its second one in a term.
+    /// [`Config::lost_promises_until`](crate::Config::lost_promises_until)). Until then its log may
+    /// lack committed entries that it had acknowledged, and a vote could be its second one in a
+    /// term.
     ///
     /// Let F be the last term with lost promises. The member gives no votes, so a quorum of other
     /// members elects each leader of a later term. Every entry committed in terms up to F is also

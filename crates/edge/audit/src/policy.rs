@@ -119,7 +119,7 @@ impl Policy {
             if let Some(call) = rule.calls.iter().find(|call| !known(call)) {
                 return Err(PolicyError::Call { rule: n + 1, call: call.clone() });
             }
-            // Prefixes are compared with keys in the form of [`shown_key`].
+            // Prefixes are compared with keys in the form of [`escape_key`].
             for prefix in &mut rule.prefixes {
                 *prefix = escape_key(prefix.as_bytes());
             }

@@ -1,7 +1,8 @@
 //! Calls to a cluster with several endpoints: each one goes to a member that answers.
 //!
 //! All endpoints are dialed in turn. The next dial starts when one has failed, or after
-//! [`CONNECTION_ATTEMPT_DELAY`]. The first connection whose HTTP/2 SETTINGS arrive is used until it fails.
+//! [`CONNECTION_ATTEMPT_DELAY`]. The first connection whose HTTP/2 SETTINGS arrive is used until it
+//! fails.
 //!
 //! - A call moves to the next endpoint when no member can have received it. A read also moves when
 //!   its reply is lost.

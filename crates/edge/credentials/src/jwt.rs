@@ -80,8 +80,8 @@ pub struct JwtClaims {
     pub user: String,
     /// Auth revision at which the token was made.
     pub revision: u64,
-    /// [`password_fingerprint`] of the user's password when the token was made. `None` in tokens that
-    /// other programs have made.
+    /// [`password_fingerprint`] of the user's password when the token was made. `None` in tokens
+    /// that other programs have made.
     pub password: Option<String>,
 }
 

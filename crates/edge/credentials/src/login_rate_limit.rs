@@ -1,9 +1,9 @@
 //! Rate limits for wrong passwords.
 //!
-//! There are two limits: for each user from each [`ClientOrigin`], and for each origin. There is no limit
-//! for a user from all origins together, because an attacker could then lock the user out. Correct
-//! passwords do not count. A login that is in the cache of correct logins needs only the first
-//! limit. Without that limit, an attacker could test passwords against the cache.
+//! There are two limits: for each user from each [`ClientOrigin`], and for each origin. There is no
+//! limit for a user from all origins together, because an attacker could then lock the user out.
+//! Correct passwords do not count. A login that is in the cache of correct logins needs only the
+//! first limit. Without that limit, an attacker could test passwords against the cache.
 
 use std::collections::HashMap;
 use std::collections::hash_map::RandomState;

@@ -55,8 +55,8 @@ pub struct Attempt<'a> {
 /// Threads for password hashing. They start with the first password, so a cluster without
 /// authentication has none.
 ///
-/// Correct logins are cached ([`crate::login_cache`]). Equal logins at the same time are checked once.
-/// Wrong passwords are limited ([`crate::login_rate_limit`]), and logins wait in a fair queue
+/// Correct logins are cached ([`crate::login_cache`]). Equal logins at the same time are checked
+/// once. Wrong passwords are limited ([`crate::login_rate_limit`]), and logins wait in a fair queue
 /// ([`crate::queue`]).
 pub struct PasswordHasher {
     cost: u32,

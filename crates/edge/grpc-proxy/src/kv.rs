@@ -197,8 +197,8 @@ impl Kv {
             _ => vec![KeyRange { start: Bytes::new(), end: RangeEnd::Unbounded }],
         };
         // Invalidate the cache before and after the write, because a read meanwhile may return
-        // either state. `WriteGuard` does so again when it is dropped, also if the client cancels the
-        // call.
+        // either state. `WriteGuard` does so again when it is dropped, also if the client cancels
+        // the call.
         let written = WriteGuard { kv: self, keys };
         written.publish_cache_size();
         let answer = self.upstream.unary(rpc.method().path, headers, &message, false).await?;

@@ -1,8 +1,8 @@
 //! Watch streams: many streams of clients share few streams to the cluster.
 //!
-//! Clients with equal tokens share an upstream stream, a [`UpstreamStream`]. On it, equal watches share an
-//! upstream watch (see [`coalesce`]). A broken stream resumes where it ended, and clients do not
-//! notice. A client that reads too slowly is detached until it has caught up.
+//! Clients with equal tokens share an upstream stream, a [`UpstreamStream`]. On it, equal watches
+//! share an upstream watch (see [`coalesce`]). A broken stream resumes where it ended, and clients
+//! do not notice. A client that reads too slowly is detached until it has caught up.
 //!
 //! A client that requests progress (as Kubernetes does) gets a stream of its own. The cluster's
 //! reply applies to the whole stream, which therefore must not have other clients' watchers.

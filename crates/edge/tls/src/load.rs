@@ -181,8 +181,8 @@ pub(super) fn server_config(files: &TlsSettings) -> Result<Arc<ServerConfig>, Tl
     Ok(Arc::new(config))
 }
 
-/// Loads all files and builds the configuration for connections to other members. If `trust_any_server`,
-/// accepts every server certificate.
+/// Loads all files and builds the configuration for connections to other members. If
+/// `trust_any_server`, accepts every server certificate.
 pub(super) fn client_config(
     files: &TlsSettings,
     trust_any_server: bool,

@@ -26,7 +26,8 @@ impl Machine {
     /// neither names a member, the rows are used. The caller must call this function after opening
     /// or installing, before any other use of the machine.
     ///
-    /// Returns the members whose rows were wrong. [`Machine::take_repair_batch`] corrects these rows.
+    /// Returns the members whose rows were wrong. [`Machine::take_repair_batch`] corrects these
+    /// rows.
     ///
     /// # Errors
     /// When an entry cannot be decoded, or names an unknown member.

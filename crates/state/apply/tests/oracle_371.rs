@@ -10,8 +10,8 @@
 //!
 //! ```text
 //! MAINSTAY_ORACLE_REQUESTS=requests cargo test -p mainstay-apply --test oracle_371
-//! ORACLE_REQUESTS=requests ORACLE_ANSWERS=371.txt go test -overlay overlay.json -run TestOracle ./etcdserver/apply
-//! ```
+//! ORACLE_REQUESTS=requests ORACLE_ANSWERS=371.txt go test -overlay overlay.json -run TestOracle
+//! ./etcdserver/apply ```
 
 #![expect(clippy::unwrap_used, reason = "helpers of a test fail as the test does")]
 

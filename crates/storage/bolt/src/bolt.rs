@@ -104,8 +104,8 @@ impl Bolt {
     /// at `sums`. Commits update the stored checksums.
     ///
     /// Without checksums, or with those of another file or state, pages are accepted unverified.
-    /// [`Bolt::checksums_found`] returns the outcome. A failure to read or write checksums never makes
-    /// this call fail.
+    /// [`Bolt::checksum_state`] returns the outcome. A failure to read or write checksums never
+    /// makes this call fail.
     pub fn open_with_checksums(
         disk: &dyn Disk,
         path: &Path,

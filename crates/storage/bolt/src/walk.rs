@@ -114,7 +114,8 @@ pub(crate) struct ChecksumFill {
 }
 
 impl<'a> Walk<'a> {
-    /// Creates a walk. With `collect_problems` it collects all problems, else it stops at the first one.
+    /// Creates a walk. With `collect_problems` it collects all problems, else it stops at the first
+    /// one.
     pub(crate) fn new(pager: &'a Pager, meta: Meta, collect_problems: bool) -> Self {
         let words = meta.high_water.div_ceil(64);
         Self {

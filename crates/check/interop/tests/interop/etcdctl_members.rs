@@ -2,7 +2,8 @@
 //! members, leaders and endpoints must have equal output, except for times, terms and the ids of
 //! added members.
 //!
-//! Where 3.7 differs from 3.5, our etcdctl follows 3.7. [`ACCEPTED_DIFFERENCES`] lists the differences.
+//! Where 3.7 differs from 3.5, our etcdctl follows 3.7. [`ACCEPTED_DIFFERENCES`] lists the
+//! differences.
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -187,7 +187,8 @@ fn a_candidate_recognizes_a_leader() {
     assert_eq!(raft.status().leader, Some(TWO));
 }
 
-/// 5.2: "election timeouts are chosen randomly from a fixed interval", so that split votes are rare.
+/// 5.2: "election timeouts are chosen randomly from a fixed interval", so that split votes are
+/// rare.
 #[test]
 fn election_timeouts_spread_over_their_interval() {
     let drawn = |pre_vote| {
@@ -200,7 +201,8 @@ fn election_timeouts_spread_over_their_interval() {
         drawn.into_iter().collect::<Vec<_>>()
     };
     assert_eq!(drawn(false), (10..20).collect::<Vec<_>>());
-    // A split pre-vote costs no term, so the interval is shorter: see `Config::draw_election_timeout`.
+    // A split pre-vote costs no term, so the interval is shorter: see
+    // `Config::draw_election_timeout`.
     assert_eq!(drawn(true), (11..16).collect::<Vec<_>>());
 }
 
@@ -283,8 +285,8 @@ fn votes_go_to_logs_that_are_up_to_date() {
     }
 }
 
-/// 5.4.2: "Raft never commits log entries from previous terms by counting replicas. Only log entries
-/// from the leader's current term are committed by counting replicas".
+/// 5.4.2: "Raft never commits log entries from previous terms by counting replicas. Only log
+/// entries from the leader's current term are committed by counting replicas".
 #[test]
 fn older_terms_are_not_committed_by_counting() {
     let mut raft = core(2, &[1, 2]);
@@ -296,9 +298,9 @@ fn older_terms_are_not_committed_by_counting() {
     assert_eq!(raft.commit_index(), Index(3));
 }
 
-/// Thesis 10.2.1: the leader writes to its disk in parallel with the followers; "the leader may even
-/// commit an entry before it has been written to its own disk, if a majority of
-/// followers have written it to their disks".
+/// Thesis 10.2.1: the leader writes to its disk in parallel with the followers; "the leader may
+/// even commit an entry before it has been written to its own disk, if a majority of followers have
+/// written it to their disks".
 #[test]
 fn the_leader_counts_itself_only_when_durable() {
     let mut raft = core(1, &[1]);
@@ -339,8 +341,8 @@ fn an_entry_that_is_back_again_counts_with_its_last_write() {
     assert_eq!(raft.take_output().committed, [entry(2, 2), entry(4, 3)]);
 }
 
-/// 8: a leader "must have the latest information on which entries are committed": it "commits a blank
-/// no-op entry at the start of its term".
+/// 8: a leader "must have the latest information on which entries are committed": it "commits a
+/// blank no-op entry at the start of its term".
 #[test]
 fn a_leader_starts_with_a_blank_entry() {
     let mut raft = core(1, &[1]);

@@ -5,17 +5,16 @@
 //! exist here: reads by the leader's lease alone, and configuration changes without validation.
 //!
 //! ```text
-//! members VOTERS [of=CORES] [prevote=off] [checkquorum=off] [echoes=held] [stepdown=on] [window=N] [maxsize=N] [uncommitted=N]
-//! campaign ID · tick ID [N] · timeout ID (ticks until it campaigns)
-//! propose ID DATA.. · change ID add=X learner=X remove=X.. [v1|joint|explicit] · leave ID
-//! log ID [term=T] TERM.. (restarts with entries of these terms after its snapshot)
-//! forget ID (forgets the leader)
-//! read ID CTX · transfer ID TO · compact ID TO · unreachable ID TO · gone ID PEER · crash ID
-//! snapshot ID TO · snapshot-failed ID TO · snapshot-arrived ID TO
-//! turn ID (processes the output) · persist ID [N] (makes all or the first N pending writes durable)
-//! deliver [from=X] [to=X] [kind=K] [n=N] (all matching messages, or the first N) · drop [from=X] [to=X] [kind=K] · wire
-//! cut A B · mend · settle (until nothing is pending) · status · peers ID · applied ID · disk ID
-//! ```
+//! members VOTERS [of=CORES] [prevote=off] [checkquorum=off] [echoes=held] [stepdown=on] [window=N]
+//! [maxsize=N] [uncommitted=N] campaign ID · tick ID [N] · timeout ID (ticks until it campaigns)
+//! propose ID DATA.. · change ID add=X learner=X remove=X.. [v1|joint|explicit] · leave ID log ID
+//! [term=T] TERM.. (restarts with entries of these terms after its snapshot) forget ID (forgets the
+//! leader) read ID CTX · transfer ID TO · compact ID TO · unreachable ID TO · gone ID PEER · crash
+//! ID snapshot ID TO · snapshot-failed ID TO · snapshot-arrived ID TO turn ID (processes the
+//! output) · persist ID [N] (makes all or the first N pending writes durable) deliver [from=X]
+//! [to=X] [kind=K] [n=N] (all matching messages, or the first N) · drop [from=X] [to=X] [kind=K] ·
+//! wire cut A B · mend · settle (until nothing is pending) · status · peers ID · applied ID · disk
+//! ID ```
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

@@ -1,9 +1,9 @@
 //! State of one upstream stream: the watchers of its clients, and the upstream watches that they
 //! share.
 //!
-//! Equal watchers share an upstream watch, a [`UpstreamWatch`], once they have reached the same revision. The
-//! module has no clock and no sockets. Requests and responses go in, messages come out, and so the
-//! tests can play both the clients and the cluster.
+//! Equal watchers share an upstream watch, a [`UpstreamWatch`], once they have reached the same
+//! revision. The module has no clock and no sockets. Requests and responses go in, messages come
+//! out, and so the tests can play both the clients and the cluster.
 //!
 //! Each upstream watch has received all events up to revision `at`, and each watcher needs the
 //! events from revision `next` on. A watcher may join any watch with `at < next`, which skips the

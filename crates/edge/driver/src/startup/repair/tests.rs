@@ -391,7 +391,7 @@ fn a_log_that_has_lost_its_end_starts_anew_without_a_vote() {
     }
 }
 
-/// Does the checks of [`heals`] for a member that has lost promises.
+/// Does the checks of [`check_repair`] for a member that has lost promises.
 fn check_repair_without_end(
     what: &str,
     disk: &SimDisk,
