@@ -69,6 +69,8 @@ pub enum Request {
     DowngradeInfoSet(membershippb::DowngradeInfoSetRequest),
     /// A request without effect, which only etcd's own tests write.
     DowngradeVersionTest,
+    /// A v2 request of etcd 3.5 that stores nothing: a quorum read, or a tick of the v2 clock.
+    V2NoOp,
 }
 
 /// Decodes an entry. An error occurs on every member of our version alike.
@@ -212,12 +214,15 @@ struct AttributesJson {
     client_urls: Option<Vec<String>>,
 }
 
-/// Converts the two v2 requests that etcd 3.5 still writes (disk.md 10). All others changed
+/// Converts the v2 requests that etcd 3.5 writes by itself (disk.md 10). All others changed
 /// a store that no longer exists.
 fn v2_request(request: pb::Request) -> Result<(Head, Request), EntryFault> {
     let head = Head::without_user(request.id.unwrap_or(0));
     let method = request.method.clone().unwrap_or_default();
     let path = request.path.clone().unwrap_or_default();
+    if matches!(method.as_str(), "QGET" | "SYNC") {
+        return Ok((head, Request::V2NoOp));
+    }
     let unconditional = request.prev_exist.is_none()
         && request.prev_index.unwrap_or(0) == 0
         && request.prev_value.as_deref().unwrap_or_default().is_empty();

@@ -70,9 +70,11 @@ pub enum EntryFault {
         /// The field numbers in the entry.
         fields: Vec<u32>,
     },
-    /// The entry contains a v2 request, but not one of the two that etcd 3.5 writes at every start.
+    /// The entry contains a request that changes a key of the v2 store.
     #[error(
-        "v2 request {method} {path:?} is not supported; only a member's attributes and the cluster version are"
+        "v2 request {method} {path:?} changes etcd's v2 store, which is not supported; copy the \
+         v2 keys with the etcd that wrote them, then run that etcd once with --enable-v2=false \
+         --snapshot-count=1 (docs/v2.md)"
     )]
     V2Request {
         /// The method of the request.

@@ -50,7 +50,7 @@ impl Machine {
                 self.set_attributes(turn, id, attributes)
             }
             Request::DowngradeInfoSet(request) => Ok(self.set_downgrade(turn, request)),
-            Request::DowngradeVersionTest => Ok(Reply::Done),
+            Request::DowngradeVersionTest | Request::V2NoOp => Ok(Reply::Done),
         }
     }
 

@@ -61,7 +61,8 @@ fn no_corruption(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
         | Request::ClusterVersionSet(_)
         | Request::MemberAttributesSet(..)
         | Request::DowngradeInfoSet(_)
-        | Request::DowngradeVersionTest => false,
+        | Request::DowngradeVersionTest
+        | Request::V2NoOp => false,
     };
     if touches_keys && alarms.has(AlarmType::Corrupt) {
         return Err(ApplyError::Corrupt);
@@ -94,6 +95,7 @@ pub(crate) fn cost(request: &Request) -> u64 {
         | Request::ClusterVersionSet(_)
         | Request::MemberAttributesSet(..)
         | Request::DowngradeInfoSet(_)
-        | Request::DowngradeVersionTest => 0,
+        | Request::DowngradeVersionTest
+        | Request::V2NoOp => 0,
     }
 }

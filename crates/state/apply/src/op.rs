@@ -126,6 +126,7 @@ impl Op {
             Request::MemberAttributesSet(..) => Op::ClusterMemberAttrSet,
             Request::DowngradeInfoSet(_) => Op::DowngradeInfoSet,
             Request::DowngradeVersionTest => Op::DowngradeVersionTest,
+            Request::V2NoOp => Op::Unknown,
         }
     }
 

@@ -43,7 +43,8 @@ pub(crate) fn check(
         | Request::ClusterVersionSet(_)
         | Request::MemberAttributesSet(..)
         | Request::DowngradeInfoSet(_)
-        | Request::DowngradeVersionTest => Ok(()),
+        | Request::DowngradeVersionTest
+        | Request::V2NoOp => Ok(()),
     }
 }
 

@@ -130,14 +130,21 @@ fn the_two_v2_requests_of_3_5_bare_and_wrapped() {
 }
 
 #[test]
+fn v2_requests_that_store_nothing_have_no_effect() {
+    for method in ["QGET", "SYNC"] {
+        let command = decode(&normal(v2(method, "", "").encode_to_vec())).unwrap().command;
+        assert!(matches!(command, Command::Request(Request::V2NoOp)), "{method}");
+    }
+}
+
+#[test]
 fn other_v2_requests_stop_the_member_by_name() {
     let conditional = pb::Request { prev_exist: Some(true), ..v2("PUT", "/0/version", "3.5.0") };
     for (request, name) in [
         (v2("PUT", "/1/key", "v"), "PUT \"/1/key\""),
         (v2("DELETE", "/1/key", ""), "DELETE \"/1/key\""),
         (v2("POST", "/1/key", ""), "POST"),
-        (v2("SYNC", "", ""), "SYNC"),
-        (v2("QGET", "/1", ""), "QGET"),
+        (v2("PUT", "/1/key", "v"), "docs/v2.md"),
         (v2("PUT", "/0/members/zz/attributes", "{}"), "/0/members/zz"),
         (v2("PUT", "/0/version", "new"), "\"new\""),
         (conditional, "PUT \"/0/version\""),
