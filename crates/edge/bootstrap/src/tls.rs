@@ -3,13 +3,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use mainstay_certificates::{AcceptAnyServer, Authorities, ServerVerifier, certified_key};
+use mainstay_certificates::{
+    AcceptAnyServer, Authorities, ServerVerifier, certified_key, read_certificates,
+    read_private_key,
+};
 use mainstay_config::{TlsFiles, TlsVersion};
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::{ClientConfig, SupportedProtocolVersion};
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::CertificateDer;
 
 use crate::Error;
 
@@ -48,7 +50,7 @@ pub(crate) fn peer_tls(
     let mut config = match own.or_else(|| files.cert.as_ref().zip(files.key.as_ref())) {
         None => builder.with_no_client_auth(),
         Some((cert, key)) => {
-            let private = PrivateKeyDer::from_pem_file(key).map_err(|e| file_error(key, &e))?;
+            let private = read_private_key(key).map_err(|e| file_error(key, &e))?;
             let own = certified_key(&provider, cert, certificates(cert)?, private);
             builder.with_client_cert_resolver(own.map_err(|why| file_error(cert, &why))?)
         }
@@ -67,8 +69,7 @@ pub(crate) fn discovery_tls() -> Arc<ClientConfig> {
 
 /// Reads all certificates of a file.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let all = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-    all.map_err(|e| file_error(path, &e))
+    read_certificates(path).map_err(|e| file_error(path, &e))
 }
 
 fn file_error(path: &Path, why: &dyn std::fmt::Display) -> Error {

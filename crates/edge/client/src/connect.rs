@@ -9,14 +9,16 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use mainstay_certificates::{AcceptAnyServer, Authorities, ServerVerifier, certified_key};
+use mainstay_certificates::{
+    AcceptAnyServer, Authorities, ServerVerifier, certified_key, read_certificates,
+    read_private_key,
+};
 use mainstay_types::url::split_authority;
 use rustix::net::sockopt;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
@@ -277,7 +279,8 @@ impl Dialer {
 /// client.
 fn parse(endpoint: &str, wants_tls: bool) -> Option<Target> {
     if let Some(target) = unix_socket(endpoint) {
-        return Some(target);
+        // Unlike `http`, the scheme `unix` does not turn TLS off.
+        return Some(Target { tls: target.tls || wants_tls, ..target });
     }
     let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
     let tls = match scheme.to_ascii_lowercase().as_str() {
@@ -288,9 +291,8 @@ fn parse(endpoint: &str, wants_tls: bool) -> Option<Target> {
     };
     let (_, host_port, _) = split_authority(rest);
     let (host, port) = host_port.rsplit_once(':')?;
-    if host.is_empty() {
-        return None;
-    }
+    // Go dials this machine for `:2379`.
+    let host = if host.is_empty() { "localhost" } else { host };
     Some(Target { address: Address::Tcp { host: host.to_owned(), port: port.parse().ok()? }, tls })
 }
 
@@ -309,7 +311,7 @@ fn tls_config(options: &Options, protocol: &[u8]) -> Result<ClientConfig, Connec
     let mut config = match &options.identity {
         None => builder.with_no_client_auth(),
         Some((certificate, key)) => {
-            let private = PrivateKeyDer::from_pem_file(key).map_err(|e| file_error(key, &e))?;
+            let private = read_private_key(key).map_err(|e| file_error(key, &e))?;
             let own = certified_key(&provider, certificate, certificates(certificate)?, private);
             let own = own.map_err(|why| {
                 file_error(certificate, &format!("{why} (with the key {})", key.display()))
@@ -324,9 +326,7 @@ fn tls_config(options: &Options, protocol: &[u8]) -> Result<ClientConfig, Connec
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
-    CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect)
-        .map_err(|e| file_error(path, &e))
+    read_certificates(path).map_err(|e| file_error(path, &e))
 }
 
 fn file_error(path: &Path, why: &dyn std::fmt::Display) -> ConnectError {
@@ -463,12 +463,15 @@ mod tests {
             assert_eq!((target.authority().as_str(), target.tls), (authority, tls));
         }
         for (url, authority, tls) in [
+            (":2379", "localhost:2379", false),
+            ("http://:2379", "localhost:2379", false),
             ("HTTPS://etcd:2379", "etcd:2379", true),
             ("http://user:word@etcd:2379/v3?a=b", "etcd:2379", false),
         ] {
             let target = parse(url, false).expect(url);
             assert_eq!((target.authority().as_str(), target.tls), (authority, tls), "{url}");
         }
+        assert!(matches!(parse("unix:localhost:1", true), Some(Target { tls: true, .. })));
         assert!(parse("unix:", false).is_none());
         assert!(parse("ftp://a:1", false).is_none());
         assert!(parse("nowhere", false).is_none());

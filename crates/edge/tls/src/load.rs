@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mainstay_certificates::{
-    AcceptAnyServer, Authorities, ClientVerifier, ServerVerifier, certified_key,
+    AcceptAnyServer, Authorities, ClientVerifier, ServerVerifier, certified_key, read_certificates,
+    read_private_key,
 };
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
@@ -13,8 +14,7 @@ use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ServerConfig, SupportedCipherSuite, SupportedProtocolVersion, version};
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::CertificateDer;
 
 use super::allowlist::{AllowedClients, AllowedServers};
 use super::crl::RevocationList;
@@ -50,7 +50,10 @@ pub enum TlsError {
         problem: String,
     },
     /// Client certificates are required, but there is no authority that signs them.
-    #[error("--{0}client-cert-auth needs --{0}trusted-ca-file")]
+    #[error(
+        "--{0}client-cert-auth needs --{0}trusted-ca-file; to trust all authorities of this \
+         machine, as etcd would, name their bundle, such as /etc/ssl/certs/ca-certificates.crt"
+    )]
     NoAuthority(&'static str),
     /// The minimum version is higher than the maximum version.
     #[error("--tls-min-version is above --tls-max-version")]
@@ -125,8 +128,8 @@ fn load_own_certificate(
 ) -> Result<OwnCertificate, TlsError> {
     let flag = |name: &str| format!("{}{name}", files.flag_prefix);
     let chain = certificates(&files.cert_file, &flag("cert-file"))?;
-    let key = PrivateKeyDer::from_pem_file(&files.key_file)
-        .map_err(|error| file_error(&files.key_file, &flag("key-file"), &error))?;
+    let key = read_private_key(&files.key_file)
+        .map_err(|problem| file_error(&files.key_file, &flag("key-file"), problem))?;
     let identity = certified_key(provider, &files.cert_file, chain.clone(), key);
     let identity = identity.map_err(|problem| pair_error(files, problem))?;
     Ok(OwnCertificate { chain, certified_key: identity })
@@ -227,22 +230,9 @@ fn versions(files: &TlsSettings) -> Result<Vec<&'static SupportedProtocolVersion
 }
 
 fn certificates(path: &Path, flag: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let wrong = |error: &rustls_pki_types::pem::Error| file_error(path, flag, error);
-    let certs: Result<Vec<_>, _> =
-        CertificateDer::pem_file_iter(path).map_err(|error| wrong(&error))?.collect();
-    let certs = certs.map_err(|error| wrong(&error))?;
-    if certs.is_empty() {
-        return Err(wrong(&rustls_pki_types::pem::Error::NoItemsFound));
-    }
-    Ok(certs)
+    read_certificates(path).map_err(|problem| file_error(path, flag, problem))
 }
 
-fn file_error(path: &Path, flag: &str, error: &rustls_pki_types::pem::Error) -> TlsError {
-    use rustls_pki_types::pem::Error;
-    let problem = match error {
-        Error::Io(error) => error.to_string(),
-        Error::NoItemsFound => "no PEM block of the right kind in it".to_owned(),
-        other => other.to_string(),
-    };
+fn file_error(path: &Path, flag: &str, problem: String) -> TlsError {
     TlsError::File { flag: flag.to_owned(), path: path.to_owned(), problem }
 }

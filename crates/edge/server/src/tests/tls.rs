@@ -309,7 +309,7 @@ fn errors_name_the_flag_and_the_file() {
     let text = refused(peer).to_string();
     assert!(text.starts_with("--peer-trusted-ca-file "), "{text}");
     let text = refused(TlsSettings { client_cert_auth: true, ..good }).to_string();
-    assert_eq!(text, "--client-cert-auth needs --trusted-ca-file");
+    assert!(text.starts_with("--client-cert-auth needs --trusted-ca-file; "), "{text}");
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
