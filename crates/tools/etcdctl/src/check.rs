@@ -311,7 +311,7 @@ async fn clean_up(session: &Session, client: &Client) -> Result<(), Failure> {
     for endpoint in session.endpoints().iter().filter(|_| session.line.is("auto-defrag")) {
         let name = quote(endpoint.as_bytes());
         print_line(&format!("Defragmenting {name}"));
-        let client = session.connect(endpoint).await.map_err(|e| Failure::error(e.to_string()))?;
+        let client = session.connect(endpoint).await?;
         with_clean_up_timeout(client.maintenance().defragment(pb::DefragmentRequest {})).await?;
         print_line(&format!("Defragmented {name}"));
     }

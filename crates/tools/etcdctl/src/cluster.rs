@@ -106,7 +106,7 @@ async fn collect_as_completed<T>(work: impl Iterator<Item = impl Future<Output =
 async fn health_of(session: &Session, endpoint: String) -> Health {
     let begun = Instant::now();
     let error = match session.connect(&endpoint).await {
-        Err(_) => Some("context deadline exceeded".to_owned()),
+        Err(failure) => Some(failure.message),
         Ok(client) => match session.with_command_timeout(probe(&client)).await {
             Ok(alarms) if alarms.is_empty() => None,
             Ok(alarms) => Some(format!("Active Alarm(s): {alarms}")),
@@ -138,7 +138,7 @@ pub(crate) async fn status(session: &Session) -> Result<(), Failure> {
     let mut failed = None;
     for endpoint in endpoints(session).await? {
         let result = match session.connect(&endpoint).await {
-            Err(_) => Err(Failure::error("context deadline exceeded")),
+            Err(failure) => Err(failure),
             Ok(client) => {
                 session
                     .with_command_timeout(client.maintenance().status(pb::StatusRequest {}))
@@ -164,7 +164,7 @@ pub(crate) async fn hash_kv(session: &Session) -> Result<(), Failure> {
     let mut failed = None;
     for endpoint in endpoints(session).await? {
         let result = match session.connect(&endpoint).await {
-            Err(_) => Err(Failure::error("context deadline exceeded")),
+            Err(failure) => Err(failure),
             Ok(client) => {
                 session
                     .with_command_timeout(
@@ -226,7 +226,7 @@ pub(crate) async fn defrag(session: &Session) -> Result<(), Failure> {
         // A large file takes longer than the default timeout, which therefore applies only if it
         // was given.
         let result = match session.connect(&endpoint).await {
-            Err(_) => Err("context deadline exceeded".to_owned()),
+            Err(failure) => Err(failure.message),
             Ok(client) => {
                 let mut maintenance = client.maintenance();
                 let work = maintenance.defragment(pb::DefragmentRequest {});

@@ -16,9 +16,12 @@ pub(crate) async fn move_leader(session: &Session) -> Result<(), Failure> {
     let endpoints = session.endpoints();
     let mut failed = None;
     for endpoint in &endpoints {
-        let Ok(client) = session.connect(endpoint).await else {
-            failed = Some(Failure::error("context deadline exceeded"));
-            continue;
+        let client = match session.connect(endpoint).await {
+            Ok(client) => client,
+            Err(failure) => {
+                failed = Some(failure);
+                continue;
+            }
         };
         let mut maintenance = client.maintenance();
         let status =

@@ -15,7 +15,7 @@ use crate::error::{Failure, text};
 use crate::kv::prefix_end;
 use crate::output::print_line;
 use crate::session::Session;
-use crate::watch::cancel_reason;
+use crate::watch::{cancel_reason, stale_token};
 
 /// Keys per read (Go's client).
 const PAGE: i64 = 1_000;
@@ -136,6 +136,9 @@ impl Mirror<'_> {
                 Ok(None) => return Ok(tonic::Status::unavailable("the member ended the stream")),
                 Err(status) => return Ok(status),
             };
+            if let Some(status) = stale_token(source, &answer).await {
+                return Ok(status);
+            }
             if answer.canceled {
                 return Err(Failure::error(cancel_reason(&answer)));
             }

@@ -15,6 +15,8 @@ use mainstay_cli::args::Line;
 
 /// Pause before a call or a stream is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Default timeout of gRPC for a connection attempt, and for the reply to a ping.
+const GRPC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One run of the program: its command line, output and endpoints.
 pub(crate) struct Session {
@@ -92,8 +94,8 @@ impl Session {
     }
 
     /// Returns a client of a single endpoint.
-    pub(crate) async fn connect(&self, endpoint: &str) -> Result<Client, ConnectError> {
-        self.connect_any(&[endpoint.to_owned()]).await
+    pub(crate) async fn connect(&self, endpoint: &str) -> Result<Client, Failure> {
+        self.connect_any(&[endpoint.to_owned()]).await.map_err(not_connected)
     }
 
     /// Tries once to connect.
@@ -149,10 +151,15 @@ impl Session {
         let path = |name: &str| Some(line.bytes(name)).filter(|p| !p.is_empty()).map(PathBuf::from);
         let or = |n: i64, otherwise| if n > 0 { n as usize } else { otherwise };
         let defaults = Options::default();
+        // For Go's client a timeout of 0 means that none is set.
+        let timeout = |name| match line.duration(name) {
+            Duration::ZERO => GRPC_TIMEOUT,
+            given => given,
+        };
         Options {
-            dial_timeout: line.duration("dial-timeout"),
+            dial_timeout: timeout("dial-timeout"),
             keepalive_time: line.duration("keepalive-time"),
-            keepalive_timeout: line.duration("keepalive-timeout"),
+            keepalive_timeout: timeout("keepalive-timeout"),
             send_bytes_max: or(line.int("max-request-bytes"), defaults.send_bytes_max),
             receive_bytes_max: or(line.int("max-recv-bytes"), defaults.receive_bytes_max),
             wants_tls: !line.is("insecure-transport"),

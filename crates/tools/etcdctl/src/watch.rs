@@ -125,7 +125,10 @@ async fn run_stream(
             } => answer,
         };
         match answer {
-            Ok(Some(answer)) => handle_response(session, watches, &answer).await?,
+            Ok(Some(answer)) => match stale_token(client, &answer).await {
+                Some(status) => return Ok(Some(status)),
+                None => handle_response(session, watches, &answer).await?,
+            },
             Ok(None) => return Ok(None),
             Err(status) => return Ok(Some(status)),
         }
@@ -181,6 +184,17 @@ impl Watch {
 
 /// Error of a watch that requires a leader, on a member without one. Go's client ends then, too.
 const NO_LEADER: &str = "etcdserver: no leader";
+
+/// Returns the error of a new watch that the server has refused, if a new login would help. A
+/// stream keeps its first token, so the watch needs a new stream.
+pub(crate) async fn stale_token(
+    client: &Client,
+    answer: &pb::WatchResponse,
+) -> Option<tonic::Status> {
+    let (_, message) = answer.cancel_reason.split_once(" desc = ").filter(|_| answer.created)?;
+    let status = tonic::Status::unauthenticated(message);
+    client.can_resume(&status).await.then_some(status)
+}
 
 /// Returns why the server has canceled a watch, in the words of Go's client.
 pub(crate) fn cancel_reason(answer: &pb::WatchResponse) -> String {

@@ -189,3 +189,64 @@ fn a_cluster_is_reached_through_a_proxy() {
     assert!(!told.status.success());
     assert!(requests.try_recv().is_err(), "the proxy is not asked");
 }
+
+/// Starts a member with authentication, and the user `root` with the password `canary-of-root`.
+fn member_with_root(name: &str, flag: &str) -> (Folder, Member) {
+    let (folder, member) = member(name, &["--bcrypt-cost=4", flag].map(str::to_owned));
+    for line in ["user add root:canary-of-root", "user grant-role root root", "auth enable"] {
+        run_ok(etcdctl(&member.endpoint()).args(line.split(' ')));
+    }
+    (folder, member)
+}
+
+#[test]
+fn commands_for_single_endpoints_name_a_wrong_password_or_file() {
+    let (_folder, member) = member_with_root("etcdctl-reasons", "--auth-token=simple");
+    for line in ["endpoint health", "endpoint status", "endpoint hashkv", "defrag", "move-leader 1"]
+    {
+        // A user of its own keeps each command below the limit of wrong logins.
+        let login = format!("--user={line}:wrong");
+        for (flag, reason) in
+            [(login.as_str(), "authentication failed"), ("--cacert=missing.crt", "missing.crt")]
+        {
+            let output = etcdctl(&member.endpoint()).arg(flag).args(line.split(' ')).output();
+            let output = output.expect("etcdctl runs");
+            let errors = String::from_utf8_lossy(&output.stderr);
+            assert!(!output.status.success() && errors.contains(reason), "{line}: {errors}");
+        }
+    }
+}
+
+#[test]
+fn an_endpoint_needs_no_host_and_timeouts_may_be_zero() {
+    let (_folder, member) = member("etcdctl-short", &[]);
+    let endpoint = format!(":{}", member.start().ports.0);
+    run_ok(etcdctl(&endpoint).args(["--dial-timeout=0", "--keepalive-timeout=0", "get", "k"]));
+}
+
+#[test]
+fn an_interactive_watch_logs_in_again_for_a_later_line() {
+    let keys = Folder::new("etcdctl-later-keys");
+    let key = keys.path().join("key");
+    std::fs::write(&key, "a secret of forty bytes or so, no newline").expect("written");
+    let jwt = format!("--auth-token=jwt,sign-method=HS256,priv-key={},ttl=2s", key.display());
+    let (_folder, member) = member_with_root("etcdctl-later", &jwt);
+    let root = |line: &str| {
+        let mut command = etcdctl(&member.endpoint());
+        command.arg("--user=root:canary-of-root").args(line.split(' '));
+        command
+    };
+    let (input, mut lines) = std::io::pipe().expect("a pipe");
+    let watch = InteractiveProcess::start(root("watch -i").stdin(input));
+    let mut watch_key = |key: &str| {
+        run_ok(&mut root(&format!("put {key} v")));
+        writeln!(lines, "watch {key} --rev=1").expect("etcdctl reads");
+        assert_eq!([watch.line(), watch.line(), watch.line()], ["PUT", key, "v"]);
+    };
+    watch_key("a");
+    run_ok(&mut root("lease grant 3"));
+    until("a lease has outlived the token", || {
+        run_ok(&mut root("lease list")).starts_with(b"found 0")
+    });
+    watch_key("b");
+}
