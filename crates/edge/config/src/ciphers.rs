@@ -37,12 +37,13 @@ const WEAK: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
 ];
 
-/// Returns the supported TLS 1.2 suites in a list, by IANA's names. Suites of [`WEAK`] are left out
-/// with a warning, because such lists are copied from release to release.
+/// Returns the supported TLS 1.2 suites in the list of `flag`, by IANA's names. Weak suites are
+/// left out with a warning, because such lists are copied from release to release.
 ///
 /// # Errors
 /// Go does not know a name (the error text is etcd's), or the list has no supported suite.
-pub(crate) fn tls12_suites(
+pub fn tls12_suites(
+    flag: &str,
     names: &[String],
     notices: &mut Vec<Notice>,
 ) -> Result<Vec<String>, Invalid> {
@@ -73,13 +74,13 @@ pub(crate) fn tls12_suites(
     let left_out = left_out.join(",");
     if suites.is_empty() && !has_tls13 {
         return Err(Invalid(format!(
-            "--cipher-suites names no suite that is supported, only such without forward secrecy or \
+            "--{flag} names no suite that is supported, only such without forward secrecy or \
              authenticated encryption ({left_out}); add one of {}",
             SUPPORTED.join(", ")
         )));
     }
     notices.push(Notice::warn(format!(
-        "--cipher-suites: left out {left_out}, which lack forward secrecy or authenticated \
+        "--{flag}: left out {left_out}, which lack forward secrecy or authenticated \
          encryption; clients use the other suites of the list"
     )));
     Ok(suites)
@@ -92,7 +93,8 @@ mod tests {
     fn read(names: &[&str]) -> Result<(Vec<String>, Vec<Notice>), String> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut notices = Vec::new();
-        let suites = tls12_suites(&names, &mut notices).map_err(|why| why.to_string())?;
+        let suites =
+            tls12_suites("cipher-suites", &names, &mut notices).map_err(|why| why.to_string())?;
         Ok((suites, notices))
     }
 

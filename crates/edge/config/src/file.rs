@@ -63,6 +63,8 @@ pub(crate) fn read(document: &str, notices: &mut Vec<Notice>) -> Result<Settings
             && !matches!(json.as_str(), Some("" | "off"))
             && json.as_bool() != Some(false)
         {
+            // YAML reads an unquoted `on` as true.
+            row.check(json.as_str().unwrap_or("on"))?;
             notices.push(Notice::warn(format!(
                 "{} in the configuration file is not used: {}",
                 row.name, row.advice

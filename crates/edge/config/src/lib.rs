@@ -25,6 +25,7 @@ mod variables;
 use std::io;
 use std::net::IpAddr;
 
+pub use ciphers::tls12_suites;
 pub use config::{
     AuditConfig, AuthConfig, AutoCompaction, BackendConfig, ClusterState, CompactionConfig, Config,
     DiscoveryConfig, KeepaliveConfig, LogConfig, LogFormat, LogOutput, LogRotation, Password,

@@ -60,11 +60,17 @@ impl Removed {
     ///
     /// `value` asks for a v2 proxy instead of a member, which does not exist here.
     pub(crate) fn given(&self, value: &Value) -> Result<Notice, Invalid> {
-        let text = format!("--{}={value} has no effect: {}", self.name, self.advice);
-        if self.name == "proxy" && *value != Value::Text(PROXY_OFF.to_owned()) {
+        self.check(&value.to_string())?;
+        Ok(Notice::Warn(format!("--{}={value} has no effect: {}", self.name, self.advice)))
+    }
+
+    /// Refuses a value that asks for a v2 proxy. A member in its place would found a cluster of
+    /// its own, and serve an empty store.
+    pub(crate) fn check(&self, value: &str) -> Result<(), Invalid> {
+        if self.name == "proxy" && matches!(value, "on" | "readonly") {
             return Err(Invalid(format!("--proxy={value} is not supported: {}", self.advice)));
         }
-        Ok(Notice::Warn(text))
+        Ok(())
     }
 }
 

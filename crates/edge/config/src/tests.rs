@@ -307,3 +307,25 @@ proptest! {
         load_with(&args, &[], &(yaml + &noise));
     }
 }
+
+#[test]
+fn rare_values_mean_what_they_mean_in_3_5() {
+    assert_eq!(config_of("etcd --max-concurrent-streams=0").max_concurrent_streams, u32::MAX);
+    let urls = config_of("etcd --listen-metrics-urls=unix:/run/etcd.sock").listen_metrics_urls;
+    assert_eq!(urls[0].as_str(), "unix:///run/etcd.sock");
+    let log = config_of("etcd --log-outputs=file:///var/log/etcd.log").log;
+    assert_eq!(log.outputs, [LogOutput::File("/var/log/etcd.log".into())]);
+    let line = "etcd --auto-compaction-mode= --auto-compaction-retention=1";
+    assert_eq!(config_of(line).compaction.auto, AutoCompaction::Off);
+    assert!(answer(line, "").contains("--auto-compaction-retention=1 has no effect"));
+}
+
+#[test]
+fn a_v2_proxy_does_not_start_as_a_member() {
+    let file = "etcd --config-file=conf.yaml";
+    for (line, yaml) in
+        [("ETCD_PROXY=on etcd", ""), (file, "proxy: 'readonly'"), (file, "proxy: on")]
+    {
+        assert!(matches!(run(line, yaml), Loaded::Refused { .. }), "{line} {yaml}");
+    }
+}

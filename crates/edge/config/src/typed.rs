@@ -50,10 +50,10 @@ fn settings(s: &Source, notices: &mut Vec<Notice>) -> Result<Config, Invalid> {
         heartbeat_interval: Duration::from_millis(s.uint("heartbeat-interval")),
         election_timeout: Duration::from_millis(s.uint("election-timeout")),
         initial_election_tick_advance: s.on("initial-election-tick-advance"),
-        listen_peer_urls: s.urls("listen-peer-urls"),
-        listen_client_urls: s.urls("listen-client-urls"),
-        listen_client_http_urls: s.urls("listen-client-http-urls"),
-        listen_metrics_urls: s.urls("listen-metrics-urls"),
+        listen_peer_urls: s.listen_urls("listen-peer-urls"),
+        listen_client_urls: s.listen_urls("listen-client-urls"),
+        listen_client_http_urls: s.listen_urls("listen-client-http-urls"),
+        listen_metrics_urls: s.listen_urls("listen-metrics-urls"),
         initial_advertise_peer_urls: s.urls("initial-advertise-peer-urls"),
         advertise_client_urls: s.urls("advertise-client-urls"),
         initial_cluster: initial_cluster(s),
@@ -74,7 +74,7 @@ fn settings(s: &Source, notices: &mut Vec<Notice>) -> Result<Config, Invalid> {
         backend: backend(s)?,
         max_txn_ops: s.uint("max-txn-ops"),
         max_request_bytes: s.uint("max-request-bytes"),
-        max_concurrent_streams: s.uint32("max-concurrent-streams"),
+        max_concurrent_streams: streams_max(s.uint32("max-concurrent-streams")),
         keepalive: keepalive(s)?,
         system: system(s),
         enable_grpc_gateway: s.on("enable-grpc-gateway"),
@@ -83,7 +83,7 @@ fn settings(s: &Source, notices: &mut Vec<Notice>) -> Result<Config, Invalid> {
         pre_vote: s.on("pre-vote"),
         strict_reconfig_check: s.on("strict-reconfig-check"),
         max_learners: s.count_or("max-learners", 0)?,
-        compaction: compaction(s)?,
+        compaction: compaction(s, notices)?,
         watch_progress_notify_interval: s.duration_or("watch-progress-notify-interval", 600_000)?,
         corrupt_check_time: s.duration("corrupt-check-time")?,
         compact_hash_check_time: s.duration("compact-hash-check-time")?,
@@ -192,6 +192,11 @@ fn peer_timeout(
     Ok(given.max(PEER_TIMEOUT_MIN))
 }
 
+/// For Go's gRPC 0 means no limit. In HTTP/2 a limit of 0 would hold back every call.
+fn streams_max(given: u32) -> u32 {
+    if given == 0 { u32::MAX } else { given }
+}
+
 /// As in etcd, an empty text stands for one host with an empty name.
 fn hosts(given: Vec<String>) -> Vec<String> {
     if given.is_empty() { vec![String::new()] } else { given }
@@ -228,11 +233,11 @@ fn system(source: &Source) -> SystemConfig {
     }
 }
 
-fn compaction(source: &Source) -> Result<CompactionConfig, Invalid> {
+fn compaction(source: &Source, notices: &mut Vec<Notice>) -> Result<CompactionConfig, Invalid> {
     let (mode, retention) =
         (source.text("auto-compaction-mode"), source.text("auto-compaction-retention"));
     Ok(CompactionConfig {
-        auto: auto_compaction(&mode, &retention)?,
+        auto: auto_compaction(&mode, &retention, notices)?,
         batch_limit: source.count_or("compaction-batch-limit", 1_000)?,
         sleep_interval: source.duration_or("compaction-sleep-interval", 10)?,
     })
@@ -305,6 +310,15 @@ impl Source {
             Value::Urls(urls) => urls,
             other => unreachable!("{name} is a list of URLs, not {other:?}"),
         }
+    }
+
+    /// Returns the URLs of listeners, with `unix://PATH` in the place of `unix:PATH`.
+    fn listen_urls(&self, name: &str) -> Vec<Url> {
+        let with_slashes = |url: &Url| {
+            let (scheme, _) = url.as_str().split_once(':')?;
+            Url::parse(&format!("{scheme}://{}", url.socket_path()?)).ok()
+        };
+        self.urls(name).into_iter().map(|url| with_slashes(&url).unwrap_or(url)).collect()
     }
 
     fn uint(&self, name: &str) -> u64 {
@@ -402,7 +416,11 @@ impl Source {
 
 /// Parses `--auto-compaction-retention` (server-flags 1). A bare number counts hours or revisions.
 /// Other values are durations, and in revision mode their nanoseconds are the number of revisions.
-fn auto_compaction(mode: &str, retention: &str) -> Result<AutoCompaction, Invalid> {
+fn auto_compaction(
+    mode: &str,
+    retention: &str,
+    notices: &mut Vec<Notice>,
+) -> Result<AutoCompaction, Invalid> {
     let retention = if retention.is_empty() { "0" } else { retention };
     let bare = retention.parse::<i64>().ok().filter(|n| *n >= 0);
     let given = |nanos: Option<i64>| {
@@ -420,6 +438,13 @@ fn auto_compaction(mode: &str, retention: &str) -> Result<AutoCompaction, Invali
     match (mode, u64::try_from(number)) {
         // etcd 3.5 starts without a mode as long as there is nothing to compact.
         ("" | "periodic" | "revision", Err(_) | Ok(0)) => Ok(AutoCompaction::Off),
+        // Without a mode, etcd 3.5 ignores a bare number.
+        ("", _) if bare.is_some() => {
+            notices.push(Notice::warn(format!(
+                "--auto-compaction-retention={retention} has no effect: set --auto-compaction-mode"
+            )));
+            Ok(AutoCompaction::Off)
+        }
         ("", _) => Err(Invalid("undefined auto-compaction-mode".to_owned())),
         ("periodic", Ok(nanos)) => Ok(AutoCompaction::Periodic(Duration::from_nanos(nanos))),
         ("revision", Ok(_)) => Ok(AutoCompaction::Revision(number)),
@@ -452,7 +477,7 @@ fn cipher_suites(
         let text = "cipher suites cannot be configured when only TLS1.3 is enabled";
         return Err(Invalid(text.to_owned()));
     }
-    ciphers::tls12_suites(&names, notices).map(Some)
+    ciphers::tls12_suites("cipher-suites", &names, notices).map(Some)
 }
 
 fn bcrypt_cost(cost: u64, notices: &mut Vec<Notice>) -> u32 {
@@ -501,7 +526,7 @@ fn log(source: &Source, notices: &mut Vec<Notice>) -> Result<LogConfig, Invalid>
         .map(|name| match name.as_str() {
             "default" | "stderr" | "systemd/journal" => LogOutput::Stderr,
             "stdout" => LogOutput::Stdout,
-            path => LogOutput::File(to_path(path)),
+            path => LogOutput::File(to_path(path.strip_prefix("file://").unwrap_or(path))),
         })
         .collect();
     let rotation = match source.on("enable-log-rotation") {

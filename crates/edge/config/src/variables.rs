@@ -43,14 +43,14 @@ pub(crate) fn apply(
     }
     take_flags(&mut ours, &mut args.settings, notices)?;
     take_old(&mut ours, &mut args.settings, notices)?;
-    for name in ours.keys() {
-        notices.push(Notice::UnknownVariable {
-            name: (*name).to_owned(),
-            advice: renamed_flags::REMOVED
-                .iter()
-                .find(|row| table::variable_of(row.name) == **name)
-                .map(|row| row.advice),
-        });
+    for (name, value) in ours {
+        let removed =
+            renamed_flags::REMOVED.iter().find(|row| table::variable_of(row.name) == name);
+        if let Some(row) = removed {
+            row.check(value).map_err(|why| Invalid(format!("{name}: {why}")))?;
+        }
+        let advice = removed.map(|row| row.advice);
+        notices.push(Notice::UnknownVariable { name: name.to_owned(), advice });
     }
     Ok(())
 }

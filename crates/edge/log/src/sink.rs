@@ -35,7 +35,13 @@ impl Sink {
             Output::Stderr => Sink::Writer(Box::new(io::stderr())),
             // Rust buffers standard output by line, and each write is a whole line.
             Output::Stdout => Sink::Writer(Box::new(io::stdout())),
-            Output::File(path) => Sink::File(LogFile::open(path, rotation, SHARED)?),
+            Output::File(path) => {
+                // With rotation etcd makes the folder. After a failure here, `open` names the path.
+                if let Some(folder) = path.parent().filter(|_| rotation.is_some()) {
+                    let _ = fs::create_dir_all(folder);
+                }
+                Sink::File(LogFile::open(path, rotation, SHARED)?)
+            }
         })
     }
 

@@ -109,6 +109,13 @@ const TINY: Rotation =
     Rotation { bytes_max: 10, backups_max: 0, days_max: 0, compress: false, local_time: false };
 
 #[test]
+fn rotation_makes_the_folder_of_its_file() {
+    let dir = std::env::temp_dir().join(format!("mainstay-log-new-{}", std::process::id()));
+    sink::Sink::open(&Output::File(dir.join("etcd/etcd.log")), Some(TINY)).unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
+}
+
+#[test]
 fn full_files_are_put_aside_and_old_ones_go() {
     let dir = std::env::temp_dir().join(format!("mainstay-log-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();

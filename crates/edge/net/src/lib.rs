@@ -40,7 +40,7 @@ pub use fair_queue::{FairQueue, Flow};
 pub use flood_guard::{FloodGuard, PollTick};
 pub use http1::{Http1, serve_http1};
 pub use keepalive::Keepalive;
-pub use listener::{Acceptor, Listener, ListenerKind, set_accept_queue};
+pub use listener::{Acceptor, Listener, ListenerKind, bind_tcp, set_accept_queue};
 pub use ping_policy::{GoAway, PingPolicy};
 pub use raft_handler::{
     InFlightCount, InFlightGuard, RaftBody, RaftHttpHandler, RaftResponse, is_raft,

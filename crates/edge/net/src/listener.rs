@@ -124,8 +124,13 @@ impl Listener {
 }
 
 /// Binds like Go. If a name has several addresses, the first IPv4 address is used, so `localhost`
-/// is 127.0.0.1 even if ::1 comes first. The address 0.0.0.0 includes all IPv6 addresses.
-fn bind_tcp(host: &str, reuse_port: bool) -> io::Result<TcpListener> {
+/// is 127.0.0.1 even if ::1 comes first. The address 0.0.0.0 includes all IPv6 addresses, and
+/// `:PORT` stands for it.
+///
+/// # Errors
+/// The host is unknown, or the operating system refuses the address.
+pub fn bind_tcp(host: &str, reuse_port: bool) -> io::Result<TcpListener> {
+    let host = if host.starts_with(':') { format!("0.0.0.0{host}") } else { host.to_owned() };
     let found: Vec<SocketAddr> = host.to_socket_addrs()?.collect();
     let Some(address) = found.iter().find(|address| address.is_ipv4()).or(found.first()) else {
         return Err(io::Error::new(io::ErrorKind::NotFound, "no such host"));

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use mainstay_cli::args::Line;
 use mainstay_client::Options;
+use mainstay_config::{Invalid, tls12_suites};
 use mainstay_grpc_proxy::{ConnectionSettings, Listener, Proxy, Resolver, Settings};
 use mainstay_log::{json_strings, level_named};
-use mainstay_net::{Keepalive, set_accept_queue};
+use mainstay_net::{Keepalive, bind_tcp};
 use mainstay_tls::{ServerTls, TlsSettings, TlsVersion};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
@@ -106,13 +107,11 @@ async fn start(line: &Line) -> Result<i32, Box<dyn Error>> {
     let address = line.text("listen-addr");
     let files = listener_files(line)?;
     let tls = files.clone().map(ServerTls::load).transpose()?.map(Rc::new);
-    let socket = TcpListener::bind(address).await;
-    let socket = socket.map_err(|e| format!("--listen-addr: {address}: {e}"))?;
-    set_accept_queue(&socket)?;
+    let socket = listen(address).map_err(|e| format!("--listen-addr: {address}: {e}"))?;
     let address = socket.local_addr()?;
     tracing::info!(%address, "listening for gRPC proxy client requests");
     let mut listeners = vec![Listener { socket, tls: tls.clone(), metrics_only: false }];
-    listeners.extend(metrics_listener(line, tls).await?);
+    listeners.extend(metrics_listener(line, tls)?);
 
     let settings = settings(line, files.as_ref()).await?;
     let endpoints = json_strings(&settings.endpoints);
@@ -122,7 +121,8 @@ async fn start(line: &Line) -> Result<i32, Box<dyn Error>> {
         timeout: keepalive_timeout(line, "grpc-keepalive-timeout"),
         min_time: line.duration("grpc-keepalive-min-time"),
     };
-    let streams = u32::try_from(line.uint("max-concurrent-streams")).unwrap_or(u32::MAX);
+    let streams = u32::try_from(line.uint("max-concurrent-streams")).ok();
+    let streams = streams.filter(|streams| *streams > 0).unwrap_or(u32::MAX);
     let serving = ConnectionSettings { keepalive, max_concurrent_streams: streams };
     if line.is("enable-pprof") {
         tracing::warn!("--enable-pprof has no effect: there are no profiles");
@@ -143,6 +143,21 @@ async fn start(line: &Line) -> Result<i32, Box<dyn Error>> {
     }
     proxy.serve(listeners, serving, stop).await;
     Ok(ended.get())
+}
+
+fn listen(address: &str) -> std::io::Result<TcpListener> {
+    let socket = bind_tcp(address, false)?;
+    socket.set_nonblocking(true)?;
+    TcpListener::from_std(socket)
+}
+
+/// Returns the supported suites of `--listen-cipher-suites`, by the rules of a member's list.
+fn cipher_suites(line: &Line) -> Result<Option<Vec<String>>, Invalid> {
+    let flag = "listen-cipher-suites";
+    let (names, mut notices) = (list(line, flag), Vec::new());
+    let suites = tls12_suites(flag, &names, &mut notices)?;
+    startup_log::notices(&notices);
+    Ok((!names.is_empty()).then_some(suites))
 }
 
 /// Timeout for a reply to a keepalive ping. 0 means gRPC's default of 20 s.
@@ -179,19 +194,19 @@ fn listener_files(line: &Line) -> Result<Option<TlsSettings>, Box<dyn Error>> {
         }
         _ => return Err("--cert-file and --key-file go together".into()),
     };
-    let suites = list(line, "listen-cipher-suites");
+    let suites = cipher_suites(line)?;
     Ok(Some(TlsSettings {
         trusted_ca_file: path(line, "trusted-ca-file"),
         client_cert_auth: path(line, "trusted-ca-file").is_some(),
         crl_file: path(line, "client-crl-file"),
         min_version: tls_version(line, "tls-min-version")?.unwrap_or(TlsVersion::Tls12),
         max_version: tls_version(line, "tls-max-version")?,
-        cipher_suites: Some(suites).filter(|suites| !suites.is_empty()),
+        cipher_suites: suites,
         ..TlsSettings::new(cert, key)
     }))
 }
 
-async fn metrics_listener(
+fn metrics_listener(
     line: &Line,
     tls: Option<Rc<ServerTls>>,
 ) -> Result<Option<Listener>, Box<dyn Error>> {
@@ -207,9 +222,8 @@ async fn metrics_listener(
         ("https", None) => return Err("--metrics-addr: https needs --cert-file".into()),
         _ => return Err(wrong().into()),
     };
-    let socket = TcpListener::bind(address.trim_end_matches('/')).await;
+    let socket = listen(address.trim_end_matches('/'));
     let socket = socket.map_err(|e| format!("--metrics-addr: {url}: {e}"))?;
-    set_accept_queue(&socket)?;
     tracing::info!(address = %socket.local_addr()?, "gRPC proxy listening for metrics");
     Ok(Some(Listener { socket, tls, metrics_only: true }))
 }

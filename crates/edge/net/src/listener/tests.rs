@@ -67,3 +67,9 @@ async fn many_may_connect_before_anybody_is_accepted() {
     }
     std::fs::remove_file(&path).expect("it was bound");
 }
+
+#[test]
+fn a_port_without_a_host_stands_for_all_addresses() {
+    let socket = super::bind_tcp(":0", false).expect("a free port");
+    assert!(socket.local_addr().expect("bound").ip().is_unspecified());
+}

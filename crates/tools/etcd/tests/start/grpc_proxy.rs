@@ -39,6 +39,7 @@ fn the_proxy_encrypts_on_both_sides_and_acts_as_no_user() {
             .arg(format!("--listen-addr=127.0.0.1:{port}"))
             .arg(format!("--advertise-client-url=https://127.0.0.1:{port}"))
             .arg(format!("--endpoints={endpoint}"))
+            .arg("--listen-cipher-suites=TLS_AES_128_GCM_SHA256,TLS_RSA_WITH_AES_128_CBC_SHA")
             .args(files("cert", "key", "cacert", name))
             .args(&listens);
         command
