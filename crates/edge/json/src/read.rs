@@ -268,6 +268,9 @@ impl<'de> Visitor<'de> for Value<'_> {
                 Ok(true)
             }
             Kind::Bytes => {
+                // `base64` and Ruby wrap long values. Line breaks must not count for the padding.
+                let joined = text.contains('\n').then(|| text.replace(['\r', '\n'], ""));
+                let text = joined.as_deref().unwrap_or(text);
                 let begun = self.out.begin(self.field);
                 if base64::decode_lenient(text, &mut self.out.bytes).is_none() {
                     return Err(E::invalid_value(shown, &self));

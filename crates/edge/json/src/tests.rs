@@ -85,6 +85,7 @@ fn bytes_are_base64_of_either_alphabet() {
     };
     assert_eq!(key(""), Ok(vec![]));
     assert_eq!(key("Zm9v"), Ok(b"foo".to_vec()));
+    assert_eq!(key(r"Zm9v\r\nYQ==\n"), Ok(b"fooa".to_vec()));
     assert_eq!(key("Zm8="), Ok(b"fo".to_vec()));
     assert_eq!(key("Zg=="), Ok(b"f".to_vec()));
     assert_eq!(key("Zm8"), Ok(b"fo".to_vec()));
