@@ -45,3 +45,4 @@ mod swap;
 mod third_party;
 mod tls;
 mod trio;
+mod v2;

@@ -52,9 +52,21 @@ pub(crate) fn install(folder: &Path, pins: &Path, commands: &mut [Command]) -> b
 
 /// Starts a member of this kind and runs a client's tests against it. All must pass. Their output
 /// must contain `ran`, which proves that they have run.
-pub(crate) fn check_client(kind: Kind, name: &str, mut client: Command, ran: &str) {
+pub(crate) fn check_client(kind: Kind, name: &str, client: Command, ran: &str) {
+    check_client_with_flags(kind, &[], name, client, ran);
+}
+
+/// Runs [`check_client`] against a member with additional flags.
+pub(crate) fn check_client_with_flags(
+    kind: Kind,
+    flags: &[&str],
+    name: &str,
+    mut client: Command,
+    ran: &str,
+) {
     let folder = Folder::new(name);
-    let Some(member) = Start::new(kind, &folder.path().join("m.etcd")).run() else { return };
+    let start = Start::new(kind, &folder.path().join("m.etcd"));
+    let Some(member) = flags.iter().copied().fold(start, Start::flag).run() else { return };
     let told = client.env("INTEROP_ENDPOINT", member.endpoint()).output();
     let told = told.unwrap_or_else(|e| panic!("{client:?}: {e}"));
     let (out, err) = (String::from_utf8_lossy(&told.stdout), String::from_utf8_lossy(&told.stderr));
