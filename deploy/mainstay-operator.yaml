@@ -6,18 +6,23 @@ metadata:
   labels:
     app: etcd
     component: etcd-operator
-  name: etcd
+  # Not `etcd`: the kubelet runs one pod of a name, and OpenShift's member has that one.
+  name: etcd-operator
   namespace: openshift-etcd
 spec:
   containers:
   - name: etcd-operator
-    # An image with this project's mainstay-operator, etcdctl, etcdutl and
-    # cluster-backup.sh, loaded on the host.
-    image: localhost/mainstay/operator:0.1.0
+    # The image of `cargo xtask image`, loaded on the host: docs/kubeadm.md says how.
+    image: localhost/mainstay/etcd:3.7.1-mainstay0.1.0
     imagePullPolicy: IfNotPresent
     command:
     - mainstay-operator
+    - --node-name=$(NODE_NAME)
     env:
+    - name: NODE_NAME
+      valueFrom:
+        fieldRef:
+          fieldPath: spec.nodeName
     - name: ETCDCTL_ENDPOINTS
       value: https://127.0.0.1:2379
     - name: ETCDCTL_CACERT
@@ -47,6 +52,7 @@ spec:
       mountPropagation: HostToContainer
       name: var-lib
   hostNetwork: true
+  priority: 2000001000
   priorityClassName: system-node-critical
   securityContext:
     seccompProfile:

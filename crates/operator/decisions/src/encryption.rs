@@ -74,14 +74,15 @@ pub enum EncryptionStep {
     Read,
     /// Writes each value anew that is not in the form of the first entry.
     Rewrite,
+    /// Stored values have keys that the keyring lacks. A new file would make them unreadable.
+    Refuse,
 }
 
 impl Keyring {
     /// Returns the next step.
     pub fn next_step(&self, facts: &Facts, rotation: u64) -> EncryptionStep {
         let Some(writer) = self.file.first().copied() else {
-            let first = Keyring { file: vec![Provider::Identity], ..self.clone() };
-            return facts.wanted.map_or(EncryptionStep::Done, |_| EncryptionStep::Store(first));
+            return self.first_step(facts);
         };
         if !facts.is_loaded {
             return EncryptionStep::Wait;
@@ -105,6 +106,18 @@ impl Keyring {
                 EncryptionStep::Store(self.with_proof(facts.now))
             }
             Some(_) => EncryptionStep::Rewrite,
+        }
+    }
+
+    fn first_step(&self, facts: &Facts) -> EncryptionStep {
+        match (facts.wanted, &facts.stored) {
+            (None, _) => EncryptionStep::Done,
+            (_, None) => EncryptionStep::Read,
+            (_, Some(stored)) if stored.iter().all(|form| *form == Provider::Identity) => {
+                let plain = Keyring { file: vec![Provider::Identity], ..self.clone() };
+                EncryptionStep::Store(plain.with_new_key(facts))
+            }
+            _ => EncryptionStep::Refuse,
         }
     }
 

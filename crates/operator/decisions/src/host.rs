@@ -84,7 +84,10 @@ fn held(
     let Some(state) = installed.get(&holder.component) else { return Step::Wait };
     let is_in_place = state.revision == Some(holder.revision);
     if is_in_place || state.failed == Some(holder.revision) {
-        return if state.healthy { Step::Unlock { restarted: true } } else { Step::Wait };
+        // A lock that waits for ever would also block the revision that repairs the component.
+        let is_hopeless = state.revision.is_none() || state.age > periods.restart_timeout;
+        let has_ended = state.healthy || is_hopeless;
+        return if has_ended { Step::Unlock { restarted: true } } else { Step::Wait };
     }
     // A restored lock can be older than the disk.
     let is_wanted = target(view, &holder.host, holder.component) == Some(holder.revision)
@@ -105,12 +108,12 @@ fn begin(
 ) -> Step {
     for (component, state) in installed {
         let Some(revision) = target(view, host, *component) else { continue };
-        if state.newest >= revision {
+        let needed = component.needs().and_then(|needed| installed.get(&needed));
+        if state.newest >= revision || needed.is_some_and(|needed| !needed.healthy) {
             continue;
         }
         if state.revision.is_none() {
-            // Otherwise a human took the manifest away after the revision was made.
-            if missing_since(view, host, *component).is_some_and(|since| since < revision) {
+            if view.rollouts.get(component).is_some_and(|r| !state.is_withdrawn(&r.status)) {
                 return Step::Start(*component, revision);
             }
             continue;
@@ -123,10 +126,6 @@ fn begin(
     Step::Wait
 }
 
-fn missing_since(view: &View, host: &str, component: Component) -> Option<u32> {
-    view.rollouts.get(&component)?.status.nodes.get(host)?.missing_since
-}
-
 fn target(view: &View, host: &str, component: Component) -> Option<u32> {
-    view.rollouts.get(&component)?.status.nodes.get(host)?.target
+    view.rollouts.get(&component).filter(|rollout| rollout.managed)?.status.nodes.get(host)?.target
 }

@@ -2,7 +2,7 @@
 //!
 //! A round of the operator looks at the cluster, and these functions answer with the next step. They
 //! have no clock, no randomness and no memory: a crash between two steps, a second controller or a
-//! restored cluster lead to the same decisions. `tests/simulation.rs` checks the rules of
+//! restored cluster lead to the same decisions. `tests/simulation` checks the rules of
 //! `docs/operator.md` after each step of simulated clusters.
 
 mod encryption;

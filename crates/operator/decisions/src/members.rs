@@ -1,6 +1,10 @@
 //! Members of etcd: learners that are promoted, and lost members that are removed.
 
-use crate::{Component, Periods, View};
+use crate::{Component, Member, Periods, View};
+
+/// Multiple of [`Periods::silence`] for a member that has never started. `kubeadm join` adds the
+/// member before it pulls the image and labels the Node.
+const UNSTARTED_FACTOR: u64 = 10;
 
 /// Change of etcd's member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,10 +17,11 @@ pub enum MemberStep {
 
 /// Returns the next change of the member list.
 ///
-/// A member is removed only if no Node belongs to it, it has not answered for a while, and every
-/// other member answers.
+/// A member is removed only if no Node belongs to it, it has not answered for a while, and the
+/// other voters have a quorum.
 pub fn member_steps(view: &View, periods: &Periods) -> Option<MemberStep> {
     let members = view.members.as_ref().filter(|_| view.refusal.is_none())?;
+    let rollout = view.rollouts.get(&Component::Etcd).filter(|rollout| rollout.managed)?;
     let learner = members.iter().find(|m| m.learner && m.healthy && m.host.is_some());
     if let Some(learner) = learner {
         return Some(MemberStep::Promote(learner.id));
@@ -24,12 +29,14 @@ pub fn member_steps(view: &View, periods: &Periods) -> Option<MemberStep> {
     if view.hosts.is_empty() {
         return None;
     }
-    let silent = &view.rollouts.get(&Component::Etcd)?.status.silent;
-    let is_lost = |id| silent.get(&id).is_some_and(|since| view.now > since + periods.silence);
-    let mut strangers = members.iter().filter(|member| member.host.is_none() && !member.healthy);
-    let lost = strangers.find(|member| is_lost(member.id))?;
-    let others = members.iter().filter(|member| member.id != lost.id);
-    let has_rest = members.len() > 1 && others.clone().all(|member| member.healthy);
+    let is_lost = |member: &&Member| {
+        let limit = periods.silence * if member.started { 1 } else { UNSTARTED_FACTOR };
+        let since = rollout.status.silent.get(&member.id);
+        since.is_some_and(|since| view.now > since.saturating_add(limit))
+    };
+    let lost = members.iter().filter(|m| m.host.is_none() && !m.healthy).find(is_lost)?;
+    let voters = members.iter().filter(|member| member.id != lost.id && !member.learner);
+    let has_rest = voters.clone().filter(|member| member.healthy).count() > voters.count() / 2;
     has_rest.then_some(MemberStep::Remove(lost.id))
 }
 

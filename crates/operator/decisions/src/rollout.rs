@@ -18,7 +18,7 @@ pub fn next_status(view: &View, component: Component) -> Option<Status> {
     for (name, host) in &view.hosts {
         let node = status.nodes.entry(name.clone()).or_default();
         if let Some(installed) = host.installed(component) {
-            follow(node, installed, rollout.status.latest);
+            follow(node, installed);
         }
     }
     if component == Component::Etcd {
@@ -42,22 +42,13 @@ fn note_silence(view: &View, status: &mut Status) {
 }
 
 /// Takes over what the host's agent has reported.
-fn follow(node: &mut NodeStatus, installed: &Installed, latest: u32) {
+fn follow(node: &mut NodeStatus, installed: &Installed) {
     match installed.revision {
-        None => {
-            node.current = 0;
-            node.missing_since.get_or_insert(latest);
-        }
-        Some(revision) => {
-            node.missing_since = None;
-            if installed.proved {
-                node.current = revision;
-            }
-        }
+        None => node.current = 0,
+        Some(revision) if installed.proved => node.current = revision,
+        Some(_) => {}
     }
-    if let Some(failed) = installed.failed {
-        node.failed = Some((failed, installed.failure.clone()));
-    }
+    node.failed = installed.failed.map(|failed| (failed, installed.failure.clone()));
     let is_done = node.target.is_some_and(|target| {
         (installed.proved && installed.revision == Some(target)) || installed.failed == Some(target)
     });
@@ -67,25 +58,27 @@ fn follow(node: &mut NodeStatus, installed: &Installed, latest: u32) {
 }
 
 fn make_revision(view: &View, component: Component, rollout: &Rollout, status: &mut Status) {
-    let is_first = status.latest == 0;
-    if !is_first && (status.observed == rollout.wanted || !rollout.managed) {
-        return;
-    }
-    // A host that lives and has not reported could have a higher number.
-    let is_silent = |host: &crate::Host| host.ready && host.installed(component).is_none();
-    if view.hosts.is_empty() || view.hosts.values().any(is_silent) {
-        return;
-    }
-    let installed = view.hosts.values().filter_map(|host| host.installed(component));
-    let on_disks = installed.map(|i| i.newest.max(i.revision.unwrap_or(0))).max().unwrap_or(0);
-    let highest = on_disks.max(status.latest);
-    if !is_first {
-        status.latest = highest + 1;
-        status.observed.clone_from(&rollout.wanted);
-    } else if on_disks > 0 {
+    let installed = || view.hosts.values().filter_map(|host| host.installed(component));
+    let on_disks = installed().map(|i| i.newest.max(i.revision.unwrap_or(0))).max().unwrap_or(0);
+    if status.latest == 0 {
         // The first status describes what runs already. A `spec` that asks for more is compared
         // in the next round.
-        status.latest = highest;
+        status.latest = on_disks;
+        return;
+    }
+    if !rollout.managed {
+        return;
+    }
+    // After a restore, a host that reports late may have used the number for an earlier request.
+    let is_taken =
+        installed().any(|i| i.newest >= status.latest && i.requested_at < status.requested_at);
+    let is_requested = status.observed != rollout.wanted;
+    if is_requested {
+        status.observed.clone_from(&rollout.wanted);
+        status.requested_at = view.now.max(status.requested_at.saturating_add(1));
+    }
+    if is_requested || is_taken {
+        status.latest = on_disks.max(status.latest).saturating_add(1);
     }
 }
 
@@ -97,7 +90,8 @@ fn choose_target(view: &View, component: Component, rollout: &Rollout, status: &
     let has_begun = |name: &str, node: &NodeStatus| {
         let installed = view.hosts.get(name).and_then(|host| host.installed(component));
         let is_in_place = installed.is_some_and(|installed| installed.revision == node.target);
-        node.target.is_some() && (holds_lock(name) || is_in_place)
+        node.target.is_some()
+            && (is_in_place || holds_lock(name) && node.target == Some(status.latest))
     };
     if status.nodes.iter().any(|(name, node)| has_begun(name, node)) {
         return;
@@ -110,9 +104,8 @@ fn choose_target(view: &View, component: Component, rollout: &Rollout, status: &
     }
     let behind = view.hosts.iter().filter_map(|(name, host)| {
         let installed = host.installed(component)?;
-        let missing_since = status.nodes.get(name)?.missing_since;
         let newest = installed.newest.max(installed.revision.unwrap_or(0));
-        let is_behind = newest < latest && missing_since.is_none_or(|since| since < latest);
+        let is_behind = newest < latest && !installed.is_withdrawn(status);
         is_behind.then(|| (rank(view, name, installed), name))
     });
     if let Some((_, name)) = behind.min()
@@ -122,16 +115,19 @@ fn choose_target(view: &View, component: Component, rollout: &Rollout, status: &
     }
 }
 
-/// Returns the order of hosts: those that are down, then followers, then etcd's leader.
+/// Returns the order of hosts: a learner, those that are down, then followers, then etcd's leader.
 fn rank(view: &View, name: &str, installed: &Installed) -> u8 {
     let mut members = view.members.iter().flatten();
     let member = members.find(|member| member.host.as_deref() == Some(name));
-    if installed.revision.is_none() || !installed.healthy {
+    // etcd admits no second learner, so no other host can join before this one has started.
+    if member.is_some_and(|member| member.learner) {
         0
-    } else if member.is_some_and(|member| member.leader) {
-        2
-    } else {
+    } else if installed.revision.is_none() || !installed.healthy {
         1
+    } else if member.is_some_and(|member| member.leader) {
+        3
+    } else {
+        2
     }
 }
 

@@ -26,6 +26,15 @@ impl Component {
     pub const ALL: [Component; 4] =
         [Component::Etcd, Component::ApiServer, Component::ControllerManager, Component::Scheduler];
 
+    /// Returns the component of the same host without which a new revision would seem to fail.
+    pub fn needs(self) -> Option<Component> {
+        match self {
+            Component::Etcd => None,
+            Component::ApiServer => Some(Component::Etcd),
+            Component::ControllerManager | Component::Scheduler => Some(Component::ApiServer),
+        }
+    }
+
     /// Returns the name of the container, of kubeadm's manifest and of the revision folders.
     pub fn name(self) -> &'static str {
         match self {
@@ -108,6 +117,10 @@ pub struct Installed {
     pub revision: Option<u32>,
     /// Highest revision that has a folder.
     pub newest: u32,
+    /// [`Status::requested_at`] for which `newest` was installed. 0 for a manifest of kubeadm.
+    pub requested_at: u64,
+    /// Time at which the agent first saw that the manifest is gone, in seconds since the Unix epoch.
+    pub missing_at: Option<u64>,
     /// Whether the folder of `revision` has a copy of the manifest in place.
     pub recorded: bool,
     /// Whether `revision` has been healthy at least once.
@@ -124,6 +137,13 @@ pub struct Installed {
     /// Reason of the failure.
     #[serde(default)]
     pub failure: String,
+}
+
+impl Installed {
+    /// Returns whether a human took the manifest away and has not asked for a revision since.
+    pub fn is_withdrawn(&self, status: &Status) -> bool {
+        self.revision.is_none() && self.missing_at.is_none_or(|at| at >= status.requested_at)
+    }
 }
 
 /// Object of a component.
@@ -145,6 +165,9 @@ pub struct Status {
     pub observed: String,
     /// Latest revision. 0 before the first status.
     pub latest: u32,
+    /// Time at which `observed` last changed, in seconds since the Unix epoch. Unlike the number of
+    /// a revision, this value does not come again after a restore.
+    pub requested_at: u64,
     /// State of each host.
     pub nodes: BTreeMap<String, NodeStatus>,
     /// Members without a Node that do not answer, with the time of the first missing answer. Only
@@ -161,9 +184,6 @@ pub struct NodeStatus {
     pub target: Option<u32>,
     /// Revision that has failed on this host, and the reason.
     pub failed: Option<(u32, String)>,
-    /// Latest revision at the time when the controller first saw that the host has no manifest.
-    /// Only a newer revision puts one back, because a human may have taken it away.
-    pub missing_since: Option<u32>,
 }
 
 /// Lock that one host holds while it restarts one component. The next restart has to wait for it.

@@ -1,21 +1,27 @@
 //! Agent: changes files of its own host, and reports their state.
 
 use std::collections::BTreeMap;
+use std::sync::PoisonError;
 use std::time::{Duration, Instant, SystemTime};
 
 use mainstay_client::{Options, http_get};
-use mainstay_decisions::{Component, Holder, Installed, Joining, Report, Step, joining, next_step};
+use mainstay_decisions::{
+    Component, Holder, Installed, Joining, Provider, Report, Step, joining, next_step,
+};
 use serde_json::{Value, json};
 
 use crate::api::ApiError;
-use crate::context::{Context, RESTART, Round, lease_path, now};
+use crate::context::{Context, RESTART, Round, is_fresh, lease_path, now};
+use crate::etcd::OWN;
 use crate::kinds::{GROUP, NAMESPACE, arguments};
-use crate::{manifest, say};
+use crate::{crash, kubeadm, manifest, rewrite, say};
 
 /// Age of a safety check from which its answers are too old to stop a process.
 const CHECK_AGE_MAX: Duration = Duration::from_secs(10);
 /// A process may seem this much older than its manifest, because its start time is rounded.
 const START_TOLERANCE: f64 = 2.0;
+/// Age in seconds from which an unchanged report is written again.
+const REPORT_PERIOD: u64 = 10;
 
 type Components = BTreeMap<Component, Installed>;
 
@@ -24,11 +30,34 @@ type Components = BTreeMap<Component, Installed>;
 /// # Errors
 /// A file of this host cannot be read or written, or an object cannot be changed.
 pub(crate) async fn round(context: &Context) -> Result<(), String> {
+    if let Some(path) = context.files.unfinished_restore() {
+        return Err(format!("this host is left alone while {} exists", path.display()));
+    }
+    let installed = look_at_host(context).await?;
+    let seen = look_at_cluster(context, &installed).await;
+    // A revision that has broken the API has to go back without the API.
+    let round = seen.as_ref().ok();
+    let view = round.map(|(round, _)| &round.view);
+    let step = next_step(view, &context.node, &installed, &context.flags.periods);
+    if let Step::Revert(component, ..) | Step::Replace(component, _) | Step::Record(component, _) =
+        step
+    {
+        // The questions to the cluster may have taken long enough for a human to step in.
+        let found = context.files.look(component).map_err(|error| error.to_string())?;
+        if installed.get(&component).is_none_or(|state| state.revision != found.revision) {
+            return Ok(());
+        }
+    }
+    take(context, step, round).await?;
+    seen?.0.view.refusal.map_or(Ok(()), |why| Err(format!("this host is left alone: {why}")))
+}
+
+async fn look_at_host(context: &Context) -> Result<Components, String> {
     let mut installed = BTreeMap::new();
     for component in Component::ALL {
-        let state = context.files.look(component).map_err(|error| {
-            format!("the files of {} cannot be read: {error}", component.name())
-        })?;
+        let failed = |error| format!("the files of {}: {error}", component.name());
+        let mut state = context.files.look(component).map_err(failed)?;
+        state.missing_at = context.files.note_missing(component, now()).map_err(failed)?;
         installed.insert(component, state);
     }
     let health = tokio::join!(
@@ -41,25 +70,37 @@ pub(crate) async fn round(context: &Context) -> Result<(), String> {
     for (state, is_healthy) in installed.values_mut().zip(health) {
         state.healthy = is_healthy;
     }
-    let mut seen = None;
-    if let Some(server) = context.ready_server().await {
-        seen = Some(context.look(server).await?);
-    }
+    Ok(installed)
+}
+
+/// Reports, and returns the state of the cluster with the time at which the safety check began.
+async fn look_at_cluster(
+    context: &Context,
+    installed: &Components,
+) -> Result<(Round, Instant), String> {
+    let server = context.ready_server().await.ok_or("no API server is ready")?;
     let checked = Instant::now();
-    if let Some(round) = seen.as_mut().filter(|round| round.view.refusal.is_none()) {
-        report(context, round, &installed).await?;
-        write_keys(context, round)?;
-        if concerns(context, round) {
-            context.look_around(round).await;
+    let mut round = context.look(server).await?;
+    if round.view.refusal.is_none() {
+        report(context, &round, installed).await?;
+        write_keys(context, &round)?;
+        if concerns(context, &round) {
+            context.look_around(&mut round).await;
         }
     }
-    let view = seen.as_ref().map(|round| &round.view);
-    let step = next_step(view, &context.node, &installed, &context.flags.periods);
-    match (step, &seen) {
+    Ok((round, checked))
+}
+
+async fn take(
+    context: &Context,
+    step: Step,
+    seen: Option<&(Round, Instant)>,
+) -> Result<(), String> {
+    match (step, seen) {
         (Step::Wait, _) => Ok(()),
         (Step::Record(component, revision), _) => {
-            let recorded = context.files.record(component, revision);
-            let recorded = recorded.and_then(|()| context.files.write_scripts_files());
+            let recorded = context.files.write_etcd_env();
+            let recorded = recorded.and_then(|()| context.files.record(component, revision));
             recorded.map_err(|error| error.to_string())
         }
         (Step::Prove(component, revision), _) => {
@@ -69,13 +110,14 @@ pub(crate) async fn round(context: &Context) -> Result<(), String> {
         (Step::Revert(component, revision, former), _) => {
             let limit = context.flags.periods.restart_timeout;
             let why = format!("{} was not healthy within {limit} s", component.name());
-            say(&format!("{why}; revision {revision} goes back to {former:?}"));
+            let end = former.map_or("stays".to_owned(), |former| format!("goes back to {former}"));
+            say(&format!("{why}; revision {revision} {end}"));
             let reverted = context.files.revert(component, revision, former, &why);
             reverted.map_err(|error| error.to_string())
         }
-        (Step::Lock(holder), Some(round)) => lock(round, Some(&holder), false).await,
-        (Step::Unlock { restarted }, Some(round)) => lock(round, None, restarted).await,
-        (Step::Replace(component, revision), Some(round)) => {
+        (Step::Lock(holder), Some((round, _))) => lock(round, Some(&holder), false).await,
+        (Step::Unlock { restarted }, Some((round, _))) => lock(round, None, restarted).await,
+        (Step::Replace(component, revision), Some((round, checked))) => {
             if component == Component::Etcd {
                 hand_over(context, round).await;
             }
@@ -84,10 +126,9 @@ pub(crate) async fn round(context: &Context) -> Result<(), String> {
             }
             let text = next_manifest(context, round, component, revision)?;
             say(&format!("{} goes to revision {revision}", component.name()));
-            let installed = context.files.install(component, revision, &text);
-            installed.map_err(|error| error.to_string())
+            install(context, round, component, revision, &text)
         }
-        (Step::Start(component, revision), Some(round)) => {
+        (Step::Start(component, revision), Some((round, _))) => {
             start(context, round, component, revision).await
         }
         (step, None) => Err(format!("{step:?} needs an API server")),
@@ -135,7 +176,7 @@ async fn is_healthy(context: &Context, component: Component, installed: &Compone
         got.await.ok()?.ok()
     };
     let answers = match component {
-        Component::Etcd => context.etcd.is_healthy("https://127.0.0.1:2379").await,
+        Component::Etcd => context.etcd.is_healthy(OWN).await,
         Component::ApiServer => server.is_ready().await,
         _ => get("/healthz").await.is_some(),
     };
@@ -166,20 +207,30 @@ async fn report(context: &Context, round: &Round, installed: &Components) -> Res
     let name = format!("mainstay-operator-{}", context.node);
     let report = Report { components: installed.clone() };
     let report = serde_json::to_string(&report).map_err(|error| error.to_string())?;
+    let mut notes = context.errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    notes.extend([("report", report), ("address", context.own_address().unwrap_or_default())]);
+    let notes: Value =
+        notes.into_iter().map(|(key, text)| (format!("{GROUP}/{key}"), text)).collect();
+    let old = round.leases.get(&name).filter(|lease| is_fresh(lease, REPORT_PERIOD));
+    if old.is_some_and(|lease| lease["metadata"]["annotations"] == notes) {
+        return Ok(());
+    }
     let lease = json!({
         "apiVersion": "coordination.k8s.io/v1",
         "kind": "Lease",
         "metadata": {
             "name": name,
             "namespace": NAMESPACE,
-            "annotations": {format!("{GROUP}/report"): report},
+            "annotations": notes,
         },
         "spec": {"holderIdentity": context.node, "renewTime": micro_time()},
     });
     match round.server.apply(&lease_path(&name), &lease).await {
         Err(error) if error.is_missing() => {
+            // Pod Security would refuse the mirror of a pod with paths of the host.
+            let labels = json!({"pod-security.kubernetes.io/enforce": "privileged"});
             let namespace = json!({"apiVersion": "v1", "kind": "Namespace",
-                "metadata": {"name": NAMESPACE}});
+                "metadata": {"name": NAMESPACE, "labels": labels}});
             let created = round.server.create("/api/v1/namespaces", &namespace).await;
             created.map(drop).or_else(allow_conflict)
         }
@@ -202,12 +253,13 @@ fn write_keys(context: &Context, round: &Round) -> Result<(), String> {
     if round.encryption.keyring.file.is_empty() {
         return Ok(());
     }
+    let manifest = context.files.newest_manifest(Component::ApiServer);
+    kubeadm::check_encryption_flag(&manifest.map_err(|e| e.to_string())?.unwrap_or_default())?;
     let (text, hash) = round.encryption.file(&context.files.kubernetes("pki/sa.key"))?;
     let old = context.files.encryption_file().map_err(|error| error.to_string())?;
-    if old.as_ref() == Some(&text) {
-        return Ok(());
+    if old.as_ref() != Some(&text) {
+        say("the encryption file changes");
     }
-    say("the encryption file changes");
     context.files.write_encryption_file(&text, &hash).map_err(|error| error.to_string())
 }
 
@@ -245,6 +297,7 @@ pub(crate) async fn lock(
     } else {
         round.server.create(&lease_path(""), &lease).await
     };
+    crash::after(lease.to_string());
     written.map(drop).or_else(allow_conflict)
 }
 
@@ -256,9 +309,8 @@ async fn hand_over(context: &Context, round: &Round) {
     if !own.is_some_and(|member| member.leader) {
         return;
     }
-    let own = "https://127.0.0.1:2379";
     for heir in members.filter(|member| !member.leader && !member.learner && member.healthy) {
-        match context.etcd.move_leader(own, heir.id).await {
+        match context.etcd.move_leader(OWN, heir.id).await {
             Ok(()) => return,
             Err(why) => say(&format!("leadership stays for now: {why}")),
         }
@@ -291,11 +343,8 @@ fn next_manifest(
 
 /// Returns the API server's manifest with the flags and the mount of the encryption file.
 fn with_encryption(text: &str) -> String {
-    let path = "/etc/kubernetes/encryption";
-    let file = format!("{path}/config.yaml");
-    let text = manifest::with_flag(text, "encryption-provider-config-automatic-reload", "true");
-    let text = manifest::with_flag(&text, "encryption-provider-config", &file);
-    manifest::with_mount(&text, "encryption", path)
+    let text = manifest::with_mount(text, "encryption", "/etc/kubernetes/encryption");
+    kubeadm::FLAGS.iter().fold(text, |text, (name, value)| manifest::with_flag(&text, name, value))
 }
 
 /// Puts a manifest in place on a host that has none.
@@ -306,20 +355,44 @@ async fn start(
     revision: u32,
 ) -> Result<(), String> {
     let mut text = next_manifest(context, round, component, revision)?;
+    let (flag, path) = kubeadm::FLAGS[0];
+    if manifest::flag(&text, flag) == Some(path) && round.encryption.keyring.file.is_empty() {
+        // After a restore from before the encryption, no other API server has this host's keys.
+        if rewrite::read(context, round, Provider::Identity).await?.others.is_empty() {
+            text = kubeadm::FLAGS
+                .iter()
+                .fold(text, |text, (name, _)| manifest::without_flag(&text, name));
+        }
+    }
     if component == Component::Etcd {
+        if !text.lines().any(|line| line.trim() == "path: /var/lib/etcd") {
+            return Err("etcd's hostPath is not /var/lib/etcd: add the member by hand".to_owned());
+        }
         let joining = joining(&round.view, &context.node, context.files.has_data())?;
         if let Joining::Join { add, set_aside } = joining {
             let cluster = join(context, round, &text, add).await?;
             if set_aside {
                 let aside = context.files.set_data_aside().map_err(|error| error.to_string())?;
                 say(&format!("data of another cluster is in {}", aside.display()));
+                crash::after(aside);
             }
             text = manifest::with_flag(&text, "initial-cluster-state", "existing");
             text = manifest::with_flag(&text, "initial-cluster", &cluster);
         }
     }
     say(&format!("{} starts at revision {revision}", component.name()));
-    context.files.install(component, revision, &text).map_err(|error| error.to_string())
+    install(context, round, component, revision, &text)
+}
+
+fn install(
+    context: &Context,
+    round: &Round,
+    component: Component,
+    revision: u32,
+    text: &str,
+) -> Result<(), String> {
+    let requested_at = round.view.rollouts.get(&component).map_or(0, |r| r.status.requested_at);
+    context.files.install(component, revision, text, requested_at).map_err(|e| e.to_string())
 }
 
 /// Adds this host as a learner if necessary. Returns the value of `--initial-cluster`.
@@ -332,10 +405,15 @@ async fn join(context: &Context, round: &Round, text: &str, add: bool) -> Result
     if add {
         members = context.etcd.add_learner(&endpoint, peer_url).await?;
         say(&format!("{own} is a learner now"));
+        crash::after(format!("{members:?}"));
     }
     let entries = members.iter().flat_map(|member| {
         // A member that has not started has no name yet.
-        let name = if member.name.is_empty() { own } else { &member.name };
+        let name = match &*member.name {
+            _ if member.peer_ur_ls.iter().any(|url| url == peer_url) => own.to_owned(),
+            "" => format!("{:x}", member.id),
+            name => name.to_owned(),
+        };
         member.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
     });
     Ok(entries.collect::<Vec<_>>().join(","))

@@ -1,94 +1,149 @@
-//! Scheduled backups on the controller's host, with `cluster-backup.sh` of the image.
+//! Scheduled backups: each host saves its own member, in the form that `cluster-restore.sh` takes.
+//!
+//! A backup is a folder that gets its name only after the snapshot is verified.
 
-use std::fs;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use serde_json::Value;
+use aws_lc_rs::digest;
+use jiff::civil::DateTime;
 
-use crate::context::Context;
-use crate::controller::LEADER;
-use crate::{flags, say};
+use crate::context::{Context, now};
+use crate::etcd::OWN;
+use crate::files::{self, Files};
+use crate::kinds::GROUP;
+use crate::{flags, say, tar};
 
 /// Backups that are kept if `spec.backup.keep` is not set, as on OpenShift.
-const KEPT: u64 = 15;
-/// First parts of the names of the two files of a backup.
-const FILES: [&str; 2] = ["snapshot_", "static_kuberesources_"];
+const KEPT: usize = 15;
+/// Free space that a backup needs, as a multiple of the database. etcd often shares the disk.
+const ROOM_FACTOR: u64 = 4;
+/// Name of a backup's folder: the time in UTC.
+const TIME: &str = "%Y-%m-%d_%H%M%S";
+/// Folder of the backup that is being written.
+const UNFINISHED: &str = ".new";
 
 /// Makes a backup if the last one on this host is old enough, and removes the oldest ones.
 ///
 /// # Errors
-/// The script fails, or the folder cannot be read. The next round tries again.
+/// The member is unhealthy, the disk is too full, or the snapshot is damaged.
 pub(crate) async fn round(context: &Context) -> Result<(), String> {
     let Some(server) = context.ready_server().await else { return Ok(()) };
-    let round = context.look(server).await?;
-    let leader = round.leases.get(LEADER);
-    let leader = leader.and_then(|lease| lease.pointer("/spec/holderIdentity")?.as_str());
-    let wanted = round.objects.get("Etcd").and_then(|object| object.pointer("/spec/backup"));
-    let Some(wanted) = wanted.filter(|_| leader == Some(&context.node)) else { return Ok(()) };
-    if round.view.refusal.is_some() {
+    // The agent reports an API that does not answer.
+    let Ok(etcd) = server.get(&format!("/apis/{GROUP}/v1/etcds/cluster")).await else {
         return Ok(());
-    }
+    };
+    let Some(wanted) = etcd.pointer("/spec/backup") else { return Ok(()) };
     let every = wanted["every"].as_str().and_then(flags::duration);
     let every = every.ok_or("spec.backup.every of etcd is no duration, such as 24h")?;
-    let keep = wanted["keep"].as_u64().unwrap_or(KEPT).max(1);
+    let keep = wanted["keep"].as_u64().and_then(|keep| keep.try_into().ok()).unwrap_or(KEPT);
     let folder = context.flags.root.join("var/lib/etcd-backups");
-    let root = context.flags.root.clone();
-    let made = tokio::task::spawn_blocking(move || back_up(&root, &folder, every, keep)).await;
-    made.map_err(|error| error.to_string())?
+    let failed = |why: &dyn std::fmt::Display| format!("no backup in {}: {why}", folder.display());
+    if context.refusal(&server).await?.is_some()
+        || !is_due(&folder, every).map_err(|error| failed(&error))?
+    {
+        return Ok(());
+    }
+    // Old data of a member that is cut off must not replace good backups.
+    if !context.etcd.is_healthy(OWN).await {
+        return Err(failed(&"the member of this host gives no linearizable answer"));
+    }
+    let size = context.etcd.status(OWN).await.map_err(|why| failed(&why))?.db_size.unsigned_abs();
+    let (files, to) = (context.files.clone(), folder.clone());
+    let work = move || prune(&to, &back_up(&files, &to, size)?, keep);
+    let made = tokio::task::spawn_blocking(work).await;
+    made.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
 }
 
-fn back_up(root: &Path, folder: &Path, every: Duration, keep: u64) -> Result<(), String> {
-    let failed = |error: io::Error| format!("{}: {error}", folder.display());
-    let snapshots = list(folder, FILES[0]).map_err(failed)?;
-    if let Some(newest) = snapshots.last() {
-        let time = fs::metadata(newest).and_then(|data| data.modified()).map_err(failed)?;
-        // A clock that went back must not end the backups.
-        if time <= SystemTime::now() && time.elapsed().unwrap_or_default() < every {
-            return Ok(());
+fn is_due(folder: &Path, every: Duration) -> io::Result<bool> {
+    files::create_private(folder)?;
+    for backup in list(folder)? {
+        // A backup from the future, after a clock went back, must not end the schedule.
+        if fs::metadata(backup)?.modified()?.elapsed().is_ok_and(|age| age < every) {
+            return Ok(false);
         }
     }
-    let output = Command::new("cluster-backup.sh").arg("--root").arg(root).arg(folder).output();
-    let output = output.map_err(|error| format!("cluster-backup.sh: {error}"))?;
-    if !output.status.success() {
-        return Err(format!("backup: {}", String::from_utf8_lossy(&output.stderr).trim()));
-    }
-    say(&format!("a backup is in {}", folder.display()));
-    for kind in FILES {
-        let files = list(folder, kind).map_err(failed)?;
-        let surplus = files.len().saturating_sub(usize::try_from(keep).unwrap_or(usize::MAX));
-        files[..surplus].iter().try_for_each(fs::remove_file).map_err(failed)?;
-    }
-    Ok(())
+    Ok(true)
 }
 
-/// Returns the files whose names begin with `kind`, oldest first: the names have the time.
-fn list(folder: &Path, kind: &str) -> io::Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(folder) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error),
+fn back_up(files: &Files, folder: &Path, size: u64) -> io::Result<PathBuf> {
+    let new = folder.join(UNFINISHED);
+    files::optional(fs::remove_dir_all(&new))?;
+    let disk = rustix::fs::statvfs(folder)?;
+    let (free, need) = (disk.f_bavail * disk.f_frsize, size.saturating_mul(ROOM_FACTOR));
+    if free < need {
+        return Err(io::Error::other(format!("{free} bytes are free: make room for {need}")));
+    }
+    files::create_private(&new)?;
+    let time = jiff::Timestamp::now().strftime(TIME).to_string();
+    let archive = tar::pack(&files.resources_to_back_up()?, now())?;
+    files::write_bytes(&new, &format!("static_kuberesources_{time}.tar.gz"), &archive)?;
+    let snapshot = new.join(format!("snapshot_{time}.db"));
+    run(Command::new("etcdctl")
+        .env("ETCDCTL_ENDPOINTS", OWN)
+        .env("ETCDCTL_CACERT", files.kubernetes("pki/etcd/ca.crt"))
+        .env("ETCDCTL_CERT", files.kubernetes("pki/apiserver-etcd-client.crt"))
+        .env("ETCDCTL_KEY", files.kubernetes("pki/apiserver-etcd-client.key"))
+        .args(["--dial-timeout=30s", "--command-timeout=1h", "snapshot", "save"])
+        .arg(&snapshot))?;
+    run(Command::new("etcdutl").args(["snapshot", "status"]).arg(&snapshot))?;
+    verify(&snapshot)?;
+    File::open(&new)?.sync_all()?;
+    let done = folder.join(time);
+    fs::rename(&new, &done)?;
+    File::open(folder)?.sync_all()?;
+    say(&format!("a verified backup is in {}", done.display()));
+    Ok(done)
+}
+
+fn run(command: &mut Command) -> io::Result<()> {
+    let why = match command.output() {
+        Ok(output) if output.status.success() => return Ok(()),
+        Ok(output) => {
+            let text = String::from_utf8_lossy(&output.stderr);
+            format!("{}: {}", output.status, text.lines().last().unwrap_or_default())
+        }
+        Err(error) => error.to_string(),
     };
+    Err(io::Error::other(format!("{}: {why}", command.get_program().display())))
+}
+
+/// Compares a snapshot with the SHA-256 at its end, as a restore will.
+fn verify(snapshot: &Path) -> io::Result<()> {
+    let mut file = File::open(snapshot)?;
+    let mut sum = [0; digest::SHA256_OUTPUT_LEN];
+    let mut body = (&file).take(file.metadata()?.len().saturating_sub(sum.len() as u64));
+    let (mut hash, mut buffer) = (digest::Context::new(&digest::SHA256), vec![0; 1 << 20]);
+    while let count @ 1.. = body.read(&mut buffer)? {
+        hash.update(&buffer[..count]);
+    }
+    file.read_exact(&mut sum)?;
+    if hash.finish().as_ref() == sum {
+        return Ok(());
+    }
+    Err(io::Error::other("the snapshot differs from its checksum: check the disk"))
+}
+
+/// Removes the oldest backups beyond `keep`. The backup `new` stays, whatever the clock has done.
+fn prune(folder: &Path, new: &Path, keep: usize) -> io::Result<()> {
+    let others = list(folder)?.into_iter().rev().filter(|backup| backup != new);
+    others.skip(keep.saturating_sub(1)).try_for_each(fs::remove_dir_all)
+}
+
+/// Returns the backups, oldest first. Folders with other names belong to a human.
+fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in entries {
-        let path = entry?.path();
-        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if name.starts_with(kind) && (name.ends_with(".db") || name.ends_with(".tar.gz")) {
-            found.push(path);
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        if DateTime::strptime(TIME, entry.file_name().as_encoded_bytes()).is_ok() {
+            found.push(entry.path());
         }
     }
     found.sort();
     Ok(found)
-}
-
-/// Returns the schema of `spec.backup` of `Etcd`.
-pub(crate) fn schema() -> Value {
-    serde_json::json!({"type": "object", "required": ["every"], "properties": {
-        "every": {"type": "string", "pattern": "^[0-9]+[smh]$"},
-        "keep": {"type": "integer", "minimum": 1, "maximum": 1000},
-    }})
 }
 
 #[cfg(test)]
@@ -96,16 +151,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_files_of_backups_are_listed() {
+    fn retention_spares_the_new_backup_and_renamed_ones() {
         let folder = std::env::temp_dir().join(format!("mainstay-backups-{}", std::process::id()));
-        fs::create_dir_all(&folder).unwrap();
-        for name in ["snapshot_2026-02-01.db", "snapshot_2026-01-01.db", "snapshot_x", "notes.db"] {
-            fs::write(folder.join(name), "").unwrap();
-        }
-        let found = list(&folder, FILES[0]).unwrap();
-        let names: Vec<_> = found.iter().filter_map(|path| path.file_name()).collect();
-        assert_eq!(names, ["snapshot_2026-01-01.db", "snapshot_2026-02-01.db"]);
-        assert!(list(&folder.join("absent"), FILES[0]).unwrap().is_empty());
+        let names = ["01_000000", "02_000000", "02_000000-kept", "03_000000"];
+        let paths = names.map(|name| folder.join(format!("2026-01-{name}")));
+        paths.iter().for_each(|path| fs::create_dir_all(path).unwrap());
+        prune(&folder, &paths[0], 2).unwrap();
+        assert_eq!(paths.map(|path| path.exists()), [true, false, true, true]);
         fs::remove_dir_all(&folder).unwrap();
+    }
+
+    #[test]
+    fn damaged_snapshots_are_noticed() {
+        let path = std::env::temp_dir().join(format!("mainstay-verify-{}", std::process::id()));
+        let sum = digest::digest(&digest::SHA256, b"pages");
+        for (body, is_sound) in [("pages", true), ("paxes", false), ("", false)] {
+            fs::write(&path, [body.as_bytes(), sum.as_ref()].concat()).unwrap();
+            assert_eq!(verify(&path).is_ok(), is_sound);
+        }
+        fs::remove_file(path).unwrap();
     }
 }

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use jiff::Timestamp;
 use mainstay_client::Options;
-use mainstay_decisions::{Component, Holder, Host, Member, Restart, View};
+use mainstay_decisions::{Component, Holder, Host, Member, Restart, View, progress};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
 use crate::api::Server;
-use crate::etcd::Etcd;
+use crate::etcd::{Etcd, OWN};
 use crate::files::Files;
 use crate::flags::Flags;
 use crate::keys::Encryption;
@@ -23,6 +23,11 @@ use crate::manifest;
 const LEASE_AGE_MAX: u64 = 40;
 /// Lease of the cluster's only restart.
 pub(crate) const RESTART: &str = "mainstay-operator-restart";
+
+/// Annotation of a host's Lease with the error of its agent.
+pub(crate) const AGENT_ERROR: &str = "agent-error";
+/// Annotation of a host's Lease with the error of its scheduled backup.
+pub(crate) const BACKUP_ERROR: &str = "backup-error";
 
 /// Everything that a round needs to know about its own host.
 pub(crate) struct Context {
@@ -39,6 +44,12 @@ pub(crate) struct Context {
     current: Mutex<Option<Server>>,
     /// Whether the cluster is known not to be OpenShift.
     is_accepted: AtomicBool,
+    /// Whether the last look has found no rollout under way.
+    pub(crate) is_idle: AtomicBool,
+    /// Errors of the last round of the agent and of the backups, by the name of their annotation.
+    pub(crate) errors: Mutex<BTreeMap<&'static str, String>>,
+    /// Time and reason of the last step of encryption that had to wait.
+    pub(crate) encryption_wait: Mutex<Option<(Instant, String)>>,
 }
 
 /// State of the cluster in one round.
@@ -100,13 +111,11 @@ impl Context {
             identity: identity("apiserver-kubelet-client"),
             ..Options::default()
         };
-        let etcd = Etcd {
-            options: Options {
-                ca_file: Some(files.kubernetes("pki/etcd/ca.crt")),
-                identity: identity("apiserver-etcd-client"),
-                ..Options::default()
-            },
-        };
+        let etcd = Etcd::new(Options {
+            ca_file: Some(files.kubernetes("pki/etcd/ca.crt")),
+            identity: identity("apiserver-etcd-client"),
+            ..Options::default()
+        });
         Ok(Context {
             flags,
             files,
@@ -117,6 +126,9 @@ impl Context {
             others: Mutex::default(),
             current: Mutex::default(),
             is_accepted: AtomicBool::new(false),
+            is_idle: AtomicBool::new(false),
+            errors: Mutex::default(),
+            encryption_wait: Mutex::default(),
         })
     }
 
@@ -145,9 +157,13 @@ impl Context {
 
     /// Returns the API server of this host.
     pub(crate) fn own_server(&self) -> Server {
-        let text = self.files.newest_manifest(Component::ApiServer).ok().flatten();
-        let address = text.as_deref().and_then(|text| manifest::flag(text, "advertise-address"));
-        self.server(&self.url(address.unwrap_or("127.0.0.1")))
+        self.server_at(self.own_address().as_deref().unwrap_or("127.0.0.1"))
+    }
+
+    /// Returns the address that the API server of this host advertises.
+    pub(crate) fn own_address(&self) -> Option<String> {
+        let text = self.files.newest_manifest(Component::ApiServer).ok()??;
+        manifest::flag(&text, "advertise-address").map(str::to_owned)
     }
 
     /// Returns the API server that answered last, or else the first one that is ready: this host's,
@@ -223,7 +239,10 @@ impl Context {
         for node in items(&nodes) {
             let report = leases.get(&format!("mainstay-operator-{}", name(node)));
             view.hosts.insert(name(node), host(node, report));
-            if let Some(address) = internal_address(node) {
+            // On a host with several networks the kubelet may name another address than kubeadm.
+            let advertised = report.and_then(|lease| annotation(lease, "address"));
+            let advertised = advertised.filter(|address| !address.is_empty()).map(str::to_owned);
+            if let Some(address) = advertised.or_else(|| internal_address(node)) {
                 addresses.insert(name(node), address);
             }
             if node.pointer("/metadata/annotations/cluster.x-k8s.io~1machine").is_some() {
@@ -235,6 +254,11 @@ impl Context {
         if let Some(why) = self.refusal(&server).await? {
             view.refusal = Some(why);
         }
+        let is_idle = view.rollouts.len() == Component::ALL.len()
+            && view.rollouts.values().all(|rollout| {
+                rollout.wanted == rollout.status.observed && !progress(&rollout.status).0
+            });
+        self.is_idle.store(is_idle, Ordering::Relaxed);
         let clients = BTreeMap::new();
         Ok(Round { server, view, objects, leases, addresses, clients, encryption })
     }
@@ -252,9 +276,13 @@ impl Context {
             Err(error) => return Err(error.to_string()),
         }
         let text = self.files.newest_manifest(Component::ApiServer).map_err(|e| e.to_string())?;
-        let text = text.unwrap_or_default();
+        let Some(text) = text else {
+            return Ok(Some("this host has no kube-apiserver.yaml of kubeadm".to_owned()));
+        };
         let servers = manifest::flag(&text, "etcd-servers").unwrap_or("127.0.0.1");
         let is_local = ["127.0.0.1", "localhost", "[::1]"].iter().any(|own| servers.contains(own));
+        let etcd = self.files.newest_manifest(Component::Etcd).map_err(|e| e.to_string())?;
+        let is_local = is_local && etcd.is_some();
         self.is_accepted.store(is_local, Ordering::Relaxed);
         Ok((!is_local).then(|| format!("etcd is external ({servers})")))
     }
@@ -262,13 +290,15 @@ impl Context {
     /// Asks every API server, kubelet and member. Only a look of this kind allows a restart.
     pub(crate) async fn look_around(&self, round: &mut Round) {
         let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+        // The whole list has a Lease for each worker.
+        let paths: Vec<_> = round.view.hosts.keys().map(|node| format!("{path}/{node}")).collect();
         let (kubelets, ready, members) = tokio::join!(
-            round.server.get(path),
+            get_all(&round.server, &paths),
             self.ready_hosts(&round.addresses),
             self.members(&round.addresses),
         );
         let kubelets = kubelets.unwrap_or_default();
-        let alive = items(&kubelets).filter(|lease| is_fresh(lease, LEASE_AGE_MAX));
+        let alive = kubelets.iter().flatten().filter(|lease| is_fresh(lease, LEASE_AGE_MAX));
         let alive: BTreeSet<String> = alive.map(name).collect();
         for (node, host) in &mut round.view.hosts {
             host.ready &= alive.contains(node);
@@ -298,7 +328,7 @@ impl Context {
         &self,
         addresses: &BTreeMap<String, String>,
     ) -> Result<(String, Vec<mainstay_proto::etcdserverpb::Member>), String> {
-        let own = "https://127.0.0.1:2379".to_owned();
+        let own = OWN.to_owned();
         let others = addresses.values().map(|address| client_url(address));
         let mut last = String::new();
         for endpoint in std::iter::once(own).chain(others) {
@@ -322,8 +352,10 @@ impl Context {
         let mut asked = JoinSet::new();
         for member in listed {
             let address = member.peer_ur_ls.first().and_then(|url| address_of(url));
-            let of_address = |(_, known): &(&String, &String)| Some(*known) == address.as_ref();
-            let host = addresses.iter().find(of_address).map(|(node, _)| node.clone());
+            let is_host = |(node, known): &(&String, &String)| {
+                Some(*known) == address.as_ref() || **node == member.name
+            };
+            let host = addresses.iter().find(is_host).map(|(node, _)| node.clone());
             let client = member.client_ur_ls.first().cloned();
             if let Some(client) = &client {
                 clients.insert(member.id, client.clone());
@@ -415,7 +447,8 @@ fn host(node: &Value, lease: Option<&Value>) -> Host {
     }
 }
 
-fn annotation<'a>(object: &'a Value, name: &str) -> Option<&'a str> {
+/// Returns an annotation of the operator.
+pub(crate) fn annotation<'a>(object: &'a Value, name: &str) -> Option<&'a str> {
     object["metadata"]["annotations"][format!("{GROUP}/{name}")].as_str()
 }
 

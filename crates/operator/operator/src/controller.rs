@@ -1,6 +1,7 @@
 //! Controller: the operator that holds the Lease changes objects, members and keys, never a file.
 
-use std::collections::BTreeSet;
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
 
 use mainstay_decisions::{
     Component, EncryptionStep, Facts, MemberStep, Provider, Status, abandoned_restart, may_stop,
@@ -10,14 +11,20 @@ use serde_json::{Value, json};
 
 use crate::agent::{allow_conflict, lock, micro_time};
 use crate::api::Server;
-use crate::context::{Context, Round, is_fresh, lease_path, now};
+use crate::context::{
+    AGENT_ERROR, BACKUP_ERROR, Context, Round, annotation, is_fresh, lease_path, now,
+};
 use crate::kinds::{KINDS, Kind, NAMESPACE, RESOURCES, set_condition, set_status};
-use crate::{kubeadm, rewrite, say};
+use crate::{crash, kubeadm, rewrite, say};
 
 /// Lease of the controller.
-pub(crate) const LEADER: &str = "mainstay-operator";
+const LEADER: &str = "mainstay-operator";
 /// Seconds after which another operator takes over.
 const LEADER_AGE_MAX: u64 = 30;
+/// Seconds after which the controller renews its Lease.
+const RENEWAL: u64 = 5;
+/// Time between two attempts of a step of encryption, which reads long metrics or all Secrets.
+const ENCRYPTION_RETRY: Duration = Duration::from_secs(5);
 
 /// Looks at the cluster once, and changes what has to be changed.
 ///
@@ -29,6 +36,23 @@ pub(crate) async fn round(context: &Context) -> Result<(), String> {
     if context.refusal(&server).await?.is_none() && !leads(context, &server).await? {
         return Ok(());
     }
+    // Rewriting and defragmentation outlast the Lease, and two controllers would both do them.
+    let renew = async {
+        loop {
+            tokio::time::sleep(Duration::from_secs(RENEWAL)).await;
+            // An error is expected while defragmentation blocks the member behind this server.
+            if leads(context, &server).await == Ok(false) {
+                break;
+            }
+        }
+    };
+    tokio::select! {
+        result = control(context, server.clone()) => result,
+        () = renew => Err("another operator is the controller now".to_owned()),
+    }
+}
+
+async fn control(context: &Context, server: Server) -> Result<(), String> {
     let mut round = context.look(server).await?;
     if let Some(why) = round.view.refusal.clone() {
         return refuse(&round, &why).await;
@@ -40,13 +64,9 @@ pub(crate) async fn round(context: &Context) -> Result<(), String> {
     if abandoned_restart(&round.view) {
         lock(&round, None, true).await?;
     }
-    let next = encrypt(context, &round).await;
-    let next = next.unwrap_or_else(|why| {
-        say(&format!("encryption waits: {why}"));
-        None
-    });
+    let next = encrypt_or_wait(context, &round).await;
     for kind in &KINDS {
-        update(context, &round, kind, next.as_ref()).await?;
+        update(context, &round, kind, &next).await?;
     }
     change_members(context, &round).await
 }
@@ -78,6 +98,9 @@ async fn leads(context: &Context, server: &Server) -> Result<bool, String> {
     let is_own = holder == Some(&context.node);
     if !is_own && old.is_some_and(|lease| is_fresh(lease, LEADER_AGE_MAX)) {
         return Ok(false);
+    }
+    if old.is_some_and(|lease| is_fresh(lease, RENEWAL)) {
+        return Ok(true);
     }
     let mut lease = old.cloned().unwrap_or_else(|| {
         json!({
@@ -129,7 +152,7 @@ async fn update(
     context: &Context,
     round: &Round,
     kind: &Kind,
-    encryption: Option<&Value>,
+    encryption: &Result<Option<Value>, String>,
 ) -> Result<(), String> {
     let Some(old) = round.objects.get(kind.kind).filter(|_| kind.kind != "APIServer") else {
         return Ok(());
@@ -140,6 +163,7 @@ async fn update(
         && let Some(status) = next_status(&round.view, component)
     {
         set_status(&mut object, &status);
+        set_condition(&mut object, "Degraded", (false, "AsExpected", ""), &now);
         let (is_progressing, reason, message) = progress(&status);
         let progressing = (is_progressing, reason, &*message);
         set_condition(&mut object, "NodeInstallerProgressing", progressing, &now);
@@ -154,16 +178,22 @@ async fn update(
     }
     if kind.component == Some(Component::Etcd) {
         describe_members(&mut object, round, &now);
+        describe_hosts(&mut object, round, &now);
     }
     if let Some((_, resources)) = RESOURCES.iter().find(|(name, _)| *name == kind.kind) {
         let keyring = &round.encryption.keyring;
         let (is_done, reason, message) = keyring.condition(wanted_cipher(round), resources);
         set_condition(&mut object, "Encrypted", (is_done, reason, &message), &now);
     }
-    if kind.component == Some(Component::ApiServer)
-        && let Some(encryption) = encryption
-    {
-        object["status"]["encryption"] = encryption.clone();
+    if kind.component == Some(Component::ApiServer) {
+        let waiting = match encryption {
+            Err(why) => (true, "Waiting", &**why),
+            Ok(_) => (false, "AsExpected", ""),
+        };
+        set_condition(&mut object, "EncryptionWaiting", waiting, &now);
+        if let Ok(Some(encryption)) = encryption {
+            object["status"]["encryption"] = encryption.clone();
+        }
     }
     write(round, kind, old, &object).await
 }
@@ -173,8 +203,44 @@ async fn write(round: &Round, kind: &Kind, old: &Value, object: &Value) -> Resul
         return Ok(());
     }
     let path = format!("{}/cluster/status", kind.path());
+    let known = old["status"]["conditions"].as_array();
+    for condition in object["status"]["conditions"].as_array().into_iter().flatten() {
+        let [name, message] = ["type", "message"].map(|key| condition[key].as_str().unwrap_or(""));
+        if !message.is_empty() && known.is_none_or(|known| !known.contains(condition)) {
+            say(&format!("{name} of {}: {message}", kind.kind));
+        }
+    }
     // Another writer was faster, and the next round sees the result.
-    round.server.replace(&path, object).await.map(drop).or_else(allow_conflict)
+    round.server.replace(&path, object).await.map(drop).or_else(allow_conflict)?;
+    crash::after((
+        path,
+        ["nodeStatuses", "encryption"].map(|key| object["status"][key].to_string()),
+    ));
+    Ok(())
+}
+
+/// Returns an error that the operator of a host has reported.
+fn reported<'a>(round: &'a Round, node: &str, key: &str) -> Option<&'a str> {
+    if round.view.hosts.get(node)?.report.is_none() {
+        return Some("the operator does not report");
+    }
+    let lease = round.leases.get(&format!("mainstay-operator-{node}"))?;
+    annotation(lease, key).filter(|why| !why.is_empty())
+}
+
+/// Shows the errors of all hosts, which are otherwise only in their logs.
+fn describe_hosts(object: &mut Value, round: &Round, now: &str) {
+    let has_backups = object.pointer("/spec/backup").is_some();
+    for (name, key, applies) in
+        [("AgentsDegraded", AGENT_ERROR, true), ("BackupsDegraded", BACKUP_ERROR, has_backups)]
+    {
+        let nodes = round.view.hosts.keys().filter(|_| applies);
+        let errors =
+            nodes.filter_map(|node| Some(format!("{node}: {}", reported(round, node, key)?)));
+        let message = errors.collect::<Vec<_>>().join("; ");
+        let reason = if message.is_empty() { "AsExpected" } else { "HostFailed" };
+        set_condition(object, name, (!message.is_empty(), reason, &message), now);
+    }
 }
 
 fn failures(status: &Status) -> String {
@@ -198,15 +264,28 @@ fn obstacle(context: &Context, round: &Round, component: Component, status: &Sta
             let is_missing = round.view.hosts.get(name).is_some_and(|host| host.lacks(component));
             let check = may_stop(&round.view, name, context.flags.periods.settle);
             let why = check.err().filter(|_| !is_missing);
+            let why = why.or_else(|| {
+                let needed = component.needs()?;
+                let state = round.view.hosts.get(name)?.installed(needed)?;
+                (!state.healthy).then(|| format!("its {} is not healthy", needed.name()))
+            });
+            let why = why.as_deref().or_else(|| reported(round, name, AGENT_ERROR));
             why.map(|why| format!("{name} waits: {why}")).unwrap_or_default()
         }
         (None, Some(name)) if is_behind => format!("the operator of {name} does not report"),
-        _ => String::new(),
+        _ => {
+            let lacking = round.view.hosts.iter().find(|(_, host)| host.lacks(component));
+            let advice = "has no manifest: put it back, or set a new forceRedeploymentReason";
+            lacking.map(|(name, _)| format!("{name} {advice}")).unwrap_or_default()
+        }
     }
 }
 
 fn describe_members(object: &mut Value, round: &Round, now: &str) {
-    let members = round.view.members.as_deref().unwrap_or_default();
+    let Some(members) = &round.view.members else {
+        let unknown = (false, "NoQuorum", "etcd gives no linearizable answer");
+        return set_condition(object, "EtcdMembersAvailable", unknown, now);
+    };
     let healthy = members.iter().filter(|member| member.healthy && !member.learner).count();
     let voters = members.iter().filter(|member| !member.learner).count();
     let message = format!("{healthy} of {voters} members are available");
@@ -220,18 +299,28 @@ fn describe_members(object: &mut Value, round: &Round, now: &str) {
 
 async fn change_members(context: &Context, round: &Round) -> Result<(), String> {
     let Some(step) = member_steps(&round.view, &context.flags.periods) else { return Ok(()) };
-    let (endpoint, _) = context.member_list(&round.addresses).await?;
+    let (endpoint, members) = context.member_list(&round.addresses).await?;
     match step {
         MemberStep::Promote(id) => {
             // etcd refuses until the learner is in sync.
             if context.etcd.promote(&endpoint, id).await.is_ok() {
                 say(&format!("member {id:x} votes now"));
+                crash::after(("promoted", id));
             }
             Ok(())
         }
         MemberStep::Remove(id) => {
+            // The view lacks a Node that has only lost its label.
+            if let Some(member) = members.iter().find(|m| m.id == id && !m.name.is_empty()) {
+                let node = round.server.get(&format!("/api/v1/nodes/{}", member.name)).await;
+                if !node.is_err_and(|error| error.is_missing()) {
+                    return Err(format!("member {id:x} stays until Node {} is gone", member.name));
+                }
+            }
             say(&format!("member {id:x} is removed: its Node is gone, and it does not answer"));
-            context.etcd.remove(&endpoint, id).await
+            context.etcd.remove(&endpoint, id).await?;
+            crash::after(("removed", id));
+            Ok(())
         }
     }
 }
@@ -239,6 +328,18 @@ async fn change_members(context: &Context, round: &Round) -> Result<(), String> 
 fn wanted_cipher(round: &Round) -> Option<mainstay_decisions::Cipher> {
     let object = round.objects.get("APIServer")?;
     crate::keys::cipher(object.pointer("/spec/encryption/type")?.as_str()?)
+}
+
+/// Calls [`encrypt`], unless its last call has failed only a moment ago.
+async fn encrypt_or_wait(context: &Context, round: &Round) -> Result<Option<Value>, String> {
+    let wait = || context.encryption_wait.lock().unwrap_or_else(PoisonError::into_inner);
+    let last = wait().clone();
+    if let Some((_, why)) = last.filter(|(time, _)| time.elapsed() < ENCRYPTION_RETRY) {
+        return Err(why);
+    }
+    let next = encrypt(context, round).await;
+    *wait() = next.as_ref().err().map(|why| (Instant::now(), why.clone()));
+    next
 }
 
 /// Takes the next step of encryption. Returns the new field `status.encryption` of `KubeAPIServer`.
@@ -259,6 +360,11 @@ async fn encrypt(context: &Context, round: &Round) -> Result<Option<Value>, Stri
     if matches!(step, EncryptionStep::Done) {
         return Ok(None);
     }
+    if round.view.rollouts.get(&Component::ApiServer).is_none_or(|rollout| !rollout.managed) {
+        return Err("spec.managementState of kubeapiserver is Unmanaged".to_owned());
+    }
+    let manifest = context.files.newest_manifest(Component::ApiServer);
+    kubeadm::check_encryption_flag(&manifest.map_err(|e| e.to_string())?.unwrap_or_default())?;
     if !keyring.file.is_empty()
         && let Some(why) = rewrite::unloaded(context, round).await?
     {
@@ -267,9 +373,12 @@ async fn encrypt(context: &Context, round: &Round) -> Result<Option<Value>, Stri
     if step == EncryptionStep::Read {
         let writer = keyring.file.first().copied().unwrap_or(Provider::Identity);
         let stored = rewrite::read(context, round, writer).await?;
-        facts.stored = Some(stored.forms.iter().copied().collect::<BTreeSet<_>>());
+        facts.stored = Some(stored.forms);
         step = keyring.next_step(&facts, rotation);
-        if step == EncryptionStep::Rewrite {
+        if step == EncryptionStep::Refuse {
+            let key = stored.others.first().map_or("a value", String::as_str);
+            return Err(format!("{key} has a key that status.encryption lacks: decrypt by hand"));
+        } else if step == EncryptionStep::Rewrite {
             rewrite::rewrite(&round.server, &stored.others).await?;
         } else if !keyring.encrypted && writer != Provider::Identity {
             rewrite::forget(context, round, stored.revision).await?;

@@ -1,29 +1,28 @@
 //! Calls to the members of etcd.
 
+use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mainstay_client::{Client, Options};
 use mainstay_proto::etcdserverpb as pb;
 
+/// Endpoint of this host's member.
+pub(crate) const OWN: &str = "https://127.0.0.1:2379";
 /// Timeout of a call, including the connection.
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of a defragmentation, which blocks a member of Go's etcd.
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Keys and values of one page of a read.
-const PAGE: i64 = 500;
+/// Keys and values of one page of a read. A value has up to 1.5 MiB.
+const PAGE: i64 = 200;
 
 /// Client of all members.
 #[derive(Clone, Debug)]
 pub(crate) struct Etcd {
-    pub(crate) options: Options,
-}
-
-async fn within<T>(
-    limit: Duration,
-    call: impl Future<Output = Result<T, String>>,
-) -> Result<T, String> {
-    tokio::time::timeout(limit, call).await.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+    options: Options,
+    /// Connections by endpoint.
+    clients: Arc<Mutex<BTreeMap<String, Client>>>,
 }
 
 fn refused(status: tonic::Status) -> String {
@@ -31,13 +30,38 @@ fn refused(status: tonic::Status) -> String {
 }
 
 impl Etcd {
+    pub(crate) fn new(options: Options) -> Etcd {
+        Etcd { options, clients: Arc::default() }
+    }
+
+    fn clients(&self) -> MutexGuard<'_, BTreeMap<String, Client>> {
+        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     async fn client(&self, endpoint: &str) -> Result<Client, String> {
-        Client::connect(endpoint, &self.options).await.map_err(|error| error.to_string())
+        if let Some(known) = self.clients().get(endpoint) {
+            return Ok(known.clone());
+        }
+        let client = Client::connect(endpoint, &self.options).await.map_err(|e| e.to_string())?;
+        self.clients().insert(endpoint.to_owned(), client.clone());
+        Ok(client)
+    }
+
+    /// Limits the time of a call. After an error all connections are made anew, which also reads
+    /// renewed certificates.
+    async fn within<T>(
+        &self,
+        limit: Duration,
+        call: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        let result = tokio::time::timeout(limit, call).await;
+        let result = result.unwrap_or_else(|_| Err("etcd gave no answer in time".to_owned()));
+        result.inspect_err(|_| self.clients().clear())
     }
 
     /// Returns the members by a linearizable read.
     pub(crate) async fn members(&self, endpoint: &str) -> Result<Vec<pb::Member>, String> {
-        within(TIMEOUT, async {
+        self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberListRequest { linearizable: true };
             let answer = client.cluster().member_list(request).await.map_err(refused)?;
@@ -48,7 +72,7 @@ impl Etcd {
 
     /// Returns the status of the member at `endpoint`.
     pub(crate) async fn status(&self, endpoint: &str) -> Result<pb::StatusResponse, String> {
-        within(TIMEOUT, async {
+        self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let answer =
                 client.maintenance().status(pb::StatusRequest {}).await.map_err(refused)?;
@@ -64,12 +88,12 @@ impl Etcd {
             let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
             client.kv().range(request).await.map_err(refused)
         };
-        within(TIMEOUT, read).await.is_ok()
+        self.within(TIMEOUT, read).await.is_ok()
     }
 
     /// Returns whether a member has raised an alarm.
     pub(crate) async fn has_alarm(&self, endpoint: &str) -> Result<bool, String> {
-        within(TIMEOUT, async {
+        self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let answer = client.maintenance().alarm(pb::AlarmRequest::default()).await;
             Ok(!answer.map_err(refused)?.into_inner().alarms.is_empty())
@@ -79,7 +103,7 @@ impl Etcd {
 
     /// Gives leadership to the member `id`. Only the leader accepts the call.
     pub(crate) async fn move_leader(&self, endpoint: &str, id: u64) -> Result<(), String> {
-        within(TIMEOUT, async {
+        self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MoveLeaderRequest { target_id: id };
             client.maintenance().move_leader(request).await.map(drop).map_err(refused)
@@ -93,7 +117,7 @@ impl Etcd {
         endpoint: &str,
         peer_url: &str,
     ) -> Result<Vec<pb::Member>, String> {
-        within(TIMEOUT, async {
+        self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let peer_ur_ls = vec![peer_url.to_owned()];
             let request = pb::MemberAddRequest { peer_ur_ls, is_learner: true };
@@ -105,7 +129,7 @@ impl Etcd {
 
     /// Promotes a learner that is in sync.
     pub(crate) async fn promote(&self, endpoint: &str, id: u64) -> Result<(), String> {
-        within(TIMEOUT, async {
+        self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberPromoteRequest { id };
             client.cluster().member_promote(request).await.map(drop).map_err(refused)
@@ -115,7 +139,7 @@ impl Etcd {
 
     /// Removes a member.
     pub(crate) async fn remove(&self, endpoint: &str, id: u64) -> Result<(), String> {
-        within(TIMEOUT, async {
+        self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberRemoveRequest { id };
             client.cluster().member_remove(request).await.map(drop).map_err(refused)
@@ -130,7 +154,7 @@ impl Etcd {
         prefix: &str,
         mut visit: impl FnMut(&[u8], &[u8]),
     ) -> Result<i64, String> {
-        let client = within(TIMEOUT, self.client(endpoint)).await?;
+        let client = self.within(TIMEOUT, self.client(endpoint)).await?;
         let mut end = prefix.as_bytes().to_vec();
         // The prefix ends with a slash, and the next byte ends the range.
         if let Some(last) = end.last_mut() {
@@ -146,7 +170,8 @@ impl Etcd {
                 ..Default::default()
             };
             let mut kv = client.kv();
-            let answer = within(TIMEOUT * 5, async { kv.range(request).await.map_err(refused) });
+            let answer =
+                self.within(TIMEOUT * 5, async { kv.range(request).await.map_err(refused) });
             let answer = answer.await?.into_inner();
             if revision == 0 {
                 revision = answer.header.as_ref().map_or(0, |header| header.revision);
@@ -160,7 +185,7 @@ impl Etcd {
 
     /// Removes the history before `revision`.
     pub(crate) async fn compact(&self, endpoint: &str, revision: i64) -> Result<(), String> {
-        within(DEFRAGMENT_TIMEOUT, async {
+        self.within(DEFRAGMENT_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::CompactionRequest { revision, physical: true };
             client.kv().compact(request).await.map(drop).map_err(refused)
@@ -170,7 +195,7 @@ impl Etcd {
 
     /// Defragments the member at `endpoint`, so that its file has no free pages with old values.
     pub(crate) async fn defragment(&self, endpoint: &str) -> Result<(), String> {
-        within(DEFRAGMENT_TIMEOUT, async {
+        self.within(DEFRAGMENT_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::DefragmentRequest {};
             client.maintenance().defragment(request).await.map(drop).map_err(refused)

@@ -2,7 +2,7 @@
 //!
 //! A manifest is renamed into place, and its folder gets its final name afterwards. So a folder
 //! always belongs to a revision that was in place, whatever a crash has interrupted. Nothing is
-//! deleted but unfinished copies.
+//! deleted but markers.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -13,12 +13,16 @@ use std::time::{Duration, SystemTime};
 
 use mainstay_decisions::{Component, Installed};
 
-use crate::manifest;
+use crate::{crash, manifest};
 
 /// Marker of a revision that has been healthy.
 const HEALTHY: &str = "healthy";
 /// Marker of a revision that has failed, with the reason.
 const FAILED: &str = "failed";
+/// File of a revision with the time of the request for which it was installed.
+const REQUESTED: &str = "requested";
+/// Copy of the encryption file in a revision of the API server, which backups contain.
+const KEYS: &str = "encryption-config.yaml";
 
 const ETCD_ENV: &str = "export ETCDCTL_CACERT=\"/etc/kubernetes/pki/etcd/ca.crt\"
 export ETCDCTL_CERT=\"/etc/kubernetes/pki/apiserver-etcd-client.crt\"
@@ -55,13 +59,14 @@ impl Files {
         fs::metadata(self.manifest_path(component))?.modified()
     }
 
-    /// Returns the manifest in place, or else that of the newest revision, as kubeadm wrote it.
+    /// Returns the manifest in place, or else that of the newest revision that has not failed.
     pub(crate) fn newest_manifest(&self, component: Component) -> io::Result<Option<String>> {
         let is_kubeadms = |text: &String| manifest::is_kubeadms(text, component.name());
         if let Some(text) = self.manifest(component)?.filter(is_kubeadms) {
             return Ok(Some(text));
         }
-        for folder in self.folders(component)?.values().rev() {
+        let folders = self.folders(component)?;
+        for folder in folders.values().rev().filter(|folder| !folder.join(FAILED).exists()) {
             let text = optional(fs::read_to_string(copy_in(folder, component)))?;
             if let Some(text) = text.filter(is_kubeadms) {
                 return Ok(Some(text));
@@ -92,12 +97,50 @@ impl Files {
         Ok(found)
     }
 
+    /// Returns the file that `cluster-restore.sh` has while it runs, or after it has failed.
+    pub(crate) fn unfinished_restore(&self) -> Option<PathBuf> {
+        let attempts = fs::read_dir(self.kubernetes("manifests-stopped")).ok()?.flatten();
+        attempts.map(|attempt| attempt.path().join("go-back.sh")).find(|path| path.exists())
+    }
+
+    /// Notes when a manifest was first seen to be gone, and returns this time. The note is on the
+    /// disk, because a restore takes the objects back in time.
+    pub(crate) fn note_missing(&self, component: Component, now: u64) -> io::Result<Option<u64>> {
+        let name = format!("{}-missing", component.name());
+        let path = self.resources().join(&name);
+        if self.manifest(component)?.is_some() || self.folders(component)?.is_empty() {
+            return optional(fs::remove_file(path)).map(|_| None);
+        }
+        if number_in(&path)?.is_none() {
+            write(&self.resources(), &name, &now.to_string())?;
+        }
+        number_in(&path)
+    }
+
+    /// Returns names and contents of the files of each component's newest healthy revision.
+    pub(crate) fn resources_to_back_up(&self) -> io::Result<Vec<(String, Vec<u8>)>> {
+        let mut all = Vec::new();
+        for component in Component::ALL {
+            let (name, mut folders) = (component.name(), self.folders(component)?.into_iter());
+            let (revision, folder) = folders
+                .rfind(|(_, folder)| folder.join(HEALTHY).exists())
+                .ok_or_else(|| io::Error::other(format!("{name} has no healthy revision yet")))?;
+            for file in [&format!("{name}-pod.yaml"), HEALTHY, REQUESTED, KEYS] {
+                let entry = format!("static-pod-resources/{name}-pod-{revision}/{file}");
+                all.extend(optional(fs::read(folder.join(file)))?.map(|bytes| (entry, bytes)));
+            }
+        }
+        Ok(all)
+    }
+
     /// Returns the state of a component's files. The processes are not asked.
     pub(crate) fn look(&self, component: Component) -> io::Result<Installed> {
         let folders = self.folders(component)?;
         let newest = folders.keys().next_back().copied().unwrap_or(0);
         let text = self.manifest(component)?;
         let mut state = Installed { newest, ..Installed::default() };
+        state.requested_at =
+            number_in(&self.folder(component, newest).join(REQUESTED))?.unwrap_or(0);
         for (number, folder) in folders.iter().rev() {
             if state.failed.is_none()
                 && let Some(why) = optional(fs::read_to_string(folder.join(FAILED)))?
@@ -107,7 +150,7 @@ impl Files {
         }
         if let Some(text) = &text {
             let label = manifest::revision(text);
-            state.revision = Some(label.unwrap_or(adopted(component, text, &folders)?));
+            state.revision = Some(label.unwrap_or_else(|| adopted(&folders)));
         }
         let revision = state.revision;
         let (Some(text), Some(revision)) = (text, revision) else { return Ok(state) };
@@ -137,8 +180,12 @@ impl Files {
             let Some(copy) = optional(fs::read_to_string(copy_in(folder, component)))? else {
                 continue;
             };
-            let fits =
-                component != Component::Etcd || manifest::image(&copy) == manifest::image(text);
+            // With the flags from before it joined, a member without data founds an empty cluster.
+            let has_same = |name| manifest::flag(&copy, name) == manifest::flag(text, name);
+            let fits = component != Component::Etcd
+                || manifest::image(&copy) == manifest::image(text)
+                    && has_same("initial-cluster")
+                    && has_same("initial-cluster-state");
             if folder.join(HEALTHY).exists() && fits {
                 return Ok(Some(*number));
             }
@@ -164,7 +211,10 @@ impl Files {
 
     /// Notes that a revision was healthy.
     pub(crate) fn prove(&self, component: Component, revision: u32) -> io::Result<()> {
-        write(&self.folder(component, revision), HEALTHY, "")
+        let folder = self.folder(component, revision);
+        // A revision without a former one stays in place after its timeout, and may come up late.
+        optional(fs::remove_file(folder.join(FAILED)))?;
+        write(&folder, HEALTHY, "")
     }
 
     /// Notes that a revision has failed, and puts the former one back.
@@ -187,9 +237,12 @@ impl Files {
         component: Component,
         revision: u32,
         text: &str,
+        requested_at: u64,
     ) -> io::Result<()> {
         let new = self.prepare(component, revision, text)?;
+        write(&new, REQUESTED, &requested_at.to_string())?;
         self.place(component, text)?;
+        self.note_missing(component, requested_at)?;
         self.finish(&new, &self.folder(component, revision))
     }
 
@@ -197,18 +250,16 @@ impl Files {
         write(&self.kubernetes("manifests"), &format!("{}.yaml", component.name()), text)
     }
 
-    /// Writes the folder of a revision under a name that counts as none.
+    /// Writes the folder of a revision under a name that counts as none. Files of an earlier
+    /// attempt stay, because only they know the request.
     fn prepare(&self, component: Component, revision: u32, text: &str) -> io::Result<PathBuf> {
         let new = self.resources().join(format!(".{}-pod-{revision}.new", component.name()));
-        if new.exists() {
-            fs::remove_dir_all(&new)?;
-        }
         create_private(&new)?;
         write(&new, &format!("{}-pod.yaml", component.name()), text)?;
         if component == Component::ApiServer
             && let Some(keys) = self.encryption_file()?
         {
-            write(&new, "encryption-config.yaml", &keys)?;
+            write(&new, KEYS, &keys)?;
         }
         Ok(new)
     }
@@ -228,32 +279,25 @@ impl Files {
     pub(crate) fn write_encryption_file(&self, text: &str, hash: &str) -> io::Result<()> {
         let folder = self.kubernetes("encryption");
         create_private(&folder)?;
-        write(&folder, &format!("config-{}.yaml", hash.get(..16).unwrap_or(hash)), text)?;
-        if let Some((_, newest)) = self.folders(Component::ApiServer)?.last_key_value() {
-            write(newest, "encryption-config.yaml", text)?;
+        update(&folder, &format!("config-{}.yaml", hash.get(..16).unwrap_or(hash)), text)?;
+        // A backup takes the newest healthy revision.
+        for revision in self.folders(Component::ApiServer)?.values().rev() {
+            update(revision, KEYS, text)?;
+            if revision.join(HEALTHY).exists() {
+                break;
+            }
         }
-        write(&folder, "config.yaml", text)
+        update(&folder, "config.yaml", text)
     }
 
-    /// Writes what `cluster-backup.sh` and `cluster-restore.sh` need on a kubeadm host: the paths of
-    /// certificates, and the pod that restores etcd. Files that exist stay.
-    pub(crate) fn write_scripts_files(&self) -> io::Result<()> {
-        let Some(etcd) = self.newest_manifest(Component::Etcd)? else { return Ok(()) };
-        let folder = self.resources().join("etcd-certs/configmaps");
-        let env = folder.join("etcd-scripts");
-        if !env.join("etcd.env").exists() {
-            create_private(&env)?;
-            write(&env, "etcd.env", ETCD_ENV)?;
-        }
-        let restore = folder.join("restore-etcd-pod");
-        if restore.join("pod.yaml").exists() {
+    /// Writes the paths of the certificates for `cluster-backup.sh` and `cluster-restore.sh`.
+    pub(crate) fn write_etcd_env(&self) -> io::Result<()> {
+        let folder = self.resources().join("etcd-certs/configmaps/etcd-scripts");
+        if folder.join("etcd.env").exists() {
             return Ok(());
         }
-        if let Some(pod) = manifest::restore_pod(&etcd) {
-            create_private(&restore)?;
-            write(&restore, "pod.yaml", &pod)?;
-        }
-        Ok(())
+        create_private(&folder)?;
+        write(&folder, "etcd.env", ETCD_ENV)
     }
 
     /// Returns whether etcd's data directory has a member.
@@ -273,26 +317,23 @@ impl Files {
     }
 }
 
-/// Returns the revision of a manifest without a label, which is kubeadm's: the one with the same
-/// text, or else the newest one that has not failed.
-fn adopted(component: Component, text: &str, folders: &BTreeMap<u32, PathBuf>) -> io::Result<u32> {
-    let mut newest = None;
-    for (number, folder) in folders.iter().rev() {
-        if optional(fs::read_to_string(copy_in(folder, component)))?.as_deref() == Some(text) {
-            return Ok(*number);
-        }
-        if newest.is_none() && !folder.join(FAILED).exists() {
-            newest = Some(*number);
-        }
-    }
-    Ok(newest.unwrap_or(1))
+/// Returns the revision of a manifest without a label, which is kubeadm's: the newest one that has
+/// not failed.
+fn adopted(folders: &BTreeMap<u32, PathBuf>) -> u32 {
+    let newest = folders.iter().rfind(|(_, folder)| !folder.join(FAILED).exists());
+    newest.map_or(1, |(number, _)| *number)
+}
+
+fn number_in(path: &Path) -> io::Result<Option<u64>> {
+    Ok(optional(fs::read_to_string(path))?.and_then(|text| text.parse().ok()))
 }
 
 fn copy_in(folder: &Path, component: Component) -> PathBuf {
     folder.join(format!("{}-pod.yaml", component.name()))
 }
 
-fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+/// Returns `None` in place of the error that a file does not exist.
+pub(crate) fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -300,17 +341,31 @@ fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-fn create_private(folder: &Path) -> io::Result<()> {
+/// Creates a folder that only root may enter.
+pub(crate) fn create_private(folder: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt as _;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
 }
 
-/// Replaces a file in one step. The kubelet ignores names that begin with a dot.
+/// Writes a file unless it has this text.
+fn update(folder: &Path, name: &str, text: &str) -> io::Result<()> {
+    let old = optional(fs::read(folder.join(name)))?;
+    if old.as_deref() == Some(text.as_bytes()) { Ok(()) } else { write(folder, name, text) }
+}
+
 fn write(folder: &Path, name: &str, text: &str) -> io::Result<()> {
+    let named = |e| io::Error::other(format!("{}: {e}", folder.join(name).display()));
+    write_bytes(folder, name, text.as_bytes()).map_err(named)?;
+    crash::after((folder, name, text));
+    Ok(())
+}
+
+/// Replaces a file in one step. The kubelet ignores names that begin with a dot.
+pub(crate) fn write_bytes(folder: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let new = folder.join(format!(".{name}.new"));
     let mut options = fs::OpenOptions::new();
     let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(text.as_bytes())?;
+    file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&new, folder.join(name))?;
     File::open(folder)?.sync_all()
@@ -342,7 +397,7 @@ mod tests {
         let state = files.look(Component::Etcd).unwrap();
         assert!(state.recorded && state.proved && state.newest == 1, "{state:?}");
 
-        files.install(Component::Etcd, 2, &manifest::with_revision(ETCD, 2)).unwrap();
+        files.install(Component::Etcd, 2, &manifest::with_revision(ETCD, 2), 7).unwrap();
         let state = files.look(Component::Etcd).unwrap();
         assert_eq!((state.revision, state.newest, state.former), (Some(2), 2, Some(1)));
         assert!(state.recorded && !state.proved, "{state:?}");
@@ -374,9 +429,9 @@ mod tests {
     fn kubeadms_new_text_is_adopted_and_a_restoring_pod_is_not() {
         let (root, files) = host("adopted");
         files.record(Component::Etcd, 1).unwrap();
-        files.install(Component::Etcd, 2, &manifest::with_revision(ETCD, 2)).unwrap();
+        files.install(Component::Etcd, 2, &manifest::with_revision(ETCD, 2), 7).unwrap();
         files.prove(Component::Etcd, 2).unwrap();
-        let upgraded = ETCD.replace("etcd:0.1.0", "etcd:0.2.0");
+        let upgraded = ETCD.replace("image: localhost", "image: upgraded");
         files.place(Component::Etcd, &upgraded).unwrap();
         let state = files.look(Component::Etcd).unwrap();
         assert_eq!((state.revision, state.recorded, state.proved), (Some(2), false, true));
@@ -386,6 +441,22 @@ mod tests {
         files.place(Component::Etcd, pod).unwrap();
         assert!(files.look(Component::Etcd).unwrap().recorded);
         assert_eq!(files.newest_manifest(Component::Etcd).unwrap().as_deref(), Some(&*upgraded));
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn a_joining_member_never_goes_back_to_the_flags_of_a_new_cluster() {
+        let (root, files) = host("joining");
+        files.record(Component::Etcd, 1).unwrap();
+        fs::remove_file(files.manifest_path(Component::Etcd)).unwrap();
+        assert_eq!(files.note_missing(Component::Etcd, 5).unwrap(), Some(5));
+        assert_eq!(files.note_missing(Component::Etcd, 6).unwrap(), Some(5));
+        let text = manifest::with_flag(ETCD, "initial-cluster-state", "existing");
+        files.install(Component::Etcd, 2, &manifest::with_revision(&text, 2), 7).unwrap();
+        let state = files.look(Component::Etcd).unwrap();
+        assert_eq!((state.former, state.requested_at), (None, 7));
+        fs::remove_file(files.manifest_path(Component::Etcd)).unwrap();
+        assert_eq!(files.note_missing(Component::Etcd, 8).unwrap(), Some(8));
         fs::remove_dir_all(root).unwrap();
     }
 

@@ -13,7 +13,7 @@ Looks after the static pods of a kubeadm control plane. `crds` prints the defini
   --settle=30s            time between two restarts
   --restart-timeout=5m    time in which a new revision must be healthy
   --rotation=168h         time between two rotations of the encryption key
-  --interval=2s           time between two rounds";
+  --interval=1s           time between two rounds in a rollout; otherwise four times as long";
 
 /// Options of the program.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ impl Flags {
     pub(crate) fn parse(args: &[String]) -> Result<Flags, String> {
         let periods =
             Periods { settle: 30, restart_timeout: 300, rotation: 7 * 24 * 3600, silence: 60 };
-        let (root, interval) = (PathBuf::from("/"), Duration::from_secs(2));
+        let (root, interval) = (PathBuf::from("/"), Duration::from_secs(1));
         let mut flags = Flags { node_name: None, root, periods, interval };
         for arg in args {
             let (name, value) = arg.split_once('=').ok_or_else(|| format!("{arg} has no value"))?;

@@ -109,7 +109,12 @@ impl Kind {
             },
         }});
         if self.component == Some(Component::Etcd) {
-            schema["properties"]["backup"] = crate::backups::schema();
+            schema["properties"]["backup"] = json!({
+                "type": "object", "required": ["every"], "properties": {
+                    "every": {"type": "string", "pattern": "^[1-9][0-9]{0,5}[smh]$"},
+                    "keep": {"type": "integer", "minimum": 1, "maximum": 1000},
+                },
+            });
         }
         schema
     }
@@ -126,7 +131,6 @@ fn status_schema() -> Value {
         "nodeName": text, "currentRevision": number, "targetRevision": number,
         "lastFailedRevision": number, "lastFailedReason": text,
         "lastFailedRevisionErrors": {"type": "array", "items": text},
-        "missingSinceRevision": number,
     }});
     json!({
         "type": "object",
@@ -134,6 +138,7 @@ fn status_schema() -> Value {
         "properties": {
             "latestAvailableRevision": number,
             "observedRequest": text,
+            "requestedAt": {"type": "integer", "format": "int64"},
             "conditions": {
                 "type": "array", "items": condition, "maxItems": 32,
                 "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["type"],
@@ -181,7 +186,6 @@ pub(crate) fn rollout(object: &Value, has_keys: bool) -> Rollout {
             current: number(value, "/currentRevision").unwrap_or(0),
             target: number(value, "/targetRevision"),
             failed: number(value, "/lastFailedRevision").map(|revision| (revision, why)),
-            missing_since: number(value, "/missingSinceRevision"),
         };
         (text(value, "/nodeName"), status)
     };
@@ -190,6 +194,7 @@ pub(crate) fn rollout(object: &Value, has_keys: bool) -> Rollout {
     let status = Status {
         observed: text(object, "/status/observedRequest"),
         latest: number(object, "/status/latestAvailableRevision").unwrap_or(0),
+        requested_at: object["status"]["requestedAt"].as_u64().unwrap_or(0),
         nodes: nodes.into_iter().flatten().map(node).collect(),
         silent: silent
             .filter_map(|(id, since)| Some((u64::from_str_radix(id, 16).ok()?, since.as_u64()?)))
@@ -211,13 +216,11 @@ pub(crate) fn set_status(object: &mut Value, status: &Status) {
             value["lastFailedReason"] = json!("InstallerFailed");
             value["lastFailedRevisionErrors"] = json!([why]);
         }
-        if let Some(since) = node.missing_since {
-            value["missingSinceRevision"] = json!(since);
-        }
         value
     };
     object["status"]["observedRequest"] = json!(status.observed);
     object["status"]["latestAvailableRevision"] = json!(status.latest);
+    object["status"]["requestedAt"] = json!(status.requested_at);
     object["status"]["nodeStatuses"] = status.nodes.iter().map(node).collect();
     if !status.silent.is_empty() || object.pointer("/status/silentMembers").is_some() {
         let silent = status.silent.iter().map(|(id, since)| (format!("{id:x}"), json!(since)));
@@ -254,16 +257,13 @@ mod tests {
 
     #[test]
     fn statuses_are_read_as_they_are_written() {
-        let failed = NodeStatus {
-            current: 2,
-            target: None,
-            failed: Some((3, "no start".to_owned())),
-            missing_since: Some(1),
-        };
+        let failed =
+            NodeStatus { current: 2, target: None, failed: Some((3, "no start".to_owned())) };
         let target = NodeStatus { current: 2, target: Some(4), ..NodeStatus::default() };
         let status = Status {
             observed: "recovery-1".to_owned(),
             latest: 4,
+            requested_at: 9,
             nodes: [("a".to_owned(), failed), ("b".to_owned(), target)].into(),
             silent: [(0x8000_0000_0000_0001, 7)].into(),
         };

@@ -4,12 +4,23 @@
 use serde_json::json;
 
 use crate::api::Server;
+use crate::manifest;
 
 const PATH: &str = "/api/v1/namespaces/kube-system/configmaps/kubeadm-config";
-const FLAGS: [(&str, &str); 2] = [
+/// Flags with which an API server reads the operator's encryption file.
+pub(crate) const FLAGS: [(&str, &str); 2] = [
     ("encryption-provider-config", "/etc/kubernetes/encryption/config.yaml"),
     ("encryption-provider-config-automatic-reload", "true"),
 ];
+
+/// Refuses the manifest of an API server that has an encryption file of the administrator.
+pub(crate) fn check_encryption_flag(text: &str) -> Result<(), String> {
+    let (name, ours) = FLAGS[0];
+    match manifest::flag(text, name).filter(|path| *path != ours) {
+        Some(path) => Err(format!("kube-apiserver has --{name}={path}: decrypt, and remove it")),
+        None => Ok(()),
+    }
+}
 
 /// Adds the flags and the volume of the encryption file to `ClusterConfiguration`.
 ///
@@ -25,7 +36,8 @@ pub(crate) async fn add_encryption(server: &Server) -> Result<(), String> {
     let old = map.pointer("/data/ClusterConfiguration").and_then(|text| text.as_str());
     let old = old.ok_or("kubeadm-config has no ClusterConfiguration")?;
     let new = with_encryption(old).ok_or(
-        "ClusterConfiguration in kubeadm-config has an unknown form: add the flags \
+        "ClusterConfiguration in kubeadm-config has an unknown form or another encryption file: \
+         set the flags \
          encryption-provider-config and encryption-provider-config-automatic-reload by hand",
     )?;
     if new == old {
@@ -38,7 +50,8 @@ pub(crate) async fn add_encryption(server: &Server) -> Result<(), String> {
 /// Returns the configuration with the flags and the volume. `None`: the form is not known.
 fn with_encryption(text: &str) -> Option<String> {
     if text.contains(FLAGS[0].0) {
-        return Some(text.to_owned());
+        let is_ours = text.contains(FLAGS[0].1) && text.contains(FLAGS[1].0);
+        return is_ours.then(|| text.to_owned());
     }
     let has_lists = text.contains("apiVersion: kubeadm.k8s.io/v1beta4");
     if !has_lists && !text.contains("apiVersion: kubeadm.k8s.io/v1beta3") {
@@ -57,6 +70,9 @@ fn with_encryption(text: &str) -> Option<String> {
                   pathType: DirectoryOrCreate\n    readOnly: true\n";
     let lines: Vec<&str> = text.lines().collect();
     let start = lines.iter().position(|line| line.starts_with("apiServer:"));
+    if start.is_some_and(|at| !matches!(lines[at], "apiServer:" | "apiServer: {}")) {
+        return None;
+    }
     let is_end = |line: &&str| !line.starts_with([' ', '-']);
     let end = start
         .map(|at| at + 1 + lines[at + 1..].iter().position(is_end).unwrap_or(lines.len() - at - 1));

@@ -9,6 +9,7 @@ mod api;
 mod backups;
 mod context;
 mod controller;
+mod crash;
 mod etcd;
 mod files;
 mod flags;
@@ -17,19 +18,27 @@ mod kinds;
 mod kubeadm;
 mod manifest;
 mod rewrite;
+mod tar;
 
 use std::io::Write as _;
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use context::Context;
+use context::{AGENT_ERROR, BACKUP_ERROR, Context};
 use flags::{Flags, USAGE};
 
 /// Time between two looks at the age of the last backup.
-const BACKUP_INTERVAL: Duration = Duration::from_secs(30);
+const BACKUP_INTERVAL: Duration = Duration::from_secs(5);
+/// Time between a failed backup and the next attempt.
+const BACKUP_RETRY: Duration = Duration::from_secs(60);
+/// Multiple of `--interval` between two rounds while no rollout is under way.
+const IDLE_FACTOR: u32 = 4;
+/// Characters of an error that go into the report of a host.
+const ERROR_CHARS_MAX: usize = 1000;
 
 /// Writes a line to the log, which is the standard error output.
 pub(crate) fn say(text: &str) {
@@ -44,6 +53,10 @@ fn main() -> ExitCode {
         let list = serde_json::json!({"apiVersion": "v1", "kind": "List", "items": definitions});
         let written = writeln!(std::io::stdout(), "{list:#}");
         return if written.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    }
+    if args == ["--version"] {
+        let _ = writeln!(std::io::stdout(), "mainstay-operator {}", env!("CARGO_PKG_VERSION"));
+        return ExitCode::SUCCESS;
     }
     if args.iter().any(|arg| arg == "--help" || arg == "-h") {
         let _ = writeln!(std::io::stdout(), "{USAGE}");
@@ -60,6 +73,8 @@ fn main() -> ExitCode {
     match (context, runtime) {
         (Ok(context), Ok(runtime)) => {
             runtime.block_on(run(context));
+            // A backup under way must not delay the end.
+            runtime.shutdown_background();
             ExitCode::SUCCESS
         }
         (Err(why), _) => {
@@ -119,9 +134,22 @@ async fn rounds(context: Arc<Context>, role: Role) {
         if !why.is_empty() && why != last {
             say(&why);
         }
+        let annotation = match role {
+            Role::Agent => Some(AGENT_ERROR),
+            Role::Backups => Some(BACKUP_ERROR),
+            Role::Controller => None,
+        };
+        if let Some(annotation) = annotation {
+            let mut errors = context.errors.lock().unwrap_or_else(PoisonError::into_inner);
+            errors.insert(annotation, why.chars().take(ERROR_CHARS_MAX).collect());
+        }
         last = why;
         let pause = match role {
+            Role::Backups if !last.is_empty() => BACKUP_RETRY,
             Role::Backups => BACKUP_INTERVAL,
+            _ if context.is_idle.load(Ordering::Relaxed) => {
+                context.flags.interval.saturating_mul(IDLE_FACTOR)
+            }
             _ => context.flags.interval,
         };
         tokio::time::sleep(pause).await;

@@ -29,19 +29,31 @@ pub(crate) fn with_revision(text: &str, revision: u32) -> String {
 
 /// Returns the value of the flag `--name`.
 pub(crate) fn flag<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    let prefix = format!("--{name}=");
-    text.lines().find_map(|line| line.trim_start().strip_prefix("- ")?.strip_prefix(&prefix))
+    text.lines().find_map(|line| value_in(line, name))
+}
+
+fn value_in<'a>(line: &'a str, name: &str) -> Option<&'a str> {
+    let item = line.trim().strip_prefix("- ")?.trim_matches(['"', '\'']);
+    item.strip_prefix("--")?.strip_prefix(name)?.strip_prefix('=')
+}
+
+/// Returns the manifest without the flag `--name`.
+pub(crate) fn without_flag(text: &str, name: &str) -> String {
+    text.split_inclusive('\n').filter(|line| value_in(line, name).is_none()).collect()
 }
 
 /// Returns the manifest with `--name=value` in the command of its container.
 pub(crate) fn with_flag(text: &str, name: &str, value: &str) -> String {
-    let wanted = format!("    - --{name}={value}");
-    let prefix = format!("    - --{name}=");
-    let has_flag = text.lines().any(|line| line.starts_with(&prefix));
+    let item = format!("--{name}={value}");
+    let is_plain = item.bytes().all(|byte| byte.is_ascii_graphic()) && !item.ends_with(':');
+    // A string of JSON is one of YAML.
+    let item = if is_plain { item } else { serde_json::Value::from(item).to_string() };
+    let wanted = format!("    - {item}");
+    let has_flag = text.lines().any(|line| value_in(line, name).is_some());
     let mut out = String::new();
     let mut is_command = false;
     for line in text.lines() {
-        let line = if line.starts_with(&prefix) { &wanted } else { line };
+        let line = if value_in(line, name).is_some() { &wanted } else { line };
         out += &format!("{line}\n");
         // The first item of the command is the program.
         if is_command && !has_flag {
@@ -69,23 +81,6 @@ pub(crate) fn with_mount(text: &str, name: &str, path: &str) -> String {
         }
     }
     out
-}
-
-/// Returns the pod that restores etcd on the host of this manifest of etcd.
-pub(crate) fn restore_pod(etcd: &str) -> Option<String> {
-    const TEMPLATE: &str = include_str!("../../../../deploy/restore-etcd-pod.yaml");
-    let peer = flag(etcd, "initial-advertise-peer-urls")?;
-    let address = peer.strip_prefix("https://")?.strip_suffix(":2380")?;
-    let (name, image) = (flag(etcd, "name")?, image(etcd)?);
-    let mut out = String::new();
-    for line in TEMPLATE.lines().filter(|line| !line.starts_with('#')) {
-        let line = line.replace("192.0.2.10", address).replace("node-1", name);
-        match line.split_once("image: ") {
-            Some((indent, _)) => out += &format!("{indent}image: {image}\n"),
-            None => out += &format!("{line}\n"),
-        }
-    }
-    Some(out)
 }
 
 /// Returns the image of the first container.
@@ -120,13 +115,11 @@ mod tests {
     }
 
     #[test]
-    fn the_restoring_pod_has_the_names_of_the_host() {
-        let etcd = MANIFEST.replace("192.0.2.10", "10.1.1.1").replace("node-1", "master-7");
-        let etcd = etcd.replace("localhost/mainstay/etcd:0.1.0", "registry.example/etcd:3.6.5-0");
-        let pod = restore_pod(&etcd).unwrap();
-        assert!(pod.contains("--name=master-7 --initial-cluster=master-7=https://10.1.1.1:2380"));
-        assert!(!pod.contains("192.0.2.10") && !pod.contains("localhost/mainstay"));
-        assert_eq!(image(&pod), Some("registry.example/etcd:3.6.5-0"));
+    fn values_of_flags_cannot_add_fields() {
+        let text = with_flag(MANIFEST, "v", "1\n    image: other");
+        assert!(text.contains(r#"    - "--v=1\n    image: other""#), "{text}");
+        assert_eq!(with_flag(&text, "v", "2"), with_flag(MANIFEST, "v", "2"));
+        assert_eq!(without_flag(&text, "v"), MANIFEST);
     }
 
     #[test]

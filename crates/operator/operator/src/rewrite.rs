@@ -3,21 +3,22 @@
 use std::collections::BTreeSet;
 
 use mainstay_decisions::Provider;
-use serde_json::Value;
 use tokio::task::JoinSet;
 
-use crate::api::Server;
+use crate::api::{ApiError, Server};
 use crate::context::{Context, Round};
 use crate::kinds::RESOURCES;
-use crate::{keys, say};
+use crate::{crash, keys, say};
 
 /// Values that are written at the same time.
 const PARALLEL: usize = 8;
+/// Values that one round writes. Rollouts and conditions wait for the end of the round.
+const BATCH: usize = 2000;
 
 /// Values of all encrypted resources.
 pub(crate) struct Stored {
     pub(crate) forms: BTreeSet<Provider>,
-    /// Keys of etcd whose values have another form than the writer's.
+    /// Keys of etcd whose values have another form than the writer's, at most [`BATCH`].
     pub(crate) others: Vec<String>,
     /// Revision of the last read.
     pub(crate) revision: i64,
@@ -37,7 +38,8 @@ pub(crate) async fn unloaded(context: &Context, round: &Round) -> Result<Option<
             return Ok(Some(format!("the API server at {address} belongs to no Node")));
         }
     }
-    for (node, address) in &round.addresses {
+    for node in round.view.hosts.keys() {
+        let address = round.addresses.get(node).ok_or_else(|| format!("{node} has no address"))?;
         let metrics = context.server_at(address).text("/metrics").await;
         let metrics = metrics.map_err(|error| error.to_string())?;
         let has_hash = metrics.lines().any(|line| {
@@ -72,11 +74,15 @@ pub(crate) async fn read(
         let visit = |key: &[u8], value: &[u8]| {
             let form = keys::form(value);
             stored.forms.insert(form);
-            if form != writer {
+            if form != writer && stored.others.len() < BATCH {
                 stored.others.push(String::from_utf8_lossy(key).into_owned());
             }
         };
         stored.revision = context.etcd.read_all(&endpoint, &prefix, visit).await?;
+    }
+    // Each cluster has ConfigMaps, so an empty answer proves nothing.
+    if stored.forms.is_empty() {
+        return Err("etcd has no ConfigMap in /registry: --etcd-prefix is not supported".to_owned());
     }
     Ok(stored)
 }
@@ -103,48 +109,57 @@ fn api_path(key: &str) -> Option<String> {
 pub(crate) async fn rewrite(server: &Server, keys: &[String]) -> Result<(), String> {
     say(&format!("{} values get another key", keys.len()));
     let mut writes = JoinSet::new();
+    // An object that a webhook refuses must not keep the others in their old form.
+    let mut refused = None;
     for key in keys {
         let path = api_path(key).ok_or_else(|| format!("{key} in etcd is no object"))?;
         let server = server.clone();
         if writes.len() >= PARALLEL
             && let Some(written) = writes.join_next().await
         {
-            written.map_err(|error| error.to_string())??;
+            refused = refused.or(written.map_err(|error| error.to_string())??);
         }
         writes.spawn(async move { rewrite_one(&server, &path).await });
     }
     while let Some(written) = writes.join_next().await {
-        written.map_err(|error| error.to_string())??;
+        refused = refused.or(written.map_err(|error| error.to_string())??);
     }
-    Ok(())
+    crash::after(keys);
+    refused.map_or(Ok(()), Err)
 }
 
-async fn rewrite_one(server: &Server, path: &str) -> Result<(), String> {
-    let object: Value = match server.get(path).await {
-        Ok(object) => object,
-        Err(error) if error.is_missing() => return Ok(()),
-        Err(error) => return Err(format!("{path}: {error}")),
-    };
-    match server.replace(path, &object).await {
-        Ok(_) => Ok(()),
+/// Returns the reason if the API refuses this object. An API that does not answer is an error.
+async fn rewrite_one(server: &Server, path: &str) -> Result<Option<String>, String> {
+    match async { server.replace(path, &server.get(path).await?).await }.await {
+        Ok(_) => Ok(None),
         // Another writer has stored it in the new form already, or deleted it.
-        Err(error) if error.is_conflict() || error.is_missing() => Ok(()),
-        Err(error) => Err(format!("{path}: {error}")),
+        Err(error) if error.is_conflict() || error.is_missing() => Ok(None),
+        Err(ApiError::Silent(why)) => Err(why),
+        Err(error) => Ok(Some(format!("{path}: {error}"))),
     }
 }
 
 /// Removes plain values from etcd's history and from free pages, which every snapshot copies.
 pub(crate) async fn forget(context: &Context, round: &Round, revision: i64) -> Result<(), String> {
     let (endpoint, _) = context.member_list(&round.addresses).await?;
+    let members = round.view.members.as_ref().ok_or("etcd gives no linearizable answer")?;
+    if let Some(holder) = &round.view.restart.holder {
+        return Err(format!("defragmentation waits for the restart on {}", holder.host));
+    }
     say("plain values leave etcd's history");
     match context.etcd.compact(&endpoint, revision).await {
         Err(why) if !why.contains("has been compacted") => return Err(why),
         _ => {}
     }
-    let members = round.view.members.iter().flatten();
-    let (leader, others): (Vec<_>, Vec<_>) = members.partition(|member| member.leader);
+    let (leader, others): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.leader);
     for member in others.iter().chain(&leader) {
         let client = round.clients.get(&member.id).ok_or("a member has no client URL")?;
+        // Defragmentation blocks a member of Go's etcd, so the quorum needs all others.
+        for other in round.clients.values() {
+            if !context.etcd.is_healthy(other).await {
+                return Err(format!("defragmentation waits for the member at {other}"));
+            }
+        }
         context.etcd.defragment(client).await?;
     }
     Ok(())

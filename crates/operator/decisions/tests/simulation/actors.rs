@@ -24,6 +24,7 @@ pub(crate) struct Seen {
     faults: u64,
     is_partial: bool,
     restart: u64,
+    requested_at: [u64; 4],
 }
 
 #[derive(Debug)]
@@ -51,6 +52,9 @@ impl World {
     }
 
     fn think_as_agent(&mut self, host: &str) -> Option<Plan> {
+        for disk in self.machines.get_mut(host)?.disks.values_mut() {
+            disk.missing_at = disk.manifest.is_none().then(|| disk.missing_at.unwrap_or(self.now));
+        }
         let installed = self.installed(host);
         if self.has_api() && !self.random.one_in(5) {
             let report = mainstay_decisions::Report { components: installed.clone() };
@@ -66,7 +70,9 @@ impl World {
         }
         let step = next_step(view.as_ref(), host, &installed, &PERIODS);
         let (time, faults, restart) = (self.now, self.faults, self.store.restart.0);
-        Some(Plan::Agent { step, seen: Seen { time, faults, is_partial, restart } })
+        let requested_at =
+            Component::ALL.map(|c| self.store.statuses.get(&c).map_or(0, |(_, s)| s.requested_at));
+        Some(Plan::Agent { step, seen: Seen { time, faults, is_partial, restart, requested_at } })
     }
 
     fn think_as_controller(&mut self, actor: &str) -> Option<Plan> {
@@ -163,10 +169,14 @@ impl World {
             Step::Record(component, revision) => {
                 let disk = self.disk(host, component);
                 let proved = disk.folders.is_empty();
-                disk.folders.insert(revision, Folder { proved, failed: false });
+                disk.folders.insert(
+                    revision,
+                    Folder { proved, failed: false, requested_at: disk.prepared },
+                );
             }
             Step::Prove(component, revision) => {
-                self.disk(host, component).folders.entry(revision).or_default().proved = true;
+                let folder = self.disk(host, component).folders.entry(revision).or_default();
+                (folder.proved, folder.failed) = (true, false);
             }
             Step::Revert(component, revision, former) => {
                 self.disk(host, component).folders.entry(revision).or_default().failed = true;
@@ -195,13 +205,25 @@ impl World {
                 }
                 self.check_stop(host, component, seen)?;
                 self.place(host, component, revision, true);
-                if !crashes {
-                    self.disk(host, component).folders.insert(revision, Folder::default());
+                self.record(host, component, seen, crashes);
+            }
+            Step::Start(component, revision) => {
+                if self.start(host, component, revision, crashes)? {
+                    self.record(host, component, seen, crashes);
                 }
             }
-            Step::Start(component, revision) => self.start(host, component, revision, crashes)?,
         }
         Ok(())
+    }
+
+    /// Gives the folder of a new manifest its name, unless the agent crashes before.
+    fn record(&mut self, host: &str, component: Component, seen: Seen, crashes: bool) {
+        let disk = self.disk(host, component);
+        disk.prepared = seen.requested_at[component as usize];
+        if let Some(revision) = disk.manifest.filter(|_| !crashes) {
+            disk.folders
+                .insert(revision, Folder { requested_at: disk.prepared, ..Folder::default() });
+        }
     }
 
     pub(crate) fn disk(&mut self, host: &str, component: Component) -> &mut crate::world::Disk {
@@ -214,6 +236,7 @@ impl World {
         let is_broken = self.broken.contains(&(component, revision));
         let disk = self.disk(host, component);
         (disk.manifest, disk.placed, disk.taken) = (Some(revision), now, None);
+        disk.missing_at = None;
         let machine = self.machines.get_mut(host).unwrap();
         let ready = if is_broken { u64::MAX } else { now + starts };
         let loaded = machine.file.clone();
@@ -251,21 +274,24 @@ impl World {
         component: Component,
         revision: u32,
         crashes: bool,
-    ) -> Result<(), String> {
-        let cluster = self.cluster;
+    ) -> Result<bool, String> {
+        let requested = self.requests.get(&component).copied().unwrap_or(0);
         let disk = self.disk(host, component);
         if disk.manifest.is_some() {
-            return Ok(());
+            return Ok(false);
         }
-        if disk.taken.is_some_and(|(lost, latest)| lost == cluster && revision <= latest) {
+        if disk.taken.is_some_and(|taken| requested < taken) {
             return Err(format!("rule 8: {host} puts {component:?} {revision} back"));
         }
         if component == Component::Etcd && !self.join(host, crashes)? {
-            return Ok(());
+            return Ok(false);
+        }
+        if component == Component::ApiServer && self.store.keyring.1.file.is_empty() {
+            // The agent takes the flags of the encryption file out of the manifest.
+            self.machines.get_mut(host).unwrap().file.clear();
         }
         self.place(host, component, revision, false);
-        self.disk(host, component).folders.insert(revision, Folder::default());
-        Ok(())
+        Ok(true)
     }
 
     /// Prepares the member of a host. Returns whether etcd can start.
@@ -312,6 +338,9 @@ impl World {
         for (component, version, status) in orders.statuses {
             let stored = self.store.statuses.entry(component).or_default();
             if stored.0 == version {
+                if stored.1.observed != status.observed {
+                    self.requests.insert(component, self.now);
+                }
                 *stored = (version + 1, status);
             }
             if crashes {

@@ -28,14 +28,33 @@ impl World {
         self.check()
     }
 
-    /// One round without faults.
+    /// Up to 60 rounds without faults, so that faults also meet keys and later revisions.
+    pub(crate) fn warm_up(&mut self) -> Result<(), String> {
+        self.store.cipher = (!self.random.one_in(4)).then_some(Cipher::AesCbc);
+        for round in 0..self.random.below(60) {
+            match self.random.below(20) {
+                0 => self.backup = self.store.clone(),
+                1 => self.patch(Component::Etcd),
+                2..=5 => self.store.reason += 1,
+                _ => {}
+            }
+            self.round(round)?;
+        }
+        Ok(())
+    }
+
+    /// One round after the faults have ended.
     pub(crate) fn calm(&mut self, round: usize) -> Result<(), String> {
-        self.now += 2;
         // The operator has to notice a missing manifest before the patch that replaces it.
         self.rounds_with_api += usize::from(self.has_api());
         if self.rounds_with_api == 40 && self.has_api() {
             Component::ALL.into_iter().for_each(|component| self.patch(component));
         }
+        self.round(round)
+    }
+
+    fn round(&mut self, round: usize) -> Result<(), String> {
+        self.now += 5;
         for actor in ACTORS.iter().cycle().skip(round % 5).take(5) {
             self.think(actor);
             self.act(actor)?;
@@ -125,12 +144,10 @@ impl World {
     }
 
     fn take_away(&mut self, host: &str, component: Component) {
-        let latest = self.store.statuses.get(&component).map_or(0, |(_, status)| status.latest);
-        let cluster = self.cluster;
         let Some(machine) = self.machines.get_mut(host) else { return };
         let disk = machine.disks.get_mut(&component).unwrap();
         if disk.manifest.take().is_some() {
-            disk.taken = Some((cluster, latest));
+            disk.taken = Some(self.now);
             machine.processes.remove(&component);
             self.faults += 1;
         }
@@ -141,6 +158,8 @@ impl World {
         if self.refused || !self.machines.get(host).is_some_and(|machine| machine.up) {
             return;
         }
+        // A restore takes longer than any call of the operator.
+        self.plans.clear();
         self.store = self.backup.clone();
         self.cluster += 1;
         self.faults += 1;
@@ -157,7 +176,7 @@ impl World {
         for (component, disk) in &mut machine.disks {
             let newest = disk.folders.iter().rev().find(|(_, folder)| folder.proved);
             let revision = newest.map_or(1, |(revision, _)| *revision);
-            (disk.manifest, disk.taken) = (Some(revision), None);
+            (disk.manifest, disk.taken, disk.missing_at) = (Some(revision), None, None);
             let process =
                 Process { revision, ready: now + 5, loaded: file.clone(), restarted: false };
             machine.processes.insert(*component, process);
@@ -165,9 +184,6 @@ impl World {
         Component::ALL.into_iter().for_each(|component| {
             self.store.wanted.insert(component, u32::try_from(self.faults).unwrap());
         });
-        // The patches follow at once, so the operator may put every manifest back.
-        let disks = self.machines.values_mut().flat_map(|machine| machine.disks.values_mut());
-        disks.for_each(|disk| disk.taken = None);
     }
 
     /// A human deletes a Node, with or without its host.
@@ -219,7 +235,7 @@ impl World {
         }
         let newest = disk.folders.iter().rev().find(|(_, folder)| folder.proved);
         let revision = newest.map_or(1, |(revision, _)| *revision);
-        (disk.manifest, disk.taken) = (Some(revision), None);
+        (disk.manifest, disk.taken, disk.missing_at) = (Some(revision), None, None);
         machine.file.clone_from(&file);
         let process = Process { revision, ready: now + 5, loaded: file, restarted: false };
         machine.processes.insert(component, process);

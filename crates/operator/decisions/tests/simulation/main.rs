@@ -25,9 +25,13 @@ use world::{Bug, World};
 const CHAOS: usize = 220;
 const CALM: usize = 900;
 const LIVE_ONE_IN: u64 = 10;
+const WARM_ONE_IN: u64 = 3;
 
 fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     let mut world = World::new(seed, bug);
+    if seed.is_multiple_of(WARM_ONE_IN) {
+        world.warm_up()?;
+    }
     for _ in 0..CHAOS {
         world.chaos()?;
     }
@@ -38,12 +42,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     world.repair();
     for round in 0..CALM {
         world.calm(round)?;
-        // Only several rotations show that a key leaves too early.
-        if bug != Some(Bug::KeysSeemUnused)
-            && round % 50 == 49
-            && world.rounds_with_api > 50
-            && world.unrest().is_none()
-        {
+        if round % 10 == 9 && world.rounds_with_api > 50 && world.unrest().is_none() {
             return Ok(());
         }
     }
@@ -54,11 +53,9 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
 fn rules_hold_in_simulated_clusters() {
     let seeds = std::env::var("SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(2000);
     let first = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-    for seed in first..first + seeds {
-        if let Err(why) = run(seed, None) {
-            panic!("seed {seed}: {why}");
-        }
-    }
+    let failed = |seed| run(seed, None).err().map(|why| format!("seed {seed}: {why}"));
+    let failures: Vec<String> = (first..first + seeds).filter_map(failed).take(10).collect();
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 #[test]

@@ -18,7 +18,7 @@ const REPORT_AGE_MAX: u64 = 40;
 /// Lie in the view that has the effect of a missing check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
-    /// Other members always seem healthy.
+    /// Other members and their API servers always seem healthy.
     MembersSeemHealthy,
     /// The restart lock always seems free.
     LockSeemsFree,
@@ -42,16 +42,16 @@ pub(crate) enum Bug {
 
 impl Bug {
     pub(crate) const ALL: [(Bug, &str); 10] = [
-        (Bug::MembersSeemHealthy, "rule 1"),
-        (Bug::LockSeemsFree, "rule 2"),
-        (Bug::FilesSeemLoaded, "rule 3"),
-        (Bug::KeysSeemUnused, "rule 4"),
-        (Bug::DataSeemsForeign, "rule 5"),
-        (Bug::StrangersSeemDown, "rule 6"),
-        (Bug::SilenceSeemsGood, "rule 7"),
-        (Bug::HandsAreForgotten, "rule 8"),
-        (Bug::ValuesSeemWritten, "rule 10"),
-        (Bug::RefusalIsForgotten, "rule 11"),
+        (Bug::MembersSeemHealthy, "rule 1:"),
+        (Bug::LockSeemsFree, "rule 2:"),
+        (Bug::FilesSeemLoaded, "rule 3:"),
+        (Bug::KeysSeemUnused, "rule 4:"),
+        (Bug::DataSeemsForeign, "rule 5:"),
+        (Bug::StrangersSeemDown, "rule 6:"),
+        (Bug::SilenceSeemsGood, "rule 7:"),
+        (Bug::HandsAreForgotten, "rule 8:"),
+        (Bug::ValuesSeemWritten, "rule 10:"),
+        (Bug::RefusalIsForgotten, "rule 11:"),
     ];
 }
 
@@ -77,6 +77,7 @@ impl Random {
 pub(crate) struct Folder {
     pub(crate) proved: bool,
     pub(crate) failed: bool,
+    pub(crate) requested_at: u64,
 }
 
 /// Files of one component on one host.
@@ -85,8 +86,12 @@ pub(crate) struct Disk {
     pub(crate) manifest: Option<u32>,
     pub(crate) placed: u64,
     pub(crate) folders: BTreeMap<u32, Folder>,
-    /// Cluster and latest revision at the time when a human took the manifest away.
-    pub(crate) taken: Option<(u64, u32)>,
+    /// Time at which a human took the manifest away.
+    pub(crate) taken: Option<u64>,
+    /// Time at which the agent noticed that.
+    pub(crate) missing_at: Option<u64>,
+    /// Time of the request, in the folder that is written before the manifest.
+    pub(crate) prepared: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -146,6 +151,8 @@ pub(crate) struct World {
     pub(crate) faults: u64,
     pub(crate) plans: BTreeMap<String, Plan>,
     pub(crate) broken: BTreeSet<(Component, u32)>,
+    /// Time at which the controller last stored a new request for each component.
+    pub(crate) requests: BTreeMap<Component, u64>,
     pub(crate) refused: bool,
     pub(crate) is_calm: bool,
     /// Rounds without faults in which an API server was ready.
@@ -192,6 +199,7 @@ impl World {
             faults: 0,
             plans: BTreeMap::new(),
             broken: BTreeSet::new(),
+            requests: BTreeMap::new(),
             refused,
             is_calm: false,
             rounds_with_api: 0,
@@ -254,6 +262,16 @@ impl World {
             let installed = Installed {
                 revision,
                 newest: disk.folders.keys().next_back().copied().unwrap_or(0),
+                requested_at: disk
+                    .folders
+                    .values()
+                    .next_back()
+                    .map_or(0, |folder| folder.requested_at),
+                missing_at: if self.bug == Some(Bug::HandsAreForgotten) {
+                    Some(0)
+                } else {
+                    disk.missing_at
+                },
                 recorded: folder.is_some(),
                 proved: folder.is_some_and(|folder| folder.proved),
                 healthy: runs && self.is_ready(host, *component),
@@ -288,7 +306,9 @@ impl World {
             let host = Host {
                 ready: machine.is_some_and(|machine| machine.up) && answers,
                 cordoned: machine.is_some_and(|machine| machine.cordoned),
-                api_ready: answers && self.is_ready(&name, Component::ApiServer),
+                api_ready: answers
+                    && (self.is_ready(&name, Component::ApiServer)
+                        || self.bug == Some(Bug::MembersSeemHealthy)),
                 report: is_fresh.then_some(report),
             };
             hosts.insert(name, host);
@@ -305,10 +325,6 @@ impl World {
         match self.bug {
             Some(Bug::LockSeemsFree) if self.random.one_in(2) => view.restart = Restart::default(),
             Some(Bug::RefusalIsForgotten) => view.refusal = None,
-            Some(Bug::HandsAreForgotten) => {
-                let nodes = view.rollouts.values_mut().flat_map(|r| r.status.nodes.values_mut());
-                nodes.for_each(|node| node.missing_since = Some(0));
-            }
             _ => {}
         }
         Some((view, is_partial))
@@ -357,10 +373,10 @@ impl World {
                 && self.store.nodes.contains(*name)
                 && self.is_ready(name, Component::ApiServer)
         });
-        let files: Vec<(&String, Vec<Provider>)> = servers
+        let files: Vec<(&String, &[Provider])> = servers
             .map(|(name, machine)| {
-                let loaded = machine.processes[&Component::ApiServer].loaded.clone();
-                (name, if loaded.is_empty() { vec![Provider::Identity] } else { loaded })
+                let loaded = &machine.processes[&Component::ApiServer].loaded;
+                (name, if loaded.is_empty() { &[Provider::Identity] } else { &loaded[..] })
             })
             .collect();
         for (name, file) in &files {
@@ -392,13 +408,8 @@ impl World {
             return None;
         }
         for (component, (_, status)) in &self.store.statuses {
-            let is_held = |host: &String| {
-                let disk = &self.machines[host].disks[component];
-                disk.folders.values().next_back().is_some_and(|folder| folder.failed)
-            };
-            let is_stuck = status.nodes.keys().any(is_held);
             let is_late = status.nodes.values().any(|node| node.current < status.latest);
-            if is_late && !is_stuck {
+            if is_late || status.observed != self.wanted(*component) {
                 return Some(format!("{component:?} {status:?}"));
             }
         }
