@@ -67,6 +67,8 @@ for name in kube-apiserver kube-controller-manager kube-scheduler etcd; do
   for path in "$root$resources/$name-pod-"*; do
     revision=${path##*-pod-}
     [[ -d $path && $revision =~ ^(0|[1-9][0-9]*)$ ]] || continue
+    # Under kubeadm the operator marks the revisions that have started. A restore needs such a one.
+    [ ! -e "$root$kubernetes/admin.conf" ] || [ -e "$path/healthy" ] || continue
     [ "$revision" -lt "$newest" ] || newest=$revision
   done
   [ "$newest" != -1 ] || fail "there is no $root$resources/$name-pod-N"

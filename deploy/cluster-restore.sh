@@ -9,6 +9,8 @@
 # commands that bring back what was before; old data is only ever moved. The host is found below
 # the root directory. The restore-etcd pod (FILE, or the host's own) restores
 # /var/lib/etcd-backup/snapshot.db when /var/lib/etcd has no member, and runs etcd on it.
+# Under kubeadm this script restores the snapshot itself and starts the host's manifest of etcd,
+# because kubeadm's image of etcd may have no shell.
 # CRICTL, ETCDCTL and ETCDUTL name the programs; certificates as in cluster-backup.sh.
 set -euo pipefail
 umask 077
@@ -93,10 +95,19 @@ only() {
   chosen=${found[0]}
 }
 running() { "$cri" ps --label "io.kubernetes.container.name=$1" -q; }
+flag() { sed -n "s/^ *- --$1=//p" "$2"; } # NAME MANIFEST
+# Copies this host's manifest to the scratch folder: the newest healthy one, or the one in place.
+own_manifest() {
+  local file=$root$manifests/$1.yaml marker
+  marker=$(printf '%s\n' "$root$resources/$1-pod-"*/healthy | sort -V | tail -n 1)
+  [ ! -e "$marker" ] || file=${marker%/*}/$1-pod.yaml
+  [ -r "$file" ] || fail "$file is not there: write it with kubeadm init phase"
+  cp -- "$file" "$scratch/own-$1.yaml"
+}
 
 # 1. May it, and is everything there? Until the end of this part nothing is changed.
 [ -n "$root" ] || [ "$(id -u)" = 0 ] || fail "it must be run as root: static pods are stopped and data is moved"
-for path in "$manifests" "$resources" "$data"; do
+for path in "$manifests" ${suffix:+"$resources"} "$data"; do
   [ -d "$root$path" ] || fail "$root$path is not there: not a control plane host"
 done
 for path in "$kubernetes" "$manifests" "$data" "${data%/*}"; do
@@ -108,6 +119,26 @@ done
 [ -d "$dir" ] || fail "$dir is not a directory"
 only 'snapshot_*.db'; snapshot=$chosen
 only 'static_kuberesources_*.tar.gz'; tarball=$chosen
+scratch=$(mktemp -d)
+restore_flags=()
+if [ -z "$suffix$restore_pod" ]; then
+  own_manifest etcd
+  restore_pod=$scratch/own-etcd.yaml
+  grep -qx " *path: $data" "$restore_pod" || fail "the hostPath of etcd is not $data: use kubeadm-restore.sh"
+  member=$(flag name "$restore_pod") peer=$(flag initial-advertise-peer-urls "$restore_pod")
+  # The token keeps the old members away. The higher revision makes running controllers list anew.
+  restore_flags=(--name="$member" --initial-cluster="$member=$peer" --initial-advertise-peer-urls="$peer"
+    --initial-cluster-token="restored-$time" --bump-revision=1000000000 --mark-compacted)
+fi
+if [ -z "$suffix" ]; then
+  own_manifest kube-apiserver
+  address=$(flag advertise-address "$scratch/own-kube-apiserver.yaml")
+  # A host that was set up anew has no etcd.env yet.
+  pki=$root$kubernetes/pki
+  export ETCDCTL_CACERT=${ETCDCTL_CACERT:-$pki/etcd/ca.crt}
+  export ETCDCTL_CERT=${ETCDCTL_CERT:-$pki/apiserver-etcd-client.crt}
+  export ETCDCTL_KEY=${ETCDCTL_KEY:-$pki/apiserver-etcd-client.key}
+fi
 restore_pod=${restore_pod:-$root$resources/etcd-certs/configmaps/restore-etcd-pod/pod.yaml}
 [ -r "$restore_pod" ] || fail "no manifest of the restore-etcd pod at $restore_pod (--restore-pod FILE; deploy/restore-etcd-pod.yaml is one)"
 # A crictl that does not work must not look like containers that are gone.
@@ -117,7 +148,6 @@ for path in "$root$kubernetes"/manifests-stopped/*/go-back.sh; do
   [ ! -e "$path" ] || say "an earlier restore did not come to its end; what brings back the state before it is in $path"
 done
 
-scratch=$(mktemp -d)
 tar -tzf "$tarball" >"$scratch/list" || fail "$tarball is damaged"
 for name in "${others[@]}"; do
   lines=$(grep -cE "^static-pod-resources/$name-pod-[0-9]+/$name-pod\.yaml$" "$scratch/list" || true)
@@ -131,7 +161,7 @@ need=$(($(stat -c %s "$snapshot") * 2 / 1024)) free=$(df -Pk "$root${data%/*}" |
 [ "$free" -gt "$need" ] || fail "$root${data%/*} has $free KiB free and needs $need"
 # Only a restore looks at all of a snapshot: one is made, and thrown away, while all still runs.
 trial=$root$data-trial-$time
-"$util" snapshot restore "$snapshot" --data-dir "$trial" >"$scratch/trial" 2>&1 ||
+"$util" snapshot restore "$snapshot" --data-dir "$trial" ${restore_flags[@]+"${restore_flags[@]}"} >"$scratch/trial" 2>&1 ||
   { cat "$scratch/trial" >&2; fail "$snapshot cannot be restored"; }
 rm -rf -- "$trial"
 trial=
@@ -218,6 +248,14 @@ doing="starting the restore-etcd static pod"
 echo "starting restore-etcd static pod"
 # Newest first: the pod goes, its container ends, and only then its data is moved away.
 undo_by '[ ! -e %q ] || mv %q %q' "$root$data/member" "$root$data/member" "$root$backup/restored-member"
+if [ ${#restore_flags[@]} -gt 0 ]; then
+  # Inside of the data directory, which may be a file system of its own.
+  trial=$root$data/restoring-$time
+  "$util" snapshot restore "$root$backup/snapshot.db" --data-dir "$trial" "${restore_flags[@]}" >"$scratch/trial" 2>&1 ||
+    { cat "$scratch/trial" >&2; fail "$snapshot cannot be restored to $trial"; }
+  mv -- "$trial/member" "$root$data/member"
+  sync "$root$data"
+fi
 undo_by 'while [ -n "$(%q ps --label io.kubernetes.container.name=etcd -q)" ]; do sleep 1; done' "$cri"
 undo_by 'rm -f %q' "$root$manifests/etcd$suffix.yaml"
 start_pod "etcd$suffix.yaml" <"$restore_pod"
@@ -258,6 +296,12 @@ for name in "${others[@]}"; do
   echo "starting $file"
   undo_by 'rm -f %q' "$root$manifests/$file"
   tar -xzOf "$tarball" "$entry" >"$scratch/$file"
+  if [ "$file" = kube-apiserver.yaml ]; then
+    # The backup may be another host's, and kubeadm writes the host's address into the manifest.
+    theirs=$(flag advertise-address "$scratch/$file")
+    [ -z "$theirs" ] || sed -i -E "/advertise-address|bind-address|host: /s/${theirs//./\\.}/$address/" "$scratch/$file"
+    cp -- "$scratch/$file" "$root$kubernetes/$entry"
+  fi
   start_pod "$file" <"$scratch/$file"
   echo "$entry"
 done
