@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::https::Connection;
 
 /// Interval between two checks of a server.
-const CHECK: Duration = Duration::from_millis(500);
+const CHECK: Duration = Duration::from_secs(1);
 
 /// Running load balancer, which accepts nothing more after it is dropped.
 pub(crate) struct Balancer {
@@ -36,11 +36,11 @@ impl Balancer {
         for server in &servers {
             let (server, over) = (Arc::clone(server), Arc::clone(&over));
             thread::spawn(move || {
-                let mut connection = Connection::probe(server.address, true, CHECK * 4);
+                let mut connection = Connection::probe(server.address, true, CHECK * 10);
                 while !over.load(Ordering::Relaxed) {
                     let ready = connection.get("/readyz").is_ok_and(|told| told.status == 200);
                     server.ready.store(ready, Ordering::Relaxed);
-                    thread::sleep(CHECK);
+                    thread::sleep(if ready { CHECK * 2 } else { CHECK });
                 }
             });
         }

@@ -27,6 +27,7 @@ const FOLDER: &str = "mainstay-bed-";
 const PORT: u16 = 6443;
 /// Certificates for etcdctl on a host.
 const ETCDCTL: &str = "ETCDCTL_API=3 etcdctl --endpoints=https://127.0.0.1:2379 \
+    --dial-timeout=10s --command-timeout=60s \
     --cacert=/etc/kubernetes/pki/etcd/ca.crt --cert=/etc/kubernetes/pki/etcd/server.crt \
     --key=/etc/kubernetes/pki/etcd/server.key";
 
@@ -41,6 +42,7 @@ pub struct Bed {
     kubernetes: PathBuf,
     folder: PathBuf,
     endpoint: String,
+    etcd_version: String,
     _balancer: Balancer,
 }
 
@@ -96,6 +98,7 @@ impl Bed {
         };
         let servers: Vec<SocketAddr> = (0..3).map(|n| address(&network.address(n))).collect();
         let balancer = Balancer::start(address(&balanced), &servers)?;
+        let members = members();
         let mut bed = Bed {
             hosts: Vec::new(),
             started_in: Duration::ZERO,
@@ -104,6 +107,7 @@ impl Bed {
             kubernetes,
             folder,
             endpoint,
+            etcd_version: etcd_version(&members[0])?,
             _balancer: balancer,
         };
         let mut all = programs.to_vec();
@@ -111,11 +115,17 @@ impl Bed {
             all.push(bed.kubernetes.join(format!("kube-{name}")));
         }
         all.extend(["kubeadm", "kubectl"].map(|name| bed.kubernetes.join(name)));
-        all.extend(members());
+        all.extend(members);
         for n in 0..3 {
             let (name, address) = (format!("node-{}", n + 1), bed.network.address(n));
             let host = Host::new(bed.folder.join(&name), &name, &address, &all)?;
-            files::write(&bed.kubernetes.join("kubeadm"), &host, bed.hosts.first(), &bed.endpoint)?;
+            files::write(
+                &bed.kubernetes.join("kubeadm"),
+                &host,
+                bed.hosts.first(),
+                &bed.endpoint,
+                &bed.etcd_version,
+            )?;
             bed.hosts.push(host);
         }
         fs::copy(bed.hosts[0].path("/etc/kubernetes/admin.conf"), bed.folder.join("admin.conf"))?;
@@ -131,25 +141,28 @@ impl Bed {
         let first = &self.hosts[0];
         self.wait_for_api(0);
         // `kubeadm init` does the same with the credentials that only its first host has.
-        first.run(
+        for line in [
             "kubectl --kubeconfig /etc/kubernetes/super-admin.conf create clusterrolebinding \
              kubeadm:cluster-admins --clusterrole=cluster-admin --group=kubeadm:cluster-admins",
-        );
-        first.run("kubeadm init phase upload-config kubeadm --config /root/kubeadm.yaml");
-        for n in 0..3 {
-            self.wait_for_api(n);
-            // The same label as `kubeadm init phase mark-control-plane` sets.
-            let name = self.hosts[n].name();
-            let label = format!(
-                "kubectl label --overwrite node {name} node-role.kubernetes.io/control-plane="
-            );
-            eventually(&label, || self.terminal(&label), |told| told.status.success());
+            "kubeadm init phase upload-config kubeadm --config /root/kubeadm.yaml",
+        ] {
+            eventually(line, || first.shell(line).output().expect("nsenter is there"), is_done);
         }
+        (0..3).for_each(|n| self.mark_control_plane(n));
         eventually(
             "three nodes that are ready",
             || self.type_in("kubectl get nodes --no-headers"),
             |nodes| nodes.matches(" Ready ").count() == 3,
         );
+    }
+
+    /// Labels the Node of host `n`, as `kubeadm init phase mark-control-plane` does.
+    pub fn mark_control_plane(&self, n: usize) {
+        self.wait_for_api(n);
+        let name = self.hosts[n].name();
+        self.type_in(&format!(
+            "kubectl label --overwrite node {name} node-role.kubernetes.io/control-plane="
+        ));
     }
 
     /// Waits until the API server of host `n` is ready.
@@ -172,7 +185,8 @@ impl Bed {
         fs::create_dir_all(self.hosts[n].path("/run/kubelet")).expect("a folder");
         let (first, host) = (&self.hosts[usize::from(n == 0)], &self.hosts[n]);
         let kubeadm = self.kubernetes.join("kubeadm");
-        files::write(&kubeadm, host, Some(first), &self.endpoint).expect("the files");
+        files::write(&kubeadm, host, Some(first), &self.endpoint, &self.etcd_version)
+            .expect("the files");
     }
 
     /// Adds the member of host `n` to the cluster, switches the host on, and promotes the member, as
@@ -180,7 +194,7 @@ impl Bed {
     pub fn join(&mut self, n: usize) {
         let (name, address) = (self.hosts[n].name().to_owned(), self.hosts[n].address().to_owned());
         let add = format!("member add {name} --learner --peer-urls=https://{address}:2380");
-        eventually(&add, || self.etcdctl(0, &add), |told| told.status.success());
+        eventually(&add, || self.etcdctl(0, &add), is_done);
         let members: Vec<String> = self.hosts[..=n]
             .iter()
             .map(|host| format!("{}=https://{}:2380", host.name(), host.address()))
@@ -221,17 +235,20 @@ impl Bed {
             .args(["-c", line])
             .env("KUBECONFIG", self.folder.join("admin.conf"))
             .env("PATH", format!("{}:{path}", self.kubernetes.display()))
+            .env("KUBECACHEDIR", self.folder.join("cache"))
             .current_dir(&self.folder)
             .output()
             .expect("bash is there")
     }
 
-    /// Runs a shell line in the administrator's terminal, and returns its output.
+    /// Runs a shell line in the administrator's terminal until it succeeds, and returns its output.
+    /// The load balancer may lead to an API server that is about to restart.
     ///
     /// # Panics
-    /// The line fails.
+    /// The line never succeeds.
     pub fn type_in(&self, line: &str) -> String {
-        succeeded(line, &self.terminal(line))
+        let told = eventually(line, || self.terminal(line), is_done);
+        String::from_utf8_lossy(&told.stdout).into_owned()
     }
 
     /// Runs etcdctl on a host, with the host's certificates.
@@ -278,6 +295,18 @@ impl Drop for Bed {
         self.hosts.clear();
         let _ = fs::remove_dir_all(&self.folder);
     }
+}
+
+/// Returns whether a command has had its effect, perhaps in an attempt whose answer was lost.
+fn is_done(told: &Output) -> bool {
+    told.status.success() || String::from_utf8_lossy(&told.stderr).contains("already exists")
+}
+
+fn etcd_version(etcd: &Path) -> io::Result<String> {
+    let text = succeeded("etcd --version", &Command::new(etcd).arg("--version").output()?);
+    let version = text.lines().find_map(|line| line.strip_prefix("etcd Version: "));
+    let version = version.and_then(|version| version.split(['+', '-']).next());
+    version.map(str::to_owned).ok_or_else(|| io::Error::other(format!("no version in {text}")))
 }
 
 /// Returns the members' programs: ours, or those of the folder that the variable names.

@@ -32,8 +32,15 @@ pub(crate) fn write(
     host: &Host,
     first: Option<&Host>,
     endpoint: &str,
+    etcd_version: &str,
 ) -> io::Result<()> {
     let (name, address) = (host.name(), host.address());
+    // kubeadm chooses etcd's flags by the tag. Long leases keep controllers alive on a busy machine.
+    let leases = "
+  extraArgs:
+  - {name: leader-elect-lease-duration, value: 120s}
+  - {name: leader-elect-renew-deadline, value: 100s}
+  - {name: leader-elect-retry-period, value: 10s}";
     let config = format!(
         "apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
@@ -49,6 +56,11 @@ kubernetesVersion: v1.34.3
 clusterName: kubernetes
 encryptionAlgorithm: ECDSA-P256
 controlPlaneEndpoint: {endpoint}
+etcd:
+  local:
+    imageTag: {etcd_version}
+controllerManager:{leases}
+scheduler:{leases}
 networking:
   serviceSubnet: 10.96.0.0/16
 "

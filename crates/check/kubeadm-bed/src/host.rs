@@ -24,6 +24,7 @@ for path in /bin /sbin /lib /lib32 /lib64; do
   if [ -L $path ]; then [ -L .$path ] || cp -P $path .; elif [ -d $path ]; then mkdir -p .$path; mount --rbind $path .$path; fi
 done
 mkdir -p usr proc sys dev etc/ssl
+[ ! -d /etc/alternatives ] || cp -a /etc/alternatives etc/
 for path in /usr /sys /dev /etc/ssl; do mount --rbind $path .$path; done
 mount -t proc proc proc
 while read -r program; do

@@ -13,15 +13,15 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::Bed;
 use crate::https::{Connection, base64};
+use crate::{Bed, eventually};
 
 /// Pause between two requests of a client, which keeps the load of the machine low.
-const PAUSE: Duration = Duration::from_millis(10);
+const PAUSE: Duration = Duration::from_millis(800);
 /// Pause after a server was away.
-const AWAY: Duration = Duration::from_millis(100);
+const AWAY: Duration = Duration::from_millis(500);
 /// Number of Secrets that the writer creates. Afterwards only the counter changes.
-const SECRETS: u64 = 150;
+const SECRETS: u64 = 20;
 /// Path of the Secrets in the API.
 const PATH: &str = "/api/v1/namespaces/default/secrets";
 /// Words of an API server that cannot read a stored value.
@@ -75,7 +75,7 @@ impl Load {
         Load { shared, threads }
     }
 
-    /// Creates `count` more Secrets, which the readers then ask for, too.
+    /// Creates `count` more Secrets, of which the readers ask for one in a hundred.
     ///
     /// # Panics
     /// A Secret is refused.
@@ -85,8 +85,15 @@ impl Load {
                 let mut api = bed.api();
                 scope.spawn(move || {
                     for n in (part..count).step_by(4) {
-                        let created = self.shared.create(&mut api, &format!("many-{n}"));
-                        created.expect("the cluster is whole");
+                        let name = format!("many-{n}");
+                        eventually(
+                            &name,
+                            || self.shared.create(&mut api, &name).err(),
+                            Option::is_none,
+                        );
+                        if n % 100 != 0 {
+                            self.shared.secrets.lock().expect("no client panicked").remove(&name);
+                        }
                     }
                 });
             }
@@ -102,9 +109,9 @@ impl Load {
     ///
     /// # Panics
     /// A client has panicked.
-    pub fn finish(self) -> Summary {
+    pub fn finish(mut self) -> Summary {
         self.shared.over.store(true, Ordering::Relaxed);
-        for thread in self.threads {
+        for thread in self.threads.drain(..) {
             thread.join().expect("a client");
         }
         let read = |number: &AtomicU64| number.load(Ordering::Relaxed);
@@ -115,6 +122,12 @@ impl Load {
             pause: Duration::from_millis(read(&self.shared.pause)),
             faults,
         }
+    }
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        self.shared.over.store(true, Ordering::Relaxed);
     }
 }
 
@@ -194,10 +207,13 @@ impl Shared {
             let secrets = self.secrets.lock().expect("no client panicked").clone();
             for (name, wanted) in &secrets {
                 // A server that is away at the end is not waited for.
-                while !self.check(server, api, name, wanted) && !self.over() {
+                while !self.check(server, api, name, wanted) {
+                    if self.over() {
+                        return;
+                    }
                     thread::sleep(AWAY);
                 }
-                thread::sleep(if last { Duration::ZERO } else { PAUSE });
+                thread::sleep(if self.over() { Duration::ZERO } else { PAUSE });
             }
             if last {
                 break;

@@ -53,6 +53,9 @@ fn away(host: &str, events: &str) -> Vec<Away> {
         };
         let time = time.parse().unwrap_or_default();
         match kind {
+            // A revision that is taken back was never ready, so the container is still away.
+            "stop"
+                if all.iter().any(|away| away.container == container && away.until.is_none()) => {}
             "stop" => all.push(Away {
                 host: host.to_owned(),
                 container: container.to_owned(),

@@ -5,14 +5,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// Timeout of every wait. Keys are exchanged in minutes, and the only purpose is to end a hang.
-const PATIENCE: Duration = Duration::from_secs(1200);
-/// Pause between two looks.
-const PAUSE: Duration = Duration::from_millis(250);
+const PATIENCE: Duration = Duration::from_secs(900);
+/// First pause between two looks. A long wait looks less often.
+const PAUSE: Duration = Duration::from_millis(500);
 
 /// Looks until `holds` accepts the value, and returns it. The panic's message has the last value.
 ///
 /// # Panics
-/// No value is accepted for 20 minutes.
+/// No value is accepted for 15 minutes.
 #[track_caller]
 pub fn eventually<T: Debug>(
     what: &str,
@@ -26,6 +26,6 @@ pub fn eventually<T: Debug>(
             return seen;
         }
         assert!(begun.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}; last: {seen:?}");
-        thread::sleep(PAUSE);
+        thread::sleep((begun.elapsed() / 10).clamp(PAUSE, PAUSE * 4));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
-use std::os::unix::process::CommandExt as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -22,13 +22,16 @@ const RUNNING: &str = "/run/crictl";
 const LOGS: &str = "/var/log/containers";
 /// Longest pause before a crashed container starts again. The real kubelet waits up to 5 minutes.
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
+/// Longest time between SIGTERM and SIGKILL. An API server waits a minute for its watches to end.
+const GRACE_MAX: Duration = Duration::from_secs(10);
 /// Programs of all images.
 const PATH: &str = "/usr/local/bin:/usr/local/sbin:/usr/bin:/usr/sbin:/bin:/sbin";
 
 /// Makes the root directory of a container from the programs of the host and the mounts, and runs
-/// the command in it. Arguments: folder, then `FROM TO ro|rw` for each mount, `--`, command.
+/// the command in it. Arguments: folder, image, then `FROM TO ro|rw` for each mount, `--`, command.
+/// Our own image has no program of the system but `sh`.
 const IMAGE: &str = r#"
-image=$1; shift
+image=$1 name=$2; shift 2
 mkdir -p "$image"
 mount -t tmpfs -o mode=755 image "$image"
 cd "$image"
@@ -38,6 +41,10 @@ for path in /bin /sbin /lib /lib32 /lib64; do
   if [ -L $path ]; then cp -P $path .; elif [ -d $path ]; then mkdir .$path; mount --rbind $path .$path; fi
 done
 for path in /usr /proc /sys /dev; do mount --rbind $path .$path; done
+case $name in localhost/mainstay/*)
+  for path in usr/bin usr/sbin bin sbin; do [ -L $path ] || mount -t tmpfs empty $path; done
+  cp /bin/sh bin/sh
+esac
 while [ "$1" != -- ]; do
   if [ -d "$1" ]; then mkdir -p ".$2"; else mkdir -p "$(dirname ".$2")"; : >".$2"; fi
   mount --rbind "$1" ".$2"
@@ -117,6 +124,10 @@ impl Slot {
             if !leaves {
                 eprintln!("kubelet: {name} has ended: {status}");
                 self.crashed(lasted);
+                // Tests kill a container hundreds of times.
+                if status.signal() == Some(Signal::KILL.as_raw()) {
+                    self.due = Instant::now();
+                }
             }
             return;
         }
@@ -130,7 +141,7 @@ impl Slot {
                 event(if leaves { "stop" } else { "unhealthy" }, &name);
                 signal::send(process.child.id(), Signal::TERM);
                 let grace = Duration::from_secs(pod.spec.termination_grace_period_seconds);
-                process.ends = Some(Instant::now() + grace);
+                process.ends = Some(Instant::now() + grace.min(GRACE_MAX));
             }
             Some(end) if left(end).is_zero() => {
                 signal::send(process.child.id(), Signal::KILL);
@@ -155,6 +166,8 @@ impl Slot {
     fn start(&self, pod: &Pod, facts: &BTreeMap<&str, String>) -> Result<Process, String> {
         let container = &self.container;
         let mut environment = vec![
+            // Nine programs of Go start on one machine, which has more memory than processors.
+            ("GOGC".to_owned(), "400".to_owned()),
             ("PATH".to_owned(), PATH.to_owned()),
             ("HOSTNAME".to_owned(), facts["spec.nodeName"].clone()),
         ];
@@ -173,6 +186,7 @@ impl Slot {
         command
             .args(["--mount", "--propagation", "private", "sh", "-euc", IMAGE, "image"])
             .arg(format!("/run/images/{}.{}", pod.name, container.name))
+            .arg(&container.image)
             .args(mounts(pod, container)?)
             .arg("--")
             .args(line)

@@ -13,7 +13,9 @@ use crate::pod::{Container, Probe};
 /// Longest initial delay. The programs of this host start in a second.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 /// Interval of startup probes. The time until a startup counts as failed is that of the manifest.
-const STARTUP: Duration = Duration::from_millis(200);
+const STARTUP: Duration = Duration::from_millis(400);
+/// Shortest interval of a probe that holds, which keeps the load of the machine low.
+const PERIOD_MIN: Duration = Duration::from_secs(5);
 /// Interval at which a thread looks for the next probe that is due.
 const STEP: Duration = Duration::from_millis(100);
 
@@ -104,6 +106,9 @@ fn watch_on(container: &Container, life: &Life, holds: impl Fn(&Probe) -> bool) 
             let held = holds(probe);
             *failures = if held { 0 } else { *failures + 1 };
             *due = Instant::now() + Duration::from_secs(probe.period_seconds);
+            if held {
+                *due = (*due).max(Instant::now() + PERIOD_MIN);
+            }
             let too_often = *failures >= probe.failure_threshold;
             match is_liveness {
                 true if too_often => life.failed.store(true, Ordering::Relaxed),

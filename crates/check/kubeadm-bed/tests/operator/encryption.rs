@@ -2,10 +2,9 @@
 
 use std::fs;
 
-use mainstay_kubeadm_bed::eventually;
+use mainstay_kubeadm_bed::{base64, eventually};
 
 use crate::kit::Scenario;
-use crate::rollout::QUICK;
 
 /// Condition with OpenShift's name.
 const ENCRYPTED: &str = "Encrypted";
@@ -15,138 +14,156 @@ const DECRYPTED: (&str, &str) =
     ("DecryptionCompleted", "Encryption mode set to identity and everything is decrypted");
 /// Prefix of a value that an API server has encrypted.
 const ANY_KEY: &str = "k8s:enc:";
+/// Encryption file of a host.
+const FILE: &str = "/etc/kubernetes/encryption/config.yaml";
 
 /// Changes the type of encryption as the runbook does, in an editor.
-pub(crate) fn edit(scenario: &Scenario, kind: &str) {
-    scenario.bed.type_in(&format!(
+fn edit(test: &Scenario, kind: &str) {
+    test.bed.type_in(&format!(
         "KUBE_EDITOR=\"sed -i 's/type: .*/type: {kind}/'\" kubectl edit apiserver"
     ));
 }
 
-/// Encrypts the cluster, and waits for the end.
-pub(crate) fn encrypt(scenario: &Scenario) {
-    edit(scenario, "aescbc");
-    let seen = scenario.until_condition("kubeapiserver", ENCRYPTED, COMPLETED);
-    let in_progress = seen.iter().any(|(reason, _)| reason == "EncryptionInProgress");
-    assert!(in_progress, "{seen:#?}");
-}
-
-/// Starts a rotation, and waits until every value has the key `number`.
-pub(crate) fn rotate(scenario: &Scenario, number: u32) {
-    scenario.bed.type_in(&format!(
-        "kubectl patch kubeapiserver cluster --type=merge -p '{{\"spec\":{{\
-         \"unsupportedConfigOverrides\":{{\"encryption\":{{\"reason\":\"rotation {number}\"}}}}}}}}'"
-    ));
-    until_key(scenario, number);
-}
-
-/// Waits until every value has the key `number`. Until then the condition may not change, and a key
-/// may leave the files only after the last value that needs it.
-fn until_key(scenario: &Scenario, number: u32) {
-    let prefix = format!("k8s:enc:aescbc:v1:{number}:");
-    let old = format!("name: \"{}\"", number - 1);
-    let look = || {
-        let condition = scenario.condition("kubeapiserver", ENCRYPTED);
-        let known = ["", COMPLETED.0].contains(&condition.0.as_str());
-        assert!(known, "the condition changed to {condition:?}");
-        let files =
-            scenario.bed.hosts.iter().map(|host| {
-                host.read("/etc/kubernetes/encryption/config.yaml").replace('\'', "\"")
-            });
-        let dropped = files.into_iter().any(|file| !file.contains(&old));
-        let values = values(scenario);
-        let left = values.iter().filter(|(_, value)| !value.starts_with(prefix.as_bytes())).count();
-        assert!(!dropped || left == 0, "{left} values need key {}", number - 1);
-        left
-    };
-    eventually(&format!("values with {prefix}"), look, |left| *left == 0);
-}
-
-/// Returns every value that is to be encrypted.
-fn values(scenario: &Scenario) -> Vec<(String, Vec<u8>)> {
-    let mut values = scenario.stored("/registry/secrets/");
-    values.extend(scenario.stored("/registry/configmaps/"));
-    assert!(!values.is_empty());
-    values
-}
-
 /// Returns the keys of the values that do, or do not, begin with a prefix.
-fn with_prefix(scenario: &Scenario, prefix: &str, with: bool) -> Vec<String> {
-    let values = values(scenario).into_iter();
-    let chosen = values.filter(|(_, value)| value.starts_with(prefix.as_bytes()) == with);
+fn with_prefix(test: &Scenario, prefix: &str, with: bool) -> Vec<String> {
+    let values = [test.stored("/registry/secrets/"), test.stored("/registry/configmaps/")].concat();
+    assert!(!values.is_empty());
+    let chosen =
+        values.into_iter().filter(|(_, value)| value.starts_with(prefix.as_bytes()) == with);
     chosen.map(|(key, _)| key).collect()
 }
 
-#[test]
-#[ignore = "soak: API servers read their keys once a minute"]
-fn keys_come_change_and_go_without_an_unreadable_secret() {
-    let Some(scenario) = Scenario::installed(QUICK) else { return };
-    encrypt(&scenario);
-    assert_eq!(with_prefix(&scenario, "k8s:enc:aescbc:v1:1:", false), [""; 0]);
-    scenario.bed.etcdctl(0, "snapshot save /tmp/encrypted.db");
-    let snapshot = fs::read(scenario.bed.hosts[0].path("/tmp/encrypted.db")).expect("a snapshot");
-    let plain = b"plain value of secret-0";
-    let is_plain = snapshot.windows(plain.len()).any(|bytes| bytes == plain);
-    assert!(!is_plain, "the snapshot has a value in plain text");
-
-    rotate(&scenario, 2);
-
-    // kubeadm writes the manifest anew, as `kubeadm upgrade` does.
-    let before = scenario.bed.restarts().len();
-    let first = &scenario.bed.hosts[0];
-    first.run(
-        "(cat <(sed '/^---/q' kubeadm.yaml); kubectl --kubeconfig /etc/kubernetes/admin.conf get \
-         configmap kubeadm-config -n kube-system -o jsonpath='{.data.ClusterConfiguration}') \
-         >upgrade.yaml && kubeadm init phase control-plane apiserver --config upgrade.yaml",
-    );
-    let manifest = first.read("/etc/kubernetes/manifests/kube-apiserver.yaml");
-    assert!(manifest.contains("--encryption-provider-config="), "{manifest}");
-    eventually(
-        "the restart",
-        || scenario.bed.restarts(),
-        |now| now.len() > before && now.iter().all(|away| away.until.is_some()),
-    );
-
-    edit(&scenario, "identity");
-    scenario.until_condition("kubeapiserver", ENCRYPTED, DECRYPTED);
-    assert_eq!(with_prefix(&scenario, ANY_KEY, true), [""; 0]);
-    let restarts = scenario.one_at_a_time();
-    assert!(restarts.len() <= before + 1, "{restarts:#?}");
-    scenario.end();
+fn snapshot(test: &Scenario) -> Vec<u8> {
+    test.etcdctl("snapshot save /tmp/look.db");
+    fs::read(test.bed.hosts[0].path("/tmp/look.db")).expect("a snapshot")
 }
 
-#[test]
-#[ignore = "soak: 10,000 Secrets and ten killed controllers"]
-fn every_secret_is_encrypted_although_controllers_die() {
-    let Some(scenario) = Scenario::installed(QUICK) else { return };
-    scenario.load().fill(&scenario.bed, 10_000);
-    edit(&scenario, "aescbc");
-    for _ in 0..10 {
-        let holder = scenario.bed.type_in(
-            "kubectl get lease -n openshift-etcd mainstay-operator -o jsonpath={.spec.holderIdentity}",
+fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|window| window == part)
+}
+
+pub(crate) fn encrypt(test: &mut Scenario) {
+    let plain = b"plain value of secret-0";
+    assert!(contains(&snapshot(test), plain));
+    let restarts = test.restarts_in(|| {
+        edit(test, "aescbc");
+        let seen = test.until_condition("kubeapiserver", ENCRYPTED, COMPLETED);
+        assert!(seen.iter().any(|(reason, _)| reason == "EncryptionInProgress"), "{seen:#?}");
+    });
+    assert_eq!(restarts.len(), 3, "{restarts:#?}");
+    test.until_message("openshiftapiserver", ENCRYPTED, "All resources encrypted: routes.");
+    assert_eq!(with_prefix(test, "k8s:enc:aescbc:v1:1:", false), [""; 0]);
+    assert!(!contains(&snapshot(test), plain), "the snapshot has a value in plain text");
+    assert_key_is_secret(test);
+}
+
+/// Rule 9: the key is in no object, event, log or command line. A planted leak must be found.
+fn assert_key_is_secret(test: &Scenario) {
+    let host = &test.bed.hosts[0];
+    let file = host.read(FILE);
+    let text = file.lines().find_map(|line| line.trim().strip_prefix("secret: ")).expect("a key");
+    let key = base64(text).expect("a key");
+    let hex: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
+    let is_leaked = || {
+        let lines = host.run("cat /proc/[0-9]*/cmdline /etc/kubernetes/manifests/* || true");
+        let all = [snapshot(test), test.logs().into(), lines.into()].concat();
+        [text.as_bytes(), &key, hex.as_bytes()].iter().any(|form| contains(&all, form))
+    };
+    assert!(!is_leaked());
+    test.bed.type_in(&format!("kubectl annotate --overwrite apiserver cluster planted={hex}"));
+    eventually("the planted leak", is_leaked, |is_leaked| *is_leaked);
+}
+
+/// Waits until the operator has proved key `number` or a later one. The condition may not change.
+fn until_key(test: &Scenario, number: u64) {
+    let look = || {
+        assert_eq!(test.condition("kubeapiserver", ENCRYPTED).0, COMPLETED.0);
+        test.status("kubeapiserver")["encryption"]["keyring"].take()
+    };
+    let restarts = test.restarts_in(|| {
+        eventually("the next key", look, |keyring| {
+            keyring["proved"] == true && keyring["file"][0]["key"][0].as_u64() >= Some(number)
+        });
+    });
+    assert_eq!(restarts, []);
+}
+
+pub(crate) fn rotate_by_reason(test: &mut Scenario) {
+    for number in [2, 3] {
+        let reason = format!(r#"{{"encryption": {{"reason": "key {number}"}}}}"#);
+        assert!(test.bed.hosts.iter().all(|host| host.read(FILE).contains("name: \"1\"")));
+        test.patch("kubeapiserver", &format!(r#"{{"unsupportedConfigOverrides": {reason}}}"#));
+        until_key(test, number);
+        assert_eq!(with_prefix(test, &format!("k8s:enc:aescbc:v1:{number}:"), false), [""; 0]);
+    }
+    for host in &test.bed.hosts {
+        eventually("the end of key 1", || host.read(FILE).contains("name: \"1\""), |has| !has);
+    }
+}
+
+pub(crate) fn rotate_by_time(test: &mut Scenario) {
+    test.install(&["--rotation=10s"]);
+    let newest = || test.status("kubeapiserver")["encryption"]["keyring"]["newest"].take();
+    eventually("a new key", newest, |newest| newest == 2);
+    test.install(&[]);
+    until_key(test, 2);
+    assert_eq!(with_prefix(test, "k8s:enc:aescbc:v1:2:", false), [""; 0]);
+}
+
+/// kubeadm writes the manifest anew from the cluster's configuration, as `kubeadm upgrade` does.
+pub(crate) fn kubeadm_writes_manifest(test: &mut Scenario) {
+    let (first, before) = (&test.bed.hosts[0], test.bed.restarts().len());
+    let revision = test.until_latest("kubeapiserver");
+    let restarts = test.restarts_in(|| {
+        first.run(
+            "(sed '/^---/q' kubeadm.yaml; kubectl --kubeconfig /etc/kubernetes/admin.conf get \
+             configmap kubeadm-config -n kube-system -o jsonpath='{.data.ClusterConfiguration}') \
+             >upgrade.yaml && kubeadm init phase control-plane apiserver --config upgrade.yaml",
         );
-        let host = scenario.bed.hosts.iter().find(|host| holder.contains(host.name()));
-        let host = host.unwrap_or_else(|| panic!("the controller is on no host: {holder}"));
-        host.run("kill -9 $(crictl ps --name etcd-operator -q)");
-        let another = || {
-            std::thread::sleep(std::time::Duration::from_secs(5));
-            scenario.condition("kubeapiserver", ENCRYPTED)
-        };
-        if another().0 == COMPLETED.0 {
-            break;
+        let manifest = first.read("/etc/kubernetes/manifests/kube-apiserver.yaml");
+        assert!(manifest.contains(&format!("--encryption-provider-config={FILE}")), "{manifest}");
+        let folder = format!("/etc/kubernetes/static-pod-resources/kube-apiserver-pod-{revision}");
+        let copy = || first.read(&format!("{folder}/kube-apiserver-pod.yaml"));
+        eventually("the adoption", copy, |copy| *copy == manifest);
+        eventually("the restart", || test.bed.restarts().len(), |now| *now > before);
+    });
+    assert_eq!((restarts.len(), test.until_latest("kubeapiserver")), (1, revision));
+}
+
+pub(crate) fn decrypt(test: &mut Scenario) {
+    edit(test, "identity");
+    test.until_condition("kubeapiserver", ENCRYPTED, DECRYPTED);
+    assert_eq!(with_prefix(test, ANY_KEY, true), [""; 0]);
+}
+
+/// Kills the controller ten times while it rewrites.
+pub(crate) fn encrypt_many(test: &mut Scenario) {
+    test.load().fill(&test.bed, 10_000);
+    edit(test, "aescbc");
+    let batches = || test.logs().matches("values get another key").count();
+    for kills in 0..10 {
+        let before = batches();
+        eventually(&format!("rewriting after {kills} kills"), batches, |now| *now > before);
+        for host in &test.bed.hosts {
+            host.run("kill -9 $(crictl ps --name etcd-operator -q) || true");
         }
     }
-    scenario.until_condition("kubeapiserver", ENCRYPTED, COMPLETED);
-    assert_eq!(with_prefix(&scenario, "k8s:enc:aescbc:v1:1:", false), [""; 0]);
-    scenario.end();
+    test.until_condition("kubeapiserver", ENCRYPTED, COMPLETED);
+    assert_eq!(with_prefix(test, "k8s:enc:aescbc:v1:1:", false), [""; 0]);
+    for n in 0..3 {
+        let list = || {
+            let answer = test.bed.server(n).get("/api/v1/namespaces/default/secrets").ok()?;
+            answer.json()["items"].as_array().map(Vec::len)
+        };
+        eventually("all Secrets", list, |count| *count > Some(10_000));
+    }
 }
 
-#[test]
-#[ignore = "soak: API servers read their keys once a minute"]
-fn keys_are_rotated_when_their_time_has_come() {
-    let flags = [QUICK, &["--rotation=10s"]].concat();
-    let Some(scenario) = Scenario::installed(&flags) else { return };
-    encrypt(&scenario);
-    until_key(&scenario, 2);
-    scenario.end();
+/// A human deletes the object with the salts. New keys must not replace the files.
+pub(crate) fn lose_keyring(test: &mut Scenario) {
+    let files = || -> Vec<String> { test.bed.hosts.iter().map(|host| host.read(FILE)).collect() };
+    let before = files();
+    test.bed.type_in("kubectl delete kubeapiserver cluster --wait=false");
+    test.until_message("kubeapiserver", "EncryptionWaiting", "a key that status.encryption lacks");
+    assert!(files() == before);
 }

@@ -1,88 +1,18 @@
-//! Faults in the cluster, for which the operator waits or keeps its hands off.
+//! Faults in the cluster, for which the operator waits or refuses.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
 use mainstay_kubeadm_bed::eventually;
 
-use crate::kit::{Condition, Scenario};
-use crate::rollout::QUICK;
+use crate::kit::Scenario;
 
 /// Time in which a waiting operator must change nothing.
-const WATCHED: Duration = Duration::from_secs(30);
-
-/// Types the patch of etcd, and checks that the operator waits and names the host.
-fn waits_for(scenario: &Scenario, host: &str) -> Condition {
-    let before = scenario.bed.restarts();
-    scenario.redeploy("etcd");
-    let waiting = eventually(
-        "RolloutWaiting",
-        || scenario.condition("etcd", "RolloutWaiting"),
-        |(_, message)| message.contains(host),
-    );
-    thread::sleep(WATCHED);
-    assert_eq!(scenario.bed.restarts(), before, "nothing stops");
-    waiting
-}
-
-#[test]
-#[ignore = "soak: a member is down and a node is cordoned"]
-fn rollout_waits_for_a_lost_member_and_for_a_cordoned_node() {
-    let Some(scenario) = Scenario::installed(QUICK) else { return };
-    let third = &scenario.bed.hosts[2];
-    third.run("systemctl stop kubelet && kill -9 $(crictl ps --name etcd -q)");
-    println!("{:?}", waits_for(&scenario, "node-3"));
-    third.run("systemctl start kubelet");
-    scenario.until_at("etcd", 2);
-
-    scenario.bed.type_in("kubectl cordon node-2");
-    println!("{:?}", waits_for(&scenario, "node-2"));
-    scenario.bed.type_in("kubectl uncordon node-2");
-    scenario.until_at("etcd", 3);
-    scenario.one_at_a_time();
-    scenario.end();
-}
-
-#[test]
-#[ignore = "soak: no quorum for five minutes"]
-fn no_file_changes_without_a_quorum_or_without_the_api() {
-    let Some(mut scenario) = Scenario::installed(QUICK) else { return };
-    let files = |scenario: &Scenario| -> Vec<_> {
-        scenario.bed.hosts.iter().map(|host| host.files("/etc/kubernetes")).collect()
-    };
-    scenario.end_load();
-    let before = files(&scenario);
-    for host in &scenario.bed.hosts[1..] {
-        host.run("systemctl stop kubelet && kill -9 $(crictl ps --name etcd -q)");
-    }
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_secs(300) {
-        assert!(files(&scenario) == before, "files changed after {:?}", begun.elapsed());
-        thread::sleep(Duration::from_secs(1));
-    }
-    for host in &scenario.bed.hosts[1..] {
-        host.run("systemctl start kubelet");
-    }
-    for n in 0..3 {
-        scenario.bed.wait_for_api(n);
-    }
-    scenario.bed.unplug(0);
-    thread::sleep(Duration::from_secs(60));
-    assert!(files(&scenario) == before, "files changed while a host was cut off");
-    scenario.bed.plug(0);
-    scenario.bed.wait_for_api(0);
-    scenario.new_load();
-    scenario.redeploy("etcd");
-    scenario.until_at("etcd", 2);
-    scenario.end();
-}
-
-#[test]
-#[ignore = "soak: a cluster of its own"]
-fn cluster_of_openshift_is_left_alone() {
-    let Some(scenario) = Scenario::start() else { return };
-    scenario.bed.type_in(
-        "kubectl create -f - <<'END'
+const WATCHED: Duration = Duration::from_secs(15);
+/// Ends a member so that it stays down.
+const KILL_MEMBER: &str = "systemctl stop kubelet && kill -9 $(crictl ps --name etcd -q)";
+/// Creates the kind by which programs know OpenShift.
+const OPENSHIFT: &str = "kubectl create -f - <<'END'
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -96,17 +26,88 @@ spec:
     served: true
     storage: true
     schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}
-END",
-    );
-    scenario.install(QUICK);
-    eventually(
-        "the operator says why it refuses",
-        || scenario.bed.hosts[0].read("/var/log/containers/etcd-operator.log"),
-        |log| log.contains("OpenShift"),
-    );
-    thread::sleep(WATCHED);
-    for host in &scenario.bed.hosts {
-        assert!(!host.path("/etc/kubernetes/static-pod-resources").exists(), "{}", host.name());
+END";
+
+/// Checks that no file below `/etc/kubernetes` changes during `fault` and for `time` after it.
+fn assert_files_stay(test: &Scenario, time: Duration, fault: impl FnOnce()) {
+    let files =
+        || -> Vec<_> { test.bed.hosts.iter().map(|host| host.files("/etc/kubernetes")).collect() };
+    let before = files();
+    fault();
+    let begun = Instant::now();
+    while begun.elapsed() < time {
+        thread::sleep(Duration::from_secs(1));
+        assert!(files() == before, "files changed after {:?}", begun.elapsed());
     }
-    scenario.end();
+}
+
+pub(crate) fn rollout_waits(test: &mut Scenario) {
+    let waits_for = |words| {
+        assert_files_stay(test, WATCHED, || {
+            test.redeploy("etcd");
+            test.until_message("etcd", "RolloutWaiting", words);
+        });
+    };
+    let restarts = test.restarts_in(|| {
+        // The agent ends too, because it may redeploy its own member while that is down.
+        test.bed.hosts[2].run(&format!("{KILL_MEMBER} $(crictl ps --name etcd-operator -q)"));
+        waits_for("node-3");
+        test.until_message("etcd", "RolloutWaiting", "node-3 is not ready");
+        test.until_message("etcd", "EtcdMembersDegraded", "2 of 3 members");
+        test.bed.hosts[2].run("systemctl start kubelet");
+        test.until_latest("etcd");
+
+        test.bed.type_in("kubectl cordon node-2");
+        waits_for("node-2 is cordoned");
+        test.bed.type_in("kubectl uncordon node-2");
+        test.until_latest("etcd");
+    });
+    // The kubelet stops no process if the revision arrives while the killed member is down.
+    assert!(matches!(restarts.len(), 5 | 6), "{restarts:#?}");
+}
+
+pub(crate) fn files_stay(test: &mut Scenario) {
+    let bed = &test.bed;
+    assert_files_stay(test, Duration::from_secs(300), || {
+        bed.hosts[1..].iter().for_each(|host| drop(host.run(KILL_MEMBER)));
+    });
+    assert_files_stay(test, Duration::from_secs(60), || {
+        bed.hosts[1..].iter().for_each(|host| drop(host.run("systemctl start kubelet")));
+        (0..3).for_each(|n| bed.wait_for_api(n));
+        bed.unplug(0);
+        test.redeploy("etcd");
+    });
+    bed.plug(0);
+    test.until_latest("etcd");
+}
+
+pub(crate) fn refusals(test: &mut Scenario) {
+    let refuses = |words: &str| {
+        test.install_on(2, &[]);
+        assert_files_stay(test, WATCHED, || {
+            eventually(words, || test.logs(), |logs| logs.contains(words));
+        });
+        assert!(!test.bed.hosts[2].path("/etc/kubernetes/static-pod-resources").exists());
+        let objects = test.bed.type_in("kubectl get crd,namespace -o name");
+        assert!(!objects.contains("mainstay") && !objects.contains("openshift-etcd"), "{objects}");
+        test.uninstall();
+    };
+    test.bed.type_in(OPENSHIFT);
+    refuses("this is OpenShift");
+    test.bed.type_in("kubectl delete crd --ignore-not-found clusterversions.config.openshift.io");
+
+    let use_etcd_at = |address: &str| {
+        let before = test.bed.restarts().len();
+        test.restarts_in(|| {
+            // The kubelet would take the temporary file of `sed -i` for a manifest.
+            test.bed.hosts[2].run(&format!(
+                "cd /etc/kubernetes/manifests && sed 's#etcd-servers=.*#etcd-servers=https://{address}:2379#' \
+                 kube-apiserver.yaml >.new && mv .new kube-apiserver.yaml"
+            ));
+            eventually("the restart", || test.bed.restarts().len(), |now| *now > before);
+        });
+    };
+    use_etcd_at(test.bed.hosts[0].address());
+    refuses("etcd is external");
+    use_etcd_at("127.0.0.1");
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use mainstay_kubeadm_bed::{Away, Bed, Load, base64, eventually, our, overlaps};
 use serde_json::Value;
@@ -22,35 +23,42 @@ const MANIFEST: &str = "/etc/kubernetes/manifests/mainstay-operator.yaml";
 /// One cluster at a time: three hosts are a load for a small machine.
 static TURN: Mutex<()> = Mutex::new(());
 
+/// Folder of a host in which its operator notes each crash.
+const CRASHES: &str = "/var/lib/operator-crashes";
+
+/// Treatment of the operators in a test.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Operators {
+    Undisturbed,
+    /// SIGKILL after each change of a file, a revision, the lock, a key or a member.
+    Killed,
+}
+
 /// Reason and message of a condition.
 pub(crate) type Condition = (String, String);
 
 /// Prints progress, so that a scenario of several minutes is not silent.
 #[expect(clippy::print_stdout, reason = "tests may print, and this is a part of them")]
-fn say(text: &str) {
-    println!("{text}");
+pub(crate) fn say(text: &str) {
+    println!("{} {text}", jiff::Timestamp::now().strftime("%T"));
 }
 
 /// Cluster under test, with clients.
 pub(crate) struct Scenario {
     pub(crate) bed: Bed,
     load: Option<Load>,
+    operators: Operators,
     _turn: MutexGuard<'static, ()>,
 }
 
 impl Scenario {
     /// Starts a cluster without the operator. Returns `None` if the machine lacks something, which
     /// is recorded.
-    pub(crate) fn start() -> Option<Scenario> {
-        Scenario::with(&["mainstay-operator"])
-    }
-
-    /// Starts a cluster whose hosts have these programs of ours beside those of etcd.
-    pub(crate) fn with(programs: &[&str]) -> Option<Scenario> {
+    pub(crate) fn start(operators: Operators) -> Option<Scenario> {
         // A failed test has ended its cluster.
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let kubelet = Path::new(env!("CARGO_BIN_EXE_kubeadm-bed"));
-        let bed = Bed::start(kubelet, || our(programs))?;
+        let bed = Bed::start(kubelet, || our(&["mainstay-operator"]))?;
         say(&format!("three nodes are ready after {:.1?}", bed.started_in));
         for host in &bed.hosts {
             for name in ["cluster-backup.sh", "cluster-restore.sh"] {
@@ -59,7 +67,7 @@ impl Scenario {
             }
         }
         let load = Some(Load::start(&bed));
-        Some(Scenario { bed, load, _turn: turn })
+        Some(Scenario { bed, load, operators, _turn: turn })
     }
 
     /// Installs the operator on every host as its documentation says, with more flags.
@@ -74,28 +82,81 @@ impl Scenario {
         let file = Path::new(DEPLOY).join("mainstay-operator.yaml");
         let text = fs::read_to_string(file).expect("the operator's manifest");
         let program = "    - mainstay-operator\n";
-        let flags: String = flags.iter().map(|flag| format!("    - {flag}\n")).collect();
-        let text = text.replace(program, &format!("{program}{flags}"));
-        fs::write(self.bed.hosts[n].path(MANIFEST), text).expect("a file");
+        let flags: String =
+            ["--settle=3s"].iter().chain(flags).map(|flag| format!("    - {flag}\n")).collect();
+        let mut text = text.replace(program, &format!("{program}{flags}"));
+        let host = &self.bed.hosts[n];
+        if self.operators == Operators::Killed {
+            fs::create_dir_all(host.path(CRASHES)).expect("a folder");
+            let variable = format!("    - {{name: MAINSTAY_OPERATOR_CRASHES, value: {CRASHES}}}\n");
+            text = text.replace("    env:\n", &format!("    env:\n{variable}"));
+        }
+        fs::write(host.path(MANIFEST), text).expect("a file");
     }
 
-    /// Starts a cluster with the operator, and waits until it has adopted all components.
-    pub(crate) fn installed(flags: &[&str]) -> Option<Scenario> {
-        let scenario = Scenario::start()?;
-        scenario.install(flags);
-        scenario.all_at(1);
-        Some(scenario)
+    /// Removes the operator from all hosts.
+    pub(crate) fn uninstall(&self) {
+        for host in &self.bed.hosts {
+            host.run(&format!("rm -f {MANIFEST}"));
+            eventually("the operator's end", || host.pids("etcd-operator"), Vec::is_empty);
+        }
+    }
+
+    /// Runs one scenario of a test, and prints its duration.
+    pub(crate) fn run(&mut self, name: &str, scenario: impl FnOnce(&mut Scenario)) {
+        let (begun, crashes) = (Instant::now(), self.crashes());
+        scenario(self);
+        let crashes = self.crashes().saturating_sub(crashes);
+        say(&format!("PASSED {name}: {:.0?}, {crashes} crashes", begun.elapsed()));
+    }
+
+    fn crashes(&self) -> usize {
+        self.bed.hosts.iter().map(|host| host.files(CRASHES).len()).sum()
+    }
+
+    /// Returns the logs of all operators.
+    pub(crate) fn logs(&self) -> String {
+        self.bed
+            .hosts
+            .iter()
+            .map(|host| host.read("/var/log/containers/etcd-operator.log"))
+            .collect()
+    }
+
+    /// Returns an object. A start of kubectl for each look would cost more than the cluster.
+    pub(crate) fn get(&self, path: &str) -> Value {
+        let look = || self.bed.api().get(path).ok().filter(|answer| answer.status == 200);
+        eventually(path, look, Option::is_some).expect("the wait has ended").json()
+    }
+
+    /// Returns the status of one of the operator's objects.
+    pub(crate) fn status(&self, kind: &str) -> Value {
+        self.get(&format!("/apis/mainstay.internal/v1/{kind}s/cluster"))["status"].take()
+    }
+
+    /// Returns a condition, which is empty until the operator has set it.
+    pub(crate) fn condition(&self, kind: &str, name: &str) -> Condition {
+        let status = self.status(kind);
+        let found =
+            status["conditions"].as_array().into_iter().flatten().find(|c| c["type"] == name);
+        let text = |key| found.and_then(|c| c[key].as_str()).unwrap_or_default().to_owned();
+        (text("reason"), text("message"))
+    }
+
+    /// Waits until the message of a condition contains `words`.
+    pub(crate) fn until_message(&self, kind: &str, name: &str, words: &str) {
+        let seen =
+            eventually(words, || self.condition(kind, name), |(_, text)| text.contains(words));
+        say(&format!("{name} of {kind}: {seen:?}"));
     }
 
     /// Returns a condition as the runbooks' command prints it.
-    pub(crate) fn condition(&self, kind: &str, name: &str) -> Condition {
+    fn typed_condition(&self, kind: &str, name: &str) -> Condition {
         let line = format!(
             "kubectl get {kind} -o=jsonpath='{{range .items[0].status.conditions[?(@.type==\"{name}\")]}}\
              {{.reason}}{{\"\\n\"}}{{.message}}{{\"\\n\"}}'"
         );
-        // The API may be away for a moment, and the kind may not exist yet.
-        let told = self.bed.terminal(&line);
-        let text = String::from_utf8_lossy(&told.stdout).into_owned();
+        let text = self.bed.type_in(&line);
         let mut lines = text.lines().map(str::to_owned);
         (lines.next().unwrap_or_default(), lines.next().unwrap_or_default())
     }
@@ -118,36 +179,48 @@ impl Scenario {
         };
         let what = format!("{name} of {kind}: {wanted:?}");
         eventually(&what, look, |(reason, message)| (&**reason, &**message) == wanted);
+        eventually(&what, || self.typed_condition(kind, name), |now| Some(now) == seen.last());
         seen
     }
 
-    /// Waits until a component is at a revision on all nodes. Returns all messages on the way.
-    pub(crate) fn until_at(&self, kind: &str, revision: u32) -> Vec<Condition> {
-        let message = format!("3 nodes are at revision {revision}");
-        let wanted = ("AllNodesAtLatestRevision", message.as_str());
-        self.until_condition(kind, "NodeInstallerProgressing", wanted)
+    /// Waits until a component is at its latest revision on all nodes, and returns this revision.
+    pub(crate) fn until_latest(&self, kind: &str) -> u64 {
+        let name = "NodeInstallerProgressing";
+        let look = || self.condition(kind, name);
+        let (reason, message) = eventually(kind, look, |(reason, message)| {
+            reason == "AllNodesAtLatestRevision" && message.starts_with("3 nodes")
+        });
+        self.until_condition(kind, name, (&reason, &message));
+        let revision = message.strip_prefix("3 nodes are at revision ");
+        revision.and_then(|number| number.parse().ok()).expect("the runbooks' message")
     }
 
-    /// Waits until all components are at a revision.
-    pub(crate) fn all_at(&self, revision: u32) {
-        for (kind, _) in KINDS {
-            self.until_at(kind, revision);
-        }
+    /// Merges JSON into the `spec` of an object.
+    pub(crate) fn patch(&self, kind: &str, spec: &str) {
+        let line = format!("kubectl patch {kind} cluster -p='{{\"spec\": {spec}}}' --type=merge");
+        let told = self.bed.type_in(&line);
+        assert!(told.contains("/cluster patched"), "{told}");
     }
 
-    /// Types the runbooks' patch, which starts a new revision.
+    /// Types the runbooks' patch, and waits until the new revision exists.
     pub(crate) fn redeploy(&self, kind: &str) {
-        let told = self.bed.type_in(&format!(
-            "kubectl patch {kind} cluster -p='{{\"spec\": {{\"forceRedeploymentReason\": \
-             \"recovery-'\"$( date --rfc-3339=ns )\"'\"}}}}' --type=merge"
-        ));
-        assert!(told.ends_with("/cluster patched\n"), "{told}");
+        // The date is taken once, so that a repeated patch asks for no second revision.
+        let reason = self.bed.type_in("echo -n recovery-$( date --rfc-3339=ns )");
+        self.patch(kind, &format!(r#"{{"forceRedeploymentReason": "{reason}"}}"#));
+        let observed = || self.status(kind)["observedRequest"].to_string();
+        eventually(&reason, observed, |observed| observed.contains(&reason));
+    }
+
+    /// Returns the output of etcdctl on the first host.
+    pub(crate) fn etcdctl(&self, line: &str) -> String {
+        let told = eventually(line, || self.bed.etcdctl(0, line), |told| told.status.success());
+        String::from_utf8_lossy(&told.stdout).into_owned()
     }
 
     /// Returns every stored object below a prefix with its bytes.
     pub(crate) fn stored(&self, prefix: &str) -> Vec<(String, Vec<u8>)> {
-        let told = self.bed.etcdctl(0, &format!("get {prefix} --prefix -w json"));
-        let told: Value = serde_json::from_slice(&told.stdout).expect("JSON of etcdctl");
+        let told = self.etcdctl(&format!("get {prefix} --prefix -w json"));
+        let told: Value = serde_json::from_str(&told).expect("JSON of etcdctl");
         let bytes = |pair: &Value, name: &str| {
             base64(pair[name].as_str().unwrap_or_default()).expect("base64 of etcdctl")
         };
@@ -163,6 +236,8 @@ impl Scenario {
 
     /// Ends the clients, which must have seen no fault.
     pub(crate) fn end_load(&mut self) {
+        let writes = self.load().writes();
+        eventually("more writes", || self.load().writes(), |now| *now > writes + 2);
         let summary = self.load.take().expect("the clients run").finish();
         say(&format!("{summary:?}"));
         assert!(summary.faults.is_empty(), "{:#?}", summary.faults);
@@ -174,19 +249,22 @@ impl Scenario {
         self.load = Some(Load::start(&self.bed));
     }
 
-    /// Checks that one container at a time was away, and returns the restarts.
-    pub(crate) fn one_at_a_time(&self) -> Vec<Away> {
-        let restarts = self.bed.restarts();
-        let together = overlaps(&restarts);
-        assert!(together.is_empty(), "{together:#?}");
+    /// Returns the restarts during `work`, and checks that one container at a time was away.
+    pub(crate) fn restarts_in(&self, work: impl FnOnce()) -> Vec<Away> {
+        let before = self.bed.restarts().len();
+        work();
+        let look = || self.bed.restarts().split_off(before);
+        let restarts =
+            eventually("ready containers", look, |all| all.iter().all(|a| a.until.is_some()));
+        restarts.iter().for_each(|away| say(&away.to_string()));
+        assert_eq!(overlaps(&restarts), [""; 0]);
         restarts
     }
 
-    /// Ends the scenario. No client may have seen a fault.
+    /// Ends the test. No client may have seen a fault.
     pub(crate) fn end(mut self) {
         self.end_load();
-        for away in self.bed.restarts() {
-            say(&away.to_string());
-        }
+        let is_killed = self.operators == Operators::Killed;
+        assert_eq!(self.crashes() > 0, is_killed, "only a debug build of the operator crashes");
     }
 }

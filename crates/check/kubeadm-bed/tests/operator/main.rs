@@ -3,12 +3,99 @@
 //! The tests use only `kubectl` with the commands of OpenShift's runbooks, `etcdctl`, and files of
 //! the hosts. In all of them clients write Secrets and read them back from every API server.
 //!
-//! Tests that wait for API servers to read their encryption keys take minutes, because each server
-//! reads them once a minute. `cargo xtask test --operator` runs all of them.
+//! A test runs several scenarios on one cluster, because a start takes long. The numbers are those
+//! of `docs/operator.md`. `cargo xtask test --operator` runs all tests.
 
-mod bed;
 mod encryption;
 mod faults;
 mod kit;
 mod recovery;
 mod rollout;
+
+use kit::{Operators, Scenario};
+
+#[test]
+#[ignore = "soak: three hosts; a step of its own in CI"]
+fn essentials() {
+    let Some(mut test) = Scenario::start(Operators::Undisturbed) else { return };
+    test.run("1 installation", rollout::install);
+    test.run("2 redeployment of etcd", rollout::redeploy_etcd);
+    test.run("16 scheduled backups", recovery::scheduled_backups);
+    test.run("9 restore, until the API servers are back", |test| recovery::restore(test, 2));
+    test.end();
+}
+
+fn rollouts_and_faults(operators: Operators) {
+    let Some(mut test) = Scenario::start(operators) else { return };
+    test.run("15 refusals", faults::refusals);
+    test.run("1 installation", rollout::install);
+    test.run("2 redeployment of etcd", rollout::redeploy_etcd);
+    test.run("3 redeployment of everything", rollout::redeploy_all);
+    test.run("11 member down, node cordoned", faults::rollout_waits);
+    test.run("12 revision that cannot start", rollout::take_back);
+    if operators == Operators::Undisturbed {
+        test.run("14 no quorum, host cut off", faults::files_stay);
+    }
+    test.end();
+}
+
+fn keys_and_recovery(operators: Operators) {
+    let Some(mut test) = Scenario::start(operators) else { return };
+    test.run("1 installation", rollout::install);
+    test.run("4 encryption", encryption::encrypt);
+    test.run("8 manifest of kubeadm", encryption::kubeadm_writes_manifest);
+    recovery::back_up(&test);
+    test.run("6 rotation by reason", encryption::rotate_by_reason);
+    test.run("9 restore", |test| recovery::restore(test, 4));
+    test.run("10 lost host", recovery::replace_host);
+    test.run("7 decryption", encryption::decrypt);
+    test.run("18 removal of the operator", rollout::leave);
+    test.end();
+}
+
+fn many_secrets(operators: Operators) {
+    let Some(mut test) = Scenario::start(operators) else { return };
+    test.run("1 installation", rollout::install);
+    recovery::back_up(&test);
+    test.run("5 encryption of 10,000 Secrets", encryption::encrypt_many);
+    test.run("6 rotation by time", encryption::rotate_by_time);
+    test.run("17 deleted keyring", encryption::lose_keyring);
+    test.run("9 restore from before the encryption", |test| recovery::restore(test, 2));
+    test.end();
+}
+
+#[test]
+#[ignore = "soak: three hosts for many minutes"]
+fn rollouts_and_faults_undisturbed() {
+    rollouts_and_faults(Operators::Undisturbed);
+}
+
+#[test]
+#[ignore = "soak: three hosts for many minutes"]
+fn rollouts_and_faults_killed() {
+    rollouts_and_faults(Operators::Killed);
+}
+
+#[test]
+#[ignore = "soak: three hosts for many minutes"]
+fn keys_and_recovery_undisturbed() {
+    keys_and_recovery(Operators::Undisturbed);
+}
+
+#[test]
+#[ignore = "soak: three hosts for many minutes"]
+fn keys_and_recovery_killed() {
+    keys_and_recovery(Operators::Killed);
+}
+
+#[test]
+#[ignore = "soak: three hosts for many minutes"]
+fn many_secrets_undisturbed() {
+    many_secrets(Operators::Undisturbed);
+}
+
+#[test]
+#[ignore = "soak: three hosts for many minutes"]
+fn many_secrets_killed() {
+    many_secrets(Operators::Killed);
+}

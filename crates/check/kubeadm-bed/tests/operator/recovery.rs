@@ -1,100 +1,140 @@
-//! Restore from a backup, and replacement of a lost host.
+//! Backups, the restore, and replacement of a lost host.
 
-use mainstay_kubeadm_bed::eventually;
+use std::fs;
 
-use crate::encryption::{encrypt, rotate};
-use crate::kit::{KINDS, Scenario};
-use crate::rollout::QUICK;
+use mainstay_kubeadm_bed::{Host, eventually};
+
+use crate::kit::{KINDS, Scenario, say};
+
+/// Folder of the backup on the recovery host, as in the runbook.
+const BACKUP: &str = "/home/core/backup";
+const SCHEDULED: &str = "/var/lib/etcd-backups";
+const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 
 /// Returns the ids of the members that vote.
-fn voters(scenario: &Scenario) -> Vec<String> {
-    let list = scenario.bed.etcdctl(0, "member list");
-    let list = String::from_utf8_lossy(&list.stdout).into_owned();
-    let voters = list.lines().filter(|line| line.ends_with(" false") && line.contains("started"));
+fn voters(test: &Scenario) -> Vec<String> {
+    let list = test.etcdctl("member list");
+    let voters = list.lines().filter(|line| line.ends_with(" false") && line.contains(" started"));
     voters.filter_map(|line| line.split(',').next().map(str::to_owned)).collect()
 }
 
-/// Waits until a container has ended, with the runbook's command.
-fn until_stopped(scenario: &Scenario, n: usize, container: &str) {
-    let line = format!("crictl ps | grep {container} | grep -v operator || true");
-    eventually(&line, || scenario.bed.hosts[n].run(&line), String::is_empty);
+/// Copies a folder from one host to another.
+fn copy(test: &Scenario, from: (usize, &str), to: (usize, &str)) {
+    let [from, to] = [from, to].map(|(n, path)| test.bed.hosts[n].path(path));
+    test.bed.type_in(&format!("cp -aT '{}' '{}'", from.display(), to.display()));
 }
 
-#[test]
-#[ignore = "soak: encryption, a rotation and twelve restarts"]
-fn backup_is_restored_with_the_commands_of_the_runbook() {
-    let Some(mut scenario) = Scenario::installed(QUICK) else { return };
-    encrypt(&scenario);
-    scenario.bed.type_in("kubectl create secret generic before --from-literal=value=kept");
-    scenario.bed.hosts[0].run("/usr/local/bin/cluster-backup.sh /home/core/backup");
-    scenario.bed.type_in("kubectl create secret generic after --from-literal=value=lost");
-    rotate(&scenario, 2);
-    scenario.end_load();
+fn create_secret(test: &Scenario, name: &str) {
+    test.bed.type_in(&format!("kubectl create secret generic {name} --from-literal=value=1"));
+}
 
+/// Returns whether the API server of host `n` has a Secret, once it gives an answer.
+fn has_secret(test: &Scenario, n: usize, name: &str) -> bool {
+    let look = || test.bed.server(n).get(&format!("{SECRETS}/{name}")).ok().map(|a| a.status);
+    eventually(name, look, |status| matches!(status, Some(200 | 404))) == Some(200)
+}
+
+/// Makes the backup for [`restore`] by hand.
+pub(crate) fn back_up(test: &Scenario) {
+    create_secret(test, "before");
+    assert!(has_secret(test, 0, "before"));
+    test.bed.hosts[0].run(&format!("/usr/local/bin/cluster-backup.sh {BACKUP}"));
+}
+
+/// Lets each host make backups until it removes one. [`restore`] gets a backup of another host.
+pub(crate) fn scheduled_backups(test: &mut Scenario) {
+    let list = |host: &Host| -> Vec<String> {
+        let entries = fs::read_dir(host.path(SCHEDULED)).into_iter().flatten().flatten();
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        names.filter(|name| !name.starts_with('.')).collect()
+    };
+    create_secret(test, "before");
+    test.patch("etcd", r#"{"backup": {"every": "1s", "keep": 2}}"#);
+    for host in &test.bed.hosts {
+        let made =
+            || host.read("/var/log/containers/etcd-operator.log").matches("verified").count();
+        eventually(
+            "retention",
+            || (made(), list(host).len()),
+            |(made, kept)| *made > 2 && *kept == 2,
+        );
+    }
+    test.patch("etcd", r#"{"backup": {"every": "24h", "keep": 15}}"#);
+    let newest = list(&test.bed.hosts[1]).into_iter().max().expect("two backups");
+    copy(test, (1, &format!("{SCHEDULED}/{newest}")), (0, BACKUP));
+}
+
+/// Steps 4 to 13 of the runbook, with the patches of the first `kinds` components.
+pub(crate) fn restore(test: &mut Scenario, kinds: usize) {
+    create_secret(test, "after");
+    test.end_load();
+    let hosts = &test.bed.hosts;
     // Step 4. The files have kubeadm's names.
-    for n in [1, 2] {
-        let host = &scenario.bed.hosts[n];
-        host.run("mv /etc/kubernetes/manifests/etcd.yaml /tmp");
-        until_stopped(&scenario, n, "etcd");
-        host.run("mv /etc/kubernetes/manifests/kube-apiserver.yaml /tmp");
-        until_stopped(&scenario, n, "kube-apiserver");
-        host.run("mv /var/lib/etcd/ /tmp");
+    for name in ["etcd", "kube-apiserver"] {
+        for host in &hosts[1..] {
+            host.run(&format!("mv /etc/kubernetes/manifests/{name}.yaml /tmp"));
+        }
+        for host in &hosts[1..] {
+            let line = format!("crictl ps | grep {name} | grep -v operator || true");
+            eventually(&line, || host.run(&line), String::is_empty);
+        }
     }
-    // Steps 7 and 8.
-    let told = scenario.bed.hosts[0].run("/usr/local/bin/cluster-restore.sh /home/core/backup");
-    println!("{told}");
-    for host in &scenario.bed.hosts {
-        host.run("systemctl restart kubelet.service");
-    }
-    // Step 9.
-    let line = "crictl ps | grep etcd | grep -v operator";
-    assert_eq!(scenario.bed.hosts[0].run(line).lines().count(), 1);
-    scenario.bed.wait_for_api(0);
-    assert_eq!(voters(&scenario).len(), 1);
+    // On the third host the human forgets this command.
+    hosts[1].run("mv /var/lib/etcd/ /tmp");
+    // Steps 7 to 9.
+    say(&hosts[0].run(&format!("/usr/local/bin/cluster-restore.sh {BACKUP}")));
+    hosts.iter().for_each(|host| drop(host.run("systemctl restart kubelet.service")));
+    assert_eq!(hosts[0].run("crictl ps | grep etcd | grep -v operator").lines().count(), 1);
+    test.bed.wait_for_api(0);
+    assert_eq!(voters(test).len(), 1);
+    // The backup may contain the short schedule that made it.
+    test.patch("etcd", r#"{"backup": null}"#);
     // Steps 10 to 12.
-    for (kind, _) in KINDS {
-        let newest = scenario.bed.type_in(&format!(
-            "kubectl get {kind} cluster -o jsonpath={{.status.latestAvailableRevision}}"
-        ));
-        scenario.redeploy(kind);
-        let look = || scenario.condition(kind, "NodeInstallerProgressing");
-        eventually(&format!("{kind} on all nodes after revision {newest}"), look, |condition| {
-            let (reason, message) = condition;
-            let revision = message.strip_prefix("3 nodes are at revision ");
-            let revision = revision.and_then(|number| number.parse::<u32>().ok());
-            let is_new = revision > newest.parse().ok();
-            reason == "AllNodesAtLatestRevision" && is_new
-        });
+    for (at, (kind, name)) in KINDS.iter().enumerate().take(kinds) {
+        let has =
+            |host: &Host| host.path(&format!("/etc/kubernetes/manifests/{name}.yaml")).exists();
+        assert!(at >= 2 || !hosts[1..].iter().any(has), "{name} is back before its patch");
+        test.redeploy(kind);
+        test.until_latest(kind);
     }
     // Step 13.
-    let pods = || scenario.bed.type_in("kubectl get pods -n openshift-etcd | grep etcd");
+    let pods = || test.bed.type_in("kubectl get pods -n openshift-etcd | grep etcd");
     eventually("three pods", pods, |pods| pods.matches("Running").count() == 3);
-    assert_eq!(voters(&scenario).len(), 3);
-
+    assert_eq!(voters(test).len(), 3);
+    hosts[2].run("test -f /var/lib/etcd/replaced-*/member/snap/db");
     for n in 0..3 {
-        let mut server = scenario.bed.server(n);
-        let mut status = |name: &str| {
-            let answer = server.get(&format!("/api/v1/namespaces/default/secrets/{name}"));
-            answer.expect("an API server").status
-        };
-        assert_eq!((status("before"), status("secret-0"), status("after")), (200, 200, 404));
+        assert!(has_secret(test, n, "before") && !has_secret(test, n, "after"));
+        // The other API servers must be able to read what this one writes.
+        let name = format!("through-{n}");
+        let server = hosts[n].address();
+        create_secret(test, &format!("{name} --server=https://{server}:6443"));
+        assert!((0..3).all(|reader| has_secret(test, reader, &name)));
     }
-    scenario.new_load();
-    scenario.end();
+    test.new_load();
 }
 
-#[test]
-#[ignore = "soak: a host is replaced"]
-fn member_of_a_lost_host_is_removed_and_a_new_host_joins() {
-    let Some(mut scenario) = Scenario::installed(QUICK) else { return };
-    let before = voters(&scenario);
-    scenario.bed.replace(2);
-    scenario.bed.type_in("kubectl delete node node-3");
-    eventually("the removal of the lost member", || voters(&scenario), |now| now.len() == 2);
-    scenario.install_on(2, QUICK);
-    scenario.bed.join(2);
-    let now = eventually("three voters", || voters(&scenario), |now| now.len() == 3);
-    assert_ne!(now, before);
-    scenario.until_at("etcd", 1);
-    scenario.end();
+pub(crate) fn replace_host(test: &mut Scenario) {
+    let before = voters(test);
+    test.bed.replace(2);
+    test.bed.type_in("kubectl delete node --ignore-not-found node-3");
+    test.until_message("etcd", "EtcdMembersAvailable", "2 of 2 members");
+    assert_eq!(voters(test).len(), 2);
+
+    // `kubeadm join` writes the API server's manifest from the cluster's configuration.
+    let keys = "/etc/kubernetes/encryption";
+    copy(test, (0, keys), (2, keys));
+    test.bed.type_in(
+        "(sed '/^---/q' node-3/root/kubeadm.yaml; kubectl get configmap kubeadm-config -n kube-system \
+         -o jsonpath='{.data.ClusterConfiguration}') >node-3/root/join.yaml && \
+         kubeadm init phase control-plane apiserver --config /root/join.yaml --rootfs $PWD/node-3",
+    );
+    test.bed.join(2);
+    test.bed.mark_control_plane(2);
+    test.install_on(2, &[]);
+    for (kind, _) in KINDS {
+        test.until_latest(kind);
+    }
+    let now = voters(test);
+    assert!(now.len() == 3 && now != before, "{now:?} after {before:?}");
+    assert!(has_secret(test, 2, "before"));
 }

@@ -1,83 +1,88 @@
-//! Installation and redeployment.
+//! Installation, redeployment and removal.
+
+use mainstay_kubeadm_bed::{Away, eventually};
 
 use crate::kit::{KINDS, Scenario};
 
-/// Flags for a test that waits less between two restarts.
-pub(crate) const QUICK: &[&str] = &["--settle=1s", "--interval=500ms"];
+/// Checks that a container has restarted once on each host.
+fn assert_once_on_each_host(restarts: &[Away], container: &str) {
+    let chosen = restarts.iter().filter(|away| away.container == container);
+    let mut hosts: Vec<&str> = chosen.map(|away| &*away.host).collect();
+    hosts.sort_unstable();
+    assert_eq!(hosts, ["node-1", "node-2", "node-3"], "{container}");
+}
 
-#[test]
-#[ignore = "soak: three hosts start first"]
-fn etcd_is_redeployed_one_member_at_a_time() {
-    let Some(scenario) = Scenario::start() else { return };
-    let processes = || -> Vec<Vec<u32>> {
-        let all = scenario.bed.hosts.iter();
-        all.flat_map(|host| KINDS.map(|(_, container)| host.pids(container))).collect()
-    };
-    let before = processes();
-    scenario.install(QUICK);
-    scenario.all_at(1);
-    assert_eq!(processes(), before, "the installation restarts nothing");
-    let told =
-        scenario.bed.hosts[0].run("/usr/local/bin/cluster-backup.sh /home/core/assets/backup");
-    for (_, container) in KINDS {
-        let found = format!(
-            "found latest {container}-pod: /etc/kubernetes/static-pod-resources/{container}-pod-1\n"
-        );
+pub(crate) fn install(test: &mut Scenario) {
+    let restarts = test.restarts_in(|| {
+        test.install(&[]);
+        assert_eq!(KINDS.map(|(kind, _)| test.until_latest(kind)), [1; 4]);
+    });
+    assert_eq!(restarts, []);
+    let told = test.bed.hosts[0]
+        .run("ETCDCTL_DIAL_TIMEOUT=60s /usr/local/bin/cluster-backup.sh /home/core/assets/backup");
+    for (_, name) in KINDS {
+        let found =
+            format!("found latest {name}-pod: /etc/kubernetes/static-pod-resources/{name}-pod-1\n");
         assert!(told.contains(&found), "{told}");
     }
-    scenario.redeploy("etcd");
-    let seen = scenario.until_at("etcd", 2);
-    let half = "2 nodes are at revision 1; 1 nodes are at revision 2";
-    assert!(seen.contains(&(String::new(), half.to_owned())), "{seen:#?}");
-    let mut hosts: Vec<String> = scenario
-        .one_at_a_time()
-        .into_iter()
-        .map(|away| away.host + " " + &away.container)
-        .collect();
-    hosts.sort();
-    assert_eq!(hosts, ["node-1 etcd", "node-2 etcd", "node-3 etcd"]);
-    scenario.end();
 }
 
-#[test]
-#[ignore = "soak: twelve restarts one after the other"]
-fn all_components_are_redeployed_one_process_at_a_time() {
-    let Some(scenario) = Scenario::installed(QUICK) else { return };
-    for (kind, _) in KINDS {
-        scenario.redeploy(kind);
-    }
-    scenario.all_at(2);
-    let restarts = scenario.one_at_a_time();
-    for (_, container) in KINDS {
-        let count = restarts.iter().filter(|away| away.container == container).count();
-        assert_eq!(count, 3, "{container}: {restarts:#?}");
-    }
-    scenario.end();
+pub(crate) fn redeploy_etcd(test: &mut Scenario) {
+    let restarts = test.restarts_in(|| {
+        test.redeploy("etcd");
+        assert_eq!(test.until_latest("etcd"), 2);
+    });
+    assert_once_on_each_host(&restarts, "etcd");
+    // The log has each value of the condition, of which polling could miss one.
+    let logs = test.logs();
+    assert!(logs.contains("Etcd: 2 nodes are at revision 1; 1 nodes are at revision 2"), "{logs}");
 }
 
-#[test]
-#[ignore = "soak: waits for the timeout of a restart"]
-fn revision_that_cannot_start_is_taken_back() {
-    let flags = [QUICK, &["--restart-timeout=30s"]].concat();
-    let Some(scenario) = Scenario::installed(&flags) else { return };
+pub(crate) fn redeploy_all(test: &mut Scenario) {
+    let restarts = test.restarts_in(|| {
+        KINDS.iter().for_each(|(kind, _)| test.redeploy(kind));
+        assert_eq!(KINDS.map(|(kind, _)| test.until_latest(kind)), [3, 2, 2, 2]);
+    });
+    KINDS.iter().for_each(|(_, container)| assert_once_on_each_host(&restarts, container));
+}
+
+/// A wrong flag of etcd also takes the host's API server away.
+pub(crate) fn take_back(test: &mut Scenario) {
     let manifests = || -> Vec<String> {
-        let all = scenario.bed.hosts.iter();
-        all.map(|host| host.read("/etc/kubernetes/manifests/kube-scheduler.yaml")).collect()
+        test.bed.hosts.iter().map(|host| host.read("/etc/kubernetes/manifests/etcd.yaml")).collect()
     };
-    let before = manifests();
-    scenario.bed.type_in(
-        "kubectl patch kubescheduler cluster --type=merge \
-         -p '{\"spec\":{\"arguments\":{\"no-such-flag\":\"1\"}}}'",
-    );
-    mainstay_kubeadm_bed::eventually(
-        "NodeInstallerDegraded",
-        || scenario.condition("kubescheduler", "NodeInstallerDegraded"),
-        |(reason, _)| reason == "InstallerPodFailed",
-    );
-    mainstay_kubeadm_bed::eventually("the former manifests", manifests, |now| *now == before);
-    let restarts = scenario.bed.restarts();
-    let mut hosts: Vec<&str> = restarts.iter().map(|away| away.host.as_str()).collect();
-    hosts.dedup();
-    assert_eq!(hosts.len(), 1, "only the first host tries: {restarts:#?}");
-    scenario.end();
+    let (before, good) = (manifests(), test.until_latest("etcd"));
+    test.install(&["--restart-timeout=20s"]);
+    let restarts = test.restarts_in(|| {
+        test.patch("etcd", r#"{"arguments": {"no-such-flag": "1"}}"#);
+        test.until_message("etcd", "NodeInstallerDegraded", "was not healthy within");
+        eventually("the former manifests", manifests, |now| *now == before);
+    });
+    assert_eq!(test.condition("etcd", "NodeInstallerDegraded").0, "InstallerPodFailed");
+    let [tried] = &restarts[..] else { panic!("only one host tries: {restarts:#?}") };
+    let host = test.bed.hosts.iter().find(|host| host.name() == tried.host).expect("a host");
+    let told = host.run("cluster-backup.sh /home/core/after-failure");
+    assert!(told.contains(&format!("/etcd-pod-{good}\n")), "{told}");
+
+    test.install(&[]);
+    let restarts = test.restarts_in(|| {
+        test.patch(
+            "etcd",
+            r#"{"arguments": {"no-such-flag": null, "quota-backend-bytes": "8589934592"}}"#,
+        );
+        assert_eq!(test.until_latest("etcd"), good + 2);
+    });
+    assert_once_on_each_host(&restarts, "etcd");
+    assert!(manifests().iter().all(|text| text.contains("--quota-backend-bytes=8589934592")));
+}
+
+/// The section "Leave" of `docs/operator.md`.
+pub(crate) fn leave(test: &mut Scenario) {
+    test.uninstall();
+    let restarts = test.restarts_in(|| {
+        test.bed
+            .type_in("kubectl get crd -o name | grep mainstay.internal | xargs -r kubectl delete");
+        test.bed.type_in("kubectl delete namespace openshift-etcd --wait=false");
+    });
+    assert_eq!(restarts, []);
 }
