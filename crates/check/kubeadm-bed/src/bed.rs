@@ -286,7 +286,7 @@ impl Drop for Bed {
                 for log in ["etcd-operator", "kube-apiserver", "etcd"] {
                     let text = host.read(&format!("/var/log/containers/{log}.log"));
                     let lines: Vec<&str> = text.lines().collect();
-                    let last = lines[lines.len().saturating_sub(15)..].join("\n");
+                    let last = lines[lines.len().saturating_sub(30)..].join("\n");
                     eprintln!("--- {} {log}\n{last}", host.name());
                 }
             }

@@ -35,12 +35,14 @@ pub(crate) fn write(
     etcd_version: &str,
 ) -> io::Result<()> {
     let (name, address) = (host.name(), host.address());
-    // kubeadm chooses etcd's flags by the tag. Long leases keep controllers alive on a busy machine.
+    // kubeadm chooses etcd's flags by the tag. Long timeouts and few controllers suit a busy machine.
     let leases = "
   extraArgs:
   - {name: leader-elect-lease-duration, value: 120s}
   - {name: leader-elect-renew-deadline, value: 100s}
   - {name: leader-elect-retry-period, value: 10s}";
+    let stage = if etcd_version.starts_with("3.5.") { "experimental-" } else { "" };
+    let progress = format!("{stage}watch-progress-notify-interval");
     let config = format!(
         "apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
@@ -59,7 +61,12 @@ controlPlaneEndpoint: {endpoint}
 etcd:
   local:
     imageTag: {etcd_version}
+    extraArgs:
+    - {{name: heartbeat-interval, value: '300'}}
+    - {{name: election-timeout, value: '3000'}}
+    - {{name: {progress}, value: 1m}}
 controllerManager:{leases}
+  - {{name: controllers, value: 'nodelifecycle,namespace,podgc,serviceaccount,root-ca-cert-publisher'}}
 scheduler:{leases}
 networking:
   serviceSubnet: 10.96.0.0/16

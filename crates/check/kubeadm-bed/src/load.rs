@@ -19,7 +19,7 @@ use crate::{Bed, eventually};
 /// Pause between two requests of a client, which keeps the load of the machine low.
 const PAUSE: Duration = Duration::from_millis(800);
 /// Pause after a server was away.
-const AWAY: Duration = Duration::from_millis(500);
+const AWAY: Duration = Duration::from_secs(1);
 /// Number of Secrets that the writer creates. Afterwards only the counter changes.
 const SECRETS: u64 = 20;
 /// Path of the Secrets in the API.

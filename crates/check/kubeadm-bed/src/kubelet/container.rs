@@ -168,6 +168,7 @@ impl Slot {
         let mut environment = vec![
             // Nine programs of Go start on one machine, which has more memory than processors.
             ("GOGC".to_owned(), "400".to_owned()),
+            ("GOMAXPROCS".to_owned(), "1".to_owned()),
             ("PATH".to_owned(), PATH.to_owned()),
             ("HOSTNAME".to_owned(), facts["spec.nodeName"].clone()),
         ];

@@ -33,9 +33,9 @@ use report::{Reporter, Status};
 use crate::pod::Pod;
 
 /// Interval at which the manifests are read.
-const TICK: Duration = Duration::from_millis(100);
+const TICK: Duration = Duration::from_millis(200);
 /// Number of ticks between two descriptions for the API.
-const REPORT_TICKS: u64 = 5;
+const REPORT_TICKS: u64 = 10;
 /// Folder of the manifests.
 const MANIFESTS: &str = "/etc/kubernetes/manifests";
 /// Folder of the files that change the behaviour.

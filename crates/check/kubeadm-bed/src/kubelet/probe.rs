@@ -13,11 +13,11 @@ use crate::pod::{Container, Probe};
 /// Longest initial delay. The programs of this host start in a second.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 /// Interval of startup probes. The time until a startup counts as failed is that of the manifest.
-const STARTUP: Duration = Duration::from_millis(400);
+const STARTUP: Duration = Duration::from_secs(1);
 /// Shortest interval of a probe that holds, which keeps the load of the machine low.
-const PERIOD_MIN: Duration = Duration::from_secs(5);
+const PERIOD_MIN: Duration = Duration::from_secs(15);
 /// Interval at which a thread looks for the next probe that is due.
-const STEP: Duration = Duration::from_millis(100);
+const STEP: Duration = Duration::from_millis(500);
 
 /// Results of the probes of one process.
 #[derive(Default)]
@@ -95,7 +95,11 @@ fn watch_on(container: &Container, life: &Life, holds: impl Fn(&Probe) -> bool) 
             probe.as_ref().map(|probe| (probe, is_liveness, Instant::now() + delay(probe), 0)),
         );
     }
-    if container.readiness_probe.is_none() {
+    // kubeadm's etcd has the same path in both probes, and a late second answer would seem an overlap.
+    let path = |probe: &Option<Probe>| Some(probe.as_ref()?.http_get.as_ref()?.path.clone());
+    let is_same = path(&container.startup_probe).is_some()
+        && path(&container.startup_probe) == path(&container.readiness_probe);
+    if container.readiness_probe.is_none() || is_same {
         life.ready.store(true, Ordering::Relaxed);
     }
     while !life.over() {

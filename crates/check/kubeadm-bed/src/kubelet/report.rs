@@ -17,7 +17,7 @@ use crate::https::{Answer, Connection};
 use crate::pod::Pod;
 
 /// Interval between two comparisons of the pods with the API.
-const ROUND: Duration = Duration::from_millis(500);
+const ROUND: Duration = Duration::from_secs(2);
 /// Interval of the lease and of the node's conditions.
 const HEARTBEAT: Duration = Duration::from_secs(10);
 /// Annotation of a mirror pod with the hash of its manifest.

@@ -33,9 +33,7 @@ fn rollouts_and_faults(operators: Operators) {
     test.run("3 redeployment of everything", rollout::redeploy_all);
     test.run("11 member down, node cordoned", faults::rollout_waits);
     test.run("12 revision that cannot start", rollout::take_back);
-    if operators == Operators::Undisturbed {
-        test.run("14 no quorum, host cut off", faults::files_stay);
-    }
+    test.run("14 no quorum, host cut off", faults::files_stay);
     test.end();
 }
 

@@ -108,11 +108,15 @@ impl World {
             self.is_ready(host, Component::ApiServer)
                 && self.machines[host].processes[&Component::ApiServer].loaded == keyring.file
         };
+        // The controller finds such a server behind the Service `kubernetes`.
+        let is_stranger =
+            |host: &String| !nodes.contains(host) && self.is_ready(host, Component::ApiServer);
         let mut facts = Facts {
             now: self.now,
             wanted: self.store.cipher,
             reason: self.store.reason.to_string(),
-            is_loaded: nodes.iter().all(loads) || self.bug == Some(Bug::FilesSeemLoaded),
+            is_loaded: nodes.iter().all(loads) && !self.machines.keys().any(is_stranger)
+                || self.bug == Some(Bug::FilesSeemLoaded),
             stored: None,
         };
         let step = keyring.next_step(&facts, PERIODS.rotation);
@@ -392,7 +396,8 @@ impl World {
 
     /// Writes a value through any API server.
     pub(crate) fn write_value(&mut self, index: usize) {
-        let ready: Vec<String> = self.machines.keys().cloned().collect();
+        // The operator cannot know a host that is down and has no Node (docs/operator.md).
+        let ready: Vec<String> = self.store.nodes.iter().cloned().collect();
         let ready: Vec<&String> =
             ready.iter().filter(|host| self.is_ready(host, Component::ApiServer)).collect();
         if ready.is_empty() {
