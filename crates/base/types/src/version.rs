@@ -2,8 +2,8 @@
 
 use std::{fmt, str::FromStr};
 
-/// The etcd version with which Mainstay is compatible.
-pub const ETCD_VERSION: Version = Version { major: 3, minor: 7, patch: 1 };
+/// The etcd version whose behaviour Mainstay meets, and which all programs report.
+pub const ETCD_VERSION: Version = Version { major: 3, minor: 7, patch: 3 };
 
 /// An etcd version: `major.minor.patch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

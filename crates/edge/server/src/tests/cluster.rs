@@ -321,15 +321,15 @@ fn versions_are_told_and_finalized() {
         assert_eq!((told.cluster_version.as_str(), told.target_version.as_str()), ("3.5.0", ""));
         let servers: Vec<&str> =
             told.members.iter().map(|member| member.server_version.as_str()).collect();
-        assert_eq!(servers, ["3.7.1", "3.5.16", ""]);
+        assert_eq!(servers, ["3.7.3", "3.5.16", ""]);
         assert_eq!(told.members[1].cluster_version, "3.5.0");
         assert_eq!(told.holds, ["member mc (c) does not answer", "member mb (b) runs 3.5.16"]);
-        member.queue_answer(runs("3.7.1"));
+        member.queue_answer(runs("3.7.3"));
         let answer = client.call(finalize, &mainstaypb::FinalizeRequest {}).await;
         let text = "mainstay: the cluster version cannot be finalized: \
                     member mc (c) does not answer";
         answer.assert_refused(Code::FailedPrecondition, text);
-        member.queue_answer(runs("3.7.1"));
+        member.queue_answer(runs("3.7.3"));
         member.queue_answer(runs("3.6.4"));
         let answer = client.call(finalize, &mainstaypb::FinalizeRequest {}).await;
         let done: mainstaypb::FinalizeResponse = answer.ok();

@@ -19,7 +19,7 @@ fn version_is_one_line_without_an_end() {
     let (status, head, body) = run(get(&server.address(), "/version"));
     assert_eq!(status, 200);
     assert!(head.contains("content-type: application/json"));
-    assert_eq!(body, r#"{"etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"unknown"}"#);
+    assert_eq!(body, r#"{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"unknown"}"#);
 }
 
 /// Scripts search for `X-Etcd-Index` and `Content-Type`, and `grep` tells capitals apart.
