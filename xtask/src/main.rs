@@ -23,8 +23,8 @@ const USAGE: &str = "usage: cargo xtask COMMAND
   fix               format and regenerate
   tidy              rules about the source that no lint checks
   codegen [--check] protobuf types from the .proto files
-  image [OPTION]... an OCI image with etcd, etcdctl and etcdutl
-  deb [OPTION]...   a Debian package with them, unit, man pages and completions";
+  image [OPTION]... an OCI image with etcd, etcdctl, etcdutl and the operator
+  deb [OPTION]...   a Debian package with etcd, etcdctl, etcdutl, unit, man pages and completions";
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();

@@ -1,6 +1,6 @@
 //! Packages for operators: an OCI image and a Debian package, from programs of the `dist` profile.
 //!
-//! Both contain the same programs, linked against glibc. A static glibc still loads libraries when
+//! The programs are linked against glibc. A static glibc still loads libraries when
 //! it resolves names, and musl's resolver answers differently from the one that users of etcd know.
 //! Times are those of the commit (or `SOURCE_DATE_EPOCH`). Entries are sorted and belong to root.
 //! So equal programs make equal packages.
@@ -8,7 +8,7 @@
 mod deb;
 mod image;
 mod man;
-mod needs;
+mod shared_libraries;
 mod stage;
 mod tables;
 
@@ -17,17 +17,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mainstay_types::ETCD_VERSION;
-use needs::Needs;
+use shared_libraries::SharedLibraries;
 use stage::run;
 
 /// The programs of both packages.
 const PROGRAMS: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
+/// The operator runs as a static pod, so only the image has this program.
+const OPERATOR: &str = "mainstay-operator";
 
 /// The options of both commands.
 const USAGE: &str = "\
 options:
   --arch amd64|arm64    architecture (that of this machine)
-  --programs FOLDER     take etcd, etcdctl and etcdutl from there instead of building them
+  --programs FOLDER     take the programs from there instead of building them
   --to FOLDER           where the package is written (target/packages)
   --repository NAME     image only: as imageRepository of kubeadm (localhost/mainstay)
   --root FOLDER         image only: a root folder with glibc and /bin/sh, / for that of this
@@ -42,7 +44,7 @@ enum Arch {
 
 impl Arch {
     /// Architecture of this program.
-    const HERE: Arch = if cfg!(target_arch = "aarch64") { Arch::Arm64 } else { Arch::Amd64 };
+    const HOST: Arch = if cfg!(target_arch = "aarch64") { Arch::Arm64 } else { Arch::Amd64 };
 
     /// The name that Debian, Go and OCI images have for it.
     fn debian(self) -> &'static str {
@@ -77,34 +79,34 @@ impl Arch {
     }
 }
 
-/// A package that was asked for.
-struct Order {
+/// The options of `image` and `deb`.
+struct PackageOptions {
     arch: Arch,
     /// Where the programs are.
     programs: PathBuf,
     to: PathBuf,
     repository: String,
     root: Option<PathBuf>,
-    /// Seconds since 1970 that every file is said to be of.
+    /// Modification time of every file, in seconds since 1970.
     time: u64,
 }
 
 /// `cargo xtask image`.
 pub(crate) fn image(args: &[&str]) -> Result<(), String> {
-    image::make(&Order::read(args)?).map(|path| eprintln!("{}", path.display()))
+    image::make(&PackageOptions::read(args)?).map(|path| eprintln!("{}", path.display()))
 }
 
 /// `cargo xtask deb`.
 pub(crate) fn deb(args: &[&str]) -> Result<(), String> {
-    deb::make(&Order::read(args)?).map(|path| eprintln!("{}", path.display()))
+    deb::make(&PackageOptions::read(args)?).map(|path| eprintln!("{}", path.display()))
 }
 
-impl Order {
+impl PackageOptions {
     /// Reads the options, and builds the programs unless they are given.
-    fn read(args: &[&str]) -> Result<Order, String> {
+    fn read(args: &[&str]) -> Result<PackageOptions, String> {
         let target = target_folder()?;
-        let mut order = Order {
-            arch: Arch::HERE,
+        let mut options = PackageOptions {
+            arch: Arch::HOST,
             programs: PathBuf::new(),
             to: target.join("packages"),
             repository: "localhost/mainstay".to_owned(),
@@ -115,27 +117,29 @@ impl Order {
         while let Some(option) = rest.next() {
             let value = rest.next().ok_or_else(|| format!("{option} needs a value\n{USAGE}"))?;
             match (*option, *value) {
-                ("--arch", "amd64") => order.arch = Arch::Amd64,
-                ("--arch", "arm64") => order.arch = Arch::Arm64,
-                ("--programs", folder) => order.programs = folder.into(),
-                ("--to", folder) => order.to = folder.into(),
-                ("--repository", name) => order.repository = name.trim_end_matches('/').to_owned(),
-                ("--root", folder) => order.root = Some(folder.into()),
+                ("--arch", "amd64") => options.arch = Arch::Amd64,
+                ("--arch", "arm64") => options.arch = Arch::Arm64,
+                ("--programs", folder) => options.programs = folder.into(),
+                ("--to", folder) => options.to = folder.into(),
+                ("--repository", name) => {
+                    options.repository = name.trim_end_matches('/').to_owned()
+                }
+                ("--root", folder) => options.root = Some(folder.into()),
                 _ => return Err(format!("{option} {value} is no option\n{USAGE}")),
             }
         }
-        if order.programs.as_os_str().is_empty() {
-            order.programs = build(order.arch, &target)?;
+        if options.programs.as_os_str().is_empty() {
+            options.programs = build(options.arch, &target)?;
         }
-        fs::create_dir_all(&order.to).map_err(|e| stage::told(&order.to, &e))?;
-        Ok(order)
+        fs::create_dir_all(&options.to).map_err(|e| stage::io_error(&options.to, &e))?;
+        Ok(options)
     }
 
     /// Returns the libraries that the programs need together.
-    fn needs(&self) -> Result<Needs, String> {
-        let mut all = Needs::default();
+    fn shared_libraries(&self) -> Result<SharedLibraries, String> {
+        let mut all = SharedLibraries::default();
         for program in PROGRAMS {
-            all.add(Needs::of(&self.programs.join(program), self.arch)?);
+            all.add(SharedLibraries::of(&self.programs.join(program), self.arch)?);
         }
         Ok(all)
     }
@@ -161,21 +165,25 @@ fn target_folder() -> Result<PathBuf, String> {
 }
 
 fn time() -> Result<u64, String> {
-    let told = match std::env::var("SOURCE_DATE_EPOCH") {
-        Ok(told) => told,
+    let output = match std::env::var("SOURCE_DATE_EPOCH") {
+        Ok(output) => output,
         Err(_) => run(Command::new("git").args(["log", "-1", "--format=%ct"]))
             .map_err(|e| format!("{e}; without a commit, SOURCE_DATE_EPOCH gives the time"))?,
     };
-    told.trim().parse().map_err(|_| format!("SOURCE_DATE_EPOCH is no number of seconds: {told}"))
+    output
+        .trim()
+        .parse()
+        .map_err(|_| format!("SOURCE_DATE_EPOCH is no number of seconds: {output}"))
 }
 
-/// Builds the programs; the folder that they are in.
+/// Builds the programs, and returns their folder.
 fn build(arch: Arch, target: &Path) -> Result<PathBuf, String> {
     let mut cargo = Command::new("cargo");
     cargo.args(["build", "--locked", "--profile", "dist"]).arg("--target-dir").arg(target);
     cargo.args(["-p", "mainstay-etcd", "-p", "mainstay-etcdctl", "-p", "mainstay-etcdutl"]);
+    cargo.args(["-p", OPERATOR]);
     let mut folder = target.to_owned();
-    if arch != Arch::HERE {
+    if arch != Arch::HOST {
         cross(&mut cargo, arch)?;
         folder.push(arch.target());
     }
@@ -201,7 +209,11 @@ fn cross(cargo: &mut Command, arch: Arch) -> Result<(), String> {
             continue;
         }
         let tool = format!("{gnu}-{tool}");
-        if !Command::new(&tool).arg("--version").output().is_ok_and(|told| told.status.success()) {
+        if !Command::new(&tool)
+            .arg("--version")
+            .output()
+            .is_ok_and(|output| output.status.success())
+        {
             let package = format!("gcc-{}", gnu.replace('_', "-"));
             return Err(format!("{tool} is missing: apt-get install {package}, or set {variable}"));
         }

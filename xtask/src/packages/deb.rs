@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use mainstay_cli::args::Program;
 use mainstay_cli::completion;
 
-use super::needs::Needs;
-use super::stage::{Stage, gzip, sum, told};
-use super::{Order, PROGRAMS, man, tables, version};
+use super::shared_libraries::SharedLibraries;
+use super::stage::{StagingDir, gzip, io_error, sum};
+use super::{PROGRAMS, PackageOptions, man, tables, version};
 
 /// Scripts of `deploy/debian` that dpkg runs.
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
@@ -25,43 +25,43 @@ const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 /// Contact for questions about the package.
 const MAINTAINER: &str = "Mainstay <root@localhost>";
 
-/// Writes the package; its path.
-pub(super) fn make(order: &Order) -> Result<PathBuf, String> {
-    let work = order.to.join(format!("deb-{}", order.arch.debian()));
-    let files = Stage::new(work.join("files"))?;
+/// Writes the package, and returns its path.
+pub(super) fn make(options: &PackageOptions) -> Result<PathBuf, String> {
+    let work = options.to.join(format!("deb-{}", options.arch.debian()));
+    let files = StagingDir::new(work.join("files"))?;
     for program in PROGRAMS {
-        files.copy(&order.programs.join(program), &format!("usr/bin/{program}"), 0o755)?;
+        files.copy(&options.programs.join(program), &format!("usr/bin/{program}"), 0o755)?;
     }
     files.copy(Path::new("deploy/etcd.service"), "usr/lib/systemd/system/etcd.service", 0o644)?;
-    documents(order, &files)?;
+    documents(options, &files)?;
     for program in [tables::etcd(), tables::ETCDCTL, tables::ETCDUTL] {
         completions(program, &files)?;
     }
-    let control = Stage::new(work.join("control"))?;
+    let control = StagingDir::new(work.join("control"))?;
     let (size, sums) = content(files.root())?;
-    control.write("control", header(order, size)?.as_bytes(), 0o644)?;
+    control.write("control", header(options, size)?.as_bytes(), 0o644)?;
     control.write("md5sums", sums.as_bytes(), 0o644)?;
     for script in SCRIPTS {
         control.copy(&Path::new("deploy/debian").join(script), script, 0o755)?;
     }
-    let mut archive = Archive::new(order.time);
+    let mut archive = Archive::new(options.time);
     archive.add("debian-binary", b"2.0\n");
     for (name, stage) in [("control.tar", control), ("data.tar", files)] {
         let path = work.join(name);
-        stage.pack(&path, order.time)?;
+        stage.pack(&path, options.time)?;
         let path = gzip(&path, "--fast")?;
-        archive.add(&format!("{name}.gz"), &fs::read(&path).map_err(|e| told(&path, &e))?);
+        archive.add(&format!("{name}.gz"), &fs::read(&path).map_err(|e| io_error(&path, &e))?);
     }
-    let name = format!("etcd-server_{}_{}.deb", version("+"), order.arch.debian());
-    let path = order.to.join(name);
-    fs::write(&path, archive.bytes).map_err(|e| told(&path, &e))?;
-    fs::remove_dir_all(&work).map_err(|e| told(&work, &e))?;
+    let name = format!("etcd-server_{}_{}.deb", version("+"), options.arch.debian());
+    let path = options.to.join(name);
+    fs::write(&path, archive.bytes).map_err(|e| io_error(&path, &e))?;
+    fs::remove_dir_all(&work).map_err(|e| io_error(&work, &e))?;
     Ok(path)
 }
 
 /// Man pages, and what Debian wants to know of every package.
-fn documents(order: &Order, files: &Stage) -> Result<(), String> {
-    let date = order.date("+%Y-%m-%d")?;
+fn documents(options: &PackageOptions, files: &StagingDir) -> Result<(), String> {
+    let date = options.date("+%Y-%m-%d")?;
     let environment: &[&str] = &[
         "Every flag --x-y of a member is also the variable ETCD_X_Y. A flag on the command line \
          and the same variable together stop the start.",
@@ -86,7 +86,7 @@ fn documents(order: &Order, files: &Stage) -> Result<(), String> {
     let copyright = format!(
         "Mainstay: etcd, written in Rust.\n\nCopyright {} the authors of Mainstay\n\n\
          License: {license}, in full in /usr/share/common-licenses/{license}\n",
-        order.date("+%Y")?,
+        options.date("+%Y")?,
         license = env!("CARGO_PKG_LICENSE"),
     );
     files.write(&format!("{folder}/copyright"), copyright.as_bytes(), 0o644)?;
@@ -94,7 +94,7 @@ fn documents(order: &Order, files: &Stage) -> Result<(), String> {
         "etcd-server ({}) unstable; urgency=medium\n\n  * CHANGELOG.md.gz says what has changed.\n\n \
          -- {MAINTAINER}  {}\n",
         version("+"),
-        order.date("+%a, %d %b %Y %T %z")?,
+        options.date("+%a, %d %b %Y %T %z")?,
     );
     files.write(&format!("{folder}/changelog"), entry.as_bytes(), 0o644)?;
     files.copy(Path::new("CHANGELOG.md"), &format!("{folder}/CHANGELOG.md"), 0o644)?;
@@ -105,7 +105,7 @@ fn documents(order: &Order, files: &Stage) -> Result<(), String> {
 }
 
 /// The script for each shell, where the shell looks for it.
-fn completions(program: &Program, files: &Stage) -> Result<(), String> {
+fn completions(program: &Program, files: &StagingDir) -> Result<(), String> {
     let name = program.name;
     for (shell, path) in [
         (completion::BASH, format!("bash-completion/completions/{name}")),
@@ -122,9 +122,9 @@ fn completions(program: &Program, files: &Stage) -> Result<(), String> {
 fn content(root: &Path) -> Result<(u64, String), String> {
     let (mut files, mut todo, mut size) = (Vec::new(), vec![root.to_owned()], 0);
     while let Some(folder) = todo.pop() {
-        for entry in fs::read_dir(&folder).map_err(|e| told(&folder, &e))? {
-            let entry = entry.map_err(|e| told(&folder, &e))?;
-            let about = entry.metadata().map_err(|e| told(&entry.path(), &e))?;
+        for entry in fs::read_dir(&folder).map_err(|e| io_error(&folder, &e))? {
+            let entry = entry.map_err(|e| io_error(&folder, &e))?;
+            let about = entry.metadata().map_err(|e| io_error(&entry.path(), &e))?;
             if about.is_dir() {
                 todo.push(entry.path());
             } else {
@@ -144,9 +144,9 @@ fn content(root: &Path) -> Result<(u64, String), String> {
 }
 
 /// The file `control`.
-fn header(order: &Order, size: u64) -> Result<String, String> {
-    let (version, arch) = (version("+"), order.arch.debian());
-    let (kib, needs) = (size.div_ceil(1024), depends(&order.needs()?)?);
+fn header(options: &PackageOptions, size: u64) -> Result<String, String> {
+    let (version, arch) = (version("+"), options.arch.debian());
+    let (kib, needs) = (size.div_ceil(1024), depends(&options.shared_libraries()?)?);
     Ok(format!(
         "Package: etcd-server\nSource: mainstay\nVersion: {version}\nArchitecture: {arch}\n\
          Maintainer: {MAINTAINER}\nInstalled-Size: {kib}\nDepends: {needs}\n\
@@ -160,7 +160,7 @@ fn header(order: &Order, size: u64) -> Result<String, String> {
 }
 
 /// Debian's packages with the libraries that the programs need.
-fn depends(needs: &Needs) -> Result<String, String> {
+fn depends(needs: &SharedLibraries) -> Result<String, String> {
     let mut packages = vec!["adduser".to_owned()];
     for library in &needs.libraries {
         let package = match library.split(".so").next().unwrap_or_default() {

@@ -10,43 +10,45 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::needs::Needs;
-use super::stage::{Stage, gzip, run, sum, told};
-use super::{Arch, Order, PROGRAMS, version};
+use super::shared_libraries::SharedLibraries;
+use super::stage::{StagingDir, gzip, io_error, run, sum};
+use super::{Arch, OPERATOR, PROGRAMS, PackageOptions, version};
 
 /// Debian's packages with the libraries that the programs need, and with a shell.
 const PACKAGES: [&str; 3] = ["libc6", "libgcc-s1", "dash"];
 /// The authorities of this machine, for discovery over https.
 const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
 
-/// Writes the image; its path.
-pub(super) fn make(order: &Order) -> Result<PathBuf, String> {
-    let work = order.to.join(format!("image-{}", order.arch.debian()));
-    let files = Stage::new(work.join("files"))?;
-    let root = match &order.root {
+/// Writes the image, and returns its path.
+pub(super) fn make(options: &PackageOptions) -> Result<PathBuf, String> {
+    let work = options.to.join(format!("image-{}", options.arch.debian()));
+    let files = StagingDir::new(work.join("files"))?;
+    let root = match &options.root {
         Some(root) => root.clone(),
-        None => debian(order.arch, &work.join("debian"))?,
+        None => debian(options.arch, &work.join("debian"))?,
     };
-    fill(order, &root, &files)?;
-    let blobs = Stage::new(work.join("blobs"))?;
-    let name = format!("{}/etcd:{}", order.repository, version("-"));
-    describe(order, &files, &blobs, &name)?;
-    let path = order.to.join(format!("etcd-{}-{}.tar", version("-"), order.arch.debian()));
-    blobs.pack(&path, order.time)?;
-    fs::remove_dir_all(&work).map_err(|e| told(&work, &e))?;
+    fill(options, &root, &files)?;
+    let blobs = StagingDir::new(work.join("blobs"))?;
+    let name = format!("{}/etcd:{}", options.repository, version("-"));
+    describe(options, &files, &blobs, &name)?;
+    let path = options.to.join(format!("etcd-{}-{}.tar", version("-"), options.arch.debian()));
+    blobs.pack(&path, options.time)?;
+    fs::remove_dir_all(&work).map_err(|e| io_error(&work, &e))?;
     eprintln!("{name}");
     Ok(path)
 }
 
-/// Everything that a container sees.
-fn fill(order: &Order, root: &Path, files: &Stage) -> Result<(), String> {
-    let mut needs = order.needs()?;
-    for program in PROGRAMS {
+/// Adds every file that a container sees.
+fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> Result<(), String> {
+    let mut needs = options.shared_libraries()?;
+    needs.add(SharedLibraries::of(&options.programs.join(OPERATOR), options.arch)?);
+    for program in PROGRAMS.into_iter().chain([OPERATOR]) {
         let path = format!("usr/local/bin/{program}");
-        files.copy(&order.programs.join(program), &path, 0o755)?;
+        files.copy(&options.programs.join(program), &path, 0o755)?;
     }
-    let shell = root.join("bin/sh");
-    needs.add(Needs::of(&shell, order.arch)?);
+    // Packages of Debian 13 and later have no files in `/bin`.
+    let shell = root.join(if root.join("bin/sh").exists() { "bin/sh" } else { "usr/bin/sh" });
+    needs.add(SharedLibraries::of(&shell, options.arch)?);
     files.copy(&shell, "bin/sh", 0o755)?;
     // Every loader looks in one of the two.
     files.folder("lib", 0o755)?;
@@ -55,8 +57,8 @@ fn fill(order: &Order, root: &Path, files: &Stage) -> Result<(), String> {
     while let Some(name) = todo.pop() {
         let path = format!("lib/{name}");
         if !files.root().join(&path).exists() {
-            let library = library(root, &name, order.arch)?;
-            todo.extend(Needs::of(&library, order.arch)?.libraries);
+            let library = library(root, &name, options.arch)?;
+            todo.extend(SharedLibraries::of(&library, options.arch)?.libraries);
             files.copy(&library, &path, 0o755)?;
         }
     }
@@ -92,11 +94,11 @@ fn library(root: &Path, name: &str, arch: Arch) -> Result<PathBuf, String> {
 fn debian(arch: Arch, work: &Path) -> Result<PathBuf, String> {
     for folder in ["state/lists/partial", "cache/archives/partial", "packages", "root"] {
         let folder = work.join(folder);
-        fs::create_dir_all(&folder).map_err(|e| told(&folder, &e))?;
+        fs::create_dir_all(&folder).map_err(|e| io_error(&folder, &e))?;
     }
-    let work = fs::canonicalize(work).map_err(|e| told(work, &e))?;
+    let work = fs::canonicalize(work).map_err(|e| io_error(work, &e))?;
     let status = work.join("status");
-    fs::write(&status, "").map_err(|e| told(&status, &e))?;
+    fs::write(&status, "").map_err(|e| io_error(&status, &e))?;
     let apt = || {
         let mut apt = Command::new("apt-get");
         apt.current_dir(work.join("packages")).arg("--quiet=2");
@@ -117,19 +119,24 @@ fn debian(arch: Arch, work: &Path) -> Result<PathBuf, String> {
     run(apt().arg("update")).map_err(without)?;
     run(apt().arg("download").args(PACKAGES)).map_err(without)?;
     let (packages, root) = (work.join("packages"), work.join("root"));
-    for entry in fs::read_dir(&packages).map_err(|e| told(&packages, &e))?.flatten() {
+    for entry in fs::read_dir(&packages).map_err(|e| io_error(&packages, &e))?.flatten() {
         run(Command::new("dpkg-deb").arg("--extract").arg(entry.path()).arg(&root))?;
     }
     Ok(root)
 }
 
 /// Packs the files as the only layer, with everything that OCI and Docker say about them.
-fn describe(order: &Order, files: &Stage, blobs: &Stage, name: &str) -> Result<(), String> {
+fn describe(
+    options: &PackageOptions,
+    files: &StagingDir,
+    blobs: &StagingDir,
+    name: &str,
+) -> Result<(), String> {
     let layer = blobs.root().join("layer.tar");
-    files.pack(&layer, order.time)?;
+    files.pack(&layer, options.time)?;
     let unpacked = sum("sha256sum", &layer)?;
     let layer = add(blobs, &gzip(&layer, "--fast")?)?;
-    let (arch, created) = (order.arch.debian(), order.date("+%Y-%m-%dT%H:%M:%SZ")?);
+    let (arch, created) = (options.arch.debian(), options.date("+%Y-%m-%dT%H:%M:%SZ")?);
     let config = json!({
         "architecture": arch,
         "os": "linux",
@@ -192,16 +199,16 @@ impl Blob {
     }
 }
 
-fn add_json(blobs: &Stage, value: &Value) -> Result<Blob, String> {
+fn add_json(blobs: &StagingDir, value: &Value) -> Result<Blob, String> {
     blobs.write("new.json", value.to_string().as_bytes(), 0o644)?;
     add(blobs, &blobs.root().join("new.json"))
 }
 
 /// Gives a file of the folder its name.
-fn add(blobs: &Stage, path: &Path) -> Result<Blob, String> {
-    let size = fs::metadata(path).map_err(|e| told(path, &e))?.len();
+fn add(blobs: &StagingDir, path: &Path) -> Result<Blob, String> {
+    let size = fs::metadata(path).map_err(|e| io_error(path, &e))?.len();
     let blob = Blob { sum: sum("sha256sum", path)?, size };
     blobs.folder("blobs/sha256", 0o755)?;
-    fs::rename(path, blobs.root().join(blob.path())).map_err(|e| told(path, &e))?;
+    fs::rename(path, blobs.root().join(blob.path())).map_err(|e| io_error(path, &e))?;
     Ok(blob)
 }

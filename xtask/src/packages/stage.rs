@@ -6,18 +6,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The folder. Modes are those that were asked for, whatever the umask is.
-pub(super) struct Stage {
+pub(super) struct StagingDir {
     root: PathBuf,
 }
 
-impl Stage {
+impl StagingDir {
     /// An empty folder in place of what was there.
-    pub(super) fn new(root: PathBuf) -> Result<Stage, String> {
+    pub(super) fn new(root: PathBuf) -> Result<StagingDir, String> {
         if root.exists() {
-            fs::remove_dir_all(&root).map_err(|e| told(&root, &e))?;
+            fs::remove_dir_all(&root).map_err(|e| io_error(&root, &e))?;
         }
-        let stage = Stage { root };
-        fs::create_dir_all(&stage.root).map_err(|e| told(&stage.root, &e))?;
+        let stage = StagingDir { root };
+        fs::create_dir_all(&stage.root).map_err(|e| io_error(&stage.root, &e))?;
         stage.mode(Path::new(""), 0o755)?;
         Ok(stage)
     }
@@ -30,7 +30,8 @@ impl Stage {
     pub(super) fn folder(&self, path: &str, mode: u32) -> Result<(), String> {
         let mut parents: Vec<&Path> = Path::new(path).ancestors().skip(1).collect();
         parents.retain(|parent| !parent.as_os_str().is_empty() && !self.root.join(parent).exists());
-        fs::create_dir_all(self.root.join(path)).map_err(|e| told(&self.root.join(path), &e))?;
+        fs::create_dir_all(self.root.join(path))
+            .map_err(|e| io_error(&self.root.join(path), &e))?;
         for parent in parents {
             self.mode(parent, 0o755)?;
         }
@@ -40,20 +41,20 @@ impl Stage {
     /// A file with these bytes.
     pub(super) fn write(&self, path: &str, bytes: &[u8], mode: u32) -> Result<(), String> {
         self.parent(path)?;
-        fs::write(self.root.join(path), bytes).map_err(|e| told(&self.root.join(path), &e))?;
+        fs::write(self.root.join(path), bytes).map_err(|e| io_error(&self.root.join(path), &e))?;
         self.mode(Path::new(path), mode)
     }
 
     /// A copy of another file; of its target, when it is a link.
     pub(super) fn copy(&self, from: &Path, path: &str, mode: u32) -> Result<(), String> {
         self.parent(path)?;
-        fs::copy(from, self.root.join(path)).map_err(|e| told(from, &e))?;
+        fs::copy(from, self.root.join(path)).map_err(|e| io_error(from, &e))?;
         self.mode(Path::new(path), mode)
     }
 
     pub(super) fn link(&self, path: &str, target: &str) -> Result<(), String> {
         self.parent(path)?;
-        symlink(target, self.root.join(path)).map_err(|e| told(&self.root.join(path), &e))
+        symlink(target, self.root.join(path)).map_err(|e| io_error(&self.root.join(path), &e))
     }
 
     /// Packs the folder: sorted, owned by root, and with the one time. Names begin with `./`.
@@ -74,7 +75,8 @@ impl Stage {
 
     fn mode(&self, path: &Path, mode: u32) -> Result<(), String> {
         let path = self.root.join(path);
-        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).map_err(|e| told(&path, &e))
+        fs::set_permissions(&path, fs::Permissions::from_mode(mode))
+            .map_err(|e| io_error(&path, &e))
     }
 }
 
@@ -89,24 +91,24 @@ pub(super) fn gzip(path: &Path, how: &str) -> Result<PathBuf, String> {
 
 /// The sum of a file, by `md5sum` or `sha256sum`.
 pub(super) fn sum(program: &str, path: &Path) -> Result<String, String> {
-    let told = run(Command::new(program).arg("--binary").arg(path))?;
-    let sum = told.split_whitespace().next().map(|sum| sum.trim_start_matches('\\'));
+    let output = run(Command::new(program).arg("--binary").arg(path))?;
+    let sum = output.split_whitespace().next().map(|sum| sum.trim_start_matches('\\'));
     sum.map(str::to_owned).ok_or_else(|| format!("{program} says nothing of {}", path.display()))
 }
 
 /// Returns the output of a program in the locale `C`. Its errors go to standard error.
 pub(super) fn run(command: &mut Command) -> Result<String, String> {
     let name = command.get_program().to_string_lossy().into_owned();
-    let told = command.env("LC_ALL", "C").stdin(Stdio::null()).stderr(Stdio::inherit()).output();
-    let told = told.map_err(|e| format!("{name}: {e}"))?;
-    if !told.status.success() {
-        return Err(format!("{name} failed ({})", told.status));
+    let output = command.env("LC_ALL", "C").stdin(Stdio::null()).stderr(Stdio::inherit()).output();
+    let output = output.map_err(|e| format!("{name}: {e}"))?;
+    if !output.status.success() {
+        return Err(format!("{name} failed ({})", output.status));
     }
-    String::from_utf8(told.stdout).map_err(|_| format!("{name} prints no UTF-8"))
+    String::from_utf8(output.stdout).map_err(|_| format!("{name} prints no UTF-8"))
 }
 
 /// An error of the file system with the path that it is about.
-pub(super) fn told(path: &Path, error: &std::io::Error) -> String {
+pub(super) fn io_error(path: &Path, error: &std::io::Error) -> String {
     format!("{}: {error}", path.display())
 }
 
@@ -116,7 +118,7 @@ mod tests {
 
     /// An archive of a file in a folder, which were made in this order.
     fn packed(root: &Path, order: [&str; 2]) -> Vec<u8> {
-        let stage = Stage::new(root.join("files")).expect("a folder");
+        let stage = StagingDir::new(root.join("files")).expect("a folder");
         for name in order {
             stage.write(&format!("sub/{name}"), b"x", 0o640).expect("a file");
         }

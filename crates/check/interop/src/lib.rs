@@ -43,7 +43,7 @@ pub fn our_program(name: &str) -> PathBuf {
     }
     let folder = BUILT.get_or_init(|| {
         let folder = own_programs::build_folder().expect("a running test has a path");
-        let programs = ["etcd", "etcdctl", "etcdutl", "xtask"];
+        let programs = ["etcd", "etcdctl", "etcdutl", "mainstay-operator", "xtask"];
         own_programs::build(env!("CARGO"), &folder, &programs, &[])
             .expect("our own programs build");
         folder

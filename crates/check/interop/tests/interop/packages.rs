@@ -25,7 +25,7 @@ fn prints(command: &mut Command) -> String {
 fn made(folder: &Folder, kind: &str, options: &[&str]) -> PathBuf {
     let (programs, to) = (folder.path().join("programs"), folder.path().join("made"));
     fs::create_dir_all(&programs).expect("a folder");
-    for program in ["etcd", "etcdctl", "etcdutl"] {
+    for program in ["etcd", "etcdctl", "etcdutl", "mainstay-operator"] {
         // Without the lines for a debugger, which are most of a test build.
         prints(
             Command::new("strip").arg("-o").arg(programs.join(program)).arg(our_program(program)),
@@ -63,7 +63,7 @@ fn an_image_is_named_by_the_manifest_and_serves_from_its_own_root() {
     unpack(&only(&made(&folder, "image", &["--root", "/"])), &image);
     let docker = &json(&image.join("manifest.json"))[0];
     let name = docker["RepoTags"][0].as_str().expect("a name");
-    for manifest in ["kubeadm-etcd.yaml", "restore-etcd-pod.yaml"] {
+    for manifest in ["kubeadm-etcd.yaml", "restore-etcd-pod.yaml", "mainstay-operator.yaml"] {
         let text = fs::read_to_string(repository().join("deploy").join(manifest)).expect("a file");
         assert!(text.contains(&format!("    image: {name}\n")), "{manifest} names another image");
     }

@@ -6,21 +6,21 @@ use std::process::Command;
 use super::Arch;
 use super::stage::run;
 
-/// The needs of one program or library.
+/// The shared libraries that a program or library needs.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Needs {
+pub(super) struct SharedLibraries {
     /// Names of files, the loader's among them.
     pub(super) libraries: Vec<String>,
     /// The lowest version of glibc that has every symbol, as major and minor.
     pub(super) glibc: (u32, u32),
 }
 
-impl Needs {
-    /// The needs of a file.
+impl SharedLibraries {
+    /// Reads the libraries that a file needs.
     ///
     /// # Errors
     /// The file is of another architecture, or no ELF file.
-    pub(super) fn of(path: &Path, arch: Arch) -> Result<Needs, String> {
+    pub(super) fn of(path: &Path, arch: Arch) -> Result<SharedLibraries, String> {
         let options =
             ["--wide", "--file-header", "--program-headers", "--dynamic", "--version-info"];
         let text = run(Command::new("readelf").args(options).arg(path))?;
@@ -32,8 +32,8 @@ impl Needs {
         Ok(read(&text))
     }
 
-    /// Adds those of another file.
-    pub(super) fn add(&mut self, other: Needs) {
+    /// Adds the libraries of another file.
+    pub(super) fn add(&mut self, other: SharedLibraries) {
         self.libraries.extend(other.libraries);
         self.libraries.sort_unstable();
         self.libraries.dedup();
@@ -41,8 +41,8 @@ impl Needs {
     }
 }
 
-fn read(text: &str) -> Needs {
-    let mut needs = Needs::default();
+fn read(text: &str) -> SharedLibraries {
+    let mut needs = SharedLibraries::default();
     for line in text.lines() {
         if let Some((_, name)) = line.split_once("Shared library: [") {
             needs.libraries.push(name.trim_end_matches(']').to_owned());
@@ -74,6 +74,6 @@ mod tests {
                     0x0080:   Name: GLIBC_2.2.5  Flags: none  Version: 3\n  \
                     0x0050:   Name: GCC_3.3  Flags: none  Version: 19\n";
         let libraries = ["ld-linux-x86-64.so.2", "libc.so.6", "libm.so.6"].map(str::to_owned);
-        assert_eq!(read(text), Needs { libraries: libraries.to_vec(), glibc: (2, 34) });
+        assert_eq!(read(text), SharedLibraries { libraries: libraries.to_vec(), glibc: (2, 34) });
     }
 }
