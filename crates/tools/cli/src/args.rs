@@ -46,6 +46,8 @@ pub struct Flag {
     pub default: &'static str,
     /// Whether a command line without the flag is refused.
     pub required: bool,
+    /// Whether the values of a repeated flag are joined by commas. Otherwise the last one counts.
+    pub is_list: bool,
     /// Description for the help text.
     pub help: &'static str,
 }
@@ -57,7 +59,15 @@ impl Flag {
         default: &'static str,
         help: &'static str,
     ) -> Flag {
-        Flag { name, short: None, value_type: takes, default, required: false, help }
+        Flag {
+            name,
+            short: None,
+            value_type: takes,
+            default,
+            required: false,
+            is_list: false,
+            help,
+        }
     }
 
     /// Returns a flag without a value.
@@ -68,6 +78,11 @@ impl Flag {
     /// Returns a flag whose value is text.
     pub const fn text(name: &'static str, default: &'static str, help: &'static str) -> Flag {
         Flag::of(name, ValueType::Text, default, help)
+    }
+
+    /// Returns a flag whose value is a list with commas, and which may be repeated.
+    pub const fn list(name: &'static str, default: &'static str, help: &'static str) -> Flag {
+        Flag { is_list: true, ..Flag::text(name, default, help) }
     }
 
     /// Returns a flag whose value is a path or a key, which may be any bytes.
@@ -310,7 +325,12 @@ impl Line {
     /// The flag does not accept this value.
     pub fn set(&mut self, flag: &Flag, value: OsString) -> Result<(), UsageError> {
         check(flag, &value)?;
-        self.values.insert(flag.name, value);
+        if let Some(list) = self.values.get_mut(flag.name).filter(|_| flag.is_list) {
+            list.push(",");
+            list.push(value);
+        } else {
+            self.values.insert(flag.name, value);
+        }
         Ok(())
     }
 

@@ -23,7 +23,7 @@ pub(crate) const GATEWAY: &Program = &Program {
 
 const GATEWAY_FLAGS: &[Flag] = &[
     Flag::text("listen-addr", "127.0.0.1:23790", "address to listen on"),
-    Flag::text("endpoints", "127.0.0.1:2379", "members of the cluster, separated by commas"),
+    Flag::list("endpoints", "127.0.0.1:2379", "members of the cluster, separated by commas"),
     Flag::text("discovery-srv", "", "DNS domain whose SRV records name the members"),
     Flag::text("discovery-srv-name", "", "ending of the service's name in those records"),
     Flag::bool("insecure-discovery", "also accept members without TLS from DNS, unverified"),
@@ -65,7 +65,7 @@ const GRPC_PROXY_FLAGS: &[Flag] = &[
         "address of the proxy in the member list for clients; empty lists the real members",
     ),
     // The cluster.
-    Flag::text("endpoints", "127.0.0.1:2379", "members of the cluster, separated by commas"),
+    Flag::list("endpoints", "127.0.0.1:2379", "members of the cluster, separated by commas"),
     Flag::time(
         "endpoints-auto-sync-interval",
         "0s",
@@ -98,7 +98,7 @@ const GRPC_PROXY_FLAGS: &[Flag] = &[
         "years for which the self-signed certificate is valid",
     ),
     Flag::bytes("data-dir", "default.proxy", "directory of the self-signed certificate"),
-    Flag::text("listen-cipher-suites", "", "cipher suites of TLS 1.2, separated by commas"),
+    Flag::list("listen-cipher-suites", "", "cipher suites of TLS 1.2, separated by commas"),
     Flag::text("tls-min-version", "TLS1.2", "lowest version: TLS1.2 or TLS1.3"),
     Flag::text("tls-max-version", "", "highest version: TLS1.2 or TLS1.3"),
     Flag::time("grpc-keepalive-min-time", "5s", "ignored; clients may ping as often as they like"),

@@ -14,7 +14,7 @@ pub(crate) const ETCDCTL: &Program = &Program {
 
 /// Flags of every command. The environment sets them, too: `ETCDCTL_` and the name in capitals.
 pub(crate) const GLOBAL: &[Flag] = &[
-    Flag::text("endpoints", "127.0.0.1:2379", "where to find etcd, separated by commas"),
+    Flag::list("endpoints", "127.0.0.1:2379", "where to find etcd, separated by commas"),
     Flag::bool("debug", "log the client's actions to standard error"),
     Flag::text(
         "write-out",

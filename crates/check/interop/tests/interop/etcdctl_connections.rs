@@ -250,3 +250,9 @@ fn an_interactive_watch_logs_in_again_for_a_later_line() {
     });
     watch_key("b");
 }
+
+#[test]
+fn every_one_of_repeated_endpoints_counts() {
+    let (_folder, member) = member("etcdctl-repeated", &[]);
+    run_ok(etcdctl(&member.endpoint()).args(["--endpoints=127.0.0.1:1", "get", "k"]));
+}
