@@ -102,6 +102,9 @@ pub const STREAM_COALESCED_MESSAGE_BYTES_MAX: usize = 2 * 1024;
 /// Size at which a frame of combined messages is sent. Close to the default frame size of HTTP/2,
 /// give or take a message (ours).
 pub const STREAM_COALESCED_FRAME_BYTES_MAX: usize = 14 * 1024;
+/// Factor by which a compressed request may grow without a memory reservation (ours). Requests of
+/// streaming calls may grow no further, because a stream can keep them for ever.
+pub const UNRESERVED_EXPANSION_MAX: usize = 16;
 /// Output that a connection buffers within one poll before it writes to the socket (ours).
 pub const CONNECTION_WRITE_BUFFER_BYTES_MAX: usize = 128 * 1024;
 /// JSON of incomplete gateway requests that all shards together keep in memory, in bytes (ours;

@@ -1,10 +1,12 @@
 //! Reads gRPC messages from a request body.
 
-use std::pin::Pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
-use mainstay_grpc::{Code, Encoding, Status, first_message, is_compressed, message};
+use mainstay_grpc::{Code, Encoding, Status, first_message, message};
+use mainstay_types::limits::UNRESERVED_EXPANSION_MAX;
 
 use crate::api::{RequestMessages, Reservation};
 
@@ -20,6 +22,8 @@ pub(crate) struct Messages<B> {
     joined: BytesMut,
     /// Memory reservation for the data.
     reservation: Reservation,
+    /// Whether the call may keep a message after its reservation has ended.
+    is_streaming: bool,
 }
 
 impl<B> Messages<B> {
@@ -37,7 +41,23 @@ impl<B> Messages<B> {
             piece: Bytes::new(),
             joined: BytesMut::new(),
             reservation: held,
+            is_streaming: false,
         }
+    }
+
+    /// Refuses compressed messages that grow by more than [`UNRESERVED_EXPANSION_MAX`].
+    pub(crate) fn set_streaming(&mut self) {
+        self.is_streaming = true;
+    }
+
+    /// Runs the call that holds the last message, and drops it if the budget needs that memory.
+    pub(crate) async fn until_revoked<T>(&self, call: impl Future<Output = T>) -> Option<T> {
+        let mut call = pin!(call);
+        poll_fn(|cx| match call.as_mut().poll(cx) {
+            Poll::Ready(response) => Poll::Ready(Some(response)),
+            Poll::Pending => self.reservation.poll_revoked(cx).map(|_| None),
+        })
+        .await
     }
 
     fn unread(&self) -> &[u8] {
@@ -81,9 +101,9 @@ impl<B> Messages<B> {
         } else {
             self.joined.split_to(len).freeze()
         };
-        let is_compressed = is_compressed(&framed);
-        let message = message(framed, self.max_bytes)?;
-        if is_compressed {
+        let unreserved = len.saturating_mul(UNRESERVED_EXPANSION_MAX).min(self.max_bytes);
+        let message = message(framed, if self.is_streaming { unreserved } else { self.max_bytes })?;
+        if message.len() > unreserved {
             // A few bytes of a client can become megabytes. The budget counts them until the next
             // message is requested or the call ends.
             self.reservation.resize(message.len())?;

@@ -10,7 +10,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Method as Verb, Request, Response, StatusCode};
 use mainstay_grpc::method::{Kind, Method, route};
-use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, prefix, trailers};
+use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, errors, prefix, trailers};
 use mainstay_net::Flow;
 use mainstay_types::limits::RESPONSE_BYTES_MAX;
 
@@ -89,12 +89,16 @@ where
     };
     let reservation = limits.budget.reservation();
     let mut messages = Messages::new(body, encoding, limits.message_bytes, reservation);
+    if method.kind != Kind::Unary {
+        messages.set_streaming();
+    }
     if method.kind == Kind::BidiStream {
         // Boxed, like all futures that run a call, so that a call without a message takes little
         // memory.
         return Box::pin(stream(service.clone(), call, messages, counters)).await;
     }
-    match with_timeout(timeout, pin!(messages.next())).await {
+    let first = with_timeout(timeout, pin!(messages.next())).await;
+    match first {
         Err(status) | Ok(Some(Err(status))) => error_response(StatusCode::OK, &status),
         Ok(None) => error_response(StatusCode::OK, &Status::internal("unexpected EOF")),
         Ok(Some(Ok(message))) if method.kind == Kind::ServerStream => {
@@ -104,7 +108,12 @@ where
                 streaming(service.clone(), call, SingleMessage(Some(message)), call_metrics);
             Box::pin(begin(streaming)).await
         }
-        Ok(Some(Ok(message))) => Box::pin(unary_response(service, &call, message, counters)).await,
+        Ok(Some(Ok(message))) => {
+            let response = Box::pin(unary_response(service, &call, message, counters));
+            // A dropped write may still be applied, which clients expect of a timeout.
+            let timed_out = || error_response(StatusCode::OK, &errors::TIMEOUT.status());
+            messages.until_revoked(response).await.unwrap_or_else(timed_out)
+        }
     }
 }
 

@@ -264,7 +264,10 @@ fn parse_request(
         Some(RequestUnion::CreateRequest(create)) => match authorizer.authorize(create) {
             Err(reason) => return Ok(Some(ParsedRequest::Refused(reason))),
             Ok(create) => {
-                let (create, _) = create.into_parts();
+                let (mut create, _) = create.into_parts();
+                // A slice would keep the whole request in memory as long as the watcher lives.
+                create.key = Bytes::copy_from_slice(&create.key);
+                create.range_end = Bytes::copy_from_slice(&create.range_end);
                 let (key, end) = (create.key.clone(), create.range_end.clone());
                 let range = authorizer.needs_recheck().then_some(Range { key, end });
                 watched.requested.push_back(range);
