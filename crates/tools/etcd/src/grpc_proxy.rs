@@ -16,8 +16,6 @@ use mainstay_grpc_proxy::{ConnectionSettings, Listener, Proxy, Resolver, Setting
 use mainstay_log::{json_strings, level_named};
 use mainstay_net::{Keepalive, bind_tcp};
 use mainstay_tls::{ServerTls, TlsSettings, TlsVersion};
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject as _;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -290,9 +288,9 @@ async fn settings(line: &Line, files: Option<&TlsSettings>) -> Result<Settings, 
 /// Refuses a certificate with a common name. Members take that name for a user's, so every client
 /// of the proxy would act as this user.
 fn check_no_common_name(cert: &Path) -> Result<(), Box<dyn Error>> {
-    let shown = CertificateDer::from_pem_file(cert);
-    let shown = shown.map_err(|e| format!("--cert {}: {e}", cert.display()))?;
-    match mainstay_tls::common_name(&shown).filter(|name| !name.is_empty()) {
+    let chain = mainstay_certificates::read_certificates(cert);
+    let chain = chain.map_err(|e| format!("--cert {}: {e}", cert.display()))?;
+    match chain.first().and_then(mainstay_tls::common_name).filter(|name| !name.is_empty()) {
         None => Ok(()),
         Some(name) => {
             let path = cert.display();
