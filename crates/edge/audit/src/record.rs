@@ -173,7 +173,7 @@ impl Record {
         push_timestamp(out, self.begun_micros);
         out.push('"');
         text(out, "call", self.call);
-        text(out, "door", self.api.as_str());
+        text(out, "api", self.api.as_str());
         text(out, "remote", &self.remote);
         some_text(out, "certificate", self.certificate.as_deref());
         text(out, "user", &self.user);

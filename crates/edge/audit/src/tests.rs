@@ -42,7 +42,7 @@ fn line(record: &Record) -> Value {
 #[test]
 fn a_line_says_who_what_where_and_what_came_of_it() {
     let expected = json!({
-        "ts": "2000-02-29T00:00:00.000001Z", "call": "etcdserverpb.KV/Put", "door": "grpc",
+        "ts": "2000-02-29T00:00:00.000001Z", "call": "etcdserverpb.KV/Put", "api": "grpc",
         "remote": "127.0.0.1:4711", "user": "alice", "by": "token",
         "items": [{"op": "put", "key": "/a"}], "code": "OK", "revision": 12, "took_us": 7,
     });
@@ -64,7 +64,7 @@ fn a_line_says_who_what_where_and_what_came_of_it() {
         ("about_user", "bob\n\""),
         ("about_role", "r"),
         ("detail", "READ"),
-        ("door", "gateway"),
+        ("api", "gateway"),
         ("certificate", "node-1"),
         ("message", "etcdserver: permission denied"),
     ] {

@@ -177,8 +177,8 @@ fn posts_of_messages() {
 fn not_everyone_is_remembered() {
     let nodes = cluster(2);
     let b = &nodes[1];
-    let (door, vote) = (Listener::open(), MessageKind::PreVoteResp);
-    let url = door.url();
+    let (listener, vote) = (Listener::open(), MessageKind::PreVoteResp);
+    let url = listener.url();
     for stranger in 0..2 * PEER_REMOTES_MAX {
         let from = format!("{:x}", 0x1000 + stranger);
         let headers = [("X-Server-From", from.as_str()), ("X-PeerURLs", url.as_str())];

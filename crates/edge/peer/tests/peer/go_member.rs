@@ -195,12 +195,12 @@ fn put(go: &GoMember, node: &Node, follower: &mut Follower) {
 #[test]
 fn etcd_3_5_leads_and_we_follow() {
     let Some(program) = real_program(RealProgram::Etcd) else { return };
-    let (door, token) = (Listener::open(), "peer-test");
-    let ours = door.url();
+    let (listener, token) = (Listener::open(), "peer-test");
+    let ours = listener.url();
     let go = GoMember::start(&program, token, &ours, None);
     let me = member_id(&[ours], token, None);
     let cluster = cluster_id([me, go.peer.id]);
-    let node = Node::start_at(door, FakeMember::new(me.0, cluster), None, None);
+    let node = Node::start_at(listener, FakeMember::new(me.0, cluster), None, None);
     node.update_members(&[node.as_member(), go.peer.clone()]);
     node.wait_for(go.peer.id);
     let ours = format!("\"remote-peer-id\":\"{me}\"");
@@ -251,13 +251,13 @@ fn etcd_3_5_and_we_show_certificates() {
         authority.sign("ours", "member", "127.0.0.1"),
     );
     files.allowlist.names = vec!["member".to_owned()];
-    let (door, token) = (Listener::open(), "peer-tls");
-    let ours = door.url().replace("http", "https");
+    let (listener, token) = (Listener::open(), "peer-tls");
+    let ours = listener.url().replace("http", "https");
     let go = GoMember::start(&program, token, &ours, Some(&theirs));
     let me = member_id(&[ours], token, None);
     let fake = FakeMember::new(me.0, cluster_id([me, go.peer.id]));
     let dial = ClientTls::load(files.clone()).expect("certificates");
-    let node = Node::start_at(door, fake, Some(dial), Some(authority.listen(&files)));
+    let node = Node::start_at(listener, fake, Some(dial), Some(authority.listen(&files)));
     node.update_members(&[node.as_member(), go.peer.clone()]);
     node.wait_for(go.peer.id);
     let mut follower =

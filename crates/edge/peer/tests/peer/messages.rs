@@ -78,8 +78,8 @@ fn a_member_that_restarts_is_found_again() {
     wait(|| a.transport.connected_for(id).is_none());
     // The member's host refuses connections, so its process is gone.
     a.fake.wait_until(|seen| seen.gone.contains(&id).then_some(()));
-    let door = Listener::open_at(&address.to_string());
-    let b = Node::start_at(door, FakeMember::new(id.0, CLUSTER), None, None);
+    let listener = Listener::open_at(&address.to_string());
+    let b = Node::start_at(listener, FakeMember::new(id.0, CLUSTER), None, None);
     b.update_members(&members);
     a.wait_for(id);
     b.wait_for(a.id());

@@ -257,7 +257,7 @@ pub(crate) struct ListenerThread {
 pub(crate) type Tls = Option<Arc<rustls::ServerConfig>>;
 
 impl ListenerThread {
-    pub(crate) fn start(door: Listener, face: Arc<PeerHttp>, tls: Tls) -> ListenerThread {
+    pub(crate) fn start(listener: Listener, face: Arc<PeerHttp>, tls: Tls) -> ListenerThread {
         let (stop, stopped) = oneshot::channel();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -266,7 +266,7 @@ impl ListenerThread {
                 .expect("a runtime starts");
             LocalSet::new().block_on(&runtime, async move {
                 let listener =
-                    tokio::net::TcpListener::from_std(door.listener).expect("a listener");
+                    tokio::net::TcpListener::from_std(listener.listener).expect("a listener");
                 tokio::task::spawn_local(accept(listener, face, tls));
                 let _ = stopped.await;
             });
@@ -331,28 +331,28 @@ impl Node {
     }
 
     pub(crate) fn start_at(
-        door: Listener,
+        listener: Listener,
         fake: Arc<FakeMember>,
         dial: Option<ClientTls>,
         listen: Tls,
     ) -> Node {
-        Node::start_with_options(door, fake, dial, listen, |options| options)
+        Node::start_with_options(listener, fake, dial, listen, |options| options)
     }
 
     /// Starts a member with changed options.
     pub(crate) fn start_with_options(
-        door: Listener,
+        listener: Listener,
         fake: Arc<FakeMember>,
         dial: Option<ClientTls>,
         listen: Tls,
         tune: impl FnOnce(Options) -> Options,
     ) -> Node {
         let scheme = if listen.is_some() { "https" } else { "http" };
-        let (url, address) = (format!("{scheme}://{}", door.address), door.address);
+        let (url, address) = (format!("{scheme}://{}", listener.address), listener.address);
         let options = Options { dial_timeout: TIMEOUT, ..tune(Options::new(vec![url.clone()])) };
         let transport = PeerTransport::start(options, dial).expect("a transport");
         transport.attach(Arc::clone(&fake) as Arc<dyn LocalRaft>);
-        let serving = Some(ListenerThread::start(door, transport.handler(), listen));
+        let serving = Some(ListenerThread::start(listener, transport.handler(), listen));
         Node { fake, transport, url, address, serving }
     }
 

@@ -271,7 +271,7 @@ fn everything_in_a_transaction_is_checked_at_any_depth() {
 fn a_lease_is_as_guarded_as_its_keys() {
     let mut rig = Rig::enabled();
     let on = |key, lease| put(pb::PutRequest { lease, ..put_request(key) });
-    assert_eq!(rig.run("", lease_grant(1)).outcome.map(drop), Ok(()), "asked at the door only");
+    assert_eq!(rig.run("", lease_grant(1)).outcome.map(drop), Ok(()), "only the server checks");
     rig.run("", lease_grant(2)).outcome.unwrap();
     rig.run("alice", on("a", 1)).outcome.unwrap();
     rig.run("root", on("z", 2)).outcome.unwrap();

@@ -93,7 +93,7 @@ fn every_call_of_every_kind_is_one_line() {
         let own: Vec<_> = lines.iter().filter(|line| line["call"] == call).collect();
         assert!(!own.is_empty(), "{call}");
         for line in own {
-            for name in ["ts", "remote", "by", "door", "code", "took_us"] {
+            for name in ["ts", "remote", "by", "api", "code", "took_us"] {
                 assert!(!line[name].is_null(), "{name} of {line}");
             }
         }

@@ -169,15 +169,15 @@ fn every_listener_heeds_the_list() {
             ..ServerConfig::default()
         });
         run(async {
-            let mut doors = vec![&server.client[0], &server.metrics[0], &server.peer[0]];
-            doors.extend(server.http.first());
-            assert_eq!(doors.len(), if split { 4 } else { 3 });
-            for door in doors {
-                let address = host(door);
+            let mut listeners = vec![&server.client[0], &server.metrics[0], &server.peer[0]];
+            listeners.extend(server.http.first());
+            assert_eq!(listeners.len(), if split { 4 } else { 3 });
+            for listener in listeners {
+                let address = host(listener);
                 let revoked = connect(&address, world.config(0)).await.expect("a handshake");
-                assert!(is_silent(revoked).await, "{door}");
+                assert!(is_silent(revoked).await, "{listener}");
                 let good = connect(&address, world.config(1)).await.expect("a handshake");
-                assert!(!is_silent(good).await, "{door}");
+                assert!(!is_silent(good).await, "{listener}");
             }
             // Checks gRPC too, where HTTP has separate listeners.
             let grpc = client_config(world.authority.roots(), Some(&world.clients[1]), &["h2"]);
@@ -373,7 +373,7 @@ fn the_audit_log_tells_whom_a_handshake_has_refused() {
     let lines: Vec<serde_json::Value> = lines.collect();
     for (lines, call) in lines.chunks(3).zip(crate::HANDSHAKES) {
         for (line, why) in lines.iter().zip(["revoked", "didn't provide", "unknown authority"]) {
-            assert_eq!((&line["call"], &line["door"]), (&call.into(), &"tls".into()), "{line}");
+            assert_eq!((&line["call"], &line["api"]), (&call.into(), &"tls".into()), "{line}");
             assert_eq!(line["code"], "Unauthenticated", "{line}");
             assert!(line["message"].as_str().is_some_and(|text| text.contains(why)), "{line}");
             let remote = line["remote"].as_str();

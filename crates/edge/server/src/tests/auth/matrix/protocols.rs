@@ -75,14 +75,14 @@ fn the_gateway_lets_nobody_further() {
                 }
                 let body = json(called, &message);
                 let escaped = path.replacen("/v3/", "/v3beta/", 1).replace("/l", "/%6c");
-                for (door, answer) in [
+                for (api, answer) in [
                     ("JSON", post(address, path, &caller.token, &body).await),
                     ("escaped", post(address, &escaped, &caller.token, &body).await),
                     ("websocket", post_websocket(address, path, &caller.token, &body).await),
                 ] {
                     let found = caller.refusal(&text_in(&answer));
                     let name = caller.name;
-                    assert_eq!(found, caller.expected(rule), "{path} by {name}: {door} {answer}");
+                    assert_eq!(found, caller.expected(rule), "{path} by {name}: {api} {answer}");
                     asked += 1;
                 }
             }
