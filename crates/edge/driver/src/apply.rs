@@ -58,7 +58,7 @@ struct ApplyResults {
     compacted: Option<i64>,
 }
 
-/// Executes orders until stopped, or until an entry cannot be applied.
+/// Executes commands until stopped, or until an entry cannot be applied.
 pub(crate) fn run(shared: &Shared, applier: &Mutex<Applier>, commands: &Receiver<ApplyCommand>) {
     loop {
         let due = applier.lock().slice_due;
@@ -113,7 +113,7 @@ impl Applier {
         applier
     }
 
-    /// Applies entries on the caller's thread. Queues them instead if other orders wait or the
+    /// Applies entries on the caller's thread. Queues them instead if other commands wait or the
     /// applier is busy.
     pub(crate) fn apply_inline(applier: &Mutex<Applier>, queue: &ApplyHandle, entries: Vec<Entry>) {
         let free = queue.queued() == 0;

@@ -1,18 +1,7 @@
 //! Runs a member: boots it, starts its threads, executes its effects, stops it.
 //!
-//! | thread | owns | blocks on |
-//! | --- | --- | --- |
-//! | consensus | raft; other threads may work on it too (see `consensus::combiner`) | nothing |
-//! | log | the WAL | the disk |
-//! | apply | the replicated state | nothing |
-//! | committer | the db's writer | the disk |
-//! | watch, watch-read | the watchers | nothing; the disk |
-//! | read-N | nothing | the disk |
-//! | background | periodic tasks of a member, and of a leader | time |
-//! | version, corruption | nothing | replies of other members |
-//!
-//! Shards of the server call a [`Handle`]. Queues between threads are bounded, and no two threads
-//! ever wait for each other's queues (see `consensus`).
+//! Shards of the server call a [`Handle`]. ARCHITECTURE.md has the table of all threads. No two
+//! threads ever wait for each other's queues (see `consensus`).
 
 mod apply;
 mod consensus;

@@ -477,7 +477,7 @@ impl Wal {
             self.unallocated_writes.push_back(end);
         }
         while let Some(bytes) = self.unallocated_writes.front().copied() {
-            self.write_first(bytes)?;
+            self.write_and_sync_prefix(bytes)?;
             self.unallocated_writes.pop_front();
             self.unallocated_writes.iter_mut().for_each(|end| *end -= bytes);
         }
@@ -487,7 +487,7 @@ impl Wal {
     }
 
     /// Writes and syncs the first `bytes` of the encoder's buffer, and removes them from it.
-    fn write_first(&mut self, bytes: usize) -> Result<(), WalError> {
+    fn write_and_sync_prefix(&mut self, bytes: usize) -> Result<(), WalError> {
         if bytes == 0 {
             return Ok(());
         }
@@ -503,7 +503,8 @@ impl Wal {
         }
         self.notify_observer(Step::Sync(bytes));
         if self.options.sync {
-            let Segment { file, path, .. } = self.segments.back().expect("it is still there");
+            let Segment { file, path, .. } =
+                self.segments.back().expect("the log always has a tail segment");
             file.sync().context("sync", path)?;
         }
         self.notify_observer(Step::Done);

@@ -9,11 +9,11 @@ use mainstay_raft::{Entry, Snapshot};
 use crate::request::{RequestError, to_request_error};
 use crate::threads::queue::{Receiver, Sender, TrySendError, bounded};
 
-/// Most queued orders. The consensus thread blocks when the queue is full. The apply thread never
+/// Most queued commands. The consensus thread blocks when the queue is full. The apply thread never
 /// waits for the consensus thread.
 const QUEUE_MAX: usize = 1024;
 
-/// Most queued questions. The remaining space is for orders that must not be refused, so that
+/// Most queued questions. The remaining space is for commands that must not be refused, so that
 /// threads that work on raft do not wait for it.
 const QUERIES_MAX: usize = QUEUE_MAX / 2;
 
@@ -34,7 +34,7 @@ pub(crate) enum ApplyCommand {
     Stop,
 }
 
-/// Sends orders to the apply thread.
+/// Sends commands to the apply thread.
 #[derive(Clone)]
 pub(crate) struct ApplyHandle {
     commands: Sender<ApplyCommand>,
@@ -50,7 +50,7 @@ impl ApplyHandle {
         (ApplyHandle { commands, queued: Arc::default(), queued_queries: Arc::default() }, queue)
     }
 
-    /// Returns how many orders are queued or being executed.
+    /// Returns how many commands are queued or being executed.
     pub(crate) fn queued(&self) -> usize {
         self.queued.load(Ordering::Acquire)
     }

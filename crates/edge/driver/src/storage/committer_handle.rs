@@ -15,10 +15,10 @@ use crate::threads::queue::{Receiver, Sender, TrySendError, bounded};
 pub(super) type ReplySender = oneshot::Sender<Result<(), RequestError>>;
 pub(super) type ExportSender = oneshot::Sender<Result<DbExport, RequestError>>;
 
-/// Most queued orders.
+/// Most queued commands.
 const QUEUE_MAX: usize = 1024;
 
-/// Most queued orders of clients; more are refused. The remaining space is for the member's own
+/// Most queued commands of clients; more are refused. The remaining space is for the member's own
 /// threads, which must not wait while a commit runs.
 const CLIENT_COMMANDS_MAX: usize = QUEUE_MAX / 2;
 
@@ -46,7 +46,7 @@ pub(crate) struct SnapshotRequest {
     pub(crate) data: Bytes,
 }
 
-/// Sends orders to the committer.
+/// Sends commands to the committer.
 #[derive(Clone)]
 pub(crate) struct CommitterHandle {
     commands: Sender<CommitCommand>,
@@ -54,7 +54,7 @@ pub(crate) struct CommitterHandle {
     /// Whether the committer was notified that the limit is reached. One order is enough, however
     /// long the committer is busy.
     notified_full: Arc<AtomicBool>,
-    /// Number of queued orders of clients.
+    /// Number of queued commands of clients.
     client_commands: Arc<AtomicUsize>,
     compacting: Arc<AtomicBool>,
     ops_limit: usize,

@@ -45,7 +45,7 @@ const RECORD_RETRY: Duration = Duration::from_millis(100);
 /// Most bytes of a record beside the entry's own.
 const RECORD_OVERHEAD_BYTES: u64 = 256;
 
-/// Entries and hard state that must be durable before `mark` counts.
+/// Entries and hard state that must be durable before raft learns of `mark`.
 #[derive(Default)]
 pub(crate) struct Persist {
     /// Snapshot that replaces the log, stored before everything else.
@@ -78,7 +78,7 @@ enum LogCommand {
     Stop,
 }
 
-/// Sends orders to the log thread, or writes on the caller's thread.
+/// Sends commands to the log thread, or writes on the caller's thread.
 #[derive(Clone)]
 pub(crate) struct LogHandle {
     commands: Sender<LogCommand>,
@@ -105,7 +105,7 @@ impl LogHandle {
     /// Queues a persist.
     pub(crate) fn persist(&self, persist: Persist) {
         self.log.queued.fetch_add(1, Ordering::AcqRel);
-        self.log.progress.count_given();
+        self.log.progress.count_submitted();
         // The queue is closed only after the thread has stopped and recorded the reason.
         let _ = self.commands.send(LogCommand::Persist(persist));
     }
@@ -143,7 +143,7 @@ impl LogHandle {
         let mut batch = PersistBatch::from(persist);
         let begun = self.log.clock.now();
         writer.may_wait.store(false, Ordering::Relaxed);
-        self.log.progress.count_given();
+        self.log.progress.count_submitted();
         match writer.save(&batch) {
             Ok(()) => self.log.progress.complete(1),
             Err(error) if error.is_full() => {
@@ -191,7 +191,7 @@ impl LogHandle {
         self.log.stopping.store(true, Ordering::Release);
     }
 
-    /// Ends the thread after all queued orders.
+    /// Ends the thread after all queued commands.
     pub(crate) fn stop(&self) {
         // The queue is closed only after a stop.
         let _ = self.commands.send(LogCommand::Stop);
@@ -530,7 +530,7 @@ fn run(log: &SharedLog, queue: &Receiver<LogCommand>, consensus: &Combiner) {
 }
 
 impl SharedLog {
-    /// Executes all queued orders, with one sync for all persists. Returns `false` after a stop.
+    /// Executes all queued commands, with one sync for all persists. Returns `false` after a stop.
     fn process_commands(
         &self,
         first: LogCommand,

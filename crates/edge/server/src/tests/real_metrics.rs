@@ -45,7 +45,7 @@ const TABLE: &[(&str, Expected)] = &[
     ("etcd_debugging_mvcc_events_total", Something),
     ("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", Exactly(1.0)),
     ("etcd_debugging_mvcc_keys_total", Something),
-    // No client reads slowly here. The driver's watch_thread/tests.rs has one.
+    // No client reads slowly here. The driver's watch/tests.rs has one.
     ("etcd_debugging_mvcc_pending_events_total", Zero),
     ("etcd_debugging_mvcc_slow_watcher_total", Zero),
     // k0=v0..k9=v9, a txn's t1=v and t2=v, w=v, leased=v.

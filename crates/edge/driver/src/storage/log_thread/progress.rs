@@ -37,7 +37,7 @@ pub(crate) struct SyncProgress {
 
 impl SyncProgress {
     /// Counts a write that the log was given.
-    pub(super) fn count_given(&self) {
+    pub(super) fn count_submitted(&self) {
         self.given.fetch_add(1, Ordering::AcqRel);
     }
 
@@ -149,7 +149,7 @@ mod tests {
         let progress = SyncProgress::default();
         progress.begin(at(0));
         assert!(!progress.is_stuck(|| at(9000)), "nothing waits for it");
-        progress.count_given();
+        progress.count_submitted();
         assert!(!progress.is_stuck(|| at(1000)));
         assert!(progress.is_stuck(|| at(1001)));
         progress.end(at(2000), at(2000));
