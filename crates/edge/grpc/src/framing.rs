@@ -38,7 +38,7 @@ pub fn first_message(
 }
 
 /// Returns whether a message that [`first_message`] has accepted is compressed.
-pub fn is_compressed(framed: &[u8]) -> bool {
+fn is_compressed(framed: &[u8]) -> bool {
     framed.first() == Some(&1)
 }
 

@@ -13,6 +13,6 @@ mod status;
 mod trailers;
 
 pub use encoding::Encoding;
-pub use framing::{PREFIX_BYTES, first_message, is_compressed, message, prefix};
+pub use framing::{PREFIX_BYTES, first_message, message, prefix};
 pub use status::{Code, Status};
 pub use trailers::trailers;
