@@ -93,7 +93,10 @@ fn held(
     let is_wanted = target(view, &holder.host, holder.component) == Some(holder.revision)
         && state.revision.is_some()
         && state.newest < holder.revision;
-    if is_wanted && may_stop(view, &holder.host, periods.settle).is_ok() {
+    if is_wanted
+        && (never_ran(holder.component, state)
+            || may_stop(view, &holder.host, periods.settle).is_ok())
+    {
         return Step::Replace(holder.component, holder.revision);
     }
     Step::Unlock { restarted: false }
@@ -118,12 +121,23 @@ fn begin(
             }
             continue;
         }
-        if view.restart.holder.is_none() && may_stop(view, host, periods.settle).is_ok() {
+        if view.restart.holder.is_none()
+            && (never_ran(*component, state) || may_stop(view, host, periods.settle).is_ok())
+        {
             let host = host.to_owned();
             return Step::Lock(Holder { host, component: *component, revision });
         }
     }
     Step::Wait
+}
+
+/// Returns whether a failed revision is still in place. Its replacement stops nothing, and two such
+/// hosts would wait for each other. A member of etcd may vote although it was never healthy.
+fn never_ran(component: Component, state: &Installed) -> bool {
+    component != Component::Etcd
+        && !state.healthy
+        && !state.proved
+        && state.failed == state.revision
 }
 
 fn target(view: &View, host: &str, component: Component) -> Option<u32> {

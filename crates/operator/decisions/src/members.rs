@@ -60,6 +60,10 @@ pub enum Joining {
 /// The members are not known, or the host has lost the data of its member.
 pub fn joining(view: &View, host: &str, has_data: bool) -> Result<Joining, String> {
     let members = view.members.as_ref().ok_or("etcd gives no linearizable answer")?;
+    // Without the Node, the host's own member would seem to be another host's.
+    if !view.hosts.contains_key(host) {
+        return Err(format!("{host} has no Node"));
+    }
     match members.iter().find(|member| member.host.as_deref() == Some(host)) {
         None => Ok(Joining::Join { add: true, set_aside: has_data }),
         Some(member) if !member.started => Ok(Joining::Join { add: false, set_aside: has_data }),

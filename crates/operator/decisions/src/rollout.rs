@@ -134,7 +134,11 @@ fn rank(view: &View, name: &str, installed: &Installed) -> u8 {
 /// Returns whether the restart's host has left the cluster, so that its lock has to be released.
 pub fn abandoned_restart(view: &View) -> bool {
     let holder = view.restart.holder.as_ref();
+    // A host that has lost only its Node still has a member, and ends its restart itself.
+    let mut members = view.members.iter().flatten();
     view.refusal.is_none()
+        && view.members.is_some()
+        && members.all(|member| member.host.is_some())
         && !view.hosts.is_empty()
         && holder.is_some_and(|holder| !view.hosts.contains_key(&holder.host))
 }

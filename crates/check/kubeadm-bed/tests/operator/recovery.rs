@@ -102,11 +102,11 @@ pub(crate) fn restore(test: &mut Scenario, kinds: usize) {
     eventually("three pods", pods, |pods| pods.matches("Running").count() == 3);
     assert_eq!(voters(test).len(), 3);
     hosts[2].run("test -f /var/lib/etcd/replaced-*/member/snap/db");
-    for n in 0..3 {
+    for (n, host) in hosts.iter().enumerate() {
         assert!(has_secret(test, n, "before") && !has_secret(test, n, "after"));
         // The other API servers must be able to read what this one writes.
         let name = format!("through-{n}");
-        let server = hosts[n].address();
+        let server = host.address();
         create_secret(test, &format!("{name} --server=https://{server}:6443"));
         assert!((0..3).all(|reader| has_secret(test, reader, &name)));
     }

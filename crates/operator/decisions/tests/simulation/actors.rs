@@ -250,10 +250,21 @@ impl World {
     fn check_stop(&mut self, host: &str, component: Component, seen: Seen) -> Result<(), String> {
         let voters = self.members.iter().filter(|member| !member.learner).count();
         let is_blameless = self.faults != seen.faults;
+        let disk = self.disk(host, component);
+        let folder = disk.manifest.and_then(|revision| disk.folders.get(&revision));
+        // A revision that has never been healthy serves no client.
+        if component != Component::Etcd && folder.is_some_and(|folder| folder.failed) {
+            return Ok(());
+        }
+        let belongs = |name: &String| {
+            self.store.nodes.contains(name) || self.members.iter().any(|m| m.host == *name)
+        };
         if seen.is_partial {
             return Err(format!("rule 7: {host} stops {component:?} without all answers"));
         }
-        for (other, machine) in self.machines.iter().filter(|(name, _)| *name != host) {
+        for (other, machine) in
+            self.machines.iter().filter(|(name, _)| *name != host && belongs(name))
+        {
             let is_away = |process: &Process| process.restarted && process.ready > self.now;
             let away = machine.processes.iter().find(|(_, process)| is_away(process));
             if let Some((theirs, _)) = away.filter(|_| !is_blameless && machine.up) {
