@@ -24,7 +24,7 @@ const LEADER_AGE_MAX: u64 = 30;
 /// Seconds after which the controller renews its Lease.
 const RENEWAL: u64 = 5;
 /// Time between two attempts of a step of encryption, which reads long metrics or all Secrets.
-const ENCRYPTION_RETRY: Duration = Duration::from_secs(5);
+const ENCRYPTION_RETRY: Duration = Duration::from_secs(10);
 
 /// Looks at the cluster once, and changes what has to be changed.
 ///

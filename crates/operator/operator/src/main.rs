@@ -24,7 +24,7 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -122,6 +122,7 @@ enum Role {
 async fn rounds(context: Arc<Context>, role: Role) {
     let mut last = String::new();
     loop {
+        let begun = Instant::now();
         let result = match role {
             Role::Agent => agent::round(&context).await,
             Role::Controller => controller::round(&context).await,
@@ -144,13 +145,13 @@ async fn rounds(context: Arc<Context>, role: Role) {
             errors.insert(annotation, why.chars().take(ERROR_CHARS_MAX).collect());
         }
         last = why;
+        let idle = context.flags.interval.saturating_mul(IDLE_FACTOR);
         let pause = match role {
             Role::Backups if !last.is_empty() => BACKUP_RETRY,
             Role::Backups => BACKUP_INTERVAL,
-            _ if context.is_idle.load(Ordering::Relaxed) => {
-                context.flags.interval.saturating_mul(IDLE_FACTOR)
-            }
-            _ => context.flags.interval,
+            _ if context.is_idle.load(Ordering::Relaxed) => idle,
+            // A slow API gets fewer requests.
+            _ => (begun.elapsed() * IDLE_FACTOR).clamp(context.flags.interval, idle),
         };
         tokio::time::sleep(pause).await;
     }

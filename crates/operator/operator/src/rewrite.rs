@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mainstay_decisions::Provider;
+use mainstay_decisions::{Component, Provider};
 use tokio::task::JoinSet;
 
 use crate::api::{ApiError, Server};
@@ -27,6 +27,11 @@ pub(crate) struct Stored {
 /// Returns which API server has not loaded the encryption file yet. `None`: each one shows the hash
 /// of exactly this file.
 pub(crate) async fn unloaded(context: &Context, round: &Round) -> Result<Option<String>, String> {
+    // Metrics are long, and the servers that remain during a restart have enough to do.
+    let nodes = round.view.rollouts.get(&Component::ApiServer).map(|rollout| &rollout.status.nodes);
+    if let Some((name, _)) = nodes.into_iter().flatten().find(|(_, node)| node.target.is_some()) {
+        return Ok(Some(format!("kube-apiserver of {name} gets a new revision")));
+    }
     let (_, hash) = round.encryption.file(&context.files.kubernetes("pki/sa.key"))?;
     let path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices\
                 ?labelSelector=kubernetes.io/service-name=kubernetes";
