@@ -50,7 +50,7 @@ pub(crate) fn rollout_waits(test: &mut Scenario) {
     };
     let restarts = test.restarts_in(|| {
         // The agent ends too, because it may redeploy its own member while that is down.
-        test.bed.hosts[2].run(&format!("{KILL_MEMBER} $(crictl ps --name etcd-operator -q)"));
+        test.bed.hosts[2].run(&format!("{KILL_MEMBER} -$(crictl ps --name etcd-operator -q)"));
         waits_for("node-3");
         test.until_message("etcd", "RolloutWaiting", "node-3 is not ready");
         test.until_message("etcd", "EtcdMembersDegraded", "2 of 3 members");

@@ -88,6 +88,9 @@ impl Scenario {
         let host = &self.bed.hosts[n];
         if self.operators == Operators::Killed {
             fs::create_dir_all(host.path(CRASHES)).expect("a folder");
+            // A new container for each crash would cost more than the cluster.
+            let again = "    - sh\n    - -c\n    - while true; do \"$0\" \"$@\"; done\n";
+            text = text.replace(program, &format!("{again}{program}"));
             let variable = format!("    - {{name: MAINSTAY_OPERATOR_CRASHES, value: {CRASHES}}}\n");
             text = text.replace("    env:\n", &format!("    env:\n{variable}"));
         }
