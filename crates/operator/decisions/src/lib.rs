@@ -16,7 +16,7 @@ pub use encryption::{Cipher, EncryptionStep, Facts, Keyring, Provider};
 pub use host::{Step, next_step};
 pub use members::{Joining, MemberStep, joining, member_steps};
 pub use rollout::{abandoned_restart, next_status, progress};
-pub use safety::may_stop;
+pub use safety::{may_stop, may_stop_member};
 pub use view::{
     Component, Holder, Host, Installed, Member, NodeStatus, Periods, Report, Restart, Rollout,
     Status, View,

@@ -50,10 +50,18 @@ pub fn may_stop(view: &View, host: &str, settle: u64) -> Result<(), String> {
     may_stop_member(view, host)
 }
 
-fn may_stop_member(view: &View, host: &str) -> Result<(), String> {
+/// Returns whether the members of etcd on other hosts can do without the one on `host`.
+///
+/// # Errors
+/// A member is down, unknown or no voter.
+pub fn may_stop_member(view: &View, host: &str) -> Result<(), String> {
     let members = view.members.as_ref().ok_or("etcd gives no linearizable answer")?;
     if view.alarm {
         return Err("etcd has an alarm".to_owned());
+    }
+    // A host runs one member, so a second one is dead and still counts for the quorum.
+    if members.iter().filter(|member| member.host.as_deref() == Some(host)).count() > 1 {
+        return Err(format!("{host} has two members: remove the old one with etcdctl"));
     }
     for member in members.iter().filter(|member| member.host.as_deref() != Some(host)) {
         let name = member.host.clone().unwrap_or_else(|| format!("{:x}", member.id));
@@ -68,4 +76,27 @@ fn may_stop_member(view: &View, host: &str) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Member;
+
+    #[test]
+    fn a_dead_member_of_the_same_host_blocks_the_restart() {
+        let member = |id, host: &str, healthy| {
+            let host = Some(host.to_owned());
+            Member { id, host, learner: false, started: true, healthy, leader: false }
+        };
+        let members = [
+            member(1, "a", true),
+            member(2, "b", true),
+            member(3, "c", true),
+            member(4, "a", false),
+        ];
+        let view = |count| View { members: Some(members[..count].to_vec()), ..View::default() };
+        assert_eq!(may_stop_member(&view(3), "a"), Ok(()));
+        assert!(may_stop_member(&view(4), "a").is_err());
+    }
 }

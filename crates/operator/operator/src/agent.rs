@@ -6,7 +6,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use mainstay_client::{Options, http_get};
 use mainstay_decisions::{
-    Component, Holder, Installed, Joining, Provider, Report, Step, joining, next_step,
+    Component, Holder, Installed, Joining, Provider, Report, Step, joining, may_stop_member,
+    next_step,
 };
 use serde_json::{Value, json};
 
@@ -47,6 +48,14 @@ pub(crate) async fn round(context: &Context) -> Result<(), String> {
         if installed.get(&component).is_none_or(|state| state.revision != found.revision) {
             return Ok(());
         }
+    }
+    // A member can vote although its revision counts as failed, for example without metrics.
+    if let (Step::Revert(Component::Etcd, _, Some(_)), Some((round, _))) = (&step, round)
+        && concerns(context, round)
+        && context.etcd.is_healthy(OWN).await
+    {
+        may_stop_member(&round.view, &context.node)
+            .map_err(|why| format!("the failed revision of etcd stays for now: {why}"))?;
     }
     take(context, step, round).await?;
     seen?.0.view.refusal.map_or(Ok(()), |why| Err(format!("this host is left alone: {why}")))
@@ -255,7 +264,15 @@ fn write_keys(context: &Context, round: &Round) -> Result<(), String> {
     }
     let manifest = context.files.newest_manifest(Component::ApiServer);
     kubeadm::check_encryption_flag(&manifest.map_err(|e| e.to_string())?.unwrap_or_default())?;
-    let (text, hash) = round.encryption.file(&context.files.kubernetes("pki/sa.key"))?;
+    let keyring = &round.encryption.keyring;
+    let (text, hash) = match round.encryption.file(&context.files.kubernetes("pki/sa.key")) {
+        Ok(file) => file,
+        // After decryption no value needs a key, so a replaced `sa.key` must not block rollouts.
+        Err(_) if keyring.proved && keyring.file.first() == Some(&Provider::Identity) => {
+            return Ok(());
+        }
+        Err(why) => return Err(why),
+    };
     let old = context.files.encryption_file().map_err(|error| error.to_string())?;
     if old.as_ref() != Some(&text) {
         say("the encryption file changes");

@@ -137,7 +137,7 @@ async fn create_kinds(round: &Round) -> Result<(), String> {
         round.server.apply(&path, &definition).await.map_err(|error| error.to_string())?;
     }
     for kind in KINDS.iter().filter(|kind| !round.objects.contains_key(kind.kind)) {
-        match round.server.create(&kind.path(), &kind.object()).await {
+        match round.server.create(&kind.path(), &kind.object(&round.encryption.keyring)).await {
             Ok(_) => {}
             // A new kind is served after a moment.
             Err(error) if error.is_missing() || error.is_conflict() => {}
@@ -275,7 +275,7 @@ fn obstacle(context: &Context, round: &Round, component: Component, status: &Sta
         (None, Some(name)) if is_behind => format!("the operator of {name} does not report"),
         _ => {
             let lacking = round.view.hosts.iter().find(|(_, host)| host.lacks(component));
-            let advice = "has no manifest: put it back, or set a new forceRedeploymentReason";
+            let advice = "has no manifest: set a new forceRedeploymentReason";
             lacking.map(|(name, _)| format!("{name} {advice}")).unwrap_or_default()
         }
     }

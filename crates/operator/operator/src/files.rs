@@ -186,7 +186,10 @@ impl Files {
                 || manifest::image(&copy) == manifest::image(text)
                     && has_same("initial-cluster")
                     && has_same("initial-cluster-state");
-            if folder.join(HEALTHY).exists() && fits {
+            // After a restore from before the encryption, only this host would have the keys.
+            let encrypts = |text| manifest::flag(text, "encryption-provider-config").is_some();
+            let adds_encryption = encrypts(&copy) && !encrypts(text);
+            if folder.join(HEALTHY).exists() && fits && !adds_encryption {
                 return Ok(Some(*number));
             }
         }
@@ -407,6 +410,20 @@ mod tests {
         let state = files.look(Component::Etcd).unwrap();
         assert_eq!((state.revision, state.failed), (Some(1), Some(2)));
         assert_eq!((state.failure.as_str(), state.proved), ("no start", true));
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn a_failed_revision_does_not_bring_old_keys_back() {
+        let (root, files) = host("old-keys");
+        let component = Component::ApiServer;
+        let old = manifest::with_flag(ETCD, "encryption-provider-config", "/config.yaml");
+        files.place(component, &old).unwrap();
+        files.record(component, 1).unwrap();
+        files.install(component, 2, &manifest::with_revision(&old, 2), 7).unwrap();
+        assert_eq!(files.look(component).unwrap().former, Some(1));
+        files.install(component, 3, &manifest::with_revision(ETCD, 3), 8).unwrap();
+        assert_eq!(files.look(component).unwrap().former, None);
         fs::remove_dir_all(root).unwrap();
     }
 

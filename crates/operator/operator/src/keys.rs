@@ -9,6 +9,7 @@ use std::path::Path;
 
 use aws_lc_rs::{digest, hkdf, rand};
 use mainstay_decisions::{Cipher, Keyring, Provider};
+use mainstay_types::base64;
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
@@ -87,7 +88,7 @@ impl Encryption {
             if hex(&derive(&secret, &bytes, CHECK)?[..8]) != salt.check {
                 return Err(format!("{} differs from that of other hosts", sa_key.display()));
             }
-            let key = base64(&derive(&secret, &bytes, PURPOSE)?);
+            let key = base64::encode(&derive(&secret, &bytes, PURPOSE)?);
             let cipher = name(*cipher);
             text += &format!(
                 "  - {cipher}:\n      keys:\n      - name: \"{number}\"\n        secret: {key}\n"
@@ -143,25 +144,6 @@ fn hex(bytes: &[u8]) -> String {
 fn unhex(text: &str) -> Option<Vec<u8>> {
     let digit = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
     (0..text.len()).step_by(2).map(digit).collect()
-}
-
-/// Encodes bytes in base64 with padding (RFC 4648).
-fn base64(bytes: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::new();
-    for chunk in bytes.chunks(3) {
-        let part = |n: usize| u32::from(chunk.get(n).copied().unwrap_or_default());
-        let number = part(0) << 16 | part(1) << 8 | part(2);
-        for place in 0..4 {
-            let digit = number >> (18 - 6 * place) & 63;
-            text.push(if place <= chunk.len() {
-                char::from(ALPHABET[digit as usize])
-            } else {
-                '='
-            });
-        }
-    }
-    text
 }
 
 #[cfg(test)]

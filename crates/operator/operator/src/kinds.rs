@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_decisions::{Component, NodeStatus, Rollout, Status};
+use mainstay_decisions::{Component, Keyring, NodeStatus, Provider, Rollout, Status};
 use serde_json::{Value, json};
 
 /// API group of all kinds.
@@ -47,10 +47,15 @@ impl Kind {
     }
 
     /// Returns the object that the operator creates.
-    pub(crate) fn object(&self) -> Value {
+    pub(crate) fn object(&self, keyring: &Keyring) -> Value {
+        // The deletion of an object is no request to decrypt.
+        let cipher = match keyring.file.first() {
+            Some(Provider::Key(_, cipher)) => crate::keys::name(*cipher),
+            _ => "identity",
+        };
         let spec = match self.kind {
             // `kubectl edit` shows the field that the runbooks change.
-            "APIServer" => json!({"encryption": {"type": "identity"}}),
+            "APIServer" => json!({"encryption": {"type": cipher}}),
             _ => json!({"managementState": "Managed", "forceRedeploymentReason": ""}),
         };
         json!({
@@ -109,6 +114,14 @@ impl Kind {
             },
         }});
         if self.component == Some(Component::Etcd) {
+            let rule = |flag| {
+                json!({
+                    "rule": format!("!('{flag}' in self)"),
+                    "message": format!("--{flag} can make a member start a new cluster: edit the manifest by hand"),
+                })
+            };
+            schema["properties"]["arguments"]["x-kubernetes-validations"] =
+                CLUSTER_IDENTITY_FLAGS.into_iter().map(rule).collect();
             schema["properties"]["backup"] = json!({
                 "type": "object", "required": ["every"], "properties": {
                     "every": {"type": "string", "pattern": "^[1-9][0-9]{0,5}[smh]$"},
@@ -119,6 +132,17 @@ impl Kind {
         schema
     }
 }
+
+/// Flags of etcd that `spec.arguments` refuses. A new, empty cluster would pass as healthy.
+const CLUSTER_IDENTITY_FLAGS: [&str; 7] = [
+    "config-file",
+    "data-dir",
+    "force-new-cluster",
+    "initial-cluster",
+    "initial-cluster-state",
+    "name",
+    "wal-dir",
+];
 
 fn status_schema() -> Value {
     let text = json!({"type": "string"});
@@ -267,14 +291,14 @@ mod tests {
             nodes: [("a".to_owned(), failed), ("b".to_owned(), target)].into(),
             silent: [(0x8000_0000_0000_0001, 7)].into(),
         };
-        let mut object = KINDS[0].object();
+        let mut object = KINDS[0].object(&Keyring::default());
         set_status(&mut object, &status);
         assert_eq!(rollout(&object, false).status, status);
     }
 
     #[test]
     fn an_untouched_object_asks_for_nothing() {
-        let mut object = KINDS[0].object();
+        let mut object = KINDS[0].object(&Keyring::default());
         assert_eq!(rollout(&object, false).wanted, "");
         object["spec"]["arguments"] = json!({"quota-backend-bytes": "7"});
         assert_eq!(rollout(&object, false).wanted, " --quota-backend-bytes=7");
@@ -282,8 +306,16 @@ mod tests {
     }
 
     #[test]
+    fn a_deleted_apiserver_object_comes_back_with_the_cipher_in_use() {
+        let kind = KINDS.iter().find(|kind| kind.kind == "APIServer").unwrap();
+        let file = vec![Provider::Key(1, mainstay_decisions::Cipher::AesGcm), Provider::Identity];
+        let object = kind.object(&Keyring { file, ..Keyring::default() });
+        assert_eq!(object["spec"]["encryption"]["type"], "aesgcm");
+    }
+
+    #[test]
     fn conditions_keep_the_time_of_their_last_change() {
-        let mut object = KINDS[0].object();
+        let mut object = KINDS[0].object(&Keyring::default());
         set_condition(&mut object, "Encrypted", (false, "A", "a"), "1");
         set_condition(&mut object, "Encrypted", (false, "B", "b"), "2");
         let condition = &object["status"]["conditions"][0];

@@ -151,6 +151,11 @@ pub(crate) async fn forget(context: &Context, round: &Round, revision: i64) -> R
     if let Some(holder) = &round.view.restart.holder {
         return Err(format!("defragmentation waits for the restart on {}", holder.host));
     }
+    // A host with a target may take the lock at any moment. New targets wait for this controller.
+    let nodes = round.view.rollouts.get(&Component::Etcd).map(|rollout| &rollout.status.nodes);
+    if let Some((name, _)) = nodes.into_iter().flatten().find(|(_, node)| node.target.is_some()) {
+        return Err(format!("defragmentation waits for the new revision of etcd on {name}"));
+    }
     say("plain values leave etcd's history");
     match context.etcd.compact(&endpoint, revision).await {
         Err(why) if !why.contains("has been compacted") => return Err(why),
