@@ -76,7 +76,7 @@ fn every_row_runs_against_our_member() {
         assert_eq!(row.last().map(String::as_str), Some("0 / 0"), "errors: {row:?}");
         assert!(both_positive(&row[1]), "CPU: {row:?}");
         assert!(both_positive(&row[5]), "p99: {row:?}");
-        assert!(both_positive(&row[10]), "RSS: {row:?}");
+        assert!(both_positive(&row[11]), "RSS: {row:?}");
     }
 }
 

@@ -257,9 +257,12 @@ fn a_load_is_judged_and_leaves_nothing() {
     perf.signal(Signal::INT);
     let told = perf.remaining_lines();
     let starts = ["Compacting with", "Compacted with", "Defragmenting \"", "Defragmented \""];
-    for start in starts.into_iter().chain(["PASS: Throughput is "]) {
+    for start in starts {
         assert!(told.iter().any(|line| line.starts_with(start)), "{start}: {told:?}");
     }
+    // The verdict depends on the speed of the machine.
+    let verdicts = ["PASS: Throughput is ", "FAIL: Throughput too low: "];
+    assert!(told.iter().any(|line| verdicts.iter().any(|v| line.starts_with(v))), "{told:?}");
     place.until_keys("/etcdctl-check-perf/", 0);
     // Compare the first and the last line, because Debian's etcdctl prints a progress bar between
     // them.

@@ -1,6 +1,7 @@
 //! `etcd grpc-proxy`: its flags, and encryption on both sides. `crates/check/interop` compares its
 //! calls with those of the real proxy.
 
+use mainstay_testing::until;
 use rcgen::DistinguishedName;
 
 use super::http::{Pki, get, request};
@@ -52,8 +53,9 @@ fn the_proxy_encrypts_on_both_sides_and_acts_as_no_user() {
     let url = format!("https://127.0.0.1:{port}");
     let (known, unknown) = (pki.trust(Some("client")), pki.trust(None));
     for path in ["/health", "/proxy/health"] {
-        let answer = request(&url, "GET", path, Some(&known)).expect("an answer");
-        assert_eq!(answer, (200, HEALTHY.to_owned()), "{path}");
+        // The proxy's own deadline for the check can pass on a busy machine.
+        let answer = || request(&url, "GET", path, Some(&known)).expect("an answer");
+        until(path, || answer() == (200, HEALTHY.to_owned()));
     }
     assert!(request(&url, "GET", "/health", Some(&unknown)).is_err(), "it shows no certificate");
     let line = proxy.wait_line("gRPC proxy listening for metrics");

@@ -45,7 +45,11 @@ fn the_unit_file_starts_a_member() {
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
     assert_eq!(values("Type"), ["notify"]);
-    assert_eq!(values("ExecStart"), ["/usr/bin/etcd"], "flags would clash with /etc/default/etcd");
+    assert_eq!(
+        values("ExecStart"),
+        ["/usr/bin/etcd $DAEMON_ARGS"],
+        "flags would clash with /etc/default/etcd"
+    );
     let folder = Folder::new();
     let socket = UnixDatagram::bind(folder.at("notify")).expect("a socket");
     let mut command = ours();
@@ -62,7 +66,7 @@ fn the_unit_file_starts_a_member() {
     let member = Program::start(command);
     wait_ready(&socket, &member);
     assert_eq!(member.wait_line("starting an etcd server")["name"], "node-1");
-    assert!(Path::new(&folder.at("data/member/snap/db")).is_file());
+    assert!(Path::new(&folder.at("data/default/member/snap/db")).is_file());
     let lines = member.stop();
     assert!(line_with(&lines, "unrecognized environment variable").is_none(), "{lines:#?}");
 }

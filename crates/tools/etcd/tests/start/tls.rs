@@ -201,7 +201,10 @@ fn broken_files_are_told_once_and_change_nothing() {
         pki.write(name, &good);
     }
     let lines = member.stop();
-    let kept = |message: &str| lines.iter().filter(|line| line.contains(message)).count();
+    // The peer side shares the authority, and sees the broken file only if a periodic check falls
+    // into that moment.
+    let of_clients = || lines.iter().filter(|line| !line.contains("--peer-"));
+    let kept = |message: &str| of_clients().filter(|line| line.contains(message)).count();
     assert_eq!(kept("kept the old certificates"), 3, "{lines:#?}");
     assert_eq!(kept("kept the old list of revoked certificates"), 1, "{lines:#?}");
     for name in ["--cert-file ", "--trusted-ca-file ", "--key-file ", "list.crl"] {
