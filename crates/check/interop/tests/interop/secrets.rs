@@ -184,7 +184,7 @@ fn files(folder: &Path, outputs: &mut Outputs) {
             files(&path, outputs);
         } else if let Ok(mut bytes) = fs::read(&path) {
             // Remove the zeros at the end of the log's segments, which are 64 MB long.
-            let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+            let end = mainstay_interop::used_len(&bytes);
             bytes.truncate(end);
             outputs.add(path.display().to_string(), bytes);
         }

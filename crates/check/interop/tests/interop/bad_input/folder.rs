@@ -50,7 +50,7 @@ fn a_bit_in_the_log_is_named() {
 /// bit.
 #[test]
 fn a_bit_in_the_last_record_of_the_log_is_turned_back() {
-    let last = |bytes: &[u8]| bytes.iter().rposition(|byte| *byte != 0).expect("records");
+    let last = |bytes: &[u8]| mainstay_interop::used_len(bytes) - 1;
     flipped_in_the_log("last-bit", last);
 }
 

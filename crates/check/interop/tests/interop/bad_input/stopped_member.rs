@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -157,15 +158,9 @@ fn contents(root: &Path) -> BTreeMap<PathBuf, u64> {
             0
         } else {
             let bytes = fs::read(&path).expect("a file");
-            // The hash uses eight bytes at a time, because the log's segments have 64 MB.
-            let words = bytes.chunks(8).map(|chunk| {
-                let mut word = [0; 8];
-                word[..chunk.len()].copy_from_slice(chunk);
-                u64::from_le_bytes(word)
-            });
-            words.fold(bytes.len() as u64, |sum, word| {
-                (sum ^ word).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(7)
-            })
+            let mut hasher = DefaultHasher::new();
+            (bytes.len(), &bytes[..mainstay_interop::used_len(&bytes)]).hash(&mut hasher);
+            hasher.finish()
         };
         found.insert(path, sum);
     }
