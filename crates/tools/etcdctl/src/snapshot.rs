@@ -72,8 +72,6 @@ fn invalid_snapshot(why: impl Into<String>) -> Failure {
 }
 
 async fn receive(session: &Session, endpoint: &str, part: &Path) -> Result<String, Failure> {
-    // The member may run on this machine, and its threads are more urgent.
-    lower_priority();
     let mut file = Uncached::create(part).map_err(|error| {
         let part = part.display();
         invalid_snapshot(format!("could not open {part} (open {part}: {})", go_text(&error)))
@@ -88,6 +86,9 @@ async fn receive(session: &Session, endpoint: &str, part: &Path) -> Result<Strin
         .map_err(|s| invalid_snapshot(status_text(&s)))?
         .into_inner();
     info!(endpoint, "fetching snapshot");
+    // The member may run on this machine, and its threads are more urgent. Any earlier, the
+    // handshake would miss `--dial-timeout` on a busy host.
+    lower_priority();
     let could_not = |error: io::Error| {
         let why = format!("write {}: {}", part.display(), go_text(&error));
         invalid_snapshot(format!("could not write snapshot: {why}"))
