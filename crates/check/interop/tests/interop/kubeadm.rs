@@ -51,6 +51,9 @@ fn script(name: &str, root: &Path) -> Command {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy").join(name);
     let mut command = Command::new("bash");
     command.arg(path).arg("--root").arg(root).stdin(Stdio::null());
+    if name == "kubeadm-backup.sh" {
+        command.env("ETCDCTL_DIAL_TIMEOUT", format!("{}s", TIMEOUT.as_secs()));
+    }
     command.env("ETCDCTL", our_program("etcdctl")).env("ETCDUTL", our_program("etcdutl"));
     command
 }

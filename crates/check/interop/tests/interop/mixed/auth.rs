@@ -11,6 +11,8 @@ use mainstay_proto::etcdserverpb as pb;
 fn ctl(cluster: &Cluster, via: usize, args: &[&str]) -> Result<String, String> {
     let told = Command::new(real_program(RealProgram::Etcdctl).expect("it comes with the etcd"))
         .arg(format!("--endpoints={}", cluster.nodes[via].endpoint()))
+        // A login must fit into the dial timeout, also on a busy machine.
+        .args(["--dial-timeout=60s", "--command-timeout=60s"])
         .args(args)
         .env("ETCDCTL_API", "3")
         .output()

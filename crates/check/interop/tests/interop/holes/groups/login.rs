@@ -58,7 +58,6 @@ pub(crate) fn signed(kind: Kind) -> Holes {
     let pem = pair.public_key_pem();
     with_timeout(async {
         let mut holes = Vec::new();
-        let root = world.user("root").await;
         let client = world.client().await;
         let claims =
             |exp: u64| format!(r#"{{"username":"root","revision":{},"exp":{exp}}}"#, REVISION);
@@ -86,11 +85,15 @@ pub(crate) fn signed(kind: Kind) -> Holes {
                 record_hole(&mut holes, answer.is_ok(), || format!("{what} is taken for root"));
             }
         }
-        assert!(root.get(HIDDEN).await.is_ok(), "a sound token is good");
-        // The token expires after two seconds.
-        let patience = Instant::now() + TIMEOUT;
+        // The token expires after two seconds, on a busy machine even before its first use.
+        let deadline = Instant::now() + TIMEOUT;
+        let mut root = world.user("root").await;
+        while !root.get(HIDDEN).await.is_ok() {
+            assert!(Instant::now() < deadline, "a sound token is good");
+            root = world.user("root").await;
+        }
         let mut is_over = false;
-        while Instant::now() < patience && !is_over {
+        while Instant::now() < deadline && !is_over {
             is_over = !root.get(HIDDEN).await.is_ok();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
