@@ -8,14 +8,16 @@ use mainstay_interop::{Folder, Kind, Start, tool};
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go");
 const LOCK_TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go-member/v37/contests");
 
-fn go_tests_pass_on(kind: Kind, tests_in: &str) {
+/// Objects of the Kubernetes scenario, unless `INTEROP_KUBE_OBJECTS` is set.
+const OBJECTS: usize = 20_000;
+
+fn go_tests_pass_on(kind: Kind, tests_in: &str, objects: usize) {
     let Some(go) = tool("go") else { return };
     let folder = Folder::new("go-clients");
     let Some(member) = Start::new(kind, &folder.path().join("m.etcd")).run() else { return };
     let mut tests = Command::new(go);
-    if kind == Kind::Real && std::env::var_os("INTEROP_KUBE_OBJECTS").is_none() {
-        // The real etcd only validates the tests, so a smaller number of objects is enough for it.
-        tests.env("INTEROP_KUBE_OBJECTS", "20000");
+    if std::env::var_os("INTEROP_KUBE_OBJECTS").is_none() {
+        tests.env("INTEROP_KUBE_OBJECTS", objects.to_string());
     }
     let told = tests
         .args(["test", "-count=1", "./..."])
@@ -32,17 +34,24 @@ fn go_tests_pass_on(kind: Kind, tests_in: &str) {
 
 #[test]
 fn the_go_client_works_with_ours() {
-    go_tests_pass_on(Kind::Ours, CLIENTS);
+    go_tests_pass_on(Kind::Ours, CLIENTS, OBJECTS);
 }
 
 #[test]
 #[ignore = "soak: builds etcd's server module"]
 fn etcds_stubs_of_locks_and_elections_work_with_ours() {
-    go_tests_pass_on(Kind::Ours, LOCK_TESTS);
+    go_tests_pass_on(Kind::Ours, LOCK_TESTS, OBJECTS);
 }
 
 #[test]
+#[ignore = "soak: validates a test against the real etcd, and runs no member of ours"]
 fn the_tests_themselves_hold_on_the_real_etcd() {
-    go_tests_pass_on(Kind::Real, CLIENTS);
-    go_tests_pass_on(Kind::Real, LOCK_TESTS);
+    go_tests_pass_on(Kind::Real, CLIENTS, OBJECTS);
+    go_tests_pass_on(Kind::Real, LOCK_TESTS, OBJECTS);
+}
+
+#[test]
+#[ignore = "soak: takes minutes"]
+fn the_go_client_works_with_100_000_objects() {
+    go_tests_pass_on(Kind::Ours, CLIENTS, 100_000);
 }

@@ -20,6 +20,7 @@ fn acknowledged_writes_survive_kills() {
 }
 
 #[test]
+#[ignore = "soak: validates a test against the real etcd, and runs no member of ours"]
 fn the_judge_itself_holds_on_the_real_etcd() {
     let folder = Folder::new("kill-real");
     let start = Start::new(Kind::Real, &folder.path().join("m.etcd")).flag("--snapshot-count=200");

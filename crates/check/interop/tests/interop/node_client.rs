@@ -34,6 +34,7 @@ fn the_node_client_works_with_ours() {
 }
 
 #[test]
+#[ignore = "soak: validates a test against the real etcd, and runs no member of ours"]
 fn the_tests_themselves_hold_on_the_real_etcd() {
     node_tests_pass_on(Kind::Real);
 }

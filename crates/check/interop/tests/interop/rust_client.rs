@@ -30,11 +30,13 @@ fn rust_tests_pass_on(kind: Kind) {
 }
 
 #[test]
+#[ignore = "soak: builds the client and its dependencies"]
 fn the_rust_client_works_with_ours() {
     rust_tests_pass_on(Kind::Ours);
 }
 
 #[test]
+#[ignore = "soak: validates a test against the real etcd, and runs no member of ours"]
 fn the_tests_themselves_hold_on_the_real_etcd() {
     rust_tests_pass_on(Kind::Real);
 }

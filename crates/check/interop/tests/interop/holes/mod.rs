@@ -88,6 +88,7 @@ fn none(number: u8) {
 const KNOWN_IN_ETCD: &[u8] = &[1, 3, 4, 5, 7, 12, 21];
 
 #[test]
+#[ignore = "soak: validates a test against the real etcd, and runs no member of ours"]
 fn the_real_etcd_has_the_holes_that_it_is_known_for() {
     if real_program(RealProgram::Etcd).is_none() {
         return;
