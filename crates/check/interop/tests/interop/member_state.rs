@@ -10,6 +10,9 @@ use mainstay_proto::mvccpb;
 
 /// Number of old revisions that are read completely.
 const OLD_REVISIONS: i64 = 8;
+/// About how many revisions are hashed. A hash covers all older rows, so hashing every revision
+/// takes quadratic time.
+const HASHED_REVISIONS: i64 = 50;
 
 /// State of a member, equal for members with equal data.
 #[derive(Clone, Debug, PartialEq)]
@@ -103,7 +106,8 @@ async fn read_all(client: &Client, version: &str) -> Result<MemberState, tonic::
     let compacted = newest.compact_revision;
     let first = compacted.max(0) + 1;
     let mut hashes = BTreeMap::new();
-    for revision in first..=revision {
+    let step = ((revision - first) / HASHED_REVISIONS).max(1) as usize;
+    for revision in (first..=revision).rev().step_by(step) {
         let hash = client.maintenance().hash_kv(pb::HashKvRequest { revision }).await?.into_inner();
         hashes.insert(revision, hash.hash);
     }

@@ -55,6 +55,13 @@ fn a_log_whose_syncs_take_seconds_loses_nothing_and_reads_as_ever() {
     let mut write = |member: &Member, count, when: &str| {
         let ran = runtime.block_on(load.run(&member.endpoint(), count, || {}));
         ran.unwrap_or_else(|why| panic!("{when}: {why}; it logged:\n{}", member.log()));
+        // Writes that have timed out may still wait for the disk, and the check needs a quiet store.
+        mainstay_testing::until("a later entry is applied", || {
+            runtime.block_on(async {
+                let client = Client::connect(&member.endpoint(), &Options::default()).await;
+                client.expect("it serves").kv().txn(entry()).await.is_ok()
+            })
+        });
         let verified = runtime.block_on(load.verify(&member.endpoint()));
         verified.unwrap_or_else(|why| panic!("{when}: {why}; it logged:\n{}", member.log()))
     };
