@@ -23,6 +23,8 @@ const MANIFEST: &str = "/etc/kubernetes/manifests/mainstay-operator.yaml";
 /// One cluster at a time: three hosts are a load for a small machine.
 static TURN: Mutex<()> = Mutex::new(());
 
+/// Variable with numbers of scenarios that are left out, such as `2,15`.
+const SKIP: &str = "MAINSTAY_BED_SKIP";
 /// Folder of a host in which its operator notes each crash.
 const CRASHES: &str = "/var/lib/operator-crashes";
 
@@ -107,6 +109,10 @@ impl Scenario {
 
     /// Runs one scenario of a test, and prints its duration.
     pub(crate) fn run(&mut self, name: &str, scenario: impl FnOnce(&mut Scenario)) {
+        let skipped = std::env::var(SKIP).unwrap_or_default();
+        if skipped.split(',').any(|number| name.split(' ').next() == Some(number)) {
+            return say(&format!("SKIPPED {name}"));
+        }
         let (begun, crashes) = (Instant::now(), self.crashes());
         scenario(self);
         let crashes = self.crashes().saturating_sub(crashes);

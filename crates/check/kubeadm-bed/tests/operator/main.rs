@@ -30,9 +30,9 @@ fn rollouts_and_faults(operators: Operators) {
     test.run("15 refusals", faults::refusals);
     test.run("1 installation", rollout::install);
     test.run("2 redeployment of etcd", rollout::redeploy_etcd);
-    test.run("3 redeployment of everything", rollout::redeploy_all);
-    test.run("11 member down, node cordoned", faults::rollout_waits);
     test.run("12 revision that cannot start", rollout::take_back);
+    test.run("11 member down, node cordoned", faults::rollout_waits);
+    test.run("3 redeployment of everything", rollout::redeploy_all);
     test.run("14 no quorum, host cut off", faults::files_stay);
     test.end();
 }

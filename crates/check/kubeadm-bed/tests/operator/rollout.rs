@@ -39,9 +39,10 @@ pub(crate) fn redeploy_etcd(test: &mut Scenario) {
 }
 
 pub(crate) fn redeploy_all(test: &mut Scenario) {
+    let next = KINDS.map(|(kind, _)| test.until_latest(kind) + 1);
     let restarts = test.restarts_in(|| {
         KINDS.iter().for_each(|(kind, _)| test.redeploy(kind));
-        assert_eq!(KINDS.map(|(kind, _)| test.until_latest(kind)), [3, 2, 2, 2]);
+        assert_eq!(KINDS.map(|(kind, _)| test.until_latest(kind)), next);
     });
     KINDS.iter().for_each(|(_, container)| assert_once_on_each_host(&restarts, container));
 }
