@@ -27,7 +27,7 @@ const FOLDER: &str = "mainstay-bed-";
 const PORT: u16 = 6443;
 /// Certificates for etcdctl on a host.
 const ETCDCTL: &str = "ETCDCTL_API=3 etcdctl --endpoints=https://127.0.0.1:2379 \
-    --dial-timeout=10s --command-timeout=60s \
+    --dial-timeout=60s --command-timeout=2m --keepalive-timeout=2m \
     --cacert=/etc/kubernetes/pki/etcd/ca.crt --cert=/etc/kubernetes/pki/etcd/server.crt \
     --key=/etc/kubernetes/pki/etcd/server.key";
 

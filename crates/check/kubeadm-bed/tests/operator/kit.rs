@@ -25,6 +25,9 @@ static TURN: Mutex<()> = Mutex::new(());
 
 /// Variable with numbers of scenarios that are left out, such as `2,15`.
 const SKIP: &str = "MAINSTAY_BED_SKIP";
+/// The runbook's backup. Our etcdctl lowers its priority, and then connects slowly on a busy machine.
+pub(crate) const BACK_UP: &str = "ETCDCTL_DIAL_TIMEOUT=5m ETCDCTL_COMMAND_TIMEOUT=10m \
+    ETCDCTL_KEEPALIVE_TIMEOUT=5m /usr/local/bin/cluster-backup.sh";
 /// Folder of a host in which its operator notes each crash.
 const CRASHES: &str = "/var/lib/operator-crashes";
 

@@ -4,7 +4,7 @@ use std::fs;
 
 use mainstay_kubeadm_bed::{Host, eventually};
 
-use crate::kit::{KINDS, Scenario, say};
+use crate::kit::{BACK_UP, KINDS, Scenario, say};
 
 /// Folder of the backup on the recovery host, as in the runbook.
 const BACKUP: &str = "/home/core/backup";
@@ -38,7 +38,7 @@ fn has_secret(test: &Scenario, n: usize, name: &str) -> bool {
 pub(crate) fn back_up(test: &Scenario) {
     create_secret(test, "before");
     assert!(has_secret(test, 0, "before"));
-    test.bed.hosts[0].run(&format!("/usr/local/bin/cluster-backup.sh {BACKUP}"));
+    test.bed.hosts[0].run(&format!("{BACK_UP} {BACKUP}"));
 }
 
 /// Lets each host make backups until it removes one. [`restore`] gets a backup of another host.

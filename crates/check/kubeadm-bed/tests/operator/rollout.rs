@@ -2,7 +2,7 @@
 
 use mainstay_kubeadm_bed::{Away, eventually};
 
-use crate::kit::{KINDS, Scenario};
+use crate::kit::{BACK_UP, KINDS, Scenario};
 
 /// Checks that a container has restarted once on each host.
 fn assert_once_on_each_host(restarts: &[Away], container: &str) {
@@ -18,8 +18,7 @@ pub(crate) fn install(test: &mut Scenario) {
         assert_eq!(KINDS.map(|(kind, _)| test.until_latest(kind)), [1; 4]);
     });
     assert_eq!(restarts, []);
-    let told = test.bed.hosts[0]
-        .run("ETCDCTL_DIAL_TIMEOUT=60s /usr/local/bin/cluster-backup.sh /home/core/assets/backup");
+    let told = test.bed.hosts[0].run(&format!("{BACK_UP} /home/core/assets/backup"));
     for (_, name) in KINDS {
         let found =
             format!("found latest {name}-pod: /etc/kubernetes/static-pod-resources/{name}-pod-1\n");
@@ -62,7 +61,7 @@ pub(crate) fn take_back(test: &mut Scenario) {
     assert_eq!(test.condition("etcd", "NodeInstallerDegraded").0, "InstallerPodFailed");
     let [tried] = &restarts[..] else { panic!("only one host tries: {restarts:#?}") };
     let host = test.bed.hosts.iter().find(|host| host.name() == tried.host).expect("a host");
-    let told = host.run("cluster-backup.sh /home/core/after-failure");
+    let told = host.run(&format!("{BACK_UP} /home/core/after-failure"));
     assert!(told.contains(&format!("/etcd-pod-{good}\n")), "{told}");
 
     test.install(&[]);
