@@ -138,6 +138,8 @@ impl World {
         let now = self.now;
         let processes = self.machines.get_mut(host).map(|machine| &mut machine.processes);
         if let Some(process) = processes.and_then(|all| all.get_mut(&component)) {
+            // A crash after a finished restart is no restart by the operator.
+            process.restarted &= process.ready > now;
             process.ready = process.ready.max(now + 4);
             self.faults += 1;
         }

@@ -298,10 +298,13 @@ impl World {
             // The API server of such a host is not asked.
             let lacks = |machine: &Machine| machine.disks[&Component::ApiServer].manifest.is_none();
             let matters = name != actor && !self.machines.get(&name).is_some_and(lacks);
-            is_partial |= misses && matters;
             let answers = !misses || self.bug == Some(Bug::SilenceSeemsGood);
             let (time, report) = self.store.reports.get(&name).cloned().unwrap_or_default();
             let is_fresh = time > 0 && self.now < time + REPORT_AGE_MAX;
+            // A fresh report is an answer, although the API server may have started since.
+            let reported = report.components.get(&Component::ApiServer).filter(|_| is_fresh);
+            is_partial |=
+                misses && matters && reported.is_none_or(|state| state.revision.is_some());
             let machine = self.machines.get(&name);
             let host = Host {
                 ready: machine.is_some_and(|machine| machine.up) && answers,
