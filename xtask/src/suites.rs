@@ -41,7 +41,7 @@ pub(crate) fn soak() -> Result<(), String> {
 
 /// Runs the acceptance scenarios of the operator whose names contain one of the words, or all.
 pub(crate) fn operator(chosen: &[&str]) -> Result<(), String> {
-    let test = ["test", "--locked", "-p", "mainstay-kubeadm-bed", "--test", "operator", "--"];
+    let test = ["test", "--locked", "--workspace", "--test", "operator", "--"];
     // The scenarios print their progress, so that a long one is not silent.
     let options = ["--include-ignored", "--nocapture", "--test-threads", "1"];
     tests(&[&test[..], &options, chosen].concat(), &[])

@@ -31,7 +31,7 @@ pub(crate) struct MemberState {
     pub(crate) alarms: Vec<pb::AlarmMember>,
     /// `etcdcluster` of `/version`.
     pub(crate) cluster_version: String,
-    /// HashKV at every available revision.
+    /// HashKV at the newest revision, and at evenly spaced older ones.
     pub(crate) hashes: BTreeMap<i64, u32>,
 }
 
