@@ -84,6 +84,18 @@ struct SimHooks<'a> {
     disk: &'a Arc<dyn Disk>,
     /// Configuration changes that a reintroduced bug regards as applied.
     changes: Vec<Entry>,
+    /// Whether no fault has damaged the member's files.
+    is_intact: bool,
+}
+
+/// Checks that the snapshot from which the log continues has its `.snap` file. Mainstay starts
+/// without the file, but etcd 3.5 and 3.6 do not (disk.md 3).
+fn check_snap_file(disk: &dyn Disk, from: Index) {
+    // The power may fail during the boot.
+    let Ok(names) = disk.list(&snap_dir()) else { return };
+    let suffix = format!("-{:016x}.snap", from.0);
+    let was_written = names.iter().any(|name| name.ends_with(&suffix) || name.contains(".broken"));
+    assert!(was_written, "the log continues from snapshot {from}, which has no .snap file");
 }
 
 impl BootHooks for SimHooks<'_> {
@@ -111,6 +123,9 @@ impl BootHooks for SimHooks<'_> {
         if replay.torn_tail.is_some() {
             self.ctx.stats.count("torn tails");
         }
+        if self.is_intact && from > Index(0) {
+            check_snap_file(&**self.disk, from);
+        }
         planted::at_boot(self.disk, self.ctx, from, replay);
         self.changes = planted::changes_at_boot(self.ctx, &replay.entries);
     }
@@ -137,7 +152,9 @@ impl Node {
             sim.cut_at(sim.steps() + 1 + ctx.rng.below(25));
         }
         let disk: Arc<dyn Disk> = Arc::new(sim.clone());
-        match boot(&disk, &self.options, ctx) {
+        let faults = &self.faults;
+        let is_intact = faults.flipped.is_none() && !faults.lost_log_end && !faults.may_be_damaged;
+        match boot(&disk, &self.options, ctx, is_intact) {
             Ok(booted) => self.start_node(ctx, disk, sim, booted),
             Err(why) => self.handle_failed_boot(ctx, &why),
         }
@@ -256,22 +273,27 @@ impl RunningNode {
 }
 
 /// Runs the driver's boot.
-fn boot(disk: &Arc<dyn Disk>, options: &Options, ctx: &mut Ctx) -> Result<Booted, String> {
+fn boot(
+    disk: &Arc<dyn Disk>,
+    options: &Options,
+    ctx: &mut Ctx,
+    is_intact: bool,
+) -> Result<Booted, String> {
     let seed = ctx.rng.below(u64::MAX);
     let replies = PreparedReplies(std::mem::take(&mut ctx.term_reports));
-    let mut eye = SimHooks { ctx, disk, changes: Vec::new() };
+    let mut hooks = SimHooks { ctx, disk, changes: Vec::new(), is_intact };
     let booted = if replies.0.is_empty() {
-        mainstay_driver::boot(disk, options, seed, &mut eye)
+        mainstay_driver::boot(disk, options, seed, &mut hooks)
     } else {
-        mainstay_driver::boot_with_repair(disk, options, &replies, seed, &mut eye).map(
+        mainstay_driver::boot_with_repair(disk, options, &replies, seed, &mut hooks).map(
             |(booted, repairs)| {
-                eye.ctx.stats.add("logs begun anew without their end", repairs.logs);
+                hooks.ctx.stats.add("logs begun anew without their end", repairs.logs);
                 booted
             },
         )
     };
     let mut booted = booted.map_err(|error| error.to_string())?;
-    let unapplied = eye.changes.iter().filter(|entry| entry.index > booted.applied);
+    let unapplied = hooks.changes.iter().filter(|entry| entry.index > booted.applied);
     for change in unapplied.filter_map(planted::change_of) {
         booted.member.feed(Input::ConfChangeApplied(change));
     }
