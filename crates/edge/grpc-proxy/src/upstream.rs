@@ -19,7 +19,7 @@ use mainstay_client::{ConnectError, Dialer, Options};
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
 use mainstay_proto::Message;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::Instant;
 
@@ -42,6 +42,13 @@ const REPLIES_BYTES_MAX: usize = 512 << 20;
 /// reset many unprocessed calls, and all clients share the connection. The time is short, because a
 /// canceled lock request must not get the lock.
 const CANCEL_DELAY: Duration = Duration::from_millis(100);
+/// The same for small calls of the KV service, which end by themselves. A member that pauses for
+/// less than this time finds no resets behind such calls.
+const KV_CANCEL_DELAY: Duration = Duration::from_secs(10);
+/// Maximum length of a request that gets [`KV_CANCEL_DELAY`]. No budget counts it any more.
+const CANCELED_KV_BYTES_MAX: usize = 8 << 10;
+/// Permits of the canceled calls that get [`KV_CANCEL_DELAY`].
+static CANCELED_KV_CALLS: Semaphore = Semaphore::const_new(CALLS_MAX / 4);
 /// Timeout for the proxy's own calls (as for a sync in clientv3).
 const OWN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -207,6 +214,8 @@ impl Upstream {
         headers: HeaderMap,
         body: Body,
     ) -> Result<Response<Incoming>, Status> {
+        let is_small_kv = path.starts_with("/etcdserverpb.KV/")
+            && matches!(&body, Body::Whole(Some(bytes), _) if bytes.len() <= CANCELED_KV_BYTES_MAX);
         let mut request = Request::new(body);
         *request.method_mut() = http::Method::POST;
         *request.headers_mut() = headers;
@@ -214,7 +223,8 @@ impl Upstream {
             let (member, mut sender) = self.next().await?;
             *request.uri_mut() = uri(&member.dialer, path).map_err(Status::internal)?;
             let answering = Box::pin(sender.try_send_request(request));
-            match PendingCall(Some(answering)).await {
+            let call = PendingCall { response: Some(answering), is_small_kv };
+            match call.await {
                 Ok(response) => return Ok(response),
                 Err(mut error) => match error.take_message() {
                     // The request was not sent, so another member may get it.
@@ -307,16 +317,20 @@ type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Incoming>, Uns
 type Unsent = TrySendError<Request<Body>>;
 
 /// Call without a reply yet. If it is dropped, the call continues for [`CANCEL_DELAY`].
-struct PendingCall(Option<ResponseFuture>);
+struct PendingCall {
+    response: Option<ResponseFuture>,
+    /// Whether the call may continue for [`KV_CANCEL_DELAY`] instead.
+    is_small_kv: bool,
+}
 
 impl Future for PendingCall {
     type Output = Result<Response<Incoming>, Unsent>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Some(answering) = &mut self.0 else { return Poll::Pending };
+        let Some(answering) = &mut self.response else { return Poll::Pending };
         let answer = answering.as_mut().poll(cx);
         if answer.is_ready() {
-            self.0 = None;
+            self.response = None;
         }
         answer
     }
@@ -324,10 +338,13 @@ impl Future for PendingCall {
 
 impl Drop for PendingCall {
     fn drop(&mut self) {
-        if let Some(answering) = self.0.take() {
+        if let Some(answering) = self.response.take() {
+            let permit = CANCELED_KV_CALLS.try_acquire().ok().filter(|_| self.is_small_kv);
+            let delay = if permit.is_some() { KV_CANCEL_DELAY } else { CANCEL_DELAY };
             spawn_local(async move {
                 // The client is gone, so the reply is dropped.
-                let _ = tokio::time::timeout(CANCEL_DELAY, answering).await;
+                let _ = tokio::time::timeout(delay, answering).await;
+                drop(permit);
             });
         }
     }

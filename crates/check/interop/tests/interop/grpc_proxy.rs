@@ -314,6 +314,34 @@ async fn a_client_without_manners_ends_nobody_elses_calls() {
 }
 
 #[tokio::test]
+async fn calls_that_time_out_while_the_member_pauses_keep_the_shared_connection() {
+    let folder = Folder::new("grpc-proxy-pause");
+    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let member = start.run().expect("ours is never missing");
+    let Proxy { running, address } = ours(&member.endpoint(), &[]);
+    let client = Client::connect(&address, &Options::default()).await.expect("it listens");
+    put(&client, "k").await;
+    mainstay_interop::signal::send(member.pid(), Signal::STOP);
+    // The member tolerates 20 resets. The last batch outlasts the proxy's short delay of resets.
+    for _ in 0..4 {
+        let mut calls = tokio::task::JoinSet::new();
+        for _ in 0..15 {
+            let mut kv = client.kv();
+            let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
+            let timeout = std::time::Duration::from_millis(150);
+            calls
+                .spawn(async move { tokio::time::timeout(timeout, kv.range(range)).await.is_ok() });
+        }
+        calls.join_all().await;
+    }
+    mainstay_interop::signal::send(member.pid(), Signal::CONT);
+    put(&Client::connect(&address, &Options::default()).await.expect("it listens"), "k").await;
+    running.signal(Signal::TERM);
+    let (_, log) = running.end();
+    assert!(!log.contains("lost the connection to a member"), "{log}");
+}
+
+#[tokio::test]
 async fn a_namespace_hides_all_other_keys() {
     let folder = Folder::new("grpc-proxy-namespace");
     let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
