@@ -32,7 +32,9 @@ pub(crate) fn missed() -> Result<(), String> {
 /// Runs the soak tests, also with other versions of etcd, and the tests that need a build with
 /// failure points.
 pub(crate) fn soak() -> Result<(), String> {
-    tests(&["test", "--workspace", "--locked", "--no-fail-fast", "--", "--ignored"], &[])?;
+    // The operator's scenarios take hours, and have a command of their own.
+    let packages = ["test", "--workspace", "--exclude", "mainstay-kubeadm-bed", "--locked"];
+    tests(&[&packages[..], &["--no-fail-fast", "--", "--ignored"]].concat(), &[])?;
     for version in ["3.6", "3.7"] {
         with_etcd_version(version)?;
     }
