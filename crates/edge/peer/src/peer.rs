@@ -164,6 +164,11 @@ impl Peer {
         }
     }
 
+    /// Returns whether the streams of both kinds to the peer are attached.
+    pub(crate) fn has_both_streams(&self) -> bool {
+        self.apps.is_attached() && self.plain.is_attached()
+    }
+
     fn dropped(&self, kind: MessageKind) -> Sent {
         self.stats.sent_failures.inc();
         if self.may_warn() {

@@ -120,6 +120,12 @@ impl PeerTransport {
         self.shared.thread.spawn_local(task);
     }
 
+    /// Returns whether both streams to a member are attached. Until then, messages may be reordered
+    /// or overflow the short queue of single requests.
+    pub fn has_both_streams(&self, member: MemberId) -> bool {
+        self.shared.table.load().peers.get(&member).is_some_and(|peer| peer.has_both_streams())
+    }
+
     /// Ends every connection and the thread. Queued messages are lost.
     pub fn stop(&self) {
         let Some(running) = self.running.lock().take() else { return };

@@ -401,7 +401,10 @@ pub(crate) fn cluster(count: u64) -> Vec<Node> {
     let members: Vec<Member> = nodes.iter().map(Node::as_member).collect();
     nodes.iter().for_each(|node| node.update_members(&members));
     for node in &nodes {
-        nodes.iter().filter(|peer| peer.id() != node.id()).for_each(|p| node.wait_for(p.id()));
+        for peer in nodes.iter().map(Node::id).filter(|peer| *peer != node.id()) {
+            node.wait_for(peer);
+            wait(|| node.transport.has_both_streams(peer));
+        }
     }
     nodes
 }
