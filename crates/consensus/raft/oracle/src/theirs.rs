@@ -141,7 +141,7 @@ pub struct Theirs {
     /// Reads that may be served.
     pub reads: Vec<ReadState>,
     /// Number of crashes so far.
-    pub life: u32,
+    pub incarnation: u32,
 }
 
 fn core(config: &Config, store: Store, applied: Index) -> RawNode<Store> {
@@ -177,7 +177,7 @@ impl Theirs {
             applied_index: snapshot.index,
             conf: snapshot.conf_state,
             reads: Vec::new(),
-            life: 0,
+            incarnation: 0,
         }
     }
 
@@ -186,7 +186,7 @@ impl Theirs {
         for write in self.writes.drain(..).take(kept) {
             self.durable.write(&write);
         }
-        self.life += 1;
+        self.incarnation += 1;
         let snapshot = self.durable.snapshot.clone();
         *self.store.lock() = (self.durable.clone(), snapshot.clone());
         self.node = core(&self.config, self.store.clone(), snapshot.index);

@@ -135,19 +135,19 @@ impl Core {
                     let snapshot = node.snapshot();
                     node.raft.send_snapshot(to, snapshot);
                 }
-                (seen.appended, seen.applied, std::mem::take(&mut node.reads), node.life)
+                (seen.appended, seen.applied, std::mem::take(&mut node.reads), node.incarnation)
             }
             Core::Theirs(core) => {
                 let seen = core.turn(wire);
-                (seen.appended, seen.applied, std::mem::take(&mut core.reads), core.life)
+                (seen.appended, seen.applied, std::mem::take(&mut core.reads), core.incarnation)
             }
         }
     }
 
-    fn life(&self) -> u32 {
+    fn incarnation(&self) -> u32 {
         match self {
-            Core::Ours(node) => node.life,
-            Core::Theirs(core) => core.life,
+            Core::Ours(node) => node.incarnation,
+            Core::Theirs(core) => core.incarnation,
         }
     }
 }
@@ -201,9 +201,9 @@ impl Laws {
         assert_eq!(leader, at, "election safety in term {}", standing.term);
     }
 
-    fn served(&mut self, at: MemberId, life: u32, reads: &[ReadState]) {
+    fn served(&mut self, at: MemberId, incarnation: u32, reads: &[ReadState]) {
         for read in reads {
-            let Some(before) = self.asked.remove(&(at, life, read.ctx)) else { continue };
+            let Some(before) = self.asked.remove(&(at, incarnation, read.ctx)) else { continue };
             assert!(read.index >= before, "a read at {} misses {before}", read.index);
             self.reads += 1;
         }
@@ -246,8 +246,8 @@ impl Run {
         let cores = (1..=all).map(|id| {
             let mut config = configured(id, seed, &mut rng);
             (config.pre_vote, config.check_quorum) = (pre_vote, check_quorum);
-            config.holds_echoes = seed.is_multiple_of(2);
-            config.asks_again = seed.is_multiple_of(3);
+            config.delay_commit_acks = seed.is_multiple_of(2);
+            config.retry_elections_early = seed.is_multiple_of(3);
             let core = if kinds >> (id - 1) & 1 == 0 {
                 let hard_state = HardState { term, commit: index, ..HardState::default() };
                 let disk = Disk { hard_state, snapshot: snapshot.clone(), entries: Vec::new() };
@@ -282,8 +282,8 @@ impl Run {
             }
             850..930 => self.core(id).propose(Bytes::from(format!("p{count}"))),
             930..960 => {
-                let (newest, life) = (self.laws.newest(), self.core(id).life());
-                self.laws.asked.insert((id, life, count), newest);
+                let (newest, incarnation) = (self.laws.newest(), self.core(id).incarnation());
+                self.laws.asked.insert((id, incarnation, count), newest);
                 self.core(id).read(count);
             }
             960..966 => {
@@ -302,11 +302,11 @@ impl Run {
 
     fn turn(&mut self, id: MemberId) {
         let core = self.cores.get_mut(&id).expect("a core of this cluster");
-        let (appended, applied, reads, life) = core.turn(&mut self.wire);
+        let (appended, applied, reads, incarnation) = core.turn(&mut self.wire);
         self.laws.appended(&appended);
         self.laws.leads(id, core);
         self.laws.applied(&applied);
-        self.laws.served(id, life, &reads);
+        self.laws.served(id, incarnation, &reads);
     }
 
     fn is_cut(&self, message: &Message) -> bool {

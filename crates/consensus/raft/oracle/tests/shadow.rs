@@ -79,7 +79,7 @@ impl Pair {
                 break;
             }
         }
-        let patience = self.ours.raft.election_patience() as usize;
+        let patience = self.ours.raft.election_timeout() as usize;
         self.theirs.node.raft.set_randomized_election_timeout(patience);
         let own = self.of_ours(sorted(said.clone()));
         let shadow = self.of_theirs(&own, sorted(shadowed));
