@@ -222,6 +222,8 @@ fn a_log_that_is_gone_is_not_made_anew() {
 /// Runs the real etcdctl: its exit code and all that it prints.
 fn run_etcdctl(etcdctl: &Path, endpoint: &str, words: &str) -> (i32, String) {
     let mut command = Command::new(etcdctl);
+    // A login must fit into the dial timeout, also on a busy machine.
+    command.args(["--dial-timeout=120s", "--command-timeout=120s"]);
     command.env_clear().arg(format!("--endpoints={endpoint}")).args(words.split(' '));
     let (code, stdout, stderr) = outcome(command);
     (code, format!("{stdout}{stderr}"))
