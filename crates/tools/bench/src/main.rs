@@ -7,9 +7,10 @@ mod scenarios;
 use std::process::ExitCode;
 
 use measure::loads::Space;
-use measure::report::print_line;
+use measure::report::{Line, print_line};
 use measure::rows::Row;
-use measure::{fill, grpc_client, loads, process, report, rows, runner, servers, stats};
+use measure::stats::Side;
+use measure::{fill, grpc_client, loads, process, report, rows, runner, servers};
 use options::Options;
 use scenarios::compare::Pair;
 use scenarios::{
@@ -31,12 +32,18 @@ bench hostile --ours BINARY --theirs BINARY --dir FOLDER [--attacks NAME,NAME] [
 bench leases --ours BINARY --theirs BINARY --dir FOLDER [--keys N] [--rounds N] [--seconds S]
 bench login --ours BINARY --theirs BINARY --dir FOLDER [--jwt] [--rounds N] [--seconds S]
 all: [--seconds S] [--warm-up S] [--keys N] [--value BYTES]
+compare, cluster: [--alone] (only ours runs, and --theirs may be missing)
+compare, cluster, run: [--threads] (CPU and voluntary context switches by thread)
+compare, cluster, failover, chores, hostile: [--ours-flags 'FLAG FLAG'] [--theirs-flags 'FLAG FLAG']
 
 ROWS are LOAD@CLIENTS (closed loop) or LOAD@RATE/s (open loop: latency counts from the
 intended start), with commas between. Loads: put range range-serializable txn page500
 page1000 page500-pinned (an older revision, beside 200 puts/s, whose CPU counts with it)
 count keepalive watch1000s10 (1000 watchers of one prefix on 10 streams; CPU and latency
-are of delivered events) watchkeys1000s10 (each its own key).
+are of delivered events) watchkeys1000s10 (each its own key) kube (the Kubernetes mix on 10000
+pods with its own fill, 12 watches and at least 5 s of warm-up; kube2000 has a fifth of the
+objects and of that time). The row `idle` has no @ and sends nothing. A row with errors or
+missing events fails the command. --theirs may be another build of ours.
 `compare` starts the two in turns (A B B A) on the same disk and prints medians and
 ratios, plain and with mutual TLS unless one is named; `big` loads a million keys of 1 KB
 by single puts, kills, restarts, hashes and lists. `cluster` is `compare` with three members
@@ -79,10 +86,12 @@ fn main() -> ExitCode {
 async fn dispatch(command: &str, options: &Options) -> Result<(), String> {
     const COMPARISON_OPTIONS: [&str; 10] =
         ["ours", "theirs", "dir", "plain", "tls", "rounds", "seconds", "keys", "value", "warm-up"];
+    const MEMBER_OPTIONS: [&str; 2] = ["ours-flags", "theirs-flags"];
+    const ROW_OPTIONS: [&str; 3] = ["rows", "threads", "alone"];
     match command {
         "run" => run(options).await,
         "compare" => {
-            options.only(&[&COMPARISON_OPTIONS[..], &["rows"]].concat())?;
+            options.only(&[&COMPARISON_OPTIONS[..], &ROW_OPTIONS, &MEMBER_OPTIONS].concat())?;
             compare(options).await
         }
         "proxy" => {
@@ -92,11 +101,12 @@ async fn dispatch(command: &str, options: &Options) -> Result<(), String> {
             proxies(options).await
         }
         "cluster" => {
-            options.only(&[&COMPARISON_OPTIONS[..], &["rows"]].concat())?;
+            options.only(&[&COMPARISON_OPTIONS[..], &ROW_OPTIONS, &MEMBER_OPTIONS].concat())?;
             cluster(options).await
         }
         "failover" => {
-            options.only(&["ours", "theirs", "dir", "times", "fault"])?;
+            let own = ["ours", "theirs", "dir", "times", "fault"];
+            options.only(&[&own[..], &MEMBER_OPTIONS].concat())?;
             let pair = pair(options, 1, 1, 1)?;
             failover::failover(&pair, options.number("times", 30)?, options.text("fault")).await
         }
@@ -110,13 +120,14 @@ async fn dispatch(command: &str, options: &Options) -> Result<(), String> {
         }
         "chores" => {
             let own = ["ours", "theirs", "dir", "rounds", "keys", "value", "only", "alone"];
-            options.only(&own)?;
+            options.only(&[&own[..], &MEMBER_OPTIONS].concat())?;
             let chosen = maintenance::Selection::read(options.text("only"))?;
             let pair = pair(options, 1, 1_000_000, 1_024)?;
-            maintenance::maintenance(&pair, &chosen, options.has("alone")).await
+            maintenance::maintenance(&pair, &chosen, pair.alone).await
         }
         "hostile" => {
-            options.only(&["ours", "theirs", "dir", "attacks", "rounds", "seconds", "warm-up"])?;
+            let own = ["ours", "theirs", "dir", "attacks", "rounds", "seconds", "warm-up"];
+            options.only(&[&own[..], &MEMBER_OPTIONS].concat())?;
             let time = options.seconds("seconds", hostile::ROUND_TIME.as_secs_f64())?;
             let pair = Pair { time, ..pair(options, 1, 1, 1)? };
             hostile::hostile(&pair, options.text("attacks")).await
@@ -144,9 +155,12 @@ async fn dispatch(command: &str, options: &Options) -> Result<(), String> {
 
 /// Reads the options that `compare`, `big` and others share. Their defaults differ.
 fn pair(options: &Options, rounds: usize, keys: u64, value_bytes: usize) -> Result<Pair, String> {
+    let alone = options.has("alone");
     let pair = Pair {
         ours: options.path("ours")?,
-        theirs: options.path("theirs")?,
+        theirs: options.path(if alone && !options.has("theirs") { "ours" } else { "theirs" })?,
+        flags: [options.words("ours-flags"), options.words("theirs-flags")],
+        alone,
         folder: options.path("dir")?,
         ports: mainstay_bench::free_ports(),
         rounds: options.number("rounds", rounds)?,
@@ -169,11 +183,11 @@ async fn compare(options: &Options) -> Result<(), String> {
     for tls in options.transports() {
         print_line(&format!("# {}", transport(tls)));
         let lines = compare::compare(&pair, &rows, tls).await?;
-        tables.push((tls, report::table(&lines)));
+        tables.push((tls, lines));
     }
     let how = "Closed loops have 1 connection for 1 client, 4 for 4, 9 for 64 and 30 for 1000; open loops 9; \
                watch streams share at most 10 and the puts have 1 of their own.";
-    print_tables(&pair, how, &tables)
+    print_rows(options, &pair, how, &tables)
 }
 
 async fn proxies(options: &Options) -> Result<(), String> {
@@ -182,7 +196,7 @@ async fn proxies(options: &Options) -> Result<(), String> {
     let lines = compare::proxies(&pair, &rows).await?;
     let how =
         "Each proxy before a fresh server of ours; CPU, memory and bytes are the proxy's alone.";
-    print_tables(&pair, how, &[(false, report::table(&lines))])
+    print_rows(options, &pair, how, &[(false, lines)])
 }
 
 async fn cluster(options: &Options) -> Result<(), String> {
@@ -192,11 +206,11 @@ async fn cluster(options: &Options) -> Result<(), String> {
     for tls in options.transports() {
         print_line(&format!("# {}", transport(tls)));
         let lines = cluster::compare(&pair, &rows, tls).await?;
-        tables.push((tls, report::table(&lines)));
+        tables.push((tls, lines));
     }
     let how = "Three members of each on one disk; connections are spread over the members, CPU, memory \
                and bytes are summed over them.";
-    print_tables(&pair, how, &tables)
+    print_rows(options, &pair, how, &tables)
 }
 
 async fn big(options: &Options) -> Result<(), String> {
@@ -216,19 +230,43 @@ fn transport(tls: bool) -> &'static str {
     if tls { "mutual TLS" } else { "plain" }
 }
 
+/// Prints the tables of each transport. Then returns an error if a row has failed.
+fn print_rows(
+    options: &Options,
+    pair: &Pair,
+    how: &str,
+    runs: &[(bool, Vec<Line>)],
+) -> Result<(), String> {
+    let mut tables = Vec::new();
+    for (tls, lines) in runs {
+        let mut table = report::table(lines);
+        if options.has("threads") {
+            table.extend(report::thread_table(lines));
+        }
+        tables.push((*tls, table));
+    }
+    print_tables(
+        pair,
+        &format!("{how} Ratios are medians of the ratios within each round."),
+        &tables,
+    )?;
+    runs.iter().try_for_each(|(_, lines)| report::check(lines))
+}
+
 fn print_tables(pair: &Pair, how: &str, tables: &[(bool, Vec<String>)]) -> Result<(), String> {
     let cpus = std::thread::available_parallelism().map_or(1, |n| n.get());
-    print_line(&format!(
-        "\nours: {}; theirs: {}",
-        servers::version(&pair.ours)?,
-        servers::version(&pair.theirs)?
-    ));
+    let describe = |side| -> Result<String, String> {
+        let recipe = pair.recipe(side, None);
+        Ok([vec![servers::version(recipe.binary)?], recipe.flags].concat().join(" "))
+    };
+    let theirs = if pair.alone { "not run".into() } else { describe(Side::Theirs)? };
+    print_line(&format!("\nours: {}; theirs: {theirs}", describe(Side::Ours)?));
     print_line(&format!(
         "Medians of {} turns of each ({}), {} s a row after {} s of warm-up, {} keys with values of {} B. \
          Server and one single-threaded client share {cpus} CPUs; load average at the end {}. {how} \
          Spread: highest less lowest turn, in per cent of the median.",
         pair.rounds,
-        stats::turns(pair.rounds).iter().map(|side| side.name()).collect::<Vec<_>>().join(" "),
+        pair.turns().iter().map(|side| side.name()).collect::<Vec<_>>().join(" "),
         pair.time.as_secs_f64(),
         pair.warm_up.as_secs_f64(),
         pair.keys,
@@ -244,7 +282,8 @@ fn print_tables(pair: &Pair, how: &str, tables: &[(bool, Vec<String>)]) -> Resul
 
 async fn run(options: &Options) -> Result<(), String> {
     options.only(&[
-        "target", "pid", "rows", "seconds", "warm-up", "keys", "value", "fill", "ca", "cert", "key",
+        "target", "pid", "rows", "seconds", "warm-up", "keys", "value", "fill", "ca", "cert",
+        "key", "threads",
     ])?;
     let target = options.text("target").ok_or("--target HOST:PORT is missing")?;
     let tls = match options.text("ca") {
@@ -265,7 +304,8 @@ async fn run(options: &Options) -> Result<(), String> {
         fill::fill(&endpoint, plan).await.map_err(|e| e.to_string())?;
     }
     let pinned = loads::revision(&endpoint).await.map_err(|e| e.to_string())?;
-    let goal = runner::Target { endpoints: vec![endpoint], pids: vec![pid] };
+    let goal = runner::Target { endpoints: vec![endpoint], pids: vec![pid], leader: None };
+    let mut lines = Vec::new();
     for row in rows {
         let plan = runner::Plan {
             row,
@@ -275,6 +315,12 @@ async fn run(options: &Options) -> Result<(), String> {
         };
         let shown = runner::run(&goal, &plan).await.map_err(|e| format!("{row}: {e}"))?;
         report::print_result("", &row, &shown);
+        let mut line = Line::new(row);
+        line.of(Side::Ours).push(shown);
+        lines.push(line);
     }
-    Ok(())
+    if options.has("threads") {
+        report::thread_table(&lines).iter().for_each(|line| print_line(line));
+    }
+    report::check(&lines)
 }

@@ -15,7 +15,12 @@ impl Options {
         let mut rest = args.iter().skip(1).peekable();
         while let Some(arg) = rest.next() {
             let name = arg.strip_prefix("--").ok_or_else(|| format!("{arg:?} is not a flag"))?;
-            let value = rest.next_if(|next| !next.starts_with("--")).cloned().unwrap_or_default();
+            // The value of `--ours-flags` begins with dashes itself.
+            let takes_flags = name.ends_with("-flags");
+            let value = rest
+                .next_if(|next| takes_flags || !next.starts_with("--"))
+                .cloned()
+                .unwrap_or_default();
             found.insert(name.to_owned(), value);
         }
         Ok((command, Options(found)))
@@ -36,6 +41,11 @@ impl Options {
 
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
+    }
+
+    /// Returns the words of a value, or none without the option.
+    pub(crate) fn words(&self, name: &str) -> Vec<String> {
+        self.text(name).unwrap_or_default().split_whitespace().map(str::to_owned).collect()
     }
 
     pub(crate) fn path(&self, name: &str) -> Result<PathBuf, String> {

@@ -10,7 +10,7 @@ use servers::{Folder, our_etcd};
 
 /// Rows with every kind of load and of loop.
 const ROWS: &str = "put@1,put@200/s,range@8,range-serializable@2,txn@4,page500@2,page500-pinned@2,\
-    count@2,keepalive@8,watch20s4@50/s,watch20s1@2,watchkeys20s2@50/s";
+    count@2,keepalive@8,watch20s4@50/s,watch20s1@2,watchkeys20s2@50/s,kube100@200/s";
 
 fn bench(args: &[&str]) -> Output {
     let output = Command::new(env!("CARGO_BIN_EXE_bench")).args(args).output();
@@ -75,8 +75,8 @@ fn every_row_runs_against_our_member() {
     for row in rows {
         assert_eq!(row.last().map(String::as_str), Some("0 / 0"), "errors: {row:?}");
         assert!(both_positive(&row[1]), "CPU: {row:?}");
-        assert!(both_positive(&row[5]), "p99: {row:?}");
-        assert!(both_positive(&row[11]), "RSS: {row:?}");
+        assert!(both_positive(&row[6]), "p99: {row:?}");
+        assert!(both_positive(&row[14]), "RSS: {row:?}");
     }
 }
 
@@ -90,9 +90,39 @@ fn rows_run_over_mutual_tls() {
 #[test]
 fn rows_run_against_the_real_etcd() {
     let Some(real) = real_program(RealProgram::Etcd) else { return };
-    let rows = compare(&real, "--tls", "put@4,txn@2,page500-pinned@1,watch20s4@50/s,keepalive@2");
-    assert_eq!(rows.len(), 5, "{rows:?}");
+    let rows = compare(
+        &real,
+        "--tls",
+        "put@4,txn@2,page500-pinned@1,watch20s4@50/s,keepalive@2,kube100@4",
+    );
+    assert_eq!(rows.len(), 6, "{rows:?}");
     assert!(rows.iter().all(|row| row.last().is_some_and(|errors| errors == "0 / 0")), "{rows:?}");
+}
+
+/// Runs one short turn of our side alone.
+fn alone(command: &str, more: &[&str]) -> Output {
+    let folder = Folder::new("bench-alone");
+    let (ours, dir) = (our_etcd().display().to_string(), folder.path().display().to_string());
+    let place = [command, "--ours", &ours, "--dir", &dir, "--alone", "--plain"];
+    bench(&[&place[..], &["--rounds", "1", "--seconds", "0.4", "--warm-up", "0"], more].concat())
+}
+
+#[test]
+fn a_cluster_runs_the_kubernetes_mix_and_shows_its_threads() {
+    let lines = lines(&alone("cluster", &["--rows", "idle,kube100@300/s", "--threads"]));
+    let has = |text: &str| lines.iter().any(|line| line.contains(text));
+    for text in [" events, ", "| CPU ms/minute", "| ours | leader |", "| ours | followers |"] {
+        assert!(has(text), "{text}: {lines:#?}");
+    }
+    assert!(!has("| theirs |"), "{lines:#?}");
+}
+
+#[test]
+fn flags_reach_the_member_and_refused_requests_fail_the_command() {
+    let flags = "--max-txn-ops=200 --max-request-bytes=100";
+    let output = alone("compare", &["--rows", "kube100@1", "--ours-flags", flags]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains("large"), "{error}");
 }
 
 #[test]

@@ -68,18 +68,23 @@ async fn one_filler(
             let put = puts.next().expect("from is below to");
             connection.unary_bytes("/etcdserverpb.KV/Put", frame(&put)).await?;
         } else {
-            let success = puts
-                .map(|put| pb::RequestOp {
-                    request: Some(pb::request_op::Request::RequestPut(put)),
-                })
-                .collect();
-            let txn = pb::TxnRequest { success, ..Default::default() };
-            connection.unary_bytes("/etcdserverpb.KV/Txn", frame(&txn)).await?;
+            put_all(&connection, puts.collect()).await?;
         }
     }
 }
 
-fn random_value(rng: &mut LoadRng, bytes: usize) -> Bytes {
+/// Sends puts as one transaction.
+pub(crate) async fn put_all(
+    connection: &Connection,
+    puts: Vec<pb::PutRequest>,
+) -> Result<(), GrpcError> {
+    let operation = |put| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
+    let success = puts.into_iter().map(operation).collect();
+    let txn = pb::TxnRequest { success, ..Default::default() };
+    connection.unary_bytes("/etcdserverpb.KV/Txn", frame(&txn)).await.map(drop)
+}
+
+pub(crate) fn random_value(rng: &mut LoadRng, bytes: usize) -> Bytes {
     let mut value = Vec::with_capacity(bytes + 8);
     while value.len() < bytes {
         value.extend_from_slice(&rng.next_u64().to_be_bytes());

@@ -31,7 +31,16 @@ pub(crate) enum Kind {
     KeepAlive,
     /// Events to many watchers; see [`crate::measure::watch_fanout`].
     Watch(Fanout),
+    /// The Kubernetes mix with this many pods; see [`crate::measure::kube`].
+    Kube(u64),
+    /// No requests. An operation is one second.
+    Idle,
 }
+
+/// Pods of the Kubernetes mix, unless its name has another number.
+pub(crate) const KUBE_PODS: u64 = 10_000;
+/// Pods for each node of the Kubernetes mix.
+pub(crate) const PODS_PER_NODE: u64 = 10;
 
 impl Kind {
     /// Parses a name from the command line.
@@ -46,6 +55,11 @@ impl Kind {
             "count" => Kind::Count,
             "txn" => Kind::Txn,
             "keepalive" => Kind::KeepAlive,
+            "kube" => Kind::Kube(KUBE_PODS),
+            _ if name.starts_with("kube") => {
+                let pods = name.strip_prefix("kube")?.parse().ok();
+                Kind::Kube(pods.filter(|pods| *pods >= PODS_PER_NODE)?)
+            }
             _ => {
                 let fanout = match name.strip_prefix("watchkeys") {
                     Some(fanout) => Fanout::parse(fanout, true),
@@ -68,6 +82,9 @@ impl fmt::Display for Kind {
             Kind::Count => f.write_str("count"),
             Kind::Txn => f.write_str("txn"),
             Kind::KeepAlive => f.write_str("keepalive"),
+            Kind::Kube(KUBE_PODS) => f.write_str("kube"),
+            Kind::Kube(pods) => write!(f, "kube{pods}"),
+            Kind::Idle => f.write_str("idle"),
             Kind::Watch(fanout) => {
                 let name = if fanout.own_key { "watchkeys" } else { "watch" };
                 write!(f, "{name}{}s{}", fanout.watchers, fanout.streams)
@@ -93,14 +110,20 @@ pub(crate) const PREFIX: &[u8] = b"k";
 pub(crate) const PREFIX_END: &[u8] = b"l";
 
 const PUT: &str = "/etcdserverpb.KV/Put";
-const RANGE: &str = "/etcdserverpb.KV/Range";
-const TXN: &str = "/etcdserverpb.KV/Txn";
-const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
+pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
+pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
+pub(crate) const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// Returns the key with number `n`: 18 bytes.
 pub(crate) fn key(n: u64) -> Bytes {
     Bytes::from(format!("k{n:017}"))
+}
+
+/// Source of the requests of one client.
+pub(crate) trait Requester: Send + 'static {
+    /// Sends one request, and waits for the reply.
+    fn send_request(&mut self) -> impl Future<Output = Result<(), GrpcError>> + Send;
 }
 
 /// Client with its own state.
@@ -120,6 +143,24 @@ pub(crate) struct Client {
 /// Time to live of a lease in the keepalive load, in seconds. Longer than a run.
 const LEASE_SECONDS: i64 = 600;
 
+impl Requester for Client {
+    async fn send_request(&mut self) -> Result<(), GrpcError> {
+        match self.kind {
+            Kind::Put => self.put().await,
+            Kind::Range => self.range(false).await,
+            Kind::RangeSerializable => self.range(true).await,
+            Kind::Page(limit) => self.page(limit, 0).await,
+            Kind::PagePinned(limit) => self.page(limit, self.space.pinned).await,
+            Kind::Count => self.count().await,
+            Kind::Txn => self.txn().await,
+            Kind::KeepAlive => self.keep_alive().await,
+            Kind::Watch(_) | Kind::Kube(_) | Kind::Idle => {
+                Err(GrpcError::Malformed(format!("{} is no single request", self.kind)))
+            }
+        }
+    }
+}
+
 impl Client {
     /// Returns client `number` of `of`.
     pub(crate) fn new(
@@ -133,21 +174,6 @@ impl Client {
         let value = (0..space.value_bytes).map(|_| rng.next_u64() as u8).collect();
         let own = (0..64).map(|i| ((number + i * of) % space.keys, 0)).collect();
         Client { connection, kind, space, rng, value, own_keys: own, turn: 0, lease: None }
-    }
-
-    /// Sends one request, and waits for the reply.
-    pub(crate) async fn send_request(&mut self) -> Result<(), GrpcError> {
-        match self.kind {
-            Kind::Put => self.put().await,
-            Kind::Range => self.range(false).await,
-            Kind::RangeSerializable => self.range(true).await,
-            Kind::Page(limit) => self.page(limit, 0).await,
-            Kind::PagePinned(limit) => self.page(limit, self.space.pinned).await,
-            Kind::Count => self.count().await,
-            Kind::Txn => self.txn().await,
-            Kind::KeepAlive => self.keep_alive().await,
-            Kind::Watch(_) => Err(GrpcError::Malformed("a watch is no request".into())),
-        }
     }
 
     async fn put(&mut self) -> Result<(), GrpcError> {
@@ -189,7 +215,9 @@ impl Client {
     async fn txn(&mut self) -> Result<(), GrpcError> {
         self.turn = (self.turn + 1) % self.own_keys.len();
         let (n, known) = self.own_keys[self.turn];
-        let request = guaranteed_update(key(n), self.new_value(), known);
+        let put = pb::PutRequest { key: key(n), value: self.new_value(), ..Default::default() };
+        let request =
+            if_unchanged(put.key.clone(), known, pb::request_op::Request::RequestPut(put));
         let answer = self.connection.unary_bytes(TXN, frame(&request)).await?;
         let answer =
             pb::TxnResponse::decode(answer).map_err(|e| GrpcError::Malformed(e.to_string()))?;
@@ -235,8 +263,12 @@ pub(crate) async fn revision(endpoint: &Endpoint) -> Result<i64, GrpcError> {
     Ok(answer.header.map_or(0, |h| h.revision))
 }
 
-/// Returns the transaction of kube-apiserver's GuaranteedUpdate.
-fn guaranteed_update(key: Bytes, value: Bytes, known: i64) -> pb::TxnRequest {
+/// Returns kube-apiserver's transaction: `change` if the key has mod revision `known`, else a read.
+pub(crate) fn if_unchanged(
+    key: Bytes,
+    known: i64,
+    change: pb::request_op::Request,
+) -> pb::TxnRequest {
     use pb::{compare, request_op};
     let compare = pb::Compare {
         result: compare::CompareResult::Equal as i32,
@@ -245,16 +277,16 @@ fn guaranteed_update(key: Bytes, value: Bytes, known: i64) -> pb::TxnRequest {
         target_union: Some(compare::TargetUnion::ModRevision(known)),
         ..Default::default()
     };
-    let put = pb::PutRequest { key: key.clone(), value, ..Default::default() };
     let get = pb::RangeRequest { key, ..Default::default() };
     pb::TxnRequest {
         compare: vec![compare],
-        success: vec![pb::RequestOp { request: Some(request_op::Request::RequestPut(put)) }],
+        success: vec![pb::RequestOp { request: Some(change) }],
         failure: vec![pb::RequestOp { request: Some(request_op::Request::RequestRange(get)) }],
     }
 }
 
-fn mod_revision_after(answer: &pb::TxnResponse) -> i64 {
+/// Returns the key's mod revision after a transaction of [`if_unchanged`].
+pub(crate) fn mod_revision_after(answer: &pb::TxnResponse) -> i64 {
     if answer.succeeded {
         return answer.header.as_ref().map_or(0, |h| h.revision);
     }

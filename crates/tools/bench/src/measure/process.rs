@@ -90,7 +90,8 @@ pub(crate) fn load_average() -> String {
     text.split(' ').take(3).collect::<Vec<_>>().join(" ")
 }
 
-fn field(text: &str, name: &str) -> u64 {
+/// Returns the number behind `name` at the start of a line, or 0.
+pub(crate) fn field(text: &str, name: &str) -> u64 {
     text.lines()
         .find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
         .unwrap_or(0)

@@ -1,10 +1,15 @@
 //! Formats results as Markdown tables.
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 
+use crate::measure::loads::Kind;
 use crate::measure::rows::Row;
 use crate::measure::runner::RowResult;
 use crate::measure::stats::{Side, median, ratio, spread_percent};
+
+/// Threads with a smaller share of their side's CPU time get no line.
+const THREAD_SHARE_MIN: f64 = 0.001;
 
 /// Results of one row for both sides, with a value for each turn.
 pub(crate) struct Line {
@@ -30,9 +35,35 @@ impl Line {
         [&self.ours, &self.theirs].map(|turns| median(turns.iter().map(of)))
     }
 
+    fn errors(&self) -> [u64; 2] {
+        [&self.ours, &self.theirs].map(|turns| turns.iter().map(|s| s.errors).sum())
+    }
+
+    /// Formats the median of the ratios within each round. The two turns of a round are neighbours,
+    /// so a drift of the machine's speed cancels.
+    fn paired(&self, target: Option<f64>, of: fn(&RowResult) -> f64) -> String {
+        let rounds = self.ours.iter().zip(&self.theirs);
+        let ratios: Vec<f64> = rounds.filter_map(|(a, b)| ratio(of(a), of(b))).collect();
+        match self.errors() {
+            [0, 0] if ratios.is_empty() => "-".into(),
+            [0, 0] => verdict(target, [median(ratios.into_iter()), 1.0]),
+            _ => "FAILED".into(),
+        }
+    }
+
     fn spreads(&self, of: fn(&RowResult) -> f64) -> [f64; 2] {
         [&self.ours, &self.theirs].map(|turns| spread_percent(turns.iter().map(of)))
     }
+}
+
+/// Returns an error that names the first row with errors.
+pub(crate) fn check(lines: &[Line]) -> Result<(), String> {
+    for line in lines {
+        if let Some(turn) = line.ours.iter().chain(&line.theirs).find(|turn| turn.errors > 0) {
+            return Err(format!("{} failed: {}", line.row, turn.last_error));
+        }
+    }
+    Ok(())
 }
 
 /// Prints a line on standard output.
@@ -43,13 +74,19 @@ pub(crate) fn print_line(line: &str) {
 
 /// Prints the results of one run on one line.
 pub(crate) fn print_result(name: &str, row: &Row, shown: &RowResult) {
+    if row.kind == Kind::Idle {
+        let (row, cpu, switches) = (row.to_string(), cpu_ms_per_minute(shown), shown.switches);
+        return print_line(&format!(
+            "{name:6} {row:30} CPU {cpu:.1} ms/minute, {switches:.0} switches/s"
+        ));
+    }
     let errors = match shown.errors {
         0 => String::new(),
         n => format!(" {n} ERRORS: {}", shown.last_error),
     };
     print_line(&format!(
         "{name:6} {:30} {:>8.0}/s p50 {:>7.3} p99 {:>7.3} p99.9 {:>7.3} max {:>7.3} ms, CPU {:>7.1} us \
-         (client {:.1} us, {} conns, others {:.0}%), RSS {:.0} MB (anon {:.0}), {:.1} MB written{errors}",
+         (client {:.1} us, {} conns, others {:.0}%), RSS {:.0} MB (anon {:.0}), {:.1} MB written{}{errors}",
         row.to_string(),
         shown.per_second,
         shown.p50_ms,
@@ -58,25 +95,74 @@ pub(crate) fn print_result(name: &str, row: &Row, shown: &RowResult) {
         shown.max_ms,
         shown.cpu_us,
         shown.client_cpu_us,
-        row.connections(),
+        row.all_connections(),
         shown.others_percent,
         shown.rss_mb,
         shown.anon_mb,
         shown.written_mb,
+        shown.note,
     ));
 }
 
-/// Formats the table of ratios. Below 1, ours needs less.
+fn cpu_ms_per_minute(idle: &RowResult) -> f64 {
+    idle.cpu_us * 60.0 / 1e3
+}
+
+/// Formats the tables of ratios: one for loads, one for idle servers. A ratio is ours over theirs.
 pub(crate) fn table(lines: &[Line]) -> Vec<String> {
-    let mut table = vec![
-        "| row | CPU us/op ours / theirs | ratio | spread % | p50 ms | p99 ms | ratio | \
-         spread % | p99.9 ms | ratio | ops/s | RSS MB | anon MB | written B/op | client CPU us/op | \
-         others' CPU % | errors |"
-            .to_owned(),
-        format!("|{}", " --- |".repeat(17)),
-    ];
-    table.extend(lines.iter().map(table_line));
+    let (idle, loads): (Vec<_>, Vec<_>) = lines.iter().partition(|l| l.row.kind == Kind::Idle);
+    let head = "row | CPU us/op ours / theirs | ratio | spread % | p50 ms | ratio | p99 ms | ratio | \
+                spread % | p99.9 ms | ratio | ops/s | ratio | switches/op | RSS MB | anon MB | \
+                written B/op | client CPU us/op | others' CPU % | errors";
+    let mut table = with_head(head, loads.into_iter().map(table_line).collect());
+    let head = "row | CPU ms/minute ours / theirs | ratio | spread % | switches/s | ratio | RSS MB";
+    table.extend(with_head(head, idle.into_iter().map(idle_line).collect()));
     table
+}
+
+/// Formats the median costs of each group of threads. The followers are summed.
+pub(crate) fn thread_table(lines: &[Line]) -> Vec<String> {
+    let mut body = Vec::new();
+    for line in lines {
+        for (side, turns) in [(Side::Ours, &line.ours), (Side::Theirs, &line.theirs)] {
+            let all = median(turns.iter().map(|turn| turn.cpu_us));
+            let groups: BTreeSet<_> = turns.iter().flat_map(|turn| turn.threads.keys()).collect();
+            for group in groups {
+                let costs = turns.iter().map(|t| t.threads.get(group).copied().unwrap_or_default());
+                let cpu = median(costs.clone().map(|cost| cost.cpu_us));
+                let switches = median(costs.map(|cost| cost.switches));
+                if cpu >= all * THREAD_SHARE_MIN {
+                    let (row, side, (role, name)) = (line.row, side.name(), group);
+                    body.push(format!(
+                        "| {row} | {side} | {role} | {name} | {cpu:.1} | {switches:.2} |"
+                    ));
+                }
+            }
+        }
+    }
+    with_head("row | side | members | thread | CPU us/op | switches/op", body)
+}
+
+/// Returns a table and an empty line, or nothing without a body.
+fn with_head(head: &str, body: Vec<String>) -> Vec<String> {
+    if body.is_empty() {
+        return body;
+    }
+    let rule = format!("|{}", " --- |".repeat(head.split('|').count()));
+    [format!("| {head} |"), rule].into_iter().chain(body).chain([String::new()]).collect()
+}
+
+fn idle_line(line: &Line) -> String {
+    let cells = [
+        line.row.to_string(),
+        format_pair(line.medians(cpu_ms_per_minute), 1),
+        line.paired(None, |s| s.cpu_us),
+        format_pair(line.spreads(|s| s.cpu_us), 0),
+        format_pair(line.medians(|s| s.switches), 0),
+        line.paired(None, |s| s.switches),
+        format_pair(line.medians(|s| s.rss_mb), 0),
+    ];
+    format!("| {} |", cells.join(" | "))
 }
 
 fn table_line(line: &Line) -> String {
@@ -89,21 +175,23 @@ fn table_line(line: &Line) -> String {
     let seconds = line.ours.first().map_or(1.0, |s| s.seconds);
     let per_op = |side: usize| written[side] / (per_second[side] * seconds).max(1.0);
     let [cpu_target, p99_target] = line.row.targets().map_or([None; 2], |t| t.map(Some));
-    let errors: [u64; 2] =
-        [&line.ours, &line.theirs].map(|turns| turns.iter().map(|s| s.errors).sum());
+    let errors = line.errors();
     [
         String::new(),
         line.row.to_string(),
         format_pair(cpu, 1),
-        verdict(cpu_target, cpu),
+        line.paired(cpu_target, |s| s.cpu_us),
         format_pair(line.spreads(|s| s.cpu_us), 0),
         format_pair(line.medians(|s| s.p50_ms), 2),
+        line.paired(None, |s| s.p50_ms),
         format_pair(p99, 2),
-        verdict(p99_target, p99),
+        line.paired(p99_target, |s| s.p99_ms),
         format_pair(line.spreads(|s| s.p99_ms), 0),
         format_pair(p999, 2),
-        format_ratio(p999),
+        line.paired(None, |s| s.p999_ms),
         format_pair(per_second, 0),
+        line.paired(None, |s| s.per_second),
+        format_pair(line.medians(|s| s.switches), 2),
         format_pair(line.medians(|s| s.rss_mb), 0),
         format_pair(line.medians(|s| s.anon_mb), 0),
         format_pair([per_op(0), per_op(1)], 0),
@@ -160,10 +248,20 @@ mod tests {
         let columns = |row: &str| row.matches(" | ").count();
         assert_eq!(columns(&rows[0]), columns(&rows[2]));
         assert_eq!(rows[1].matches("---").count(), columns(&rows[0]) + 1);
-        let start = "| put c64 | 20.0 / 60.0 | 0.33 (target 0.5: met) | 100 / 1600 | 0.00 / 0.00 | \
-                     2.00 / 1.00 | 2.00 (target 1: MISSED) | 100 / 0 |";
+        let start = "| put c64 | 20.0 / 60.0 | 0.38 (target 0.5: met) | 100 / 1600 | 0.00 / 0.00 | \
+                     - | 2.00 / 1.00 | 2.00 (target 1: MISSED) | 100 / 0 |";
         assert!(rows[2].starts_with(start), "{}", rows[2]);
         assert!(rows[2].contains("| 100 / 100 |"), "bytes for an operation: {}", rows[2]);
+    }
+
+    #[test]
+    fn an_error_fails_its_row() {
+        let mut lines = [Line::new(Row::parse("kube@9/s").expect("a row"))];
+        lines[0].ours.push(result(1.0, 1.0));
+        assert_eq!(check(&lines), Ok(()));
+        lines[0].theirs.push(RowResult { errors: 1, last_error: "no".into(), ..result(2.0, 2.0) });
+        assert_eq!(check(&lines), Err("kube open 9/s failed: no".into()));
+        assert!(table(&lines)[2].contains("| 1.0 / 2.0 | FAILED |"));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use crate::measure::kube::API_SERVERS;
 use crate::measure::loads::Kind;
 
 /// One row of a table.
@@ -26,8 +27,8 @@ const OPEN_CLIENTS: usize = 256;
 pub(crate) const BACKGROUND_PUTS_PER_SECOND: f64 = 200.0;
 
 /// Default rows of `bench cluster`.
-pub(crate) const CLUSTER: &str =
-    "put@1,put@64,put@1000,range@1,range@64,range@1000,range-serializable@64";
+pub(crate) const CLUSTER: &str = "idle,put@1,put@64,put@1000,put@1000/s,\
+    range@1,range@64,range@1000,range-serializable@64,kube@1000/s";
 
 /// Default rows of `bench proxy`.
 pub(crate) const PROXY: &str = "put@1,put@64,range@1,range@64,range-serializable@64,\
@@ -37,11 +38,14 @@ pub(crate) const PROXY: &str = "put@1,put@64,range@1,range@64,range-serializable
 pub(crate) const DEFAULT: &str = "put@1,put@64,put@1000,put@2000/s,\
     range@1,range@64,range@1000,range@2000/s,txn@1,txn@64,txn@1000,txn@2000/s,\
     page500@4,page1000@4,page500-pinned@4,count@4,keepalive@64,\
-    watch1000s1@50/s,watch1000s100@50/s,watch1000s100@4,watchkeys10000s10@500/s";
+    watch1000s1@50/s,watch1000s100@50/s,watch1000s100@4,watchkeys10000s10@500/s,kube@1000/s";
 
 impl Row {
-    /// Parses `LOAD@CLIENTS` or `LOAD@RATE/s`.
+    /// Parses `LOAD@CLIENTS`, `LOAD@RATE/s` or `idle`.
     pub(crate) fn parse(text: &str) -> Result<Row, String> {
+        if text.trim() == "idle" {
+            return Ok(Row { kind: Kind::Idle, loop_: Loop::Closed(0) });
+        }
         let wrong = || format!("{text:?} is no row: LOAD@CLIENTS or LOAD@RATE/s is");
         let (name, how) = text.trim().split_once('@').ok_or_else(wrong)?;
         let kind = Kind::parse(name).ok_or_else(|| format!("no load is named {name:?}"))?;
@@ -77,10 +81,20 @@ impl Row {
         }
         match self.loop_ {
             Loop::Open(_) => 9,
-            Loop::Closed(clients @ 0..=8) => clients.max(1),
+            Loop::Closed(clients @ 0..=8) => clients,
             Loop::Closed(9..=100) => 9,
             Loop::Closed(_) => 30,
         }
+    }
+
+    /// Returns the number of connections, with those for the watches of the Kubernetes mix.
+    pub(crate) fn all_connections(self) -> usize {
+        self.connections() + if matches!(self.kind, Kind::Kube(_)) { API_SERVERS } else { 0 }
+    }
+
+    /// Returns whether the row is measured on the keys of `--keys`.
+    pub(crate) fn needs_keys(self) -> bool {
+        !matches!(self.kind, Kind::Kube(_) | Kind::Idle)
     }
 
     /// Returns the targets for CPU time and p99, as maximum ratios to etcd's. Pages and counts have
@@ -93,6 +107,7 @@ impl Row {
 impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.loop_ {
+            Loop::Closed(0) => write!(f, "{}", self.kind),
             Loop::Closed(clients) => write!(f, "{} c{clients}", self.kind),
             Loop::Open(rate) => write!(f, "{} open {rate}/s", self.kind),
         }
@@ -124,12 +139,25 @@ mod tests {
         let row = Row::parse("watch1000s100@50/s").expect("a row");
         assert_eq!(row.loop_, Loop::Open(50.0));
         assert_eq!(row.to_string(), "watch1000s100 open 50/s");
+        let rows = Row::parse_list("idle,kube@1000/s,kube50@2").expect("rows");
+        let names: Vec<String> = rows.iter().map(Row::to_string).collect();
+        assert_eq!(names, ["idle", "kube open 1000/s", "kube50 c2"]);
     }
 
     #[test]
     fn refuses_the_rest() {
-        for text in ["put", "put@", "put@0", "put@x", "put@0/s", "put@-1/s", "pet@1", "watch0s1@1"]
-        {
+        for text in [
+            "put",
+            "put@",
+            "put@0",
+            "put@x",
+            "put@0/s",
+            "put@-1/s",
+            "pet@1",
+            "watch0s1@1",
+            "kube9@1",
+            "idle@1",
+        ] {
             assert!(Row::parse(text).is_err(), "{text}");
         }
     }

@@ -1,5 +1,6 @@
 //! Runs a row, and measures latency, CPU time and memory.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -7,10 +8,12 @@ use hdrhistogram::Histogram;
 use tokio::time::Instant;
 
 use crate::measure::grpc_client::{Connection, Endpoint, GrpcError};
-use crate::measure::loads::{Client, Kind, Space};
+use crate::measure::kube::{KubeClient, Objects, Watches};
+use crate::measure::loads::{Client, Kind, Requester, Space};
 use crate::measure::process::{self, MB, Reading};
 use crate::measure::request_schedule::RequestSchedule;
 use crate::measure::rows::{BACKGROUND_PUTS_PER_SECOND, Loop, Row};
+use crate::measure::threads::{Cost, Group, Threads};
 use crate::measure::watch_fanout;
 
 /// Timeout for replies after the end of the measurement.
@@ -26,6 +29,7 @@ pub(crate) struct Plan {
 }
 
 /// Results of a run. An operation is a request, or in a watch benchmark a delivered event.
+/// For an idle server an operation is one second.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RowResult {
     pub(crate) per_second: f64,
@@ -37,6 +41,12 @@ pub(crate) struct RowResult {
     pub(crate) max_ms: f64,
     /// CPU time of the server per operation, in microseconds.
     pub(crate) cpu_us: f64,
+    /// Voluntary context switches of the server per operation.
+    pub(crate) switches: f64,
+    /// Costs per operation, by the role of the member and the name of the thread.
+    pub(crate) threads: BTreeMap<Group, Cost>,
+    /// Further figures of this kind of load, as text.
+    pub(crate) note: String,
     /// CPU time of the client per operation, in microseconds.
     pub(crate) client_cpu_us: f64,
     /// CPU time of all other processes, in per cent of the machine's.
@@ -101,15 +111,21 @@ impl Window {
     /// Waits for start and end of the window, and reads the counters at both.
     pub(crate) async fn watch(&self, target: &Target) -> [Counters; 2] {
         tokio::time::sleep_until(self.begin).await;
-        let before = Counters::read(&target.pids);
+        let before = Counters::read(target).await;
         tokio::time::sleep_until(self.end).await;
-        [before, Counters::read(&target.pids)]
+        [before, Counters::read(target).await]
     }
 
     /// Computes the results from the counters at both ends of the window.
-    pub(crate) fn result(&self, [before, after]: &[Counters; 2]) -> RowResult {
+    pub(crate) fn result(&self, counters: &[Counters; 2]) -> RowResult {
+        let finished = self.counts.lock().unwrap_or_else(PoisonError::into_inner).finished;
+        self.result_for(finished.max(1) as f64, counters)
+    }
+
+    /// Computes the results, with the costs divided among `operations`.
+    fn result_for(&self, operations: f64, [before, after]: &[Counters; 2]) -> RowResult {
         let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        let finished = counts.finished.max(1) as f64;
+        let threads = after.threads.since(&before.threads, operations);
         let ms = |quantile| counts.latency.value_at_quantile(quantile) as f64 / 1e6;
         let seconds = (self.end - self.begin).as_secs_f64();
         let server = after.server.cpu_ns.saturating_sub(before.server.cpu_ns) as f64;
@@ -123,8 +139,11 @@ impl Window {
             p99_ms: ms(0.99),
             p999_ms: ms(0.999),
             max_ms: counts.latency.max() as f64 / 1e6,
-            cpu_us: server / 1e3 / finished,
-            client_cpu_us: client / 1e3 / finished,
+            cpu_us: server / 1e3 / operations,
+            switches: threads.values().map(|cost| cost.switches).sum(),
+            threads,
+            note: String::new(),
+            client_cpu_us: client / 1e3 / operations,
             others_percent: ((busy - server - client) / (seconds * cpus * 1e7)).max(0.0),
             rss_mb: after.server.rss as f64 / MB,
             anon_mb: after.server.rss_anon as f64 / MB,
@@ -136,19 +155,24 @@ impl Window {
 }
 
 /// Counters of the processes and the machine at one moment.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Counters {
     server: Reading,
     client: Reading,
     busy_ns: u64,
+    threads: Threads,
 }
 
 impl Counters {
-    fn read(pids: &[u32]) -> Counters {
+    async fn read(target: &Target) -> Counters {
+        let (pids, leader) = (target.pids.clone(), target.leader);
+        // Reading a hundred files on this thread would delay requests.
+        let threads = tokio::task::spawn_blocking(move || Threads::read(&pids, leader));
         Counters {
-            server: process::read_all(pids),
+            server: process::read_all(&target.pids),
             client: process::read(std::process::id()),
             busy_ns: process::machine_busy_ns(),
+            threads: threads.await.expect("reading threads does not panic"),
         }
     }
 }
@@ -160,6 +184,8 @@ pub(crate) struct Target {
     pub(crate) endpoints: Vec<Endpoint>,
     /// Processes whose figures are summed.
     pub(crate) pids: Vec<u32>,
+    /// Process of the leader, if the target is a cluster.
+    pub(crate) leader: Option<u32>,
 }
 
 impl Target {
@@ -174,6 +200,8 @@ pub(crate) async fn run(target: &Target, plan: &Plan) -> Result<RowResult, GrpcE
     match plan.row.kind {
         Kind::Watch(fanout) => watch_fanout::run(target, plan, fanout).await,
         Kind::PagePinned(_) => run_beside_writes(target, plan).await,
+        Kind::Kube(pods) => run_kube(target, plan, pods).await,
+        Kind::Idle => Ok(run_idle(target, plan).await),
         _ => run_alone(target, plan).await,
     }
 }
@@ -184,6 +212,34 @@ async fn run_alone(target: &Target, plan: &Plan) -> Result<RowResult, GrpcError>
     let counters = window.watch(target).await;
     load.wait().await;
     Ok(window.result(&counters))
+}
+
+async fn run_idle(target: &Target, plan: &Plan) -> RowResult {
+    let window = Window::new(plan.warm_up, plan.time);
+    window.result_for(plan.time.as_secs_f64(), &window.watch(target).await)
+}
+
+/// Fills the server, and runs the Kubernetes mix beside its watches.
+async fn run_kube(target: &Target, plan: &Plan, pods: u64) -> Result<RowResult, GrpcError> {
+    let leader = target.pids.iter().position(|pid| Some(*pid) == target.leader).unwrap_or(0);
+    let objects = Arc::new(Objects::fill(target.endpoint(leader), pods).await?);
+    let watches = Watches::open(&target.endpoints, &objects).await?;
+    let window = Window::new(plan.warm_up.max(objects.settle_time()), plan.time);
+    let client =
+        |connection, number, of| KubeClient::new(connection, Arc::clone(&objects), number, of);
+    let load = Load::start_with(target, plan, &window, client).await?;
+    let counters = window.watch(target).await;
+    load.wait().await;
+    let mut shown = window.result(&counters);
+    // A failed request may have changed an object, so the number of events would be unknown.
+    if shown.errors == 0 {
+        let repeated = objects.repeated_percent();
+        match watches.verify(&objects, REPLY_TIMEOUT).await {
+            Ok(events) => shown.note = format!(", all {events} events, {repeated:.0}% sent twice"),
+            Err(error) => (shown.errors, shown.last_error) = (1, error),
+        }
+    }
+    Ok(shown)
 }
 
 /// Runs the row beside a steady rate of writes. Their CPU time is counted with the row's. Their
@@ -219,6 +275,18 @@ impl Load {
         plan: &Plan,
         window: &Window,
     ) -> Result<Load, GrpcError> {
+        let client =
+            |connection, number, of| Client::new(connection, plan.row.kind, plan.space, number, of);
+        Load::start_with(target, plan, window, client).await
+    }
+
+    /// Starts the clients that `client` makes from a connection, a number and the count of all.
+    async fn start_with<C: Requester>(
+        target: &Target,
+        plan: &Plan,
+        window: &Window,
+        client: impl Fn(Connection, u64, u64) -> C,
+    ) -> Result<Load, GrpcError> {
         let mut connections = Vec::new();
         for number in 0..plan.row.connections() {
             connections.push(Connection::open(target.endpoint(number)).await?);
@@ -231,8 +299,7 @@ impl Load {
         let tasks = (0..clients)
             .map(|number| {
                 let connection = connections[number % connections.len()].clone();
-                let (number, of) = (number as u64, clients as u64);
-                let client = Client::new(connection, plan.row.kind, plan.space, number, of);
+                let client = client(connection, number as u64, clients as u64);
                 tokio::spawn(one_client(client, window.clone(), schedule.clone()))
             })
             .collect();
@@ -252,7 +319,11 @@ impl Load {
     }
 }
 
-async fn one_client(mut client: Client, window: Window, schedule: Option<Arc<RequestSchedule>>) {
+async fn one_client(
+    mut client: impl Requester,
+    window: Window,
+    schedule: Option<Arc<RequestSchedule>>,
+) {
     loop {
         // In an open loop, latency counts from the intended start.
         let began = match &schedule {

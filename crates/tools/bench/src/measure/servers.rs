@@ -262,7 +262,7 @@ impl Server {
 
     /// Returns this server as the target of a load.
     pub(crate) fn target(&self) -> Target {
-        Target { endpoints: vec![self.endpoint.clone()], pids: vec![self.pid()] }
+        Target { endpoints: vec![self.endpoint.clone()], pids: vec![self.pid()], leader: None }
     }
 
     /// Returns the process id.

@@ -5,15 +5,13 @@ use std::time::{Duration, Instant};
 use mainstay_bench::{Hosts, free_ports};
 use mainstay_proto::etcdserverpb as pb;
 
-use crate::measure::fill::{Fill, fill};
 use crate::measure::grpc_client::Connection;
-use crate::measure::loads::{Space, revision};
 use crate::measure::process;
 use crate::measure::report::{self, Line, print_line};
 use crate::measure::rows::Row;
 use crate::measure::runner::{Plan, RowResult, Target, run};
 use crate::measure::servers::{Certificates, Recipe, Server, ServerHost, remove};
-use crate::measure::stats::{Side, turns};
+use crate::measure::stats::Side;
 use crate::scenarios::compare::Pair;
 
 /// Number of members.
@@ -25,7 +23,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) async fn compare(pair: &Pair, rows: &[Row], tls: bool) -> Result<Vec<Line>, String> {
     let certificates = pair.certificates(tls)?;
     let mut lines: Vec<Line> = rows.iter().map(|row| Line::new(*row)).collect();
-    for (turn, side) in turns(pair.rounds).into_iter().enumerate() {
+    for (turn, side) in pair.turns().into_iter().enumerate() {
         print_line(&format!(
             "# turn {}: {}, load {}",
             turn + 1,
@@ -49,22 +47,12 @@ async fn one_turn(
     let mut cluster = Cluster::start(pair, side, certificates, None).await?;
     let name = side.name();
     let leader = cluster.leader().await?;
-    let filling = Fill {
-        keys: pair.keys,
-        among: None,
-        value_bytes: pair.value_bytes,
-        batch: 100,
-        clients: 8,
-        connections: 4,
-    };
-    let endpoint = cluster.members[leader].server.endpoint.clone();
-    fill(&endpoint, filling).await.map_err(|e| format!("{name}: filling: {e}"))?;
-    let pinned = revision(&endpoint).await.map_err(|e| format!("{name}: {e}"))?;
-    let space = Space { keys: pair.keys, value_bytes: pair.value_bytes, pinned };
-    let target = cluster.target();
+    let endpoint = &cluster.members[leader].server.endpoint;
+    let space = pair.fill_for(rows, endpoint).await.map_err(|e| format!("{name}: {e}"))?;
     let mut all = Vec::new();
     for row in rows {
         let plan = Plan { row: *row, space, warm_up: pair.warm_up, time: pair.time };
+        let target = cluster.target(cluster.leader().await?);
         let shown = run(&target, &plan).await;
         cluster.check().map_err(|e| format!("{name}: {row}: {e}"))?;
         let shown = shown.map_err(|e| format!("{name}: {row}: {e}"))?;
@@ -147,12 +135,15 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Returns all members as the target of a load.
-    fn target(&self) -> Target {
-        let servers = || self.members.iter().map(|member| &member.server);
+    /// Returns all members as the target of a load: a follower, the leader, the other follower.
+    /// Otherwise the election would decide whether a single client talks to the leader.
+    fn target(&self, leader: usize) -> Target {
+        let first = leader + MEMBERS - 1;
+        let servers = || (first..first + MEMBERS).map(|n| &self.members[n % MEMBERS].server);
         Target {
             endpoints: servers().map(|server| server.endpoint.clone()).collect(),
             pids: servers().map(Server::pid).collect(),
+            leader: Some(self.members[leader].server.pid()),
         }
     }
 

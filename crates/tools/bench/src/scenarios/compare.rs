@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::measure::fill::{Fill, fill};
+use crate::measure::grpc_client::Endpoint;
 use crate::measure::loads::{Space, revision};
 use crate::measure::process;
 use crate::measure::report::{self, Line, print_line};
@@ -17,6 +18,10 @@ use crate::measure::stats::{Side, turns};
 pub(crate) struct Pair {
     pub(crate) ours: PathBuf,
     pub(crate) theirs: PathBuf,
+    /// Additional flags for our members, and for theirs.
+    pub(crate) flags: [Vec<String>; 2],
+    /// Whether only our side runs.
+    pub(crate) alone: bool,
     pub(crate) folder: PathBuf,
     /// Ports for clients and for peers.
     pub(crate) ports: (u16, u16),
@@ -45,8 +50,24 @@ impl Pair {
             certificates,
             host: ServerHost::default(),
             others: Vec::new(),
-            flags: Vec::new(),
+            flags: self.flags[side as usize].clone(),
         }
+    }
+
+    /// Returns the side of each turn.
+    pub(crate) fn turns(&self) -> Vec<Side> {
+        if self.alone { vec![Side::Ours; self.rounds] } else { turns(self.rounds) }
+    }
+
+    /// Fills a server with the keys, if one of `rows` needs them.
+    pub(crate) async fn fill_for(&self, rows: &[Row], at: &Endpoint) -> Result<Space, String> {
+        let Pair { keys, value_bytes, .. } = *self;
+        if rows.iter().any(|row| row.needs_keys()) {
+            let plan =
+                Fill { keys, among: None, value_bytes, batch: 100, clients: 8, connections: 4 };
+            fill(at, plan).await.map_err(|e| format!("filling: {e}"))?;
+        }
+        Ok(Space { keys, value_bytes, pinned: revision(at).await.map_err(|e| e.to_string())? })
     }
 
     /// Returns certificates if `tls` is set.
@@ -81,7 +102,7 @@ async fn in_turns(
 ) -> Result<Vec<Line>, String> {
     let certificates = pair.certificates(tls)?;
     let mut lines: Vec<Line> = rows.iter().map(|row| Line::new(*row)).collect();
-    for (turn, side) in turns(pair.rounds).into_iter().enumerate() {
+    for (turn, side) in pair.turns().into_iter().enumerate() {
         print_line(&format!(
             "# turn {}: {}, load {}",
             turn + 1,
@@ -110,17 +131,7 @@ async fn one_turn(
     let name = recipe.name;
     remove(&recipe.data_dir)?;
     let (mut server, _) = Server::start(recipe).await?;
-    let filling = Fill {
-        keys: pair.keys,
-        among: None,
-        value_bytes: pair.value_bytes,
-        batch: 100,
-        clients: 8,
-        connections: 4,
-    };
-    fill(&server.endpoint, filling).await.map_err(|e| format!("{name}: filling: {e}"))?;
-    let pinned = revision(&server.endpoint).await.map_err(|e| format!("{name}: {e}"))?;
-    let space = Space { keys: pair.keys, value_bytes: pair.value_bytes, pinned };
+    let space = pair.fill_for(rows, &server.endpoint).await.map_err(|e| format!("{name}: {e}"))?;
     let log = recipe.data_dir.with_extension("proxy.log");
     let mut loaded = match proxy {
         Some(binary) => Some(server.start_proxy(binary, &log).await?),

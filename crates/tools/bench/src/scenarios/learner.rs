@@ -15,7 +15,7 @@ use mainstay_proto::etcdserverpb as pb;
 
 use crate::measure::fill::{Fill, fill};
 use crate::measure::grpc_client::{Connection, Endpoint};
-use crate::measure::loads::{Client, Kind, Space};
+use crate::measure::loads::{Client, Kind, Requester as _, Space};
 use crate::measure::process::{self, MB, Reading};
 use crate::measure::report::{format_ratio, print_line};
 use crate::measure::request_schedule::RequestSchedule;

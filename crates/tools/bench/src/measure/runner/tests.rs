@@ -18,7 +18,7 @@ fn counts_what_lies_in_the_window() {
     window.count(at(2900), at(3400)); // ended after: a latency, but no answer
     window.count(at(3100), at(3200)); // after
     window.fail(3, "no");
-    let shown = window.result(&[Counters::default(); 2]);
+    let shown = window.result(&Default::default());
     assert_eq!(shown.per_second, 50.0);
     let near = |a: f64, b: f64| (a - b).abs() <= b / 500.0;
     assert!(near(shown.p50_ms, 10.0), "{}", shown.p50_ms);
@@ -78,7 +78,7 @@ async fn an_open_loop_counts_from_the_intended_start() {
         warm_up: Duration::ZERO,
         time: Duration::from_millis(500),
     };
-    let target = Target { endpoints: vec![endpoint], pids: vec![std::process::id()] };
+    let target = Target { endpoints: vec![endpoint], pids: vec![std::process::id()], leader: None };
     let load = Load::start(&target, &plan, &window).await.expect("it listens");
     let counters = window.watch(&target).await;
     load.wait().await;
