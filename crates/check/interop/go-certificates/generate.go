@@ -61,7 +61,7 @@ func (g *generator) key() *key {
 		return k
 	}
 	usual := slices.DeleteFunc(slices.Clone(g.keys), func(k *key) bool {
-		return k.kind == "RSA-768" || k.kind == "P-224"
+		return k.kind == "RSA-768"
 	})
 	return pick(g, usual...)
 }

@@ -2,6 +2,8 @@
 //
 // Arguments are the seed and the number of cases. Each line on standard output is one case in JSON,
 // with all certificates in hexadecimal DER. A seed gives the same cases again, with other keys.
+//
+// With the argument "handshakes", the program is the other side of handshakes with each kind of key.
 package main
 
 import (
@@ -29,8 +31,12 @@ type testCase struct {
 
 func main() {
 	log.SetFlags(0)
+	if len(os.Args) == 2 && os.Args[1] == "handshakes" {
+		handshakes()
+		return
+	}
 	if len(os.Args) != 3 {
-		log.Fatal("usage: certificates SEED COUNT")
+		log.Fatal("usage: certificates SEED COUNT | certificates handshakes")
 	}
 	seed, err := strconv.ParseUint(os.Args[1], 10, 64)
 	if err != nil {

@@ -14,7 +14,7 @@ use crate::certificate::Certificate;
 use crate::extensions::Purpose;
 use crate::policies;
 use crate::refusal::{Fault, Refusal};
-use crate::signature::{NO_P224, PublicKey, RSA_BITS_MAX};
+use crate::signature::{PublicKey, RSA_BITS_MAX};
 use crate::{name, time, weakness};
 
 /// Certificates that may be issuers, indexed by their subjects.
@@ -144,9 +144,6 @@ fn parse_presented(der: &CertificateDer<'_>) -> Result<Certificate, Refusal> {
             let why = format!("RSA key of {bits} bits is longer than {RSA_BITS_MAX}");
             Err(Refusal::new(Fault::Invalid, why))
         }
-        // The key cannot be checked, and Go refuses invalid keys. So all keys on this curve are
-        // refused.
-        PublicKey::P224 => Err(Refusal::new(Fault::Invalid, NO_P224)),
         _ => Ok(certificate),
     }
 }
@@ -227,7 +224,11 @@ impl<'a> Search<'a> {
                 };
                 chain.pop();
                 match found {
-                    Ok(()) => return Ok(()),
+                    Ok(()) if position == ChainPosition::Root => return Ok(()),
+                    Ok(()) => {
+                        weakness::warn_if_peer_weak(candidate);
+                        return Ok(());
+                    }
                     Err(refusal) => last = Some(refusal),
                 }
             }

@@ -135,6 +135,14 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Reads an integer above zero, and returns it without leading zeros.
+    pub(crate) fn positive(&mut self) -> Option<&'a [u8]> {
+        match self.integer(tag::INTEGER)? {
+            [0] | [0x80..=0xff, ..] => None,
+            [0, bytes @ ..] | bytes => Some(bytes),
+        }
+    }
+
     /// Reads an integer of up to 64 bits.
     pub(crate) fn number(&mut self, tag: u8) -> Option<i64> {
         let bytes = self.integer(tag)?;

@@ -10,8 +10,8 @@
 //! - [`certified_key`] combines a program's own certificate and key.
 //!
 //! A chain that Go refuses is never accepted. Go accepts a few rare things that this crate refuses:
-//! keys on the curve P-224, quoted names in email addresses below name constraints, and escapes in
-//! the hosts of URIs. `mainstay-interop` compares both verifiers on random chains.
+//! quoted names in email addresses below name constraints, and escapes in the hosts of URIs.
+//! `mainstay-interop` compares both verifiers on random chains.
 
 mod authorities;
 mod certificate;
@@ -20,8 +20,10 @@ mod constraints;
 mod der;
 mod extensions;
 mod handshake_error;
+mod legacy_rsa;
 mod name;
 mod names;
+mod p224;
 mod pem;
 mod policies;
 mod refusal;

@@ -1,4 +1,4 @@
-//! Verification of signatures by RSA keys with less than 2048 bits.
+//! Verification of signatures by RSA keys with less than 2048 bits, and the padding of messages.
 //!
 //! Go verifies all such signatures. The cryptography library verifies only some, and none of
 //! RSASSA-PSS, which TLS 1.3 requires. The computation uses only public numbers, so its duration
@@ -32,11 +32,12 @@ pub(crate) fn verify(
     }
 }
 
-fn algorithm(hash: Hash) -> &'static digest::Algorithm {
-    match hash {
-        Hash::Sha256 => &digest::SHA256,
-        Hash::Sha384 => &digest::SHA384,
-        Hash::Sha512 => &digest::SHA512,
+/// Pads a message for a signature with a key of `bits`. Returns `None` if the key is too short.
+pub(crate) fn encode(scheme: Scheme, message: &[u8], bits: u32) -> Option<Vec<u8>> {
+    match scheme {
+        Scheme::RsaPkcs1(hash) => pkcs1(hash, message, bits.div_ceil(8) as usize),
+        Scheme::RsaPss(hash) => pss(hash, message, bits as usize - 1),
+        _ => None,
     }
 }
 
@@ -50,12 +51,27 @@ fn pkcs1(hash: Hash, message: &[u8], length: usize) -> Option<Vec<u8>> {
     // The DigestInfo: an AlgorithmIdentifier and an octet string.
     let mut info = vec![0x30, 17 + bytes, 0x30, 13, 6, 9, 0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2];
     info.extend([number, 5, 0, 4, bytes]);
-    info.extend(digest::digest(algorithm(hash), message).as_ref());
+    info.extend(digest::digest(hash.algorithm(), message).as_ref());
     let padding = length.checked_sub(info.len() + 3).filter(|padding| *padding >= 8)?;
     let mut encoded = vec![0, 1];
     encoded.resize(2 + padding, 0xff);
     encoded.push(0);
     encoded.extend(info);
+    Some(encoded)
+}
+
+/// Encodes a message in `bits` with EMSA-PSS (RFC 8017, 9.1.1) and a salt as long as the hash.
+fn pss(hash: Hash, message: &[u8], bits: usize) -> Option<Vec<u8>> {
+    let length = bits.div_ceil(8);
+    let mut salt = vec![0; hash.bytes()];
+    aws_lc_rs::rand::fill(&mut salt).ok()?;
+    let sum = salted_hash(hash, message, &salt);
+    let block = [vec![0; length.checked_sub(2 * hash.bytes() + 2)?], vec![1], salt].concat();
+    let mask = mgf1(hash, sum.as_ref(), block.len());
+    let mut encoded: Vec<u8> = block.iter().zip(mask).map(|(byte, mask)| byte ^ mask).collect();
+    encoded[0] &= 0xff >> (8 * length - bits);
+    encoded.extend(sum.as_ref());
+    encoded.push(0xbc);
     Some(encoded)
 }
 
@@ -79,12 +95,16 @@ fn is_pss(hash: Hash, message: &[u8], encoded: &[u8], bits: u64) -> Option<bool>
     block[0] &= first_mask;
     let (zeros, salted) = block.split_at(padding);
     let (one, salt) = salted.split_first()?;
-    let mut context = Context::new(algorithm(hash));
-    context.update(&[0; 8]);
-    context.update(digest::digest(algorithm(hash), message).as_ref());
-    context.update(salt);
     let is_padded = zeros.iter().all(|byte| *byte == 0) && *one == 1;
-    Some(is_padded && context.finish().as_ref() == sum)
+    Some(is_padded && salted_hash(hash, message, salt).as_ref() == sum)
+}
+
+fn salted_hash(hash: Hash, message: &[u8], salt: &[u8]) -> digest::Digest {
+    let mut context = Context::new(hash.algorithm());
+    context.update(&[0; 8]);
+    context.update(digest::digest(hash.algorithm(), message).as_ref());
+    context.update(salt);
+    context.finish()
 }
 
 /// MGF1 (RFC 8017, B.2.1).
@@ -94,7 +114,7 @@ fn mgf1(hash: Hash, seed: &[u8], length: usize) -> Vec<u8> {
         if mask.len() >= length {
             break;
         }
-        let mut context = Context::new(algorithm(hash));
+        let mut context = Context::new(hash.algorithm());
         context.update(seed);
         context.update(&counter.to_be_bytes());
         mask.extend(context.finish().as_ref());

@@ -1,21 +1,22 @@
 //! Public keys, and the verification of signatures.
 
+use aws_lc_rs::digest;
 use aws_lc_rs::signature::{self, ParsedPublicKey, RsaPublicKeyComponents, VerificationAlgorithm};
 use x509_parser::num_bigint::BigUint;
 
 use crate::der::{Reader, tag};
-use crate::short_rsa;
+use crate::{p224, short_rsa};
 
 /// Minimum length of RSA keys that are considered strong today.
 const RSA_BITS_USUAL: u64 = 2048;
 /// Shortest RSA key that is accepted (Go, `crypto/rsa`).
-const RSA_BITS_MIN: u64 = 1024;
+pub(crate) const RSA_BITS_MIN: u64 = 1024;
 /// Longest RSA key that is accepted (Go, `crypto/tls`). Signatures of longer keys take too long to
 /// verify.
 pub(crate) const RSA_BITS_MAX: u64 = 8192;
 
-/// Go supports keys on this curve, but the cryptography library does not.
-pub(crate) const NO_P224: &str = "ECDSA keys on the curve P-224 are not supported";
+/// Algorithm of RSA keys: 1.2.840.113549.1.1.1.
+pub(crate) const RSA_OID: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1];
 
 /// Parameters of an algorithm without parameters (RFC 8017, A.1).
 const NULL: &[u8] = &[5, 0];
@@ -48,8 +49,8 @@ pub(crate) enum PublicKey {
     /// An uncompressed point on the curve.
     Ecdsa(Curve, Vec<u8>),
     Ed25519(Vec<u8>),
-    /// A key on the curve P-224. See [`NO_P224`].
-    P224,
+    /// A key on the curve P-224, which the cryptography library lacks.
+    P224(Box<p224::Point>),
     /// A DSA key, which Go parses but does not use either.
     Dsa,
     /// An unknown algorithm, which Go ignores.
@@ -90,8 +91,7 @@ impl PublicKey {
         let bits = info.bits().ok_or(malformed)?;
         let whole_bytes = || if bits.unused == 0 { Ok(bits.bytes) } else { Err(malformed) };
         match oid {
-            // 1.2.840.113549.1.1.1
-            [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1] => rsa(parameters, whole_bytes()?),
+            RSA_OID => rsa(parameters, whole_bytes()?),
             // 1.2.840.10045.2.1
             [0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1] => ecdsa(parameters, whole_bytes()?),
             // 1.3.101.112
@@ -117,7 +117,7 @@ impl PublicKey {
 
     /// Returns whether such a key can sign a TLS handshake.
     pub(crate) fn signs_handshakes(&self) -> bool {
-        matches!(self, PublicKey::Rsa { .. } | PublicKey::Ecdsa(..) | PublicKey::Ed25519(_))
+        !matches!(self, PublicKey::Dsa | PublicKey::Unknown)
     }
 
     /// Verifies a signature.
@@ -134,7 +134,6 @@ impl PublicKey {
             (_, Scheme::Insecure(name)) => {
                 return Err(format!("cannot verify signature: insecure algorithm {name}"));
             }
-            (PublicKey::P224, _) => return Err(NO_P224.to_owned()),
             (_, Scheme::Unknown) | (PublicKey::Dsa | PublicKey::Unknown, _) => {
                 return Err("cannot verify signature: algorithm unimplemented".to_owned());
             }
@@ -149,6 +148,9 @@ impl PublicKey {
             }
             (PublicKey::Ecdsa(curve, point), Scheme::Ecdsa(hash)) => {
                 ecdsa_algorithm(*curve, hash).verify_sig(point, message, signature).is_ok()
+            }
+            (PublicKey::P224(point), Scheme::Ecdsa(hash)) => {
+                point.verify(digest::digest(hash.algorithm(), message).as_ref(), signature)
             }
             (PublicKey::Ed25519(key), Scheme::Ed25519) => {
                 signature::ED25519.verify_sig(key, message, signature).is_ok()
@@ -186,28 +188,26 @@ fn ecdsa(parameters: &[u8], point: &[u8]) -> Result<PublicKey, &'static str> {
         // 1.3.132.0.35
         [0x2b, 0x81, 4, 0, 35] => (Some(Curve::P521), 66),
         // 1.3.132.0.33
-        [0x2b, 0x81, 4, 0, 33] => (None, 28),
+        [0x2b, 0x81, 4, 0, 33] => (None, p224::BYTES),
         _ => return Err("unsupported elliptic curve"),
     };
     let wrong = "ECDSA key that is no point of its curve";
     if point.len() != 1 + 2 * bytes || point[0] != 4 {
         return Err(wrong);
     }
-    let Some(curve) = curve else { return Ok(PublicKey::P224) };
+    let Some(curve) = curve else {
+        return Ok(PublicKey::P224(Box::new(p224::Point::read(point).ok_or(wrong)?)));
+    };
     ParsedPublicKey::new(ecdsa_algorithm(curve, Hash::Sha256), point).map_err(|_| wrong)?;
     Ok(PublicKey::Ecdsa(curve, point.to_vec()))
 }
 
 /// Validates a DSA key like Go. The key is never used.
 fn dsa(parameters: &[u8], key: &[u8]) -> Result<PublicKey, &'static str> {
-    let positive = |reader: &mut Reader<'_>| {
-        let bytes = reader.integer(tag::INTEGER)?;
-        (bytes[0] & 0x80 == 0 && bytes != [0]).then_some(())
-    };
     let read = || {
-        positive(&mut Reader(key))?;
+        Reader(key).positive()?;
         let mut numbers = Reader(parameters).enter(tag::SEQUENCE)?;
-        (0..3).try_for_each(|_| positive(&mut numbers))
+        (0..3).try_for_each(|_| numbers.positive().map(drop))
     };
     read().map(|()| PublicKey::Dsa).ok_or("malformed DSA key")
 }
@@ -320,6 +320,15 @@ fn hash_identifier(identifier: &[u8]) -> Option<Hash> {
 }
 
 impl Hash {
+    /// Returns the implementation of the function.
+    pub(crate) fn algorithm(self) -> &'static digest::Algorithm {
+        match self {
+            Hash::Sha256 => &digest::SHA256,
+            Hash::Sha384 => &digest::SHA384,
+            Hash::Sha512 => &digest::SHA512,
+        }
+    }
+
     /// Returns the length of a hash value.
     pub(crate) fn bytes(self) -> usize {
         match self {

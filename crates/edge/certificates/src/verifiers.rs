@@ -88,8 +88,11 @@ fn verify_signature(
         _ => return Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into()),
     };
     // Before TLS 1.3, the name of a scheme does not determine the curve.
-    let wrong_curve =
-        matches!((&key, curve), (PublicKey::Ecdsa(own, _), Some(curve)) if *own != curve);
+    let wrong_curve = match &key {
+        PublicKey::Ecdsa(own, _) => curve.is_some_and(|curve| *own != curve),
+        PublicKey::P224(_) => true,
+        _ => false,
+    };
     if is_tls13 && wrong_curve {
         return Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into());
     }

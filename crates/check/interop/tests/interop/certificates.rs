@@ -1,11 +1,17 @@
-//! Random certificate chains, verified by Go's `crypto/tls` and by Mainstay.
+//! Random certificate chains and all kinds of keys, verified by Go's `crypto/tls` and by Mainstay.
 
+use std::error::Error;
+use std::io::{self, BufRead as _, BufReader, Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
 
-use mainstay_certificates::{Authorities, Purpose};
+use mainstay_certificates::{Authorities, ClientVerifier, Purpose, ServerVerifier, certified_key};
 use mainstay_interop::tool;
-use rustls::pki_types::CertificateDer;
+use mainstay_testing::TIMEOUT;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection, StreamOwned};
 use serde_json::Value;
 
 /// Go program that generates the chains and verifies them.
@@ -13,11 +19,13 @@ const GO_VERIFIER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go-certificates"
 
 fn certificates(case: &Value, which: &str) -> Vec<CertificateDer<'static>> {
     let all = case[which].as_array().expect("a list");
-    let der = |text: &str| -> Vec<u8> {
-        let digits = |at: usize| u8::from_str_radix(&text[at..at + 2], 16).expect("hexadecimal");
-        (0..text.len()).step_by(2).map(digits).collect()
-    };
-    all.iter().map(|text| der(text.as_str().expect("a text")).into()).collect()
+    all.iter().map(|text| der(text).into()).collect()
+}
+
+fn der(text: &Value) -> Vec<u8> {
+    let text = text.as_str().expect("a text");
+    let digits = |at: usize| u8::from_str_radix(&text[at..at + 2], 16).expect("hexadecimal");
+    (0..text.len()).step_by(2).map(digits).collect()
 }
 
 /// Verifies the chain of one case.
@@ -56,9 +64,7 @@ fn go_and_ours_accept_the_same_chains() {
         let ours = check_case(&case);
         judged += 1;
         accepted += u64::from(go_accepts);
-        // P-224 is the only kind of key that Go supports and Mainstay does not.
-        let is_known = go_accepts && ours.as_ref().is_err_and(|why| why.contains("P-224"));
-        if go_accepts != ours.is_ok() && !is_known {
+        if go_accepts != ours.is_ok() {
             faults.push(format!(
                 "seed {seed}, case {}: Go {}, ours {ours:?}; {}",
                 case["number"], case["why"], case["story"]
@@ -69,4 +75,68 @@ fn go_and_ours_accept_the_same_chains() {
     assert!(accepted > count / 4 && accepted < count * 3 / 4, "{accepted} of {count} accepted");
     assert!(faults.is_empty(), "{} of {count} differ:\n{}", faults.len(), faults.join("\n"));
     eprintln!("{count} chains of seed {seed}: Go and ours accept the same {accepted}");
+}
+
+/// Does our side of a handshake with the Go program, and exchanges a byte.
+fn greet(case: &Value) -> Result<(), Box<dyn Error>> {
+    fn exchange(mut stream: impl Read + Write) -> io::Result<()> {
+        stream.write_all(&[1])?;
+        stream.read_exact(&mut [0])
+    }
+    let socket = TcpStream::connect(case["address"].as_str().expect("a text")).expect("Go listens");
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.set_nodelay(true)?;
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let key = PrivateKeyDer::try_from(der(&case["key"]))?;
+    let own = certified_key(&provider, Path::new("own.crt"), certificates(case, "shown"), key)?;
+    let trusted = Authorities::new(Path::new("ca.crt"), &certificates(case, "trusted"))?;
+    if case["serves"] == true {
+        let config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(Arc::new(ClientVerifier::new(trusted)))
+            .with_cert_resolver(own);
+        return Ok(exchange(StreamOwned::new(ServerConnection::new(Arc::new(config))?, socket))?);
+    }
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(ServerVerifier::new(trusted))
+        .with_client_cert_resolver(own);
+    let connection = ClientConnection::new(Arc::new(config), "a.example".try_into()?)?;
+    Ok(exchange(StreamOwned::new(connection, socket))?)
+}
+
+/// Tries each kind of key on our side and on Go's, as client and as server, with TLS 1.2 and 1.3.
+#[test]
+fn go_and_ours_shake_hands_with_the_same_keys() {
+    let Some(go) = tool("go") else { return };
+    let mut go = Command::new(go)
+        .args(["run", ".", "handshakes"])
+        .current_dir(GO_VERIFIER)
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("go starts");
+    let (mut count, mut accepted, mut faults) = (0, 0, Vec::new());
+    for line in BufReader::new(go.stdout.take().expect("a pipe")).lines() {
+        let case: Value = serde_json::from_str(&line.expect("a line")).expect("a case");
+        let ours = greet(&case).map_err(|error| error.to_string());
+        count += 1;
+        accepted += usize::from(ours.is_ok());
+        let is_right = if case["kind"] == "P-224" && case["has_key"] == true {
+            // A difference of docs/compatibility.md: Go signs with such a key before TLS 1.3.
+            case["accepted"] != case["tls13"]
+                && ours.as_ref().is_err_and(|why| why.contains("P-224"))
+        } else {
+            case["accepted"] == ours.is_ok()
+        };
+        if !is_right {
+            let facts = ["kind", "tls13", "serves", "has_key", "accepted"];
+            let facts = facts.map(|name| format!("{name} {}", case[name])).join(", ");
+            faults.push(format!("{facts}: ours {ours:?}"));
+        }
+    }
+    assert!(go.wait().expect("go ends").success());
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    assert!(accepted > count / 2 && accepted < count, "{accepted} of {count} succeed");
+    eprintln!("{accepted} of {count} handshakes succeed");
 }
