@@ -38,9 +38,9 @@ const CONNECTION_WINDOW: u32 = i32::MAX as u32;
 /// Maximum bytes of complete replies that are not sent to their clients yet (as in Mainstay's
 /// members).
 const REPLIES_BYTES_MAX: usize = 512 << 20;
-/// Time for which a call continues after its client has canceled it. Members close connections that
-/// reset many unprocessed calls, and all clients share the connection. The time is short, because a
-/// canceled lock request must not get the lock.
+/// Time for which a call continues after its client has canceled it. Members close untrusted
+/// connections that reset many unprocessed calls, and all clients share the connection. The time is
+/// short, because a canceled lock request must not get the lock.
 const CANCEL_DELAY: Duration = Duration::from_millis(100);
 /// The same for small calls of the KV service, which end by themselves. A member that pauses for
 /// less than this time finds no resets behind such calls.

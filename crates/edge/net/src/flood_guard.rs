@@ -11,8 +11,11 @@
 //! each stream and each data frame allows some empty frames. A few more are allowed at the start
 //! and in each second.
 //!
-//! h2 itself refuses the other known floods: endless CONTINUATION frames, resets of unprocessed
-//! streams, and data in tiny pieces.
+//! An untrusted client may reset only a few calls that the server has not accepted yet. A trusted
+//! client may reset any number, as it does when its calls time out during a pause of the server.
+//! Such calls do not pile up, because reading stops after [`NEW_CALLS_PER_POLL_MAX`] new calls.
+//!
+//! h2 itself refuses the other known floods: endless CONTINUATION frames, and data in tiny pieces.
 
 use std::cell::Cell;
 use std::future::Future as _;
@@ -112,7 +115,7 @@ impl<IO> FloodGuard<IO> {
     fn has_started_enough(&mut self) -> bool {
         let Some(frames) = &mut self.frames else { return false };
         if self.tick.0.take() {
-            frames.started_calls = 0;
+            frames.begin_poll();
         }
         let has_waiters = self.streams.as_ref().is_some_and(|streams| streams.has_waiters());
         self.reads_small |= has_waiters;
@@ -195,6 +198,7 @@ const HEADER_BYTES: usize = 9;
 /// Types of frames (RFC 9113, 6).
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
@@ -206,6 +210,8 @@ const PONG_BYTES: usize = 17;
 const SETTINGS_ACK_BYTES: usize = 9;
 /// Minimum length of a response frame: its header, gRPC's prefix, and a small message.
 const ANSWER_BYTES: usize = 32;
+/// Calls that an untrusted client may both begin and reset within one poll (h2's default).
+const UNTRUSTED_EARLY_RESETS_MAX: usize = 20;
 
 /// Parser for the frames of a client, which may arrive in pieces of any size.
 pub(super) struct FrameBudget {
@@ -223,6 +229,12 @@ pub(super) struct FrameBudget {
     earning_bytes: usize,
     /// Number of calls that began in this poll.
     started_calls: usize,
+    /// Highest stream id of the client.
+    last_stream: u32,
+    /// Highest stream id before this poll.
+    accepted_stream: u32,
+    /// Number of calls that began in this poll and were reset.
+    early_resets: usize,
     pings: Option<PingPolicy>,
 }
 
@@ -230,6 +242,9 @@ impl FrameBudget {
     pub(super) fn new(pings: Option<PingPolicy>) -> FrameBudget {
         FrameBudget {
             started_calls: 0,
+            last_stream: 0,
+            accepted_stream: 0,
+            early_resets: 0,
             skip: PREFACE_BYTES,
             header: [0; HEADER_BYTES],
             seen: 0,
@@ -241,6 +256,12 @@ impl FrameBudget {
         }
     }
 
+    fn begin_poll(&mut self) {
+        self.started_calls = 0;
+        self.accepted_stream = self.last_stream;
+        self.early_resets = 0;
+    }
+
     /// Returns how many empty frames the client may send now.
     pub(super) fn allowed_frames(&self) -> u32 {
         self.allowed
@@ -249,7 +270,7 @@ impl FrameBudget {
     /// Counts the frames in `bytes`.
     ///
     /// # Errors
-    /// Too many empty frames.
+    /// Too many empty frames, pings or early resets.
     pub(super) fn count_frames(
         &mut self,
         mut bytes: &[u8],
@@ -277,13 +298,15 @@ impl FrameBudget {
     fn frame(&mut self, admission: &Admission) -> io::Result<()> {
         let [high, middle, low, kind, flags, stream @ ..] = self.header;
         let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
+        let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
         self.skip = length;
         match kind {
             HEADERS => {
                 self.started_calls += 1;
+                self.last_stream = self.last_stream.max(stream);
                 admission.count_call(length);
                 if let Some(pings) = &mut self.pings {
-                    pings.on_headers(u32::from_be_bytes(stream) & (u32::MAX >> 1));
+                    pings.on_headers(stream);
                 }
                 // The client may later reset the stream and update its window.
                 self.add_allowance(2);
@@ -298,6 +321,12 @@ impl FrameBudget {
                 return Ok(());
             }
             DATA if flags & END_STREAM != 0 => return Ok(()),
+            RST_STREAM if stream > self.accepted_stream && !admission.is_trusted() => {
+                self.early_resets += 1;
+                if self.early_resets > UNTRUSTED_EARLY_RESETS_MAX {
+                    return Err(io::Error::other("a flood of calls that are reset at once"));
+                }
+            }
             PING if flags & ACK == 0 => {
                 self.automatic_bytes += PONG_BYTES;
                 if let Some(pings) = &mut self.pings {

@@ -64,6 +64,20 @@ fn honest_clients_pay() {
 }
 
 #[test]
+fn untrusted_clients_may_reset_many_calls_only_after_they_were_accepted() {
+    for is_accepted in [true, false] {
+        let (mut frames, _) = fresh();
+        let untrusted = Arc::new(AdmissionControl::for_server(100, 0)).admit();
+        frames.count_frames(&frame(HEADERS, 4, 40), &untrusted).expect("a call");
+        if is_accepted {
+            frames.begin_poll();
+        }
+        let resets = frame(RST_STREAM, 0, 4).repeat(UNTRUSTED_EARLY_RESETS_MAX + 1);
+        assert_eq!(frames.count_frames(&resets, &untrusted).is_ok(), is_accepted);
+    }
+}
+
+#[test]
 fn headers_are_counted_in_the_lobby() {
     let lobby = Arc::new(AdmissionControl::for_server(100, 0));
     let ticket = lobby.admit();

@@ -345,6 +345,8 @@ fn http2_builder<M: MemberApi>(shard: &ShardContext<M>) -> http2::Builder<LocalE
         .timer(TokioTimer::new())
         .auto_date_header(false)
         .max_concurrent_streams(shard.max_concurrent_streams.min(STREAMS_PER_CONNECTION_MAX))
+        // `FloodGuard` limits these resets, because h2 does not know which clients are trusted.
+        .max_pending_accept_reset_streams(STREAMS_PER_CONNECTION_MAX as usize)
         .max_header_list_size(HEADER_BYTES_MAX as u32)
         .keep_alive_interval(keepalive.interval)
         .keep_alive_timeout(keepalive.timeout);

@@ -127,24 +127,49 @@ fn headers_without_end_end_their_connection() {
     });
 }
 
+/// Returns a thousand calls from stream 3 on, each followed by its reset.
+fn reset_calls() -> Vec<u8> {
+    let call = |stream| [frame(1, 4, stream, &headers()), frame(3, 0, stream, &[0, 0, 0, 8])];
+    (1..=1_000).flat_map(|n| call(2 * n + 1)).flatten().collect()
+}
+
+/// Makes a call, and returns whether its response arrives before the connection ends.
+async fn is_answered(socket: &mut TcpStream, stream: u32) -> bool {
+    let call = [frame(1, 4, stream, &headers()), frame(0, 1, stream, &[0; 5])].concat();
+    let _ = socket.write_all(&call).await;
+    let trailers = &frame(1, 5, stream, &[])[3..];
+    let mut heard = Vec::new();
+    while !heard.windows(trailers.len()).any(|seen| seen == trailers) {
+        let read = tokio::time::timeout(TIMEOUT, socket.read_buf(&mut heard)).await;
+        if read.expect("a response or the end").unwrap_or(0) == 0 {
+            return false;
+        }
+    }
+    true
+}
+
 #[test]
-fn calls_that_are_reset_at_once_end_their_connection() {
+fn calls_that_are_reset_at_once_end_an_untrusted_connection() {
     let server = Running::start(ServerConfig { shards: 1, ..local() });
     run(async {
         let healthy = Client::connect(&server.address()).await;
         let mut socket = open(&server.address()).await;
-        let mut calls = Vec::new();
-        for n in 0..1_000 {
-            calls.extend(frame(1, 4, 2 * n + 1, &headers()));
-            calls.extend(frame(3, 0, 2 * n + 1, &[0, 0, 0, 8]));
-        }
-        let _ = socket.write_all(&calls).await;
-        let mut heard = Vec::new();
-        let _ = socket.read_to_end(&mut heard).await;
-        // The server sends GOAWAY with ENHANCE_YOUR_CALM and this reason.
-        let text = b"too_many_resets";
-        assert!(heard.windows(text.len()).any(|seen| seen == text), "{heard:?}");
+        let _ = socket.write_all(&reset_calls()).await;
+        assert!(!is_answered(&mut socket, 9_999).await);
         is_served(&healthy).await;
+    });
+}
+
+/// A member finds such calls after a pause in which the deadlines of a kube-apiserver have passed.
+#[test]
+fn a_trusted_connection_survives_calls_that_are_reset_at_once() {
+    let server = Running::start(ServerConfig { shards: 1, ..local() });
+    run(async {
+        let mut socket = open(&server.address()).await;
+        // A successful call makes the client trusted.
+        assert!(is_answered(&mut socket, 1).await);
+        socket.write_all(&reset_calls()).await.expect("sent");
+        assert!(is_answered(&mut socket, 9_999).await);
     });
 }
 
