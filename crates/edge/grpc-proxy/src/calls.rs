@@ -52,7 +52,7 @@ impl Proxy {
         let mut held = self.request_budget.reserve();
         let request = match method.kind {
             Kind::BidiStream => Err(body),
-            _ => match self.read_message(body, encoding, &mut held).await {
+            kind => match self.read_message(kind, body, encoding, &mut held).await {
                 Ok(message) => Ok(message),
                 Err(refusal) => return refuse(&refusal, Some(call_metrics)),
             },
@@ -121,6 +121,7 @@ impl Proxy {
     /// before that end looks like an aborted call.
     async fn read_message(
         &self,
+        kind: Kind,
         body: Incoming,
         encoding: Encoding,
         held: &mut Reservation,
@@ -128,7 +129,9 @@ impl Proxy {
         let bytes_max = self.upstream.options().send_bytes_max + GRPC_OVERHEAD_BYTES as usize;
         let messages = Messages::new(body, bytes_max).with_encoding(encoding);
         let mut messages = messages.with_budget(&self.request_budget);
-        let message = messages.next().await?;
+        // The request of a streaming call outlives its reservation, so it must stay small.
+        let budget = matches!(kind, Kind::Unary).then_some(&self.request_budget);
+        let message = messages.next_within(budget).await?;
         let message = message.ok_or_else(|| Status::internal("unexpected EOF"))?;
         held.resize(message.len())?;
         while messages.next().await?.is_some() {}

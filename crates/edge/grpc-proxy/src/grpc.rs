@@ -13,6 +13,7 @@ use http_body::{Body as _, Frame};
 use hyper::body::Incoming;
 use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, first_message, message, trailers};
 use mainstay_proto::Message;
+use mainstay_types::limits::UNRESERVED_EXPANSION_MAX;
 
 use crate::metrics::CallMetrics;
 use crate::outbox::{Outbox, Reader};
@@ -199,6 +200,10 @@ impl ByteBudget {
         ByteBudget { max, used: Rc::default() }
     }
 
+    fn free_bytes(&self) -> usize {
+        self.max.saturating_sub(self.used.get())
+    }
+
     /// Returns an empty reservation.
     pub(crate) fn reserve(&self) -> Reservation {
         Reservation { budget: self.clone(), bytes: 0 }
@@ -269,8 +274,19 @@ impl Messages {
 
     /// Returns the next message, or `None` after the last. Dropping the future loses no data.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        self.next_within(None).await
+    }
+
+    /// Like [`Messages::next`], but a compressed message may also grow to the free bytes of
+    /// `budget`. The caller must reserve the message there.
+    pub(crate) async fn next_within(
+        &mut self,
+        budget: Option<&ByteBudget>,
+    ) -> Result<Option<Bytes>, Status> {
         loop {
-            let message = split_message(&mut self.partial_bytes, self.encoding, self.bytes_max)?;
+            let free_bytes = budget.map_or(0, ByteBudget::free_bytes);
+            let message =
+                split_message(&mut self.partial_bytes, self.encoding, self.bytes_max, free_bytes)?;
             if let Some(held) = &mut self.reservation {
                 held.resize(self.partial_bytes.len())?;
             }
@@ -290,14 +306,17 @@ impl Messages {
     }
 }
 
-/// Removes the first message from `partial_bytes` if it is complete.
+/// Removes the first message from `waiting` if it is complete. A compressed message may grow by
+/// [`UNRESERVED_EXPANSION_MAX`], or to `free_bytes`.
 fn split_message(
     waiting: &mut BytesMut,
     encoding: Encoding,
     bytes_max: usize,
+    free_bytes: usize,
 ) -> Result<Option<Bytes>, Status> {
     let Some(len) = first_message(waiting, encoding, bytes_max)? else { return Ok(None) };
-    message(waiting.split_to(len).freeze(), bytes_max).map(Some)
+    let expanded_max = len.saturating_mul(UNRESERVED_EXPANSION_MAX).max(free_bytes);
+    message(waiting.split_to(len).freeze(), expanded_max.min(bytes_max)).map(Some)
 }
 
 /// Returns the headers of the proxy's own calls.
@@ -327,14 +346,14 @@ mod tests {
         let mut messages = Vec::new();
         for byte in whole {
             waiting.put_u8(byte);
-            messages.extend(split_message(&mut waiting, Encoding::Identity, 5).expect("good"));
+            messages.extend(split_message(&mut waiting, Encoding::Identity, 5, 0).expect("good"));
         }
         assert_eq!(messages, ["one", "", "three"]);
         waiting.extend_from_slice(&framed(&[b"longer"]));
-        let refused = split_message(&mut waiting, Encoding::Identity, 5).expect_err("too long");
+        let refused = split_message(&mut waiting, Encoding::Identity, 5, 0).expect_err("too long");
         assert_eq!(refused.code, Code::ResourceExhausted);
         let refused =
-            split_message(&mut BytesMut::from(&[1, 0, 0, 0, 0][..]), Encoding::Identity, 5)
+            split_message(&mut BytesMut::from(&[1, 0, 0, 0, 0][..]), Encoding::Identity, 5, 0)
                 .expect_err("compressed");
         assert_eq!(refused.code, Code::Internal);
     }

@@ -1,5 +1,6 @@
 //! Our `etcd grpc-proxy` compared with the real one, and the functions that only ours has.
 
+use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -322,7 +323,7 @@ async fn calls_that_time_out_while_the_member_pauses_keep_the_shared_connection(
     let client = Client::connect(&address, &Options::default()).await.expect("it listens");
     put(&client, "k").await;
     mainstay_interop::signal::send(member.pid(), Signal::STOP);
-    // The member tolerates 20 resets. The last batch outlasts the proxy's short delay of resets.
+    // The last batch outlasts the proxy's short delay of resets.
     for _ in 0..4 {
         let mut calls = tokio::task::JoinSet::new();
         for _ in 0..15 {
@@ -339,6 +340,55 @@ async fn calls_that_time_out_while_the_member_pauses_keep_the_shared_connection(
     running.signal(Signal::TERM);
     let (_, log) = running.end();
     assert!(!log.contains("lost the connection to a member"), "{log}");
+}
+
+/// Sends one request in gzip. Returns the status if the call ends without a response.
+async fn refusal_in_gzip(
+    address: &str,
+    path: &str,
+    message: &impl mainstay_proto::Message,
+) -> Option<String> {
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
+    gzip.write_all(&message.encode_to_vec()).expect("memory");
+    let gzip = gzip.finish().expect("memory");
+    let socket = tokio::net::TcpStream::connect(address).await.expect("it listens");
+    let (mut client, connection) = h2::client::handshake(socket).await.expect("HTTP/2");
+    tokio::spawn(connection);
+    let request = http::Request::post(format!("http://{address}{path}"))
+        .header("content-type", "application/grpc")
+        .header("grpc-encoding", "gzip");
+    let request = request.body(()).expect("a request");
+    let (response, mut body) = client.send_request(request, false).expect("a stream");
+    let framed = [&[1][..], &(gzip.len() as u32).to_be_bytes(), &gzip].concat();
+    body.send_data(framed.into(), true).expect("sent");
+    let (head, mut body) = response.await.expect("a response").into_parts();
+    if tokio::time::timeout(TIMEOUT, body.data()).await.expect("in time").is_some() {
+        return None;
+    }
+    let trailers = body.trailers().await.expect("the end").unwrap_or(head.headers);
+    Some(trailers["grpc-status"].to_str().expect("a number").to_owned())
+}
+
+#[tokio::test]
+async fn gzip_expands_as_far_as_in_a_member() {
+    const WATCH: &str = "/etcdserverpb.Watch/Watch";
+    let folder = Folder::new("grpc-proxy-gzip");
+    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let member = start.run().expect("ours is never missing");
+    let proxy = ours(&member.endpoint(), &[]);
+    let watch = |bytes| {
+        let create = pb::WatchCreateRequest { key: vec![1; bytes].into(), ..Default::default() };
+        pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+    };
+    let range = pb::RangeRequest { key: vec![1; 10_000].into(), ..Default::default() };
+    let exhausted = Some("8".to_owned());
+    for address in [&member.endpoint(), &proxy.address] {
+        assert_eq!(refusal_in_gzip(address, "/etcdserverpb.KV/Range", &range).await, None);
+        assert_eq!(refusal_in_gzip(address, WATCH, &watch(100)).await, None);
+        assert_eq!(refusal_in_gzip(address, WATCH, &watch(10_000)).await, exhausted);
+        let streamed = refusal_in_gzip(address, "/etcdserverpb.KV/RangeStream", &range).await;
+        assert_eq!(streamed, exhausted);
+    }
 }
 
 #[tokio::test]
