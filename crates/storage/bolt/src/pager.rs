@@ -133,13 +133,17 @@ impl Pager {
 
     /// Reads whole pages from `first` on, some of which may be free. A page with a wrong checksum
     /// is damaged only if the writer has not overwritten it meanwhile. The pages must lie below the
-    /// end of the caller's snapshot.
-    pub(crate) fn read_stable(&self, first: u64, buf: &mut [u8]) -> Result<()> {
+    /// end of the caller's snapshot. With `clears`, pages without a checksum become zeros.
+    pub(crate) fn read_stable(&self, first: u64, buf: &mut [u8], clears: bool) -> Result<()> {
         let pages = (buf.len() / self.page_size) as u64;
         let before: Vec<u32> = (first..first + pages).map(|id| self.checksums.get(id)).collect();
         self.read_raw(first, buf)?;
-        for ((id, page), expected) in (first..).zip(buf.chunks_exact(self.page_size)).zip(before) {
+        let read = (first..).zip(buf.chunks_exact_mut(self.page_size));
+        for ((id, page), expected) in read.zip(before) {
             if expected == UNKNOWN {
+                if clears {
+                    page.fill(0);
+                }
                 continue;
             }
             let found = page_checksum(id, page);

@@ -9,7 +9,7 @@ use mainstay_env::{Disk, File, OpenMode};
 use crate::Cursor;
 use crate::checksums::PageChecksums;
 use crate::error::{Error, Result};
-use crate::meta::{self, Meta};
+use crate::meta::{self, Meta, NO_FREELIST};
 use crate::page::{BucketHeader, DEPTH_MAX, FLAG_BUCKET, Kind, Page};
 use crate::pager::{Pager, Pins};
 
@@ -274,7 +274,7 @@ impl FileImage {
     }
 
     /// Fills `buf` from offset `at` and returns the number of bytes, which is smaller only at the
-    /// end. Free pages are copied as they are. Pages that any snapshot uses are verified first.
+    /// end. A writer's free pages are zeros. Pages that any snapshot uses are verified first.
     /// After an error, the content of `buf` must not be used.
     pub fn read_at(&self, at: u64, buf: &mut [u8]) -> Result<usize> {
         let len = self.len();
@@ -297,15 +297,19 @@ impl FileImage {
     fn pages(&self, mut at: u64, mut buf: &mut [u8]) -> Result<()> {
         let pager = self.reader.pager();
         let size = pager.page_size;
+        // Free pages have deleted values, also after a defragmentation in place. Only a writer counts
+        // free pages, and has a checksum for all others but those of bbolt's stored freelist.
+        let meta = self.reader.meta();
+        let clears = self.reader.pages_used() < meta.high_water && meta.freelist == NO_FREELIST;
         while !buf.is_empty() {
             let (id, skip) = (at / size as u64, (at % size as u64) as usize);
             let whole = if skip == 0 { buf.len() / size * size } else { 0 };
             let n = if whole > 0 {
-                pager.read_stable(id, &mut buf[..whole])?;
+                pager.read_stable(id, &mut buf[..whole], clears)?;
                 whole
             } else {
                 let mut page = vec![0; size];
-                pager.read_stable(id, &mut page)?;
+                pager.read_stable(id, &mut page, clears)?;
                 let n = buf.len().min(size - skip);
                 buf[..n].copy_from_slice(&page[skip..skip + n]);
                 n

@@ -47,7 +47,7 @@ impl Reader {
                 continue;
             }
             buf.resize(run * pager.page_size, 0);
-            pager.read_stable(first, &mut buf)?;
+            pager.read_stable(first, &mut buf, false)?;
             pages += run as u64;
             at = first + run as u64;
         }

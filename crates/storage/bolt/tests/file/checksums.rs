@@ -323,6 +323,29 @@ fn a_scrub_finds_what_nobody_reads() {
     assert!(!reader.check().unwrap().is_empty());
 }
 
+#[test]
+fn a_copy_has_no_deleted_value_in_its_free_pages() {
+    static SECRET: [[u8; 8]; 6000] = [*b"password"; 6000];
+    let has_secret = |bytes: &[u8]| bytes.windows(8).any(|window| window == SECRET[0]);
+    let (disk, _) = sample(5, 15);
+    let mut bolt = open(&disk);
+    for value in [SECRET.as_flattened(), b"1", b"2", b"3"] {
+        bolt.commit(row(value)).unwrap();
+    }
+    assert!(has_secret(&bytes_of(&disk, PATH)));
+    // Without the checksum file, the start computes the checksums that tell used pages from free.
+    let bare = SimDisk::new(1);
+    bare.install(PATH, &bytes_of(&disk, PATH));
+    for reader in [bolt.reader(), open(&bare).reader()] {
+        let mut bytes = vec![0; reader.size() as usize];
+        reader.file_image().read_at(0, &mut bytes).unwrap();
+        assert!(!has_secret(&bytes));
+        let copy = SimDisk::new(1);
+        copy.install(PATH, &bytes);
+        assert_eq!(read_all(&open(&copy).reader()), read_all(&reader));
+    }
+}
+
 /// Commits overwrite free pages during a copy, which must not be reported as damage.
 #[test]
 fn a_copy_beside_a_writer_is_not_called_damaged() {
