@@ -33,15 +33,15 @@ pub fn may_stop(view: &View, host: &str, settle: u64) -> Result<(), String> {
         return Err(format!("{host} is cordoned"));
     }
     for (name, other) in view.hosts.iter().filter(|(name, _)| *name != host) {
+        if other.cordoned {
+            return Err(format!("{name} is cordoned"));
+        }
         // A human took the manifest away, and the kubelet of such a host has no API server.
         if other.lacks(Component::ApiServer) {
             continue;
         }
         if !other.ready {
             return Err(format!("{name} is not ready"));
-        }
-        if other.cordoned {
-            return Err(format!("{name} is cordoned"));
         }
         if !other.api_ready {
             return Err(format!("kube-apiserver of {name} is not ready"));
@@ -81,7 +81,7 @@ pub fn may_stop_member(view: &View, host: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Member;
+    use crate::{Host, Installed, Member, Report};
 
     #[test]
     fn a_dead_member_of_the_same_host_blocks_the_restart() {
@@ -98,5 +98,24 @@ mod tests {
         let view = |count| View { members: Some(members[..count].to_vec()), ..View::default() };
         assert_eq!(may_stop_member(&view(3), "a"), Ok(()));
         assert!(may_stop_member(&view(4), "a").is_err());
+    }
+
+    #[test]
+    fn a_host_without_an_api_server_needs_a_report_its_member_and_no_cordon() {
+        let check = |reports: bool, healthy, cordoned| {
+            let components = [(Component::ApiServer, Installed::default())].into();
+            let report = reports.then_some(Report { components });
+            let own = Host { ready: true, ..Host::default() };
+            let other = Host { cordoned, report, ..Host::default() };
+            let hosts = [("a".to_owned(), own), ("b".to_owned(), other)].into();
+            let host = Some("b".to_owned());
+            let member =
+                Member { id: 2, host, learner: false, started: true, healthy, leader: false };
+            may_stop(&View { hosts, members: Some(vec![member]), ..View::default() }, "a", 0)
+        };
+        assert_eq!(check(true, true, false), Ok(()));
+        assert_eq!(check(false, true, false).unwrap_err(), "b is not ready");
+        assert_eq!(check(true, false, false).unwrap_err(), "member b does not answer");
+        assert_eq!(check(true, true, true).unwrap_err(), "b is cordoned");
     }
 }

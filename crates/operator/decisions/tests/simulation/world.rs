@@ -295,16 +295,14 @@ impl World {
         let mut hosts = BTreeMap::new();
         for name in self.store.nodes.clone() {
             let misses = !self.is_calm && self.random.one_in(12);
-            // The API server of such a host is not asked.
-            let lacks = |machine: &Machine| machine.disks[&Component::ApiServer].manifest.is_none();
-            let matters = name != actor && !self.machines.get(&name).is_some_and(lacks);
             let answers = !misses || self.bug == Some(Bug::SilenceSeemsGood);
             let (time, report) = self.store.reports.get(&name).cloned().unwrap_or_default();
             let is_fresh = time > 0 && self.now < time + REPORT_AGE_MAX;
-            // A fresh report is an answer, although the API server may have started since.
+            // Only a fresh report of a missing API server excuses the silence. A server that has
+            // started since makes no restart less safe. The host's member has to answer anyway.
             let reported = report.components.get(&Component::ApiServer).filter(|_| is_fresh);
             is_partial |=
-                misses && matters && reported.is_none_or(|state| state.revision.is_some());
+                misses && name != actor && reported.is_none_or(|state| state.revision.is_some());
             let machine = self.machines.get(&name);
             let host = Host {
                 ready: machine.is_some_and(|machine| machine.up) && answers,
