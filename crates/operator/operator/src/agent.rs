@@ -49,16 +49,27 @@ pub(crate) async fn round(context: &Context) -> Result<(), String> {
             return Ok(());
         }
     }
-    // A member can vote although its revision counts as failed, for example without metrics.
-    if let (Step::Revert(Component::Etcd, _, Some(_)), Some((round, _))) = (&step, round)
-        && concerns(context, round)
-        && context.etcd.is_healthy(OWN).await
-    {
-        may_stop_member(&round.view, &context.node)
-            .map_err(|why| format!("the failed revision of etcd stays for now: {why}"))?;
+    if let Some((round, _)) = round {
+        check_revert(context, round, &step, context.etcd.is_healthy(OWN)).await?;
     }
     take(context, step, round).await?;
     seen?.0.view.refusal.map_or(Ok(()), |why| Err(format!("this host is left alone: {why}")))
+}
+
+/// Refuses to take back the revision of a member that `votes` while the others need it. A member
+/// can vote although its revision counts as failed, for example without metrics.
+async fn check_revert(
+    context: &Context,
+    round: &Round,
+    step: &Step,
+    votes: impl Future<Output = bool>,
+) -> Result<(), String> {
+    let stops_member = matches!(step, Step::Revert(Component::Etcd, _, Some(_)));
+    if stops_member && concerns(context, round) && votes.await {
+        may_stop_member(&round.view, &context.node)
+            .map_err(|why| format!("the failed revision of etcd stays for now: {why}"))?;
+    }
+    Ok(())
 }
 
 async fn look_at_host(context: &Context) -> Result<Components, String> {
@@ -438,12 +449,58 @@ async fn join(context: &Context, round: &Round, text: &str, add: bool) -> Result
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use mainstay_decisions::{Cipher, Keyring, Member};
+
     use super::*;
+    use crate::context::tests::{offline, with_target};
 
     #[test]
     fn start_times_are_read_from_metrics() {
         let metrics = "# TYPE x gauge\nprocess_start_time_seconds 1.76647e+09\nother 1\n";
         assert_eq!(start_time(metrics), Some(1_766_470_000.0));
         assert_eq!(start_time("nothing"), None);
+    }
+
+    #[tokio::test]
+    async fn a_failed_revision_that_votes_stays_while_another_member_is_down() {
+        let (context, mut round) = offline("revert");
+        with_target(&mut round, "a");
+        let step = Step::Revert(Component::Etcd, 2, Some(1));
+        for (votes, healthy, stays) in
+            [(true, false, true), (true, true, false), (false, false, false)]
+        {
+            let host = Some("b".to_owned());
+            let other =
+                Member { id: 2, host, learner: false, started: true, healthy, leader: false };
+            round.view.members = Some(vec![other]);
+            let checked = check_revert(&context, &round, &step, async { votes }).await;
+            assert_eq!(checked.is_err(), stays, "votes {votes}, healthy {healthy}");
+        }
+    }
+
+    #[test]
+    fn a_replaced_sa_key_blocks_the_agent_only_while_values_may_need_a_key() {
+        let (context, mut round) = offline("sa-key");
+        let sa_key = context.files.kubernetes("pki/sa.key");
+        let pem = |key| format!("-----BEGIN PRIVATE KEY-----\n{key}\n-----END PRIVATE KEY-----\n");
+        fs::create_dir_all(context.files.kubernetes("pki")).unwrap();
+        fs::write(&sa_key, pem("AAAA")).unwrap();
+        let file = vec![Provider::Key(1, Cipher::AesCbc), Provider::Identity];
+        let keyring = Keyring { file, newest: 1, proved: true, ..Keyring::default() };
+        round.encryption = round.encryption.with(keyring, &sa_key).unwrap();
+        write_keys(&context, &round).unwrap();
+        let before = context.files.encryption_file().unwrap();
+
+        fs::write(&sa_key, pem("BBBB")).unwrap();
+        assert!(write_keys(&context, &round).unwrap_err().contains("differs"));
+        round.encryption.keyring.file.reverse();
+        for proved in [false, true] {
+            round.encryption.keyring.proved = proved;
+            assert_eq!(write_keys(&context, &round).is_ok(), proved);
+        }
+        assert_eq!(context.files.encryption_file().unwrap(), before);
+        fs::remove_dir_all(&context.flags.root).unwrap();
     }
 }

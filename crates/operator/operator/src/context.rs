@@ -466,10 +466,33 @@ fn restart(lease: &Value) -> Restart {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use serde_json::json;
 
     use super::*;
+
+    /// Returns host `a` without files, and a round without objects or members.
+    pub(crate) fn offline(name: &str) -> (Context, Round) {
+        let mut flags = Flags::parse(&["--node-name=a".to_owned()]).unwrap();
+        flags.root = std::env::temp_dir().join(format!("mainstay-{name}-{}", std::process::id()));
+        let context = Context::new(flags).unwrap();
+        let round = Round {
+            server: context.own_server(),
+            view: View { members: Some(Vec::new()), ..View::default() },
+            objects: BTreeMap::new(),
+            leases: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            clients: BTreeMap::new(),
+            encryption: Encryption::default(),
+        };
+        (context, round)
+    }
+
+    /// Gives a host revision 2 of etcd as its target.
+    pub(crate) fn with_target(round: &mut Round, host: &str) {
+        let rollout = round.view.rollouts.entry(Component::Etcd).or_default();
+        rollout.status.nodes.entry(host.to_owned()).or_default().target = Some(2);
+    }
 
     #[test]
     fn addresses_of_urls_have_no_brackets() {

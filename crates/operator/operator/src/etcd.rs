@@ -14,6 +14,8 @@ pub(crate) const OWN: &str = "https://127.0.0.1:2379";
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of a defragmentation, which blocks a member of Go's etcd.
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time between two compactions at a revision that does not exist yet.
+const REVISION_RETRY: Duration = Duration::from_secs(1);
 /// Keys and values of one page of a read. A value has up to 1.5 MiB.
 const PAGE: i64 = 200;
 
@@ -183,12 +185,20 @@ impl Etcd {
         }
     }
 
-    /// Removes the history before `revision`.
+    /// Removes the history before `revision`, and waits until this member has deleted the rows.
     pub(crate) async fn compact(&self, endpoint: &str, revision: i64) -> Result<(), String> {
         self.within(DEFRAGMENT_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::CompactionRequest { revision, physical: true };
-            client.kv().compact(request).await.map(drop).map_err(refused)
+            loop {
+                match client.kv().compact(request).await.map_err(refused) {
+                    // Leases are renewed every few seconds, so the revision comes.
+                    Err(why) if why.contains("future revision") => {
+                        tokio::time::sleep(REVISION_RETRY).await;
+                    }
+                    result => return result.map(drop),
+                }
+            }
         })
         .await
     }

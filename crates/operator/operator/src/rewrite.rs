@@ -146,7 +146,6 @@ async fn rewrite_one(server: &Server, path: &str) -> Result<Option<String>, Stri
 
 /// Removes plain values from etcd's history and from free pages, which every snapshot copies.
 pub(crate) async fn forget(context: &Context, round: &Round, revision: i64) -> Result<(), String> {
-    let (endpoint, _) = context.member_list(&round.addresses).await?;
     let members = round.view.members.as_ref().ok_or("etcd gives no linearizable answer")?;
     if let Some(holder) = &round.view.restart.holder {
         return Err(format!("defragmentation waits for the restart on {}", holder.host));
@@ -156,14 +155,15 @@ pub(crate) async fn forget(context: &Context, round: &Round, revision: i64) -> R
     if let Some((name, _)) = nodes.into_iter().flatten().find(|(_, node)| node.target.is_some()) {
         return Err(format!("defragmentation waits for the new revision of etcd on {name}"));
     }
-    say("plain values leave etcd's history");
-    match context.etcd.compact(&endpoint, revision).await {
-        Err(why) if !why.contains("has been compacted") => return Err(why),
-        _ => {}
+    if members.iter().any(|member| !member.healthy || member.learner) {
+        return Err("defragmentation waits until all members answer and vote".to_owned());
     }
+    say("plain values leave etcd's history");
     let (leader, others): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.leader);
-    for member in others.iter().chain(&leader) {
+    // A compaction waits only for the rows of the member that is asked, and needs a new revision.
+    for (member, revision) in others.iter().chain(&leader).zip(revision..) {
         let client = round.clients.get(&member.id).ok_or("a member has no client URL")?;
+        context.etcd.compact(client, revision).await?;
         // Defragmentation blocks a member of Go's etcd, so the quorum needs all others.
         for other in round.clients.values() {
             if !context.etcd.is_healthy(other).await {
@@ -178,6 +178,7 @@ pub(crate) async fn forget(context: &Context, round: &Round, revision: i64) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::context::tests::{offline, with_target};
 
     #[test]
     fn keys_of_etcd_lead_to_objects() {
@@ -193,5 +194,14 @@ mod tests {
         );
         assert_eq!(api_path("/other/secrets/a/b"), None);
         assert!(prefixes().any(|prefix| prefix == "/registry/route.openshift.io/routes/"));
+    }
+
+    #[tokio::test]
+    async fn defragmentation_waits_for_a_host_that_may_take_the_lock() {
+        let (context, mut round) = offline("defragmentation");
+        assert_eq!(forget(&context, &round, 1).await, Ok(()));
+        with_target(&mut round, "b");
+        let why = forget(&context, &round, 1).await.unwrap_err();
+        assert!(why.contains("new revision of etcd on b"), "{why}");
     }
 }
