@@ -13,13 +13,15 @@ pub struct Away {
     pub container: String,
     /// Time of the signal that ended the container.
     pub from: u64,
+    /// Latest time at which the container was certainly away. A probe may notice its return late.
+    pub confirmed: u64,
     /// Time at which the next process was ready, if there was one.
     pub until: Option<u64>,
 }
 
 impl fmt::Display for Away {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Away { host, container, from, until } = self;
+        let Away { host, container, from, until, .. } = self;
         match until {
             Some(until) => write!(f, "{container} of {host} was away {} ms", until - from),
             None => write!(f, "{container} of {host} is away"),
@@ -60,12 +62,17 @@ fn away(host: &str, events: &str) -> Vec<Away> {
                 host: host.to_owned(),
                 container: container.to_owned(),
                 from: time,
+                confirmed: time,
                 until: None,
             }),
-            "ready" => {
+            "start" | "refused" | "ready" => {
                 let last = all.iter_mut().rfind(|away| away.container == container);
                 if let Some(last) = last.filter(|last| last.until.is_none()) {
-                    last.until = Some(time);
+                    if kind == "ready" {
+                        last.until = Some(time);
+                    } else {
+                        last.confirmed = last.confirmed.max(time);
+                    }
                 }
             }
             _ => {}
@@ -77,7 +84,7 @@ fn away(host: &str, events: &str) -> Vec<Away> {
 /// Returns the pairs of containers that were away at the same time.
 pub fn overlaps(restarts: &[Away]) -> Vec<String> {
     let pairs = restarts.windows(2);
-    let together = pairs.filter(|pair| pair[0].until.is_none_or(|until| until > pair[1].from));
+    let together = pairs.filter(|pair| pair[0].until.is_none() || pair[0].confirmed > pair[1].from);
     together.map(|pair| format!("{}, and {}", pair[0], pair[1])).collect()
 }
 
@@ -87,7 +94,8 @@ mod tests {
 
     #[test]
     fn containers_that_are_away_together_are_found() {
-        let one = "10 start etcd\n20 ready etcd\n30 stop etcd\n35 exit etcd\n36 start etcd\n40 ready etcd\n";
+        let one = "10 start etcd\n20 ready etcd\n30 stop etcd\n35 exit etcd\n36 start etcd\n\
+                   38 refused etcd\n40 ready etcd\n";
         let restarts = away("a", one);
         assert_eq!(restarts.len(), 1);
         assert_eq!((restarts[0].from, restarts[0].until), (30, Some(40)));
@@ -95,6 +103,6 @@ mod tests {
             let later = Away { host: "b".to_owned(), from, until: None, ..restarts[0].clone() };
             overlaps(&[restarts[0].clone(), later]).len()
         };
-        assert_eq!((with(39), with(40)), (1, 0));
+        assert_eq!((with(37), with(38)), (1, 0));
     }
 }

@@ -13,7 +13,7 @@
 //! | `restart` | crashed containers start again at once; the file is removed |
 //! | `beside` | the old container of a changed pod runs on beside the new one (kubernetes#112814) |
 //!
-//! `/run/kubelet/events` lists starts and ends: milliseconds since 1970, event, container.
+//! `/run/kubelet/events` lists starts, ends and failed probes: milliseconds since 1970, event, container.
 
 mod container;
 mod probe;
@@ -73,7 +73,11 @@ pub(crate) fn asked(name: &str) -> bool {
 
 /// Appends a line to the list of events.
 fn event(kind: &str, container: &str) {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    event_at(SystemTime::now(), kind, container);
+}
+
+fn event_at(time: SystemTime, kind: &str, container: &str) {
+    let now = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let line = format!("{} {kind} {container}\n", now.as_millis());
     let file = OpenOptions::new().create(true).append(true).open(format!("{CONTROL}/events"));
     // A full disk must not end the host.

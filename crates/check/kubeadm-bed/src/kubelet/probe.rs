@@ -5,8 +5,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
+use super::event_at;
 use crate::https::Connection;
 use crate::pod::{Container, Probe};
 
@@ -58,7 +59,14 @@ pub(super) fn watch(
     let life = Arc::new(Life::default());
     let (container, shared) = (container.clone(), Arc::clone(&life));
     thread::spawn(move || {
-        let holds = |probe: &Probe| holds(&container, probe, pid, &address, &environment);
+        let holds = |probe: &Probe| {
+            let asked = SystemTime::now();
+            let held = holds(&container, probe, pid, &address, &environment);
+            if !held {
+                event_at(asked, "refused", &container.name);
+            }
+            held
+        };
         if container.startup_probe.as_ref().is_none_or(|probe| starts(probe, &shared, holds)) {
             watch_on(&container, &shared, holds);
         } else {

@@ -38,13 +38,21 @@ fn snapshot(test: &Scenario) -> Vec<u8> {
     fs::read(test.bed.hosts[0].path("/tmp/look.db")).expect("a snapshot")
 }
 
+/// Returns for each member whether its snapshot has a Secret of the clients in plain text.
+fn plain_snapshots(test: &Scenario) -> [bool; 3] {
+    [0, 1, 2].map(|n| {
+        let save = || test.bed.etcdctl(n, "snapshot save /tmp/look.db");
+        eventually("a snapshot", save, |told| told.status.success());
+        test.bed.hosts[n].run("grep -ac 'plain value of' /tmp/look.db || true") != "0\n"
+    })
+}
+
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)
 }
 
 pub(crate) fn encrypt(test: &mut Scenario) {
-    let plain = b"plain value of secret-0";
-    assert!(contains(&snapshot(test), plain));
+    assert_eq!(plain_snapshots(test), [true; 3]);
     let restarts = test.restarts_in(|| {
         edit(test, "aescbc");
         let seen = test.until_condition("kubeapiserver", ENCRYPTED, COMPLETED);
@@ -53,7 +61,7 @@ pub(crate) fn encrypt(test: &mut Scenario) {
     assert_eq!(restarts.len(), 3, "{restarts:#?}");
     test.until_message("openshiftapiserver", ENCRYPTED, "All resources encrypted: routes.");
     assert_eq!(with_prefix(test, "k8s:enc:aescbc:v1:1:", false), [""; 0]);
-    assert!(!contains(&snapshot(test), plain), "the snapshot has a value in plain text");
+    assert_eq!(plain_snapshots(test), [false; 3]);
     assert_key_is_secret(test);
 }
 
@@ -150,6 +158,7 @@ pub(crate) fn encrypt_many(test: &mut Scenario) {
     }
     test.until_condition("kubeapiserver", ENCRYPTED, COMPLETED);
     assert_eq!(with_prefix(test, "k8s:enc:aescbc:v1:1:", false), [""; 0]);
+    assert_eq!(plain_snapshots(test), [false; 3]);
     for n in 0..3 {
         let list = || {
             let answer = test.bed.server(n).get("/api/v1/namespaces/default/secrets").ok()?;

@@ -15,7 +15,7 @@ mod rollout;
 use kit::{Operators, Scenario};
 
 #[test]
-#[ignore = "soak: three hosts for some minutes"]
+#[ignore = "soak: three hosts for some minutes; .ci/run runs it"]
 fn essentials() {
     let Some(mut test) = Scenario::start(Operators::Undisturbed) else { return };
     test.run("1 installation", rollout::install);

@@ -94,6 +94,12 @@ pub(crate) fn restore(test: &mut Scenario, kinds: usize) {
         let has =
             |host: &Host| host.path(&format!("/etc/kubernetes/manifests/{name}.yaml")).exists();
         assert!(at >= 2 || !hosts[1..].iter().any(has), "{name} is back before its patch");
+        // A patch counts only for a manifest that the agent has missed before.
+        for host in hosts.iter().filter(|host| !has(host)) {
+            let note = format!("/etc/kubernetes/static-pod-resources/{name}-missing");
+            let is_past = |at: i64| at < jiff::Timestamp::now().as_second();
+            eventually(&note, || host.read(&note), |at| at.parse().is_ok_and(is_past));
+        }
         test.redeploy(kind);
         test.until_latest(kind);
     }

@@ -26,7 +26,23 @@ pub(crate) fn install(test: &mut Scenario) {
     }
 }
 
+/// Checks that the API refuses flags with which a member would found an empty cluster.
+fn assert_new_cluster_is_refused(test: &Scenario) {
+    let path = "/apis/mainstay.internal/v1/etcds/cluster?dryRun=All";
+    for (flag, wanted) in [("data-dir", 422), ("force-new-cluster", 422), ("log-level", 200)] {
+        let patch = format!(r#"{{"spec": {{"arguments": {{"{flag}": "1"}}}}}}"#);
+        let ask = || test.bed.api().request("PATCH", path, "application/merge-patch+json", &patch);
+        let status = || ask().map_or(0, |answer| answer.status);
+        assert_eq!(
+            eventually(flag, status, |status| matches!(status, 200 | 422)),
+            wanted,
+            "{flag}"
+        );
+    }
+}
+
 pub(crate) fn redeploy_etcd(test: &mut Scenario) {
+    assert_new_cluster_is_refused(test);
     let restarts = test.restarts_in(|| {
         test.redeploy("etcd");
         assert_eq!(test.until_latest("etcd"), 2);
