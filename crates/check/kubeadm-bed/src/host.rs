@@ -72,7 +72,7 @@ exec)
   id=$1
   shift
   mapfile -d '' environment <"/proc/$id/environ"
-  exec nsenter --mount --root --wd --target "$id" -- env -i "${environment[@]}" "$@" ;;
+  exec env -i "${environment[@]}" nsenter --mount --root --wd --target "$id" -- "$@" ;;
 *) echo "crictl: $command is not supported here" >&2; exit 1 ;;
 esac
 "#;
