@@ -133,6 +133,11 @@ impl WalError {
         matches!(self, WalError::Disk { source, .. } if full(source.kind()))
     }
 
+    /// Whether the call may be repeated once the disk has space. A failed sync never is.
+    pub fn may_retry(&self) -> bool {
+        self.is_full() && !matches!(self, WalError::Disk { doing: "sync", .. })
+    }
+
     /// Whether synced bytes have changed.
     pub fn is_corrupt(&self) -> bool {
         matches!(self, WalError::Corrupt { .. })

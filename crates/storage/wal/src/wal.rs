@@ -295,8 +295,11 @@ impl Wal {
             self.last_index = entry.index;
         }
         // Entries are always followed by a hard state, even an unchanged one. The hard state marks
-        // the end of the save, by which damage is told from a torn tail.
-        self.encode_state();
+        // the end of the save, by which damage is told from a torn tail. A retry after a full disk
+        // adds none, because each would get its own sync.
+        if moved || !entries.is_empty() {
+            self.encode_state();
+        }
         self.write()?;
         if self.offset >= self.options.segment_bytes { self.cut() } else { Ok(()) }
     }
@@ -337,7 +340,9 @@ impl Wal {
         mark: &SnapshotMark,
         state: Option<HardState>,
     ) -> Result<(), WalError> {
-        self.save_snapshot(mark)?;
+        // On a full disk both records are queued, and each still gets its own sync.
+        self.save_snapshot(mark)
+            .or_else(|error| if error.may_retry() { Ok(()) } else { Err(error) })?;
         let state = state.unwrap_or(self.hard_state);
         self.save(Some(&HardState { commit: mark.index, ..state }), &[], true)
     }

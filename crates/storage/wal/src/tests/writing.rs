@@ -378,3 +378,21 @@ fn a_snapshot_whose_record_is_left_behind_does_not_count() {
         open(&disk, mark, small_segments(4096)).unwrap();
     }
 }
+
+#[test]
+fn retries_on_a_full_disk_end_in_one_write_and_one_sync() {
+    let disk = SimDisk::new(1);
+    let mut wal = create(&disk, WalOptions { segment_bytes: 4096, sync: true });
+    wal.grow_only(true);
+    disk.set_capacity(Some(disk.used()));
+    let large = Entry { data: vec![b'x'; 8192].into(), ..entry(1, 1, "") };
+    assert!(wal.save(Some(&state(1, 1, 0)), &[large], true).unwrap_err().may_retry());
+    for _ in 0..10 {
+        assert!(wal.save(None, &[], true).unwrap_err().may_retry());
+    }
+    disk.set_capacity(None);
+    let before = disk.steps();
+    wal.save(None, &[], true).unwrap();
+    assert_eq!(disk.steps() - before, 3, "allocate, write, sync");
+    assert_eq!(read(&disk, dir(), &ZERO).unwrap().entries.len(), 1);
+}
