@@ -97,6 +97,13 @@ pub(crate) async fn serve(
             }
             StreamEvent::Response(None) => return Err(errors::WATCH_CANCELED.status()),
             StreamEvent::Response(Some(mut response)) => {
+                // A revocation and this event may both have been applied since the last check.
+                if let Poll::Ready(outcome) =
+                    poll_fn(|cx| Poll::Ready(authorizer.poll_changed(cx))).await
+                {
+                    outcome?;
+                    watched.recheck(&authorizer, &mut link);
+                }
                 if !watched.allow_response(&mut response) {
                     continue;
                 }
