@@ -25,6 +25,7 @@ mod ping_policy;
 mod raft_handler;
 mod request_body;
 mod rewind;
+mod shared_stream;
 mod shutdown;
 mod socket;
 
@@ -47,6 +48,7 @@ pub use raft_handler::{
 };
 pub use request_body::{RequestBody, UnreadBody, drain_body};
 pub use rewind::{Protocol, Rewind};
+pub use shared_stream::{BodyWriter, SharedStream};
 pub use shutdown::{Shutdown, ShutdownTrigger};
 pub use socket::Socket;
 

@@ -1,9 +1,8 @@
 //! Writer of a message stream to a peer: the body of the response to the peer's request.
 //!
-//! The body runs on the thread that serves the peer's connection. All queued messages leave as one
-//! piece of the body, and so in one write.
+//! The body runs on the thread that serves the peer's connection. All queued messages leave in one
+//! write, see `output`.
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::Future as _;
 use std::pin::Pin;
@@ -11,18 +10,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http_body::Frame;
-use mainstay_raft::Message;
-use mainstay_types::limits::PEER_STREAM_WRITE_BYTES;
+use mainstay_net::BodyWriter;
+use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep};
 
-use crate::codec::{AppEncoder, encode_plain, encode_plain_heartbeat};
 use crate::peer::Peer;
 use crate::shared::Shared;
 use crate::status::Direction;
 use crate::streams::StreamKind;
-use crate::streams::queue::Polled;
+use crate::streams::output::{DirectOutput, Output};
 
 /// Time between two heartbeats of a stream (etcd, `ConnReadTimeout` / 3).
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(5_000 / 3);
@@ -34,9 +32,10 @@ pub(crate) struct StreamWriter {
     kind: StreamKind,
     /// Number of this stream in its queue.
     stream: u64,
-    encoder: AppEncoder,
-    taken: VecDeque<Message>,
-    encoded: BytesMut,
+    output: Arc<Mutex<Output>>,
+    /// The connection, if the server shares it. The first poll moves it to `direct`.
+    connection: Option<BodyWriter>,
+    direct: Option<Arc<DirectOutput>>,
     heartbeat: Pin<Box<Sleep>>,
 }
 
@@ -47,6 +46,7 @@ impl StreamWriter {
         shared: Arc<Shared>,
         peer: Arc<Peer>,
         kind: StreamKind,
+        connection: Option<BodyWriter>,
     ) -> Option<StreamWriter> {
         let attached = peer.stream_queue(kind).attach()?;
         let (local, remote) = (shared.me().1, peer.id);
@@ -78,26 +78,15 @@ impl StreamWriter {
             "established TCP streaming connection with remote peer"
         );
         Some(StreamWriter {
+            output: Arc::new(Mutex::new(Output::new(Arc::clone(&peer), kind, attached.stream))),
             shared,
             peer,
             kind,
             stream: attached.stream,
-            encoder: AppEncoder::default(),
-            taken: VecDeque::new(),
-            encoded: BytesMut::new(),
+            connection,
+            direct: None,
             heartbeat: Box::pin(tokio::time::sleep(HEARTBEAT_INTERVAL)),
         })
-    }
-
-    /// Encodes taken messages, up to [`PEER_STREAM_WRITE_BYTES`].
-    fn encode(&mut self) {
-        while self.encoded.len() < PEER_STREAM_WRITE_BYTES {
-            let Some(message) = self.taken.pop_front() else { break };
-            match self.kind {
-                StreamKind::App => self.encoder.encode(&message, &mut self.encoded),
-                StreamKind::Plain => encode_plain(&message, &mut self.encoded),
-            }
-        }
     }
 
     /// Returns whether a heartbeat of the stream is due.
@@ -108,13 +97,6 @@ impl StreamWriter {
         self.heartbeat.as_mut().reset(Instant::now() + HEARTBEAT_INTERVAL);
         // The second poll registers the waker. The timer cannot have expired again.
         self.heartbeat.as_mut().poll(cx).is_pending()
-    }
-
-    fn encode_heartbeat(&mut self) {
-        match self.kind {
-            StreamKind::App => self.encoder.heartbeat(&mut self.encoded),
-            StreamKind::Plain => encode_plain_heartbeat(&mut self.encoded),
-        }
     }
 }
 
@@ -127,22 +109,18 @@ impl http_body::Body for StreamWriter {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = &mut *self;
-        if this.taken.is_empty() {
-            let queue = this.peer.stream_queue(this.kind);
-            if queue.poll(this.stream, &mut this.taken, cx.waker()) == Polled::End {
-                return Poll::Ready(None);
-            }
+        if let Some(connection) = this.connection.take() {
+            connection.wait_for_head(cx.waker());
+            let (output, task) = (Arc::clone(&this.output), cx.waker().clone());
+            this.direct = Some(Arc::new(DirectOutput { output, connection, task }));
         }
-        if this.is_heartbeat_due(cx) {
-            this.encode_heartbeat();
+        let is_heartbeat_due = this.is_heartbeat_due(cx);
+        let mut output = this.output.lock();
+        output.is_heartbeat_due |= is_heartbeat_due;
+        match &this.direct {
+            Some(direct) => direct.poll_write(&mut output, usize::MAX).map(|()| None),
+            None => output.poll_piece(cx.waker()).map(|piece| piece.map(Frame::data).map(Ok)),
         }
-        this.encode();
-        if this.encoded.is_empty() {
-            return Poll::Pending;
-        }
-        let piece = this.encoded.split().freeze();
-        this.peer.stats.sent_bytes.add(piece.len() as u64);
-        Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 }
 
@@ -169,7 +147,7 @@ impl Drop for StreamWriter {
             "lost TCP streaming connection with remote peer"
         );
         self.peer.status.deactivate("write", self.kind.name(), "connection closed");
-        let unsent = std::mem::take(&mut self.taken);
+        let unsent = std::mem::take(&mut self.output.lock().taken);
         if !lost.is_empty() || !unsent.is_empty() {
             self.peer.stats.sent_failures.inc();
         }

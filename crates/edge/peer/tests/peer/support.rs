@@ -12,7 +12,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use mainstay_driver::{DbCopy, DbExport, TermReport, Transport as _};
 use mainstay_membership::{Member, Membership};
-use mainstay_net::RaftHttpHandler as _;
+use mainstay_net::{BodyWriter, RaftHttpHandler as _, SharedStream};
 use mainstay_peer::{
     DbExportFuture, IncomingSnapshot, LocalRaft, Options, PeerHttp, PeerTransport, ReceiveError,
     TermReportFuture,
@@ -291,11 +291,11 @@ async fn accept(listener: tokio::net::TcpListener, face: Arc<PeerHttp>, tls: Tls
         let (face, tls) = (Arc::clone(&face), tls.clone());
         tokio::task::spawn_local(async move {
             match tls {
-                None => serve(TokioIo::new(socket), face, remote).await,
+                None => serve(SharedStream::new(socket), face, remote).await,
                 Some(tls) => {
                     let acceptor = tokio_rustls::TlsAcceptor::from(tls);
                     if let Ok(stream) = acceptor.accept(socket).await {
-                        serve(TokioIo::new(stream), face, remote).await;
+                        serve(SharedStream::new(stream), face, remote).await;
                     }
                 }
             }
@@ -303,17 +303,15 @@ async fn accept(listener: tokio::net::TcpListener, face: Arc<PeerHttp>, tls: Tls
     }
 }
 
-async fn serve<IO>(io: IO, face: Arc<PeerHttp>, remote: SocketAddr)
-where
-    IO: hyper::rt::Read + hyper::rt::Write + Unpin,
-{
+async fn serve((io, writer): (SharedStream, BodyWriter), face: Arc<PeerHttp>, remote: SocketAddr) {
     let remote = remote.to_string();
-    let service = service_fn(|request| {
+    let service = service_fn(|mut request: hyper::Request<_>| {
+        request.extensions_mut().insert(writer.clone());
         let answer = face.handle(request, &remote);
         async move { Ok::<_, std::convert::Infallible>(answer.await) }
     });
     // The client decides how a connection ends, so an error does not matter.
-    let _ = http1::Builder::new().serve_connection(io, service).await;
+    let _ = http1::Builder::new().serve_connection(TokioIo::new(io), service).await;
 }
 
 /// A fake member with a transport and a listener.

@@ -18,9 +18,9 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_net::{
-    Accepted, Admission, AuthorityFilter, ClientStream, CoalescedWrites, FloodGuard, Flow, GoAway,
-    InFlightCount, ListenerKind, PingPolicy, PollTick, Protocol, RequestBody, Shutdown, UnreadBody,
-    is_raft, serve_http1,
+    Accepted, Admission, AuthorityFilter, BodyWriter, ClientStream, CoalescedWrites, FloodGuard,
+    Flow, GoAway, InFlightCount, ListenerKind, PingPolicy, PollTick, Protocol, RequestBody,
+    SharedStream, Shutdown, UnreadBody, is_raft, serve_http1,
 };
 use mainstay_tls::run_until_revoked;
 use mainstay_types::limits::{HEADER_BYTES_MAX, STREAMS_PER_CONNECTION_MAX};
@@ -89,12 +89,12 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
 async fn run_protocol<M, IO>(context: Rc<ConnectionContext<M>>, protocol: Protocol, io: IO)
 where
     M: MemberApi,
-    IO: AsyncRead + AsyncWrite + Unpin + 'static,
+    IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     // Errors of one connection are caused by its client, so they are logged at debug level only.
     let outcome = match protocol {
         Protocol::Http2 => run_http2(context, io).await,
-        Protocol::Http1 | Protocol::Tls => run_http1(context, io).await,
+        Protocol::Http1 | Protocol::Tls => run_http1(context, SharedStream::new(io)).await,
         Protocol::Closed => Ok(()),
     };
     if let Err(error) = outcome {
@@ -159,11 +159,10 @@ fn is_refusal(error: &hyper::Error) -> bool {
 }
 
 /// Serves HTTP/1, and then the protocol to which a request has switched the connection.
-async fn run_http1<M, IO>(context: Rc<ConnectionContext<M>>, io: IO) -> hyper::Result<()>
-where
-    M: MemberApi,
-    IO: AsyncRead + AsyncWrite + Unpin + 'static,
-{
+async fn run_http1<M: MemberApi>(
+    context: Rc<ConnectionContext<M>>,
+    (io, writer): (SharedStream, BodyWriter),
+) -> hyper::Result<()> {
     let shutdown = context.shard.shutdown.clone();
     let upgrade = Upgrade::default();
     let slot = upgrade.clone();
@@ -172,7 +171,10 @@ where
     let idles = context.listener != ListenerKind::Peer;
     let guarded =
         FloodGuard::http1(io, Rc::clone(&admission), context.shard.untrusted_reads.flow());
-    let service = service_fn(move |request| {
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        if context.listener == ListenerKind::Peer && request.version() == Version::HTTP_11 {
+            request.extensions_mut().insert(writer.clone());
+        }
         Box::pin(http1_request(Rc::clone(&context), Some(slot.clone()), request))
     });
     let writes = CoalescedWrites::new(guarded);
