@@ -41,7 +41,7 @@ fn is_number(bytes: &[u8]) -> bool {
 
 /// Returns whether both members have equal data at every revision.
 fn has_equal_history(one: &RunningNode, other: &RunningNode) -> bool {
-    let (one, other) = (one.machine.view(), other.machine.view());
+    let (one, other) = (one.member.machine().view(), other.member.machine().view());
     let first = other.compact_revision().max(1);
     (first..=other.revision()).all(|revision| {
         let all = Bytes::from_static(b"\0");
@@ -54,13 +54,14 @@ fn has_equal_history(one: &RunningNode, other: &RunningNode) -> bool {
 
 /// Describes the parts of a digest other than the rows.
 fn describe_other_state(incarnation: &RunningNode) -> String {
-    let leases = incarnation.machine.leases();
+    let machine = incarnation.member.machine();
+    let leases = machine.leases();
     let keys = leases.leases().map(|lease| (lease.id.0, leases.keys(lease.id).collect::<Vec<_>>()));
     format!(
         "{} keys, leases {:?}, members {}",
-        incarnation.machine.view().len(),
+        machine.view().len(),
         keys.collect::<Vec<_>>(),
-        String::from_utf8_lossy(&incarnation.machine.snapshot_v2_json())
+        String::from_utf8_lossy(&machine.snapshot_v2_json())
     )
 }
 
@@ -151,12 +152,12 @@ impl World {
             return self.request_removal(id);
         }
         let Some(incarnation) = self.running(id) else { return };
-        let at = incarnation.machine.applied().0;
+        let at = incarnation.applied;
         let others = self.nodes.keys().filter(|other| **other != id);
         let mut others = others.filter_map(|other| self.running(*other));
-        let Some(other) = others.find(|other| other.machine.applied().0 == at) else { return };
-        let hash = |incarnation: &RunningNode| incarnation.machine.view().hash_kv(0);
-        let whole = |incarnation: &RunningNode| digest(&incarnation.machine);
+        let Some(other) = others.find(|other| other.applied == at) else { return };
+        let hash = |incarnation: &RunningNode| incarnation.member.machine().view().hash_kv(0);
+        let whole = |incarnation: &RunningNode| digest(&incarnation.member.machine());
         let result = match (hash(incarnation), whole(incarnation)) {
             (Ok(hash), Ok(digest)) => Some((hash, digest)),
             // The member reports that it cannot read its data, which also reveals the damage.
@@ -176,7 +177,7 @@ impl World {
         // that are not the newest of their key.
         let past = found || has_equal_history(incarnation, other);
         // Only the copy in memory may have changed. After a restart, the flipped row could be back.
-        let is_written = incarnation.machine.backend().pending_ops() == 0;
+        let is_written = incarnation.member.machine().backend().pending_ops() == 0;
         let node = self.nodes.get_mut(&id).expect("it runs");
         if found || !past && self.faults_ended {
             let count = if found {

@@ -1,7 +1,6 @@
 //! Known bugs that the simulator can reintroduce, to test that the checkers catch them.
 //!
-//! No bug changes a product crate. Each one changes how a simulated node executes the effects of
-//! the real `member`, or what the node reads at boot.
+//! Each bug acts through the hooks of the real driver, or changes what a node reads at boot.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $variant:ident = $name:literal, $story:literal;)*) => {
@@ -91,7 +90,7 @@ bugs! {
         "a snapshot names the applied index while its db copy lacks what is not committed";
     /// disk.md 3.
     RecordBeforeSnap = "record-before-snap",
-        "the log's snapshot record is written before the .snap file";
+        "the log's snapshot record is sometimes written without the .snap file";
     /// disk.md 3.
     RenameBeforeRecord = "rename-before-record",
         "a received db takes its place before the log knows of the snapshot";
@@ -115,13 +114,28 @@ bugs! {
         "a leader renews leases without asking a quorum whether it still leads";
     /// semantics.md 7.
     LeaseNotExtended = "lease-not-extended",
-        "a new leader counts leases down from what it saw as a follower";
+        "a leader goes on with the countdown of leases from its earlier term";
     /// semantics.md 7: leases must not depend on the time of day.
     LeasesByTheDay = "leases-by-the-day",
         "a leader counts leases by the time of day, which jumps";
     /// A lost request may be executed once or not at all, never twice.
     ProposedTwice = "proposed-twice",
-        "a proposal without an answer is proposed again under the same id";
+        "a proposal that waits for a leader is proposed again under the same id";
+    /// Promise 1 of ARCHITECTURE.md.
+    AnswerBeforeSync = "answer-before-sync",
+        "a write is answered when the log has written it, without a sync";
+    /// docs/design/rounds.md, invariants.
+    LostHandOver = "lost-hand-over",
+        "the log thread is not told when the next round is due";
+    /// docs/design/consensus-threading.md, invariants.
+    OvertakenHandOver = "overtaken-hand-over",
+        "entries are applied inline while earlier ones wait for the apply thread";
+    /// docs/design/rounds.md, invariants.
+    KeptForgotten = "kept-forgotten",
+        "a deposed leader drops a proposal that it kept for the next round";
+    /// docs/design/rounds.md, invariants.
+    KeptProposedTwice = "kept-proposed-twice",
+        "a deposed leader forwards a kept proposal twice";
 }
 
 impl Bug {

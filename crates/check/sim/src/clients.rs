@@ -70,14 +70,13 @@ impl World {
         &mut self,
         node: MemberId,
         client: Option<usize>,
-        mut what: Operation,
+        what: Operation,
     ) -> OpId {
         let op = self.ctx.next_id();
-        if let Operation::Propose(request) = &mut what {
-            request.id = op;
-            if let Some(revoke) = &request.lease_revoke {
-                self.ctx.checkers.leases.revocation_requested(revoke.id);
-            }
+        if let Operation::Propose(request) = &what
+            && let Some(revoke) = &request.lease_revoke
+        {
+            self.ctx.checkers.leases.revocation_requested(revoke.id);
         }
         self.ctx.stats.count("operations");
         self.ctx.log(|| format!("op {op} at {node}: {what:?}"));
@@ -371,7 +370,7 @@ fn register_operation(
     op: &PendingOperation,
     reply: Option<&Reply>,
 ) -> Option<(usize, RegisterOperation)> {
-    if matches!(reply, Some(Reply::Refused)) {
+    if matches!(reply, Some(Reply::Refused | Reply::Applied(Err(_)))) {
         return None;
     }
     match &op.operation {

@@ -171,8 +171,7 @@ impl World {
     pub(crate) fn leader(&self) -> Option<MemberId> {
         let leads = |node: &&crate::node::Node| {
             let incarnation = node.running.as_ref();
-            incarnation
-                .is_some_and(|incarnation| incarnation.member.status().leader == Some(node.id))
+            incarnation.is_some_and(|incarnation| incarnation.status.leader == Some(node.id))
         };
         self.nodes.values().find(leads).map(|node| node.id)
     }

@@ -116,8 +116,7 @@ impl World {
         }
         let Phase::Returned(second) = part else { return self.end_figure8() };
         let leads = self.nodes.get(&first).and_then(|node| node.running.as_ref());
-        let leads =
-            leads.is_some_and(|incarnation| incarnation.member.status().role == Role::Leader);
+        let leads = leads.is_some_and(|incarnation| incarnation.status.role == Role::Leader);
         match self.minimal_quorum(second, first) {
             Some(group) if leads => {
                 self.connect(&group);

@@ -1,7 +1,7 @@
 //! Deterministic simulator: runs whole clusters in one thread, each from one seed.
 //!
-//! The real crates `member` (with raft), `apply`, `wal`, `backend` and `bolt` run on disks of
-//! `env-sim`. Network, clocks, faults, clients and the operator follow from the seed.
+//! The real driver, with raft, log, state machine and watch hub, runs on disks of `env-sim`.
+//! Network, clocks, faults, clients and the operator follow from the seed.
 //!
 //! After every step, checkers compare the events with the guarantees: raft's invariants, equal
 //! states at equal indexes, every reply against a model that executes the committed entries, leases

@@ -83,11 +83,11 @@ impl World {
         let Some(id) = self.member_without_log_end() else { return };
         let node = self.nodes.get_mut(&id).expect("it is one of them");
         let Some(incarnation) = &node.running else { return };
-        let status = incarnation.member.status();
+        let status = incarnation.status;
         // A received snapshot must also be installed, because a power failure would lose it.
-        let applied = incarnation.machine.applied().0;
+        let applied = incarnation.applied;
         let settled = [status.commit, status.durable, applied].iter().all(|at| *at == status.last);
-        if settled && !incarnation.member.has_lost_promises() {
+        if settled && !incarnation.member.core().has_lost_promises() {
             node.faults.lost_log_end = false;
             self.ctx.stats.count("members that caught up after losing the end of their log");
         }
@@ -100,11 +100,10 @@ impl World {
         let Some(wrecked) = self.member_without_log_end() else { return false };
         let staying = self.nodes.iter().filter(|(id, _)| !self.removed_members.contains(id));
         let incarnations = staying.filter_map(|(_, node)| node.running.as_ref());
-        let Some(newest) = incarnations.max_by_key(|incarnation| incarnation.machine.applied().0)
-        else {
+        let Some(newest) = incarnations.max_by_key(|incarnation| incarnation.applied) else {
             return false;
         };
-        let voters = newest.machine.membership().voters();
+        let voters = newest.membership.voters();
         let stays = |id: &&MemberId| **id != wrecked && !self.removed_members.contains(*id);
         let is_over = voters.iter().filter(stays).count() <= voters.len() / 2;
         if is_over {
@@ -122,24 +121,22 @@ impl World {
             return nothing;
         }
         let incarnations = || self.nodes.values().filter_map(|node| node.running.as_ref());
-        let term = incarnations().map(|incarnation| incarnation.member.status().term).max();
+        let term = incarnations().map(|incarnation| incarnation.status.term).max();
         let leads = |incarnation: &&RunningNode| {
-            let status = incarnation.member.status();
+            let status = incarnation.status;
             status.role == Role::Leader && Some(status.term) == term
         };
         let Some(leader) = incarnations().find(leads) else {
             return nothing;
         };
-        let status = leader.member.status();
-        let members: Vec<_> = leader.machine.membership().members().cloned().collect();
+        let status = leader.status;
+        let members: Vec<_> = leader.membership.members().cloned().collect();
         let others = members.iter().filter(|member| member.id != id);
         let answer = |other: MemberId| {
             let incarnation =
                 self.nodes.get(&other).filter(|node| node.is_up())?.running.as_ref()?;
-            let sure =
-                (status.commit, incarnation.machine.applied().0) == (status.last, status.last);
-            let answer =
-                TermReport { term: incarnation.member.status().term, members: members.clone() };
+            let sure = (status.commit, incarnation.applied) == (status.last, status.last);
+            let answer = TermReport { term: incarnation.status.term, members: members.clone() };
             sure.then_some((other, answer))
         };
         others.map(|other| answer(other.id)).collect::<Option<_>>().unwrap_or(nothing)

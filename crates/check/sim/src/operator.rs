@@ -3,8 +3,10 @@
 use mainstay_driver::Bootstrap;
 use mainstay_env::Rng as _;
 use mainstay_membership::{Change, Member, Membership};
+use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::MemberId;
 
+use crate::clients::propose;
 use crate::node::Node;
 use crate::ops::Operation;
 use crate::plan::{MS, SECOND, member};
@@ -20,8 +22,8 @@ impl World {
     /// Returns the membership of the member that has applied most entries.
     pub(crate) fn newest_membership(&self) -> Option<&Membership> {
         let incarnations = self.nodes.values().filter_map(|node| node.running.as_ref());
-        let newest = incarnations.max_by_key(|incarnation| incarnation.machine.applied().0)?;
-        Some(newest.machine.membership())
+        let newest = incarnations.max_by_key(|incarnation| incarnation.applied)?;
+        Some(&newest.membership)
     }
 
     pub(crate) fn run_operator(&mut self) {
@@ -76,6 +78,24 @@ impl World {
         few.then(|| Change::Add(Member { is_learner, ..member(id) }))
     }
 
+    /// Disarms the NOSPACE alarm of a removed member. Every other member must disarm its own.
+    pub(crate) fn disarm_for_removed(&mut self) {
+        let is_removed =
+            |id: &u64| self.newest_membership().is_some_and(|m| m.is_removed(MemberId(*id)));
+        let Some(member_id) = self.ctx.checkers.kv.alarmed_members().find(is_removed) else {
+            return;
+        };
+        let action = pb::alarm_request::AlarmAction::Deactivate as i32;
+        let alarm =
+            Some(pb::AlarmRequest { action, member_id, alarm: pb::AlarmType::Nospace as i32 });
+        let at = self.any_node();
+        self.send_request(
+            at,
+            None,
+            propose(pb::InternalRaftRequest { alarm, ..Default::default() }),
+        );
+    }
+
     /// Returns an id that no member has had.
     pub(crate) fn next_joiner(&mut self) -> MemberId {
         self.joiners += 1;
@@ -86,7 +106,7 @@ impl World {
     fn is_ready(&self, learner: MemberId) -> bool {
         let incarnations = self.nodes.values().filter_map(|node| node.running.as_ref());
         let peers: Vec<_> =
-            incarnations.flat_map(|incarnation| incarnation.member.peers()).collect();
+            incarnations.flat_map(|incarnation| incarnation.member.core().peers()).collect();
         let last = peers.iter().map(|peer| peer.matched).max().unwrap_or_default();
         let has = peers.iter().filter(|peer| peer.id == learner).map(|peer| peer.matched).max();
         has.is_some_and(|has| has.0 * 10 >= last.0 * 9)

@@ -8,7 +8,7 @@ use mainstay_types::MemberId;
 
 use crate::plan::Time;
 
-/// Id of an operation and of the request that it proposes.
+/// Id of an operation.
 pub(crate) type OpId = u64;
 
 /// Content of a request.

@@ -36,6 +36,8 @@ pub(crate) struct Plan {
     pub(crate) apply: Time,
     /// Maximum time between commits of the db.
     pub(crate) commit: Time,
+    /// Maximum interval between two rounds. Far above the real one, because clients are slow here.
+    pub(crate) round_interval: Time,
     pub(crate) snapshot_count: u64,
     pub(crate) catchup_entries: u64,
     pub(crate) segment_bytes: u64,
@@ -75,6 +77,7 @@ impl Plan {
             sync: [MS, 4 * MS, 20 * MS][rng.below(3) as usize],
             apply: [MS / 2, MS, 20 * MS][rng.below(3) as usize],
             commit: [100 * MS, SECOND, 5 * SECOND][rng.below(3) as usize],
+            round_interval: [0, 50 * MS, SECOND][rng.below(3) as usize],
             snapshot_count: [10, 30, 100][rng.below(3) as usize],
             catchup_entries: [1, 10, 60][rng.below(3) as usize],
             segment_bytes: [4096, 16_384, 65_536][rng.below(3) as usize],

@@ -58,6 +58,10 @@ fn listen() {
 pub fn run(options: Options) -> Result<Stats, Failure> {
     listen();
     let Options { seed, minutes, bug, trace } = options;
+    // The timeouts of the driver need a runtime. No thread drives it, so they never expire.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    let runtime = runtime.expect("a runtime without sockets needs nothing from the system");
+    let _context = runtime.enter();
     let done = catch_unwind(AssertUnwindSafe(|| World::new(seed, minutes, bug, trace).run()));
     done.map_err(|_| {
         let story = STORY.with(|slot| slot.borrow_mut().take()).unwrap_or_default();

@@ -125,6 +125,7 @@ impl World {
         self.ctx.stats.add("entries applied", entries);
         let events = self.watchers.iter().map(|watcher| watcher.checker.events).sum();
         self.ctx.stats.add("events watched", events);
+        self.ctx.stats.add("leases expired", self.ctx.checkers.leases.expired);
         self.ctx.stats
     }
 
@@ -170,6 +171,7 @@ impl World {
         let now = self.ctx.now();
         self.next_check = now + SECOND;
         self.check_lost_log_end();
+        self.disarm_for_removed();
         if !self.faults_ended {
             if now >= self.ctx.plan.end {
                 self.end_faults();
@@ -238,11 +240,11 @@ impl World {
         let incarnations: Option<Vec<_>> = staying.map(|(_, node)| node.running.as_ref()).collect();
         let Some(incarnations) = incarnations else { return false };
         let index = self.ctx.checkers.raft.applied_index();
-        let leader = incarnations[0].member.status().leader;
+        let leader = incarnations[0].status.leader;
         let same = incarnations.iter().all(|incarnation| {
-            let status = incarnation.member.status();
-            let members = incarnation.machine.membership();
-            incarnation.machine.applied().0 == index
+            let status = incarnation.status;
+            let members = &incarnation.membership;
+            incarnation.applied == index
                 && (status.commit, status.last) == (index, index)
                 && status.leader == leader
                 && members.members().len() == incarnations.len()
@@ -258,8 +260,9 @@ impl World {
             return false;
         }
         for incarnation in incarnations {
-            let digest = crate::node::digest(&incarnation.machine).expect("a healthy disk");
-            let id = incarnation.member.status().id;
+            let digest =
+                crate::node::digest(&incarnation.member.machine()).expect("a healthy disk");
+            let id = incarnation.status.id;
             self.ctx.checkers.raft.check_digest(id, index, digest);
         }
         true
@@ -267,10 +270,11 @@ impl World {
 
     fn state(&self) -> String {
         let mut text = format!(
-            "probed {}, ops {:?}, leases {:?}, applied {}",
+            "probed {}, ops {:?}, leases {:?}, alarms {:?}, applied {}",
             self.probed,
             self.ops.keys(),
             self.ctx.checkers.kv.leases().collect::<Vec<_>>(),
+            self.ctx.checkers.kv.alarmed_members().collect::<Vec<_>>(),
             self.ctx.checkers.raft.applied_index()
         );
         for watcher in &self.watchers {
@@ -281,10 +285,10 @@ impl World {
             let description = match &node.running {
                 Some(incarnation) => format!(
                     "applied {} members {:?} {:?} {:?}",
-                    incarnation.machine.applied().0,
-                    incarnation.member.conf_state(),
-                    incarnation.member.status(),
-                    incarnation.member.peers()
+                    incarnation.applied,
+                    incarnation.membership.voters(),
+                    incarnation.status,
+                    incarnation.member.core().peers()
                 ),
                 None => format!("down, gone {}", self.removed_members.contains(id)),
             };

@@ -112,11 +112,10 @@ pub struct Config {
     /// Whether a start repairs damaged or missing files from another member (not in etcd, default
     /// true).
     pub repair_from_peers: bool,
-    /// Period in which every page of the db is checked once (not in etcd, default 24 h). Zero
-    /// disables the checks.
-    pub scrub_period: Duration,
-    /// Maximum rate of these checks in MB/s (not in etcd, default 16).
-    pub scrub_rate_megabytes: u64,
+    /// Longest time for which a leader keeps a write for its next round. Zero sends it at once.
+    pub max_round_interval: Duration,
+    /// Checks of the pages of the db.
+    pub scrub: ScrubConfig,
     /// Interval of lease checkpoints, at least 1 s. Used with the feature gate `LeaseCheckpoint`.
     pub lease_checkpoint_interval: Duration,
     /// Applying an entry is logged if it takes longer.
@@ -253,6 +252,16 @@ pub struct SystemConfig {
     pub reuse_port: bool,
     /// Does not wait until written data is on disk.
     pub no_fsync: bool,
+}
+
+/// Checks of the pages of the db against their checksums.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ScrubConfig {
+    /// Period in which every page of the db is checked once (not in etcd, default 24 h). Zero
+    /// disables the checks.
+    pub period: Duration,
+    /// Maximum rate of these checks in MB/s (not in etcd, default 16).
+    pub rate_megabytes: u64,
 }
 
 /// Keepalive settings of client connections.

@@ -29,7 +29,7 @@ pub use ciphers::tls12_suites;
 pub use config::{
     AuditConfig, AuthConfig, AutoCompaction, BackendConfig, ClusterState, CompactionConfig, Config,
     DiscoveryConfig, KeepaliveConfig, LogConfig, LogFormat, LogOutput, LogRotation, Password,
-    SystemConfig, TlsFiles,
+    ScrubConfig, SystemConfig, TlsFiles,
 };
 pub use gates::{Gate, Gates};
 pub use greeting::greeting;

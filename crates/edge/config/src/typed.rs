@@ -10,7 +10,7 @@ use mainstay_types::Version;
 use crate::config::{
     AuditConfig, AuthConfig, AutoCompaction, BackendConfig, ClusterState, CompactionConfig, Config,
     DiscoveryConfig, KeepaliveConfig, LogConfig, LogFormat, LogOutput, LogRotation, Password,
-    SystemConfig, TlsFiles,
+    ScrubConfig, SystemConfig, TlsFiles,
 };
 use crate::os_text::to_path;
 use crate::settings::{Settings, Value};
@@ -90,8 +90,8 @@ fn settings(s: &Source, notices: &mut Vec<Notice>) -> Result<Config, Invalid> {
         downgrade_check_time: s.duration("downgrade-check-time")?,
         old_members_with_auth: s.on("unsafe-old-members-with-auth"),
         repair_from_peers: s.on("repair-from-peers"),
-        scrub_period: s.duration("scrub-period")?,
-        scrub_rate_megabytes: s.uint("scrub-rate"),
+        max_round_interval: s.duration("max-round-interval")?,
+        scrub: scrub(s)?,
         lease_checkpoint_interval: s.duration("lease-checkpoint-interval")?,
         warning_apply_duration: s.duration("warning-apply-duration")?,
         warning_unary_request_duration: s.duration_or("warning-unary-request-duration", 300)?,
@@ -213,6 +213,13 @@ fn backend(source: &Source) -> Result<BackendConfig, Invalid> {
         quota_auto_disarm_percent: source.uint("quota-auto-disarm-percent"),
         disk_reserve_megabytes: source.uint("disk-reserve-megabytes"),
         bootstrap_defrag_threshold_megabytes: source.uint("bootstrap-defrag-threshold-megabytes"),
+    })
+}
+
+fn scrub(source: &Source) -> Result<ScrubConfig, Invalid> {
+    Ok(ScrubConfig {
+        period: source.duration("scrub-period")?,
+        rate_megabytes: source.uint("scrub-rate"),
     })
 }
 

@@ -7,6 +7,7 @@
 mod compaction;
 pub(crate) mod compaction_hashes;
 pub(crate) mod handle;
+pub(crate) mod inline;
 pub(crate) mod membership;
 
 use std::sync::Arc;
@@ -23,14 +24,17 @@ use parking_lot::Mutex;
 
 use crate::consensus::command::ThreadKind;
 use crate::consensus::events::MemberEvent;
+use crate::hooks::Step;
+use crate::replies::mailbox;
 use crate::request::{ProposalResult, RequestError};
 use crate::shared::Shared;
 use crate::stats::Stats;
 use crate::storage::committer_handle::SnapshotRequest;
 use crate::storage::snapshot_receiver::received_db_path;
-use crate::threads::queue::{Receiver, RecvError};
+use crate::threads::part::{INLINE_TIME_MAX, NextTurn, Part};
+use crate::threads::queue::{Inbox, Receiver};
 use compaction::RunningCompaction;
-use handle::{ApplyCommand, ApplyHandle};
+use handle::ApplyCommand;
 use membership::complete_membership;
 
 /// Most entries of a turn, so that the first reply of many does not wait for the last.
@@ -39,7 +43,7 @@ const APPLY_BATCH_ENTRIES_MAX: usize = 256;
 /// The state machine, with the state of a running compaction.
 pub(crate) struct Applier {
     shared: Arc<Shared>,
-    machine: Machine,
+    pub(crate) machine: Machine,
     applied: (Index, Term),
     /// When the next slice of a compaction is due.
     slice_due: Option<Duration>,
@@ -58,39 +62,46 @@ struct ApplyResults {
     compacted: Option<i64>,
 }
 
-/// Executes commands until stopped, or until an entry cannot be applied.
-pub(crate) fn run(shared: &Shared, applier: &Mutex<Applier>, commands: &Receiver<ApplyCommand>) {
-    loop {
-        let due = applier.lock().slice_due;
-        let command = match due {
-            None => commands.recv(),
-            Some(due) => commands.recv_timeout(due.saturating_sub(shared.clock.now())),
-        };
-        match command {
-            Ok(ApplyCommand::Apply(entries)) => {
-                applier.lock().apply(&entries);
+/// The part of the apply thread. Ends when stopped, or when an entry cannot be applied.
+pub(crate) struct ApplyPart {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) applier: Arc<Mutex<Applier>>,
+    pub(crate) commands: Receiver<ApplyCommand>,
+}
+
+impl Part for ApplyPart {
+    fn turn(&mut self) -> NextTurn {
+        let ApplyPart { shared, applier, commands } = self;
+        match commands.try_recv() {
+            Some(ApplyCommand::Apply(entries)) => {
+                applier.lock().apply(&entries, Duration::MAX);
                 shared.apply.count_executed();
                 shared.consensus.run_pending(ThreadKind::Apply);
             }
-            Ok(ApplyCommand::InstallSnapshot(snapshot)) => {
+            Some(ApplyCommand::InstallSnapshot(snapshot)) => {
                 applier.lock().install(&snapshot);
                 shared.apply.count_executed();
                 shared.consensus.run_pending(ThreadKind::Apply);
             }
-            Ok(ApplyCommand::Query(question)) => {
+            Some(ApplyCommand::Query(question)) => {
                 shared.apply.count_query_taken();
                 question(&applier.lock().machine);
             }
-            Ok(ApplyCommand::TakeSnapshot) => applier.lock().take_snapshot(),
-            Ok(ApplyCommand::PublishView) => applier.lock().publish_view(),
-            Ok(ApplyCommand::CheckCompaction) | Err(RecvError::Timeout) => {}
-            Ok(ApplyCommand::Stop) | Err(RecvError::Closed) => return,
+            Some(ApplyCommand::TakeSnapshot) => applier.lock().take_snapshot(),
+            Some(ApplyCommand::PublishView) => applier.lock().publish_view(),
+            Some(ApplyCommand::CheckCompaction) | None => {}
+            Some(ApplyCommand::Stop) => return NextTurn::Never,
         }
         let mut applier = applier.lock();
-        applier.compact_when_due();
         if applier.failed {
-            return;
+            return NextTurn::Never;
         }
+        applier.compact_when_due();
+        NextTurn::OnInput(applier.slice_due)
+    }
+
+    fn inbox(&self) -> &dyn Inbox {
+        &self.commands
     }
 }
 
@@ -114,36 +125,46 @@ impl Applier {
     }
 
     /// Applies entries on the caller's thread. Queues them instead if other commands wait or the
-    /// applier is busy.
-    pub(crate) fn apply_inline(applier: &Mutex<Applier>, queue: &ApplyHandle, entries: Vec<Entry>) {
-        let free = queue.queued() == 0;
+    /// applier is busy, and queues those for which [`INLINE_TIME_MAX`] is too short.
+    pub(crate) fn apply_inline(applier: &Mutex<Applier>, shared: &Shared, mut entries: Vec<Entry>) {
+        let Shared { apply: queue, hooks, .. } = shared;
+        let is_next = queue.queued() == 0 || hooks.skips(Step::CheckApplyQueue);
+        let free = is_next && !hooks.skips(Step::LockInline);
         let Some(mut applier) = free.then(|| applier.try_lock()).flatten() else {
             return queue.apply(entries);
         };
-        applier.apply(&entries);
-        if applier.slice_due.is_some() {
+        let slice_due = applier.slice_due;
+        let applied = applier.apply(&entries, shared.clock.now() + INLINE_TIME_MAX);
+        if applied < entries.len() {
+            queue.apply(entries.split_off(applied));
+        }
+        if applier.slice_due != slice_due {
             queue.check_compaction();
         }
     }
 
-    /// Applies entries and publishes the results. An entry that cannot be applied stops the member,
-    /// and no later entry is applied.
-    fn apply(&mut self, entries: &[Entry]) {
-        for part in entries.chunks(APPLY_BATCH_ENTRIES_MAX) {
-            if self.failed {
-                return;
-            }
+    /// Applies entries until `deadline`, publishes the results, and returns their number. An entry
+    /// that cannot be applied stops the member, and no later entry is applied.
+    fn apply(&mut self, entries: &[Entry], deadline: Duration) -> usize {
+        let (mut count, mut is_late) = (0, false);
+        while count < entries.len() && !self.failed && !is_late {
             let mut turn = ApplyResults::default();
-            for entry in part {
+            for entry in entries[count..].iter().take(APPLY_BATCH_ENTRIES_MAX) {
                 if let Err(reason) = self.apply_one(entry, &mut turn) {
                     tracing::error!(%reason, "failed to apply");
                     self.shared.stop.fail(reason);
                     self.failed = true;
-                    return;
+                    return count;
+                }
+                count += 1;
+                is_late = self.shared.clock.now() >= deadline;
+                if is_late {
+                    break;
                 }
             }
-            self.publish(turn);
+            mailbox::with_one_wakeup(|| self.publish(turn));
         }
+        count
     }
 
     fn apply_one(&mut self, entry: &Entry, turn: &mut ApplyResults) -> Result<(), String> {
@@ -158,6 +179,7 @@ impl Applier {
         let is_local = |id: u64| waiters.is_pending(id);
         let applied = self.machine.apply(entry, is_local).map_err(|e| e.to_string())?;
         self.applied = (entry.index, entry.term);
+        self.shared.hooks.before_rows(&self.machine, entry, &applied);
         let Applied { request_id, batch, outcome, events, leases, op, counts, effects } = applied;
         self.record_duration(begun, entry, |stats, took| {
             stats.record_applied(op, &outcome, counts, &leases, took);
@@ -172,6 +194,7 @@ impl Applier {
         if compacts {
             fail_point!("compactAfterCommitScheduledCompact");
         }
+        self.shared.hooks.after_rows(&self.machine);
         self.change_leases(&leases);
         if let Some(batch) = event_batch(events) {
             turn.events.push(Arc::new(batch));
@@ -188,7 +211,7 @@ impl Applier {
     /// Passes the effects of an entry on to the other parts of the member.
     fn apply_effects(&mut self, effects: Effects) {
         let shared = &*self.shared;
-        if effects.first_of_term && shared.leads() {
+        if effects.first_of_term && shared.leads() && !shared.hooks.skips(Step::PromoteLeases) {
             // Leases start to count down on a new leader as it applies its first entry.
             let extend = shared.options.election_timeout;
             let term = self.applied.1;
@@ -272,9 +295,7 @@ impl Applier {
     fn publish(&mut self, turn: ApplyResults) {
         let shared = &*self.shared;
         shared.view.store(self.machine.view());
-        for batch in turn.events {
-            shared.watch.publish(batch);
-        }
+        shared.watch.publish_all(turn.events);
         if let Some(revision) = turn.compacted {
             shared.watch.compacted(revision);
         }

@@ -1,15 +1,23 @@
 //! Consensus: feeds input to the member's state machine ([`MemberCore`]) and executes its effects.
 //!
-//! One thread at a time works on raft, see `combiner`. A leader with followers never waits for a
-//! disk: the log thread persists entries, the apply thread applies committed ones, and each reports
-//! its progress through an atomic cell. A lone voter has no followers that would wait, so it writes
-//! its log itself. A follower writes on the thread that received the leader's message, as long as
-//! the disk is fast.
+//! A put passes through this file from top to bottom:
+//!
+//! 1. `take_commands` takes the proposal from the queue, and keeps it if the next round is not due.
+//! 2. `execute_command` gives the proposal to raft, which appends an entry.
+//! 3. `execute_effects` sends the entry to the followers.
+//! 4. `persist` has the log write and sync the entry.
+//! 5. `apply` gets the committed entry, and has it applied, shown to watchers and answered.
+//!
+//! The thread that brings input runs the turn, see `combiner`. While there is little to do, that
+//! thread also does the work of the log, the applier and the watch hub. A leader with followers
+//! never waits for a sync, so that its heartbeats leave in time.
 
 pub(crate) mod combiner;
 pub(crate) mod command;
 pub(crate) mod events;
 mod peers;
+mod reads;
+mod rounds;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,42 +26,38 @@ use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
 use mainstay_member::{Effect, Input, MemberCore};
-use mainstay_raft::{Entry, EntryKind, Mark, Role, Snapshot};
+use mainstay_raft::{Entry, Mark, Role, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
 use parking_lot::Mutex;
 
-use crate::apply::Applier;
+use crate::apply::{Applier, inline};
+use crate::hooks::{Setting, Step};
 use crate::peers::transport::DbCopy;
-use crate::request::{RequestError, RequestField};
+use crate::request::RequestError;
 use crate::shared::Shared;
 use crate::storage::log_thread::{LogHandle, Persist};
+use crate::threads::part::NextTurn;
 use crate::threads::queue::Receiver;
 use combiner::Work;
-use command::{Command, Flow, ReadReplySender, ThreadKind, reply_all};
+use command::{Command, Flow, ReadReplySender, ThreadKind};
+use rounds::RoundPacer;
 
 /// Most commands processed in one turn. One `Persist` covers all of them.
 const TURN_COMMANDS_MAX: usize = 4096;
-
-/// Most committed entries that are applied on the committing thread. More are worth a wake-up of
-/// the apply thread.
-const INLINE_APPLY_ENTRIES_MAX: usize = 4;
-/// Most bytes of an entry that is applied on the committing thread.
-const INLINE_APPLY_BYTES_MAX: usize = 16 * 1024;
+/// Most proposals that are kept for the next round. With one more the round begins at once.
+const KEPT_PROPOSALS_MAX: usize = 1024;
 /// Most bytes that a follower writes on the receiving thread. More are worth a wake-up of the log
 /// thread.
 const INLINE_WRITE_BYTES_MAX: usize = 256 * 1024;
-/// Backlog of the log and apply queues up to which other threads may work on raft. Both queues are
-/// longer, so that only the consensus thread ever waits for space in them.
+/// Backlog of the log and apply queues up to which other threads may work on raft.
 pub(crate) const QUEUED_COMMANDS_MAX: usize = 256;
-
-/// Least time between two warnings of late heartbeats. An overloaded machine has ten late
-/// heartbeats each second.
-const LATE_HEARTBEAT_WARN_INTERVAL: Duration = Duration::from_secs(10);
+/// Time between two checks of a log or apply queue that is nearly full.
+const BACKLOG_RETRY: Duration = Duration::from_millis(1);
 
 /// State that the lock in `combiner` protects: raft, and everything that waits for its progress.
 pub(crate) struct Consensus {
     shared: Arc<Shared>,
-    member: MemberCore,
+    pub(crate) member: MemberCore,
     log: LogHandle,
     applier: Arc<Mutex<Applier>>,
     commands: Receiver<Command>,
@@ -61,6 +65,12 @@ pub(crate) struct Consensus {
     thread: ThreadKind,
     effects: Vec<Effect>,
     next_tick: Duration,
+    pacer: RoundPacer,
+    /// Time before which no round begins. The log thread runs a turn then.
+    pub(crate) next_round: Option<Duration>,
+    /// Proposals that wait for the next round. Raft has not seen them, so a change of leader
+    /// affects them like proposals that arrive later.
+    pub(crate) kept: Vec<Command>,
     /// Applied index last reported to `member`.
     applied: Index,
     /// Time of the last warning about late heartbeats.
@@ -70,6 +80,8 @@ pub(crate) struct Consensus {
     /// Newest mark sent to the log, and newest mark reported as persisted.
     marks: (Mark, Mark),
     read_ctx: u64,
+    /// Reads of the current turn.
+    new_reads: Vec<ReadReplySender>,
     /// Reads that wait for raft to confirm the leader, by context.
     unconfirmed_reads: BTreeMap<u64, Vec<ReadReplySender>>,
     /// Confirmed reads that wait for their index to be applied.
@@ -82,6 +94,8 @@ pub(crate) struct Consensus {
     advance_due: bool,
     /// Leader and term last logged.
     last_logged_leader: (MemberId, Term),
+    /// Whether the last turn was left out, see `is_backlogged`.
+    was_backlogged: bool,
     /// Whether the member is stopping.
     stopping: bool,
 }
@@ -90,7 +104,6 @@ impl Consensus {
     pub(crate) fn new(
         shared: Arc<Shared>,
         member: MemberCore,
-        log: LogHandle,
         applier: Arc<Mutex<Applier>>,
         commands: Receiver<Command>,
     ) -> Consensus {
@@ -98,218 +111,132 @@ impl Consensus {
         let applied = Index(shared.status.applied.load(Ordering::Acquire));
         let advance_due = shared.options.initial_election_tick_advance;
         Consensus {
+            pacer: RoundPacer::new(shared.options.round_interval_max),
+            log: shared.log.clone(),
             shared,
             member,
-            log,
             applier,
             commands,
             thread: ThreadKind::Consensus,
             effects: Vec::new(),
             next_tick,
+            next_round: None,
+            kept: Vec::new(),
             applied,
             warned_late: None,
             lone_leader_since: None,
             marks: (Mark(0), Mark(0)),
             read_ctx: 0,
+            new_reads: Vec::new(),
             unconfirmed_reads: BTreeMap::new(),
             unapplied_reads: BTreeMap::new(),
             pending_install: None,
             outgoing_snapshots: BTreeMap::new(),
             advance_due,
             last_logged_leader: (MemberId::NONE, Term(0)),
+            was_backlogged: false,
             stopping: false,
         }
     }
 
-    /// Feeds all queued commands to the member.
-    fn process_commands(&mut self) -> Flow {
+    /// Processes all queued commands, a due tick, and the progress of other parts.
+    fn turn(&mut self) {
+        let now = self.shared.clock.now();
         // A client may propose a change as soon as the previous one is answered. Raft must know by
         // then that the previous change is applied.
         self.poll_applied();
-        let mut reads = Vec::new();
-        let mut taken = 0;
-        while let Some(command) = self.commands.try_recv() {
-            match command {
-                Command::Propose { id, data } => self.feed(Input::Propose { id, data }),
-                Command::ProposeAsLeader { id, term, data } => {
-                    let status = self.member.status();
-                    // During a leadership transfer the member queues proposals for the next leader.
-                    let leads = status.role == Role::Leader && status.transferee.is_none();
-                    if leads && status.term == term {
-                        self.feed(Input::Propose { id, data });
-                    }
-                }
-                Command::ProposeChange { id, change } => {
-                    self.feed(Input::ProposeConfChange { id, change });
-                }
-                Command::Read { slot } => reads.push(slot),
-                Command::Peer { message, bytes } => self.receive_message(message, bytes),
-                Command::ReturnUnsent(message) => self.feed(Input::ReturnUnsent(message)),
-                Command::Unreachable(peer) => self.feed(Input::Unreachable(peer)),
-                Command::PeerExited(peer) => self.feed(Input::PeerExited(peer)),
-                Command::TransferLeader(to) => self.feed(Input::TransferLeader(to)),
-                Command::Peers { slot } => {
-                    // A cancelled caller has dropped its receiver.
-                    let _ = slot.send(self.member.peers());
-                }
-                Command::Wake => {}
-                Command::Stop => return Flow::Stop,
+        if self.next_round.is_some_and(|due| due <= now) {
+            self.propose_kept();
+        }
+        self.take_commands();
+        self.request_read_index();
+        if now >= self.next_tick {
+            self.tick(now);
+        }
+        self.poll_progress();
+        self.execute_effects();
+    }
+
+    fn take_commands(&mut self) {
+        for _ in 0..TURN_COMMANDS_MAX {
+            let Some(command) = self.commands.try_recv() else { return };
+            if self.next_round.is_some() && command.is_proposal() {
+                self.kept.push(command);
+            } else {
+                self.execute_command(command);
             }
-            taken += 1;
-            if taken == TURN_COMMANDS_MAX {
-                self.shared.consensus.request_pass();
-                break;
+            if self.stopping {
+                return self.propose_kept();
+            }
+            if self.kept.len() > KEPT_PROPOSALS_MAX {
+                self.propose_kept();
             }
         }
-        if !reads.is_empty() {
-            self.read_ctx += 1;
-            self.unconfirmed_reads.insert(self.read_ctx, reads);
-            self.feed(Input::ReadIndex(self.read_ctx));
-        }
-        Flow::Continue
+        self.shared.consensus.request_pass();
     }
 
-    fn tick_when_due(&mut self) {
-        let now = self.shared.clock.now();
-        if now < self.next_tick {
-            return;
-        }
-        self.count_late_heartbeats(now);
-        self.feed(Input::Tick);
-        self.drop_cancelled_reads();
-        let millis = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        self.shared.status.ticked_ms.store(millis, Ordering::Release);
-        // After a pause (SIGSTOP, a stalled machine) missed ticks are not made up for, because they
-        // would only trigger elections.
-        self.next_tick = now + self.shared.options.tick;
-    }
-
-    /// Counts and logs heartbeats that leave more than one interval late, once for each follower.
-    /// The metric and the text are etcd's, which blames the disk for every cause.
-    fn count_late_heartbeats(&mut self, now: Duration) {
-        let interval = self.shared.options.tick;
-        let exceeded = now.saturating_sub(self.next_tick).saturating_sub(interval);
-        if exceeded.is_zero() || !self.shared.leads() {
-            return;
-        }
-        let me = self.shared.identity.member;
-        let peers = self.member.peers();
-        let followers: Vec<MemberId> =
-            peers.iter().map(|peer| peer.id).filter(|id| *id != me).collect();
-        self.shared.stats.heartbeat_failures.add(followers.len() as u64);
-        if self.warned_late.is_some_and(|warned| now < warned + LATE_HEARTBEAT_WARN_INTERVAL) {
-            return;
-        }
-        self.warned_late = Some(now);
-        for follower in followers {
-            tracing::warn!(
-                to = %follower,
-                "heartbeat-interval" = ?interval,
-                "expected-duration" = ?(2 * interval),
-                "exceeded-duration" = ?exceeded,
-                path = %self.shared.options.wal_path().display(),
-                "leader failed to send out heartbeat on time; took too long, leader is overloaded \
-                 likely from slow disk"
-            );
+    /// Ends the wait for the next round. The caller must empty the queue afterwards, because
+    /// proposals were queued without a wake-up until now.
+    fn propose_kept(&mut self) {
+        self.next_round = None;
+        self.shared.status.awaits_round.store(false, Ordering::SeqCst);
+        for command in std::mem::take(&mut self.kept) {
+            self.execute_command(command);
         }
     }
 
-    fn poll_progress(&mut self) {
-        if let Some(mark) = self.log.take_persisted() {
-            self.persisted(mark);
-        }
-        self.poll_applied();
-    }
-
-    fn poll_applied(&mut self) {
-        // The applied index is loaded before the notes: the apply thread adds the note of a
-        // configuration change before it counts the entry as applied.
-        let applied = Index(self.shared.status.applied.load(Ordering::Acquire));
-        self.drain_events();
-        if applied > self.applied {
-            self.applied = applied;
-            self.feed(Input::Applied(applied));
-            self.complete_reads();
+    fn execute_command(&mut self, command: Command) {
+        match command {
+            Command::Propose { id, data } => self.feed(Input::Propose { id, data }),
+            Command::ProposeAsLeader { id, term, data } => {
+                let status = self.member.status();
+                // During a leadership transfer the member queues proposals for the next leader.
+                let leads = status.role == Role::Leader && status.transferee.is_none();
+                if leads && status.term == term {
+                    self.feed(Input::Propose { id, data });
+                }
+            }
+            Command::ProposeChange { id, change } => {
+                self.feed(Input::ProposeConfChange { id, change });
+            }
+            Command::Read { slot } => self.new_reads.push(slot),
+            Command::Peer { message, bytes } => self.receive_message(message, bytes),
+            Command::ReturnUnsent(message) => self.feed(Input::ReturnUnsent(message)),
+            Command::Unreachable(peer) => self.feed(Input::Unreachable(peer)),
+            Command::PeerExited(peer) => self.feed(Input::PeerExited(peer)),
+            Command::TransferLeader(to) => self.feed(Input::TransferLeader(to)),
+            Command::Peers { slot } => {
+                // A cancelled caller has dropped its receiver.
+                let _ = slot.send(self.member.peers());
+            }
+            Command::Wake => {}
+            Command::Stop => self.stopping = true,
         }
     }
 
     fn feed(&mut self, input: Input) {
-        self.member.feed(input);
+        if let Some(input) = self.shared.hooks.input(&mut self.member, input) {
+            self.member.feed(input);
+        }
     }
 
     fn execute_effects(&mut self) {
-        self.member.flush(&mut self.effects);
         // Entries that are durable at once may commit at once, and commits bring new effects.
-        while !self.effects.is_empty() {
-            // Published first: the apply thread checks who leads when it applies a term's first
-            // entry.
+        loop {
+            self.member.flush(&mut self.effects);
+            self.shared.hooks.effects(&mut self.member, &mut self.effects);
+            // Published first: the applier checks who leads when it applies a term's first entry.
             self.publish_status();
+            if self.effects.is_empty() {
+                return self.drop_unwanted_snapshots();
+            }
             if self.shared.leads() {
                 fail_point!("raftBeforeLeaderSend");
             }
-            for effect in std::mem::take(&mut self.effects) {
-                self.execute_effect(effect);
-            }
+            let mut effects = std::mem::take(&mut self.effects);
+            effects.drain(..).for_each(|effect| self.execute_effect(effect));
+            self.effects = effects;
             fail_point!("raftBeforeAdvance");
-            self.member.flush(&mut self.effects);
-        }
-        if !self.outgoing_snapshots.is_empty() {
-            self.drop_unwanted_snapshots();
-        }
-        self.publish_status();
-    }
-
-    fn persist(&mut self, persist: Persist) {
-        self.marks.0 = persist.mark;
-        if !self.writes_inline(&persist) {
-            return self.log.persist(persist);
-        }
-        // Marks stay in order: the log thread's writes came before this one.
-        let earlier = self.log.take_persisted();
-        for mark in earlier.into_iter().chain(self.log.persist_inline(persist)) {
-            self.persisted(mark);
-        }
-    }
-
-    /// Returns whether this thread writes the log itself, see [`LogHandle::persist_inline`].
-    fn writes_inline(&self, persist: &Persist) -> bool {
-        match self.thread {
-            ThreadKind::Consensus => self.member.is_lone_leader(),
-            ThreadKind::Peer => {
-                let bytes: usize = persist.entries.iter().map(|entry| entry.data.len()).sum();
-                self.member.status().role != Role::Leader
-                    && persist.snapshot.is_none()
-                    && bytes <= INLINE_WRITE_BYTES_MAX
-                    && self.log.is_disk_fast()
-            }
-            ThreadKind::Shard | ThreadKind::Log | ThreadKind::Apply => false,
-        }
-    }
-
-    fn persisted(&mut self, mark: Mark) {
-        // The log thread's mark may be read after a newer one that was written here.
-        self.marks.1 = self.marks.1.max(mark);
-        self.install_when_durable(mark);
-        self.feed(Input::Persisted(mark));
-    }
-
-    /// Applies committed entries. A few small ones are applied on this thread: any kind on a lone
-    /// leader, because no follower waits for its heartbeats, and only puts on other members.
-    fn apply(&mut self, entries: Vec<Entry>) {
-        let alone = self.member.is_lone_leader();
-        let few = entries.len() <= INLINE_APPLY_ENTRIES_MAX
-            && entries.iter().all(|entry| {
-                // A configuration change notifies the consensus thread, which must not wait for
-                // itself.
-                entry.kind == EntryKind::Normal
-                    && entry.data.len() <= INLINE_APPLY_BYTES_MAX
-                    && (alone || is_put(&entry.data))
-            });
-        if few && self.thread != ThreadKind::Apply {
-            Applier::apply_inline(&self.applier, &self.shared.apply, entries);
-            self.poll_applied();
-        } else {
-            self.shared.apply.apply(entries);
         }
     }
 
@@ -343,28 +270,106 @@ impl Consensus {
         }
     }
 
-    /// Confirms the reads of `ctx` and of all earlier contexts, because raft confirms in order.
-    fn read_confirmed(&mut self, ctx: u64, index: Index) {
-        let later = self.unconfirmed_reads.split_off(&(ctx + 1));
-        for (_, slots) in std::mem::replace(&mut self.unconfirmed_reads, later) {
-            self.unapplied_reads.entry(index).or_default().extend(slots);
+    fn persist(&mut self, persist: Persist) {
+        self.marks.0 = persist.mark;
+        if !self.writes_inline(&persist) {
+            let next_round = self.schedule_next_round(&persist.entries);
+            let timer = next_round.filter(|_| !self.shared.hooks.skips(Step::HandOverRoundTimer));
+            return self.log.persist(persist, timer);
         }
-        self.complete_reads();
+        // Marks stay in order: the log thread's writes came before this one.
+        let earlier = self.log.take_persisted();
+        for mark in earlier.into_iter().chain(self.log.persist_inline(persist)) {
+            self.persisted(mark);
+        }
     }
 
-    fn complete_reads(&mut self) {
-        if self.unapplied_reads.is_empty() {
-            return;
+    /// Records the round that a leader with followers begins with `entries`. Returns the time of
+    /// the next one, if proposals have to wait for it.
+    fn schedule_next_round(&mut self, entries: &[Entry]) -> Option<Duration> {
+        let last = entries.last().filter(|_| self.next_round.is_none() && self.shared.leads())?;
+        let now = self.shared.clock.now();
+        let interval = self.pacer.round_began(now, entries.len(), last.index);
+        let micros =
+            self.shared.hooks.tune(Setting::RoundIntervalMicros, interval.as_micros() as u64);
+        let interval = Duration::from_micros(micros);
+        self.shared.stats.round_interval_micros.set(micros as i64);
+        if interval.is_zero() || self.stopping {
+            return None;
         }
-        let later = self.unapplied_reads.split_off(&self.applied.next());
-        let ready = std::mem::replace(&mut self.unapplied_reads, later);
-        reply_all(ready.into_values().flatten(), &Ok(()));
+        self.next_round = Some(now + interval);
+        self.shared.status.awaits_round.store(true, Ordering::SeqCst);
+        self.next_round
     }
 
-    fn refuse_all_reads(&mut self, error: &RequestError) {
-        let asking = std::mem::take(&mut self.unconfirmed_reads).into_values();
-        let waiting = std::mem::take(&mut self.unapplied_reads).into_values();
-        reply_all(asking.chain(waiting).flatten(), &Err(error.clone()));
+    /// Returns whether this thread writes the log itself, see [`LogHandle::persist_inline`].
+    fn writes_inline(&self, persist: &Persist) -> bool {
+        match self.thread {
+            ThreadKind::Consensus => self.member.is_lone_leader(),
+            ThreadKind::Peer => {
+                let bytes: usize = persist.entries.iter().map(|entry| entry.data.len()).sum();
+                self.member.status().role != Role::Leader
+                    && persist.snapshot.is_none()
+                    && bytes <= INLINE_WRITE_BYTES_MAX
+                    && self.log.is_disk_fast()
+            }
+            ThreadKind::Shard | ThreadKind::Log | ThreadKind::Apply => false,
+        }
+    }
+
+    fn persisted(&mut self, mark: Mark) {
+        // The log thread's mark may be read after a newer one that was written here.
+        self.marks.1 = self.marks.1.max(mark);
+        self.install_when_durable(mark);
+        self.feed(Input::Persisted(mark));
+    }
+
+    /// Applies committed entries: a few quick ones on this thread, others on the apply thread.
+    fn apply(&mut self, entries: Vec<Entry>) {
+        if let Some(last) = entries.last() {
+            self.pacer.committed(self.shared.clock.now(), last.index);
+        }
+        let quick = inline::are_quick(&entries, self.member.is_lone_leader());
+        if quick && self.thread != ThreadKind::Apply {
+            Applier::apply_inline(&self.applier, &self.shared, entries);
+            self.poll_applied();
+        } else {
+            self.shared.apply.apply(entries);
+        }
+    }
+
+    fn poll_progress(&mut self) {
+        if let Some(mark) = self.log.take_persisted() {
+            self.persisted(mark);
+        }
+        self.poll_applied();
+    }
+
+    fn poll_applied(&mut self) {
+        // The applied index is loaded before the events: the applier adds the event of a
+        // configuration change before it counts the entry as applied.
+        let applied = Index(self.shared.status.applied.load(Ordering::Acquire));
+        self.drain_events();
+        if applied > self.applied {
+            self.applied = applied;
+            self.feed(Input::Applied(applied));
+            self.complete_reads();
+        }
+    }
+
+    fn tick(&mut self, now: Duration) {
+        self.count_late_heartbeats(now);
+        self.feed(Input::Tick);
+        self.drop_cancelled_reads();
+        // After a pause (SIGSTOP, a stalled machine) missed ticks are not made up for, because they
+        // would only trigger elections.
+        self.next_tick = now + self.shared.options.tick;
+    }
+
+    /// Returns whether the effects of a turn might not fit into the queue of the log or the
+    /// applier.
+    fn is_backlogged(&self) -> bool {
+        !self.has_capacity() && (self.log.is_nearly_full() || self.shared.apply.is_nearly_full())
     }
 
     fn publish_status(&mut self) {
@@ -385,31 +390,22 @@ impl Consensus {
 }
 
 impl Work for Consensus {
-    /// Executes the effects of the start. Returns the time until the next tick.
-    fn start(&mut self) -> Duration {
-        self.execute_effects();
-        self.time_to_deadline()
-    }
-
-    /// Processes all queued commands, a due tick, and the progress of other threads.
     fn run_turn(&mut self, thread: ThreadKind) -> Flow {
         self.thread = thread;
-        if self.stopping || self.process_commands() == Flow::Stop {
-            self.stopping = true;
-            return Flow::Stop;
+        self.was_backlogged = self.is_backlogged();
+        if !self.stopping && !self.was_backlogged {
+            self.turn();
         }
-        self.tick_when_due();
-        self.poll_progress();
-        self.execute_effects();
-        Flow::Continue
+        if self.stopping { Flow::Stop } else { Flow::Continue }
     }
 
-    /// Returns the time until the next tick.
-    fn time_to_deadline(&self) -> Duration {
-        self.next_tick.saturating_sub(self.shared.clock.now())
+    fn next_turn(&self) -> NextTurn {
+        if self.was_backlogged {
+            return NextTurn::At(self.shared.clock.now() + BACKLOG_RETRY);
+        }
+        NextTurn::OnInput(Some(self.next_tick))
     }
 
-    /// Returns whether the log and apply queues have space, so that work on raft does not block.
     fn has_capacity(&self) -> bool {
         self.log.queued().max(self.shared.apply.queued()) < QUEUED_COMMANDS_MAX
     }
@@ -422,7 +418,8 @@ impl Work for Consensus {
         loop {
             self.poll_progress();
             self.execute_effects();
-            if self.marks.1 >= self.marks.0 || self.shared.stop.reason().is_some() {
+            let has_failed = self.log.has_ended() || self.shared.stop.reason().is_some();
+            if self.marks.1 >= self.marks.0 || has_failed {
                 break;
             }
             // Commands come too late now. The queue only wakes this thread for progress.
@@ -436,26 +433,4 @@ impl Work for Consensus {
     fn end(&mut self) {
         self.refuse_all_reads(&RequestError::Stopped);
     }
-}
-
-/// Returns whether an entry is an InternalRaftRequest with a put and nothing else. A put takes
-/// microseconds, however large the key space is.
-fn is_put(mut data: &[u8]) -> bool {
-    use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
-    const ID: u32 = 1;
-    const PUT: u32 = RequestField::Put as u32;
-    const HEADER: u32 = 100;
-    let mut is_put = false;
-    while !data.is_empty() {
-        let Ok((field, wire)) = decode_key(&mut data) else { return false };
-        match (field, wire) {
-            (ID, WireType::Varint) | (HEADER, WireType::LengthDelimited) => {}
-            (PUT, WireType::LengthDelimited) => is_put = true,
-            _ => return false,
-        }
-        if skip_field(wire, field, &mut data, DecodeContext::default()).is_err() {
-            return false;
-        }
-    }
-    is_put
 }

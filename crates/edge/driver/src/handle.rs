@@ -405,8 +405,11 @@ impl Handle {
     /// Queues a command. If the calling thread gathers, its gathering task wakes the consensus
     /// thread.
     fn send_batched(&self, command: Command) -> Result<(), RequestError> {
+        let is_proposal = matches!(command, Command::Propose { .. });
         self.shared.consensus.try_send_unannounced(command).map_err(to_request_error)?;
-        if !mailbox::defer_wakeup() {
+        // Loaded after queuing, while a round clears the flag before it empties the queue.
+        let has_timer = is_proposal && self.shared.status.awaits_round.load(Ordering::SeqCst);
+        if !has_timer && !mailbox::defer_wakeup() {
             self.shared.consensus.wake_if_queued();
         }
         Ok(())

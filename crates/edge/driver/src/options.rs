@@ -33,6 +33,8 @@ pub struct Options {
     pub tick: Duration,
     /// `--election-timeout`.
     pub election_timeout: Duration,
+    /// `--max-round-interval`: how long a leader may keep a proposal for its next round.
+    pub round_interval_max: Duration,
     /// `--pre-vote`.
     pub pre_vote: bool,
     /// `--initial-election-tick-advance`: the first election comes earlier once another member is
@@ -222,6 +224,7 @@ impl Default for Options {
             learners_max: l::LEARNERS_DEFAULT,
             tick: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
+            round_interval_max: Duration::from_millis(4),
             pre_vote: true,
             initial_election_tick_advance: true,
             snapshot_count: l::SNAPSHOT_COUNT_DEFAULT,

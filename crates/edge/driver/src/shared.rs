@@ -25,6 +25,7 @@ use crate::apply::handle::ApplyHandle;
 use crate::consensus::combiner::Combiner;
 use crate::consensus::command::Command;
 use crate::consensus::events::{EventQueue, MemberEvent};
+use crate::hooks::Hooks;
 use crate::leader::leases::LeaseTimers;
 use crate::peers::transport::Transport;
 use crate::replies::pending_proposals::PendingProposals;
@@ -68,6 +69,7 @@ pub(crate) struct Shared {
     pub(crate) hashes: CompactionHashes,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) hooks: Arc<dyn Hooks>,
     /// Members that this one refuses to talk to, with the reasons.
     pub(crate) incompatible_peers: Mutex<BTreeMap<MemberId, String>>,
     /// Peers of whose version the log has warned.
@@ -201,8 +203,9 @@ pub(crate) struct AtomicStatus {
     pub(crate) auth_enabled: AtomicBool,
     /// When the leader was elected, in milliseconds of the member's clock.
     pub(crate) leader_since_ms: AtomicU64,
-    /// When raft's clock last ticked, in milliseconds of the member's clock.
-    pub(crate) ticked_ms: AtomicU64,
+    /// Whether this member waits for its next round. A timer then takes all queued proposals, so
+    /// that they need no wake-up.
+    pub(crate) awaits_round: AtomicBool,
     /// Bytes of peers' messages that wait for the consensus thread.
     pub(crate) inbox_bytes: AtomicUsize,
     pub(crate) proposals_failed: AtomicU64,
@@ -219,6 +222,11 @@ impl RequestIds {
         let member = (member.0 & 0xffff) << 48;
         let millis = (wall.as_millis() as u64) & ((1 << 40) - 1);
         RequestIds { next: AtomicU64::new(member | (millis << 8)) }
+    }
+
+    /// Returns the id that was given out last.
+    pub(crate) fn last(&self) -> u64 {
+        self.next.load(Ordering::Relaxed)
     }
 
     fn next(&self) -> u64 {

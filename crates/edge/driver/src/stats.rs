@@ -191,6 +191,8 @@ pub struct Stats {
     pub damaged_pages: Counter,
     /// `mainstay_db_scrubbed_pages_total`: pages that the scrub thread has checked.
     pub scrubbed_pages: Counter,
+    /// `mainstay_raft_round_interval_seconds`: interval after the last round, in microseconds.
+    pub round_interval_micros: Gauge,
     /// `mainstay_db_scrubs_total`: complete passes of the scrub thread.
     pub scrub_passes: Counter,
     /// `mainstay_db_scrub_last_end_seconds`: end of the last pass, since 1970; 0 before.
@@ -328,6 +330,7 @@ impl Default for Stats {
             heartbeat_failures: Counter::default(),
             damaged_pages: Counter::default(),
             scrubbed_pages: Counter::default(),
+            round_interval_micros: Gauge::default(),
             scrub_passes: Counter::default(),
             scrub_ended: Gauge::default(),
             refetched_dbs: Counter::default(),

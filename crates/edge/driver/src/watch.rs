@@ -1,6 +1,7 @@
-//! Watch thread: owns the watch hub, which passes events to the watch streams.
+//! Runs the watch hub, which passes events to the watch streams.
 //!
-//! All input reaches the hub through one queue, in order. Responses go to one bounded outbox per
+//! The applier passes events for a few watchers through the hub itself. All other input reaches the
+//! watch thread through one queue, in order. Responses go to one bounded outbox per
 //! stream, which the stream's task empties. A second thread reads old revisions, so that a disk
 //! never delays new events. Publishing never waits: events that do not fit into the queue are read
 //! from history later.
@@ -11,25 +12,36 @@ mod outbox;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crossbeam_channel::{Receiver, Sender, TryRecvError, never, select, unbounded};
 use mainstay_env::Clock;
-use mainstay_types::limits::{WATCH_BATCHES_WAITING_MAX, WATCH_EVENTS_PER_YIELD};
+use mainstay_types::limits::{
+    WATCH_BATCHES_WAITING_MAX, WATCH_EVENTS_PER_YIELD, WATCH_OUTBOX_RESPONSES_MAX,
+};
 use mainstay_watch::{
     Config, Create, EventBatch, HistoryError, HistoryRead, HistorySlice, Hub, Port, ReadId,
     Response, StreamId,
 };
+use parking_lot::Mutex;
 
+use crate::hooks::{Hooks, Setting, Step};
 use crate::replies::mailbox;
 use crate::stats::Stats;
+use crate::threads::part::{INLINE_TIME_MAX, NextTurn, Part};
+use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 use history::HistorySource;
 use outbox::{Outbox, OutboxEnd};
+
+/// Most events of one apply turn that are published inline. An event counts once, and once more for
+/// each of its watchers.
+const INLINE_EVENTS_MAX: usize = 128;
+/// Most watchers beside which events are published inline. An event may concern all of them, and
+/// counting them takes time too.
+const INLINE_WATCHERS_MAX: usize = 16_384;
 
 /// Command of a client to its watch stream.
 #[derive(Clone, Debug)]
@@ -54,6 +66,7 @@ pub(crate) struct WatchDeps {
     pub(crate) progress_interval: Duration,
     /// Seed for the jitter of progress notifications.
     pub(crate) seed: u64,
+    pub(crate) hooks: Arc<dyn Hooks>,
 }
 
 enum Input {
@@ -65,6 +78,7 @@ enum Input {
     Command(StreamId, WatchCommand),
     Drained(StreamId),
     Close(StreamId),
+    History(ReadId, Result<HistorySlice, HistoryError>),
     Stop,
 }
 
@@ -79,6 +93,9 @@ struct HandleInner {
     next_stream: AtomicU64,
     stats: Arc<Stats>,
     state: Arc<HubState>,
+    /// Ends with the watch thread, which closes every stream.
+    worker: Weak<Mutex<Worker>>,
+    hooks: Arc<dyn Hooks>,
 }
 
 /// State shared by the publishers and the watch thread.
@@ -94,58 +111,52 @@ struct HubState {
     waiting_bytes: Arc<AtomicUsize>,
 }
 
-/// Starts the two threads; they end when [`WatchHandle::stop`] is called or every
-/// handle and stream is gone.
-///
-/// # Errors
-/// The system refuses a thread.
-pub(crate) fn start(deps: WatchDeps) -> std::io::Result<(WatchHandle, Vec<JoinHandle<()>>)> {
-    let (inputs, inputs_out) = unbounded();
-    let (reads, reads_out) = unbounded::<HistoryRead>();
-    let (results_in, results) = unbounded();
-    let shared = Arc::new(HubState::default());
-    let past = deps.history.clone();
-    let config = Config {
-        revision: past.revision(),
-        compact_revision: past.compact_revision(),
-        progress_interval: deps.progress_interval,
-        seed: deps.seed,
-    };
-    let worker = Worker {
-        hub: Hub::new(config),
+/// Creates the two parts, which end when [`WatchHandle::stop`] is called.
+pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
+    let WatchDeps { history, clock, stats, progress_interval, seed, hooks } = deps;
+    // The senders bound both queues: batches, commands and reads each have their limit.
+    let ((inputs, input_queue), (reads, read_queue)) = (bounded(usize::MAX), bounded(usize::MAX));
+    let state = Arc::new(HubState::default());
+    let (revision, compact_revision) = (history.revision(), history.compact_revision());
+    let worker = Arc::new(Mutex::new(Worker {
+        hub: Hub::new(Config { revision, compact_revision, progress_interval, seed }),
         port: HubPort {
             offered: 0,
             outboxes: BTreeMap::new(),
-            history: deps.history,
+            history: Arc::clone(&history),
             reads,
-            stats: deps.stats.clone(),
+            stats: Arc::clone(&stats),
+            hooks: Arc::clone(&hooks),
         },
-        clock: deps.clock,
-        stats: deps.stats.clone(),
-        shared: shared.clone(),
-        inputs: inputs_out,
-        results,
-    };
-    let named = |name: &str| std::thread::Builder::new().name(name.to_owned());
-    let read_on = move || {
-        for read in reads_out {
-            let id = read.id;
-            if results_in.send((id, past.read(&read))).is_err() {
-                break;
-            }
-        }
-    };
-    let reader = named("watch-read").spawn(read_on)?;
-    let watcher = named("watch").spawn(move || worker.run())?;
-    let front =
-        HandleInner { inputs, next_stream: AtomicU64::new(0), stats: deps.stats, state: shared };
-    Ok((WatchHandle { front: Arc::new(front) }, vec![watcher, reader]))
+        clock,
+        stats: Arc::clone(&stats),
+        shared: Arc::clone(&state),
+    }));
+    let (next_stream, weak) = (AtomicU64::new(0), Arc::downgrade(&worker));
+    let front = HandleInner { inputs, next_stream, stats, state, worker: weak, hooks };
+    let handle = WatchHandle { front: Arc::new(front) };
+    let reader = HistoryPart { history, reads: read_queue, hub: handle.clone() };
+    (handle, WatchPart { worker, inputs: input_queue }, reader)
 }
 
 impl WatchHandle {
-    /// Offers the events of the next revision. Call it after publishing the view that shows them,
-    /// and preferably before replying to the write. Never waits.
-    pub(crate) fn publish(&self, batch: Arc<EventBatch>) {
+    /// Offers the events of the next revisions. Call it after publishing the view that shows them,
+    /// and preferably before replying to the writes. Never waits for the watch thread.
+    pub(crate) fn publish_all(&self, batches: Vec<Arc<EventBatch>>) {
+        let HandleInner { state, worker, hooks, .. } = &*self.front;
+        let mut published = 0;
+        if state.streams.load(Ordering::Relaxed) > 0
+            && !hooks.skips(Step::LockInline)
+            && let Some(worker) = worker.upgrade()
+            && let Some(mut worker) = worker.try_lock()
+        {
+            published = worker.publish_inline(&batches);
+        }
+        batches.into_iter().skip(published).for_each(|batch| self.publish(batch));
+    }
+
+    /// Queues the events of the next revision for the watch thread.
+    fn publish(&self, batch: Arc<EventBatch>) {
         let shared = &self.front.state;
         if shared.streams.load(Ordering::SeqCst) == 0 {
             return self.skip_to(batch.revision);
@@ -171,7 +182,9 @@ impl WatchHandle {
 
     /// Reports that revisions below this one are gone from the published view.
     pub(crate) fn compacted(&self, revision: i64) {
-        self.send(Input::Compacted(revision));
+        if !self.front.hooks.skips(Step::ReportCompaction) {
+            self.send(Input::Compacted(revision));
+        }
     }
 
     /// Opens a stream, preferably on the thread that will read from it. Dropping the stream closes
@@ -180,7 +193,9 @@ impl WatchHandle {
         let id = StreamId(self.front.next_stream.fetch_add(1, Ordering::Relaxed));
         self.front.state.streams.fetch_add(1, Ordering::SeqCst);
         let waiting = Arc::clone(&self.front.state.waiting_bytes);
-        let outbox = Arc::new(Outbox::new(waiting, mailbox::current()));
+        let most =
+            self.front.hooks.tune(Setting::OutboxResponses, WATCH_OUTBOX_RESPONSES_MAX as u64);
+        let outbox = Arc::new(Outbox::new(waiting, most as usize, mailbox::current()));
         // If the thread has ended, the outbox end is dropped with the message, which closes the
         // stream.
         self.send(Input::Open(id, OutboxEnd(outbox.clone())));
@@ -266,7 +281,8 @@ struct HubPort {
     history: Arc<dyn HistorySource>,
     reads: Sender<HistoryRead>,
     stats: Arc<Stats>,
-    /// Number of responses offered so far, over all streams.
+    hooks: Arc<dyn Hooks>,
+    /// Number of responses offered since events were last published inline.
     offered: usize,
 }
 
@@ -304,7 +320,7 @@ impl Port for HubPort {
         if !taken {
             self.adjust_pending(events, -1);
         }
-        taken
+        taken || self.hooks.skips(Step::ReportFullOutbox)
     }
 
     fn push(&mut self, stream: StreamId, response: Response) {
@@ -330,66 +346,91 @@ struct Worker {
     clock: Arc<dyn Clock>,
     stats: Arc<Stats>,
     shared: Arc<HubState>,
+}
+
+/// The part of the thread that reads old revisions.
+pub(crate) struct HistoryPart {
+    history: Arc<dyn HistorySource>,
+    reads: Receiver<HistoryRead>,
+    hub: WatchHandle,
+}
+
+impl Part for HistoryPart {
+    fn turn(&mut self) -> NextTurn {
+        if let Some(mut read) = self.reads.try_recv() {
+            let hooks = &self.hub.front.hooks;
+            read.revisions_max =
+                hooks.tune(Setting::HistoryRevisions, read.revisions_max as u64) as usize;
+            let mut result = self.history.read(&read);
+            hooks.history(&mut result);
+            self.hub.send(Input::History(read.id, result));
+        }
+        NextTurn::OnInput(None)
+    }
+
+    fn inbox(&self) -> &dyn Inbox {
+        &self.reads
+    }
+}
+
+/// The part of the watch thread.
+pub(crate) struct WatchPart {
+    worker: Arc<Mutex<Worker>>,
     inputs: Receiver<Input>,
-    results: Receiver<(ReadId, Result<HistorySlice, HistoryError>)>,
 }
 
 /// Inputs that are handled before everything else is checked.
 const INPUTS_PER_TURN: usize = 256;
 
+impl Part for WatchPart {
+    fn turn(&mut self) -> NextTurn {
+        let worker = &mut *self.worker.lock();
+        for input in std::iter::from_fn(|| self.inputs.try_recv()).take(INPUTS_PER_TURN) {
+            if !worker.handle(input) {
+                return NextTurn::Never;
+            }
+        }
+        let Worker { hub, port, shared, clock, .. } = worker;
+        if self.inputs.is_empty() {
+            hub.skip_to(shared.skipped_to.load(Ordering::SeqCst), port);
+        }
+        hub.tick(clock.now(), port);
+        let next =
+            if hub.work(port) { NextTurn::Now } else { NextTurn::OnInput(hub.next_deadline()) };
+        worker.update_gauges();
+        next
+    }
+
+    fn inbox(&self) -> &dyn Inbox {
+        &self.inputs
+    }
+}
+
 impl Worker {
-    fn run(mut self) {
-        while self.process_queued() && self.wait() {}
-    }
-
-    /// Handles everything that is queued. Returns `false` to end the thread.
-    fn process_queued(&mut self) -> bool {
-        loop {
-            let mut more = true;
-            for _ in 0..INPUTS_PER_TURN {
-                match self.inputs.try_recv() {
-                    Ok(input) => {
-                        if !self.handle(input) {
-                            return false;
-                        }
-                    }
-                    Err(TryRecvError::Empty) => {
-                        more = false;
-                        break;
-                    }
-                    Err(TryRecvError::Disconnected) => return false,
-                }
-            }
-            while let Ok((id, result)) = self.results.try_recv() {
-                self.hub.history_done(id, result, &mut self.port);
-            }
-            if !more {
-                self.hub.skip_to(self.shared.skipped_to.load(Ordering::SeqCst), &mut self.port);
-            }
-            self.hub.tick(self.clock.now(), &mut self.port);
-            let worked = self.hub.work(&mut self.port);
-            self.update_gauges();
-            if !more && !worked {
-                return true;
-            }
+    /// Publishes the first of `batches`, as far as that is little work. Returns their number.
+    fn publish_inline(&mut self, batches: &[Arc<EventBatch>]) -> usize {
+        if self.hub.counts().watchers > INLINE_WATCHERS_MAX {
+            return 0;
         }
-    }
-
-    /// Sleeps until there is something to do. Returns `false` to end the thread.
-    fn wait(&mut self) -> bool {
-        let deadline = self.hub.next_deadline();
-        let until = deadline.map(|deadline| deadline.saturating_sub(self.clock.now()));
-        let timer = until.map_or_else(never, crossbeam_channel::after);
-        select! {
-            recv(self.inputs) -> input => input.is_ok_and(|input| self.handle(input)),
-            recv(self.results) -> done => {
-                // The reader thread cannot end before this thread does, unless it panicked.
-                let Ok((id, result)) = done else { return false };
-                self.hub.history_done(id, result, &mut self.port);
-                true
+        let deadline = self.clock.now() + INLINE_TIME_MAX;
+        // The caller may hold raft's lock, and must not yield its core.
+        self.port.offered = 0;
+        let (mut events, mut published) = (0, 0);
+        for batch in batches {
+            events += batch.events.len();
+            // Batches in the queue must not be overtaken.
+            if events > INLINE_EVENTS_MAX || batch.revision != self.hub.revision() + 1 {
+                break;
             }
-            recv(timer) -> _ => true,
+            events += self.hub.deliveries(batch);
+            if events > INLINE_EVENTS_MAX || self.clock.now() >= deadline {
+                break;
+            }
+            self.hub.publish(Arc::clone(batch), &mut self.port);
+            published += 1;
         }
+        self.update_gauges();
+        published
     }
 
     /// Handles one input. Returns `false` to end the thread.
@@ -411,6 +452,7 @@ impl Worker {
                 self.hub.close_stream(stream);
                 self.port.close(stream);
             }
+            Input::History(id, result) => self.hub.history_done(id, result, &mut self.port),
             Input::Stop => return false,
         }
         true

@@ -91,8 +91,9 @@ pub(crate) fn options(config: &Config) -> Options {
         warning_apply: config.warning_apply_duration,
         repair_from_peers: config.repair_from_peers,
         repair_timeout: REPAIR_TIMEOUT,
-        scrub_period: config.scrub_period,
-        scrub_bytes_per_second: config.scrub_rate_megabytes.saturating_mul(1_000_000),
+        round_interval_max: config.max_round_interval,
+        scrub_period: config.scrub.period,
+        scrub_bytes_per_second: config.scrub.rate_megabytes.saturating_mul(1_000_000),
         initial_cluster: other_initial_members(config),
         no_fsync: config.system.no_fsync,
     }

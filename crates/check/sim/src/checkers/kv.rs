@@ -47,6 +47,8 @@ pub(crate) struct Model {
     changes: Vec<Vec<Change>>,
     leases: BTreeMap<i64, BTreeSet<Bytes>>,
     pub(crate) lease_ttl_min: i64,
+    /// Members with a NOSPACE alarm.
+    alarms: BTreeSet<u64>,
     outcomes: BTreeMap<OpId, Outcome>,
 }
 
@@ -59,6 +61,7 @@ impl Default for Model {
             changes: Vec::new(),
             leases: BTreeMap::new(),
             lease_ttl_min: 0,
+            alarms: BTreeSet::new(),
             outcomes: BTreeMap::new(),
         }
     }
@@ -75,6 +78,11 @@ impl Model {
 
     pub(crate) fn leases(&self) -> impl Iterator<Item = i64> {
         self.leases.keys().copied()
+    }
+
+    /// Returns the members with a NOSPACE alarm.
+    pub(crate) fn alarmed_members(&self) -> impl Iterator<Item = u64> {
+        self.alarms.iter().copied()
     }
 
     pub(crate) fn changes(&self, revision: i64) -> &[Change] {
@@ -94,7 +102,15 @@ impl Model {
         let id = request.id;
         let mut txn = Txn { changes: Vec::new(), main: self.revision + 1 };
         let mut revoked = None;
-        let outcome = if let Some(put) = request.put {
+        let outcome = if !self.alarms.is_empty() && needs_space(&request) {
+            Err(ApplyError::NoSpace)
+        } else if let Some(alarm) = request.alarm {
+            match alarm.action() {
+                pb::alarm_request::AlarmAction::Activate => self.alarms.insert(alarm.member_id),
+                _ => self.alarms.remove(&alarm.member_id),
+            };
+            Ok(Reply::Done)
+        } else if let Some(put) = request.put {
             self.put(&mut txn, &put).map(Reply::Put)
         } else if let Some(delete) = request.delete_range {
             Ok(Reply::DeleteRange(self.delete(&mut txn, &delete)))
@@ -355,6 +371,14 @@ impl Model {
 struct Txn {
     main: i64,
     changes: Vec<Change>,
+}
+
+/// Returns whether a NOSPACE alarm refuses the request (semantics 9.5).
+fn needs_space(request: &pb::InternalRaftRequest) -> bool {
+    let mut actions = request.txn.iter().flat_map(|txn| txn.success.iter().chain(&txn.failure));
+    request.put.is_some()
+        || request.lease_grant.is_some()
+        || actions.any(|action| matches!(action.request, Some(Action::RequestPut(_))))
 }
 
 fn with_header(reply: Reply, revision: i64) -> Reply {

@@ -19,6 +19,8 @@ struct Promise {
 #[derive(Default)]
 pub(crate) struct LeaseChecker {
     promises: BTreeMap<i64, Promise>,
+    /// Number of leases that have ended without a request.
+    pub(crate) expired: u64,
 }
 
 impl LeaseChecker {
@@ -54,6 +56,7 @@ impl LeaseChecker {
     /// which the limit leaves a margin.
     pub(crate) fn revoked(&mut self, lease: i64, now: Time) {
         let Some(promise) = self.promises.get(&lease) else { return };
+        self.expired += u64::from(!promise.revoked);
         let early = promise.until.saturating_sub(now);
         let allowed = promise.ttl / 15 + 100 * MS;
         assert!(

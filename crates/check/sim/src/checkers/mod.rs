@@ -6,7 +6,7 @@ pub(crate) mod linear;
 pub(crate) mod raft;
 pub(crate) mod watch;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_raft::Entry;
 use mainstay_types::MemberId;
@@ -22,15 +22,18 @@ pub(crate) struct Checkers {
     pub(crate) leases: lease::LeaseChecker,
     /// Highest revision in any reply to a client.
     pub(crate) acked: i64,
-    refused: BTreeSet<OpId>,
-    proposed: BTreeSet<OpId>,
+    /// The id that a member has given to the proposal of each operation.
+    pub(crate) request_ids: BTreeMap<OpId, u64>,
+    refused: BTreeSet<u64>,
+    proposed: BTreeSet<u64>,
 }
 
 impl Checkers {
     /// Records that a member has refused a proposal, which then must never be applied.
     pub(crate) fn record_refused(&mut self, op: OpId) {
-        assert!(!self.proposed.contains(&op), "request {op} is refused and was applied");
-        self.refused.insert(op);
+        let Some(&id) = self.request_ids.get(&op) else { return };
+        assert!(!self.proposed.contains(&id), "request {op} is refused and was applied");
+        self.refused.insert(id);
     }
 
     /// Checks an entry that a member applies.
@@ -57,8 +60,8 @@ impl Checkers {
         reply: &Reply,
     ) {
         let revision = match (reply, &op.operation) {
-            (Reply::Applied(outcome), Operation::Propose(_)) => {
-                let revision = self.kv.check_outcome(id, op, outcome);
+            (Reply::Applied(outcome), Operation::Propose(request)) if request.alarm.is_none() => {
+                let revision = self.kv.check_outcome(self.request_ids[&id], op, outcome);
                 self.leases.handle_reply(op, outcome);
                 revision
             }

@@ -1,56 +1,44 @@
 //! Boot of a member: runs the driver's real boot on a simulated disk.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mainstay_apply::Machine;
-use mainstay_apply::quota::Quota;
-use mainstay_backend::OpenOptions;
-use mainstay_driver::reserve::Reserve;
+use mainstay_driver::simulation::{Environment, SimulatedMember};
 use mainstay_driver::{BootHooks, Booted, Bootstrap, Options};
 use mainstay_env::{Disk, Rng as _};
 use mainstay_member::{Input, MemberConfig};
 use mainstay_raft::Entry;
-use mainstay_types::Index;
+use mainstay_types::{Index, MemberId};
 use mainstay_wal::{Replay, WalOptions};
+use parking_lot::Mutex;
 
-use super::{Node, NodeEnd, NodeEvent, RunningNode, planted};
+use super::clock::DriverClock;
+use super::observer::Observer;
+use super::paths::{DATA_DIR, snap_dir, wal_dir};
+use super::planted::{self, PlantedBug};
+use super::scheduler::Thread;
+use super::{Node, NodeEnd, NodeEvent, RunningNode, defrag};
 use crate::bug::Bug;
 use crate::ctx::Ctx;
 use crate::lost_log_end::PreparedReplies;
-use crate::node::watch::WatchState;
-use crate::plan::{MS, Plan, SECOND};
-
-const DATA_DIR: &str = "/m";
-/// Size of the disk space reserve.
-const RESERVE_BYTES: u64 = 64 << 10;
-
-fn wal_dir() -> PathBuf {
-    PathBuf::from("/m/member/wal")
-}
-
-/// Returns the folder of the `.snap` files and the db.
-pub(crate) fn snap_dir() -> PathBuf {
-    PathBuf::from("/m/member/snap")
-}
-
-pub(super) fn db_path() -> PathBuf {
-    snap_dir().join("db")
-}
-
-/// Returns the path of a db that was received with a snapshot.
-pub(super) fn received_db(index: Index) -> PathBuf {
-    mainstay_driver::received_db_path(&snap_dir(), index)
-}
+use crate::plan::{Plan, SECOND};
 
 /// Returns the options of a member.
-pub(super) fn options(plan: &Plan, bootstrap: Bootstrap) -> Options {
+pub(super) fn options(plan: &Plan, id: MemberId, bootstrap: Bootstrap) -> Options {
     Options {
         data_dir: PathBuf::from(DATA_DIR),
         bootstrap,
+        name: format!("n{id}"),
+        client_urls: vec![format!("http://n{id}:2379")],
         learners_max: 2,
+        backend_batch_interval: Duration::from_micros(plan.commit),
+        compaction_batch: 8,
+        compaction_pause: Duration::from_millis(500),
+        watch_progress_interval: Duration::from_secs(10),
+        disk_reserve_mib: 1,
+        simple_token_ttl: None,
         tick: Duration::from_micros(plan.tick),
         election_timeout: Duration::from_micros(plan.tick * u64::from(plan.election_ticks)),
         pre_vote: plan.pre_vote,
@@ -61,21 +49,6 @@ pub(super) fn options(plan: &Plan, bootstrap: Bootstrap) -> Options {
         repair_timeout: Duration::ZERO,
         ..Options::default()
     }
-}
-
-/// Opens the db without the driver's boot, for a reintroduced bug.
-pub(super) fn open_machine(
-    disk: &Arc<dyn Disk>,
-    options: &Options,
-) -> Result<Machine, mainstay_apply::LoadError> {
-    let options = mainstay_apply::Options {
-        lease_ttl_min: options.min_lease_ttl(),
-        learners_max: options.learners_max,
-        quota: Quota::from_flag(0),
-        persist_checkpoints: false,
-        allow_auth: false,
-    };
-    Machine::open(Arc::clone(disk), &db_path(), OpenOptions::default(), options)
 }
 
 /// Callbacks of the simulator during the driver's boot.
@@ -101,6 +74,7 @@ fn check_snap_file(disk: &dyn Disk, from: Index) {
 impl BootHooks for SimHooks<'_> {
     fn wal_options(&mut self, options: &mut WalOptions) {
         options.segment_bytes = self.ctx.plan.segment_bytes;
+        options.sync = !self.ctx.has(Bug::AnswerBeforeSync);
     }
 
     fn member_config(&mut self, config: &mut MemberConfig) {
@@ -155,7 +129,7 @@ impl Node {
         let faults = &self.faults;
         let is_intact = faults.flipped.is_none() && !faults.lost_log_end && !faults.may_be_damaged;
         match boot(&disk, &self.options, ctx, is_intact) {
-            Ok(booted) => self.start_node(ctx, disk, sim, booted),
+            Ok(booted) => self.start_node(ctx, booted),
             Err(why) => self.handle_failed_boot(ctx, &why),
         }
     }
@@ -184,91 +158,70 @@ impl Node {
         ctx.ended.push((self.id, NodeEnd::Disk(why.to_owned())));
     }
 
-    fn start_node(
-        &mut self,
-        ctx: &mut Ctx,
-        disk: Arc<dyn Disk>,
-        sim: mainstay_env_sim::SimDisk,
-        booted: Booted,
-    ) {
+    fn start_node(&mut self, ctx: &mut Ctx, booted: Booted) {
         self.incarnations += 1;
         ctx.stats.count("boots");
-        let Booted { member, mut wal, machine, identity, .. } = booted;
-        let member_dir = self.options.member_dir();
-        let reserve = Reserve::open(&disk, &member_dir, identity, RESERVE_BYTES);
-        let theirs = reserve.clone();
-        wal.when_full(Box::new(move |_| theirs.release() > 0));
-        ctx.log(|| {
-            let status = member.status();
-            format!("{} starts: applied {}, {status:?}", self.id, machine.applied().0)
-        });
-        let view = machine.view();
-        let watch = WatchState::new(&view, self.id.0);
-        let mut incarnation = RunningNode {
-            id: self.id,
-            number: self.incarnations,
-            clocks: self.clocks,
-            may_be_damaged: self.faults.may_be_damaged,
-            last_commit_complete: false,
-            slow_disk: self.faults.slow_disk,
-            disk,
-            sim,
-            member,
-            wal,
-            reserve,
-            log_is_full: false,
-            machine,
-            view,
-            options: self.options.clone(),
-            remotes: Default::default(),
-            effects: Vec::new(),
-            turn_due: false,
-            ticks: 0,
-            log: Default::default(),
-            log_due: false,
-            apply: Default::default(),
-            apply_due: false,
-            waiters: Default::default(),
-            read_ctx: 0,
-            unconfirmed_reads: BTreeMap::new(),
-            unapplied_reads: BTreeMap::new(),
-            confirmed: None,
-            watch,
-            timer: None,
-            requested_snapshot: None,
-            outgoing_dbs: BTreeMap::new(),
-            slice_due: false,
-            pass: None,
-            check_conf: true,
-            seen_commit: Index(0),
-            seen_lead: Default::default(),
-        };
-        if ctx.has(Bug::LeaseNotExtended) {
-            incarnation.promote(ctx);
-        }
-        let started = incarnation.start(ctx);
-        self.running = Some(incarnation);
-        if let Err(death) = started {
+        let node = self.assemble(ctx, booted);
+        ctx.log(|| format!("{} starts: applied {}, {:?}", self.id, node.applied, node.status));
+        let pause = ctx.rng.below(defrag::PAUSE_MAX);
+        node.after(ctx, pause, NodeEvent::Defrag);
+        node.after(ctx, 0, NodeEvent::SetVersion);
+        if let Err(death) = self.running.insert(node).check_digest(ctx) {
             self.end_with(ctx, death);
         }
     }
-}
 
-impl RunningNode {
-    fn start(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
-        let tick = ctx.rng.below(ctx.plan.tick);
-        self.after(ctx, tick, NodeEvent::Tick);
-        let commit = MS + ctx.jittered(ctx.plan.commit);
-        self.after(ctx, commit, NodeEvent::Commit);
-        let background_delay = ctx.rng.below(SECOND / 2);
-        self.after(ctx, background_delay, NodeEvent::BackgroundTasks);
-        let space = ctx.rng.below(40 * SECOND);
-        self.after(ctx, space, NodeEvent::Space);
-        self.resume_compaction(ctx);
-        if self.machine.applied().0 > Index(0) {
-            self.check_digest(ctx)?;
+    fn assemble(&self, ctx: &mut Ctx, booted: Booted) -> RunningNode {
+        let observer = Arc::new(Observer {
+            observations: Mutex::default(),
+            planted: PlantedBug::new(ctx, &self.disk).map(Mutex::new),
+            rng: Mutex::new(ctx.rng.fork()),
+            round_interval: ctx.plan.round_interval,
+        });
+        let clock = Arc::new(DriverClock::default());
+        self.clocks.show(ctx.now(), &clock, ctx.has(Bug::LeasesByTheDay));
+        // Request ids begin with the time of day, and the checkers need them to be unique.
+        clock.wall.store(ctx.next_id() * SECOND, Ordering::Relaxed);
+        let environment = Environment {
+            disk: Arc::new(self.disk.clone()),
+            clock: clock.clone(),
+            transport: observer.clone(),
+            hooks: observer.clone(),
+            seed: self.id.0,
+        };
+        // The simulated network carries no db for a repair, so the operator replaces the member.
+        let options = Options { repair_from_peers: false, ..self.options.clone() };
+        let (status, applied) = (booted.member.status(), booted.applied);
+        let (member, parts) = SimulatedMember::new(options, environment, booted);
+        RunningNode {
+            id: self.id,
+            number: self.incarnations,
+            threads: parts.into_iter().map(Thread::new).collect(),
+            observer,
+            disk: self.disk.clone(),
+            clock,
+            clocks: self.clocks,
+            slow_disk: self.faults.slow_disk,
+            may_be_damaged: self.faults.may_be_damaged,
+            connected: member.handle.membership(),
+            remotes: Default::default(),
+            tasks: Vec::new(),
+            woken: Arc::default(),
+            streams: Default::default(),
+            defrag: None,
+            status,
+            applied,
+            membership: member.handle.membership(),
+            space: member.space(),
+            last_commit_complete: false,
+            received_snapshots: Vec::new(),
+            takes_snapshot: false,
+            unproposed: Default::default(),
+            check_conf: true,
+            seen_commit: Index(0),
+            seen_lead: Default::default(),
+            member,
         }
-        self.turn(ctx)
     }
 }
 

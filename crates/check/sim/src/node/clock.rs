@@ -1,7 +1,10 @@
 //! Clocks of a machine: a monotonic one with an inexact rate, which stops while the machine is
 //! suspended, and the time of day, which may jump.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use mainstay_env::Clock;
 
 use crate::plan::{SECOND, Time};
 
@@ -23,6 +26,8 @@ pub(crate) struct Clocks {
     rate: u64,
     /// Difference between the time of day and the monotonic clock.
     day: i64,
+    /// Sum of the forward jumps of the time of day (for a reintroduced bug).
+    jumps: Time,
 }
 
 impl Clocks {
@@ -34,6 +39,7 @@ impl Clocks {
             value_at_start: INITIAL_UPTIME + now,
             rate: EXACT_RATE,
             day: INITIAL_TIME_OF_DAY,
+            jumps: 0,
         };
         clocks.with_rate(now, rate)
     }
@@ -50,32 +56,47 @@ impl Clocks {
     }
 
     /// Resumes the clocks after a suspension of the length `time`. The rate may have changed
-    /// meanwhile.
+    /// meanwhile. The time of day includes the suspension.
     pub(crate) fn resumed(self, now: Time, time: Time) -> Clocks {
-        Clocks { since: now, value_at_start: self.at((now - time).max(self.since)), ..self }
+        let value_at_start = self.at((now - time).max(self.since));
+        Clocks { since: now, value_at_start, day: self.day + time as i64, ..self }
     }
 
     /// Lets the time of day jump by `by` microseconds.
     pub(crate) fn jumped(self, by: i64) -> Clocks {
-        Clocks { day: self.day + by, ..self }
+        Clocks { day: self.day + by, jumps: self.jumps + by.max(0) as Time, ..self }
     }
 
     fn at(&self, now: Time) -> Time {
         self.value_at_start + (now - self.since) * self.rate / EXACT_RATE
     }
 
-    /// Returns the monotonic time.
-    pub(crate) fn monotonic(&self, now: Time) -> Duration {
-        Duration::from_micros(self.at(now))
-    }
-
-    /// Returns the time of day.
-    pub(crate) fn day(&self, now: Time) -> Duration {
-        Duration::from_micros(self.at(now).saturating_add_signed(self.day))
+    /// Sets the clock of a driver. With `jumps`, its monotonic time jumps with the time of day.
+    pub(crate) fn show(&self, now: Time, clock: &DriverClock, jumps: bool) {
+        let at = self.at(now);
+        clock.now.store(at + if jumps { self.jumps } else { 0 }, Ordering::Relaxed);
+        clock.wall.store(at.saturating_add_signed(self.day), Ordering::Relaxed);
     }
 
     /// Returns the simulated time in which this clock advances by `time`.
     pub(crate) fn simulated_duration(&self, time: Time) -> Time {
         time * EXACT_RATE / self.rate
+    }
+}
+
+/// The times that a driver reads during an event, in microseconds.
+#[derive(Default)]
+pub(crate) struct DriverClock {
+    now: AtomicU64,
+    pub(super) wall: AtomicU64,
+}
+
+impl Clock for DriverClock {
+    fn now(&self) -> Duration {
+        Duration::from_micros(self.now.load(Ordering::Relaxed))
+    }
+
+    fn wall(&self) -> Duration {
+        Duration::from_micros(self.wall.load(Ordering::Relaxed))
     }
 }

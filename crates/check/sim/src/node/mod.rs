@@ -1,83 +1,57 @@
-//! Simulated node: the real `member`, log and state machine on a simulated disk.
+//! Simulated node: the real driver on a simulated disk, network and clock.
 //!
-//! Each thread of the driver is a queue here, with an event that handles it. Between two events any
-//! other event may happen, even a power failure. Within an event, the order of actions is the
-//! driver's.
+//! Each turn of a part of the driver is an event. Between two events any other event may happen.
+//! The power may also fail within a turn, at any step of the disk.
 
-mod apply;
-mod background;
 mod boot;
+mod checks;
 mod clock;
-mod consensus;
-mod install;
-mod log;
+mod defrag;
+mod observer;
+mod paths;
 mod planted;
-mod reads;
-mod shrink;
-mod watch;
+mod requests;
+mod scheduler;
+mod transport;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_apply::Machine;
-use mainstay_driver::reserve::Reserve;
-use mainstay_driver::{Bootstrap, Options};
-use mainstay_env::{Disk, Rng as _};
+use mainstay_driver::simulation::{SimulatedMember, SpaceStatus};
+use mainstay_driver::{Bootstrap, Handle, Options, StopReason, WatchStream};
+use mainstay_env::Rng as _;
 use mainstay_env_sim::SimDisk;
-use mainstay_lease::Timer;
-use mainstay_member::{Effect, MemberCore};
-use mainstay_mvcc::View;
-use mainstay_raft::{Message, MessageKind};
+use mainstay_membership::Membership;
+use mainstay_raft::{Message, MessageKind, NodeStatus};
 use mainstay_types::{Index, MemberId, Term};
-use mainstay_wal::Wal;
-use mainstay_watch::HistoryRead;
+use mainstay_watch::StreamId;
 
 use crate::bug::Bug;
 use crate::ctx::Ctx;
 use crate::net::Packet;
-use crate::ops::{OpId, Reply, Request};
+use crate::ops::{Reply, Request};
 use crate::plan::{MS, Time};
-use apply::ApplyCommand;
-pub(crate) use apply::digest;
-pub(crate) use boot::snap_dir;
-use clock::Clocks;
 pub(crate) use clock::RATE_ERROR_MAX;
-use install::SnapshotRequest;
-use log::LogCommand;
-use reads::Reader;
-use shrink::Pass;
-pub(crate) use watch::WatchState;
+use clock::{Clocks, DriverClock};
+use defrag::Defrag;
+use observer::Observer;
+pub(crate) use observer::digest;
+pub(crate) use paths::snap_dir;
+use requests::{Task, WokenFlag};
+use scheduler::Thread;
 
 /// Event for a node.
 #[derive(Debug)]
 pub(crate) enum NodeEvent {
-    /// A heartbeat interval has passed.
-    Tick,
-    /// Delayed processing of the consensus input.
-    Turn,
-    /// Turn of the log thread.
-    Log,
-    /// Turn of the apply thread.
-    Apply,
-    /// Turn of the committer.
-    Commit,
-    /// The committer takes a requested snapshot.
-    Snapshot,
-    /// Snapshot for another member.
-    MakeSnapshot(MemberId),
-    /// Next step of a compaction.
-    Slice,
-    /// Next step of shrinking the db file.
-    Space,
-    /// Background tasks of a member.
-    BackgroundTasks,
-    /// A deposed leader revokes a lease (for a reintroduced bug).
-    Revoke(i64),
-    /// A proposal is repeated (for a reintroduced bug).
-    Repeat(Box<Request>),
-    /// Result of reading old revisions for watchers.
-    History(Box<HistoryRead>),
+    /// Turn of the thread with this number.
+    Turn(usize),
+    /// Deadline of the thread with this number, by the node's clock.
+    Timer(usize, Duration),
+    /// Next step of a requested defragmentation.
+    Defrag,
+    /// Check whether the cluster has a version.
+    SetVersion,
     /// A message from another member.
     Packet(Box<Packet>),
     /// Result of sending a snapshot.
@@ -149,45 +123,37 @@ pub(crate) struct Node {
 pub(crate) struct RunningNode {
     id: MemberId,
     pub(crate) number: u32,
+    pub(crate) member: SimulatedMember,
+    threads: Vec<Thread>,
+    observer: Arc<Observer>,
+    disk: SimDisk,
+    clock: Arc<DriverClock>,
     clocks: Clocks,
     slow_disk: u64,
     /// Copy of [`Faults::may_be_damaged`].
     may_be_damaged: bool,
+
+    /// Members that the driver has named to the transport.
+    connected: Arc<Membership>,
+    /// Other members that have sent a message.
+    remotes: BTreeSet<MemberId>,
+    tasks: Vec<Task>,
+    woken: Arc<WokenFlag>,
+    streams: BTreeMap<StreamId, WatchStream>,
+    defrag: Option<Defrag>,
+
+    // The member's state after the last event.
+    pub(crate) status: NodeStatus,
+    pub(crate) applied: Index,
+    pub(crate) membership: Arc<Membership>,
+    space: SpaceStatus,
     /// Whether the last commit of the db was complete.
     pub(crate) last_commit_complete: bool,
-    disk: Arc<dyn Disk>,
-    sim: SimDisk,
-    pub(crate) member: MemberCore,
-    wal: Wal,
-    /// Reserved disk space, which is released when the disk is full.
-    reserve: Reserve,
-    /// Whether the last write of the log found no space.
-    log_is_full: bool,
-    pub(crate) machine: Machine,
-    pub(crate) view: Arc<View>,
-    options: Options,
-    /// Members that have sent a message but are not in the applied membership.
-    remotes: BTreeSet<MemberId>,
-    effects: Vec<Effect>,
-    turn_due: bool,
-    ticks: u64,
-    log: VecDeque<LogCommand>,
-    log_due: bool,
-    apply: VecDeque<ApplyCommand>,
-    apply_due: bool,
-    waiters: BTreeSet<OpId>,
-    read_ctx: u64,
-    unconfirmed_reads: BTreeMap<u64, Vec<Reader>>,
-    unapplied_reads: BTreeMap<Index, Vec<Reader>>,
-    /// Tick of the last confirmed read round (for a reintroduced bug).
-    confirmed: Option<u64>,
-    pub(crate) watch: WatchState,
-    timer: Option<Timer>,
-    requested_snapshot: Option<SnapshotRequest>,
-    outgoing_dbs: BTreeMap<MemberId, Arc<[u8]>>,
-    slice_due: bool,
-    /// Running attempt to shrink the db file.
-    pass: Option<Pass>,
+    /// Indexes of a leader's snapshots that are not installed yet.
+    received_snapshots: Vec<Index>,
+    takes_snapshot: bool,
+    /// Ids of the proposals that the driver has accepted, but not given to raft.
+    unproposed: BTreeSet<u64>,
     /// Whether the configuration may have changed since the last check.
     check_conf: bool,
     /// Commit index and leader's term at the last check.
@@ -202,7 +168,7 @@ impl Node {
             disk: SimDisk::new(ctx.rng.below(u64::MAX)),
             running: None,
             faults: Faults::default(),
-            options: boot::options(&ctx.plan, bootstrap),
+            options: boot::options(&ctx.plan, id, bootstrap),
             incarnations: 0,
             clocks: Clocks::new(ctx.now(), ctx.rng.below(2 * RATE_ERROR_MAX + 1)),
             paused_events: Vec::new(),
@@ -344,31 +310,58 @@ fn handle_while_down(ctx: &mut Ctx, id: MemberId, what: NodeEvent) {
 
 impl RunningNode {
     fn handle_event(&mut self, ctx: &mut Ctx, what: NodeEvent) -> Result<(), NodeEnd> {
+        self.clocks.show(ctx.now(), &self.clock, ctx.has(Bug::LeasesByTheDay));
+        // Most events are ticks and heartbeats, which hand nothing over.
+        let hands_over = matches!(what, NodeEvent::Turn(_) | NodeEvent::Request(_));
+        let before = (self.status.last, self.status.commit);
+        let executed = self.execute(ctx, what);
+        let stop = self.member.stop_reason();
+        if stop == Some(StopReason::Removed) {
+            // The last messages of the removed member are still sent.
+            self.member.run_on_shard();
+        }
+        let observed = self.handle_observations(ctx);
+        self.check_raft(ctx);
+        if let Some(StopReason::Failed(why)) = stop {
+            return Err(NodeEnd::Disk(why));
+        }
+        executed.and(observed)?;
+        self.check_state(ctx)?;
+        self.poll_tasks(ctx)?;
+        if stop.is_some() {
+            ctx.stats.count("members removed");
+            return Err(NodeEnd::Removed);
+        }
+        self.schedule_threads(ctx);
+        if hands_over || before != (self.status.last, self.status.commit) {
+            self.check_hand_overs(ctx);
+        }
+        Ok(())
+    }
+
+    fn execute(&mut self, ctx: &mut Ctx, what: NodeEvent) -> Result<(), NodeEnd> {
         match what {
-            NodeEvent::Tick => self.tick(ctx),
-            NodeEvent::Turn => self.turn(ctx),
-            NodeEvent::Log => self.log_turn(ctx),
-            NodeEvent::Apply => self.apply_turn(ctx),
-            NodeEvent::Commit => self.commit_turn(ctx),
-            NodeEvent::Snapshot => self.snapshot_turn(ctx),
-            NodeEvent::MakeSnapshot(to) => self.make_snapshot(ctx, to),
-            NodeEvent::Slice => self.slice_turn(ctx),
-            NodeEvent::Space => self.shrink_step(ctx),
-            NodeEvent::BackgroundTasks => self.run_background_tasks(ctx),
-            NodeEvent::Revoke(lease) => self.propose_revoke(ctx, lease),
-            NodeEvent::Repeat(request) => self.propose_again(ctx, *request),
-            NodeEvent::History(read) => {
-                self.history_turn(ctx, &read);
-                Ok(())
-            }
-            NodeEvent::Packet(packet) => self.receive(ctx, *packet),
-            NodeEvent::SnapshotOutcome { to, ok } => self.snapshot_outcome(ctx, to, ok),
-            NodeEvent::ReturnUnsent(message) => self.return_unsent(ctx, *message),
-            NodeEvent::Unreachable(peer) => self.unreachable(ctx, peer),
-            NodeEvent::PeerExited(peer) => self.peer_exited(ctx, peer),
-            NodeEvent::Request(request) => self.request(ctx, *request),
+            NodeEvent::Turn(thread) => self.run_turn(ctx, thread),
+            NodeEvent::Timer(thread, deadline) => self.timer_expired(ctx, thread, deadline),
+            NodeEvent::Defrag => self.poll_defrag(ctx)?,
+            NodeEvent::SetVersion => self.set_version(ctx),
+            NodeEvent::Packet(packet) => self.receive(ctx, *packet)?,
+            NodeEvent::SnapshotOutcome { to, ok } => self.handle().snapshot_sent(to, ok),
+            NodeEvent::ReturnUnsent(message) => self.handle().return_unsent(*message),
+            NodeEvent::Unreachable(peer) => self.handle().unreachable(peer),
+            NodeEvent::PeerExited(peer) => self.handle().peer_exited(peer),
+            NodeEvent::Request(request) => self.request(ctx, *request)?,
             NodeEvent::Transfer(to) => self.transfer(ctx, to),
         }
+        Ok(())
+    }
+
+    fn handle(&self) -> &Handle {
+        &self.member.handle
+    }
+
+    fn is_installing(&self) -> bool {
+        !self.received_snapshots.is_empty()
     }
 
     /// Schedules an event for this process.
@@ -376,28 +369,12 @@ impl RunningNode {
         ctx.at_node(delay, self.id, self.number, what);
     }
 
-    /// Returns the node's monotonic time.
-    fn clock(&self, ctx: &Ctx) -> Duration {
-        self.clocks.monotonic(ctx.now())
-    }
-
-    /// Returns the time by which leases are counted.
-    fn lease_clock(&self, ctx: &Ctx) -> Duration {
-        if ctx.has(Bug::LeasesByTheDay) { self.clocks.day(ctx.now()) } else { self.clock(ctx) }
-    }
-
-    /// Returns the duration of a disk operation.
-    fn sync_time(&self, ctx: &mut Ctx) -> Time {
-        let usual = MS / 5 + ctx.rng.below(ctx.plan.sync);
-        usual * self.slow_disk.max(1)
-    }
-
     /// Cuts the power within the next `steps` disk operations, with a probability of one in
     /// `one_in`.
     fn maybe_cut_power(&self, ctx: &mut Ctx, one_in: u64, steps: u64) {
         if ctx.faults && ctx.rng.one_in(one_in) {
             ctx.stats.count("fault: power cut at a chosen step");
-            self.sim.cut_at(self.sim.steps() + 1 + ctx.rng.below(steps));
+            self.disk.cut_at(self.disk.steps() + 1 + ctx.rng.below(steps));
         }
     }
 }

@@ -3,109 +3,287 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_apply::Machine;
 use mainstay_backend::{Batch, Bucket, meta};
-use mainstay_bolt::{Bolt, Options, WriteBatch};
-use mainstay_env::{Disk, OpenMode};
-use mainstay_member::Input;
-use mainstay_raft::{ConfChange, Entry, EntryKind, Message, MessageKind, NodeStatus, Role};
-use mainstay_types::{Index, MemberId};
+use mainstay_bolt::{Bolt, Options, ShrinkProgress, WriteBatch};
+use mainstay_driver::simulation::Step;
+use mainstay_env::{Disk, OpenMode, Rng as _};
+use mainstay_env_sim::{SimDisk, SimRng};
+use mainstay_member::{Effect, Input, MemberCore};
+use mainstay_proto::{Message as _, etcdserverpb as pb};
+use mainstay_raft::{ConfChange, Entry, EntryKind, Mark, Message, MessageKind, NodeStatus, Role};
+use mainstay_types::{Index, MemberId, Term};
 use mainstay_wal::Replay;
+use mainstay_watch::{HistoryError, HistorySlice};
 
-use super::boot::{db_path, received_db, snap_dir};
-use super::{NodeEnd, NodeEvent, RunningNode};
+use super::RunningNode;
+use super::paths::{db_path, received_db, snap_dir};
 use crate::bug::Bug;
 use crate::ctx::Ctx;
-use crate::ops::Request;
-use crate::plan::SECOND;
 
-impl RunningNode {
-    pub(super) fn planted_at_append(&mut self, ctx: &Ctx, entries: &[Entry]) {
-        if !ctx.has(Bug::ConfAtAppend) {
-            return;
-        }
-        for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
-            let change = ConfChange::decode(&entry.data).expect("a change");
-            self.member.feed(Input::ConfChangeApplied(change));
+/// A bug in a running member, which acts through the hooks of the driver.
+pub(super) struct PlantedBug {
+    bug: Bug,
+    rng: SimRng,
+    disk: SimDisk,
+    election_ticks: u64,
+    seen: Seen,
+}
+
+/// State of the member, as far as any bug needs it.
+#[derive(Default)]
+struct Seen {
+    ticks: u64,
+    /// Term and tick of the last read that a quorum confirmed.
+    confirmed: Option<(Term, u64)>,
+    /// Effects for the next flush.
+    effects: Vec<Effect>,
+    /// Inputs, each with the tick at which raft gets it.
+    delayed: Vec<(u64, Input)>,
+    last_mark: Mark,
+    log_waits: bool,
+    has_led: bool,
+    has_snapshot: bool,
+    was_deposed_with_proposals: bool,
+}
+
+impl PlantedBug {
+    pub(super) fn new(ctx: &mut Ctx, disk: &SimDisk) -> Option<PlantedBug> {
+        Some(PlantedBug {
+            bug: ctx.bug?,
+            rng: ctx.rng.fork(),
+            disk: disk.clone(),
+            election_ticks: u64::from(ctx.plan.election_ticks),
+            seen: Seen::default(),
+        })
+    }
+
+    pub(super) fn skips(&mut self, step: Step) -> bool {
+        match (self.bug, step) {
+            (Bug::LostHandOver, Step::HandOverRoundTimer)
+            | (Bug::OvertakenHandOver, Step::CheckApplyQueue)
+            | (Bug::StateWithEntries, Step::CommitReceivedSnapshot)
+            | (Bug::SnapshotAhead, Step::CommitBeforeSnapshot)
+            | (Bug::WatchLostAtCompaction, Step::ReportCompaction)
+            | (Bug::WatchLostWhenFull, Step::ReportFullOutbox)
+            | (Bug::RenewByDeposed, Step::ConfirmLeader)
+            | (Bug::LeaseNotExtended, Step::DemoteLeases) => true,
+            (Bug::LeaseNotExtended, Step::PromoteLeases) => {
+                std::mem::replace(&mut self.seen.has_led, true)
+            }
+            (Bug::RecordBeforeSnap, Step::SaveSnapFile) => self.rng.one_in(2),
+            _ => false,
         }
     }
 
-    pub(super) fn planted_at_proposal(&mut self, ctx: &mut Ctx, request: &Request) {
-        if ctx.has(Bug::ProposedTwice) {
-            let again = NodeEvent::Repeat(Box::new(request.clone()));
-            self.after(ctx, 2 * SECOND, again);
+    pub(super) fn input(&mut self, member: &mut MemberCore, mut input: Input) -> Option<Input> {
+        let status = member.status();
+        match (self.bug, &mut input) {
+            (_, Input::Tick) => {
+                self.seen.ticks += 1;
+                let due = self.seen.delayed.extract_if(.., |(tick, _)| *tick <= self.seen.ticks);
+                due.for_each(|(_, input)| member.feed(input));
+            }
+            (_, Input::ReadIndex(ctx)) if self.takes_read_for_confirmed(member) => {
+                self.seen.effects.push(Effect::ReadReady { ctx: *ctx, index: status.commit });
+                return None;
+            }
+            (_, Input::Propose { id, data }) => return self.proposal(member, *id, data.clone()),
+            (Bug::ConfAtAppend, Input::ConfChangeApplied(_)) => return None,
+            (Bug::SnapshotAhead, Input::SnapshotReady { snapshot, .. }) => {
+                snapshot.index = status.applied;
+                snapshot.term = member.entry_term(status.applied).unwrap_or(snapshot.term);
+            }
+            _ => {}
         }
+        Some(input)
     }
 
-    pub(super) fn planted_at_rows(&mut self, ctx: &mut Ctx, batch: &Batch) -> Result<(), NodeEnd> {
-        if !ctx.has(Bug::IndexBeforeRows) {
-            return Ok(());
-        }
-        self.machine.backend().append(Batch::new(batch.applied()));
-        if ctx.faults && ctx.rng.one_in(100) {
-            self.commit(ctx)?;
-            self.sim.cut();
-            return Err(NodeEnd::Disk("the power goes between the index and its rows".into()));
-        }
-        Ok(())
+    fn takes_read_for_confirmed(&self, member: &MemberCore) -> bool {
+        let status = member.status();
+        let is_recent =
+            |(term, at)| term == status.term && self.seen.ticks < at + self.election_ticks;
+        status.role == Role::Leader
+            && match self.bug {
+                Bug::ReadWithoutRound => true,
+                Bug::ReadAfterPause => self.seen.confirmed.is_some_and(is_recent),
+                Bug::ReadBeforeTermCommit => member.entry_term(status.commit) != Some(status.term),
+                _ => false,
+            }
     }
 
-    /// Reports a wrong commit index to followers, for bugs that commit entries too early.
-    pub(super) fn planted_in_message(&self, ctx: &mut Ctx, message: &mut Message) {
-        let bends = [Bug::CommitOfOldTerm, Bug::LearnerCounts, Bug::HalfIsEnough];
-        if !bends.into_iter().any(|bug| ctx.has(bug)) || !self.leads() {
-            return;
+    fn proposal(&mut self, member: &mut MemberCore, id: u64, data: Bytes) -> Option<Input> {
+        let input = || Input::Propose { id, data: data.clone() };
+        let was_kept = std::mem::take(&mut self.seen.was_deposed_with_proposals);
+        let later = self.seen.ticks + self.rng.below(50);
+        match self.bug {
+            Bug::KeptForgotten if was_kept => return None,
+            Bug::KeptProposedTwice if was_kept => member.feed(input()),
+            Bug::ProposedTwice if member.status().leader.is_none() => {
+                self.seen.delayed.push((later, input()))
+            }
+            Bug::RevokeByDeposed if is_revocation(&data) => {
+                self.seen.delayed.push((later, input()));
+                return None;
+            }
+            _ => {}
         }
-        let reached = self.reached(ctx);
-        if reached <= self.member.status().commit {
-            return;
+        Some(input())
+    }
+
+    pub(super) fn effects(&mut self, member: &mut MemberCore, effects: &mut Vec<Effect>) {
+        for effect in effects.iter_mut() {
+            match effect {
+                Effect::Persist { .. } => self.persist(member, effect),
+                Effect::Send(messages) => {
+                    messages.iter_mut().for_each(|message| raise_commit(self.bug, member, message));
+                }
+                Effect::ReadReady { index, .. } if self.bug == Bug::ReadUnapplied => {
+                    *index = Index(0)
+                }
+                Effect::ReadReady { .. } => {
+                    self.seen.confirmed = Some((member.status().term, self.seen.ticks))
+                }
+                _ => {}
+            }
         }
-        ctx.stats.count("planted: committed too early");
-        match message.kind {
-            MessageKind::App => message.commit = message.commit.max(reached),
-            MessageKind::Heartbeat => {
-                let matched = self.matched(message.to).min(reached);
-                message.commit = message.commit.max(matched);
+        if self.bug == Bug::AckWithoutRoom && self.seen.log_waits && !self.seen.has_snapshot {
+            member.feed(Input::Persisted(self.seen.last_mark));
+        }
+        effects.append(&mut self.seen.effects);
+    }
+
+    fn persist(&mut self, member: &mut MemberCore, effect: &mut Effect) {
+        let Effect::Persist { snapshot, entries, hard_state, mark, then_send, .. } = effect else {
+            return;
+        };
+        self.seen.last_mark = *mark;
+        self.seen.has_snapshot |= snapshot.is_some();
+        match (self.bug, snapshot) {
+            (Bug::AckBeforeSync | Bug::SendBeforePersist, _) => {
+                self.seen.effects.push(Effect::Send(std::mem::take(then_send)));
+                if self.bug == Bug::AckBeforeSync && !self.seen.has_snapshot {
+                    member.feed(Input::Persisted(*mark));
+                }
+            }
+            (Bug::TermForgotten, None) if entries.is_empty() => *hard_state = None,
+            (Bug::ConfAtAppend, _) => {
+                let changes = entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
+                changes
+                    .filter_map(change_of)
+                    .for_each(|change| member.feed(Input::ConfChangeApplied(change)));
+            }
+            (Bug::RenameBeforeRecord, Some(snapshot)) => {
+                // A copy, because the driver renames the received file later.
+                let (db, copy) =
+                    (self.disk.contents(received_db(snapshot.index)), snap_dir().join("tmp.copy"));
+                self.disk.install(&copy, &db.unwrap_or_default());
+                // If the disk fails here, the next operation reports the error.
+                let _ = self.disk.rename(&copy, &db_path());
             }
             _ => {}
         }
     }
 
-    /// Reports a wrong commit index of the leader to the checker, for the bug that counts entries
-    /// of older terms.
-    pub(super) fn planted_commit(&self, ctx: &mut Ctx, status: &NodeStatus) {
-        if !ctx.has(Bug::CommitOfOldTerm) || status.role != Role::Leader {
-            return;
-        }
-        let reached = self.reached(ctx);
-        if reached > status.commit {
-            ctx.checkers.raft.check_committed(
-                &self.member,
-                &NodeStatus { commit: reached, ..*status },
-                status.commit,
-            );
+    pub(super) fn before_rows(&mut self, machine: &Machine, batch: &Batch) {
+        if self.bug == Bug::IndexBeforeRows && self.rng.one_in(100) {
+            machine.backend().append(Batch::new(batch.applied()));
+            // The power goes in any case.
+            let _ = machine.backend().commit();
+            self.disk.cut();
         }
     }
 
-    fn matched(&self, id: MemberId) -> Index {
-        self.member.peers().iter().find(|peer| peer.id == id).map_or(Index(0), |peer| peer.matched)
+    pub(super) fn history(&mut self, result: &mut Result<HistorySlice, HistoryError>) {
+        match (self.bug, &mut *result) {
+            (Bug::WatchLostAtCompaction, &mut Err(HistoryError::Compacted(at))) => {
+                *result =
+                    Ok(HistorySlice { batches: Vec::new(), next_revision: at, at_revision: at });
+            }
+            (Bug::WatchLostAtInstall, Ok(slice)) if self.seen.has_snapshot => {
+                self.seen.has_snapshot = false;
+                slice.batches.clear();
+            }
+            _ => {}
+        }
+    }
+}
+
+impl RunningNode {
+    pub(super) fn planted_with_kept_proposals(&self) {
+        if let Some(planted) = &self.observer.planted {
+            planted.lock().seen.was_deposed_with_proposals = true;
+        }
     }
 
-    /// Returns the commit index that the bug computes.
-    fn reached(&self, ctx: &Ctx) -> Index {
-        let status = self.member.status();
-        assert!(status.role == Role::Leader, "only a leader counts");
-        let peers = self.member.peers();
-        let voters = peers.iter().filter(|peer| !peer.is_learner).count();
-        let learners_count = ctx.has(Bug::LearnerCounts);
-        let counted = peers.iter().filter(|peer| learners_count || !peer.is_learner);
-        let mut matched: Vec<Index> = counted.map(|peer| peer.matched).collect();
-        matched.sort_unstable_by(|a, b| b.cmp(a));
-        let quorum = voters / 2 + 1;
-        let enough = if ctx.has(Bug::HalfIsEnough) { quorum - 1 } else { quorum };
-        let reached = matched.get(enough.max(1) - 1).copied().unwrap_or_default();
-        let own_term = self.member.entry_term(reached) == Some(status.term);
-        if own_term || ctx.has(Bug::CommitOfOldTerm) { reached } else { Index(0) }
+    pub(super) fn planted_at_full_disk(&self) {
+        if let Some(planted) = &self.observer.planted {
+            planted.lock().seen.log_waits = self.space.log_waits;
+        }
     }
+
+    /// Truncates the db file before a commit records the new end.
+    pub(super) fn planted_before_commit(&self, ctx: &Ctx) {
+        let backend = self.handle().backend();
+        if ctx.has(Bug::CutBeforeMeta)
+            && matches!(backend.shrink_progress(), Ok(ShrinkProgress::Finishing))
+        {
+            let goal = (backend.size_in_use() + 4096).min(backend.size());
+            let file = self.disk.open(&db_path(), OpenMode::ReadWrite);
+            // If the disk fails here, the next operation reports the error.
+            let _ = file.and_then(|file| file.set_len(goal).and_then(|()| file.sync()));
+        }
+    }
+}
+
+fn is_revocation(data: &Bytes) -> bool {
+    pb::InternalRaftRequest::decode(data.clone())
+        .is_ok_and(|request| request.lease_revoke.is_some())
+}
+
+/// Reports a wrong commit index to a follower, for bugs that commit entries too early.
+fn raise_commit(bug: Bug, member: &MemberCore, message: &mut Message) {
+    let Some(reached) = early_commit(bug, member) else { return };
+    let matched = member.peers().iter().find(|peer| peer.id == message.to).map(|peer| peer.matched);
+    match message.kind {
+        MessageKind::App => message.commit = message.commit.max(reached),
+        MessageKind::Heartbeat => {
+            message.commit = message.commit.max(matched.unwrap_or_default().min(reached))
+        }
+        _ => {}
+    }
+}
+
+/// Reports a wrong commit index of the leader to the checker, for the bug that counts entries of
+/// older terms.
+pub(super) fn report_commit(ctx: &mut Ctx, member: &MemberCore) {
+    if ctx.has(Bug::CommitOfOldTerm)
+        && let Some(commit) = early_commit(Bug::CommitOfOldTerm, member)
+    {
+        let status = member.status();
+        ctx.checkers.raft.check_committed(member, &NodeStatus { commit, ..status }, status.commit);
+    }
+}
+
+/// Returns the commit index that a leader with the bug computes, if that is too high.
+fn early_commit(bug: Bug, member: &MemberCore) -> Option<Index> {
+    let status = member.status();
+    let counts_wrongly =
+        matches!(bug, Bug::CommitOfOldTerm | Bug::LearnerCounts | Bug::HalfIsEnough);
+    if !counts_wrongly || status.role != Role::Leader {
+        return None;
+    }
+    let peers = member.peers();
+    let voters = peers.iter().filter(|peer| !peer.is_learner).count();
+    let learners_count = bug == Bug::LearnerCounts;
+    let counted = peers.iter().filter(|peer| learners_count || !peer.is_learner);
+    let mut matched: Vec<Index> = counted.map(|peer| peer.matched).collect();
+    matched.sort_unstable_by(|a, b| b.cmp(a));
+    let quorum = voters / 2 + 1;
+    let enough = if bug == Bug::HalfIsEnough { quorum - 1 } else { quorum };
+    let reached = matched.get(enough.max(1) - 1).copied().unwrap_or_default();
+    let own_term = member.entry_term(reached) == Some(status.term);
+    ((own_term || bug == Bug::CommitOfOldTerm) && reached > status.commit).then_some(reached)
 }
 
 /// Changes the state that is read at a start.
@@ -155,12 +333,6 @@ pub(super) fn changes_at_boot(ctx: &Ctx, entries: &[Entry]) -> Vec<Entry> {
 /// Returns the configuration change in an entry.
 pub(super) fn change_of(entry: &Entry) -> Option<ConfChange> {
     ConfChange::decode(&entry.data).ok()
-}
-
-/// Replaces the db by a received one.
-pub(super) fn rename_received(disk: &dyn Disk, index: Index) -> std::io::Result<()> {
-    disk.rename(&received_db(index), &db_path())?;
-    disk.sync_dir(&snap_dir())
 }
 
 /// Writes a received db without a sync.

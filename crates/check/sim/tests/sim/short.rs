@@ -11,8 +11,9 @@ const SEEDS: std::ops::Range<u64> = 300..340;
 const MORE_SEEDS_MAX: u64 = 260;
 
 /// Events that must occur, because a run without them proves nothing.
-const REQUIRED_EVENTS: [&str; 21] = [
+const REQUIRED_EVENTS: [&str; 22] = [
     "elections",
+    "leaders deposed with kept proposals",
     "snapshots installed",
     "members joined",
     "members removed",
@@ -74,15 +75,14 @@ fn the_same_seed_is_the_same_run() {
 const SEEDS_OF_A_BUG_MAX: u64 = 1000;
 
 /// Bugs that need more seeds than a normal test run has; see BUGS.md.
-const RARE: &[Bug] = &[Bug::StateWithEntries, Bug::AckWithoutRoom];
+const RARE: &[Bug] = &[Bug::StateWithEntries];
 
 /// Returns the seed at which the search for a bug begins. An outdated number only costs time.
 fn first_seed(bug: Bug) -> u64 {
-    match bug {
-        Bug::ReadAfterPause => 113,
-        Bug::RevokeByDeposed => 246,
-        _ => 0,
-    }
+    let list = include_str!("../../BUGS.md");
+    let row = list.lines().find(|row| row.starts_with(&format!("| `{}` |", bug.name())));
+    let seeds = row.and_then(|row| row.split('|').nth(4)?.trim().parse::<u64>().ok());
+    seeds.unwrap_or_else(|| panic!("BUGS.md has no number of seeds for {}", bug.name())) - 1
 }
 
 #[test]

@@ -40,6 +40,14 @@ pub(super) const OURS: &[Flag] = &[
     ),
     row(
         Works,
+        "max-round-interval",
+        Duration,
+        "4ms",
+        "=",
+        "Longest time for which a busy leader keeps a write, so that several writes share their messages and syncs. 0 sends each write at once.",
+    ),
+    row(
+        Works,
         "quota-auto-disarm-percent",
         Uint,
         "0",

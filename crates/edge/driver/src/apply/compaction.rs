@@ -1,6 +1,5 @@
 //! Deletes the rows of a compaction, in slices between which entries are applied.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_apply::Compaction;
@@ -44,8 +43,7 @@ impl Applier {
         turn.compacted = Some(compaction.revision);
         // The rows of the compaction are not deleted yet.
         let before = std::mem::replace(&mut self.compacted, compaction.revision);
-        let disk = Arc::clone(&self.shared.disk);
-        self.shared.hashes.compute(disk, self.machine.view(), before, compaction.revision);
+        self.shared.hashes.compute(self.machine.view(), before, compaction.revision);
         self.begin_compaction(Some(compaction.revision));
         match &mut self.compaction {
             Some(running) if compaction.physical => running.waiting.push((id, answer)),

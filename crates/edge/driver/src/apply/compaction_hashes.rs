@@ -11,9 +11,12 @@ use mainstay_env_os::yield_core;
 use mainstay_mvcc::{HashKv, MvccError, View};
 use parking_lot::{Condvar, Mutex};
 
+use crate::threads::part::{NextTurn, Part};
+use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
+
 /// Most hashes that are kept (etcd, `hashStorageMaxSize`).
 const HASHES_MAX: usize = 10;
-/// Most compactions that are hashed at one time, each with a pinned view. Further compactions get
+/// Most compactions that wait for their hash, each with a pinned view. Further compactions get
 /// no hash.
 const COMPUTATIONS_MAX: usize = HASHES_MAX;
 
@@ -24,9 +27,40 @@ enum HashState {
     Hash(HashKv),
 }
 
-/// Hashes by the revision of the compaction. Clones share them.
-#[derive(Clone, Default)]
-pub(crate) struct CompactionHashes(Arc<Inner>);
+/// Hashes by the revision of the compaction.
+pub(crate) struct CompactionHashes {
+    inner: Arc<Inner>,
+    jobs: Sender<HashJob>,
+}
+
+/// Arguments of [`CompactionHashes::compute`], with the store of that time.
+struct HashJob {
+    store: u64,
+    view: Arc<View>,
+    before: i64,
+    revision: i64,
+}
+
+/// The part of the thread that computes the hashes.
+pub(crate) struct HashPart {
+    inner: Arc<Inner>,
+    jobs: Receiver<HashJob>,
+    disk: Arc<dyn Disk>,
+}
+
+impl Part for HashPart {
+    fn turn(&mut self) -> NextTurn {
+        if let Some(HashJob { store, view, before, revision }) = self.jobs.try_recv() {
+            self.disk.set_io_hook(yield_core);
+            self.inner.finish(store, revision, view.hash_compaction(before, revision));
+        }
+        NextTurn::OnInput(None)
+    }
+
+    fn inbox(&self) -> &dyn Inbox {
+        &self.jobs
+    }
+}
 
 #[derive(Default)]
 struct Inner {
@@ -44,11 +78,20 @@ struct Table {
 }
 
 impl CompactionHashes {
-    /// Hashes the compaction at `revision` on a thread of its own. `view` shows the compaction, and
+    /// Creates an empty table, with the part that fills it.
+    pub(crate) fn new(disk: Arc<dyn Disk>) -> (CompactionHashes, HashPart) {
+        let (inner, (sender, jobs)) = (Arc::<Inner>::default(), bounded(COMPUTATIONS_MAX));
+        (
+            CompactionHashes { inner: Arc::clone(&inner), jobs: sender },
+            HashPart { inner, jobs, disk },
+        )
+    }
+
+    /// Hashes the compaction at `revision` in the background. `view` shows the compaction, and
     /// `before` is the revision that was compacted until then.
-    pub(crate) fn compute(&self, disk: Arc<dyn Disk>, view: Arc<View>, before: i64, revision: i64) {
+    pub(crate) fn compute(&self, view: Arc<View>, before: i64, revision: i64) {
         let store = {
-            let mut table = self.0.table.lock();
+            let mut table = self.inner.table.lock();
             if table.running >= COMPUTATIONS_MAX {
                 tracing::info!(
                     revision,
@@ -63,18 +106,51 @@ impl CompactionHashes {
             table.evict_oldest();
             table.store
         };
-        let this = self.clone();
-        let work = move || {
-            disk.set_io_hook(yield_core);
-            this.finish(store, revision, view.hash_compaction(before, revision));
-        };
-        let spawned = std::thread::Builder::new().name("compact-hash".into()).spawn(work);
-        if let Err(error) = spawned {
-            tracing::warn!(%error, "no thread to hash a compaction");
-            self.end(store, revision, None);
+        if self.jobs.try_send(HashJob { store, view, before, revision }).is_err() {
+            self.inner.end(store, revision, None);
         }
     }
 
+    /// Returns whether the compaction at `revision` is still being hashed, with a view that holds
+    /// every page of that time.
+    pub(crate) fn is_computing(&self, revision: i64) -> bool {
+        matches!(self.inner.table.lock().known.get(&revision), Some(HashState::Computing))
+    }
+
+    /// Removes all hashes, also those being computed, because another member's store has replaced
+    /// this one.
+    pub(crate) fn clear(&self) {
+        let mut table = self.inner.table.lock();
+        table.store += 1;
+        table.known.clear();
+        drop(table);
+        self.inner.done.notify_all();
+    }
+
+    /// Returns the hash of the compaction at exactly `revision`, if there is one. Blocks while that
+    /// hash is being computed, so do not call it on a thread that serves clients.
+    pub(crate) fn get(&self, revision: i64) -> Option<HashKv> {
+        let mut table = self.inner.table.lock();
+        loop {
+            match table.known.get(&revision)? {
+                HashState::Hash(hash) => return Some(*hash),
+                HashState::Computing => self.inner.done.wait(&mut table),
+            }
+        }
+    }
+
+    /// Returns all finished hashes, the oldest first.
+    pub(crate) fn all(&self) -> Vec<HashKv> {
+        let table = self.inner.table.lock();
+        let hash = |known: &HashState| match known {
+            HashState::Hash(hash) => Some(*hash),
+            HashState::Computing => None,
+        };
+        table.known.values().filter_map(hash).collect()
+    }
+}
+
+impl Inner {
     fn finish(&self, store: u64, revision: i64, result: Result<HashKv, MvccError>) {
         match result {
             Ok(hash) if self.end(store, revision, Some(hash)) => {
@@ -101,7 +177,7 @@ impl CompactionHashes {
     /// Ends a computation. Returns `false` if another store has replaced `store`: then the hash is
     /// dropped.
     fn end(&self, store: u64, revision: i64, hash: Option<HashKv>) -> bool {
-        let mut table = self.0.table.lock();
+        let mut table = self.table.lock();
         table.running -= 1;
         let is_current = table.store == store;
         if is_current {
@@ -112,46 +188,8 @@ impl CompactionHashes {
             table.evict_oldest();
         }
         drop(table);
-        self.0.done.notify_all();
+        self.done.notify_all();
         is_current
-    }
-
-    /// Returns whether the compaction at `revision` is still being hashed, with a view that holds
-    /// every page of that time.
-    pub(crate) fn is_computing(&self, revision: i64) -> bool {
-        matches!(self.0.table.lock().known.get(&revision), Some(HashState::Computing))
-    }
-
-    /// Removes all hashes, also those being computed, because another member's store has replaced
-    /// this one.
-    pub(crate) fn clear(&self) {
-        let mut table = self.0.table.lock();
-        table.store += 1;
-        table.known.clear();
-        drop(table);
-        self.0.done.notify_all();
-    }
-
-    /// Returns the hash of the compaction at exactly `revision`, if there is one. Blocks while that
-    /// hash is being computed, so do not call it on a thread that serves clients.
-    pub(crate) fn get(&self, revision: i64) -> Option<HashKv> {
-        let mut table = self.0.table.lock();
-        loop {
-            match table.known.get(&revision)? {
-                HashState::Hash(hash) => return Some(*hash),
-                HashState::Computing => self.0.done.wait(&mut table),
-            }
-        }
-    }
-
-    /// Returns all finished hashes, the oldest first.
-    pub(crate) fn all(&self) -> Vec<HashKv> {
-        let table = self.0.table.lock();
-        let hash = |known: &HashState| match known {
-            HashState::Hash(hash) => Some(*hash),
-            HashState::Computing => None,
-        };
-        table.known.values().filter_map(hash).collect()
     }
 }
 
@@ -171,7 +209,7 @@ mod tests {
 
     /// Begins to hash the compaction at revision 5, without a thread.
     fn begin(hashes: &CompactionHashes) -> u64 {
-        let mut table = hashes.0.table.lock();
+        let mut table = hashes.inner.table.lock();
         table.running += 1;
         table.known.insert(5, HashState::Computing);
         table.store
@@ -179,15 +217,15 @@ mod tests {
 
     #[test]
     fn a_hash_of_a_replaced_store_is_dropped() {
-        let hashes = CompactionHashes::default();
+        let (hashes, _) = CompactionHashes::new(Arc::new(mainstay_env_sim::SimDisk::new(1)));
         let before = begin(&hashes);
         hashes.clear();
         assert_eq!(hashes.get(5), None, "without waiting");
         // The same compaction, in the store that has taken its place.
         let after = begin(&hashes);
-        hashes.finish(before, 5, Ok(HashKv { hash: 8, ..HASH }));
+        hashes.inner.finish(before, 5, Ok(HashKv { hash: 8, ..HASH }));
         assert!(hashes.is_computing(5));
-        hashes.finish(after, 5, Ok(HASH));
+        hashes.inner.finish(after, 5, Ok(HASH));
         assert_eq!(hashes.get(5), Some(HASH));
     }
 }

@@ -9,8 +9,7 @@ use mainstay_raft::{Entry, Snapshot};
 use crate::request::{RequestError, to_request_error};
 use crate::threads::queue::{Receiver, Sender, TrySendError, bounded};
 
-/// Most queued commands. The consensus thread blocks when the queue is full. The apply thread never
-/// waits for the consensus thread.
+/// Most queued commands. Raft pauses before the queue is full.
 const QUEUE_MAX: usize = 1024;
 
 /// Most queued questions. The remaining space is for commands that must not be refused, so that
@@ -53,6 +52,11 @@ impl ApplyHandle {
     /// Returns how many commands are queued or being executed.
     pub(crate) fn queued(&self) -> usize {
         self.queued.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the queue will soon be full.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.commands.is_nearly_full()
     }
 
     pub(crate) fn apply(&self, entries: Vec<Entry>) {

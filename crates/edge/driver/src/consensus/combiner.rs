@@ -6,13 +6,15 @@
 //! wake-ups on every member. The consensus thread keeps the ticks, and the work that would block
 //! other threads, see [`Combiner::run_pending`].
 
+use std::any::Any;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
-use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::consensus::command::{Command, Flow, ThreadKind};
-use crate::threads::queue::{Receiver, Sender, TrySendError};
+use crate::threads::part::{NextTurn, Part};
+use crate::threads::queue::{Inbox, Receiver, Sender, TrySendError};
 
 /// Passes over the queue before the rest is left to the consensus thread. A shard makes few,
 /// because it has connections to serve.
@@ -21,18 +23,15 @@ fn passes_max(thread_kind: ThreadKind) -> usize {
 }
 
 /// State behind a [`Combiner`], which works on the queued commands.
-pub(crate) trait Work: Send {
-    /// Begins the work, on its own thread. Returns the time until the next deadline.
-    fn start(&mut self) -> Duration;
-
+pub(crate) trait Work: Any + Send {
     /// Processes all queued commands, and everything that is due. `thread` is the calling thread,
     /// which decides what the turn may wait for.
     fn run_turn(&mut self, thread: ThreadKind) -> Flow;
 
-    /// Returns the time until a turn is due without a command.
-    fn time_to_deadline(&self) -> Duration;
+    /// Returns when the consensus thread needs its next turn.
+    fn next_turn(&self) -> NextTurn;
 
-    /// Returns whether a turn does not block, so that every thread may run it.
+    /// Returns whether the other parts keep up, so that every thread may run a turn.
     fn has_capacity(&self) -> bool;
 
     /// Completes what earlier turns have begun, on its own thread, after a turn has returned
@@ -149,34 +148,46 @@ impl Combiner {
         self.wake();
     }
 
-    /// Runs the consensus thread until the member stops.
-    pub(crate) fn run(&self, commands: &Receiver<Command>) {
-        let mut timeout = self.with_state(|work| work.start());
-        loop {
-            if !self.is_pass_requested() {
-                commands.wait(timeout);
-            }
-            self.pass_requested.swap(false, Ordering::SeqCst);
-            let flow = self.with_state(|work| {
-                let flow = work.run_turn(ThreadKind::Consensus);
-                timeout = work.time_to_deadline();
-                flow
-            });
-            if flow == Flow::Stop {
-                break;
-            }
-        }
-        self.with_state(|work| work.drain_before_stop());
-        // The state holds a reference to this lock. Removing it breaks the cycle.
+    /// Locks the state. Panics after [`Combiner::end`].
+    pub(crate) fn lock(&self) -> MappedMutexGuard<'_, dyn Work> {
+        MutexGuard::map(self.state.lock(), |state| {
+            &mut **state.as_mut().expect("the state is there until its thread ends")
+        })
+    }
+
+    /// Removes the state, which holds a reference to this lock and would never be freed.
+    pub(crate) fn end(&self) {
         let ended = self.state.lock().take();
         if let Some(mut ended) = ended {
             ended.end();
         }
     }
+}
 
-    fn with_state<T>(&self, run: impl FnOnce(&mut dyn Work) -> T) -> T {
-        let mut guard = self.state.lock();
-        run(&mut **guard.as_mut().expect("the state is there until its thread ends"))
+/// The part of the consensus thread: ticks, and the turns that other threads leave to it.
+pub(crate) struct ConsensusPart {
+    pub(crate) combiner: Arc<Combiner>,
+    pub(crate) commands: Receiver<Command>,
+}
+
+impl Part for ConsensusPart {
+    fn turn(&mut self) -> NextTurn {
+        let combiner = &self.combiner;
+        combiner.pass_requested.swap(false, Ordering::SeqCst);
+        let mut work = combiner.lock();
+        if work.run_turn(ThreadKind::Consensus) == Flow::Stop {
+            work.drain_before_stop();
+            drop(work);
+            combiner.end();
+            return NextTurn::Never;
+        }
+        let next = work.next_turn();
+        drop(work);
+        if combiner.is_pass_requested() { NextTurn::Now } else { next }
+    }
+
+    fn inbox(&self) -> &dyn Inbox {
+        &self.commands
     }
 }
 

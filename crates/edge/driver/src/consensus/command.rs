@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_raft::{ConfChange, Message, PeerStatus};
+use mainstay_raft::{ConfChange, Message, MessageKind, PeerStatus};
 use mainstay_types::{MemberId, Term};
 use tokio::sync::oneshot;
 
@@ -38,17 +38,32 @@ pub(crate) enum Command {
     Stop,
 }
 
+impl Command {
+    /// Returns whether the command makes a leader append entries.
+    pub(super) fn is_proposal(&self) -> bool {
+        match self {
+            Command::Propose { .. }
+            | Command::ProposeAsLeader { .. }
+            | Command::ProposeChange { .. } => true,
+            Command::Peer { message, .. } => message.kind == MessageKind::Prop,
+            _ => false,
+        }
+    }
+}
+
 /// Reply channel of a linearizable read, with the mailbox of the reading thread.
 pub(crate) struct ReadReplySender {
     sender: oneshot::Sender<Result<(), RequestError>>,
     mailbox: Option<Arc<Mailbox>>,
+    /// Whether the reply waits until the confirmed index is applied.
+    pub(crate) needs_view: bool,
 }
 
 impl ReadReplySender {
     /// Creates a slot whose reply goes through the calling thread's mailbox, if the thread has one.
     pub(crate) fn new() -> (ReadReplySender, oneshot::Receiver<Result<(), RequestError>>) {
         let (sender, answer) = oneshot::channel();
-        (ReadReplySender { sender, mailbox: mailbox::current() }, answer)
+        (ReadReplySender { sender, mailbox: mailbox::current(), needs_view: true }, answer)
     }
 
     /// Returns whether the reader has given up.
@@ -63,7 +78,7 @@ pub(super) fn reply_all(
     answer: &Result<(), RequestError>,
 ) {
     let mut batch = ReplyBatch::default();
-    for ReadReplySender { sender, mailbox } in slots {
+    for ReadReplySender { sender, mailbox, .. } in slots {
         batch.add(mailbox, QueuedReply::Read(sender, answer.clone()));
     }
 }

@@ -1,6 +1,7 @@
 //! The part of consensus that deals with other members: messages, snapshots, new leaders.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
 use mainstay_member::Input;
@@ -8,8 +9,12 @@ use mainstay_raft::{Mark, Message, MessageKind, Role};
 use mainstay_types::{MemberId, Term};
 
 use super::Consensus;
-use crate::consensus::command::ReadReplySender;
 use crate::consensus::events::MemberEvent;
+use crate::hooks::Step;
+
+/// Least time between two warnings of late heartbeats. An overloaded machine has ten late
+/// heartbeats each second.
+const LATE_HEARTBEAT_WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Consensus {
     pub(super) fn receive_message(&mut self, message: Message, bytes: usize) {
@@ -109,6 +114,7 @@ impl Consensus {
         let (before, before_term) = std::mem::replace(&mut self.last_logged_leader, (leader, term));
         let me = self.shared.identity.member;
         let atomics = &self.shared.status;
+        self.shared.stats.round_interval_micros.set(0);
         if leader == MemberId::NONE {
             tracing::info!("raft.node: {me} lost leader {before} at term {term}");
         } else if before == MemberId::NONE {
@@ -118,7 +124,7 @@ impl Consensus {
                 "raft.node: {me} changed leader from {before} to {leader} at term {term} (was {before_term})"
             );
         }
-        if role != Role::Leader {
+        if role != Role::Leader && !self.shared.hooks.skips(Step::DemoteLeases) {
             self.shared.leases.demote();
         }
         if leader != MemberId::NONE {
@@ -128,13 +134,33 @@ impl Consensus {
         }
     }
 
-    /// Drops reads whose callers gave up. Without a leader no reply would ever remove them.
-    pub(super) fn drop_cancelled_reads(&mut self) {
-        let waits = |slots: &mut Vec<ReadReplySender>| {
-            slots.retain(|slot| !slot.is_closed());
-            !slots.is_empty()
-        };
-        self.unconfirmed_reads.retain(|_, slots| waits(slots));
-        self.unapplied_reads.retain(|_, slots| waits(slots));
+    /// Counts and logs heartbeats that leave more than one interval late, once for each follower.
+    /// The metric and the text are etcd's, which blames the disk for every cause.
+    pub(super) fn count_late_heartbeats(&mut self, now: Duration) {
+        let interval = self.shared.options.tick;
+        let exceeded = now.saturating_sub(self.next_tick).saturating_sub(interval);
+        if exceeded.is_zero() || !self.shared.leads() {
+            return;
+        }
+        let me = self.shared.identity.member;
+        let peers = self.member.peers();
+        let followers: Vec<MemberId> =
+            peers.iter().map(|peer| peer.id).filter(|id| *id != me).collect();
+        self.shared.stats.heartbeat_failures.add(followers.len() as u64);
+        if self.warned_late.is_some_and(|warned| now < warned + LATE_HEARTBEAT_WARN_INTERVAL) {
+            return;
+        }
+        self.warned_late = Some(now);
+        for follower in followers {
+            tracing::warn!(
+                to = %follower,
+                "heartbeat-interval" = ?interval,
+                "expected-duration" = ?(2 * interval),
+                "exceeded-duration" = ?exceeded,
+                path = %self.shared.options.wal_path().display(),
+                "leader failed to send out heartbeat on time; took too long, leader is overloaded \
+                 likely from slow disk"
+            );
+        }
     }
 }

@@ -8,6 +8,8 @@ use mainstay_types::LeaseId;
 use mainstay_types::limits::LEASE_CHECKPOINTS_PER_ENTRY;
 
 use super::Handle;
+use crate::consensus::command::{Command, ReadReplySender};
+use crate::hooks::Step;
 use crate::leader::lease_checkpoints::clear_request;
 use crate::leader::leases::RenewOutcome;
 use crate::request::{LeaseTimes, RequestError, RequestField};
@@ -24,11 +26,14 @@ impl Handle {
     /// # Errors
     /// `LeaseNotFound` when there is no such lease or it has expired.
     pub async fn lease_renew(&self, lease: LeaseId) -> Result<i64, RequestError> {
-        if self.clock_stalled() {
-            // Another member may lead by now, and may have let the lease expire.
-            self.linearizable().await?;
-        }
         loop {
+            if !self.shared.leads() {
+                return Err(RequestError::NoLeader);
+            }
+            if self.may_be_deposed() {
+                // Boxed, because the future of every renewal would have this size.
+                Box::pin(self.confirm_leader()).await?;
+            }
             match self.shared.leases.renew(lease) {
                 RenewOutcome::Renewed(ttl) => return Ok(ttl),
                 // After clearing, no new checkpoint is made for a while, so the loop ends.
@@ -68,11 +73,28 @@ impl Handle {
         }
     }
 
-    /// Returns whether raft's clock has stood still for three ticks (a stopped process, a stalled
-    /// machine). Another member may have become leader meanwhile (etcd, `isActive`).
-    fn clock_stalled(&self) -> bool {
-        let ticked = Duration::from_millis(self.shared.status.ticked_ms.load(Ordering::Acquire));
-        self.shared.clock.now() > ticked + 3 * self.shared.options.tick
+    /// Returns whether a successor might end a lease before a renewal that is made now.
+    ///
+    /// A new leader adds an election timeout to every lease. So a renewal is safe for that long
+    /// after a quorum has confirmed this leader. Half of the time is a margin for inexact clocks.
+    fn may_be_deposed(&self) -> bool {
+        let shared = &self.shared;
+        !shared.status.lone_leader.load(Ordering::Acquire)
+            && !shared.leases.is_confirmed_within(shared.options.election_timeout / 2)
+            && !shared.hooks.skips(Step::ConfirmLeader)
+    }
+
+    /// Waits until a quorum has confirmed the leader. If that is another member, this one has ended
+    /// its countdown by then.
+    async fn confirm_leader(&self) -> Result<(), RequestError> {
+        let (started, wall) = (self.shared.clock.now(), self.shared.clock.wall());
+        let (mut slot, answer) = ReadReplySender::new();
+        // Leases must stay alive while the applier lags.
+        slot.needs_view = false;
+        self.send_batched(Command::Read { slot })?;
+        self.within_timeout(started, answer).await??;
+        self.shared.leases.confirmed(started, wall);
+        Ok(())
     }
 
     async fn wait_until_revoked(&self, lease: LeaseId) {

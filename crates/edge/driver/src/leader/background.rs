@@ -11,15 +11,17 @@ use mainstay_apply::quota::Quota;
 use mainstay_failpoints::fail_point;
 use mainstay_proto::{etcdserverpb as pb, membershippb};
 use mainstay_types::limits::LEASE_REVOKES_PER_RUN;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use crate::consensus::command::{Command, ReadReplySender};
 use crate::leader::auto_compaction::AutoCompactor;
 use crate::leader::corruption::CorruptionChecker;
 use crate::leader::lease_checkpoints::LeaseCheckpoints;
+use crate::request::RequestError;
 use crate::shared::Shared;
 use crate::storage::log_thread::warn_of_slow_sync;
-use crate::threads::queue::{Receiver, RecvError};
+use crate::threads::part::{NextTurn, Part};
+use crate::threads::queue::{Inbox, Receiver};
 
 /// Time between two checks for expired leases (etcd, lessor's loop).
 const TASK_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,53 +37,83 @@ const INCOMPATIBLE_PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The user who may do everything.
 const ROOT: &str = "root";
 
-/// State of the thread.
+/// The part of the background thread.
 pub(crate) struct BackgroundTasks {
-    pub(crate) shared: Arc<Shared>,
+    shared: Arc<Shared>,
+    /// Closes when the member stops.
+    stop: Receiver<()>,
     /// Set once the member has published itself and serves.
-    pub(crate) ready: watch::Sender<bool>,
+    ready: watch::Sender<bool>,
+    started_at: Duration,
+    /// When this member last proposed its attributes.
+    published_at: Option<Duration>,
+    /// Answer to the read that ends the start.
+    first_read: Option<oneshot::Receiver<Result<(), RequestError>>>,
+    compactor: Option<AutoCompactor>,
+    /// When NOSPACE was last raised for the disk.
+    nospace_raised_at: Option<Duration>,
+    checkpoints: LeaseCheckpoints,
+}
+
+impl Part for BackgroundTasks {
+    fn turn(&mut self) -> NextTurn {
+        let is_ready = *self.ready.borrow();
+        if is_ready {
+            self.run_tasks();
+        } else if let Err(reason) = self.continue_start() {
+            tracing::error!("{reason}");
+            self.shared.stop.fail(reason);
+            return NextTurn::Never;
+        }
+        let pause = if *self.ready.borrow() { TASK_INTERVAL } else { START_CHECK_INTERVAL };
+        NextTurn::OnInput(Some(self.shared.clock.now() + pause))
+    }
+
+    fn inbox(&self) -> &dyn Inbox {
+        &self.stop
+    }
 }
 
 impl BackgroundTasks {
-    /// Runs until the channel closes.
-    pub(crate) fn run(self, stop: &Receiver<()>) {
-        if !self.publish(stop) {
-            return;
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        stop: Receiver<()>,
+        ready: watch::Sender<bool>,
+    ) -> BackgroundTasks {
+        BackgroundTasks {
+            stop,
+            ready,
+            started_at: shared.clock.now(),
+            published_at: None,
+            first_read: None,
+            compactor: shared.options.auto_compaction.map(AutoCompactor::new),
+            nospace_raised_at: shared.space.has_raised_nospace().then_some(Duration::ZERO),
+            checkpoints: LeaseCheckpoints::default(),
+            shared,
         }
-        if self.shared.options.initial_corrupt_check
-            && let Err(reason) = CorruptionChecker::initial_check(&self.shared)
-        {
-            tracing::error!("{reason}");
-            return self.shared.stop.fail(reason);
+    }
+
+    fn run_tasks(&mut self) {
+        self.shared.space.refresh();
+        self.update_nospace_alarm();
+        self.warn_of_slow_log();
+        if let Some(tokens) = &self.shared.tokens {
+            tokens.remove_expired(self.shared.clock.now());
         }
-        // The receiver may have been dropped.
-        let _ = self.ready.send(true);
-        let mut compactor = self.shared.options.auto_compaction.map(AutoCompactor::new);
-        let mut raised_at = self.shared.space.has_raised_nospace().then_some(Duration::ZERO);
-        let mut checkpoints = LeaseCheckpoints::default();
-        while let Err(RecvError::Timeout) = stop.recv_timeout(TASK_INTERVAL) {
-            self.shared.space.refresh();
-            self.update_nospace_alarm(&mut raised_at);
-            self.warn_of_slow_log();
-            if let Some(tokens) = &self.shared.tokens {
-                tokens.remove_expired(self.shared.clock.now());
-            }
-            let leads = self.shared.leads();
-            if let Some(compactor) = &mut compactor {
-                self.compact(compactor, leads);
-            }
-            if !leads {
-                checkpoints.reset(&self.shared);
-                continue;
-            }
+        let leads = self.shared.leads();
+        self.compact(leads);
+        if leads {
             self.revoke_expired();
-            checkpoints.run(&self.shared);
+            self.checkpoints.run(&self.shared);
+        } else {
+            self.checkpoints.reset(&self.shared);
         }
     }
 
     /// Proposes a compaction when one is due. A member samples revisions also while it follows, so
     /// that a change of leader delays no compaction.
-    fn compact(&self, compactor: &mut AutoCompactor, leads: bool) {
+    fn compact(&mut self, leads: bool) {
+        let Some(compactor) = &mut self.compactor else { return };
         let (now, revision) = (self.shared.clock.now(), self.shared.view.load().revision());
         let Some(revision) = compactor.run(now, revision, leads) else { return };
         tracing::info!(revision, "starting auto compaction");
@@ -91,52 +123,58 @@ impl BackgroundTasks {
         });
     }
 
-    /// Publishes name and client URLs, and waits until the cluster has a version, which a leader's
-    /// monitor sets. Returns `false` when the member stops first.
-    fn publish(&self, stop: &Receiver<()>) -> bool {
-        let clock = &self.shared.clock;
-        let mut asked: Option<Duration> = None;
-        let begun = clock.now();
-        loop {
-            if let Err(RecvError::Closed) | Ok(()) = stop.recv_timeout(START_CHECK_INTERVAL) {
-                return false;
+    /// Publishes name and client URLs. The member is ready once that is applied and the cluster has
+    /// a version, which a leader's monitor sets.
+    ///
+    /// # Errors
+    /// Why the member must not serve.
+    fn continue_start(&mut self) -> Result<(), String> {
+        let published = self.is_published();
+        let has_version = self.shared.membership.load().version().is_some();
+        if published && has_version && self.is_up_to_date() {
+            if self.shared.options.initial_corrupt_check {
+                // Waits for the other members, but no task has to run before their answers.
+                CorruptionChecker::initial_check(&self.shared)?;
             }
-            let published = self.is_published();
-            let has_version = self.shared.membership.load().version().is_some();
-            if published && has_version && self.is_up_to_date() {
-                return true;
-            }
-            if clock.now() >= begun + INCOMPATIBLE_PEER_TIMEOUT
-                && let Some((_, why)) = self.shared.incompatible_peers.lock().pop_first()
-            {
-                tracing::error!("{why}");
-                self.shared.stop.fail(why);
-                return false;
-            }
-            // A proposal may get lost on its way to a leader.
-            let due = asked.is_none_or(|at| clock.now() >= at + PUBLISH_RETRY);
-            if !published && due && self.is_in_membership() {
-                asked = Some(clock.now());
-                fail_point!("beforePublishing");
-                self.propose_attributes();
-            }
+            self.ready.send_replace(true);
+            return Ok(());
         }
+        let now = self.shared.clock.now();
+        if now >= self.started_at + INCOMPATIBLE_PEER_TIMEOUT
+            && self.first_read.is_none()
+            && let Some((_, why)) = self.shared.incompatible_peers.lock().pop_first()
+        {
+            return Err(why);
+        }
+        // A proposal may get lost on its way to a leader.
+        let due = self.published_at.is_none_or(|at| now >= at + PUBLISH_RETRY);
+        if !published && due && self.is_in_membership() {
+            self.published_at = Some(now);
+            fail_point!("beforePublishing");
+            self.propose_attributes();
+        }
+        Ok(())
     }
 
-    /// Waits until this member's view shows everything acknowledged before. A member that has just
-    /// started may be far behind. Returns `false` when the read failed.
-    fn is_up_to_date(&self) -> bool {
+    /// Returns whether this member's view shows everything acknowledged before its start, and
+    /// begins the read that tells. A member that has just started may be far behind.
+    fn is_up_to_date(&mut self) -> bool {
         let shared = &self.shared;
         if shared.status.lone_leader.load(Ordering::Acquire) {
             return true;
         }
-        if shared.status.leader.load(Ordering::Acquire) == 0 {
-            return false;
+        match self.first_read.as_mut().map(oneshot::Receiver::try_recv) {
+            Some(Ok(Ok(()))) => return true,
+            Some(Err(oneshot::error::TryRecvError::Empty)) => {}
+            Some(_) => self.first_read = None,
+            None if shared.status.leader.load(Ordering::Acquire) == 0 => {}
+            None => {
+                let (slot, answer) = ReadReplySender::new();
+                let sent = shared.consensus.try_send(Command::Read { slot });
+                self.first_read = sent.is_ok().then_some(answer);
+            }
         }
-        let (slot, answer) = ReadReplySender::new();
-        // The read gets a reply in any case, also when the leader changes or this member stops.
-        shared.consensus.try_send(Command::Read { slot }).is_ok()
-            && matches!(answer.blocking_recv(), Ok(Ok(())))
+        false
     }
 
     /// Returns whether there is a leader and the membership contains this member. Attributes of an
@@ -173,10 +211,8 @@ impl BackgroundTasks {
     /// Raises NOSPACE while the disk is full, and clears the alarm in two cases. Either the alarm
     /// was raised for the disk, which has space again, and the quota allows it. Or the db has
     /// become as small as `--quota-auto-disarm-percent` says.
-    ///
-    /// `raised_at` is the time when the alarm was last raised for the disk.
-    fn update_nospace_alarm(&self, raised_at: &mut Option<Duration>) {
-        let shared = &self.shared;
+    fn update_nospace_alarm(&mut self) {
+        let (shared, raised_at) = (&self.shared, self.nospace_raised_at);
         let now = shared.clock.now();
         let me = shared.identity.member.0;
         let alarms = shared.alarms.load().list(pb::AlarmType::Nospace as i32);
@@ -184,7 +220,7 @@ impl BackgroundTasks {
         if shared.space.is_full() {
             // An alarm that exists already has another cause, and is not this thread's to clear.
             if !alarmed {
-                *raised_at = Some(now);
+                self.nospace_raised_at = Some(now);
                 shared.space.set_nospace_raised(true);
                 tracing::warn!(
                     path = %shared.options.data_dir.display(),
@@ -209,7 +245,7 @@ impl BackgroundTasks {
             );
             shared.propose_nospace(pb::alarm_request::AlarmAction::Deactivate);
         } else if !alarmed && raised_at.is_some_and(|at| now >= at + ALARM_TIMEOUT) {
-            *raised_at = None;
+            self.nospace_raised_at = None;
             shared.space.set_nospace_raised(false);
         }
     }

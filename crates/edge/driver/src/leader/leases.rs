@@ -18,6 +18,8 @@ pub(crate) struct LeaseTimers {
     options: TimerOptions,
     /// The timer, with the term in which this member leads.
     timer: Mutex<Option<(Term, Timer)>>,
+    /// Monotonic time and time of day after which a quorum last confirmed the leader.
+    confirmed_at: Mutex<Option<(Duration, Duration)>>,
 }
 
 /// Outcome of a renewal.
@@ -37,7 +39,19 @@ pub(crate) enum RenewOutcome {
 
 impl LeaseTimers {
     pub(crate) fn new(clock: Arc<dyn Clock>, options: TimerOptions) -> LeaseTimers {
-        LeaseTimers { clock, options, timer: Mutex::new(None) }
+        LeaseTimers { clock, options, timer: Mutex::new(None), confirmed_at: Mutex::new(None) }
+    }
+
+    /// Records that a quorum has confirmed the leader after these times.
+    pub(crate) fn confirmed(&self, now: Duration, wall: Duration) {
+        *self.confirmed_at.lock() = Some((now, wall));
+    }
+
+    /// Returns whether the last confirmation is younger than `age`. The time of day counts too,
+    /// because the monotonic clock stands still while a machine is suspended.
+    pub(crate) fn is_confirmed_within(&self, age: Duration) -> bool {
+        let Some((then, wall)) = *self.confirmed_at.lock() else { return false };
+        self.clock.now() < then + age && self.clock.wall().abs_diff(wall) < age
     }
 
     /// Starts the countdown of every lease anew, when this member has become leader.

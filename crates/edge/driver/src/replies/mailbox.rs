@@ -97,7 +97,7 @@ impl Mailbox {
         let delivery_waker = state.delivery_waker.take();
         drop(state);
         if let Some(delivery_waker) = delivery_waker {
-            delivery_waker.wake();
+            wake_thread(delivery_waker);
         }
     }
 
@@ -112,15 +112,15 @@ impl Mailbox {
         let delivery_waker = state.delivery_waker.take();
         drop(state);
         if let Some(delivery_waker) = delivery_waker {
-            delivery_waker.wake();
+            wake_thread(delivery_waker);
         }
     }
 
-    /// Returns the queued replies and the wakers of this turn. If both are empty, the next delivery
-    /// wakes `cx`.
+    /// Returns the queued replies and the wakers of this turn. Unless the wakers fill a batch, the
+    /// next delivery wakes `cx`.
     fn collect(&self, cx: &Context<'_>) -> (Vec<QueuedReply>, Vec<Waker>) {
         let mut state = self.state.lock();
-        if state.replies.is_empty() && state.stream_wakers.is_empty() {
+        if state.stream_wakers.len() < WATCH_WAKES_PER_BATCH {
             state.delivery_waker = Some(cx.waker().clone());
         }
         let count = state.stream_wakers.len().min(WATCH_WAKES_PER_BATCH);
@@ -154,6 +154,23 @@ struct ThreadMailbox {
 
 thread_local! {
     static THREAD_MAILBOX: RefCell<Option<ThreadMailbox>> = const { RefCell::new(None) };
+    /// Wakers of the mailboxes that were filled inside [`with_one_wakeup`].
+    static HELD_WAKERS: RefCell<Option<Vec<Waker>>> = const { RefCell::new(None) };
+}
+
+/// Runs `deliver`, and wakes the threads whose mailboxes it has filled only afterwards. A shard
+/// would otherwise wake up for the first event, and again for the replies.
+pub(crate) fn with_one_wakeup(deliver: impl FnOnce()) {
+    let outer = HELD_WAKERS.replace(Some(Vec::new()));
+    deliver();
+    HELD_WAKERS.replace(outer).into_iter().flatten().for_each(Waker::wake);
+}
+
+fn wake_thread(waker: Waker) {
+    HELD_WAKERS.with_borrow_mut(|held| match held {
+        Some(held) => held.push(waker),
+        None => waker.wake(),
+    });
 }
 
 /// Returns the mailbox of the calling thread, if it gathers.
@@ -214,25 +231,18 @@ pub(crate) async fn run_mailbox(announce: impl Fn()) {
         if is_deferred {
             announce();
         }
-        loop {
-            let (replies, sleepers) = mailbox.collect(cx);
-            if replies.is_empty() && sleepers.is_empty() {
-                return Poll::<()>::Pending;
-            }
-            send_all(replies);
-            if !sleepers.is_empty() {
-                let is_full_batch = sleepers.len() == WATCH_WAKES_PER_BATCH;
-                sleepers.into_iter().for_each(Waker::wake);
-                if is_full_batch {
-                    // Other threads work on replies as well, and the scheduler would let them wait
-                    // for milliseconds.
-                    mainstay_env_os::yield_core();
-                }
-                // Continues after the woken tasks and new requests have run.
-                wake_after_io(cx);
-                return Poll::Pending;
-            }
+        let (replies, sleepers) = mailbox.collect(cx);
+        send_all(replies);
+        let is_full_batch = sleepers.len() == WATCH_WAKES_PER_BATCH;
+        sleepers.into_iter().for_each(Waker::wake);
+        if is_full_batch {
+            // Other threads work on replies as well, and the scheduler would let them wait for
+            // milliseconds.
+            mainstay_env_os::yield_core();
+            // Continues after the woken tasks and new requests have run.
+            wake_after_io(cx);
         }
+        Poll::<()>::Pending
     })
     .await;
 }

@@ -19,6 +19,7 @@ use mainstay_types::limits::DISK_FULL_RECOVERY_BYTES;
 use mainstay_wal::{SnapshotMark, WalError, snap};
 
 use crate::consensus::events::MemberEvent;
+use crate::hooks::{Hooks, Step};
 use crate::peers::transport::{DbCopy, DbExport};
 use crate::request::RequestError;
 use crate::stats::Stats;
@@ -27,7 +28,8 @@ use crate::storage::committer_handle::{
 };
 use crate::storage::log_thread::LogHandle;
 use crate::storage::space_monitor::{DiskUser, SpaceMonitor};
-use crate::threads::queue::RecvError;
+use crate::threads::part::{NextTurn, Part, earliest};
+use crate::threads::queue::Inbox;
 use crate::threads::stop::StopSignal;
 
 mod online_defrag;
@@ -56,6 +58,7 @@ pub(crate) struct Committer {
     pub(crate) notify: Notify,
     pub(crate) stats: Arc<Stats>,
     pub(crate) stop: StopSignal,
+    pub(crate) hooks: Arc<dyn Hooks>,
     pub(crate) space: SpaceMonitor,
     /// Requested snapshot that is not on the disk yet.
     pub(crate) requested_snapshot: Option<SnapshotRequest>,
@@ -66,77 +69,97 @@ pub(crate) struct Committer {
     pub(crate) quota: Option<u64>,
 }
 
-impl Committer {
-    /// Runs until stopped.
-    pub(crate) fn run(mut self, commands: &CommitQueue) {
-        let mut due: Option<Duration> = None;
-        self.disk.set_io_hook(yield_core);
-        self.schedule_defrag();
-        loop {
-            let next = [due, self.online_defrag.due].into_iter().flatten().min();
-            let command = match next {
-                None => commands.queue.recv(),
-                Some(at) => commands.queue.recv_timeout(at.saturating_sub(self.clock.now())),
-            };
-            if matches!(
-                command,
-                Ok(CommitCommand::Commit(_)
-                    | CommitCommand::Defragment(_)
-                    | CommitCommand::ExportDb(_))
-            ) {
-                commands.client_commands.fetch_sub(1, Ordering::AcqRel);
+/// The part of the committer thread.
+pub(crate) struct CommitPart {
+    committer: Committer,
+    commands: CommitQueue,
+    /// When pending rows are committed, or a full disk is checked.
+    due: Option<Duration>,
+}
+
+impl Part for CommitPart {
+    fn turn(&mut self) -> NextTurn {
+        let CommitPart { committer, commands, due } = self;
+        committer.disk.set_io_hook(yield_core);
+        let outcome = match commands.try_recv() {
+            Some(CommitCommand::Stop) => {
+                committer.end(commands);
+                return NextTurn::Never;
             }
-            let result = match command {
-                Ok(CommitCommand::RowsPending) => {
-                    due.get_or_insert(self.clock.now() + self.interval);
-                    if self.backend.pending_ops() < self.ops_limit || self.space.is_db_full() {
-                        continue;
-                    }
-                    self.commit(commands)
+            command => committer.execute(command, commands, due),
+        };
+        match outcome {
+            // Pending rows keep their due time.
+            StepOutcome::NothingCommitted => {}
+            StepOutcome::Committed(Ok(())) => {
+                committer.schedule_defrag();
+                *due = committer.check_full_disk();
+            }
+            StepOutcome::Committed(Err(Failure::DiskFull(error))) => {
+                if committer.space.set_db_full(true) {
+                    tracing::warn!(%error, "no space on the disk; the uncommitted rows are safe in the log");
                 }
-                Ok(CommitCommand::Commit(slot)) => reply(slot, self.commit(commands)),
-                // Pending rows keep their due time.
-                Ok(CommitCommand::Defragment(slot)) => match self.defragment(commands, slot) {
-                    Ok(()) => continue,
-                    failed => failed,
-                },
-                Ok(CommitCommand::Snapshot(state)) => {
-                    self.requested_snapshot = Some(state);
-                    self.snapshot(commands)
-                }
-                Ok(CommitCommand::SnapshotFor(to)) => self.snapshot_for(commands, to),
-                Ok(CommitCommand::ExportDb(slot)) => self.export_db(commands, slot),
-                Err(RecvError::Timeout) if self.is_defrag_due(commands) => {
-                    match self.defrag_step(commands) {
-                        StepOutcome::NothingCommitted => continue,
-                        StepOutcome::Committed(done) => done.and_then(|()| self.snapshot(commands)),
-                    }
-                }
-                Err(RecvError::Timeout) => {
-                    self.commit(commands).and_then(|()| self.snapshot(commands))
-                }
-                Ok(CommitCommand::Stop) | Err(RecvError::Closed) => return self.end(commands),
-            };
-            due = match result {
-                Ok(()) => {
-                    self.schedule_defrag();
-                    self.check_full_disk()
-                }
-                Err(Failure::DiskFull(error)) => {
-                    if self.space.set_db_full(true) {
-                        tracing::warn!(%error, "no space on the disk; the uncommitted rows are safe in the log");
-                    }
-                    // If the reserve file was given up, the commit is retried at once.
-                    let rest = !self.space.release_reserve(DiskUser::Db);
-                    Some(self.clock.now() + if rest { RETRY } else { Duration::ZERO })
-                }
-                Err(Failure::Fatal { what, error }) => {
-                    tracing::error!(%error, "{what}");
-                    self.stop.fail(format!("{what}: {error}"));
-                    return;
-                }
-            };
+                // If the reserve file was given up, the commit is retried at once.
+                let rest = !committer.space.release_reserve(DiskUser::Db);
+                *due = Some(committer.clock.now() + if rest { RETRY } else { Duration::ZERO });
+            }
+            StepOutcome::Committed(Err(Failure::Fatal { what, error })) => {
+                tracing::error!(%error, "{what}");
+                committer.stop.fail(format!("{what}: {error}"));
+                return NextTurn::Never;
+            }
         }
+        NextTurn::OnInput(earliest(*due, committer.online_defrag.due))
+    }
+
+    fn inbox(&self) -> &dyn Inbox {
+        &self.commands.queue
+    }
+}
+
+impl Committer {
+    /// Returns the part that runs this committer.
+    pub(crate) fn into_part(mut self, commands: CommitQueue) -> CommitPart {
+        self.schedule_defrag();
+        CommitPart { committer: self, commands, due: None }
+    }
+
+    /// Executes a command, or without one the work that is due.
+    fn execute(
+        &mut self,
+        command: Option<CommitCommand>,
+        commands: &CommitQueue,
+        due: &mut Option<Duration>,
+    ) -> StepOutcome {
+        let now = self.clock.now();
+        let result = match command {
+            Some(CommitCommand::RowsPending) => {
+                due.get_or_insert(now + self.interval);
+                if self.backend.pending_ops() < self.ops_limit || self.space.is_db_full() {
+                    return StepOutcome::NothingCommitted;
+                }
+                self.commit(commands)
+            }
+            Some(CommitCommand::Commit(slot)) => reply(slot, self.commit(commands)),
+            Some(CommitCommand::Defragment(slot)) => match self.defragment(commands, slot) {
+                Ok(()) => return StepOutcome::NothingCommitted,
+                failed => failed,
+            },
+            Some(CommitCommand::Snapshot(state)) => {
+                self.requested_snapshot = Some(state);
+                Ok(())
+            }
+            Some(CommitCommand::SnapshotFor(to)) => self.snapshot_for(commands, to),
+            Some(CommitCommand::ExportDb(slot)) => self.export_db(commands, slot),
+            None if self.is_defrag_due(commands) => match self.defrag_step(commands) {
+                StepOutcome::Committed(done) => done,
+                nothing => return nothing,
+            },
+            None if due.is_some_and(|due| due <= now) => self.commit(commands),
+            Some(CommitCommand::Stop) | None => return StepOutcome::NothingCommitted,
+        };
+        // A snapshot that found the disk full follows the next commit.
+        StepOutcome::Committed(result.and_then(|()| self.snapshot(commands)))
     }
 
     fn end(&mut self, commands: &CommitQueue) {
@@ -206,7 +229,9 @@ impl Committer {
         let before = self.clock.now();
         let mark = SnapshotMark { index, term, conf_state: Some(conf_state.clone()) };
         let snapshot = Snapshot { data, index, term, conf_state };
-        snap::save(&*self.disk, &self.snap_dir, &snapshot).map_err(Failure::of_snapshot)?;
+        if !self.hooks.skips(Step::SaveSnapFile) {
+            snap::save(&*self.disk, &self.snap_dir, &snapshot).map_err(Failure::of_snapshot)?;
+        }
         self.requested_snapshot = None;
         // Writing takes little time compared with the sync, so both metrics get the whole time.
         let took = self.clock.now().saturating_sub(before);
@@ -252,7 +277,8 @@ impl Committer {
     /// Commits and pins the db for a follower. If the db cannot be read, only this snapshot fails,
     /// and raft retries it.
     fn snapshot_for(&self, commands: &CommitQueue, to: MemberId) -> Result<(), Failure> {
-        let committed = self.commit(commands);
+        let skips = self.hooks.skips(Step::CommitBeforeSnapshot);
+        let committed = if skips { Ok(()) } else { self.commit(commands) };
         let made = match &committed {
             Ok(()) => mainstay_apply::committed_state(&self.backend).map_err(|e| e.to_string()),
             Err(failure) => Err(failure.to_string()),

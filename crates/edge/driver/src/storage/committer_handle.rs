@@ -170,6 +170,16 @@ pub(crate) struct CommitQueue {
 }
 
 impl CommitQueue {
+    /// Returns the next command, if there is one.
+    pub(super) fn try_recv(&self) -> Option<CommitCommand> {
+        use CommitCommand::{Commit, Defragment, ExportDb};
+        let command = self.queue.try_recv()?;
+        if matches!(command, Commit(_) | Defragment(_) | ExportDb(_)) {
+            self.client_commands.fetch_sub(1, Ordering::AcqRel);
+        }
+        Some(command)
+    }
+
     pub(super) fn is_compacting(&self) -> bool {
         self.compacting.load(Ordering::Acquire)
     }

@@ -8,67 +8,42 @@
 pub(crate) mod progress;
 #[cfg(test)]
 mod tests;
+mod writer;
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use mainstay_env::{Clock, Disk};
+use mainstay_env::Clock;
 use mainstay_failpoints::fail_point;
-use mainstay_raft::{Entry, HardState, Mark, Message, Snapshot};
-use mainstay_types::Index;
-use mainstay_types::limits::LOG_RESERVE_BYTES;
-use mainstay_wal::{SnapshotMark, Step, Wal, WalError, snap};
-use parking_lot::{Mutex, MutexGuard};
+use mainstay_raft::Mark;
+use mainstay_wal::{SnapshotMark, WalError};
+use parking_lot::Mutex;
 
 use crate::consensus::combiner::Combiner;
 use crate::consensus::command::ThreadKind;
 use crate::peers::transport::Transport;
-use crate::stats::Stats;
-use crate::storage::space_monitor::{DiskUser, SpaceMonitor};
-use crate::threads::queue::{Receiver, RecvError, Sender, bounded};
+use crate::threads::part::{NextTurn, Part, earliest};
+use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 use crate::threads::stop::StopSignal;
-use progress::{SLOW_SYNC, SyncProgress};
+use progress::SyncProgress;
+use writer::PersistBatch;
+pub(crate) use writer::{LogWriter, Persist, warn_of_slow_sync};
 
-/// Most queued persists. The consensus thread blocks when the queue is full, because it cannot
-/// continue without its log. The log thread never waits for the consensus thread.
+/// Most queued persists. Raft pauses before the queue is full, because it cannot continue without
+/// its log.
 const QUEUE_MAX: usize = 4096;
 /// A write that takes longer than this leaves the next ones to the log thread, for [`SLOW_FOR`].
 const SLOW_WRITE: Duration = Duration::from_millis(20);
 const SLOW_FOR: Duration = Duration::from_secs(5);
-/// Time between two attempts to prepare a segment on a full disk.
-const SEGMENT_RETRY: Duration = Duration::from_secs(1);
 /// Time between two attempts to write a record on a full disk.
 const RECORD_RETRY: Duration = Duration::from_millis(100);
-/// Most bytes of a record beside the entry's own.
-const RECORD_OVERHEAD_BYTES: u64 = 256;
-
-/// Entries and hard state that must be durable before raft learns of `mark`.
-#[derive(Default)]
-pub(crate) struct Persist {
-    /// Snapshot that replaces the log, stored before everything else.
-    pub(crate) snapshot: Option<Box<Snapshot>>,
-    pub(crate) hard_state: Option<HardState>,
-    pub(crate) entries: Vec<Entry>,
-    pub(crate) must_sync: bool,
-    pub(crate) mark: Mark,
-    /// Messages that may leave once this persist and all before it are durable.
-    pub(crate) then_send: Vec<Message>,
-}
-
-impl Persist {
-    /// Returns the most bytes that this persist can take in the log.
-    fn bytes(&self) -> u64 {
-        let entry = |entry: &Entry| entry.data.len() as u64 + RECORD_OVERHEAD_BYTES;
-        // One record of hard state before the entries, and one after them.
-        2 * RECORD_OVERHEAD_BYTES + self.entries.iter().map(entry).sum::<u64>()
-    }
-}
 
 enum LogCommand {
-    Persist(Persist),
+    Persist {
+        persist: Persist,
+        next_round: Option<Duration>,
+    },
     Snapshot {
         mark: SnapshotMark,
         done: Box<dyn FnOnce() + Send>,
@@ -96,23 +71,34 @@ struct SharedLog {
     slow_until_ms: AtomicU64,
     clock: Arc<dyn Clock>,
     /// Whether the member is stopping, so that writes no longer wait for disk space.
-    stopping: Arc<AtomicBool>,
+    stopping: AtomicBool,
     stop: StopSignal,
     transport: Arc<dyn Transport>,
 }
 
 impl LogHandle {
-    /// Queues a persist.
-    pub(crate) fn persist(&self, persist: Persist) {
+    /// Queues a persist. The log thread runs a turn of raft at `next_round`: that thread is awake
+    /// for each round anyway, so its timer costs no further wake-up.
+    pub(crate) fn persist(&self, persist: Persist, next_round: Option<Duration>) {
         self.log.queued.fetch_add(1, Ordering::AcqRel);
         self.log.progress.count_submitted();
         // The queue is closed only after the thread has stopped and recorded the reason.
-        let _ = self.commands.send(LogCommand::Persist(persist));
+        let _ = self.commands.send(LogCommand::Persist { persist, next_round });
     }
 
     /// Returns how many persists are queued but not yet written.
     pub(crate) fn queued(&self) -> usize {
         self.log.queued.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the queue will soon be full.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.commands.is_nearly_full()
+    }
+
+    /// Returns whether the log thread has ended.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.commands.is_closed()
     }
 
     /// Returns how far the log is behind the writes that it was given.
@@ -135,23 +121,25 @@ impl LogHandle {
     pub(crate) fn persist_inline(&self, persist: Persist) -> Option<Mark> {
         let free = self.log.queued.load(Ordering::Acquire) == 0 && persist.snapshot.is_none();
         let writer = free.then(|| self.log.writer.try_lock()).flatten();
-        let Some(mut writer) = writer.filter(|writer| writer.wal.fits(persist.bytes())) else {
-            self.persist(persist);
+        let Some(mut writer) = writer.filter(|writer| writer.has_space_for(&persist)) else {
+            self.persist(persist, None);
             return None;
         };
         let mark = persist.mark;
         let mut batch = PersistBatch::from(persist);
         let begun = self.log.clock.now();
-        writer.may_wait.store(false, Ordering::Relaxed);
         self.log.progress.count_submitted();
-        match writer.save(&batch) {
+        match writer.save(&mut batch) {
             Ok(()) => self.log.progress.complete(1),
-            Err(error) if error.is_full() => {
+            Err(error) if error.may_retry() => {
                 // The file system had promised the space. The WAL still has the records, and the
                 // log thread may wait for space.
                 let then_send = std::mem::take(&mut batch.then_send);
                 self.log.progress.complete(1);
-                self.persist(Persist { must_sync: true, mark, then_send, ..Persist::default() });
+                self.persist(
+                    Persist { must_sync: true, mark, then_send, ..Persist::default() },
+                    None,
+                );
                 return None;
             }
             Err(error) => {
@@ -202,424 +190,137 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Handles a full disk. Returns whether to retry the write, and may sleep before that.
-fn handle_full_disk(
-    space: &SpaceMonitor,
-    may_wait: &AtomicBool,
-    stopping: &AtomicBool,
-    error: &WalError,
-) -> bool {
-    if space.release_reserve(DiskUser::Log) {
-        return true;
-    }
-    space.refresh();
-    if space.set_log_waiting(true) {
-        tracing::warn!(
-            %error,
-            "free-bytes" = space.free(),
-            "no space on the disk for the log: nothing is acknowledged until there is"
-        );
-    }
-    let waits = may_wait.load(Ordering::Relaxed) && !stopping.load(Ordering::Acquire);
-    if waits {
-        std::thread::sleep(RECORD_RETRY);
-    }
-    waits
-}
-
-/// Logs etcd's warning, because alerts search for its text and fields. The path is an addition.
-pub(crate) fn warn_of_slow_sync(took: Duration, path: &Path) {
-    tracing::warn!(
-        took = ?took,
-        "expected-duration" = ?SLOW_SYNC,
-        path = %path.display(),
-        "slow fdatasync"
-    );
-}
-
 fn save_failed(error: &WalError) -> String {
     tracing::error!(error = %error, "failed to save Raft hard state and entries");
     format!("failed to save Raft hard state and entries: {error}")
 }
 
-/// The WAL, with its metrics and the state of its disk.
-pub(crate) struct LogWriter {
-    wal: Wal,
-    max_wals: usize,
-    disk: Arc<dyn Disk>,
-    snap_dir: PathBuf,
-    clock: Arc<dyn Clock>,
-    stats: Arc<Stats>,
-    space: SpaceMonitor,
-    /// When to retry a segment that did not fit.
-    retry_at: Duration,
-    /// Whether a write has failed. Any later write would leave a gap.
-    failed: bool,
-    /// Whether the thread that writes now may wait for disk space.
-    may_wait: Arc<AtomicBool>,
-    /// See [`LogHandle::stop_waiting_for_space`].
-    stop_waiting: Arc<AtomicBool>,
-    progress: Arc<SyncProgress>,
-}
-
-impl LogWriter {
-    /// Creates a writer for `wal`, with the state of its disk, the folder of `.snap` files, and the
-    /// number of segments to keep.
-    pub(crate) fn new(
-        wal: Wal,
-        (space, snap_dir, max_wals): (SpaceMonitor, PathBuf, usize),
-        disk: Arc<dyn Disk>,
-        clock: &Arc<dyn Clock>,
-        stats: &Arc<Stats>,
-    ) -> LogWriter {
-        let (clock, stats) = (Arc::clone(clock), Arc::clone(stats));
-        LogWriter {
-            wal,
-            max_wals,
-            disk,
-            snap_dir,
-            clock,
-            stats,
-            space,
-            retry_at: Duration::ZERO,
-            failed: false,
-            may_wait: Arc::default(),
-            stop_waiting: Arc::default(),
-            progress: Arc::default(),
-        }
-        .with_full_disk_handler()
-    }
-
-    /// Registers the handler for a full disk.
-    fn with_full_disk_handler(mut self) -> LogWriter {
-        let (space, may_wait) = (self.space.clone(), Arc::clone(&self.may_wait));
-        let stop_waiting = Arc::clone(&self.stop_waiting);
-        self.wal.when_full(Box::new(move |error| {
-            handle_full_disk(&space, &may_wait, &stop_waiting, error)
-        }));
-        self
-    }
-
-    fn save(&mut self, batch: &PersistBatch) -> Result<(), WalError> {
-        if self.failed {
-            return Err(WalError::Stopped);
-        }
-        self.wal.grow_only(self.space.is_reserve_used_up());
-        let saved = self.timed(|writer| writer.save_all(batch));
-        match &saved {
-            Ok(()) if self.space.set_log_waiting(false) => {
-                tracing::info!(
-                    "there is space for the log again: the waiting entries are on the disk"
-                );
-            }
-            // After a full disk the records are neither lost nor durable, and the write is retried.
-            Err(error) if error.is_full() => {}
-            done => self.failed = done.is_err(),
-        }
-        saved
-    }
-
-    /// Runs `work`, which writes, and warns if the disk was slow.
-    fn timed<T>(&mut self, work: impl FnOnce(&mut LogWriter) -> T) -> T {
-        let begun = self.clock.now();
-        self.progress.begin(begun);
-        let done = work(self);
-        let ended = self.clock.now();
-        let took = ended.saturating_sub(begun);
-        // Time spent waiting for disk space says nothing about the disk's speed.
-        if self.progress.end(ended, took) && !self.space.is_log_waiting() {
-            warn_of_slow_sync(took, self.wal.dir());
-        }
-        done
-    }
-
-    fn save_all(&mut self, batch: &PersistBatch) -> Result<(), WalError> {
-        if let Some(snapshot) = &batch.snapshot {
-            fail_point!("raftBeforeSaveSnap");
-            self.install_snapshot(snapshot, batch.hard_state)?;
-            fail_point!("raftAfterSaveSnap");
-        }
-        fail_point!("raftBeforeSave");
-        self.wal.save(batch.hard_state.as_ref(), &batch.entries, batch.must_sync)?;
-        fail_point!("raftAfterSave");
-        if let Some(snapshot) = &batch.snapshot {
-            self.release_to(snapshot.index)?;
-            fail_point!("raftAfterWALRelease");
-        }
-        Ok(())
-    }
-
-    /// Starts to measure the writes of the log.
-    fn observe_syncs(&mut self) {
-        let (clock, stats) = (Arc::clone(&self.clock), Arc::clone(&self.stats));
-        let mut begun = Duration::ZERO;
-        self.wal.observe(Box::new(move |step| {
-            let now = clock.now();
-            let took = now.saturating_sub(std::mem::replace(&mut begun, now));
-            match step {
-                Step::Write => {}
-                Step::Sync(bytes) => {
-                    fail_point!("walBeforeSync");
-                    stats.wal_write.observe(took);
-                    stats.wal_write_bytes.add(i64::try_from(bytes).unwrap_or(i64::MAX));
-                }
-                Step::Done => {
-                    fail_point!("walAfterSync");
-                    stats.wal_fsync.observe(took);
-                }
-            }
-        }));
-    }
-
-    fn wants_segment(&self) -> bool {
-        !self.wal.has_prepared_segment() && self.clock.now() >= self.retry_at
-    }
-
-    /// Writes the commit index at a clean stop, if no entry has carried it to the disk.
-    fn end(&mut self) -> Result<(), WalError> {
-        self.wal.save(None, &[], true)
-    }
-
-    fn record_snapshot(&mut self, mark: &SnapshotMark) -> Result<(), WalError> {
-        self.timed(|writer| writer.write_snapshot(mark))
-    }
-
-    fn write_snapshot(&mut self, mark: &SnapshotMark) -> Result<(), WalError> {
-        let state = self.wal.hard_state();
-        if state.commit < mark.index {
-            // Applied entries are committed. If the log did not say so, the next start after a
-            // crash would skip this snapshot (disk.md 2.5).
-            let state = HardState { commit: mark.index, ..state };
-            self.wal.save(Some(&state), &[], false)?;
-        }
-        fail_point!("raftBeforeWALSaveSnaphot");
-        self.wal.save_snapshot(mark)?;
-        self.release_to(mark.index)
-    }
-
-    /// Stores a leader's snapshot, which replaces the log so far. The db of the snapshot is on the
-    /// disk already.
-    fn install_snapshot(
-        &mut self,
-        snapshot: &Snapshot,
-        hard_state: Option<HardState>,
-    ) -> Result<(), WalError> {
-        while let Err(error) = snap::save(&*self.disk, &self.snap_dir, snapshot) {
-            let again = error.is_full()
-                && handle_full_disk(&self.space, &self.may_wait, &self.stop_waiting, &error);
-            if !again {
-                return Err(error);
-            }
-        }
-        let mark = SnapshotMark {
-            index: snapshot.index,
-            term: snapshot.term,
-            conf_state: Some(snapshot.conf_state.clone()),
-        };
-        self.wal.save_received(&mark, hard_state)?;
-        tracing::info!(
-            snapshot.index = snapshot.index.0,
-            snapshot.term = snapshot.term.0,
-            "saved a snapshot of the leader"
-        );
-        Ok(())
-    }
-
-    fn release_to(&mut self, index: Index) -> Result<(), WalError> {
-        self.wal.release_to(index)?;
-        if self.max_wals > 0 {
-            self.wal.purge(self.max_wals)?;
-        }
-        Ok(())
-    }
-
-    fn prepare_next(&mut self) {
-        self.wal.grow_only(self.space.is_reserve_used_up());
-        if !self.wants_segment() {
-            return;
-        }
-        let Err(error) = self.timed(|writer| writer.wal.prepare_next()) else {
-            if self.space.set_log_full(false) {
-                tracing::info!("there is space for the next WAL segment again");
-            }
-            return;
-        };
-        // Not fatal: the switch to the next segment tries again, and reports a failure.
-        self.retry_at = self.clock.now() + SEGMENT_RETRY;
-        if !error.is_full() {
-            tracing::warn!(error = %error, "failed to prepare the next WAL segment");
-        } else if self.wal.spare_bytes() < LOG_RESERVE_BYTES && self.space.set_log_full(true) {
-            tracing::warn!(error = %error, "no space on the disk for the next WAL segment");
-        }
-    }
-}
-
-/// Parts of the log thread, before it starts.
-pub(crate) struct LogThread {
-    writer: LogWriter,
-    stop: StopSignal,
+/// The part of the log thread.
+pub(crate) struct LogPart {
+    log: Arc<SharedLog>,
+    commands: Receiver<LogCommand>,
     consensus: Arc<Combiner>,
-    transport: Arc<dyn Transport>,
+    /// The next write. A batch outlasts its turn only while the disk is full.
+    batch: Option<PersistBatch>,
+    /// Called when the snapshot record of the batch is durable.
+    on_recorded: Option<Box<dyn FnOnce() + Send>>,
+    /// Command that was taken from the queue, but has to follow the batch.
+    postponed: Option<LogCommand>,
+    next_round: Option<Duration>,
 }
 
-impl LogThread {
+impl LogPart {
+    /// Creates the part, with its handle.
     pub(crate) fn new(
         writer: LogWriter,
         stop: StopSignal,
         consensus: Arc<Combiner>,
         transport: Arc<dyn Transport>,
-    ) -> LogThread {
-        LogThread { writer, stop, consensus, transport }
-    }
-
-    /// Starts the thread.
-    pub(crate) fn start(mut self) -> std::io::Result<(LogHandle, JoinHandle<()>)> {
-        self.writer.observe_syncs();
-        let (commands, queue) = bounded(QUEUE_MAX);
-        let (clock, stop_waiting) =
-            (Arc::clone(&self.writer.clock), Arc::clone(&self.writer.stop_waiting));
-        let progress = Arc::clone(&self.writer.progress);
+    ) -> (LogHandle, LogPart) {
+        let (sender, commands) = bounded(QUEUE_MAX);
         let log = Arc::new(SharedLog {
             slow_until_ms: AtomicU64::new(0),
-            clock,
-            writer: Mutex::new(self.writer),
+            clock: Arc::clone(&writer.clock),
+            progress: Arc::clone(&writer.progress),
+            writer: Mutex::new(writer),
             queued: AtomicUsize::new(0),
-            progress,
             persisted: Mutex::new(None),
-            stopping: stop_waiting,
-            stop: self.stop,
-            transport: self.transport,
+            stopping: AtomicBool::new(false),
+            stop,
+            transport,
         });
-        let handle = LogHandle { commands, log: Arc::clone(&log) };
-        let consensus = self.consensus;
-        let join = std::thread::Builder::new()
-            .name("log".into())
-            .spawn(move || run(&log, &queue, &consensus))?;
-        Ok((handle, join))
+        let handle = LogHandle { commands: sender, log: Arc::clone(&log) };
+        let (batch, on_recorded, postponed, next_round) = (None, None, None, None);
+        (handle, LogPart { log, commands, consensus, batch, on_recorded, postponed, next_round })
     }
-}
 
-fn run(log: &SharedLog, queue: &Receiver<LogCommand>, consensus: &Combiner) {
-    loop {
-        // The next segment is prepared while the thread is idle.
-        let first = match queue.try_recv() {
-            Some(command) => command,
-            None => {
-                log.writer.lock().prepare_next();
-                let wanting = !log.writer.lock().wal.has_prepared_segment();
-                match if wanting { queue.recv_timeout(SEGMENT_RETRY) } else { queue.recv() } {
-                    Ok(command) => command,
-                    Err(RecvError::Timeout) => continue,
-                    Err(RecvError::Closed) => return,
-                }
+    fn try_turn(&mut self) -> Result<NextTurn, WalError> {
+        if self.next_round.take_if(|due| *due <= self.log.clock.now()).is_some() {
+            self.consensus.run_pending(ThreadKind::Log);
+        }
+        if self.batch.is_none() {
+            self.fill_batch();
+        }
+        self.write_batch()?;
+        match self.postponed {
+            Some(LogCommand::Stop) => self.log.writer.lock().end().map(|()| NextTurn::Never),
+            None if self.commands.is_empty() => {
+                // The next segment is prepared while the thread is idle.
+                let mut writer = self.log.writer.lock();
+                writer.prepare_next();
+                Ok(NextTurn::OnInput(earliest(self.next_round, writer.segment_due())))
             }
-        };
-        match log.process_commands(first, queue, consensus) {
-            Ok(true) => {}
-            Ok(false) => return,
-            Err(error) if error.is_full() && log.stopping.load(Ordering::Acquire) => {
-                tracing::warn!(%error, "the member stops without disk space for its pending entries; none of them was acknowledged");
-                return;
-            }
-            Err(error) => {
-                log.stop.fail(save_failed(&error));
-                return;
-            }
+            _ => Ok(NextTurn::Now),
         }
     }
-}
 
-impl SharedLog {
-    /// Executes all queued commands, with one sync for all persists. Returns `false` after a stop.
-    fn process_commands(
-        &self,
-        first: LogCommand,
-        queue: &Receiver<LogCommand>,
-        consensus: &Combiner,
-    ) -> Result<bool, WalError> {
-        let mut batch = PersistBatch::default();
-        let mut next = Some(first);
-        while let Some(command) = next {
+    /// Merges queued commands into one write. A leader's snapshot begins a write, and the record of
+    /// an own snapshot is written alone.
+    fn fill_batch(&mut self) {
+        while let Some(command) = self.postponed.take().or_else(|| self.commands.try_recv()) {
             match command {
-                LogCommand::Persist(persist) => {
-                    if persist.snapshot.is_some() {
-                        self.flush(std::mem::take(&mut batch), consensus)?;
-                    }
-                    batch.add(persist);
+                LogCommand::Persist { persist, next_round }
+                    if persist.snapshot.is_none() || self.batch.is_none() =>
+                {
+                    self.batch.get_or_insert_default().add(persist);
+                    self.next_round = next_round.or(self.next_round);
                 }
-                LogCommand::Snapshot { mark, done } => {
-                    self.flush(std::mem::take(&mut batch), consensus)?;
-                    self.lock_may_wait().record_snapshot(&mark)?;
-                    done();
+                LogCommand::Snapshot { mark, done } if self.batch.is_none() => {
+                    self.batch.get_or_insert_default().record = Some(mark);
+                    self.on_recorded = Some(done);
+                    return;
                 }
                 LogCommand::CheckSegment => {}
-                LogCommand::Stop => {
-                    self.flush(batch, consensus)?;
-                    self.lock_may_wait().end()?;
-                    return Ok(false);
+                later => {
+                    self.postponed = Some(later);
+                    return;
                 }
             }
-            next = queue.try_recv();
         }
-        self.flush(batch, consensus)?;
-        Ok(true)
     }
 
-    /// Locks the writer for the log thread, which may wait for disk space.
-    fn lock_may_wait(&self) -> MutexGuard<'_, LogWriter> {
-        let writer = self.writer.lock();
-        writer.may_wait.store(true, Ordering::Relaxed);
-        writer
-    }
-
-    fn flush(&self, batch: PersistBatch, consensus: &Combiner) -> Result<(), WalError> {
-        let Some(mark) = batch.mark else { return Ok(()) };
-        self.lock_may_wait().save(&batch)?;
-        if !batch.then_send.is_empty() {
+    /// Makes the batch durable. Only then its messages leave, and raft learns of its mark.
+    fn write_batch(&mut self) -> Result<(), WalError> {
+        let log = &*self.log;
+        if let Some(batch) = &mut self.batch {
+            log.writer.lock().save(batch)?;
+        }
+        if let Some(done) = self.on_recorded.take() {
+            done();
+        }
+        let Some(PersistBatch { then_send, mark: Some(mark), count, .. }) = self.batch.take()
+        else {
+            return Ok(());
+        };
+        if !then_send.is_empty() {
             fail_point!("raftBeforeFollowerSend");
-            self.transport.send(batch.then_send);
+            log.transport.send(then_send);
         }
-        *self.persisted.lock() = Some(mark);
-        self.queued.fetch_sub(batch.count, Ordering::AcqRel);
-        self.progress.complete(batch.count);
-        consensus.run_pending(ThreadKind::Log);
+        *log.persisted.lock() = Some(mark);
+        log.queued.fetch_sub(count, Ordering::AcqRel);
+        log.progress.complete(count);
+        self.consensus.run_pending(ThreadKind::Log);
         Ok(())
     }
 }
 
-/// Several persists, merged into one write.
-#[derive(Default)]
-struct PersistBatch {
-    snapshot: Option<Box<Snapshot>>,
-    hard_state: Option<HardState>,
-    entries: Vec<Entry>,
-    must_sync: bool,
-    then_send: Vec<Message>,
-    mark: Option<Mark>,
-    count: usize,
-}
-
-impl From<Persist> for PersistBatch {
-    fn from(persist: Persist) -> PersistBatch {
-        let mut batch = PersistBatch::default();
-        batch.add(persist);
-        batch
-    }
-}
-
-impl PersistBatch {
-    fn add(&mut self, persist: Persist) {
-        self.hard_state = persist.hard_state.or(self.hard_state.take());
-        if self.entries.is_empty() {
-            self.entries = persist.entries;
-        } else {
-            self.entries.extend(persist.entries);
+impl Part for LogPart {
+    fn turn(&mut self) -> NextTurn {
+        match self.try_turn() {
+            Ok(next) => next,
+            Err(error) if !error.may_retry() => {
+                self.log.stop.fail(save_failed(&error));
+                NextTurn::Never
+            }
+            Err(error) if self.log.stopping.load(Ordering::Acquire) => {
+                tracing::warn!(%error, "the member stops without disk space for its pending entries; none of them was acknowledged");
+                NextTurn::Never
+            }
+            Err(_) => NextTurn::At(self.log.clock.now() + RECORD_RETRY),
         }
-        // A persist with a snapshot comes first, so no other snapshot was merged before it.
-        self.snapshot = persist.snapshot.or(self.snapshot.take());
-        self.then_send.extend(persist.then_send);
-        self.must_sync |= persist.must_sync;
-        self.mark = Some(persist.mark);
-        self.count += 1;
+    }
+
+    fn inbox(&self) -> &dyn Inbox {
+        &self.commands
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
@@ -35,6 +35,8 @@ struct Inner<T> {
     emptied: Condvar,
     bound: usize,
     senders: AtomicUsize,
+    /// See [`Inbox::take_wakeup`].
+    woken: AtomicBool,
 }
 
 struct State<T> {
@@ -61,6 +63,7 @@ pub(crate) fn bounded<T>(bound: usize) -> (Sender<T>, Receiver<T>) {
         emptied: Condvar::new(),
         bound,
         senders: AtomicUsize::new(1),
+        woken: AtomicBool::new(false),
     });
     (Sender(Arc::clone(&inner)), Receiver(inner))
 }
@@ -90,11 +93,19 @@ impl<T> Sender<T> {
     /// Wakes a sleeping receiver if the queue is not empty.
     pub(crate) fn wake_if_queued(&self) {
         let state = self.0.state.lock();
-        let wake = state.asleep > 0 && !state.items.is_empty();
-        drop(state);
-        if wake {
-            self.0.filled.notify_one();
+        if !state.items.is_empty() {
+            self.wake(state);
         }
+    }
+
+    /// Returns whether the receiver is gone.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.state.lock().closed
+    }
+
+    /// Returns whether less than a quarter of the queue is free. A closed queue is empty.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.0.state.lock().items.len() > self.0.bound / 4 * 3
     }
 
     /// Queues an item. Blocks while the queue is full, and fails only when the receiver is gone.
@@ -108,12 +119,13 @@ impl<T> Sender<T> {
         if state.closed {
             return Err(TrySendError::Closed);
         }
-        self.put(state, item);
+        state.items.push_back(item);
+        self.wake(state);
         Ok(())
     }
 
-    fn put(&self, mut state: parking_lot::MutexGuard<'_, State<T>>, item: T) {
-        state.items.push_back(item);
+    fn wake(&self, state: parking_lot::MutexGuard<'_, State<T>>) {
+        self.0.woken.store(true, Ordering::Relaxed);
         let wake = state.asleep > 0;
         drop(state);
         if wake {
@@ -158,18 +170,6 @@ impl<T> Receiver<T> {
         })
     }
 
-    /// Waits until the queue has an item, or until `timeout` has passed. The item stays in the
-    /// queue.
-    pub(crate) fn wait(&self, timeout: Duration) {
-        let mut state = self.0.state.lock();
-        if state.items.is_empty() {
-            state.asleep += 1;
-            // In time or not, the caller checks everything.
-            let _ = self.0.filled.wait_for(&mut state, timeout);
-            state.asleep -= 1;
-        }
-    }
-
     /// Returns the next item, if there is one.
     pub(crate) fn try_recv(&self) -> Option<T> {
         let mut state = self.0.state.lock();
@@ -206,6 +206,44 @@ impl<T> Receiver<T> {
         if state.blocked > 0 {
             self.0.emptied.notify_one();
         }
+    }
+}
+
+/// The receiving end of a queue, for the thread or the simulator that runs its owner.
+pub trait Inbox {
+    /// Sleeps until the queue has an item, or for `timeout`. The item stays in the queue. Returns
+    /// `false` if no item can come any more.
+    fn wait(&self, timeout: Option<Duration>) -> bool;
+
+    /// Returns whether the queue has no item.
+    fn is_empty(&self) -> bool;
+
+    /// Returns whether a sender would have ended [`Inbox::wait`] since the last call.
+    fn take_wakeup(&self) -> bool;
+}
+
+impl<T> Inbox for Receiver<T> {
+    fn wait(&self, timeout: Option<Duration>) -> bool {
+        let has_senders = || self.0.senders.load(Ordering::Acquire) > 0;
+        let mut state = self.0.state.lock();
+        if state.items.is_empty() && has_senders() {
+            state.asleep += 1;
+            match timeout {
+                // In time or not, the caller checks everything.
+                Some(timeout) => _ = self.0.filled.wait_for(&mut state, timeout),
+                None => self.0.filled.wait(&mut state),
+            }
+            state.asleep -= 1;
+        }
+        !state.items.is_empty() || has_senders()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.state.lock().items.is_empty()
+    }
+
+    fn take_wakeup(&self) -> bool {
+        self.0.woken.load(Ordering::Relaxed) && self.0.woken.swap(false, Ordering::Relaxed)
     }
 }
 

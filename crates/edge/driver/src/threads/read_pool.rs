@@ -41,25 +41,34 @@ pub(crate) struct ReadPool {
     low_priority: Sender<PoolCommand>,
 }
 
+/// The threads of a [`ReadPool`], before they start.
+pub(crate) struct ReadWorkers {
+    threads: usize,
+    work: Receiver<PoolCommand>,
+    low_priority_work: Receiver<PoolCommand>,
+}
+
+impl ReadWorkers {
+    /// Starts the threads. The caller joins the returned handles.
+    pub(crate) fn start(self, disk: &Arc<dyn Disk>) -> std::io::Result<Vec<JoinHandle<()>>> {
+        let name = "read-background".to_owned();
+        let mut joins = vec![spawn_worker(name, self.low_priority_work, disk, lower_priority)?];
+        for n in 0..self.threads {
+            joins.push(spawn_worker(format!("read-{n}"), self.work.clone(), disk, || ())?);
+        }
+        Ok(joins)
+    }
+}
+
 impl ReadPool {
-    /// Starts `threads` threads and one of low priority. The caller joins the returned handles.
-    pub(crate) fn start(
-        threads: usize,
-        disk: &Arc<dyn Disk>,
-    ) -> std::io::Result<(ReadPool, Vec<JoinHandle<()>>)> {
+    /// Creates a pool for `threads` threads and one of low priority.
+    pub(crate) fn new(threads: usize) -> (ReadPool, ReadWorkers) {
         let (queue, work) = bounded(QUEUE_MAX);
         let (low_priority, low_priority_work) = bounded(QUEUE_MAX);
-        let mut joins = Vec::new();
-        for n in 0..threads {
-            joins.push(spawn_worker(format!("read-{n}"), work.clone(), disk, || ())?);
-        }
-        joins.push(spawn_worker(
-            "read-background".to_owned(),
-            low_priority_work,
-            disk,
-            lower_priority,
-        )?);
-        Ok((ReadPool { queue, threads, low_priority }, joins))
+        (
+            ReadPool { queue, threads, low_priority },
+            ReadWorkers { threads, work, low_priority_work },
+        )
     }
 
     /// Queues work.

@@ -9,16 +9,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use mainstay_types::limits::{
-    WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_BYTES_MAX, WATCH_OUTBOX_RESPONSES_MAX,
-    WATCH_OUTBOXES_BYTES_MAX,
+    WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_BYTES_MAX, WATCH_OUTBOXES_BYTES_MAX,
 };
 use mainstay_watch::{Body, Response};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::replies::mailbox::Mailbox;
 
-#[derive(Default)]
 pub(super) struct Outbox {
+    /// Most queued responses, beside two for each watcher.
+    responses_max: usize,
     state: Mutex<State>,
     /// Bytes that wait for all streams, including responses that the tasks have taken.
     all_bytes: Arc<AtomicUsize>,
@@ -42,14 +42,18 @@ struct State {
 }
 
 impl Outbox {
-    pub(super) fn new(all: Arc<AtomicUsize>, mailbox: Option<Arc<Mailbox>>) -> Outbox {
-        Outbox { state: Mutex::default(), all_bytes: all, mailbox }
+    pub(super) fn new(
+        all: Arc<AtomicUsize>,
+        responses_max: usize,
+        mailbox: Option<Arc<Mailbox>>,
+    ) -> Outbox {
+        Outbox { responses_max, state: Mutex::default(), all_bytes: all, mailbox }
     }
 
     /// Returns whether to refuse responses. An empty outbox always accepts one, because the hub is
     /// notified of free space only after a response was taken out.
     fn is_full(&self, state: &State) -> bool {
-        state.queue.len() >= WATCH_OUTBOX_RESPONSES_MAX + 2 * state.watchers
+        state.queue.len() >= self.responses_max + 2 * state.watchers
             || state.bytes >= WATCH_OUTBOX_BYTES_MAX
             || !state.queue.is_empty()
                 && self.all_bytes.load(Ordering::Relaxed) >= WATCH_OUTBOXES_BYTES_MAX

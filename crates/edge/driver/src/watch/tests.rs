@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
+use std::thread::JoinHandle;
 
 use mainstay_proto::Message as _;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
@@ -13,6 +14,7 @@ use mainstay_watch::{Body, Event, EventKind, Filters, Header};
 use parking_lot::Mutex;
 
 use super::*;
+use crate::threads::part::spawn;
 
 /// A store of one key per revision: `k0` to `k9` in turn.
 #[derive(Default)]
@@ -118,8 +120,12 @@ fn start_threads() -> (Arc<Store>, Arc<Stats>, WatchHandle, Vec<JoinHandle<()>>)
         stats: stats.clone(),
         progress_interval: Duration::from_secs(600),
         seed: 1,
+        hooks: Arc::new(()),
     };
-    let (handle, joins) = start(deps).unwrap();
+    let clock = Arc::clone(&deps.clock);
+    let (handle, hub, reader) = new(deps);
+    let parts: [Box<dyn Part>; 2] = [Box::new(hub), Box::new(reader)];
+    let joins = parts.map(|part| spawn("watch", part, &clock).unwrap()).into();
     (store, stats, handle, joins)
 }
 
@@ -257,7 +263,7 @@ fn a_thousand_streams_get_an_event_each() {
 
 #[test]
 fn an_outbox_is_bounded_both_ways() {
-    let outbox = Outbox::default();
+    let outbox = Outbox::new(Arc::default(), WATCH_OUTBOX_RESPONSES_MAX, None);
     let mut cx = Context::from_waker(Waker::noop());
     let response = || Response::refused(1, "no");
     for _ in 0..WATCH_OUTBOX_RESPONSES_MAX {

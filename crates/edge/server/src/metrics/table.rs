@@ -141,6 +141,11 @@ fn proposals<M: MemberApi>(t: &mut Table, member: &M) {
         raft_status.applied.0 as f64,
     );
     t.gauge(
+        "mainstay_raft_round_interval_seconds",
+        "Least time between this leader's last replication round and the next; 0 on followers.",
+        stats.round_interval_micros.get() as f64 / 1e6,
+    );
+    t.gauge(
         "etcd_server_proposals_pending",
         "Proposals without an answer yet.",
         sizes.proposals_pending as f64,

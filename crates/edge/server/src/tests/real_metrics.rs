@@ -150,6 +150,8 @@ const TABLE: &[(&str, Expected)] = &[
     ("mainstay_disk_full", Zero),
     ("mainstay_disk_reserve_bytes", Something),
     ("mainstay_logs_restarted_total", Zero),
+    // A lone voter keeps no interval.
+    ("mainstay_raft_round_interval_seconds", Zero),
 ];
 
 /// Returns the sum of the values or observations of each family.

@@ -3,18 +3,16 @@
 
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
 
+use mainstay_env_os::OsClock;
 use mainstay_testing::TIMEOUT;
 use mainstay_types::MemberId;
 use parking_lot::{Condvar, Mutex};
 
-use super::{Combiner, Work};
+use super::{Combiner, ConsensusPart, Work};
 use crate::consensus::command::{Command, Flow, ThreadKind};
+use crate::threads::part::{self, NextTurn};
 use crate::threads::queue::{Receiver, bounded};
-
-/// A deadline that no test reaches. Only a command or a wake-up begins a turn before it.
-const NEVER: Duration = Duration::from_secs(1 << 20);
 
 /// Results of the turns, which outlive the counter.
 #[derive(Default)]
@@ -52,10 +50,6 @@ struct Counter {
 }
 
 impl Work for Counter {
-    fn start(&mut self) -> Duration {
-        NEVER
-    }
-
     fn run_turn(&mut self, thread: ThreadKind) -> Flow {
         let mut counts = self.tally.state.lock();
         let mut is_idle = true;
@@ -74,8 +68,8 @@ impl Work for Counter {
         if self.stopping { Flow::Stop } else { Flow::Continue }
     }
 
-    fn time_to_deadline(&self) -> Duration {
-        NEVER
+    fn next_turn(&self) -> NextTurn {
+        NextTurn::OnInput(None)
     }
 
     fn has_capacity(&self) -> bool {
@@ -105,7 +99,7 @@ impl Drop for StopGuard<'_> {
 /// Runs `test` beside the lock's own thread, which ends afterwards.
 fn with_counter(has_capacity: bool, test: impl FnOnce(&Combiner, &Tally)) -> Counts {
     let (sender, commands) = bounded(64);
-    let combiner = Combiner::new(sender);
+    let combiner = Arc::new(Combiner::new(sender));
     let tally = Arc::new(Tally::default());
     combiner.install(Box::new(Counter {
         tally: Arc::clone(&tally),
@@ -113,8 +107,9 @@ fn with_counter(has_capacity: bool, test: impl FnOnce(&Combiner, &Tally)) -> Cou
         has_capacity,
         stopping: false,
     }));
+    let mut own = ConsensusPart { combiner: Arc::clone(&combiner), commands };
     thread::scope(|scope| {
-        scope.spawn(|| combiner.run(&commands));
+        scope.spawn(|| part::run(&mut own, &OsClock::new()));
         let _stop = StopGuard(&combiner);
         test(&combiner, &tally);
     });

@@ -13,6 +13,7 @@ use mainstay_types::format_bytes;
 use mainstay_types::limits::DEFRAGMENTS_WAITING_MAX;
 
 use super::{Committer, Failure, reply};
+use crate::hooks::Setting;
 use crate::request::RequestError;
 use crate::storage::committer_handle::{CommitQueue, ReplySender};
 
@@ -248,10 +249,11 @@ impl Committer {
     fn begin_pass(&mut self, asked: Option<DefragRequest>) -> Result<(), Failure> {
         let now = self.clock.now();
         let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
+        let slack_min = self.hooks.tune(Setting::DefragSlackBytes, REQUESTED_SLACK_MIN);
         let goal = match &asked {
             None => Goal { bytes: in_use + in_use / SLACK_DIVISOR, pack: false },
             Some(asked) => Goal {
-                bytes: in_use + (in_use / REQUESTED_SLACK_DIVISOR).max(REQUESTED_SLACK_MIN),
+                bytes: in_use + (in_use / REQUESTED_SLACK_DIVISOR).max(slack_min),
                 pack: asked.passes == 1,
             },
         };
@@ -278,6 +280,7 @@ impl Committer {
     fn slice(&mut self, commands: &CommitQueue, now: Duration) -> Result<(), Failure> {
         let asked = self.online_defrag.running.as_ref().is_some_and(|work| work.request.is_some());
         let bytes = if asked { REQUESTED_SLICE_BYTES } else { SLICE_BYTES };
+        let bytes = self.hooks.tune(Setting::DefragSliceBytes, bytes);
         let written = self.commit_moving(commands, bytes);
         let ended = self.clock.now();
         let due = match (&written, asked) {

@@ -118,8 +118,8 @@ fn a_power_cut_while_a_snapshot_is_taken_over_leaves_all_of_it_or_nothing() {
     let (place, stats) =
         ((SpaceMonitor::default(), options.snap_path(), 0), Arc::new(Stats::default()));
     let clock: Arc<dyn mainstay_env::Clock> = Arc::new(OsClock::new());
-    let mut writer = LogWriter::new(wal, place, shared, &clock, &stats);
-    writer.save(&persist_batch(&snapshot)).expect("saves");
+    let mut writer = LogWriter::new(wal, place, shared, &clock, &stats, Arc::new(()));
+    writer.save(&mut persist_batch(&snapshot)).expect("saves");
 
     let left = std::mem::take(&mut *left.lock().expect("one thread"));
     let mut ends = std::collections::BTreeSet::new();

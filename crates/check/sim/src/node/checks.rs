@@ -1,0 +1,165 @@
+//! Passes the actions and the state of a member to the checkers, after every event.
+
+use mainstay_raft::{EntryKind, Role, StepError};
+use mainstay_types::{Index, MemberId};
+
+use super::observer::{Observation, digest};
+use super::{NodeEnd, RunningNode};
+use crate::ctx::Ctx;
+
+impl RunningNode {
+    /// Handles everything that the driver has done since the last call.
+    pub(super) fn handle_observations(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
+        let observations = std::mem::take(&mut *self.observer.observations.lock());
+        // An error ends the node, but later actions have happened all the same.
+        let mut result = Ok(());
+        for observation in observations {
+            result = result.and(self.handle_observation(ctx, observation));
+        }
+        result
+    }
+
+    fn handle_observation(
+        &mut self,
+        ctx: &mut Ctx,
+        observation: Observation,
+    ) -> Result<(), NodeEnd> {
+        match observation {
+            Observation::Sent(messages) => {
+                messages.into_iter().for_each(|message| self.send(ctx, message, None));
+            }
+            Observation::SentSnapshot(message, db) => self.send_snapshot(ctx, *message, &*db)?,
+            Observation::Connected(members) => {
+                self.connected = members;
+                self.membership = self.handle().membership();
+            }
+            Observation::Proposed(id) => _ = self.unproposed.remove(&id),
+            Observation::Logged(before, entries) => {
+                ctx.checkers.raft.check_logged(self.id, before, &entries);
+                self.check_conf |= entries.iter().any(|entry| entry.kind != EntryKind::Normal);
+                if self.is_installing() {
+                    ctx.stats.count("entries written right behind a snapshot");
+                }
+            }
+            Observation::ReceivedSnapshot(index) => self.received_snapshots.push(index),
+            Observation::SnapshotWanted => self.takes_snapshot = true,
+            Observation::SnapshotTaken => {
+                self.takes_snapshot = false;
+                ctx.stats.count("snapshots taken");
+            }
+            Observation::Ignored(from, error) => self.check_ignored(ctx, from, &error),
+            Observation::Applied(entry, batch) => {
+                ctx.stats.events += 1;
+                ctx.log(|| format!("{} applies {} of term {}", self.id, entry.index, entry.term));
+                ctx.checkers.check_applying(self.id, &entry, ctx.schedule.now());
+                self.check_conf |= entry.kind != EntryKind::Normal;
+                if let Some(batch) = batch.filter(|_| !self.may_be_damaged) {
+                    ctx.checkers.raft.check_batch(self.id, entry.index, &batch);
+                }
+            }
+            Observation::MemberAdded(member) => ctx.new_members.push(*member),
+            Observation::Digest(..) if self.may_be_damaged => {}
+            Observation::Digest(index, digest) => {
+                ctx.checkers.raft.check_digest(self.id, index, digest.map_err(NodeEnd::disk)?);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_ignored(&self, ctx: &mut Ctx, from: MemberId, error: &StepError) {
+        use StepError as E;
+        ctx.stats.count("messages ignored");
+        ctx.log(|| format!("{} ignores a message of {from}: {error}", self.id));
+        match error {
+            // A late message, a message from a removed member, or a proposal without a leader.
+            E::UnknownPeer(_) | E::Dropped(_) => {}
+            E::Local(_)
+            | E::Incomplete(_)
+            | E::Malformed(..)
+            | E::TwoLeaders(..)
+            | E::CommitBeyondLog { .. }
+            | E::ReplacesCommitted(_) => panic!("{} gets nonsense from {from}: {error}", self.id),
+        }
+    }
+
+    /// Checks raft's state.
+    pub(super) fn check_raft(&mut self, ctx: &mut Ctx) {
+        let core = self.member.core();
+        let (before, status) = (self.status, core.status());
+        self.status = status;
+        super::planted::report_commit(ctx, &core);
+        if status.commit != self.seen_commit {
+            ctx.checkers.raft.check_committed(&core, &status, self.seen_commit);
+            self.seen_commit = status.commit;
+        }
+        if (before.leader, before.term) != (status.leader, status.term) {
+            ctx.log(|| format!("{} has changed to {status:?}", self.id));
+        }
+        if status.role == Role::Leader && status.term != self.seen_lead {
+            self.seen_lead = status.term;
+            ctx.stats.count("elections");
+            ctx.new_leaders.push(self.id);
+            ctx.checkers.raft.check_elected(&core, &status);
+        }
+        drop(core);
+        let is_deposed = before.role == Role::Leader && status.role != Role::Leader;
+        if is_deposed && self.member.next_round().1 > 0 {
+            ctx.stats.count("leaders deposed with kept proposals");
+            self.planted_with_kept_proposals();
+        }
+    }
+
+    /// Checks the replicated state, and counts the effects of a full disk.
+    pub(super) fn check_state(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
+        self.applied = self.handle().raft_status().applied;
+        if self.received_snapshots.first().is_some_and(|index| *index <= self.applied) {
+            let index = self.received_snapshots.remove(0);
+            ctx.log(|| format!("{} installs the snapshot at {index}", self.id));
+            ctx.stats.count("snapshots installed");
+            self.last_commit_complete = false;
+            self.check_digest(ctx)?;
+        }
+        if self.check_conf {
+            self.check_configuration(ctx);
+        }
+        let before = std::mem::replace(&mut self.space, self.member.space());
+        self.last_commit_complete &= !self.space.db_full;
+        if before != self.space {
+            let now = self.space;
+            ctx.stats.add("logs without room", u64::from(now.log_waits && !before.log_waits));
+            ctx.stats.add("commits without room", u64::from(now.db_full && !before.db_full));
+            let is_refilled = before.reserve_used_up && !now.reserve_used_up;
+            ctx.stats.add("reserves taken back", u64::from(is_refilled));
+            self.planted_at_full_disk();
+        }
+        Ok(())
+    }
+
+    /// Sends a digest of the whole state to the checker.
+    pub(super) fn check_digest(&self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
+        if !self.may_be_damaged && self.applied > Index(0) {
+            let digest = digest(&self.member.machine()).map_err(NodeEnd::disk)?;
+            ctx.checkers.raft.check_digest(self.id, self.applied, digest);
+        }
+        Ok(())
+    }
+
+    /// Checks that raft's configuration is the applied one, and does not include proposed or
+    /// refused changes.
+    fn check_configuration(&mut self, ctx: &Ctx) {
+        let applied = self.applied;
+        // Raft uses the configuration of a received snapshot, and the initial members, before they
+        // are applied. Raft learns of other changes in its next turn.
+        let is_early = applied.0 < ctx.plan.initial_members as u64 || self.status.applied < applied;
+        if is_early || self.is_installing() {
+            return;
+        }
+        self.check_conf = false;
+        let (raft, members) = (self.member.core().conf_state(), self.member.machine().conf_state());
+        assert!(
+            raft.is_equivalent(&members),
+            "{} counts {raft:?} at {applied}, where the members are {members:?}",
+            self.id
+        );
+    }
+}

@@ -1,0 +1,185 @@
+//! Hooks and transport of a simulated member. Both record what the driver does during an event,
+//! and the node handles the records afterwards.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_apply::{Applied, Machine, MemberChange};
+use mainstay_backend::Batch;
+use mainstay_driver::simulation::{Hooks, Setting, Step};
+use mainstay_driver::{DbCopy, NoPeers, PeerCall, PendingAnswer, Transport};
+use mainstay_env::Rng as _;
+use mainstay_env_sim::SimRng;
+use mainstay_member::{Effect, Input, MemberCore};
+use mainstay_membership::{Member, Membership};
+use mainstay_mvcc::MvccError;
+use mainstay_raft::{Entry, Message, StepError};
+use mainstay_types::{Index, MemberId, Term};
+use mainstay_watch::{HistoryError, HistorySlice};
+use parking_lot::Mutex;
+
+use super::planted::PlantedBug;
+use crate::plan::Time;
+
+/// Number of applied entries between two checks of the whole state.
+const DIGEST_EVERY: u64 = 64;
+
+/// An action of the driver.
+pub(super) enum Observation {
+    Sent(Vec<Message>),
+    SentSnapshot(Box<Message>, Arc<dyn DbCopy>),
+    /// The transport got a list of members.
+    Connected(Arc<Membership>),
+    /// Raft got the proposal with this id.
+    Proposed(u64),
+    /// Entries went to the log, behind one of this term.
+    Logged(Option<Term>, Vec<Entry>),
+    /// A leader's snapshot went to the log.
+    ReceivedSnapshot(Index),
+    SnapshotWanted,
+    SnapshotTaken,
+    Ignored(MemberId, StepError),
+    Applied(Entry, Option<Batch>),
+    MemberAdded(Box<Member>),
+    Digest(Index, Result<u64, MvccError>),
+}
+
+/// The simulator as one member's driver sees it.
+pub(super) struct Observer {
+    pub(super) observations: Mutex<Vec<Observation>>,
+    pub(super) planted: Option<Mutex<PlantedBug>>,
+    pub(super) rng: Mutex<SimRng>,
+    /// Longest interval between two rounds.
+    pub(super) round_interval: Time,
+}
+
+impl Observer {
+    fn record(&self, observation: Observation) {
+        self.observations.lock().push(observation);
+    }
+}
+
+impl Hooks for Observer {
+    fn input(&self, member: &mut MemberCore, input: Input) -> Option<Input> {
+        let input = match &self.planted {
+            Some(planted) => planted.lock().input(member, input)?,
+            None => input,
+        };
+        match input {
+            Input::Propose { id, .. } | Input::ProposeConfChange { id, .. } => {
+                self.record(Observation::Proposed(id))
+            }
+            Input::SnapshotTaken { .. } => self.record(Observation::SnapshotTaken),
+            _ => {}
+        }
+        Some(input)
+    }
+
+    fn effects(&self, member: &mut MemberCore, effects: &mut Vec<Effect>) {
+        for effect in effects.iter() {
+            match effect {
+                Effect::Persist { snapshot, entries, .. } => {
+                    if let Some(snapshot) = snapshot {
+                        self.record(Observation::ReceivedSnapshot(snapshot.index));
+                    }
+                    if let Some(first) = entries.first() {
+                        let before = member.entry_term(Index(first.index.0 - 1));
+                        self.record(Observation::Logged(before, entries.clone()));
+                    }
+                }
+                Effect::TakeSnapshot { .. } => self.record(Observation::SnapshotWanted),
+                Effect::Ignored { from, error } => {
+                    self.record(Observation::Ignored(*from, error.clone()));
+                }
+                _ => {}
+            }
+        }
+        if let Some(planted) = &self.planted {
+            planted.lock().effects(member, effects);
+        }
+    }
+
+    fn before_rows(&self, machine: &Machine, entry: &Entry, applied: &Applied) {
+        self.record(Observation::Applied(entry.clone(), applied.batch.clone()));
+        if let Some(change) = &applied.effects.conf_change
+            && let Ok(MemberChange::Added(member)) = &change.outcome
+        {
+            self.record(Observation::MemberAdded(Box::new(member.clone())));
+        }
+        if let (Some(planted), Some(batch)) = (&self.planted, &applied.batch) {
+            planted.lock().before_rows(machine, batch);
+        }
+    }
+
+    fn after_rows(&self, machine: &Machine) {
+        let (index, _) = machine.applied();
+        if index.0.is_multiple_of(DIGEST_EVERY) {
+            self.record(Observation::Digest(index, digest(machine)));
+        }
+    }
+
+    fn history(&self, result: &mut Result<HistorySlice, HistoryError>) {
+        if let Some(planted) = &self.planted {
+            planted.lock().history(result);
+        }
+    }
+
+    fn tune(&self, setting: Setting, _usual: u64) -> u64 {
+        let mut rng = self.rng.lock();
+        match setting {
+            Setting::RoundIntervalMicros if rng.one_in(4) => 0,
+            Setting::RoundIntervalMicros => rng.below(self.round_interval + 1),
+            Setting::OutboxResponses => 1,
+            Setting::HistoryRevisions => 3,
+            Setting::DefragSliceBytes => [4 << 10, 16 << 10, 1 << 20][rng.below(3) as usize],
+            Setting::DefragSlackBytes => 4 << 10,
+        }
+    }
+
+    fn skips(&self, step: Step) -> bool {
+        match step {
+            Step::LockInline => self.rng.lock().one_in(3),
+            step => self.planted.as_ref().is_some_and(|planted| planted.lock().skips(step)),
+        }
+    }
+}
+
+impl Transport for Observer {
+    fn send(&self, messages: Vec<Message>) {
+        self.record(Observation::Sent(messages));
+    }
+
+    fn send_snapshot(&self, message: Message, db: Arc<dyn DbCopy>) {
+        self.record(Observation::SentSnapshot(Box::new(message), db));
+    }
+
+    fn update_members(&self, membership: &Arc<Membership>) {
+        self.record(Observation::Connected(Arc::clone(membership)));
+    }
+
+    fn connected_for(&self, _: MemberId) -> Option<Duration> {
+        None
+    }
+
+    fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {
+        NoPeers.call(to, call)
+    }
+}
+
+/// Returns a digest of all state that must be equal on members at one applied index.
+pub(crate) fn digest(machine: &Machine) -> Result<u64, MvccError> {
+    let view = machine.view();
+    let kv = view.hash_kv(0)?;
+    let mut sum = crc32c::crc32c(&machine.snapshot_v2_json());
+    for lease in machine.leases().leases() {
+        sum = crc32c::crc32c_append(sum, &lease.id.0.to_le_bytes());
+        sum = crc32c::crc32c_append(sum, &lease.ttl.to_le_bytes());
+        for key in machine.leases().keys(lease.id) {
+            sum = crc32c::crc32c_append(sum, key);
+        }
+    }
+    for number in [kv.revision, kv.compact_revision, view.len() as i64] {
+        sum = crc32c::crc32c_append(sum, &number.to_le_bytes());
+    }
+    Ok(u64::from(kv.hash) << 32 | u64::from(sum))
+}

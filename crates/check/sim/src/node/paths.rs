@@ -1,0 +1,25 @@
+//! Paths on the disk of every node.
+
+use std::path::PathBuf;
+
+use mainstay_types::Index;
+
+pub(super) const DATA_DIR: &str = "/m";
+
+pub(super) fn wal_dir() -> PathBuf {
+    PathBuf::from("/m/member/wal")
+}
+
+/// Returns the folder of the `.snap` files and the db.
+pub(crate) fn snap_dir() -> PathBuf {
+    PathBuf::from("/m/member/snap")
+}
+
+pub(super) fn db_path() -> PathBuf {
+    snap_dir().join("db")
+}
+
+/// Returns the path of a db that was received with a snapshot.
+pub(super) fn received_db(index: Index) -> PathBuf {
+    mainstay_driver::received_db_path(&snap_dir(), index)
+}

@@ -1,0 +1,217 @@
+//! Runs the requests of clients through the member's real `Handle`, as the tasks of a shard.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+
+use mainstay_driver::{Handle, RequestError, RequestField, WatchCommand};
+use mainstay_env::Rng as _;
+use mainstay_mvcc::MvccError;
+use mainstay_proto::{etcdserverpb as pb, membershippb};
+use mainstay_types::{LeaseId, MemberId};
+use mainstay_watch::{Create, Response, StreamId};
+
+use super::{NodeEnd, NodeEvent, RunningNode};
+use crate::ctx::Ctx;
+use crate::ops::{OpId, Operation, ReadError, Reply, Request};
+use crate::plan::{MS, SECOND, Time};
+
+/// Time after which a task is dropped. The timers of tokio never expire here.
+const TASK_TIMEOUT: Time = 8 * SECOND;
+
+pub(super) type BoxFuture<T> = Pin<Box<dyn Future<Output = Result<T, RequestError>>>>;
+
+/// A request that waits for the member.
+pub(super) struct Task {
+    /// The operation that gets the reply, if a client waits.
+    op: Option<OpId>,
+    future: BoxFuture<Reply>,
+    expires: Time,
+}
+
+/// Whether any task of a node was woken.
+#[derive(Default)]
+pub(super) struct WokenFlag(AtomicBool);
+
+impl Wake for WokenFlag {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl RunningNode {
+    pub(super) fn request(&mut self, ctx: &mut Ctx, request: Request) -> Result<(), NodeEnd> {
+        let Request { op, operation, forwarded } = request;
+        let handle = self.handle().clone();
+        let future: BoxFuture<Reply> = match operation {
+            Operation::Propose(request) => {
+                Box::pin(async move { Ok(Reply::Applied(Ok(propose(&handle, *request).await?))) })
+            }
+            Operation::Change(change) => Box::pin(async move {
+                let members = handle.change_membership(&change).await?;
+                Ok(Reply::Applied(Ok(mainstay_apply::Reply::Members(members))))
+            }),
+            Operation::Range { request, serializable } => {
+                Box::pin(range(handle, request, serializable))
+            }
+            Operation::KeepAlive(lease) if handle.leads() => {
+                Box::pin(async move { handle.lease_renew(LeaseId(lease)).await.map(Reply::Alive) })
+            }
+            Operation::KeepAlive(lease) => {
+                self.forward_renewal(ctx, op, lease, forwarded);
+                return Ok(());
+            }
+        };
+        self.spawn(ctx, Some(op), future);
+        self.poll_tasks(ctx)?;
+        if ctx.rng.one_in(2) {
+            self.member.run_on_shard();
+        }
+        Ok(())
+    }
+
+    /// Forwards a renewal to the leader, because only the leader counts leases down.
+    fn forward_renewal(&self, ctx: &mut Ctx, op: OpId, lease: i64, forwarded: bool) {
+        match self.status.leader {
+            Some(leader) if !forwarded && !ctx.net.is_cut(self.id, leader) => {
+                let what = Operation::KeepAlive(lease);
+                let request =
+                    NodeEvent::Request(Box::new(Request { op, operation: what, forwarded: true }));
+                let delay = MS + ctx.rng.below(ctx.plan.delay);
+                ctx.at_node(delay, leader, 0, request);
+            }
+            _ => ctx.reply(op, self.id, Reply::Refused),
+        }
+    }
+
+    pub(super) fn transfer(&mut self, ctx: &mut Ctx, to: MemberId) {
+        let handle = self.handle().clone();
+        let moving = async move { handle.move_leader(to).await.map(|()| Reply::Refused) };
+        self.spawn(ctx, None, Box::pin(moving));
+    }
+
+    /// Gives a new cluster its version, which the real monitor gets by asking the other members.
+    pub(super) fn set_version(&mut self, ctx: &mut Ctx) {
+        if self.handle().membership().version().is_some() {
+            return;
+        }
+        self.after(ctx, SECOND, NodeEvent::SetVersion);
+        if self.handle().leads() {
+            let request = membershippb::ClusterVersionSetRequest { ver: "3.7.0".into() };
+            drop(self.handle().propose(RequestField::ClusterVersionSet, &request));
+        }
+    }
+
+    fn spawn(&mut self, ctx: &Ctx, op: Option<OpId>, future: BoxFuture<Reply>) {
+        self.tasks.retain(|task| task.expires > ctx.now());
+        self.tasks.push(Task { op, future, expires: ctx.now() + TASK_TIMEOUT });
+        self.woken.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Polls the tasks if one was woken, and sends the replies.
+    pub(super) fn poll_tasks(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
+        if !self.woken.0.swap(false, Ordering::Relaxed) {
+            return Ok(());
+        }
+        let waker = Waker::from(Arc::clone(&self.woken));
+        for mut task in std::mem::take(&mut self.tasks) {
+            let before = self.member.last_request_id();
+            let polled = task.future.as_mut().poll(&mut Context::from_waker(&waker));
+            let id = self.member.last_request_id();
+            if let Some(op) = task.op.filter(|_| id != before && polled.is_pending()) {
+                ctx.checkers.request_ids.insert(op, id);
+                self.unproposed.insert(id);
+            }
+            match (polled, task.op) {
+                (Poll::Pending, _) => self.tasks.push(task),
+                (Poll::Ready(result), Some(op)) => self.reply(ctx, op, result)?,
+                (Poll::Ready(_), None) => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn reply(
+        &self,
+        ctx: &mut Ctx,
+        op: OpId,
+        result: Result<Reply, RequestError>,
+    ) -> Result<(), NodeEnd> {
+        let reply = match result {
+            Ok(reply) => reply,
+            Err(RequestError::Apply(error)) => Reply::Applied(Err(error)),
+            Err(RequestError::LeaseNotFound) => Reply::LeaseNotFound,
+            Err(RequestError::TooManyRequests | RequestError::NoLeader) => {
+                ctx.checkers.record_refused(op);
+                Reply::Refused
+            }
+            Err(RequestError::Storage(_)) if self.may_be_damaged => Reply::Refused,
+            Err(error) => return Err(NodeEnd::disk(error)),
+        };
+        ctx.reply(op, self.id, reply);
+        Ok(())
+    }
+
+    /// Opens a stream with one watch.
+    pub(crate) fn watch(&mut self, ctx: &mut Ctx, create: Create) -> StreamId {
+        let (id, stream) = (StreamId(ctx.next_id()), self.handle().watch_stream());
+        stream.send(WatchCommand::Create(create));
+        self.streams.insert(id, stream);
+        self.schedule_threads(ctx);
+        id
+    }
+
+    /// Requests progress for a stream.
+    pub(crate) fn watch_progress(&mut self, ctx: &mut Ctx, stream: StreamId) {
+        self.streams[&stream].send(WatchCommand::Progress);
+        self.schedule_threads(ctx);
+    }
+
+    /// Returns the responses that wait for a client.
+    pub(crate) fn watch_take(&mut self, ctx: &mut Ctx, stream: StreamId) -> Vec<Response> {
+        let stream = self.streams.get_mut(&stream).expect("the client has not closed the stream");
+        let (mut taken, mut cx) = (Vec::new(), Context::from_waker(Waker::noop()));
+        while let Poll::Ready(Some(response)) = stream.poll_next(&mut cx) {
+            taken.push(response);
+        }
+        self.schedule_threads(ctx);
+        taken
+    }
+
+    /// Closes a stream.
+    pub(crate) fn watch_close(&mut self, stream: StreamId) {
+        self.streams.remove(&stream);
+    }
+}
+
+fn propose(handle: &Handle, request: pb::InternalRaftRequest) -> BoxFuture<mainstay_apply::Reply> {
+    use RequestField as F;
+    use pb::InternalRaftRequest as R;
+    match request {
+        R { put: Some(r), .. } => Box::pin(handle.propose(F::Put, &r)),
+        R { delete_range: Some(r), .. } => Box::pin(handle.propose(F::DeleteRange, &r)),
+        R { txn: Some(r), .. } => Box::pin(handle.propose(F::Txn, &r)),
+        R { compaction: Some(r), .. } => Box::pin(handle.propose(F::Compaction, &r)),
+        R { lease_grant: Some(r), .. } => Box::pin(handle.propose(F::LeaseGrant, &r)),
+        R { lease_revoke: Some(r), .. } => Box::pin(handle.propose(F::LeaseRevoke, &r)),
+        R { alarm: Some(r), .. } => Box::pin(handle.propose(F::Alarm, &r)),
+        other => unreachable!("clients do not send {other:?}"),
+    }
+}
+
+async fn range(
+    handle: Handle,
+    request: pb::RangeRequest,
+    serializable: bool,
+) -> Result<Reply, RequestError> {
+    if !serializable {
+        handle.linearizable().await?;
+    }
+    match handle.view().range(&request) {
+        Ok(found) => Ok(Reply::Range(Ok(found))),
+        Err(MvccError::Compacted) => Ok(Reply::Range(Err(ReadError::Compacted))),
+        Err(MvccError::FutureRevision) => Ok(Reply::Range(Err(ReadError::Future))),
+        Err(error) => Err(RequestError::Storage(error.to_string())),
+    }
+}

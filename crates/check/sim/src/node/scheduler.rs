@@ -1,0 +1,146 @@
+//! Runs the parts of the real driver as an operating system would run their threads.
+//!
+//! A part gets a turn only after a wake-up or at its deadline, and some time later. So a missing
+//! wake-up stalls a simulated member as it would stall a real one.
+
+use std::time::Duration;
+
+use mainstay_driver::simulation::{NextTurn, Part, PartName};
+use mainstay_env::{Clock as _, Rng as _};
+
+use super::{NodeEvent, RunningNode};
+use crate::bug::Bug;
+use crate::ctx::Ctx;
+use crate::plan::{MS, SECOND, Time};
+
+/// The simulated thread of a part.
+pub(super) struct Thread {
+    name: PartName,
+    part: Box<dyn Part>,
+    next: NextTurn,
+    /// Whether an event for the next turn is scheduled.
+    is_runnable: bool,
+    /// Deadline for which a timer is scheduled.
+    timer: Option<Duration>,
+}
+
+impl Thread {
+    pub(super) fn new((name, part): (PartName, Box<dyn Part>)) -> Thread {
+        Thread { name, part, next: NextTurn::Now, is_runnable: false, timer: None }
+    }
+
+    fn waits_for_input(&self) -> bool {
+        !self.is_runnable && matches!(self.next, NextTurn::OnInput(_))
+    }
+}
+
+impl RunningNode {
+    /// Schedules a turn for each thread that was woken, or that has more to do.
+    pub(super) fn schedule_threads(&mut self, ctx: &mut Ctx) {
+        for n in 0..self.threads.len() {
+            let thread = &self.threads[n];
+            let is_woken = thread.waits_for_input() && thread.part.inbox().take_wakeup();
+            if is_woken || !thread.is_runnable && matches!(thread.next, NextTurn::Now) {
+                let delay = self.latency(ctx, thread.name);
+                self.threads[n].is_runnable = true;
+                self.after(ctx, delay, NodeEvent::Turn(n));
+            }
+        }
+    }
+
+    /// Returns the time from a wake-up to the end of the turn.
+    fn latency(&self, ctx: &mut Ctx, name: PartName) -> Time {
+        match name {
+            // Sometimes more input arrives first.
+            PartName::Consensus if ctx.rng.one_in(8) => ctx.rng.below(2 * MS),
+            PartName::Consensus => 0,
+            // The disk is busy after it has received a whole db, so entries join the snapshot's
+            // write.
+            PartName::Log if self.is_installing() && ctx.rng.one_in(2) => ctx.rng.below(2 * SECOND),
+            PartName::Log => (MS / 5 + ctx.rng.below(ctx.plan.sync)) * self.slow_disk.max(1),
+            PartName::Apply | PartName::Watch => MS / 20 + ctx.rng.below(ctx.plan.apply),
+            PartName::Committer | PartName::CompactHash => ctx.rng.below(20 * MS),
+            PartName::WatchRead | PartName::Background => ctx.rng.below(500 * MS),
+        }
+    }
+
+    pub(super) fn run_turn(&mut self, ctx: &mut Ctx, n: usize) {
+        let name = self.threads[n].name;
+        self.before_turn(ctx, name);
+        let had_rows = name == PartName::Committer && self.handle().backend().pending_ops() > 0;
+        let thread = &mut self.threads[n];
+        thread.is_runnable = false;
+        thread.next = thread.part.turn();
+        // A thread checks its inbox before it sleeps, and earlier wake-ups are lost.
+        thread.part.inbox().take_wakeup();
+        if thread.waits_for_input() && !thread.part.inbox().is_empty() {
+            thread.next = NextTurn::Now;
+        }
+        match thread.next {
+            NextTurn::OnInput(Some(at)) | NextTurn::At(at) if thread.timer == Some(at) => {}
+            NextTurn::OnInput(Some(at)) | NextTurn::At(at) => self.set_timer(ctx, n, at),
+            NextTurn::OnInput(None) | NextTurn::Now | NextTurn::Never => thread.timer = None,
+        }
+        self.last_commit_complete |= had_rows && self.handle().backend().pending_ops() == 0;
+    }
+
+    /// Makes power failures likely in the rare turns whose steps need a certain order.
+    fn before_turn(&mut self, ctx: &mut Ctx, name: PartName) {
+        match name {
+            PartName::Log if self.is_installing() => self.maybe_cut_power(ctx, 3, 14),
+            PartName::Apply if self.is_installing() => self.maybe_cut_power(ctx, 5, 6),
+            PartName::Committer if self.defrag.is_some() => {
+                self.planted_before_commit(ctx);
+                self.maybe_cut_power(ctx, 150, 12);
+            }
+            PartName::Committer if self.takes_snapshot => self.maybe_cut_power(ctx, 40, 25),
+            PartName::Committer => self.maybe_cut_power(ctx, 800, 12),
+            _ => {}
+        }
+    }
+
+    fn set_timer(&mut self, ctx: &mut Ctx, n: usize, deadline: Duration) {
+        self.threads[n].timer = Some(deadline);
+        let left = deadline.saturating_sub(self.clock.now()).as_micros() as Time;
+        // Rounded up, so that the node's clock has reached the deadline.
+        self.after(ctx, self.clocks.simulated_duration(left) + 3, NodeEvent::Timer(n, deadline));
+    }
+
+    pub(super) fn timer_expired(&mut self, ctx: &mut Ctx, n: usize, deadline: Duration) {
+        let thread = &mut self.threads[n];
+        if thread.timer.take_if(|timer| *timer == deadline).is_none() || thread.is_runnable {
+            return;
+        }
+        if self.clock.now() < deadline {
+            // The machine was suspended, or its clock has slowed down.
+            self.set_timer(ctx, n, deadline);
+        } else if thread.name == PartName::Consensus {
+            self.run_turn(ctx, n);
+        } else {
+            thread.next = NextTurn::Now;
+        }
+    }
+
+    /// Checks that no work waits for a thread that sleeps. The next tick would hide such a fault,
+    /// and only the latency would show it.
+    pub(super) fn check_hand_overs(&self, ctx: &Ctx) {
+        let (id, (round, kept)) = (self.id, self.member.next_round());
+        let mut has_timer = false;
+        for thread in &self.threads {
+            let (name, sleeps, is_idle) =
+                (thread.name, thread.waits_for_input(), thread.part.inbox().is_empty());
+            let awaits_round = name == PartName::Consensus && round.is_some();
+            assert!(!sleeps || is_idle || awaits_round, "{name:?} of {id} sleeps with work queued");
+            if matches!(name, PartName::Consensus | PartName::Log) {
+                has_timer |= !sleeps || thread.timer.is_some() && thread.timer <= round;
+            }
+            // One bug delays proposals on purpose, and the checker of leases has to catch it.
+            if name == PartName::Consensus && is_idle && kept == 0 && !ctx.has(Bug::RevokeByDeposed)
+            {
+                assert!(self.unproposed.is_empty(), "{id} has forgotten a proposal");
+            }
+        }
+        assert!(has_timer || round.is_none(), "no thread of {id} wakes up for the next round");
+        assert!(kept == 0 || round.is_some(), "{id} keeps proposals without a next round");
+    }
+}

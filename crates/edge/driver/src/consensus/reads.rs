@@ -1,0 +1,54 @@
+//! The part of consensus that deals with linearizable reads (docs/design/reads.md).
+
+use mainstay_member::Input;
+use mainstay_types::Index;
+
+use super::Consensus;
+use crate::consensus::command::{ReadReplySender, reply_all};
+use crate::request::RequestError;
+
+impl Consensus {
+    /// Asks raft to confirm the leader, once for all reads of this turn.
+    pub(super) fn request_read_index(&mut self) {
+        if !self.new_reads.is_empty() {
+            self.read_ctx += 1;
+            self.unconfirmed_reads.insert(self.read_ctx, std::mem::take(&mut self.new_reads));
+            self.feed(Input::ReadIndex(self.read_ctx));
+        }
+    }
+
+    /// Confirms the reads of `ctx` and of all earlier contexts, because raft confirms in order.
+    pub(super) fn read_confirmed(&mut self, ctx: u64, index: Index) {
+        let later = self.unconfirmed_reads.split_off(&(ctx + 1));
+        for (_, mut slots) in std::mem::replace(&mut self.unconfirmed_reads, later) {
+            reply_all(slots.extract_if(.., |slot| !slot.needs_view), &Ok(()));
+            self.unapplied_reads.entry(index).or_default().extend(slots);
+        }
+        self.complete_reads();
+    }
+
+    pub(super) fn complete_reads(&mut self) {
+        if self.unapplied_reads.is_empty() {
+            return;
+        }
+        let later = self.unapplied_reads.split_off(&self.applied.next());
+        let ready = std::mem::replace(&mut self.unapplied_reads, later);
+        reply_all(ready.into_values().flatten(), &Ok(()));
+    }
+
+    pub(super) fn refuse_all_reads(&mut self, error: &RequestError) {
+        let asking = std::mem::take(&mut self.unconfirmed_reads).into_values();
+        let waiting = std::mem::take(&mut self.unapplied_reads).into_values();
+        reply_all(asking.chain(waiting).flatten(), &Err(error.clone()));
+    }
+
+    /// Drops reads whose callers gave up. Without a leader no reply would ever remove them.
+    pub(super) fn drop_cancelled_reads(&mut self) {
+        let waits = |slots: &mut Vec<ReadReplySender>| {
+            slots.retain(|slot| !slot.is_closed());
+            !slots.is_empty()
+        };
+        self.unconfirmed_reads.retain(|_, slots| waits(slots));
+        self.unapplied_reads.retain(|_, slots| waits(slots));
+    }
+}

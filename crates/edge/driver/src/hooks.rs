@@ -1,0 +1,83 @@
+//! Hooks through which the simulator observes a running member, and plants bugs in it.
+//!
+//! A real member runs with `()`, whose hooks do nothing.
+
+use mainstay_apply::{Applied, Machine};
+use mainstay_member::{Effect, Input, MemberCore};
+use mainstay_raft::Entry;
+use mainstay_watch::{HistoryError, HistorySlice};
+
+/// Callbacks of a running member. Each runs inside the turn of a part.
+pub trait Hooks: Send + Sync {
+    /// Receives an input before raft does, and returns the input that raft gets.
+    fn input(&self, _member: &mut MemberCore, input: Input) -> Option<Input> {
+        Some(input)
+    }
+
+    /// Receives effects before they are executed.
+    fn effects(&self, _member: &mut MemberCore, _effects: &mut Vec<Effect>) {}
+
+    /// Receives the result of an entry before its rows go to the backend.
+    fn before_rows(&self, _machine: &Machine, _entry: &Entry, _applied: &Applied) {}
+
+    /// Receives the state after the rows of an entry went to the backend.
+    fn after_rows(&self, _machine: &Machine) {}
+
+    /// Receives old revisions before the watch hub does.
+    fn history(&self, _result: &mut Result<HistorySlice, HistoryError>) {}
+
+    /// Returns the value to use in place of `usual`. Simulated members have little data and few
+    /// clients, and would never reach the usual values.
+    fn tune(&self, _setting: Setting, usual: u64) -> u64 {
+        usual
+    }
+
+    /// Returns whether to leave a step out.
+    fn skips(&self, _step: Step) -> bool {
+        false
+    }
+}
+
+impl Hooks for () {}
+
+/// A value that the simulator may change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setting {
+    /// Microseconds between two rounds of a leader.
+    RoundIntervalMicros,
+    /// Most responses that wait for a watch stream.
+    OutboxResponses,
+    /// Most revisions of one read for watchers.
+    HistoryRevisions,
+    /// Bytes that one commit moves while the db file shrinks.
+    DefragSliceBytes,
+    /// Least free bytes that a requested defragmentation leaves in the file.
+    DefragSlackBytes,
+}
+
+/// A step that the simulator may leave out. Without any step but the first, a member is wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Take the free lock of another part. Skipped, as if the thread of that part held the lock.
+    LockInline,
+    /// Check that no entries wait for the apply thread, before applying others inline.
+    CheckApplyQueue,
+    /// Tell the log thread when the next round is due.
+    HandOverRoundTimer,
+    /// Make a received snapshot count before writing the entries behind it.
+    CommitReceivedSnapshot,
+    /// Write the `.snap` file before the log's record of it.
+    SaveSnapFile,
+    /// Commit the db before copying it for a follower.
+    CommitBeforeSnapshot,
+    /// Tell the watch hub of a compaction.
+    ReportCompaction,
+    /// Tell the watch hub that an outbox has refused a response.
+    ReportFullOutbox,
+    /// Confirm the leadership before renewing a lease.
+    ConfirmLeader,
+    /// Start the countdown of leases anew on a new leader.
+    PromoteLeases,
+    /// End the countdown of leases on a former leader.
+    DemoteLeases,
+}

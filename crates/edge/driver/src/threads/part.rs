@@ -1,0 +1,70 @@
+//! Parts of a member: state machines that work in turns, and the thread that runs one of them.
+//!
+//! A turn may wait for the disk, but never for input, for time, or for another part. So the
+//! simulator can run the same parts on one thread, under its own clock.
+
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use mainstay_env::Clock;
+
+use crate::threads::queue::Inbox;
+
+/// Time after which a thread hands the rest of another part's work over to the thread of that part.
+/// A small request may still read large or cold rows, and the thread holds raft's lock meanwhile.
+pub(crate) const INLINE_TIME_MAX: Duration = Duration::from_millis(1);
+
+/// A state machine with an inbox.
+pub trait Part: Send {
+    /// Does a bounded amount of the work that is queued or due.
+    fn turn(&mut self) -> NextTurn;
+
+    /// Returns the queue whose items need a turn.
+    fn inbox(&self) -> &dyn Inbox;
+}
+
+/// When a part needs its next turn. Times are those of the member's clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NextTurn {
+    /// At once.
+    Now,
+    /// When the inbox has an item, or at the deadline.
+    OnInput(Option<Duration>),
+    /// At this time. Until then the part cannot take items from its inbox.
+    At(Duration),
+    /// Never, because the part has ended.
+    Never,
+}
+
+/// Starts a thread that runs `part`.
+pub(crate) fn spawn(
+    name: &str,
+    mut part: Box<dyn Part>,
+    clock: &Arc<dyn Clock>,
+) -> std::io::Result<JoinHandle<()>> {
+    let clock = Arc::clone(clock);
+    std::thread::Builder::new().name(name.into()).spawn(move || run(&mut *part, &*clock))
+}
+
+/// Runs `part` on the calling thread, until the part ends or its inbox has no sender.
+pub(crate) fn run(part: &mut dyn Part, clock: &dyn Clock) {
+    let until = |time: Duration| time.saturating_sub(clock.now());
+    loop {
+        match part.turn() {
+            NextTurn::Now => {}
+            NextTurn::OnInput(deadline) => {
+                if !part.inbox().wait(deadline.map(until)) {
+                    return;
+                }
+            }
+            NextTurn::At(time) => std::thread::sleep(until(time)),
+            NextTurn::Never => return,
+        }
+    }
+}
+
+/// Returns the earlier of two deadlines.
+pub(crate) fn earliest(one: Option<Duration>, other: Option<Duration>) -> Option<Duration> {
+    one.into_iter().chain(other).min()
+}
