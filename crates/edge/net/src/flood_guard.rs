@@ -303,7 +303,10 @@ impl FrameBudget {
         match kind {
             HEADERS => {
                 self.started_calls += 1;
-                self.last_stream = self.last_stream.max(stream);
+                // h2 may survive an even id, and then still accepts lower ones.
+                if stream % 2 == 1 {
+                    self.last_stream = self.last_stream.max(stream);
+                }
                 admission.count_call(length);
                 if let Some(pings) = &mut self.pings {
                     pings.on_headers(stream);
