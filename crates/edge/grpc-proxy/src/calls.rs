@@ -22,6 +22,10 @@ use crate::upstream::refusal;
 /// Maximum bytes of a lease renewal, with a margin.
 const RENEWAL_BYTES_MAX: usize = 1 << 10;
 
+/// Time after which a call goes on without the end of its request. A client could otherwise hold
+/// the budget for ever.
+const REQUEST_END_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
+
 impl Proxy {
     /// Handles a call.
     pub(crate) async fn call(&self, request: Request<Incoming>) -> Response<Body> {
@@ -134,7 +138,11 @@ impl Proxy {
         let message = messages.next_within(budget).await?;
         let message = message.ok_or_else(|| Status::internal("unexpected EOF"))?;
         held.resize(message.len())?;
-        while messages.next().await?.is_some() {}
+        let end = async {
+            while messages.next().await?.is_some() {}
+            Ok::<(), Status>(())
+        };
+        tokio::time::timeout(REQUEST_END_TIMEOUT, end).await.unwrap_or(Ok(()))?;
         Ok(message)
     }
 

@@ -201,7 +201,7 @@ impl ByteBudget {
     }
 
     fn free_bytes(&self) -> usize {
-        self.max.saturating_sub(self.used.get())
+        self.max.saturating_sub(self.used.get()).max(GUARANTEED_BYTES)
     }
 
     /// Returns an empty reservation.
