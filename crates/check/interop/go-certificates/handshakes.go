@@ -74,8 +74,6 @@ func identities() []identity {
 // handshakes prints each case, and then is the other side for one connection to its address.
 func handshakes() {
 	listener := must(net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))
-	// The deadline ends this program if the test has failed.
-	must(0, listener.SetDeadline(time.Now().Add(5*time.Minute)))
 	usual := newIdentity("usual", anyKey)
 	for _, odd := range identities() {
 		for n := range 8 {
@@ -90,6 +88,8 @@ func handshakes() {
 			c.Shown, c.Trusted = inHex([][]byte{tested.certificate}), inHex([][]byte{peer.certificate})
 			c.Key, c.Address = hex.EncodeToString(tested.key), listener.Addr().String()
 			must(0, json.NewEncoder(os.Stdout).Encode(c))
+			// The deadline ends this program if the test has failed.
+			must(0, listener.SetDeadline(time.Now().Add(5*time.Minute)))
 			// The tested program sees a failure as a missing greeting.
 			_ = greet(must(listener.Accept()), peer, tested, c.TLS13, !c.Serves)
 		}
