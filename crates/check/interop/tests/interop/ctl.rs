@@ -114,6 +114,11 @@ impl Session {
         let given = step.env.iter().any(|(name, _)| *name == "ETCDCTL_ENDPOINTS");
         if !given && !line.contains("--endpoints") {
             command.arg(format!("--endpoints={}", self.member.endpoint()));
+            if line.contains("user") && !line.contains("-timeout") {
+                // Hashing a password may outlast the default timeouts on a busy machine.
+                let timeout = |name| format!("--{name}-timeout={}s", TIMEOUT.as_secs());
+                command.args(["dial", "command"].map(timeout));
+            }
             // Words behind `--` are arguments, even if they look like flags.
             if let Some(at) = line.find(" -- ") {
                 return self.with_dashes(step, &line[..at], &line[at + 4..]);

@@ -16,7 +16,10 @@ use mainstay_client::{Client, Options};
 use mainstay_interop::cluster::{Implementation, Load as Loads, Plan};
 use mainstay_interop::{Folder, Kind, Load, Member, Start};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::until;
+use mainstay_testing::{TIMEOUT, until};
+
+/// Log line of a member whose entries wait for space.
+const LOG_WAITS: &str = "no space on the disk for the log";
 
 /// etcd's error for a member with a full disk.
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
@@ -56,8 +59,16 @@ impl LoadOnMember {
         let asked = async {
             let client = Client::connect(&member.endpoint(), &Options::default()).await;
             let client = client.map_err(|e| tonic::Status::unavailable(e.to_string()))?;
-            let answer = tokio::time::timeout(Duration::from_secs(2), call(client)).await;
-            answer.map_err(|_| tonic::Status::deadline_exceeded("no answer"))?.map(drop)
+            let (mut call, begun) = (std::pin::pin!(call(client)), Instant::now());
+            loop {
+                if let Ok(answer) = tokio::time::timeout(Duration::from_secs(2), &mut call).await {
+                    return answer.map(drop);
+                }
+                // Without that line, the machine is only slow.
+                if member.log().contains(LOG_WAITS) || begun.elapsed() > TIMEOUT {
+                    return Err(tonic::Status::deadline_exceeded("no answer"));
+                }
+            }
         };
         let told = self.runtime.block_on(asked);
         told.err().map(|status| status.message().to_owned()).unwrap_or_default()
@@ -161,19 +172,18 @@ fn a_lone_member_whose_log_has_no_room_waits_and_loses_nothing() {
     disk.fill();
     until("writes are refused", || world.probe(&member) == NO_SPACE);
     let mut passed = 0;
-    let end = Instant::now() + Duration::from_secs(120);
     let stuck = loop {
         match world.delete(&member, 1 << 20) {
             told if told.is_empty() => passed += 1,
             told => break told,
         }
-        assert!(Instant::now() < end, "the log never ends; {passed} MiB");
+        assert!(passed < MEGABYTES, "the log never ends; {passed} MiB");
     };
     eprintln!("{passed} MiB of deletions passed; then: {stuck}");
     assert!(passed > 64 && stuck != NO_SPACE, "{passed} MiB, then {stuck}");
     assert_eq!(metric(&member, "mainstay_disk_reserve_bytes"), 0.0, "it was given up");
     let log = member.log();
-    for words in ["gave up the reserve", "no space on the disk for the log", "free-bytes", ".wal"] {
+    for words in ["gave up the reserve", LOG_WAITS, "free-bytes", ".wal"] {
         assert!(log.contains(words), "{words:?} must be in\n{log}");
     }
     world.verify(&member, "while its log waits");
