@@ -192,7 +192,11 @@ fn events_published_without_streams_are_read_from_history() {
     wait_until(|| stats.slow_watchers.get() == 0);
     handle.publish(late);
     stream.send(WatchCommand::Progress);
-    let progress = next(&mut stream).unwrap();
+    let mut progress = next(&mut stream).unwrap();
+    if (progress.revision, &progress.body) == (3_001, &Body::Progress) {
+        // The watcher had caught up before the first request, which therefore got an answer too.
+        progress = next(&mut stream).unwrap();
+    }
     assert_eq!((progress.watch_id, progress.revision, progress.body), (-1, 3_002, Body::Progress));
     handle.publish(store.write());
     drop(stream);

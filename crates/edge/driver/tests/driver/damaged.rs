@@ -31,7 +31,13 @@ impl Drop for Scratch {
 }
 
 fn start(scratch: &Scratch, scrub_period: Duration) -> Result<Driver, BootError> {
-    let options = Options { data_dir: scratch.0.clone(), scrub_period, ..Options::default() };
+    let options = Options {
+        data_dir: scratch.0.clone(),
+        scrub_period,
+        // A commit between the puts could leave a second copy of a value in a free page.
+        backend_batch_interval: Duration::from_secs(3600),
+        ..Options::default()
+    };
     let clock = Arc::new(OsClock::new());
     Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), Arc::new(NoPeers))
 }
@@ -67,6 +73,7 @@ fn fill_and_damage(scratch: &Scratch, driver: &mut Driver) -> Handle {
     let bytes = std::fs::read(&db).expect("the db");
     let wanted = value(KEYS / 2).into_bytes();
     let at = bytes.windows(wanted.len()).rposition(|part| part == wanted).expect("it is there");
+    assert!(!bytes[..at].windows(wanted.len()).any(|part| part == wanted), "one copy");
     let file = std::fs::OpenOptions::new().write(true).open(&db).expect("the db");
     file.write_all_at(&[bytes[at + 500] ^ 4], at as u64 + 500).expect("written");
     handle

@@ -21,12 +21,17 @@ fn a_member_that_finds_a_damaged_page_stops_and_leaves_a_marker() {
     let wrong = (leader + 1) % 3;
     let handle = cluster.handle(wrong);
     block_on(handle.commit_backend()).expect("committed");
+    // The view that this put publishes reads the earlier rows from the file.
+    block_on(put(&handle, "last", "v")).expect("put");
+    block_on(handle.commit_backend()).expect("committed");
     let db = cluster.db_of(wrong);
     let bytes = std::fs::read(&db).expect("the db");
     let wanted = value(50).into_bytes();
-    let at = bytes.windows(wanted.len()).rposition(|part| part == wanted).expect("it is there");
     let file = std::fs::OpenOptions::new().write(true).open(&db).expect("the db");
-    file.write_all_at(&[bytes[at + 500] ^ 4], at as u64 + 500).expect("written");
+    // Free pages may have further copies, before or behind the one in use.
+    for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&wanted)) {
+        file.write_all_at(&[bytes[at + 500] ^ 4], at as u64 + 500).expect("written");
+    }
     wait_until("it is met", || handle.view().get(b"k50").is_err());
     let reason = block_on(handle.stopped()).to_string();
     assert!(reason.contains("is damaged: page"), "{reason}");
