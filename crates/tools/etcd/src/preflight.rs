@@ -9,9 +9,10 @@ use std::sync::Arc;
 
 use mainstay_config::Config;
 use mainstay_driver::{Bootstrap, Options};
-use mainstay_env::Disk;
+use mainstay_env::{Disk, File, LockKind, OpenMode};
 use mainstay_env_os::OsDisk;
 use mainstay_types::limits::RESERVED_FDS;
+use mainstay_wal::WalError;
 use tracing::{info, warn};
 
 /// Checks the process's limits, and pins its memory if `--memory-mlock` is set.
@@ -167,6 +168,40 @@ fn log_data_dir(dir: &Path, kind: &str) -> Result<(), Box<dyn Error>> {
     };
     info!("data-dir" = %dir.display(), "dir-type" = kind, "{message}");
     Ok(())
+}
+
+/// Refuses a data directory that another process uses, and locks it until the result is dropped.
+///
+/// A boot removes temporary files and repairs damage before it has locked the log and the db. Beside
+/// a running member, the boot would remove the snapshot that this member is writing.
+///
+/// # Errors
+///
+/// Another process holds a lock.
+pub(crate) fn lock_data_dir(options: &Options) -> Result<Option<Box<dyn File>>, WalError> {
+    let folder = try_lock(options.snap_path(), LockKind::Flock)?;
+    // Go's etcd and etcdutl lock only files. The boot takes these locks again, and keeps them.
+    let names = OsDisk.list(&options.wal_path()).unwrap_or_default();
+    if let Some(newest) = names.iter().rfind(|name| name.ends_with(".wal")) {
+        try_lock(options.wal_path().join(newest), LockKind::OpenFileDescription)?;
+    }
+    try_lock(options.db_path(), LockKind::Flock)?;
+    Ok(folder)
+}
+
+/// Locks a file or folder. Returns `None` if it cannot be opened or locked at all: the boot reports
+/// such files, and NFS locks no folders.
+fn try_lock(path: PathBuf, kind: LockKind) -> Result<Option<Box<dyn File>>, WalError> {
+    let mode = match kind {
+        LockKind::Flock => OpenMode::Read,
+        LockKind::OpenFileDescription => OpenMode::ReadWrite,
+    };
+    let Ok(file) = OsDisk.open(&path, mode) else { return Ok(None) };
+    match file.try_lock(kind) {
+        Ok(true) => Ok(Some(file)),
+        Ok(false) => Err(WalError::Locked { file: path }),
+        Err(_) => Ok(None),
+    }
 }
 
 /// Returns how a member without a log begins, or `None` when there is a log. An existing log

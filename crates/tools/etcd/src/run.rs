@@ -61,6 +61,7 @@ pub(crate) fn run(
     let expiry = Arc::<Expiry>::default();
     let sockets = BoundListeners::bind(server_config(config, &expiry))?;
     let peer_sockets = BoundListeners::bind(peer_server_config(config, &expiry))?;
+    let _data_dir_lock = preflight::lock_data_dir(&options)?;
     let audit_log = audit::start(config.audit.as_ref())?;
     if let Some(bootstrap) = preflight::bootstrap(config, &options)? {
         options.bootstrap = bootstrap;

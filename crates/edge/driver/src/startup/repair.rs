@@ -27,7 +27,7 @@
 //! perhaps with the vote, the log starts anew only after all others have said what this member may
 //! have promised (`promised_term`). Otherwise the member might break a promise.
 //!
-//! The last damaged file is kept as `db.broken_db_path`. No db is fetched in a cluster of one, or
+//! The last damaged file is kept as `db.broken`. No db is fetched in a cluster of one, or
 //! with `--repair-from-peers=false`. With `--force-new-cluster`, nothing is repaired.
 
 mod promised_term;

@@ -7,7 +7,7 @@ use std::path::Path;
 use bytes::Bytes;
 use mainstay_bolt::{Bolt, Options, WriteBatch};
 use mainstay_env_os::OsDisk;
-use mainstay_interop::Start;
+use mainstay_interop::{Folder, Kind, Member, Start};
 
 use crate::bad_input::stopped_member::{StoppedMember, refused};
 
@@ -133,16 +133,35 @@ fn a_newer_version_is_not_opened() {
     rest.assert_refused(&["3.8.0", "3.7"]);
 }
 
+/// Starts ours on the directory of a running member, which is writing temporary files.
+fn assert_second_start_is_refused(running: &Member) {
+    let data_dir = &running.start().data_dir;
+    let temporary = ["tmp.1.snap", "db.tmp.1"].map(|name| data_dir.join("member/snap").join(name));
+    for path in &temporary {
+        fs::write(path, "in progress").expect("a writable folder");
+    }
+    let second = Start::new(Kind::Ours, data_dir).command().expect("ours is never missing");
+    let refusal = refused(second, &data_dir.with_extension("second.log"));
+    refusal.assert_log_contains(&["another process"]);
+    assert!(temporary.iter().all(|path| path.exists()), "the second start removed files");
+}
+
 #[test]
 fn a_directory_in_use_is_not_opened_twice() {
     let rest = StoppedMember::new("in-use");
     let member = rest.assert_serves();
-    let second = Start::new(mainstay_interop::Kind::Ours, &rest.start().data_dir);
-    let log = rest.start().data_dir.with_extension("second.log");
-    let refusal = refused(second.command().expect("ours is never missing"), &log);
-    refusal.assert_log_contains(&["another process"]);
+    assert_second_start_is_refused(&member);
     member.stop();
     rest.assert_serves().stop();
+}
+
+#[test]
+fn a_directory_in_use_since_its_creation_is_left_alone() {
+    for kind in [Kind::Ours, Kind::Real] {
+        let folder = Folder::new("in-first-use");
+        let Some(member) = Start::new(kind, &folder.path().join("m.etcd")).run() else { return };
+        assert_second_start_is_refused(&member);
+    }
 }
 
 #[test]
