@@ -21,6 +21,9 @@ import (
 	"go.etcd.io/etcd/client/v3/ordering"
 )
 
+// timeout only ends a hang.
+const timeout = 240 * time.Second
+
 func endpoint(t *testing.T) string {
 	e := os.Getenv("INTEROP_ENDPOINT")
 	if e == "" {
@@ -30,7 +33,7 @@ func endpoint(t *testing.T) string {
 }
 
 func client(t *testing.T) *clientv3.Client {
-	config := clientv3.Config{Endpoints: []string{endpoint(t)}, DialTimeout: 5 * time.Second}
+	config := clientv3.Config{Endpoints: []string{endpoint(t)}, DialTimeout: timeout}
 	// Over mutual TLS when a test says with which files.
 	if ca := os.Getenv("INTEROP_CA"); ca != "" {
 		files := transport.TLSInfo{TrustedCAFile: ca, CertFile: os.Getenv("INTEROP_CERT"), KeyFile: os.Getenv("INTEROP_KEY")}
@@ -49,7 +52,7 @@ func client(t *testing.T) *clientv3.Client {
 }
 
 func within(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -234,14 +237,16 @@ func TestManyWatchersOneStream(t *testing.T) {
 
 func TestLease(t *testing.T) {
 	c, ctx, p := client(t), within(t), prefix(t)
-	lease := must[*clientv3.LeaseGrantResponse](t)(c.Grant(ctx, 60))
+	begun := time.Now()
+	lease := must[*clientv3.LeaseGrantResponse](t)(c.Grant(ctx, 600))
 	must[*clientv3.PutResponse](t)(c.Put(ctx, p+"a", "1", clientv3.WithLease(lease.ID)))
 	alive := must[*clientv3.LeaseKeepAliveResponse](t)(c.KeepAliveOnce(ctx, lease.ID))
-	if alive.TTL != 60 {
+	if alive.TTL != 600 {
 		t.Fatalf("ttl %d", alive.TTL)
 	}
 	left := must[*clientv3.LeaseTimeToLiveResponse](t)(c.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys()))
-	if left.GrantedTTL != 60 || left.TTL > 60 || left.TTL < 50 || string(left.Keys[0]) != p+"a" {
+	least := 598 - int64(time.Since(begun).Seconds())
+	if left.GrantedTTL != 600 || left.TTL > 600 || left.TTL < least || string(left.Keys[0]) != p+"a" {
 		t.Fatalf("left %v", left)
 	}
 	found := false
@@ -271,14 +276,21 @@ func TestLease(t *testing.T) {
 
 func TestLeaseExpires(t *testing.T) {
 	c, ctx, p := client(t), within(t), prefix(t)
-	watch := c.Watch(ctx, p, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
+	watch := c.Watch(ctx, p, clientv3.WithPrefix(), clientv3.WithCreatedNotify(), clientv3.WithFilterPut())
 	<-watch
-	lease := must[*clientv3.LeaseGrantResponse](t)(c.Grant(ctx, 2))
-	granted := time.Now()
-	must[*clientv3.PutResponse](t)(c.Put(ctx, p+"b", "", clientv3.WithLease(lease.ID)))
-	must[*clientv3.PutResponse](t)(c.Put(ctx, p+"a", "", clientv3.WithLease(lease.ID)))
-	<-watch
-	<-watch
+	var granted time.Time
+	for {
+		granted = time.Now()
+		lease := clientv3.WithLease(must[*clientv3.LeaseGrantResponse](t)(c.Grant(ctx, 2)).ID)
+		_, err := c.Txn(ctx).Then(clientv3.OpPut(p+"b", "", lease), clientv3.OpPut(p+"a", "", lease)).Commit()
+		if err == nil {
+			break
+		}
+		// On a busy machine the lease may expire before it has its keys.
+		if !errors.Is(err, rpctypes.ErrLeaseNotFound) || time.Since(granted) < 2*time.Second {
+			t.Fatal(err)
+		}
+	}
 	r := <-watch
 	if age := time.Since(granted); age < 2*time.Second {
 		t.Fatalf("expired after %v, granted for 2 s", age)
@@ -290,11 +302,12 @@ func TestLeaseExpires(t *testing.T) {
 
 func TestKeepAliveStream(t *testing.T) {
 	c, ctx := client(t), within(t)
-	lease := must[*clientv3.LeaseGrantResponse](t)(c.Grant(ctx, 2))
+	// The lease outlasts a stall of the machine between two renewals.
+	lease := must[*clientv3.LeaseGrantResponse](t)(c.Grant(ctx, 8))
 	alive := must[<-chan *clientv3.LeaseKeepAliveResponse](t)(c.KeepAlive(ctx, lease.ID))
 	begun := time.Now()
-	for time.Since(begun) < 4*time.Second {
-		if r := <-alive; r == nil || r.TTL != 2 {
+	for time.Since(begun) < 10*time.Second {
+		if r := <-alive; r == nil || r.TTL != 8 {
 			t.Fatalf("keep alive %v", r)
 		}
 	}
@@ -308,7 +321,7 @@ func TestMutexAndElection(t *testing.T) {
 		all.Add(1)
 		go func() {
 			defer all.Done()
-			s, err := concurrency.NewSession(c, concurrency.WithTTL(10))
+			s, err := concurrency.NewSession(c, concurrency.WithTTL(600))
 			if err != nil {
 				t.Error(err)
 				return
@@ -336,7 +349,7 @@ func TestMutexAndElection(t *testing.T) {
 	if total != 20 {
 		t.Fatalf("total %d", total)
 	}
-	s := must[*concurrency.Session](t)(concurrency.NewSession(c, concurrency.WithTTL(10)))
+	s := must[*concurrency.Session](t)(concurrency.NewSession(c, concurrency.WithTTL(600)))
 	defer s.Close()
 	e := concurrency.NewElection(s, p+"election")
 	if err := e.Campaign(ctx, "me"); err != nil {

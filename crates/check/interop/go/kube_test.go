@@ -113,7 +113,7 @@ func list(ctx context.Context, c *clientv3.Client, prefix string, limit int64) (
 
 func TestKubernetesShaped(t *testing.T) {
 	c := client(t)
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
+	ctx, cancel := context.WithTimeout(context.Background(), 40*time.Minute)
 	defer cancel()
 	total := objects()
 

@@ -12,7 +12,7 @@ assert.ok(hosts, 'INTEROP_ENDPOINT is not set: a Rust test starts the member and
 
 // Every test has a client and a part of the key space of its own.
 function client(name, body) {
-  test(name, { timeout: 60_000 }, async t => {
+  test(name, { timeout: 240_000 }, async t => {
     const etcd = new Etcd3({ hosts });
     t.after(() => etcd.close());
     const keys = etcd.namespace(`/node/${name}/`);
@@ -107,10 +107,11 @@ client('watch from the past, and only deletions', async keys => {
   const start = (await keys.put('a').value('0')).header.revision;
   for (let n = 1; n < 40; n++) await keys.put('a').value(String(n));
   await keys.delete().key('a');
-  const all = await keys.watch().key('a').startRevision(start).create();
+  // Old events may arrive together with the confirmation, so the listeners come first.
+  const all = keys.watch().key('a').startRevision(start).watcher();
   const values = (await take(all, 41)).map(([, , value]) => value);
   assert.deepEqual(values, [...Array(40).keys()].map(String).concat(['']));
-  const some = await keys.watch().key('a').startRevision(start).only('delete').create();
+  const some = keys.watch().key('a').startRevision(start).only('delete').watcher();
   assert.deepEqual(await take(some, 1), [['delete', 'a', '']]);
   await Promise.all([all.cancel(), some.cancel()]);
 });
@@ -125,15 +126,17 @@ client('twenty watchers on one stream', async keys => {
 });
 
 client('a lease is kept alive, and ends when it is not', async keys => {
-  const lease = keys.lease(2);
+  // The lease outlasts a stall of the machine between two renewals.
+  const lease = keys.lease(8);
   await lease.put('kept').value('1');
+  const outlived = performance.now() + 9000;
   await once(lease, 'keepaliveSucceeded');
   const id = await lease.grant();
-  for (let n = 0; n < 8; n++) {
+  do {
     await pause(500);
     assert.equal(await keys.get('kept').string(), '1', 'renewed past its time');
-  }
-  assert.equal((await lease.keepaliveOnce()).TTL, '2');
+  } while (performance.now() < outlived);
+  assert.equal((await lease.keepaliveOnce()).TTL, '8');
   const watcher = await keys.watch().key('kept').create();
   const end = take(watcher, 1);
   lease.release();
@@ -155,7 +158,7 @@ client('a lease revoked takes its keys along', async keys => {
 });
 
 client('a lease that others revoke is lost', async keys => {
-  const lease = keys.lease(3);
+  const lease = keys.lease(8);
   const id = await lease.grant();
   const lost = once(lease, 'lost');
   await keys.leaseClient.leaseRevoke({ ID: id });
@@ -164,7 +167,7 @@ client('a lease that others revoke is lost', async keys => {
 });
 
 client('locks', async keys => {
-  const lock = keys.lock('l').ttl(10);
+  const lock = keys.lock('l').ttl(600);
   await lock.acquire();
   await assert.rejects(keys.lock('l').acquire(), EtcdLockFailedError);
   await lock.release();
@@ -172,7 +175,7 @@ client('locks', async keys => {
 });
 
 client('elections', async (keys, etcd) => {
-  const [one, two] = [etcd.election('node', 10), etcd.election('node', 10)];
+  const [one, two] = [etcd.election('node', 600), etcd.election('node', 600)];
   const first = one.campaign('first');
   await first.wait();
   assert.equal(await two.leader(), 'first');

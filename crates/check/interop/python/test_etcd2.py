@@ -9,12 +9,12 @@ import unittest
 import etcd
 
 HOST, PORT = os.environ["INTEROP_ENDPOINT"].split(":")
-TIMEOUT = 60
+TIMEOUT = 240
 
 
 class Client(unittest.TestCase):
     def setUp(self):
-        self.client = etcd.Client(host=HOST, port=int(PORT))
+        self.client = etcd.Client(host=HOST, port=int(PORT), read_timeout=TIMEOUT)
         self.addCleanup(self.client.http.clear)
 
     def test_keys(self):

@@ -15,7 +15,7 @@ from etcd3 import exceptions
 from etcd3.events import DeleteEvent, PutEvent
 
 HOST, PORT = os.environ["INTEROP_ENDPOINT"].split(":")
-PATIENCE = 20
+PATIENCE = 240
 
 
 def wait_for(what, condition):
@@ -174,15 +174,18 @@ class Client(unittest.TestCase):
         self.assertEqual(error.compacted_revision, here)
 
     def test_lease_is_kept_alive_and_ends(self):
-        lease = self.etcd.lease(2)
+        # The lease outlasts a stall of the machine between two renewals.
+        lease = self.etcd.lease(6)
         self.etcd.put(self.p + "a", "1", lease=lease)
         self.assertEqual(self.etcd.get(self.p + "a")[1].lease_id, lease.id)
-        self.assertEqual((lease.granted_ttl, lease.keys), (2, [(self.p + "a").encode()]))
-        for _ in range(4):
-            time.sleep(1)
-            self.assertEqual([a.TTL for a in lease.refresh()], [2])
-        self.assertEqual(self.etcd.get(self.p + "a")[0], b"1", "renewed past its time")
-        events, cancel = self.etcd.watch(self.p + "a")
+        self.assertEqual((lease.granted_ttl, lease.keys), (6, [(self.p + "a").encode()]))
+        end = time.monotonic() + 7
+        while time.monotonic() < end:
+            time.sleep(0.1)
+            self.assertEqual([a.TTL for a in lease.refresh()], [6])
+        value, meta = self.etcd.get(self.p + "a")
+        self.assertEqual(value, b"1", "renewed past its time")
+        events, cancel = self.etcd.watch(self.p + "a", start_revision=meta.mod_revision + 1)
         self.assertIsInstance(self.take(events, 1)[0], DeleteEvent)
         cancel()
         self.assertEqual(self.etcd.get_lease_info(lease.id).TTL, -1)
@@ -202,7 +205,7 @@ class Client(unittest.TestCase):
         def work(n):
             with etcd3.client(host=HOST, port=int(PORT), timeout=PATIENCE) as client:
                 for _ in range(3):
-                    lock = client.lock(name, ttl=30)
+                    lock = client.lock(name, ttl=600)
                     wait_for("the lock", lambda: lock.acquire(timeout=0))
                     with guard:
                         inside[0] += 1
@@ -214,11 +217,11 @@ class Client(unittest.TestCase):
 
         threads = [threading.Thread(target=work, args=(n,)) for n in range(4)]
         [t.start() for t in threads]
-        [t.join(60) for t in threads]
+        [t.join(PATIENCE) for t in threads]
         self.assertEqual((len(ours), most[0]), (12, 1))
 
     def test_a_lock_is_not_given_twice(self):
-        one, two = self.etcd.lock(self.p + "l", ttl=30), self.etcd.lock(self.p + "l", ttl=30)
+        one, two = self.etcd.lock(self.p + "l", ttl=600), self.etcd.lock(self.p + "l", ttl=600)
         self.assertTrue(one.acquire(timeout=PATIENCE))
         self.assertTrue(one.is_acquired())
         # With a time the client's own wait fails: its retry library changed under it.

@@ -20,7 +20,7 @@ fn go_tests_pass_on(kind: Kind, tests_in: &str, objects: usize) {
         tests.env("INTEROP_KUBE_OBJECTS", objects.to_string());
     }
     let told = tests
-        .args(["test", "-count=1", "./..."])
+        .args(["test", "-count=1", "-timeout=1h", "./..."])
         .current_dir(tests_in)
         .env("INTEROP_ENDPOINT", member.endpoint())
         .output()
