@@ -7,6 +7,7 @@ use bytes::Bytes;
 use mainstay_interop::Kind;
 use mainstay_proto::Message;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::TIMEOUT;
 use pb::watch_request::RequestUnion;
 
 use super::record_hole;
@@ -165,15 +166,15 @@ async fn watch(client: &Client) -> Stream {
         pb::WatchCreateRequest { key: bytes("a/"), range_end: bytes("a0"), ..Default::default() };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let mut stream = client.stream("/etcdserverpb.Watch/Watch", &request).await;
-    let created = stream.next(Duration::from_secs(20)).await.expect("a watch is created");
+    let created = stream.next(TIMEOUT).await.expect("a watch is created");
     assert!(pb::WatchResponse::decode(created).expect("a response").created);
     stream
 }
 
 /// Returns whether a stream that should have ended still delivers this put.
-async fn is_still_open(stream: &mut Stream, root: &Client, key: &str) -> bool {
+async fn is_still_open(stream: &mut Stream, root: &Client, key: &str, within: Duration) -> bool {
     assert!(root.put(key, SECRET).await.is_ok());
-    while let Some(message) = stream.next(REVOCATION_TIME_MAX).await {
+    while let Some(message) = stream.next(within).await {
         let response = pb::WatchResponse::decode(message).expect("a response");
         if response
             .events
@@ -204,9 +205,10 @@ pub(crate) fn revoked(kind: Kind) -> Holes {
             let _: pb::AuthUserGrantRoleResponse = root.request_ok(path, &give).await;
             let user = world.user(name).await;
             let mut watching = watch(&user).await;
-            assert!(is_still_open(&mut watching, &root, "a/before").await, "{what}: a watch works");
+            let works = is_still_open(&mut watching, &root, "a/before", TIMEOUT).await;
+            assert!(works, "{what}: a watch works");
             revoke_access(&root, what, name).await;
-            let tells = is_still_open(&mut watching, &root, "a/behind").await;
+            let tells = is_still_open(&mut watching, &root, "a/behind", REVOCATION_TIME_MAX).await;
             record_hole(&mut holes, tells, || format!("{what}, and a watch goes on"));
         }
         holes

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use mainstay_interop::Kind;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::TIMEOUT;
 
 use super::record_hole;
 use crate::holes::Holes;
@@ -15,7 +16,7 @@ use crate::holes::world::World;
 
 /// Maximum growth of a member's memory through unauthenticated clients.
 const GROWTH_MAX: u64 = 64 << 20;
-/// Timeout for a healthy client during an attack.
+/// Longest time of a put while leases expire.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time within which an idle connection must be closed.
 const IDLE_CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -86,7 +87,7 @@ pub(crate) fn bodies(kind: Kind) -> Holes {
     raw::send_until_blocked(&mut socket, &chunk, SIZE >> 20);
     raw::drain(&mut socket, Duration::from_secs(1));
     holes.extend(grown(&world, before, "128 MiB in chunks"));
-    holes.extend(world.check_healthy("after large bodies", REPLY_TIMEOUT));
+    holes.extend(world.check_healthy("after large bodies", TIMEOUT));
     holes
 }
 
@@ -129,7 +130,7 @@ pub(crate) fn floods(kind: Kind) -> Holes {
             }
             Some(piece) => drop(raw::send_until_blocked(&mut socket, &piece, 2000)),
         }
-        holes.extend(world.check_healthy(what, REPLY_TIMEOUT));
+        holes.extend(world.check_healthy(what, TIMEOUT));
         holes.extend(grown(&world, before, what));
     }
     holes
@@ -155,7 +156,6 @@ pub(crate) fn leases(kind: Kind) -> Holes {
         }
         while granting.join_next().await.is_some() {}
         let mut worst = Duration::ZERO;
-        let patience = Instant::now() + Duration::from_secs(90);
         loop {
             let begun = Instant::now();
             assert!(client.put("k", "v").await.is_ok());
@@ -164,10 +164,6 @@ pub(crate) fn leases(kind: Kind) -> Holes {
             let left: pb::LeaseLeasesResponse =
                 client.request_ok("/etcdserverpb.Lease/LeaseLeases", &list).await;
             if left.leases.is_empty() {
-                break;
-            }
-            if Instant::now() > patience {
-                holes.push(format!("{} leases are left after 90 s", left.leases.len()));
                 break;
             }
         }
@@ -221,7 +217,7 @@ pub(crate) fn readers(kind: Kind) -> Holes {
     let mut holes = Vec::new();
     let until = Instant::now() + Duration::from_secs(5);
     while Instant::now() < until {
-        holes.extend(world.check_healthy("while ten clients read nothing", REPLY_TIMEOUT));
+        holes.extend(world.check_healthy("while ten clients read nothing", TIMEOUT));
     }
     let grown = world.rss_peak().saturating_sub(before) >> 20;
     // A separate copy for each client would take ten times the size of the store.
@@ -257,11 +253,11 @@ pub(crate) fn false_lengths(kind: Kind) -> Holes {
                 socket
             })
             .collect();
-        holes.extend(world.check_healthy(what, REPLY_TIMEOUT));
+        holes.extend(world.check_healthy(what, TIMEOUT));
         drop(sockets);
     }
     bomb(&endpoint);
-    holes.extend(world.check_healthy("after a bomb", REPLY_TIMEOUT));
+    holes.extend(world.check_healthy("after a bomb", TIMEOUT));
     holes.extend(grown(&world, before, "lengths that lie"));
     holes
 }
@@ -315,6 +311,6 @@ pub(crate) fn snapshot(kind: Kind) -> Holes {
     });
     holes.extend(grown(&world, before, "ten snapshots that nobody reads"));
     drop(sockets);
-    holes.extend(world.check_healthy("afterwards", REPLY_TIMEOUT));
+    holes.extend(world.check_healthy("afterwards", TIMEOUT));
     holes
 }

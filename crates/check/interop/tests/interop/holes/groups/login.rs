@@ -192,20 +192,20 @@ pub(crate) fn time(kind: Kind) -> Holes {
     with_timeout(async {
         let mut holes = Vec::new();
         let client = world.client().await;
-        let mut shortest = Vec::new();
-        for name in ["alice", "nobody-of-this-name", ""] {
-            let mut least = Duration::MAX;
-            for n in 0..LOGINS {
+        let mut shortest = [Duration::MAX; 3];
+        // The names take turns, so that a busy period of the machine slows all of them.
+        for n in 0..LOGINS {
+            for (name, least) in ["alice", "nobody-of-this-name", ""].into_iter().zip(&mut shortest)
+            {
                 let wrong = format!("wrong {n}");
                 let request = pb::AuthenticateRequest { name: name.into(), password: wrong };
                 let begun = Instant::now();
                 let answer = client.call(AUTHENTICATE, &request).await;
-                least = least.min(begun.elapsed());
+                *least = begun.elapsed().min(*least);
                 record_hole(&mut holes, answer.is_ok(), || {
                     format!("{name:?} logs in with a wrong password")
                 });
             }
-            shortest.push(least);
         }
         // Compare the shortest times, which a busy machine affects least. A factor of three is far
         // below the effect of a password comparison.

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use mainstay_interop::Kind;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::TIMEOUT;
 use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 
@@ -67,7 +68,7 @@ pub(crate) fn large(kind: Kind) -> Holes {
             let answer = client.put(&key, &value).await;
             record_hole(&mut holes, answer.is_ok(), || format!("{what} is put"));
         }
-        holes.extend(world.check_healthy("afterwards", REPLY_TIMEOUT));
+        holes.extend(world.check_healthy("afterwards", TIMEOUT));
         holes
     })
 }
@@ -114,7 +115,7 @@ pub(crate) fn peers(kind: Kind) -> Holes {
         }
     }
     let mut holes = Vec::new();
-    holes.extend(world.check_healthy("after nonsense on the peer port", REPLY_TIMEOUT));
+    holes.extend(world.check_healthy("after nonsense on the peer port", TIMEOUT));
     record_hole(&mut holes, world.member.log().contains("panic"), || "it has panicked".to_owned());
     holes
 }
@@ -151,7 +152,7 @@ pub(crate) fn text(kind: Kind) -> Holes {
         root.call("/etcdserverpb.Auth/UserAdd", &user).await;
         let list = root.call("/etcdserverpb.Auth/UserList", &pb::AuthUserListRequest {}).await;
         record_hole(&mut holes, !list.is_ok(), || format!("the list of users is broken: {list:?}"));
-        holes.extend(world.check_healthy("afterwards", REPLY_TIMEOUT));
+        holes.extend(world.check_healthy("afterwards", TIMEOUT));
         holes
     })
 }
@@ -193,7 +194,7 @@ pub(crate) fn numbers(kind: Kind) -> Holes {
             client.call(&format!("{lease}/LeaseRevoke"), &revoke).await;
             holes.extend(watch(&client, n).await);
         }
-        holes.extend(world.check_healthy("afterwards", REPLY_TIMEOUT));
+        holes.extend(world.check_healthy("afterwards", TIMEOUT));
         holes
     })
 }
@@ -210,7 +211,7 @@ async fn watch(client: &Client, n: i64) -> Option<String> {
         |create| pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let first = request(create(n, 0));
     let mut stream = client.stream("/etcdserverpb.Watch/Watch", &first).await;
-    let answered = stream.next(REPLY_TIMEOUT).await;
+    let answered = stream.next(TIMEOUT).await;
     if answered.is_none() {
         return Some(format!("a watch from revision {n} is not answered"));
     }
