@@ -10,6 +10,8 @@ use std::process::{Child, Command, Stdio};
 use mainstay_interop::{Folder, Kind, Member, Start};
 use mainstay_testing::TIMEOUT;
 
+use crate::patient;
+
 /// One command line.
 #[derive(Clone, Debug)]
 pub(crate) struct Step {
@@ -103,7 +105,7 @@ impl Session {
         let file = self.folder.path().join("file").display().to_string();
         let line = step.line.replace("$LEASE", &lease).replace("$FILE", &file);
         let line = line.replace("$REV", &self.revision);
-        let mut command = Command::new(&self.ctl);
+        let mut command = patient::etcdctl(&self.ctl);
         command
             .args(line.split(' ').filter(|word| !word.is_empty()))
             .env("ETCDCTL_API", "3")
@@ -114,11 +116,6 @@ impl Session {
         let given = step.env.iter().any(|(name, _)| *name == "ETCDCTL_ENDPOINTS");
         if !given && !line.contains("--endpoints") {
             command.arg(format!("--endpoints={}", self.member.endpoint()));
-            if line.contains("user") && !line.contains("-timeout") {
-                // Hashing a password may outlast the default timeouts on a busy machine.
-                let timeout = |name| format!("--{name}-timeout={}s", TIMEOUT.as_secs());
-                command.args(["dial", "command"].map(timeout));
-            }
             // Words behind `--` are arguments, even if they look like flags.
             if let Some(at) = line.find(" -- ") {
                 return self.with_dashes(step, &line[..at], &line[at + 4..]);
@@ -128,7 +125,7 @@ impl Session {
     }
 
     fn with_dashes(&mut self, step: &Step, before: &str, after: &str) -> StepOutput {
-        let mut command = Command::new(&self.ctl);
+        let mut command = patient::etcdctl(&self.ctl);
         command
             .args(before.split(' '))
             .arg(format!("--endpoints={}", self.member.endpoint()))
@@ -183,6 +180,11 @@ impl Session {
         let mut text = text.replace(&self.folder.path().display().to_string(), "FOLDER");
         if let Some(id) = self.lease {
             text = text.replace(&format!("{id:016x}"), "LEASE").replace(&id.to_string(), "LEASE");
+        }
+        // The time that a lease has left keeps only its number of digits.
+        if let Some((before, rest)) = text.split_once("remaining(") {
+            let after = rest.trim_start_matches(|c: char| c.is_ascii_digit());
+            text = format!("{before}remaining({}{after}", "N".repeat(rest.len() - after.len()));
         }
         for before in ["took = ", "\"took\":\"", "took ", "\"Took\" : \""] {
             let mut parts = text.split(before).map(str::to_owned);

@@ -8,9 +8,9 @@
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::process::Command;
 
 use crate::fault::{Injection, Tmpfs};
+use crate::patient;
 use mainstay_interop::{Figures, Folder, Kind, Load, Member, RealProgram, Start, real_program};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
@@ -119,7 +119,7 @@ fn a_damaged_page_is_data_loss_and_the_rest_is_served() {
     let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
     let member = start.run().expect("ours is there");
     let world = LoadOnMember::new(1);
-    let (endpoint, options) = (member.endpoint(), mainstay_client::Options::default());
+    let (endpoint, options) = (member.endpoint(), patient::options());
     let client = mainstay_client::Client::connect(&endpoint, &options);
     let client = world.runtime.block_on(client).expect("it serves");
     let value = |n: u64| format!("value-{n:04}-{}", "x".repeat(500));
@@ -165,7 +165,7 @@ fn a_damaged_page_is_data_loss_and_the_rest_is_served() {
     let refused = snapshot().expect_err("it would hold the damage");
     assert_eq!(refused.code(), tonic::Code::DataLoss, "{refused}");
     let Some(theirs) = real_program(RealProgram::Etcdctl) else { return };
-    let asked = Command::new(theirs)
+    let asked = patient::etcdctl(theirs)
         .env("ETCDCTL_API", "3")
         .args(["--endpoints", &member.endpoint(), "get", "k0007"])
         .output()
@@ -226,7 +226,7 @@ fn check_full_disk(name: &str, megabytes: u64, place: impl Fn(Start, &Path) -> S
 
 /// Clears the alarms, as an operator does after freeing space.
 async fn disarm(endpoint: &str) {
-    let options = mainstay_client::Options::default();
+    let options = patient::options();
     let client = mainstay_client::Client::connect(endpoint, &options).await.expect("it serves");
     let none = pb::AlarmRequest { alarm: pb::AlarmType::Nospace as i32, ..Default::default() };
     let alarms = client.maintenance().alarm(none).await.expect("answers").into_inner().alarms;
@@ -252,7 +252,7 @@ async fn write_error(endpoint: &str, bytes: usize) -> String {
     };
     let txn = pb::TxnRequest { compare: vec![never], success: vec![put], failure: Vec::new() };
     let asked = async {
-        let options = mainstay_client::Options::default();
+        let options = patient::options();
         let client = mainstay_client::Client::connect(endpoint, &options).await;
         let client = client.map_err(|e| tonic::Status::unavailable(e.to_string()))?;
         client.kv().txn(txn).await

@@ -12,7 +12,8 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::fault::Tmpfs;
-use mainstay_client::{Client, Options};
+use crate::patient;
+use mainstay_client::Client;
 use mainstay_interop::cluster::{Implementation, Load as Loads, Plan};
 use mainstay_interop::{Folder, Kind, Load, Member, Start};
 use mainstay_proto::etcdserverpb as pb;
@@ -57,7 +58,7 @@ impl LoadOnMember {
         F: Future<Output = Result<T, tonic::Status>>,
     {
         let asked = async {
-            let client = Client::connect(&member.endpoint(), &Options::default()).await;
+            let client = Client::connect(&member.endpoint(), &patient::options()).await;
             let client = client.map_err(|e| tonic::Status::unavailable(e.to_string()))?;
             let (mut call, begun) = (std::pin::pin!(call(client)), Instant::now());
             loop {

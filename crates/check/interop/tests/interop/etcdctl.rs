@@ -4,9 +4,10 @@
 //! Where 3.7 differs from 3.5, our etcdctl follows 3.7. [`ACCEPTED_DIFFERENCES`] lists the differences.
 
 use std::io::{BufRead as _, BufReader};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use crate::ctl::{Session, Step, StepOutput, run, step, step_until_lines, step_with_input};
+use crate::patient;
 use mainstay_interop::{Folder, Kind, RealProgram, Start, free_ports, our_program, real_program};
 
 /// Accepted differences: command line, output of 3.5.16, our output, and the reason. Both outputs
@@ -421,7 +422,7 @@ fn a_member_that_comes_back_finds_its_watchers_again() {
     let mut member = start.run().expect("ours is never missing");
     let endpoint = member.endpoint();
     let command = |line: &str| {
-        let mut command = Command::new(our_program("etcdctl"));
+        let mut command = patient::etcdctl(our_program("etcdctl"));
         command.args(["--endpoints", &endpoint]).args(line.split(' ')).stdout(Stdio::piped());
         command
     };

@@ -2,6 +2,7 @@
 //! Equal command lines must have equal output.
 
 use crate::ctl::{Step, StepOutput, run, step, step_with_input};
+use crate::patient;
 use mainstay_interop::{Folder, Kind, RealProgram, Start, free_ports, our_program, real_program};
 
 /// Commands before authentication is enabled.
@@ -164,9 +165,9 @@ fn a_login_at_a_silent_server_times_out() {
     // The login continues with the next endpoint.
     let folder = Folder::new("etcdctl-mute");
     let member = Start::new(Kind::Ours, &folder.path().join("m.etcd")).run().expect("ours");
-    let told = std::process::Command::new(&etcdctl)
+    let told = patient::etcdctl(&etcdctl)
         .args(["--endpoints", &format!("{endpoint},{}", member.endpoint())])
-        .args(["--user=a:b", "--command-timeout=6s", "put", "k", "v"])
+        .args(["--user=a:b", "put", "k", "v"])
         .output()
         .expect("it runs");
     let err = String::from_utf8_lossy(&told.stderr);

@@ -9,7 +9,9 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use mainstay_interop::{Folder, InteractiveProcess, Kind, Member, Start, our_program};
-use mainstay_testing::{TIMEOUT, until};
+use mainstay_testing::{TIMEOUT, until, until_some};
+
+use crate::patient;
 
 fn member(name: &str, flags: &[String]) -> (Folder, Member) {
     let folder = Folder::new(name);
@@ -20,7 +22,7 @@ fn member(name: &str, flags: &[String]) -> (Folder, Member) {
 }
 
 fn etcdctl(endpoint: &str) -> Command {
-    let mut command = Command::new(our_program("etcdctl"));
+    let mut command = patient::etcdctl(our_program("etcdctl"));
     command.args(["--endpoints", endpoint]).stdin(Stdio::null());
     command
 }
@@ -56,13 +58,13 @@ fn a_lock_outlives_its_token() {
         command
     };
     let holder =
-        InteractiveProcess::start(root().args(["lock", "--ttl=6", "job", "sleep", "infinity"]));
-    let waits = InteractiveProcess::start(root().args(["lock", "--ttl=6", "job"]));
+        InteractiveProcess::start(root().args(["lock", "--ttl=9", "job", "sleep", "infinity"]));
+    let waits = InteractiveProcess::start(root().args(["lock", "--ttl=9", "job"]));
     let keys = || run_ok(root().args(["get", "job/", "--prefix", "--keys-only"]));
     let entries = || keys().split(|byte| *byte == b'\n').filter(|key| !key.is_empty()).count();
     until("both are in line", || entries() == 2);
     let line = keys();
-    // Tokens last one second and leases six, and each lease is renewed every two seconds.
+    // Tokens last one second and leases nine, and each lease is renewed every three seconds.
     let renewed = || {
         let metrics = member.http_get("/metrics").expect("metrics");
         let line =
@@ -77,7 +79,7 @@ fn a_lock_outlives_its_token() {
 
 #[test]
 fn the_reason_is_told_on_standard_error() {
-    let closed = TcpListener::bind("127.0.0.1:0").and_then(|it| it.local_addr()).expect("a port");
+    let closed = "127.0.0.1:1";
     let http = TcpListener::bind("127.0.0.1:0").expect("a port");
     let answers = http.local_addr().expect("bound").to_string();
     // Sends the reply of a TLS server to a client without TLS.
@@ -90,12 +92,16 @@ fn the_reason_is_told_on_standard_error() {
         }
     });
     for (endpoint, reason) in
-        [(closed.to_string(), "connection refused"), (answers, "needs https://")]
+        [(closed.to_owned(), "connection refused"), (answers, "needs https://")]
     {
-        let told = etcdctl(&endpoint).args(["--command-timeout=1s", "get", "k"]).output();
-        let told = told.expect("it runs");
+        // On a busy machine the second may pass before the first attempt has failed.
+        let told = until_some(reason, || {
+            let told = etcdctl(&endpoint).args(["--command-timeout=1s", "get", "k"]).output();
+            let told = told.expect("it runs");
+            String::from_utf8_lossy(&told.stderr).contains(reason).then_some(told)
+        });
         let errors = String::from_utf8_lossy(&told.stderr);
-        assert!(errors.contains(reason) && errors.contains(&endpoint), "{errors}");
+        assert!(errors.contains(&endpoint), "{errors}");
         assert!(errors.ends_with("Error: context deadline exceeded\n"), "{errors}");
         assert_eq!((told.status.code(), told.stdout.len()), (Some(1), 0));
     }

@@ -11,6 +11,8 @@ use mainstay_interop::{
 };
 use mainstay_testing::TIMEOUT;
 
+use crate::patient;
+
 /// A member, and both etcdctls.
 struct Fixture {
     member: Member,
@@ -35,7 +37,7 @@ impl Fixture {
     }
 
     fn command(&self, ctl: &PathBuf, line: &str) -> Command {
-        let mut command = Command::new(ctl);
+        let mut command = patient::etcdctl(ctl);
         command.args(["--endpoints", &self.member.endpoint()]).args(line.split(' '));
         command.stdin(Stdio::null());
         command
@@ -148,6 +150,8 @@ fn a_lock_passes_from_one_to_the_next() {
 #[test]
 fn commands_end_when_their_lease_is_lost() {
     let Some(place) = Fixture::new("contests-lost") else { return };
+    // A command notices the loss at its next renewal, after up to 20 s. So all wait together.
+    let mut ending = Vec::new();
     for ctl in place.both() {
         for (line, says) in [
             ("lock l", "Error: session expired\n"),
@@ -157,8 +161,11 @@ fn commands_end_when_their_lease_is_lost() {
             let key = running.line();
             let lease = key.strip_prefix("l/").expect("a lease's key");
             place.run_ok(&format!("lease revoke {lease}"));
-            assert_eq!(running.end(), (Some(1), says.to_owned()));
+            ending.push((running, says));
         }
+    }
+    for (running, says) in ending {
+        assert_eq!(running.end(), (Some(1), says.to_owned()));
     }
 }
 

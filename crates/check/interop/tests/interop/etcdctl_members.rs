@@ -255,7 +255,8 @@ fn run_steps(
         if step.starts_with("member add") {
             next_second();
         }
-        let told = run(ctl, &line);
+        let is_short = step.contains("--command-timeout");
+        let told = if is_short { run_until_two_answer(ctl, &line) } else { run(ctl, &line) };
         if step.starts_with("member add") {
             names.learn(&trio, setup);
         }
@@ -264,6 +265,17 @@ fn run_steps(
         said.push(CommandOutput { code: told.code, out, err });
     }
     Some(said)
+}
+
+/// Repeats an `endpoint` command whose short timeout is meant for a killed member. On a busy
+/// machine the two others may miss the timeout, too.
+fn run_until_two_answer(ctl: &Path, line: &str) -> CommandOutput {
+    eventually(line, || {
+        let told = run(ctl, line);
+        let text = format!("{}{}", told.out, told.err);
+        let answers = text.matches(" is healthy").count() + text.matches("\"Endpoint\"").count();
+        (answers >= 2).then_some(told)
+    })
 }
 
 /// Waits until the first member leads, and all members have been connected long enough to accept a
@@ -414,9 +426,11 @@ fn added_as_a_learner_and_promoted_when_it_is_ready(kind: Kind) {
     assert!(adding.line().contains("promoted in cluster"));
     assert_eq!(adding.end().0, Some(0));
     let line = format!("member list --endpoints={}", trio.endpoint(0));
-    let listed = run(&debian, &line).out;
-    let fourth = listed.lines().find(|line| line.contains(", m4, ")).expect("it is listed");
-    assert!(fourth.contains("started") && fourth.ends_with("false"), "{fourth}");
+    eventually("the new member is listed as a voter", || {
+        let listed = run(&debian, &line).out;
+        let fourth = listed.lines().find(|line| line.contains(", m4, "))?;
+        (fourth.contains("started") && fourth.ends_with("false")).then_some(())
+    });
 }
 
 #[test]
@@ -447,8 +461,10 @@ fn versions_go_down_and_up_when_they_are_told_to() {
         });
     };
     version_is("3.7.0");
-    let status = ask("upgrade status").out;
-    assert_eq!(status.matches(", 3.7.3, 3.7.0, false").count(), 3, "{status}");
+    let status = eventually("every member tells its versions", || {
+        let status = ask("upgrade status").out;
+        (status.matches(", 3.7.3, 3.7.0, false").count() == 3).then_some(status)
+    });
     assert!(!status.contains("held"), "{status}");
     says("upgrade finalize", "The cluster version is 3.7.0 already");
     says("downgrade validate 3.6", "Downgrade validate success, cluster version 3.7");

@@ -8,8 +8,13 @@ use std::process::{Command, Output};
 use mainstay_interop::cluster::{Implementation, Plan};
 use mainstay_interop::{Folder, Kind, Load, Member, RealProgram, Start, our_program, real_program};
 
+use crate::patient;
+
 fn call(program: &Path, args: &[&str]) -> Output {
-    let output = Command::new(program).args(args).output();
+    // A command with endpoints is one of etcdctl.
+    let is_client = args.iter().any(|arg| arg.starts_with("--endpoints"));
+    let mut command = if is_client { patient::etcdctl(program) } else { Command::new(program) };
+    let output = command.args(args).output();
     output.unwrap_or_else(|e| panic!("{}: {e}", program.display()))
 }
 

@@ -7,10 +7,9 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use mainstay_interop::{Folder, Kind, Member, Start, tool};
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{TIMEOUT, until};
 use serde_json::{Value, json};
 
 /// Sends a POST on a new connection. Returns the status, and each line of the body.
@@ -251,14 +250,6 @@ fn base64(text: &str) -> String {
     out
 }
 
-fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let patience = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < patience, "in vain: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 /// A client that gives up waiting for a lock leaves no key behind. A client that releases the lock
 /// lets the next one in.
 fn check_lock_handover(kind: Kind) {
@@ -272,12 +263,12 @@ fn check_lock_handover(kind: Kind) {
     };
     let held = lock(&member);
     let waiting = open(&member, "POST", "/v3/lock/lock", r#"{"name":"bG9jaw=="}"#);
-    eventually("the second waits", || keys_below(&member, "lock/").len() == 2);
+    until("the second waits", || keys_below(&member, "lock/").len() == 2);
     drop(waiting);
-    eventually("it has gone", || keys_below(&member, "lock/") == [held.clone()]);
+    until("it has gone", || keys_below(&member, "lock/") == [held.clone()]);
     std::thread::scope(|scope| {
         let next = scope.spawn(|| lock(&member));
-        eventually("the third waits", || keys_below(&member, "lock/").len() == 2);
+        until("the third waits", || keys_below(&member, "lock/").len() == 2);
         let (status, _) = post(&member, "/v3/lock/unlock", &format!(r#"{{"key":"{held}"}}"#));
         assert_eq!(status, 200);
         let next = next.join().expect("it holds the lock now");
@@ -328,7 +319,7 @@ fn check_observed_leaders(kind: Kind) {
     value("Mg==");
     std::thread::scope(|scope| {
         let next = scope.spawn(|| campaign("17", "Mw=="));
-        eventually("the second stands", || keys_below(&member, "e/").len() == 2);
+        until("the second stands", || keys_below(&member, "e/").len() == 2);
         let body = json!({ "leader": first }).to_string();
         assert_eq!(post(&member, "/v3/election/resign", &body).0, 200);
         let next = next.join().expect("it leads now");
@@ -337,9 +328,9 @@ fn check_observed_leaders(kind: Kind) {
     value("Mw==");
     // A candidate that disconnects leaves the election.
     let waiting = open(&member, "POST", "/v3/election/campaign", r#"{"name":"ZQ==","lease":"16"}"#);
-    eventually("the first stands again", || keys_below(&member, "e/").len() == 2);
+    until("the first stands again", || keys_below(&member, "e/").len() == 2);
     drop(waiting);
-    eventually("it has gone", || keys_below(&member, "e/") == ["ZS8xMQ=="]);
+    until("it has gone", || keys_below(&member, "e/") == ["ZS8xMQ=="]);
     member.stop();
 }
 

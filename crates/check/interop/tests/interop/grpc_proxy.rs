@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::ctl::{Session, Step, StepOutput, step, step_until_lines, step_with_input};
+use crate::patient;
 use mainstay_client::{Client, Options};
 use mainstay_interop::signal::Signal;
 use mainstay_interop::{
@@ -82,7 +83,7 @@ fn etcdctl_is_told_what_the_real_proxy_tells_it() {
         step_until_lines("watch a --rev 6 -w json", 1),
         step("get"),
         step_with_input("put b", "from input"),
-        step("lease grant 100"),
+        step("lease grant 1000"),
         step("put l x --lease=$LEASE"),
         step("lease timetolive $LEASE --keys"),
         step("lease keep-alive --once $LEASE"),
@@ -145,7 +146,7 @@ async fn put(client: &Client, key: &str) -> i64 {
 }
 
 async fn metric(proxy: &Proxy, name: &str) -> u64 {
-    let options = Options::default();
+    let options = patient::options();
     let text = mainstay_client::http_get(&proxy.address, &options, "/proxy/metrics").await;
     let text = text.expect("an answer");
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -158,7 +159,7 @@ async fn watchers_share_a_watch_and_outlive_the_member_behind_it() {
     let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let proxy = ours(&member.endpoint(), &[]);
-    let client = Client::connect(&proxy.address, &Options::default()).await.expect("it listens");
+    let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
     let mut watches = Vec::new();
     for _ in 0..3 {
         watches.push(Watch::begin(&client, "k").await);
@@ -202,8 +203,8 @@ async fn slow_watchers_miss_nothing_and_delay_no_others() {
     let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let proxy = ours(&member.endpoint(), &[]);
-    let client = Client::connect(&proxy.address, &Options::default()).await.expect("it listens");
-    let late = Client::connect(&proxy.address, &Options::default()).await.expect("it listens");
+    let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
+    let late = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
     let mut late = Watch::begin(&late, "k").await;
     let mut prompt = Watch::begin(&client, "k").await;
     // The events exceed the client's window and the proxy's queue for this client.
@@ -239,7 +240,7 @@ async fn thousands_of_watchers_come_back_with_the_member_and_leave_nothing_behin
     let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let proxy = ours(&member.endpoint(), &[]);
-    let client = Client::connect(&proxy.address, &Options::default()).await.expect("it listens");
+    let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
     let mut watch = Watch::begin(&client, "0").await;
     for n in 1..COUNT {
         let create = pb::WatchCreateRequest { key: n.to_string().into(), ..Default::default() };
@@ -256,9 +257,12 @@ async fn thousands_of_watchers_come_back_with_the_member_and_leave_nothing_behin
         let event = watch.next().await.events.remove(0).kv.expect("a key");
         assert_eq!((&event.key[..], event.mod_revision), (n.to_string().as_bytes(), revision));
     }
-    assert_eq!(gauge(&member, "etcd_debugging_mvcc_watcher_total"), COUNT as u64);
-    drop(watch);
     let end = Instant::now() + TIMEOUT;
+    while gauge(&member, "etcd_debugging_mvcc_watcher_total") != COUNT as u64 {
+        assert!(Instant::now() < end, "the member never has {COUNT} watchers");
+        tokio::time::sleep(Duration::from_millis(3)).await;
+    }
+    drop(watch);
     for name in ["etcd_debugging_mvcc_watcher_total", "etcd_debugging_mvcc_watch_stream_total"] {
         while gauge(&member, name) > 0 {
             assert!(Instant::now() < end, "{name} stays");
@@ -278,8 +282,8 @@ async fn a_client_without_manners_ends_nobody_elses_calls() {
     let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let Proxy { running, address } = ours(&member.endpoint(), &[]);
-    let rude = Client::connect(&address, &Options::default()).await.expect("it listens");
-    let other = Client::connect(&address, &Options::default()).await.expect("it listens");
+    let rude = Client::connect(&address, &patient::options()).await.expect("it listens");
+    let other = Client::connect(&address, &patient::options()).await.expect("it listens");
     // Cancel calls soon after their start, in every possible state. The rude client's own
     // connection may be closed.
     for patience in 0..60 {
@@ -320,7 +324,7 @@ async fn calls_that_time_out_while_the_member_pauses_keep_the_shared_connection(
     let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let Proxy { running, address } = ours(&member.endpoint(), &[]);
-    let client = Client::connect(&address, &Options::default()).await.expect("it listens");
+    let client = Client::connect(&address, &patient::options()).await.expect("it listens");
     put(&client, "k").await;
     mainstay_interop::signal::send(member.pid(), Signal::STOP);
     // The last batch outlasts the proxy's short delay of resets.
@@ -336,7 +340,7 @@ async fn calls_that_time_out_while_the_member_pauses_keep_the_shared_connection(
         calls.join_all().await;
     }
     mainstay_interop::signal::send(member.pid(), Signal::CONT);
-    put(&Client::connect(&address, &Options::default()).await.expect("it listens"), "k").await;
+    put(&Client::connect(&address, &patient::options()).await.expect("it listens"), "k").await;
     running.signal(Signal::TERM);
     let (_, log) = running.end();
     assert!(!log.contains("lost the connection to a member"), "{log}");
@@ -397,7 +401,7 @@ async fn a_namespace_hides_all_other_keys() {
     let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let proxy = ours(&member.endpoint(), &["--namespace=n/"]);
-    let options = Options::default();
+    let options = patient::options();
     let inside = Client::connect(&proxy.address, &options).await.expect("it listens");
     let outside = Client::connect(&member.endpoint(), &options).await.expect("it listens");
     put(&outside, "a").await;
@@ -446,16 +450,16 @@ async fn set_up_users(client: &Client) {
 #[tokio::test]
 async fn cached_replies_are_not_shared_between_users() {
     let folder = Folder::new("grpc-proxy-auth");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd")).flag("--bcrypt-cost=4");
     let member = start.run().expect("ours is never missing");
     let proxy = ours(&member.endpoint(), &[]);
-    let open = Client::connect(&proxy.address, &Options::default()).await.expect("it listens");
+    let open = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
     put(&open, "a").await;
     set_up_users(&open).await;
     let login = |user: &str| {
         let (user, password) = (user.to_owned(), "canary".to_owned());
         let login = Some(mainstay_client::Login::Password { user, password });
-        Options { login, ..Options::default() }
+        Options { login, ..patient::options() }
     };
     let alice = Client::connect(&proxy.address, &login("alice")).await.expect("it listens");
     let bob = Client::connect(&proxy.address, &login("bob")).await.expect("it listens");
@@ -470,7 +474,7 @@ async fn cached_replies_are_not_shared_between_users() {
     assert_eq!(refused.message(), "etcdserver: permission denied");
     let refused = open.kv().range(read).await.expect_err("nobody may not");
     assert_eq!(refused.message(), "etcdserver: user name is empty");
-    let health = mainstay_client::http_get(&proxy.address, &Options::default(), "/health").await;
+    let health = mainstay_client::http_get(&proxy.address, &patient::options(), "/health").await;
     assert_eq!(health.expect("an answer"), r#"{"health":"true","reason":""}"#);
 }
 
@@ -481,7 +485,7 @@ async fn proxies_know_of_each_other_until_they_end() {
     let member: Member = start.run().expect("ours is never missing");
     let flags = ["--resolver-prefix=___proxies", "--resolver-ttl=600"];
     let (first, second) = (ours(&member.endpoint(), &flags), ours(&member.endpoint(), &flags));
-    let client = Client::connect(&first.address, &Options::default()).await.expect("it listens");
+    let client = Client::connect(&first.address, &patient::options()).await.expect("it listens");
     let mut wanted = vec![first.address.clone(), second.address.clone()];
     wanted.sort();
     let knows = async |wanted: &[String]| {

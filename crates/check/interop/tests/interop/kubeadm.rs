@@ -13,6 +13,8 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
 };
 
+use crate::patient;
+
 /// kubeadm's folder for the certificates of etcd.
 const PKI: &str = "etc/kubernetes/pki/etcd";
 /// Path of kubeadm's manifest.
@@ -53,6 +55,7 @@ fn script(name: &str, root: &Path) -> Command {
     command.arg(path).arg("--root").arg(root).stdin(Stdio::null());
     if name == "kubeadm-backup.sh" {
         command.env("ETCDCTL_DIAL_TIMEOUT", format!("{}s", TIMEOUT.as_secs()));
+        command.env("ETCDCTL_COMMAND_TIMEOUT", format!("{}s", TIMEOUT.as_secs()));
     }
     command.env("ETCDCTL", our_program("etcdctl")).env("ETCDUTL", our_program("etcdutl"));
     command
@@ -115,8 +118,8 @@ impl Node {
     fn etcdctl(&self, args: &[&str]) -> String {
         let end = Instant::now() + TIMEOUT;
         loop {
-            let said = Command::new(our_program("etcdctl"))
-                .args(["--endpoints", &self.client, "--command-timeout=3s"])
+            let said = patient::etcdctl(our_program("etcdctl"))
+                .args(["--endpoints", &self.client])
                 .args(["--cacert", &self.pki("ca.crt")])
                 .args(["--cert", &self.pki("healthcheck-client.crt")])
                 .args(["--key", &self.pki("healthcheck-client.key")])
@@ -150,7 +153,7 @@ fn kubeadm_is_backed_up_over_mutual_tls_and_restored_beside() {
         backup()
             .args(["--cert", &stranger("server.crt"), "--key", &stranger("server.key")])
             .arg(&file)
-            .env("ETCDCTL_COMMAND_TIMEOUT", "3s"),
+            .env("ETCDCTL_COMMAND_TIMEOUT", "1s"),
         "no snapshot from",
     );
     run_refused(
@@ -298,7 +301,9 @@ impl Systemd {
     }
 
     fn etcdctl(&self, args: &[&str]) -> String {
-        run_ok(Command::new(our_program("etcdctl")).args(["--endpoints", &self.client]).args(args))
+        run_ok(
+            patient::etcdctl(our_program("etcdctl")).args(["--endpoints", &self.client]).args(args),
+        )
     }
 }
 

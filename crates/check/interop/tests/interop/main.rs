@@ -32,6 +32,7 @@ mod node_client;
 mod online_defrag;
 mod openshift;
 mod packages;
+mod patient;
 mod peer_listener;
 mod python_client;
 mod raft_oracle;

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use mainstay_client::{Client, Options};
+use mainstay_client::Client;
 use mainstay_interop::Member;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb;
+
+use crate::patient;
 
 /// Number of old revisions that are read completely.
 const OLD_REVISIONS: i64 = 8;
@@ -90,7 +92,7 @@ impl fmt::Display for MemberState {
 }
 
 async fn connect(endpoint: &str) -> Result<Client, String> {
-    Client::connect(endpoint, &Options::default()).await.map_err(|e| e.to_string())
+    Client::connect(endpoint, &patient::options()).await.map_err(|e| e.to_string())
 }
 
 /// Reads the state of a member.

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::process::Command;
 
 use mainstay_interop::{Folder, Kind, Member, RealProgram, Start, real_program};
+
+use crate::patient;
 
 /// Metrics of 3.5.16 that Mainstay lacks, by prefix, with the reason.
 const MISSING: &[(&str, &str)] = &[
@@ -73,7 +74,7 @@ fn metrics_of_kind(kind: Kind) -> Option<Families> {
         &["snapshot", "save", saved],
         &["defrag"],
     ] {
-        let mut command = Command::new(&ctl);
+        let mut command = patient::etcdctl(&ctl);
         command.env("ETCDCTL_API", "3").arg("--endpoints").arg(member.endpoint()).args(args);
         let told = command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"));
         let error = String::from_utf8_lossy(&told.stderr);

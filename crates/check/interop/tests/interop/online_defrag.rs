@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Instant;
 
 use crate::member_state::read_state;
-use mainstay_client::{Client, Options};
+use crate::patient;
+use mainstay_client::Client;
 use mainstay_interop::{Folder, Kind, Member, Start};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
@@ -16,7 +17,7 @@ const VALUE_BYTES: usize = 4_000;
 const KILLS: usize = 3;
 
 async fn client(endpoint: &str) -> Result<Client, String> {
-    Client::connect(endpoint, &Options::default()).await.map_err(|e| e.to_string())
+    Client::connect(endpoint, &patient::options()).await.map_err(|e| e.to_string())
 }
 
 fn put(n: usize) -> pb::PutRequest {

@@ -9,11 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use mainstay_client::{Client, Options};
+use mainstay_client::Client;
 use mainstay_interop::signal::{self, Signal};
 use mainstay_interop::{Folder, InteractiveProcess, Kubelet, free_ports, our_program, program};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
+
+use crate::patient;
 
 /// Time limit for each step of a restore that must fail, in seconds. The earlier steps need enough
 /// time even on a busy machine.
@@ -127,7 +129,7 @@ impl Host {
     }
 
     fn ctl(&self) -> Command {
-        let mut command = Command::new(our_program("etcdctl"));
+        let mut command = patient::etcdctl(our_program("etcdctl"));
         command.env("ETCDCTL_ENDPOINTS", self.client()).stdin(Stdio::null());
         command
     }
@@ -136,7 +138,7 @@ impl Host {
     fn etcdctl(&self, args: &[&str]) -> String {
         let mut said = String::new();
         until(&format!("{args:?} at {}; {}", self.name, self.kubelet.log("etcd")), || {
-            let told = self.ctl().args(args).arg("--command-timeout=3s").output().expect("it runs");
+            let told = self.ctl().args(args).output().expect("it runs");
             said = String::from_utf8_lossy(&told.stdout).into_owned();
             told.status.success()
         });
@@ -239,7 +241,7 @@ impl Load {
     fn run(&self, endpoint: &str) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("an event loop").block_on(async {
-            let client = Client::connect(endpoint, &Options::default()).await.expect("it is up");
+            let client = Client::connect(endpoint, &patient::options()).await.expect("it is up");
             for n in 0u64.. {
                 if self.quit.load(Ordering::Relaxed) {
                     return;
@@ -412,7 +414,7 @@ fn a_backup_that_fails_leaves_nothing() {
     let nowhere = format!("http://127.0.0.1:{}", free_ports().0);
     let mut dead = host.script("cluster-backup.sh");
     let told =
-        dead.args(["--endpoint", &nowhere]).arg(&dir).env("ETCDCTL_COMMAND_TIMEOUT", "2s").output();
+        dead.args(["--endpoint", &nowhere]).arg(&dir).env("ETCDCTL_COMMAND_TIMEOUT", "1s").output();
     refused(told.expect("bash runs"), "no snapshot from");
     let manifest = host.path(&format!("{RESOURCES}/kube-scheduler-pod-10/kube-scheduler-pod.yaml"));
     fs::remove_file(&manifest).expect("it is there");

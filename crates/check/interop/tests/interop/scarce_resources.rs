@@ -7,7 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::fault::Injection;
-use mainstay_client::{Client, Options};
+use crate::patient;
+use mainstay_client::Client;
 use mainstay_interop::cluster::{Cluster, Implementation, Plan};
 use mainstay_interop::{Folder, Kind, Load, Member, Start, our_program};
 use mainstay_proto::etcdserverpb as pb;
@@ -48,7 +49,9 @@ async fn get(client: &Client, serializable: bool) -> pb::RangeResponse {
 fn a_log_whose_syncs_take_seconds_loses_nothing_and_reads_as_ever() {
     const SYNC: Duration = Duration::from_secs(5);
     let folder = Folder::new("slow-log");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    // The timeout of requests grows with the election timeout, and must be far above a sync.
+    let start =
+        Start::new(Kind::Ours, &folder.path().join("m.etcd")).flag("--election-timeout=10000");
     let member = start.run().expect("ours is there");
     let runtime = event_loop();
     let mut load = Load::new(13, 8);
@@ -58,7 +61,7 @@ fn a_log_whose_syncs_take_seconds_loses_nothing_and_reads_as_ever() {
         // Writes that have timed out may still wait for the disk, and the check needs a quiet store.
         mainstay_testing::until("a later entry is applied", || {
             runtime.block_on(async {
-                let client = Client::connect(&member.endpoint(), &Options::default()).await;
+                let client = Client::connect(&member.endpoint(), &patient::options()).await;
                 client.expect("it serves").kv().txn(entry()).await.is_ok()
             })
         });
@@ -71,7 +74,7 @@ fn a_log_whose_syncs_take_seconds_loses_nothing_and_reads_as_ever() {
     let path = log.display().to_string();
     let Some(injection) = Injection::of(member.pid(), "fdatasync", &delay, &path) else { return };
     runtime.block_on(async {
-        let client = Client::connect(&member.endpoint(), &Options::default()).await;
+        let client = Client::connect(&member.endpoint(), &patient::options()).await;
         let client = client.expect("it serves");
         let begun = Instant::now();
         client.kv().txn(entry()).await.expect("it writes");
@@ -157,7 +160,7 @@ fn a_crowd_of_connections_takes_no_descriptor_that_the_member_needs() {
     let runtime = event_loop();
     until("it serves", || TcpStream::connect(address).is_ok());
     let client = runtime.block_on(async {
-        let client = Client::connect(&endpoint, &Options::default()).await.expect("it serves");
+        let client = Client::connect(&endpoint, &patient::options()).await.expect("it serves");
         client.kv().put(put(0)).await.expect("it writes");
         client
     });
@@ -171,7 +174,7 @@ fn a_crowd_of_connections_takes_no_descriptor_that_the_member_needs() {
     });
     drop(crowd);
     runtime.block_on(async {
-        let other = Client::connect(&endpoint, &Options::default()).await.expect("it serves");
+        let other = Client::connect(&endpoint, &patient::options()).await.expect("it serves");
         assert_eq!(get(&other, false).await.kvs[0].version, 101);
     });
 }

@@ -6,12 +6,14 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use mainstay_interop::secrets::{Outputs, base64};
 use mainstay_interop::{Folder, Kind, Member, Start, our_program};
+use mainstay_testing::TIMEOUT;
 use serde_json::json;
+
+use crate::patient;
 
 const ROOT: &str = "canary-password-of-root-4f1d";
 const ALICE: &str = "canary-password-of-alice-9b2e";
@@ -34,7 +36,9 @@ fn leaks(outputs: &Outputs, secret: &str) -> Vec<String> {
 /// Sends a raw request, and returns the raw response.
 fn send(member: &Member, request: &str) -> Vec<u8> {
     let mut socket = TcpStream::connect(member.endpoint()).expect("it listens");
-    socket.set_read_timeout(Some(Duration::from_secs(2))).expect("a timeout");
+    let ends = request.contains("Connection: close");
+    let timeout = if ends { TIMEOUT } else { Duration::from_secs(2) };
+    socket.set_read_timeout(Some(timeout)).expect("a timeout");
     socket.write_all(request.as_bytes()).expect("sent");
     let mut answer = Vec::new();
     // A websocket is not closed by the server, so the read ends with a timeout.
@@ -149,7 +153,7 @@ fn send_by_etcdctl(member: &Member, [root, _]: &[String; 2], outputs: &mut Outpu
         (&format!("--auth-jwt-token={FORGED}"), "get key"),
         (&format!("--auth-jwt-token={root}"), "get missing"),
     ] {
-        let said = Command::new(our_program("etcdctl"))
+        let said = patient::etcdctl(our_program("etcdctl"))
             .arg(format!("--endpoints={}", member.endpoint()))
             .arg(who)
             .args(line.split(' '))

@@ -3,17 +3,19 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 use std::time::Instant;
 
 use mainstay_interop::{
     Folder, Kind, Member, RealProgram, Start, free_ports, our_program, real_program, tool,
 };
-use mainstay_testing::{TIMEOUT, pause};
+use mainstay_testing::TIMEOUT;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     date_time_ymd,
 };
+
+use crate::patient;
 
 /// A certificate authority.
 struct Authority {
@@ -96,11 +98,11 @@ impl Secured {
         self.folder.path().join(name)
     }
 
-    /// Runs `put a 1` with this CA and this client certificate.
-    fn put(&self, ctl: &Path, ca: &str, client: Option<&str>) -> Output {
-        let mut command = Command::new(ctl);
+    /// Returns `put a 1` with this CA and this client certificate.
+    fn put(&self, ctl: &Path, ca: &str, client: Option<&str>) -> Command {
+        let mut command = patient::etcdctl(ctl);
         command
-            .args(["put", "a", "1", "--command-timeout=4s"])
+            .args(["put", "a", "1"])
             .arg(format!("--endpoints=https://127.0.0.1:{}", self.port))
             .arg(format!("--cacert={}", self.path(ca).display()));
         if let Some(name) = client {
@@ -108,11 +110,11 @@ impl Secured {
                 .arg(format!("--cert={}", self.path(&format!("{name}.crt")).display()))
                 .arg(format!("--key={}", self.path(&format!("{name}.key")).display()));
         }
-        command.output().expect("etcdctl starts")
+        command
     }
 
     fn check_accepted(&self, ctl: &Path, ca: &str, client: Option<&str>) {
-        let told = self.put(ctl, ca, client);
+        let told = self.put(ctl, ca, client).output().expect("etcdctl starts");
         assert_eq!(
             String::from_utf8_lossy(&told.stdout),
             "OK\n",
@@ -123,19 +125,22 @@ impl Secured {
     }
 
     fn check_refused(&self, ctl: &Path, ca: &str, client: Option<&str>) {
-        let told = self.put(ctl, ca, client);
+        // A refused client tries again until its timeout.
+        let told = self.put(ctl, ca, client).arg("--command-timeout=1s").output();
+        let told = told.expect("etcdctl starts");
         assert!(told.stdout.is_empty() && !told.status.success(), "{told:?}");
         let err = String::from_utf8_lossy(&told.stderr);
         assert!(err.lines().any(|line| line.starts_with("Error: ")), "{err}");
     }
 
-    /// Waits for a log line with these parts.
-    fn wait_for_log(&self, parts: &[&str]) {
+    /// Waits for a log line with these parts. A client with this CA and without a certificate is
+    /// refused meanwhile, because earlier clients may have timed out before their handshake.
+    fn wait_for_log(&self, ca: &str, parts: &[&str]) {
         let patience = Instant::now() + TIMEOUT;
         let has = |line: &str| parts.iter().all(|part| line.contains(part));
         while !self.member.log().lines().any(has) {
             assert!(Instant::now() < patience, "no line with {parts:?}:\n{}", self.member.log());
-            pause();
+            self.check_refused(&our_program("etcdctl"), ca, None);
         }
     }
 }
@@ -153,13 +158,13 @@ fn tls_serves_who_trusts_it_and_no_plain_client() {
         secured.check_accepted(&ctl, "ca.crt", None);
         secured.check_refused(&ctl, "other-ca.crt", None);
         let plain = Command::new(&ctl)
-            .args(["get", "a", "--command-timeout=2s"])
+            .args(["get", "a", "--command-timeout=1s"])
             .arg(format!("--endpoints=http://127.0.0.1:{}", secured.port))
             .output()
             .expect("etcdctl starts");
         assert!(!plain.status.success(), "{plain:?}");
     }
-    secured.wait_for_log(&["rejected connection on client endpoint"]);
+    secured.wait_for_log("other-ca.crt", &["rejected connection on client endpoint"]);
     let metrics = secured.member.http_get("/metrics").expect("the plain port answers");
     assert!(metrics.contains("etcd_server_has_leader 1"), "{metrics}");
     secured.member.stop();
@@ -175,7 +180,7 @@ fn mutual_tls_serves_only_known_certificates() {
         }
         secured.check_accepted(&ctl, "ca.crt", Some("client"));
     }
-    secured.wait_for_log(&["rejected connection on client endpoint", "remote-addr"]);
+    secured.wait_for_log("ca.crt", &["rejected connection on client endpoint", "remote-addr"]);
     let health = secured.member.http_get("/health").expect("the plain port answers");
     assert!(health.contains("\"true\""), "{health}");
     secured.member.stop();

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 use mainstay_interop::{Folder, Kind, RealProgram, free_ports, our_program, real_program};
 use mainstay_testing::TIMEOUT;
 
+use crate::patient;
+
 /// Client and peer ports of the first three members, and of one that may join.
 pub(crate) type Ports = [(u16, u16); 4];
 
@@ -57,6 +59,8 @@ impl Trio {
             .arg(format!("--advertise-client-urls={client}"))
             .arg(format!("--listen-peer-urls={peer}"))
             .arg(format!("--initial-advertise-peer-urls={peer}"))
+            // Tests rely on their leader, which must outlast a stall of the machine.
+            .arg("--election-timeout=5000")
             .args(flags)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -140,7 +144,7 @@ pub(crate) fn run(ctl: &Path, line: &str) -> CommandOutput {
 
 /// Returns a command line without running it.
 pub(crate) fn command(ctl: &Path, line: &str) -> Command {
-    let mut command = Command::new(ctl);
+    let mut command = patient::etcdctl(ctl);
     command
         .args(line.split(' ').filter(|word| !word.is_empty()))
         .env("ETCDCTL_API", "3")

@@ -13,6 +13,8 @@ use mainstay_driver::Bootstrap;
 use mainstay_interop::{Folder, RealProgram, free_ports, real_program};
 use mainstay_testing::TIMEOUT;
 
+use crate::patient;
+
 /// Real etcd, which may have ended. Killed on drop.
 pub(crate) struct Etcd {
     child: Child,
@@ -113,7 +115,7 @@ impl Etcd {
     /// Runs the real etcdctl with this member, and returns its output.
     pub(crate) fn ctl(&self, words: &str) -> Option<String> {
         let endpoint = format!("--endpoints=127.0.0.1:{}", self.client);
-        let mut command = Command::new(real_program(RealProgram::Etcdctl)?);
+        let mut command = patient::etcdctl(real_program(RealProgram::Etcdctl)?);
         command.env("ETCDCTL_API", "3").arg(endpoint).args(words.split(' '));
         let told = command.output().expect("it runs");
         assert!(told.status.success(), "{words}: {}", String::from_utf8_lossy(&told.stderr));

@@ -11,6 +11,7 @@ use mainstay_interop::{Folder, Kind, Load, Member, RealProgram, Start, our_progr
 pub(crate) use mainstay_testing::TIMEOUT;
 
 use crate::member_state::{MemberState, read_state};
+use crate::patient;
 
 /// Output of a program.
 #[derive(Clone, Debug)]
@@ -30,7 +31,10 @@ impl CommandOutput {
 
 /// Runs a program and waits for its end.
 pub(crate) fn run(program: &Path, args: &[&str]) -> CommandOutput {
-    let told = Command::new(program).args(args).env("ETCDCTL_API", "3").output();
+    // A command with endpoints is one of etcdctl.
+    let is_client = args.iter().any(|arg| arg.starts_with("--endpoints"));
+    let mut command = if is_client { patient::etcdctl(program) } else { Command::new(program) };
+    let told = command.args(args).env("ETCDCTL_API", "3").output();
     let told = told.unwrap_or_else(|e| panic!("{}: {e}", program.display()));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     CommandOutput { code: told.status.code(), out: text(&told.stdout), err: text(&told.stderr) }
@@ -200,7 +204,7 @@ impl Running {
 
     fn wait_healthy(&mut self) {
         let patience = Instant::now() + TIMEOUT;
-        while self.ctl(&["put", "probe", "x"]).code != Some(0) {
+        while self.ctl(&["put", "probe", "x", "--command-timeout=5s"]).code != Some(0) {
             let ended = self.child.try_wait().expect("our own child").is_some();
             let log = std::fs::read_to_string(&self.log).unwrap_or_default();
             let end = log.lines().rev().take(5).collect::<Vec<_>>().join("\n");

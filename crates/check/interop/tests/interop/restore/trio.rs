@@ -54,10 +54,12 @@ impl Trio {
 
     /// Starts all three members, which must form a cluster, have every key, and accept writes.
     fn check_serves(&self, etcd: &Path, by: &str, revision: i64) {
+        // An election after a stall of the machine would fail the put.
+        let flags = ["--election-timeout=5000"];
         let members: Vec<Running> = (0..3)
             .map(|n| {
                 let (dir, name) = (self.dir(by, n), format!("m{n}"));
-                Running::start(etcd, &dir, &name, self.ports[n], &self.cluster(), &[])
+                Running::start(etcd, &dir, &name, self.ports[n], &self.cluster(), &flags)
             })
             .collect();
         let endpoints: Vec<String> =
@@ -65,7 +67,7 @@ impl Trio {
         let all = format!("--endpoints={}", endpoints.join(","));
         let ctl = our_program("etcdctl");
         let patience = Instant::now() + TIMEOUT;
-        while run(&ctl, &["endpoint", "health", &all]).code != Some(0) {
+        while run(&ctl, &["endpoint", "health", "--command-timeout=5s", &all]).code != Some(0) {
             assert!(Instant::now() < patience, "{by}: no cluster in {TIMEOUT:?}");
         }
         let put = run_ok(&ctl, &["put", "whole", by, "-w", "json", &all]);
