@@ -1,7 +1,7 @@
 //! Calls to a cluster with several endpoints: each one goes to a member that answers.
 //!
 //! All endpoints are dialed in turn. The next dial starts when one has failed, or after
-//! [`CONNECTION_ATTEMPT_DELAY`]. The first connection whose HTTP/2 SETTINGS arrive is used until it
+//! [`Options::attempt_delay`]. The first connection whose HTTP/2 SETTINGS arrive is used until it
 //! fails.
 //!
 //! - A call moves to the next endpoint when no member can have received it. A read also moves when
@@ -31,8 +31,6 @@ use crate::first_frame::causes;
 use crate::login::{TokenCell, authenticate};
 use crate::{Login, Options};
 
-/// Time without a reply after which the next endpoint is dialed in parallel.
-const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(20);
 /// Pause between two rounds over all endpoints.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
@@ -168,7 +166,8 @@ impl Cluster {
                 dialled.spawn(async move { (at, connect_ready(&endpoint, &options).await) });
             }
             let left = end.saturating_duration_since(Instant::now());
-            let wait = if waiting.len() > 0 { CONNECTION_ATTEMPT_DELAY.min(left) } else { left };
+            let wait =
+                if waiting.len() > 0 { self.0.options.attempt_delay.min(left) } else { left };
             match timeout(wait, dialled.join_next()).await {
                 Ok(Some(Ok((at, Ok(channel))))) => return Ok((at, channel)),
                 Ok(Some(Ok((at, Err(error))))) => {

@@ -61,6 +61,8 @@ use stubs::mainstaypb::upgrade_client::UpgradeClient;
 pub struct Options {
     /// Timeout for a connection to come up.
     pub dial_timeout: Duration,
+    /// Time without a reply after which the next endpoint is dialed in parallel.
+    pub attempt_delay: Duration,
     /// Time without traffic after which the connection is probed; less than 10 s count as 10 s.
     pub keepalive_time: Duration,
     /// Timeout for the reply to a probe.
@@ -91,6 +93,7 @@ impl Default for Options {
     fn default() -> Options {
         Options {
             dial_timeout: Duration::from_secs(2),
+            attempt_delay: Duration::from_millis(20),
             keepalive_time: Duration::from_secs(2),
             keepalive_timeout: Duration::from_secs(6),
             send_bytes_max: 2 << 20,

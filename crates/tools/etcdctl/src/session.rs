@@ -173,6 +173,7 @@ impl Session {
                 .map(str::to_owned),
             login: self.login.clone(),
             uses_proxy_variables: true,
+            ..Default::default()
         }
     }
 

@@ -10,14 +10,14 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use mainstay_proto::{Message, etcdserverpb as pb};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 
 use super::*;
 use crate::Client;
 
 /// Timeout for tests that hang. No test waits for it to pass.
-const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+const HANG_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Callback that replies to a call. The headers contain the client's token.
 type Handler = Box<dyn Fn(&str, &HeaderMap) -> Reply + Send + Sync>;
@@ -112,12 +112,22 @@ async fn closing() -> String {
 }
 
 /// Returns an address whose port is closed.
-async fn closed() -> String {
-    listen().await.1
+fn closed() -> String {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("a port");
+    let address = socket.local_addr().expect("bound");
+    // The port stays bound, so that no other test listens on it.
+    std::mem::forget(socket);
+    address.to_string()
 }
 
 fn ok(message: &impl Message) -> Reply {
     Reply::Message(message.encode_to_vec())
+}
+
+/// Returns options with which a slow endpoint is neither given up nor overtaken by the next.
+fn patient() -> Options {
+    Options { dial_timeout: HANG_TIMEOUT, attempt_delay: HANG_TIMEOUT, ..Options::default() }
 }
 
 async fn connect(endpoints: &[&String], options: &Options) -> Client {
@@ -130,7 +140,7 @@ async fn the_first_endpoint_that_answers_is_used() {
     let (good, calls) = server(Box::new(|_, _| ok(&pb::PutResponse::default()))).await;
     let (frozen, _keeping) = frozen().await;
     let options = Options { dial_timeout: HANG_TIMEOUT, ..Options::default() };
-    for bad in [frozen, closing().await, closed().await] {
+    for bad in [frozen, closing().await, closed()] {
         let client = connect(&[&bad, &good], &options).await;
         client.kv().put(pb::PutRequest::default()).await.expect("it is answered");
     }
@@ -141,14 +151,14 @@ async fn the_first_endpoint_that_answers_is_used() {
 async fn a_write_whose_answer_is_lost_is_not_made_again() {
     let (broken, asked) = server(Box::new(|_, _| Reply::HangUp)).await;
     let (good, calls) = server(Box::new(|_, _| ok(&pb::RangeResponse::default()))).await;
-    let client = connect(&[&broken, &good], &Options::default()).await;
+    let client = connect(&[&broken, &good], &patient()).await;
     let status = client.kv().put(pb::PutRequest::default()).await.expect_err("nobody knows");
     assert!(is_transient(&status), "{status:?}");
     assert_eq!((asked.load(SeqCst), calls.load(SeqCst)), (1, 0));
     // The write fails, and the next call finds the other member. A read moves to the other member
     // at once.
     client.kv().put(pb::PutRequest::default()).await.expect("it is answered");
-    let client = connect(&[&broken, &good], &Options::default()).await;
+    let client = connect(&[&broken, &good], &patient()).await;
     client.kv().range(pb::RangeRequest::default()).await.expect("it is answered");
     assert_eq!((asked.load(SeqCst), calls.load(SeqCst)), (2, 2));
 }
@@ -159,10 +169,10 @@ async fn a_read_goes_on_from_a_member_that_cannot_serve() {
         |_: &str, _: &HeaderMap| Reply::Refuse(Code::Unavailable, "etcdserver: no leader");
     let (idle, asked) = server(Box::new(no_leader)).await;
     let (good, _) = server(Box::new(|_, _| ok(&pb::RangeResponse::default()))).await;
-    let client = connect(&[&idle, &good], &Options::default()).await;
+    let client = connect(&[&idle, &good], &patient()).await;
     client.kv().range(pb::RangeRequest::default()).await.expect("it is answered");
     // A refusal by the only member is returned at once.
-    let client = connect(&[&idle], &Options::default()).await;
+    let client = connect(&[&idle], &patient()).await;
     let status = client.kv().range(pb::RangeRequest::default()).await.expect_err("refused");
     assert_eq!((status.message(), asked.load(SeqCst)), ("etcdserver: no leader", 2));
 }
@@ -189,7 +199,7 @@ fn single_use_tokens() -> Handler {
 async fn a_token_that_has_ended_is_replaced() {
     let (server, calls) = server(single_use_tokens()).await;
     let login = Login::Password { user: "u".to_owned(), password: "p".to_owned() };
-    let options = Options { login: Some(login), ..Options::default() };
+    let options = Options { login: Some(login), ..patient() };
     let client = connect(&[&server], &options).await;
     for _ in 0..3 {
         client.kv().put(pb::PutRequest::default()).await.expect("a new token is taken");
@@ -209,10 +219,17 @@ async fn a_token_that_has_ended_is_replaced() {
 
 #[tokio::test]
 async fn each_endpoint_has_its_reason() {
-    let (endpoints, options) = ([closed().await], Options::default());
-    let patience = Duration::from_secs(1);
-    let error = Client::connect_to_any(&endpoints, &options, patience).await.expect_err("none");
-    let ConnectError::Unreachable(failed) = error else { panic!("{error}") };
+    let (endpoints, options) = ([closed()], patient());
+    // The search always takes its whole time, which grows until one attempt has ended within it.
+    let mut patience = Duration::from_millis(250);
+    let failed = loop {
+        let error = Client::connect_to_any(&endpoints, &options, patience).await.expect_err("none");
+        let ConnectError::Unreachable(failed) = error else { panic!("{error}") };
+        patience *= 2;
+        if failed[0].1 != ConnectError::NoReply.to_string() || patience > HANG_TIMEOUT {
+            break failed;
+        }
+    };
     assert_eq!(failed, [(endpoints[0].clone(), "connection refused".to_owned())]);
     let wrong = Client::connect_to_any(&["nowhere".to_owned()], &options, HANG_TIMEOUT).await;
     assert!(matches!(wrong, Err(ConnectError::Endpoint(_))), "told at once");

@@ -8,6 +8,9 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// Timeout for tests that hang. No test waits for it to pass.
+const HANG_TIMEOUT: Duration = Duration::from_secs(240);
+
 /// A record: name pointer, SRV, IN, a TTL, and `target` as labels.
 fn srv(priority: u16, port: u16, target: &str) -> Vec<u8> {
     let mut data = [priority.to_be_bytes(), 0u16.to_be_bytes(), port.to_be_bytes()].concat();
@@ -70,7 +73,10 @@ fn server(answers: impl Fn(&[u8], bool) -> Vec<Vec<u8>> + Send + Clone + 'static
 }
 
 fn lookup(servers: &[SocketAddr], search: &[&str], name: &str) -> Result<Vec<String>, String> {
-    let dns = Dns::with_servers(servers.to_vec(), search, Duration::from_millis(200));
+    lookup_with(&Dns::with_servers(servers.to_vec(), search, HANG_TIMEOUT), name)
+}
+
+fn lookup_with(dns: &Dns, name: &str) -> Result<Vec<String>, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let found = runtime.expect("a runtime").block_on(dns.lookup_srv(name))?;
     Ok(found.iter().map(|one| format!("{}:{}", one.target, one.port)).collect())
@@ -118,10 +124,14 @@ fn a_failing_server_gives_way_to_the_next() {
     let mute = server(|_, _| vec![]);
     let garbled = server(|question, _| vec![reply(question, WELL, &[vec![0xc0]])]);
     let good = server(|question, _| vec![reply(question, WELL, &[srv(1, 1, "g")])]);
-    assert_eq!(lookup(&[broken, mute, garbled, good], &[], NAME), Ok(vec!["g.:1".to_owned()]));
+    let hasty = |servers| Dns::with_servers(servers, &[], Duration::from_millis(100));
+    let mut all = hasty(vec![broken, mute, garbled, good]);
+    // The good server may miss the short timeout too, and is then asked in the next round.
+    all.conf.attempts = 1_000;
+    assert_eq!(lookup_with(&all, NAME), Ok(vec!["g.:1".to_owned()]));
     let error = |why: &str, at: SocketAddr| Err(format!("lookup {NAME} on {at}: {why}"));
     assert_eq!(lookup(&[broken], &[], NAME), error("server misbehaving", broken));
-    assert_eq!(lookup(&[mute], &[], NAME), error("i/o timeout", mute));
+    assert_eq!(lookup_with(&hasty(vec![mute]), NAME), error("i/o timeout", mute));
     assert_eq!(lookup(&[garbled], &[], NAME), error("cannot unmarshal DNS message", garbled));
 }
 
@@ -152,7 +162,7 @@ fn clients_are_led_to_endpoints_of_both_kinds() {
         };
         vec![reply(question, WELL, &known)]
     });
-    let dns = Dns::with_servers(vec![address], &[], Duration::from_secs(2));
+    let dns = Dns::with_servers(vec![address], &[], HANG_TIMEOUT);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ask =
         |suffix| runtime.as_ref().expect("a runtime").block_on(dns.endpoints("e.com", suffix));
