@@ -297,14 +297,21 @@ fn calls_wait_for_room_and_those_that_cannot_are_counted() {
     let trail = folder.start_log(None);
     let mut reader = reader.join().expect("opened");
     let mut sent = 0_u64;
+    run(async {
+        let moment = Duration::from_millis(20);
+        while let Ok(slot) = tokio::time::timeout(moment, trail.reserve()).await {
+            trail.record(slot.expect("a call waits for room"), put(&[b'k'; 1024]));
+            sent += 1;
+            assert!(sent < 20_000, "the room has no limit");
+        }
+    });
+    // A slow writer may have made more room before the pipe was full.
     while let Some(slot) = trail.try_reserve() {
         trail.record(slot, put(&[b'k'; 1024]));
         sent += 1;
     }
     assert_eq!(trail.counts().lost, 1);
     run(async {
-        let early = tokio::time::timeout(Duration::from_millis(20), trail.reserve()).await;
-        assert!(early.is_err(), "there is no room");
         let drained = std::thread::spawn(move || {
             let mut text = String::new();
             std::io::Read::read_to_string(&mut reader, &mut text).expect("read");
