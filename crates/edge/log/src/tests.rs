@@ -29,6 +29,7 @@ fn written(level: LevelFilter, format: Format, act: impl FnOnce()) -> String {
 /// Sampling as in zap: each second the first 100 lines of one text, then every 100th.
 #[test]
 fn lines_that_repeat_are_left_out() {
+    let begun = std::time::Instant::now();
     let text = written(LevelFilter::INFO, Format::Json, || {
         for n in 0..1000 {
             tracing::warn!(n, "rejected connection on client endpoint");
@@ -36,8 +37,9 @@ fn lines_that_repeat_are_left_out() {
         tracing::warn!("another");
     });
     let lines = text.lines().filter(|line| line.contains("rejected")).count();
-    // The lines may be spread over two seconds.
-    assert!((109..=218).contains(&lines), "{lines}");
+    // The lines may be spread over several seconds.
+    let seconds = usize::try_from(begun.elapsed().as_secs()).unwrap() + 2;
+    assert!((109..=109 * seconds).contains(&lines), "{lines}");
     assert!(text.contains("another"));
 }
 
