@@ -35,7 +35,7 @@ use super::cancel::CancelToken;
 
 /// Minimum time before an untrusted connection is closed. A burst of honest clients is served in
 /// this time, while the rest of them wait in the kernel's queue.
-pub(crate) const EVICTION_AGE_MIN: Duration = Duration::from_secs(1);
+pub const EVICTION_AGE_MIN: Duration = Duration::from_secs(1);
 /// Time that the connection with the most data waits for its responses, when the memory is used up
 /// and no other connection needs any.
 const LARGEST_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -55,6 +55,7 @@ const NEW_CONNECTION_BYTES: usize = UNTRUSTED_CONNECTION_BYTES + TLS_BYTES + HTT
 pub struct AdmissionControl {
     connections_max: usize,
     bytes_max: usize,
+    eviction_age: Duration,
     state: Mutex<State>,
     /// Notified when an untrusted connection ends or becomes trusted.
     capacity_freed: Notify,
@@ -152,10 +153,17 @@ impl AdmissionControl {
         AdmissionControl::new(UNTRUSTED_CONNECTIONS_MAX.min(connections / 2).max(1), bytes)
     }
 
+    /// Sets the age from which an untrusted connection is closed to admit a new one.
+    #[must_use]
+    pub fn with_eviction_age(self, eviction_age: Duration) -> AdmissionControl {
+        AdmissionControl { eviction_age, ..self }
+    }
+
     fn new(connections_max: usize, bytes_max: usize) -> AdmissionControl {
         AdmissionControl {
             connections_max,
             bytes_max,
+            eviction_age: EVICTION_AGE_MIN,
             state: Mutex::default(),
             capacity_freed: Notify::new(),
         }
@@ -182,8 +190,8 @@ impl AdmissionControl {
         let first = state.connections.iter().find(|(_, connection)| !connection.closing);
         let Some((&first, connection)) = first else { return Err(EVICTION_AGE_MIN) };
         let age = connection.since.elapsed();
-        if age < EVICTION_AGE_MIN {
-            return Err(EVICTION_AGE_MIN - age);
+        if age < self.eviction_age {
+            return Err(self.eviction_age - age);
         }
         state.evict(first);
         // The new connection is admitted once the old one is dropped.

@@ -33,7 +33,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 pub use accept::{AcceptLoop, Accepted, ClientStream, NewConnection, RefusalHook};
-pub use admission::{Admission, AdmissionControl};
+pub use admission::{Admission, AdmissionControl, EVICTION_AGE_MIN};
 pub use authority::AuthorityFilter;
 pub use cancel::CancelToken;
 pub use coalesce::CoalescedWrites;
@@ -46,7 +46,7 @@ pub use ping_policy::{GoAway, PingPolicy};
 pub use raft_handler::{
     InFlightCount, InFlightGuard, RaftBody, RaftHttpHandler, RaftResponse, is_raft,
 };
-pub use request_body::{RequestBody, UnreadBody, drain_body};
+pub use request_body::{DRAIN_TIMEOUT, RequestBody, UnreadBody, drain_body};
 pub use rewind::{Protocol, Rewind};
 pub use shared_stream::{BodyWriter, SharedStream};
 pub use shutdown::{Shutdown, ShutdownTrigger};

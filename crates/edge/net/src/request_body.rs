@@ -18,9 +18,9 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use mainstay_types::limits::REQUEST_DRAIN_BYTES_MAX;
 
-/// Time limit for reading the rest of a body. Afterwards the connection closes, and the response
-/// announces it.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Usual time limit for reading the rest of a body. Afterwards the connection closes, and the
+/// response announces it.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The body of a request. On drop, the unread part goes to its [`UnreadBody`].
 pub struct RequestBody {
@@ -90,15 +90,15 @@ impl Body for RequestBody {
 }
 
 impl UnreadBody {
-    /// Reads the rest of the body. If that is more than [`REQUEST_DRAIN_BYTES_MAX`] or takes too
-    /// long, adds the header that closes the connection after the response.
-    pub async fn drain_before<B>(&self, response: &mut Response<B>) {
+    /// Reads the rest of the body. If that is more than [`REQUEST_DRAIN_BYTES_MAX`] or takes longer
+    /// than `timeout`, adds the header that closes the connection after the response.
+    pub async fn drain_before<B>(&self, response: &mut Response<B>, timeout: Duration) {
         let left = std::mem::take(&mut *self.0.borrow_mut());
         let is_read = match left {
             Leftover::Nothing => return,
             Leftover::AwaitingContinue => false,
             Leftover::Partial(body) => {
-                tokio::time::timeout(DRAIN_TIMEOUT, drain(body)).await.unwrap_or(false)
+                tokio::time::timeout(timeout, drain(body)).await.unwrap_or(false)
             }
         };
         if !is_read {
@@ -115,7 +115,7 @@ pub async fn drain_body<B>(request: Request<Incoming>, response: &mut Response<B
     let rest = UnreadBody::default();
     drop(RequestBody::new(body, &parts.headers, &rest));
     if parts.version < Version::HTTP_2 {
-        rest.drain_before(response).await;
+        rest.drain_before(response, DRAIN_TIMEOUT).await;
     }
 }
 

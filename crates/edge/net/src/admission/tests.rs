@@ -22,6 +22,10 @@ fn age(lobby: &AdmissionControl, by: Duration) {
 fn the_oldest_makes_room_but_not_at_once() {
     let lobby = Arc::new(AdmissionControl::new(2, usize::MAX / 2));
     let (first, second) = (lobby.admit(), lobby.admit());
+    // A time in the future keeps the age at zero while the test stalls.
+    for guest in lobby.state.lock().connections.values_mut() {
+        guest.since += Duration::from_secs(3_600);
+    }
     assert!(lobby.check_capacity().is_err(), "nobody has stood there for long");
     assert!(!is_ended(&first));
     age(&lobby, EVICTION_AGE_MIN);

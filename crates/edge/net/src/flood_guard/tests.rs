@@ -19,6 +19,8 @@ fn fresh() -> (FrameBudget, Admission) {
     let (mut frames, ticket) =
         (FrameBudget::new(None), Arc::new(AdmissionControl::for_server(100, 0)).admit());
     ticket.mark_trusted();
+    // A time in the future keeps the allowance from growing while a test stalls.
+    frames.refilled_at += std::time::Duration::from_secs(3_600);
     frames.count_frames(&[0; PREFACE_BYTES], &ticket).expect("the preface");
     (frames, ticket)
 }
@@ -46,7 +48,6 @@ fn empty_frames_are_few() {
             let answer = if each[3] == PING { PONG_BYTES } else { 0 };
             let count = passed(&each, piece, answer);
             assert!(count >= EMPTY_FRAMES_BURST, "{count} of {}", each[3]);
-            // A slow machine may need a second or two, in which the allowance grows.
             assert!(count < 2 * EMPTY_FRAMES_BURST, "{count} of {}", each[3]);
         }
     }

@@ -55,6 +55,14 @@ impl ByteBudget {
     pub(crate) fn reservation(&self) -> Reservation {
         Reservation { budget: self.clone(), number: None }
     }
+
+    /// Keeps the current reservations from becoming revocable while a test stalls.
+    #[cfg(test)]
+    pub(crate) fn stop_aging(&self) {
+        for holder in self.0.state.borrow_mut().reservations.values_mut() {
+            holder.since += mainstay_testing::TIMEOUT;
+        }
+    }
 }
 
 impl State {
@@ -166,6 +174,7 @@ mod tests {
         let room = ByteBudget::new(10);
         let (mut one, mut other) = (room.reservation(), room.reservation());
         one.resize(6).expect("room");
+        room.stop_aging();
         assert!(other.resize(5).is_err());
         other.resize(4).expect("room");
         one.resize(2).expect("less always fits");
@@ -184,6 +193,7 @@ mod tests {
             (room.reservation(), room.reservation(), room.reservation());
         first.resize(4).expect("room");
         second.resize(4).expect("room");
+        room.stop_aging();
         assert!(third.resize(5).is_err(), "nobody has held for long");
         age(&room);
         third.resize(5).expect("the first gives up");

@@ -187,10 +187,10 @@ mod tests {
     #[tokio::test(flavor = "current_thread")]
     async fn large_responses_wait_for_memory() {
         let (answers, cancel_token) = (ResponseBudget::new(BIG), CancelToken::default());
-        let room = |bytes| answers.reserve(bytes, &cancel_token, Duration::from_millis(50));
+        let room = |bytes| answers.reserve(bytes, &cancel_token, mainstay_testing::TIMEOUT);
         assert!(room(1).await.expect("small").is_none());
         let alone = room(3 * BIG).await.expect("alone").expect("large");
-        let waited = room(BIG).await;
+        let waited = answers.reserve(BIG, &cancel_token, Duration::from_millis(50)).await;
         assert_eq!(waited.map(drop).expect_err("no room").code, Code::ResourceExhausted);
         let (next, ()) = tokio::join!(room(BIG), async {
             tokio::task::yield_now().await;

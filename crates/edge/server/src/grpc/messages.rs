@@ -214,6 +214,7 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         let (mut one, mut other) = (begun(1), begun(2));
         assert!(one.poll_next(&mut cx).is_pending());
+        room.stop_aging();
         let Poll::Ready(Some(Err(status))) = other.poll_next(&mut cx) else {
             panic!("there is no room for both");
         };

@@ -310,7 +310,7 @@ async fn http1_request<M: MemberApi>(
     let unread = UnreadBody::default();
     let mut response = handle_http(&context, upgrade, request, &unread).await;
     if one_at_a_time {
-        unread.drain_before(&mut response).await;
+        unread.drain_before(&mut response, context.shard.drain_timeout).await;
     }
     in_flight.finish(response.status().is_success());
     Ok(response)

@@ -10,8 +10,9 @@ use std::time::Duration;
 use mainstay_audit::AuditLog;
 use mainstay_driver::peer_stats::NetworkStats;
 use mainstay_net::{
-    AcceptLoop, Accepted, AdmissionControl, FairQueue, InFlightCount, Keepalive, Listener,
-    ListenerKind, LocalTask, RaftHttpHandler, RefusalHook, Shutdown, ShutdownTrigger,
+    AcceptLoop, Accepted, AdmissionControl, DRAIN_TIMEOUT, EVICTION_AGE_MIN, FairQueue,
+    InFlightCount, Keepalive, Listener, ListenerKind, LocalTask, RaftHttpHandler, RefusalHook,
+    Shutdown, ShutdownTrigger,
 };
 use mainstay_tls::{Expiry, ReloadThread, ServerTls, TlsError, TlsSettings};
 use mainstay_types::limits::{
@@ -68,6 +69,10 @@ pub struct ServerConfig {
     /// Time limit for the first bytes of a connection and for the headers of an HTTP/1 request.
     /// etcd waits 5 minutes.
     pub header_timeout: Duration,
+    /// Time limit for the rest of an HTTP/1 request body that the response does not need.
+    pub drain_timeout: Duration,
+    /// Age from which an untrusted connection is closed to admit a new one.
+    pub eviction_age: Duration,
     /// `--host-whitelist` and `--cors`.
     pub access: Access,
     /// `--enable-grpc-gateway`: whether client listeners serve JSON below `/v3/`.
@@ -103,6 +108,8 @@ impl Default for ServerConfig {
             peer_write_timeout: Duration::from_secs(5),
             handshake_timeout: Duration::from_secs(10),
             header_timeout: Duration::from_secs(30),
+            drain_timeout: DRAIN_TIMEOUT,
+            eviction_age: EVICTION_AGE_MIN,
             access: Access::default(),
             gateway: true,
             v2: false,
@@ -347,7 +354,10 @@ impl<M: MemberApi> Server<M> {
         let limit = self.connection_limit();
         let accept_loop = AcceptLoop {
             listeners: Arc::clone(&self.listeners),
-            admission: Arc::new(AdmissionControl::for_server(limit, self.message_bytes())),
+            admission: Arc::new(
+                AdmissionControl::for_server(limit, self.message_bytes())
+                    .with_eviction_age(self.config.eviction_age),
+            ),
             connection_permits: Arc::new(Semaphore::new(limit)),
             shards,
             shutdown: shutdown.clone(),
@@ -421,6 +431,7 @@ impl<M: MemberApi> Server<M> {
                 max_concurrent_streams: config.max_concurrent_streams,
                 keepalive: config.keepalive,
                 header_timeout: config.header_timeout,
+                drain_timeout: config.drain_timeout,
                 shutdown,
                 raft,
                 raft_responses: InFlightCount::default(),

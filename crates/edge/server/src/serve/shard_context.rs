@@ -20,6 +20,7 @@ pub(crate) struct ShardContext<M> {
     pub(crate) max_concurrent_streams: u32,
     pub(crate) keepalive: Keepalive,
     pub(crate) header_timeout: Duration,
+    pub(crate) drain_timeout: Duration,
     pub(crate) shutdown: Shutdown,
     /// Handler for raft's paths. `None` in a server without peers.
     pub(crate) raft: Option<Arc<dyn RaftHttpHandler>>,

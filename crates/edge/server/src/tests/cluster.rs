@@ -1,7 +1,5 @@
 //! Tests for the Cluster service: permissions, requests to the leader, and responses.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use mainstay_driver::{CallError, PeerAnswer, PeerCall};
 use mainstay_grpc::Code;
@@ -11,7 +9,7 @@ use mainstay_proto::{Message as _, etcdserverpb as pb, mainstaypb};
 use mainstay_types::{Index, LeaseId, MemberId, Version};
 
 use super::client::{Answer, Client, frame, get, run};
-use super::fake::{Fake, MEMBER, Running, local};
+use super::fake::{MEMBER, Running};
 use crate::member::MemberApi as _;
 
 #[track_caller]
@@ -26,11 +24,9 @@ fn member_with_others(others: &[u64]) -> Running {
     server
 }
 
-/// Starts a follower of member 0xb with a short request timeout.
+/// Starts a follower of member 0xb.
 fn follower() -> Running {
-    let server =
-        Running::with_member(Fake::with_request_timeout(Duration::from_millis(400)), local());
-    server.member.join(0xb, false);
+    let server = member_with_others(&[0xb]);
     server.member.0.raft_status.lock().leader = MemberId(0xb);
     server
 }
@@ -181,9 +177,11 @@ fn a_follower_asks_the_leader_to_promote() {
         assert_error(&client.call(PROMOTE, &promote).await, errors::MEMBER_NOT_LEARNER);
         member.queue_answer(refused(412, errors::LEARNER_NOT_READY.text));
         assert_error(&client.call(PROMOTE, &promote).await, errors::LEARNER_NOT_READY);
-        assert_error(&client.call(PROMOTE, &promote).await, errors::TIMEOUT);
+        let late = member.with_short_timeout(client.call(PROMOTE, &promote)).await;
+        assert_error(&late, errors::TIMEOUT);
         member.0.raft_status.lock().leader = MemberId::NONE;
-        assert_error(&client.call(PROMOTE, &promote).await, errors::NO_LEADER);
+        let late = member.with_short_timeout(client.call(PROMOTE, &promote)).await;
+        assert_error(&late, errors::NO_LEADER);
     });
 }
 
@@ -208,7 +206,8 @@ fn a_follower_asks_the_leader_about_leases() {
         assert_eq!(ttl(&keep_alive(&client, 5).await), 0);
         member.queue_answer(refused(404, "lease not found"));
         assert_eq!(ttl(&keep_alive(&client, 5).await), 0);
-        assert_error(&keep_alive(&client, 5).await, errors::TIMEOUT);
+        let late = member.with_short_timeout(keep_alive(&client, 5)).await;
+        assert_error(&late, errors::TIMEOUT);
         let path = "/etcdserverpb.Lease/LeaseTimeToLive";
         let ask = pb::LeaseTimeToLiveRequest { id: 5, keys: true };
         let keys = vec![Bytes::from_static(b"k")];
@@ -225,8 +224,10 @@ fn a_follower_asks_the_leader_about_leases() {
             assert_eq!((times.id, times.ttl, times.granted_ttl), (5, -1, 0));
         }
         member.0.raft_status.lock().leader = MemberId::NONE;
-        assert_error(&client.call(path, &ask).await, errors::NO_LEADER);
-        assert_error(&keep_alive(&client, 5).await, errors::NO_LEADER);
+        let late = member.with_short_timeout(client.call(path, &ask)).await;
+        assert_error(&late, errors::NO_LEADER);
+        let late = member.with_short_timeout(keep_alive(&client, 5)).await;
+        assert_error(&late, errors::NO_LEADER);
     });
 }
 

@@ -14,6 +14,7 @@ use mainstay_driver::{DbCopy, Identity};
 use mainstay_grpc::{Status, errors};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
+use mainstay_testing::TIMEOUT;
 use mainstay_types::{ClusterId, Index, KeyRange, MemberId, Term, Version};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -53,18 +54,14 @@ pub(super) struct State {
     pub(super) tokens: Mutex<BTreeMap<String, String>>,
     pub(super) auth_changes: watch::Sender<u64>,
     settings: Settings,
+    /// Settings with a short request timeout, and whether they apply.
+    hasty_settings: Settings,
+    is_hasty: AtomicBool,
     stats: Stats,
 }
 
 impl Default for Fake {
     fn default() -> Fake {
-        Fake::with_request_timeout(Duration::from_secs(7))
-    }
-}
-
-impl Fake {
-    /// Makes a member with this request timeout.
-    pub(super) fn with_request_timeout(request_timeout: Duration) -> Fake {
         let standing = RaftStatus {
             term: Term(2),
             leader: MemberId(MEMBER),
@@ -76,7 +73,7 @@ impl Fake {
             max_request_bytes: 1_572_864,
             max_txn_ops: 128,
             election_timeout: Duration::from_millis(20),
-            request_timeout,
+            request_timeout: TIMEOUT,
             quota_bytes: Some(2 << 30),
         };
         Fake(Arc::new(State {
@@ -94,6 +91,8 @@ impl Fake {
             auth: Mutex::default(),
             tokens: Mutex::default(),
             auth_changes: watch::channel(0).0,
+            hasty_settings: Settings { request_timeout: Duration::from_millis(120), ..settings },
+            is_hasty: AtomicBool::new(false),
             settings,
             stats: Stats::default(),
         }))
@@ -115,6 +114,14 @@ impl Fake {
         };
         self.0.kvs.lock().insert(key, kv);
         *revision
+    }
+
+    /// Makes a call with a short request timeout, which the call is expected to reach.
+    pub(super) async fn with_short_timeout<T>(&self, call: impl Future<Output = T>) -> T {
+        self.0.is_hasty.store(true, Ordering::SeqCst);
+        let answer = call.await;
+        self.0.is_hasty.store(false, Ordering::SeqCst);
+        answer
     }
 
     pub(super) fn hung(&self) -> usize {
@@ -161,7 +168,11 @@ impl MemberApi for Fake {
     }
 
     fn settings(&self) -> &Settings {
-        &self.0.settings
+        if self.0.is_hasty.load(Ordering::SeqCst) {
+            &self.0.hasty_settings
+        } else {
+            &self.0.settings
+        }
     }
 
     fn revision(&self) -> i64 {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use super::client::{eventually, get, http1, run};
+use super::client::{TIMEOUT, eventually, get, http1, run};
 use super::fake::{Running, local};
 use super::real::RealMember;
 use crate::serve::ServerConfig;
@@ -253,7 +253,7 @@ async fn next_answer(socket: &mut BufReader<TcpStream>) -> (String, Vec<u8>) {
 /// Go's server reads up to 256 KiB of an unused body, so that the connection can stay open.
 #[test]
 fn a_refusal_does_not_end_the_connection() {
-    let server = Running::plain();
+    let server = Running::start(ServerConfig { drain_timeout: TIMEOUT, ..local() });
     server.member.0.raft_status.lock().learner = true;
     run(async {
         let socket = TcpStream::connect(server.address()).await.expect("it listens");
@@ -309,7 +309,7 @@ async fn push(address: &str, head: &str, piece: &[u8], times: usize) -> String {
                 return;
             }
         }
-        tokio::time::sleep(Duration::from_secs(20)).await;
+        std::future::pending::<()>().await;
     });
     let mut answer = vec![0; 4096];
     let read = read.read(&mut answer).await.unwrap_or(0);
@@ -344,10 +344,12 @@ fn bodies_are_bounded_before_they_are_held() {
 
 #[test]
 fn half_sent_bodies_share_the_room_that_there_is() {
-    let server = Running::start(ServerConfig { shards: 1, ..local() });
+    // A refused client gets its response when the server gives up on the rest of the body.
+    let drain_timeout = Duration::from_millis(50);
+    let server = Running::start(ServerConfig { shards: 1, drain_timeout, ..local() });
     let address = server.address();
     run(async {
-        let mut open = Vec::new();
+        let mut open = tokio::task::JoinSet::new();
         let mut refused = 0;
         let piece = "a".repeat(4_000_000);
         for _ in 0..12 {
@@ -361,19 +363,17 @@ fn half_sent_bodies_share_the_room_that_there_is() {
             );
             // The server may refuse the request before it has read all of it.
             let _ = socket.write_all(request.as_bytes()).await;
-            open.push(socket);
+            open.spawn(async move {
+                let mut answer = [0; 12];
+                socket.read_exact(&mut answer).await.is_ok() && &answer[9..] == b"429"
+            });
         }
-        // A refused client gets its response after the rest of the body has not arrived for a
-        // second.
-        let end = tokio::time::Instant::now() + Duration::from_secs(2);
-        for socket in &mut open {
-            let mut answer = [0; 12];
-            let answered = tokio::time::timeout_at(end, socket.read(&mut answer));
-            if matches!(answered.await, Ok(Ok(12)) if &answer[9..] == b"429") {
-                refused += 1;
-            }
+        // The limit of 32 MiB holds eight of them, so four must end. Further ones get a moment.
+        loop {
+            let wait = if open.len() > 8 { TIMEOUT } else { Duration::from_millis(300) };
+            let Ok(Some(ended)) = tokio::time::timeout(wait, open.join_next()).await else { break };
+            refused += usize::from(ended.expect("no panic"));
         }
-        // The limit of 32 MiB holds eight of them.
         assert!((3..=5).contains(&refused), "{refused}");
         drop(open);
         let mut ends = false;

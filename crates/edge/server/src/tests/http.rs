@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::client::{get, http1, run};
-use super::fake::{Running, host, local};
+use super::fake::{Fake, Running, host, local};
 use crate::http::Access;
 use crate::serve::ServerConfig;
 
@@ -204,16 +204,34 @@ fn each_listener_has_its_own_paths() {
 #[test]
 fn an_idle_connection_stays_and_half_a_head_does_not() {
     let header_timeout = Duration::from_millis(400);
-    let server = Running::start(ServerConfig { header_timeout, ..local() });
+    let request = "GET /version HTTP/1.1\r\nhost: m\r\n\r\n";
+    // The first bytes have a deadline too, so they are sent before the server accepts connections.
+    let mut early = None;
+    let config = ServerConfig { header_timeout, ..local() };
+    let _server = Running::with(Fake::default(), config, |server| {
+        let address = host(&server.client_urls()[0]);
+        let mut socket = std::net::TcpStream::connect(address).expect("it listens");
+        std::io::Write::write_all(&mut socket, request.as_bytes()).expect("sent");
+        socket.set_nodelay(true).expect("an option");
+        socket.set_nonblocking(true).expect("an option");
+        early = Some(socket);
+        server
+    });
     run(async {
-        let mut socket = TcpStream::connect(server.address()).await.expect("it listens");
+        let mut socket = TcpStream::from_std(early.expect("connected")).expect("registered");
         let mut answer = [0; 4096];
-        let request = "GET /version HTTP/1.1\r\nhost: m\r\n\r\n";
-        for cut in [request.len(), 7] {
-            let (first, rest) = request.split_at(cut);
-            socket.write_all(first.as_bytes()).await.expect("sent");
-            socket.write_all(rest.as_bytes()).await.expect("sent");
-            let read = socket.read(&mut answer).await.expect("an answer");
+        for is_split in [false, true] {
+            let begun = std::time::Instant::now();
+            if is_split {
+                socket.write_all(&request.as_bytes()[..7]).await.expect("sent");
+                socket.write_all(&request.as_bytes()[7..]).await.expect("sent");
+            }
+            let has_stalled = is_split && begun.elapsed() >= header_timeout / 2;
+            let read = socket.read(&mut answer).await.unwrap_or(0);
+            if has_stalled && read == 0 {
+                // This head was already the incomplete one, and has had its time.
+                return;
+            }
             assert!(
                 answer[..read].starts_with(b"HTTP/1.1 200"),
                 "{}",

@@ -23,6 +23,9 @@ fn calls_are_counted_by_method_and_code() {
         eventually(|| server.member.hung() == 1).await;
         stream.send_reset(h2::Reason::CANCEL);
         eventually(|| server.member.hung() == 0).await;
+        // The call is counted after its handler was dropped, and maybe on another shard.
+        let is_counted = |line: &str| line.contains("\"Canceled\"") && !line.ends_with(" 0");
+        while !get(&server.address(), "/metrics").await.2.lines().any(is_counted) {}
         get(&server.address(), "/health").await;
         get(&server.address(), "/readyz").await;
         let (status, head, body) = get(&server.address(), "/metrics").await;

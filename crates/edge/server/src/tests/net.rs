@@ -130,7 +130,8 @@ fn unix_sockets_work_and_their_file_is_replaced() {
 
 #[test]
 fn connections_past_the_limit_wait() {
-    let server = Running::start(ServerConfig { max_connections: Some(1), shards: 1, ..local() });
+    let config = ServerConfig { max_connections: Some(1), eviction_age: TIMEOUT, ..local() };
+    let server = Running::start(config);
     run(async {
         let first = Client::connect(&server.address()).await;
         let _: pb::StatusResponse = first.call(STATUS, &status()).await.ok();

@@ -1,7 +1,6 @@
 //! Tests for the exact responses of the peer listener (http.md 3.3).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
@@ -131,7 +130,7 @@ fn times_of_leases_are_told() {
 
 #[test]
 fn learners_are_promoted_for_other_members() {
-    let peer = PeerListener::over(Fake::with_request_timeout(Duration::from_millis(200)));
+    let peer = PeerListener::start();
     let member = &peer.server.member;
     member.join(0xb, true);
     run(async {

@@ -7,9 +7,11 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use mainstay_audit::AuditLog;
 use mainstay_driver::{Driver, NoPeers, Options};
+use mainstay_env::Clock;
 use mainstay_env_os::{OsClock, OsDisk, OsRng};
 use mainstay_grpc::errors;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use super::client::{Client, frame, get, next_message, run};
@@ -18,7 +20,29 @@ use super::net::scratch;
 use crate::member::{LocalMember, Login};
 use crate::serve::{RunningServer, Server, ServerConfig};
 
+/// Election timeout of every member. Requests then have 85 s, and the shortest lease has 60 s. A
+/// lone voter leads at once.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// The machine's clock, plus the time that a test has skipped.
+#[derive(Default)]
+struct SkippingClock {
+    machine: OsClock,
+    skipped: Mutex<Duration>,
+}
+
+impl Clock for SkippingClock {
+    fn now(&self) -> Duration {
+        self.machine.now() + *self.skipped.lock()
+    }
+
+    fn wall(&self) -> Duration {
+        self.machine.wall() + *self.skipped.lock()
+    }
+}
+
 pub(super) struct RealMember {
+    clock: Arc<SkippingClock>,
     dir: PathBuf,
     driver: Option<Driver>,
     serving: Option<RunningServer>,
@@ -53,10 +77,12 @@ impl RealMember {
         trail: Option<AuditLog>,
     ) -> RealMember {
         let dir = scratch(name);
-        let options = Options { data_dir: dir.join("data"), ..options };
-        let clock = Arc::new(OsClock::new());
+        let options =
+            Options { data_dir: dir.join("data"), election_timeout: ELECTION_TIMEOUT, ..options };
+        let clock = Arc::new(SkippingClock::default());
+        let shared = Arc::clone(&clock);
         let mut driver =
-            Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), Arc::new(NoPeers))
+            Driver::start(options, Arc::new(OsDisk), shared, &mut OsRng::new(), Arc::new(NoPeers))
                 .expect("the member boots");
         run(driver.ready());
         let bridge = LocalMember::new(driver.handle()).with_login(login);
@@ -65,7 +91,19 @@ impl RealMember {
         let urls = server.client_urls();
         let (address, other_address) = (host(&urls[0]), host(&urls[urls.len() - 1]));
         let serving = server.serve().expect("the shards start");
-        RealMember { dir, driver: Some(driver), serving: Some(serving), address, other_address }
+        RealMember {
+            clock,
+            dir,
+            driver: Some(driver),
+            serving: Some(serving),
+            address,
+            other_address,
+        }
+    }
+
+    /// Moves the member's clock forward, so that leases expire.
+    pub(super) fn skip(&self, time: Duration) {
+        *self.clock.skipped.lock() += time;
     }
 }
 

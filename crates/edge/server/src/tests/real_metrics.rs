@@ -2,14 +2,14 @@
 //! metric after a test run that uses all features. A metric without a row fails the test.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use mainstay_driver::Options;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
 
-use super::client::{Client, frame, get, next_message, run};
+use super::client::{Client, TIMEOUT, frame, get, next_message, run};
 use super::fake::local;
 use super::real::{RealMember, all, put};
 use crate::metrics::Feature;
@@ -177,19 +177,17 @@ fn families(text: &str) -> BTreeMap<&str, f64> {
 
 #[test]
 fn every_metric_shows_what_has_happened() {
-    let options = Options {
-        // The shortest lease depends on the election timeout. With this one, leases may last a
-        // second.
-        election_timeout: Duration::from_millis(300),
-        snapshot_count: 5,
-        warning_apply: Duration::ZERO,
-        ..Options::default()
-    };
+    let options =
+        Options { snapshot_count: 5, warning_apply: Duration::ZERO, ..Options::default() };
     let feature = Feature { name: "AllAlpha", stage: "ALPHA", on: true };
     let config = ServerConfig { extensive_metrics: true, features: vec![feature], ..local() };
     let member = RealMember::start_with("real-metrics", options, config);
-    let text = run(live(&member.address));
-    let found = families(&text);
+    run(live(&member));
+}
+
+/// Returns the differences between a response of `/metrics` and [`TABLE`].
+fn differences(text: &str) -> Vec<String> {
+    let found = families(text);
     let mut wrong = Vec::new();
     for (name, value) in &found {
         match TABLE.iter().find(|row| row.0 == *name).map(|row| row.1) {
@@ -204,15 +202,16 @@ fn every_metric_shows_what_has_happened() {
     }
     let missing = TABLE.iter().filter(|row| !found.contains_key(row.0));
     wrong.extend(missing.map(|row| format!("{} is not there", row.0)));
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    wrong
 }
 
-/// Uses every feature once. Returns the response of `/metrics` afterwards.
-async fn live(address: &str) -> String {
+/// Uses every feature once, and checks `/metrics` afterwards.
+async fn live(member: &RealMember) {
+    let address = member.address.as_str();
     let client = Client::connect(address).await;
     let _watching = watch(&client).await;
     keys(&client).await;
-    leases(&client, address).await;
+    leases(&client, member).await;
     maintenance(&client).await;
     unreadable(&client).await;
     assert_eq!(get(address, "/health").await.0, 200);
@@ -220,14 +219,15 @@ async fn live(address: &str) -> String {
     let alarm = pb::AlarmRequest { action: 1, member_id: 7, alarm: 1 };
     let _: pb::AlarmResponse = client.call("/etcdserverpb.Maintenance/Alarm", &alarm).await.ok();
     assert_eq!(get(address, "/health").await.0, 503);
-    // Waits for snapshots of the log and commits of the backend, which happen in the background.
-    let due = ["etcd_snap_fsync_duration_seconds", "etcd_disk_backend_commit_duration_seconds"];
+    // Snapshots of the log, commits of the backend and some counts happen in the background.
+    let begun = Instant::now();
     loop {
-        let (_, _, text) = get(address, "/metrics").await;
-        let shown = families(&text);
-        if due.iter().all(|name| shown.get(name).is_some_and(|value| *value > 0.0)) {
-            return text;
+        let wrong = differences(&get(address, "/metrics").await.2);
+        if wrong.is_empty() {
+            return;
         }
+        assert!(begun.elapsed() < TIMEOUT / 2, "{}", wrong.join("\n"));
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
@@ -282,7 +282,7 @@ async fn keys(client: &Client) {
 }
 
 /// Renews one lease, revokes one, and lets one expire with its key.
-async fn leases(client: &Client, address: &str) {
+async fn leases(client: &Client, member: &RealMember) {
     let grant = async |id, ttl| {
         let grant = pb::LeaseGrantRequest { id, ttl };
         let answer = client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await;
@@ -290,7 +290,7 @@ async fn leases(client: &Client, address: &str) {
     };
     grant(1, 600).await;
     grant(2, 600).await;
-    grant(3, 1).await;
+    grant(3, 300).await;
     let leased = pb::PutRequest { lease: 3, ..put("leased", "v") };
     let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &leased).await.ok();
     let request = client.request("/etcdserverpb.Lease/LeaseKeepAlive");
@@ -300,7 +300,11 @@ async fn leases(client: &Client, address: &str) {
     let revoke = pb::LeaseRevokeRequest { id: 2 };
     let answer = client.call("/etcdserverpb.Lease/LeaseRevoke", &revoke).await;
     let _: pb::LeaseRevokeResponse = answer.ok();
-    while !get(address, "/metrics").await.2.contains("etcd_debugging_lease_revoked_total 2\n") {}
+    member.skip(Duration::from_secs(300));
+    let expired = "etcd_debugging_lease_revoked_total 2\n";
+    while !get(&member.address, "/metrics").await.2.contains(expired) {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
 }
 
 async fn maintenance(client: &Client) {

@@ -1,6 +1,8 @@
 //! Tests for the v2 API of a real member. The expected responses are those of etcd 3.5.16, with the
 //! indexes of our store.
 
+use std::time::{Duration, Instant};
+
 use mainstay_driver::Options;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -202,16 +204,24 @@ fn a_time_to_live_ends_a_node_and_what_is_in_it() {
     let member = start("v2-ttl");
     run(async {
         let ask = async |line: &str| ask(&member.address, line).await;
-        let (_, made) = ask("PUT /d dir=true&ttl=1").await;
-        assert_eq!(made["node"]["ttl"], 1);
+        let begun = Instant::now();
+        // A response has the remaining time, rounded up.
+        let assert_ttl = |answer: &Value, ttl: u64| {
+            let left = answer["node"]["ttl"].as_u64().expect("a TTL");
+            assert!(left <= ttl && left + begun.elapsed().as_secs() >= ttl, "{answer}");
+        };
+        let (_, made) = ask("PUT /d dir=true&ttl=300").await;
+        assert_ttl(&made, 300);
         assert!(made["node"]["expiration"].as_str().is_some_and(|text| text.ends_with('Z')));
         ask("PUT /d/x value=1").await;
         // The TTL is longer than that of the directory.
         ask("PUT /d/y value=1&ttl=900").await;
         let (_, made) = ask("PUT /z value=1&ttl=600").await;
-        assert_eq!(made["node"]["ttl"], 600);
+        assert_ttl(&made, 600);
         let (_, kept) = ask("PUT /z refresh=true&ttl=700&prevExist=true").await;
-        assert_eq!((&kept["node"]["value"], &kept["node"]["ttl"]), (&json!("1"), &json!(700)));
+        assert_eq!(kept["node"]["value"], "1");
+        assert_ttl(&kept, 700);
+        member.skip(Duration::from_secs(300));
         // The refresh causes no event.
         let (_, expired) = ask("GET /?wait=true&recursive=true&waitIndex=6").await;
         assert_eq!((&expired["action"], &expired["node"]["key"]), (&json!("expire"), &json!("/d")));

@@ -297,7 +297,7 @@ fn half_a_handshake_and_half_a_header_have_a_deadline() {
             ..ServerConfig::default()
         })
     };
-    const LONG: u64 = 100_000;
+    const LONG: u64 = 1_000_000;
     let (hasty, idle) = (start(100, LONG), start(LONG, 100));
     run(async {
         use tokio::io::AsyncWriteExt as _;
