@@ -2,7 +2,6 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
@@ -15,6 +14,9 @@ use mainstay_raft::{Message, MessageKind, Snapshot};
 use mainstay_testing::TIMEOUT;
 use mainstay_types::limits::PEER_INBOX_BYTES_MAX;
 use mainstay_types::{Index, MemberId};
+
+use crate::clock::SkippingClock;
+use crate::patient;
 
 struct Scratch(PathBuf);
 
@@ -38,7 +40,7 @@ fn start(scratch: &Scratch) -> Driver {
 }
 
 fn start_on(scratch: &Scratch, disk: Arc<dyn Disk>) -> Driver {
-    let options = Options { data_dir: scratch.0.clone(), snapshot_count: 50, ..Options::default() };
+    let options = Options { data_dir: scratch.0.clone(), snapshot_count: 50, ..patient() };
     Driver::start(options, disk, Arc::new(OsClock::new()), &mut OsRng::new(), Arc::new(NoPeers))
         .expect("starts")
 }
@@ -194,7 +196,7 @@ fn a_log_that_hangs_fails_reads_and_health_checks() {
     let (scratch, gate) = (Scratch::new("hung"), Gate::at_log_syncs());
     gate.open();
     let clock = Arc::new(SkippingClock::default());
-    let options = Options { data_dir: scratch.0.clone(), ..Options::default() };
+    let options = Options { data_dir: scratch.0.clone(), ..patient() };
     let disk: Arc<dyn Disk> = Arc::new(GatedDisk(gate.clone()));
     let as_clock: Arc<dyn Clock> = clock.clone();
     let mut driver = Driver::start(options, disk, as_clock, &mut OsRng::new(), Arc::new(NoPeers))
@@ -202,6 +204,8 @@ fn a_log_that_hangs_fails_reads_and_health_checks() {
     block_on(async {
         driver.ready().await;
         let handle = driver.handle();
+        // A write counts as hung after a second.
+        clock.hold_after(Duration::from_millis(900));
         put(&handle, "k", "before").await;
         handle.log_synced().await.expect("nothing is under way");
         gate.shut();
@@ -225,29 +229,6 @@ fn a_log_that_hangs_fails_reads_and_health_checks() {
         assert_eq!(value(&handle, "k").as_deref(), Some("behind"));
     });
     driver.stop();
-}
-
-/// The system's clock, with an offset that tests can increase.
-#[derive(Default)]
-struct SkippingClock {
-    clock: OsClock,
-    skipped_ms: AtomicU64,
-}
-
-impl SkippingClock {
-    fn skip(&self, time: Duration) {
-        let millis = u64::try_from(time.as_millis()).expect("a short time");
-        self.skipped_ms.fetch_add(millis, Ordering::SeqCst);
-    }
-}
-
-impl Clock for SkippingClock {
-    fn now(&self) -> Duration {
-        self.clock.now() + Duration::from_millis(self.skipped_ms.load(Ordering::SeqCst))
-    }
-    fn wall(&self) -> Duration {
-        self.clock.wall()
-    }
 }
 
 /// Blocks some calls of the disk until it is opened.

@@ -13,6 +13,8 @@ use mainstay_env_os::{OsClock, OsDisk, OsRng};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
+use crate::patient;
+
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -108,7 +110,7 @@ fn check(scratch: &Scratch, keys: usize) {
     let reader = Reader::open(&OsDisk, &scratch.db()).expect("a bolt file");
     assert_eq!(reader.check().expect("read"), []);
     drop(reader);
-    let driver = start(scratch, Options::default());
+    let driver = start(scratch, patient());
     let view = driver.handle().view();
     for n in 0..keys {
         let found = view.get(format!("k{n:06}").as_bytes()).expect("read").is_some();
@@ -153,7 +155,7 @@ impl BackgroundPuts {
 fn deleted_space_is_freed_while_puts_go_on() {
     const KEYS: usize = 20_000;
     let scratch = Scratch::new("back");
-    let mut driver = start(&scratch, Options::default());
+    let mut driver = start(&scratch, patient());
     block_on(async {
         driver.ready().await;
         let handle = driver.handle();
@@ -162,8 +164,8 @@ fn deleted_space_is_freed_while_puts_go_on() {
         let full = handle.backend().size();
         assert!(full > 75 << 20, "{full} bytes");
         let puts = BackgroundPuts::start(handle.clone());
-        delete_most(&handle, KEYS).await;
         let before = puts.count();
+        delete_most(&handle, KEYS).await;
         let (backend, begun) = (handle.backend(), Instant::now());
         wait_until("the file is small", || {
             let live = backend.size_in_use();
@@ -185,7 +187,7 @@ fn deleted_space_is_freed_while_puts_go_on() {
 fn a_defragmentation_stops_nobody() {
     const KEYS: usize = 10_000;
     let scratch = Scratch::new("defragment");
-    let mut driver = start(&scratch, Options::default());
+    let mut driver = start(&scratch, patient());
     block_on(async {
         driver.ready().await;
         let handle = driver.handle();
@@ -219,8 +221,7 @@ fn a_defragmentation_stops_nobody() {
 #[test]
 fn a_member_out_of_its_quota_helps_itself_when_it_may() {
     let scratch = Scratch::new("quota");
-    let options =
-        Options { quota_bytes: 8 << 20, quota_auto_disarm_percent: 60, ..Options::default() };
+    let options = Options { quota_bytes: 8 << 20, quota_auto_disarm_percent: 60, ..patient() };
     let mut driver = start(&scratch, options);
     block_on(async {
         driver.ready().await;
@@ -250,8 +251,7 @@ fn a_compaction_writes_to_the_room_that_it_makes() {
     const KEYS: usize = 16_000;
     let scratch = Scratch::new("room");
     let interval = Duration::from_millis(10);
-    let options =
-        Options { backend_batch_interval: interval, compaction_batch: 200, ..Options::default() };
+    let options = Options { backend_batch_interval: interval, compaction_batch: 200, ..patient() };
     let mut driver = start(&scratch, options);
     block_on(async {
         driver.ready().await;
@@ -273,7 +273,7 @@ fn a_compaction_writes_to_the_room_that_it_makes() {
 fn a_start_rewrites_the_file_when_that_frees_enough() {
     const KEYS: usize = 4_000;
     let scratch = Scratch::new("boot");
-    let mut driver = start(&scratch, Options::default());
+    let mut driver = start(&scratch, patient());
     block_on(async {
         driver.ready().await;
         fill(&driver.handle(), KEYS, 1_000).await;
@@ -281,7 +281,7 @@ fn a_start_rewrites_the_file_when_that_frees_enough() {
     });
     driver.stop();
     let full = scratch.bytes();
-    let options = |mib| Options { bootstrap_defrag_threshold_mib: mib, ..Options::default() };
+    let options = |mib| Options { bootstrap_defrag_threshold_mib: mib, ..patient() };
     start(&scratch, options(100)).stop();
     assert_eq!(scratch.bytes(), full, "that would free too little");
     start(&scratch, options(2)).stop();

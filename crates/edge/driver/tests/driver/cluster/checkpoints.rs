@@ -6,12 +6,16 @@ use std::time::Duration;
 use mainstay_driver::{Bootstrap, Handle, RequestField};
 use mainstay_membership::{Change, Member};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::until_some;
 use mainstay_types::{LeaseId, MemberId};
 
 use crate::cluster::harness::{Cluster, block_on, member, wait_until};
 
 const ID: LeaseId = LeaseId(7);
-const TTL: i64 = 60;
+const TTL: i64 = 10 * STEP;
+/// Seconds by which a test sets the clock forward. Half a step is longer than a test, and than the
+/// election timeouts that new leaders add to a lease.
+const STEP: i64 = 3_600;
 const EVERY: Duration = Duration::from_secs(1);
 
 fn grant(handle: &Handle) {
@@ -21,9 +25,11 @@ fn grant(handle: &Handle) {
 
 /// Returns the remaining time that a member has stored for the lease.
 fn remaining(handle: &Handle) -> i64 {
-    let asked =
-        handle.query_state(|machine| machine.leases().lease(ID).map(|lease| lease.remaining));
-    block_on(asked).expect("it runs").expect("the lease is there")
+    until_some("the member has the lease", || {
+        let asked =
+            handle.query_state(|machine| machine.leases().lease(ID).map(|lease| lease.remaining));
+        block_on(asked).expect("it runs")
+    })
 }
 
 /// Returns the remaining time that the leader counts down.
@@ -43,6 +49,14 @@ fn handles(cluster: &Cluster) -> Vec<Handle> {
 fn wait_until_all(cluster: &Cluster, what: &str, holds: impl Fn(i64) -> bool) {
     let handles = handles(cluster);
     wait_until(what, || handles.iter().all(|handle| holds(remaining(handle))));
+}
+
+/// Sets the clock forward, and waits until all members have stored that a step has passed.
+fn skip_to_checkpoint(cluster: &Cluster) {
+    // The countdown must have begun.
+    counted_down(&leader(cluster));
+    cluster.clock.skip(Duration::from_secs(2 * STEP.unsigned_abs()));
+    wait_until_all(cluster, "all know what is left", |left| left > 0 && left <= TTL - STEP);
 }
 
 fn with_checkpoints(name: &str) -> Cluster {
@@ -75,28 +89,28 @@ fn a_new_leader_goes_on_from_what_is_left() {
     let mut cluster = with_checkpoints("checkpoints");
     let first = cluster.leader();
     grant(&leader(&cluster));
-    wait_until_all(&cluster, "all know what is left", |left| left > 0 && left <= TTL - 3);
+    skip_to_checkpoint(&cluster);
     block_on(leader(&cluster).move_leader(other_member(&cluster, first))).expect("moved");
     let next = leader(&cluster);
-    assert!(counted_down(&next) <= TTL - 2, "{} of {TTL}", counted_down(&next));
+    assert!(counted_down(&next) < TTL - STEP / 2, "{} of {TTL}", counted_down(&next));
     // A renewal restores the full TTL, which the next leader also counts from.
     assert_eq!(block_on(next.lease_renew(ID)), Ok(TTL));
-    assert!(counted_down(&next) >= TTL - 1, "{} of {TTL}", counted_down(&next));
+    assert!(counted_down(&next) > TTL - STEP / 2, "{} of {TTL}", counted_down(&next));
     block_on(next.move_leader(first)).expect("moved");
     assert!(
-        counted_down(&leader(&cluster)) >= TTL - 3,
+        counted_down(&leader(&cluster)) > TTL - STEP / 2,
         "{} of {TTL}",
         counted_down(&leader(&cluster))
     );
     drop(next);
     // A restart of all members changes the leader, too.
-    wait_until_all(&cluster, "all know what is left", |left| left > 0 && left <= TTL - 3);
+    skip_to_checkpoint(&cluster);
     for id in cluster.members.iter().map(|member| member.id).collect::<Vec<_>>() {
         cluster.stop(id);
     }
     cluster.restart_all((None, None));
     let last = leader(&cluster);
-    assert!(counted_down(&last) <= TTL - 2, "{} of {TTL}", counted_down(&last));
+    assert!(counted_down(&last) < TTL - STEP / 2, "{} of {TTL}", counted_down(&last));
 }
 
 #[test]
@@ -131,17 +145,17 @@ fn no_checkpoint_is_made_beside_a_member_that_would_not_clear_it() {
 fn leftover_checkpoints_are_cleared_without_the_gate() {
     let mut cluster = with_checkpoints("leftover");
     grant(&leader(&cluster));
-    wait_until_all(&cluster, "all know what is left", |left| left > 0 && left <= TTL - 3);
+    skip_to_checkpoint(&cluster);
     for id in cluster.members.iter().map(|member| member.id).collect::<Vec<_>>() {
         cluster.stop(id);
     }
     cluster.checkpoints = None;
     cluster.restart_all((None, None));
     let last = leader(&cluster);
-    assert!(counted_down(&last) <= TTL - 2, "{} of {TTL}", counted_down(&last));
+    assert!(counted_down(&last) < TTL - STEP / 2, "{} of {TTL}", counted_down(&last));
     wait_until_all(&cluster, "cleared", |left| left == 0);
     assert_eq!(block_on(last.lease_renew(ID)), Ok(TTL));
-    assert!(counted_down(&last) >= TTL - 1, "the answer was true");
+    assert!(counted_down(&last) > TTL - STEP / 2, "the answer was true");
 }
 
 #[test]

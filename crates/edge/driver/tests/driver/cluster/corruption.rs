@@ -90,7 +90,7 @@ fn sound_members_stay_without_an_alarm() {
     let handle = cluster.handle(leader);
     let begun = std::time::Instant::now();
     let mut n = 0;
-    while begun.elapsed() < Duration::from_secs(3) {
+    while n < 100 || begun.elapsed() < Duration::from_secs(3) {
         n += 1;
         block_on(put(&handle, &format!("k{}", n % 7), &n.to_string())).expect("put");
         if n % 100 == 0 {

@@ -10,9 +10,6 @@ use crate::cluster::harness::{Cluster, block_on, put, wait_until};
 
 const LEASE: i64 = 77;
 
-/// So long that leases are checked while a transfer waits.
-const ELECTION: Duration = Duration::from_secs(2);
-
 async fn grant(handle: &Handle, ttl: i64) -> i64 {
     let grant = pb::LeaseGrantRequest { id: LEASE, ttl };
     let reply = handle.propose(RequestField::LeaseGrant, &grant).await.expect("granted");
@@ -24,7 +21,7 @@ async fn grant(handle: &Handle, ttl: i64) -> i64 {
 /// the countdown (7a738b2).
 #[test]
 fn a_lease_that_expires_during_a_hand_over_lives_with_the_next_leader() {
-    let mut cluster = Cluster::start_new_with("handover", 3, |cluster| cluster.election = ELECTION);
+    let mut cluster = Cluster::start_new("handover", 3);
     let first = cluster.leader();
     let from = cluster.handle(cluster.index_of(first));
     let second = cluster.members.iter().map(|member| member.id).find(|id| *id != first);
@@ -33,20 +30,23 @@ fn a_lease_that_expires_during_a_hand_over_lives_with_the_next_leader() {
     let ttl = block_on(grant(&from, 1));
     let id = LeaseId(LEASE);
     assert!(ttl >= 2, "one and a half election timeouts");
-    wait_until("the lease has nearly run out", || {
-        from.lease_times(id).expect("counted").remaining <= 0
-    });
     cluster.disconnect(second);
     // The second member lags behind, and the transfer waits for it.
     block_on(put(&from, "ahead", "of it")).expect("put");
     let expired = |handle: &Handle| handle.stats().leases_expired.get();
     let before = expired(&from);
-    let moving = from.clone();
-    let mover = std::thread::spawn(move || block_on(moving.move_leader(second)));
-    wait_until("the leader wants it revoked", || expired(&from) > before);
-    cluster.reconnect(second);
-    mover.join().expect("no panic").expect("moved");
-    assert!(to.leads());
+    let expire = async {
+        // The transfer passes the applier and then raft. These queries follow it through both.
+        from.query_state(|_| ()).await.expect("it runs");
+        tokio::task::yield_now().await;
+        from.progress().await.expect("it runs");
+        cluster.clock.skip(Duration::from_secs(ttl.unsigned_abs()));
+        wait_until("the leader wants it revoked", || expired(&from) > before);
+        cluster.reconnect(second);
+    };
+    let (moved, ()) = block_on(async { tokio::join!(biased; from.move_leader(second), expire) });
+    moved.expect("moved");
+    wait_until("the second member leads", || to.leads());
     // Everything that the first leader has forwarded is in the log before these puts.
     block_on(put(&from, "behind", "it")).expect("put");
     block_on(put(&to, "and here", "too")).expect("put");

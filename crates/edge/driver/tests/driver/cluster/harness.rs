@@ -9,12 +9,14 @@ use mainstay_driver::{
     Bootstrap, CallError, DbCopy, Driver, Handle, Options, PeerAnswer, PeerCall, PeerFeatures,
     PeerHash, PendingAnswer, RequestError, RequestField, Transport,
 };
-use mainstay_env_os::{OsClock, OsDisk, OsRng};
+use mainstay_env_os::{OsDisk, OsRng};
 use mainstay_membership::{self as membership, Member, Membership};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_testing::TIMEOUT;
-use mainstay_types::{ClusterId, ETCD_VERSION, MemberId};
+use mainstay_types::{ClusterId, ETCD_VERSION, MemberId, Term};
+
+use crate::clock::SkippingClock;
 
 /// The running members, and the ones that are cut off.
 #[derive(Default)]
@@ -25,6 +27,8 @@ pub(crate) struct Network {
     /// Members that answer as a Go member does.
     pub(crate) go_members: Mutex<BTreeSet<MemberId>>,
     disconnected: Mutex<BTreeSet<MemberId>>,
+    /// The members that refused their vote, by term.
+    refusals: Mutex<BTreeMap<Term, BTreeSet<MemberId>>>,
 }
 
 impl Network {
@@ -47,6 +51,10 @@ impl Transport for TestTransport {
     fn send(&self, messages: Vec<Message>) {
         for message in messages {
             let Some(handle) = self.network.reach(self.me, message.to) else { continue };
+            if message.kind == MessageKind::VoteResp && message.reject {
+                let mut refusals = self.network.refusals.lock().expect("no panic holds it");
+                refusals.entry(message.term).or_default().insert(self.me);
+            }
             // Both ways to deliver a message are used, the second on the sender's thread. Raft
             // sends a lost message again.
             if matches!(message.kind, MessageKind::Heartbeat | MessageKind::HeartbeatResp) {
@@ -130,8 +138,13 @@ pub(crate) struct Cluster {
     pub(crate) checkpoints: Option<Duration>,
     /// How often leaders check whether a downgrade is complete.
     pub(crate) downgrade_check: Option<Duration>,
-    /// The election timeout of members that start from now on.
-    pub(crate) election: Duration,
+    /// The election timeout of members that start from now on. Without one, only
+    /// [`Cluster::elect`] starts an election, so a stalled thread changes no leader.
+    pub(crate) election: Option<Duration>,
+    /// The term of the last request to campaign.
+    term: Term,
+    /// The clock of all members.
+    pub(crate) clock: Arc<SkippingClock>,
 }
 
 impl Drop for Cluster {
@@ -174,12 +187,15 @@ impl Cluster {
             compare: (None, None),
             checkpoints: None,
             downgrade_check: None,
-            election: Duration::from_millis(200),
+            election: None,
+            term: Term(0),
+            clock: Arc::default(),
         };
         change(&mut cluster);
         for n in 0..size {
             cluster.start(n);
         }
+        cluster.elect();
         cluster.wait_ready();
         cluster
     }
@@ -195,7 +211,36 @@ impl Cluster {
         for n in 0..self.members.len() {
             self.start(n);
         }
+        self.elect();
         self.wait_ready();
+    }
+
+    /// Lets the connected members campaign one after the other, until one of them leads.
+    pub(crate) fn elect(&mut self) {
+        if self.election.is_some() || self.members.len() == 1 {
+            return;
+        }
+        let connected = |id: &MemberId| self.network.reach(*id, *id).is_some();
+        let ids: Vec<MemberId> = self.drivers.keys().copied().filter(connected).collect();
+        for (n, &to) in ids.iter().enumerate() {
+            // The step leaves room for the terms of leadership transfers.
+            self.term = Term(self.term.0 + 10);
+            let (kind, from) = (MessageKind::TimeoutNow, ids[(n + 1) % ids.len()]);
+            let request = Message { kind, from, to, term: self.term, ..Message::default() };
+            let (handle, term) = (self.drivers[&to].handle(), Term(self.term.0 + 1));
+            wait_until("the election is decided", || {
+                // A member ignores the request until it has applied its membership.
+                if handle.raft_status().term < term {
+                    let _ = handle.receive(request.clone());
+                }
+                let refusals = self.network.refusals.lock().expect("no panic holds it");
+                handle.leads() || refusals.get(&term).is_some_and(|by| by.len() + 1 == ids.len())
+            });
+            if handle.leads() {
+                return;
+            }
+        }
+        panic!("the member with the longest log was not elected");
     }
 
     pub(crate) fn id(&self) -> ClusterId {
@@ -209,7 +254,8 @@ impl Cluster {
             bootstrap: founding,
             client_urls: vec!["http://127.0.0.1:1".to_owned()],
             tick: Duration::from_millis(20),
-            election_timeout: self.election,
+            election_timeout: self.election.unwrap_or(TIMEOUT),
+            initial_election_tick_advance: self.election.is_some(),
             corrupt_check_every: self.compare.0,
             compact_hash_check_every: self.compare.1,
             downgrade_check_every: self.downgrade_check,
@@ -231,7 +277,7 @@ impl Cluster {
     pub(crate) fn start_as(&mut self, me: &Member, founding: Bootstrap, force_new_cluster: bool) {
         let options = Options { force_new_cluster, ..self.options(me, founding) };
         let wire = TestTransport { me: me.id, network: Arc::clone(&self.network) };
-        let clock = Arc::new(OsClock::new());
+        let clock = Arc::clone(&self.clock);
         let mut rng = OsRng::new();
         let driver = Driver::start(options, Arc::new(OsDisk), clock, &mut rng, Arc::new(wire))
             .expect("starts");

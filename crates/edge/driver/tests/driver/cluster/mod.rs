@@ -30,12 +30,23 @@ fn a_write_acknowledged_by_one_member_is_read_from_all() {
 }
 
 #[test]
+fn a_silent_leader_is_replaced_after_the_election_timeout() {
+    let timeout = Some(Duration::from_millis(500));
+    let cluster = Cluster::start_new_with("silent", 3, |cluster| cluster.election = timeout);
+    let first = cluster.leader();
+    cluster.disconnect(first);
+    assert_ne!(cluster.leader(), first);
+    wait_until("the first leader steps down", || !cluster.drivers[&first].handle().leads());
+}
+
+#[test]
 fn a_leader_that_stops_is_replaced_and_catches_up_later() {
     let mut cluster = Cluster::start_new("failover", 3);
     let first = cluster.leader();
     let stopped = cluster.index_of(first);
     block_on(put(&cluster.handle(0), "a", "1")).expect("put");
     cluster.stop(first);
+    cluster.elect();
     let second = cluster.leader();
     assert_ne!(first, second);
     let via = cluster.index_of(second);
@@ -126,11 +137,12 @@ fn leadership_moves_when_asked() {
 
 #[test]
 fn a_leader_that_is_cut_off_answers_no_linearizable_read() {
-    let cluster = Cluster::start_new("cut", 3);
+    let mut cluster = Cluster::start_new("cut", 3);
     let old = cluster.leader();
     let old_handle = cluster.handle(cluster.index_of(old));
     block_on(put(&old_handle, "k", "before")).expect("put");
     cluster.disconnect(old);
+    cluster.elect();
     let new = cluster.leader();
     let new_handle = cluster.handle(cluster.index_of(new));
     block_on(async {
