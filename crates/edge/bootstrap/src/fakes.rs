@@ -12,9 +12,13 @@ use mainstay_config::{Config, Input, Loaded, load};
 use crate::Timeouts;
 use crate::resolver::{Resolver, SrvRecord};
 
+/// Timeout of a wait that only a hang lets expire.
+pub(crate) const LONG: Duration = Duration::from_secs(240);
+
 /// Returns the configuration of a command line.
 pub(crate) fn config(args: &[&str]) -> Config {
-    let mut all = vec!["--data-dir=/nowhere".to_owned()];
+    // The timeouts of connections and requests grow with the election timeout.
+    let mut all = vec!["--data-dir=/nowhere".to_owned(), "--election-timeout=50000".to_owned()];
     all.extend(args.iter().map(|&arg| arg.to_owned()));
     let loaded = load(&Input {
         args: &all,
@@ -34,12 +38,12 @@ pub(crate) fn short_timeouts() -> Timeouts {
     Timeouts {
         resolve: short,
         resolve_pause: Duration::from_millis(5),
-        members: short,
+        members: LONG,
         previous_run: short,
         backoff: Duration::from_millis(1),
-        discovery: short,
-        discovery_dial: short,
-        poll: short,
+        discovery: LONG,
+        discovery_dial: LONG,
+        poll: LONG,
     }
 }
 
@@ -49,7 +53,7 @@ pub(crate) struct FakeResolver {
     hosts: BTreeMap<&'static str, IpAddr>,
     services: BTreeMap<(String, String), Vec<SrvRecord>>,
     /// Number of queries for which the hosts are still unknown.
-    late: Cell<u32>,
+    pub(crate) late: Cell<u32>,
 }
 
 impl FakeResolver {

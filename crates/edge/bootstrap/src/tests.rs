@@ -10,13 +10,20 @@ use mainstay_driver::Bootstrap;
 
 use crate::Error;
 use crate::bootstrapper::Bootstrapper;
-use crate::fakes::{FakeResolver, config, short_timeouts};
+use crate::fakes::{FakeResolver, LONG, config, short_timeouts};
 
 /// Runs the bootstrap with these flags.
 fn bootstrap(args: &[&str], names: FakeResolver) -> Result<Bootstrap, Error> {
     let config = config(args);
-    let founder =
-        Bootstrapper::new(&config, names, short_timeouts()).expect("no certificates to read");
+    let mut timeouts = short_timeouts();
+    if names.late.get() > 0 {
+        timeouts.resolve = LONG;
+    }
+    // A port of loopback answers or refuses. Other addresses may stay silent.
+    if config.initial_cluster.contains("//127.0.0.1:") {
+        timeouts.previous_run = LONG;
+    }
+    let founder = Bootstrapper::new(&config, names, timeouts).expect("no certificates to read");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(founder.run())
 }
