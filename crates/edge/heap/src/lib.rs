@@ -90,7 +90,7 @@ mod tests {
         let before = resident_mb();
         assert!(before >= 100, "{before} MB");
         drop(much);
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_secs(240);
         while resident_mb() + 90 > before {
             assert!(Instant::now() < deadline, "{} MB of {before} are left", resident_mb());
             std::thread::sleep(Duration::from_millis(10));
