@@ -300,10 +300,8 @@ fn change_with_real_etcd(
     let line = member.wait_line("serving client traffic insecurely");
     let endpoint = line["address"].as_str().expect("an address").to_owned();
     for change in changes {
-        let mut command = Command::new(etcdctl);
-        command.env_clear().arg(format!("--endpoints={endpoint}")).args(change.split(' '));
-        let (code, _, stderr) = outcome(command);
-        assert_eq!(code, 0, "{change}: {stderr}");
+        let (code, text) = run_etcdctl(etcdctl, &endpoint, change);
+        assert_eq!(code, 0, "{change}: {text}");
     }
     member.signal(signal);
     member.end();

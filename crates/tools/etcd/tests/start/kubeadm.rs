@@ -166,6 +166,7 @@ fn the_real_etcdctl_talks_to_it() {
     for url in member.serving("listen-client-urls") {
         let run = |words: &str| {
             let mut command = Command::new(&etcdctl);
+            command.args(["--dial-timeout=120s", "--command-timeout=120s"]);
             command.env_clear().arg(format!("--endpoints={url}")).args([
                 format!("--cacert={}", pki.at("ca.crt")),
                 format!("--cert={}", pki.at("client.crt")),

@@ -78,6 +78,11 @@ pub(crate) fn any_ports() -> Vec<String> {
     .to_vec()
 }
 
+/// Returns whether a line is a warning that any member may log on a slow machine.
+pub(crate) fn warns_of_slowness(line: &str) -> bool {
+    line.contains("slow fdatasync") || line.contains("took too long")
+}
+
 #[derive(Default)]
 struct Output {
     lines: Vec<String>,

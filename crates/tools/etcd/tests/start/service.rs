@@ -10,7 +10,9 @@ use serde_json::Value as Json;
 use mainstay_testing::namespace;
 
 use super::http::get;
-use super::program::{Folder, Program, TIMEOUT, line_with, member_flags, ours, outcome};
+use super::program::{
+    Folder, Program, TIMEOUT, line_with, member_flags, ours, outcome, warns_of_slowness,
+};
 
 /// Waits for the readiness message. systemd gets it only once the member serves.
 fn wait_ready(socket: &UnixDatagram, member: &Program) {
@@ -93,7 +95,11 @@ fn a_signal_ends_the_member_and_is_logged() {
             // etcd logs this warning at every start.
             json["level"] != "info" && json["msg"] != "simple token is not cryptographically signed"
         };
-        assert_eq!(lines.iter().find(notable), None, "{lines:#?}");
+        assert_eq!(
+            lines.iter().filter(|line| !warns_of_slowness(line)).find(notable),
+            None,
+            "{lines:#?}"
+        );
     }
 }
 

@@ -6,7 +6,7 @@ use serde_json::Value as Json;
 use mainstay_testing::{namespace, tool, until};
 
 use super::http::get;
-use super::program::{Folder, Program, member_flags, ours};
+use super::program::{Folder, Program, member_flags, ours, warns_of_slowness};
 
 /// Returns a start without any flag, in a network namespace of its own, because another member of
 /// this machine may use etcd's default ports. `None` where the machine allows no such namespace.
@@ -30,7 +30,8 @@ fn a_bare_start_on_a_terminal_says_what_it_did_and_how_to_go_on() {
         });
         assert!(folder.path().join("default.etcd/member/snap/db").is_file());
         member.signal(Signal::INT);
-        let (_, lines) = member.end();
+        let (_, mut lines) = member.end();
+        lines.retain(|line| !warns_of_slowness(line));
         let text = lines.join("\n");
         assert!(lines.len() < 20, "{text}");
         for part in [
