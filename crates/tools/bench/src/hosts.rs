@@ -240,10 +240,11 @@ fn ip_output(args: &[&str]) -> Result<String, HostsError> {
 mod tests {
     use super::*;
 
-    /// Returns whether the host `to` refuses a connection within a second, which proves that it is
+    /// Returns whether the host `to` refuses a connection within `seconds`, which proves that it is
     /// reachable.
-    fn reaches(hosts: &Hosts, from: usize, to: usize) -> bool {
-        let connect = format!("exec timeout 1 bash -c 'echo > /dev/tcp/{}/9'", hosts.address(to));
+    fn reaches(hosts: &Hosts, from: usize, to: usize, seconds: u64) -> bool {
+        let connect =
+            format!("exec timeout {seconds} bash -c 'echo > /dev/tcp/{}/9'", hosts.address(to));
         let output = hosts.command(from, Path::new("bash")).args(["-c", &connect]).output();
         let output = output.expect("ip runs");
         String::from_utf8_lossy(&output.stderr).contains("refused")
@@ -256,18 +257,23 @@ mod tests {
             // The user may lack the permission.
             Err(why) => return eprintln!("skipped: {why}"),
         };
-        let all = |hosts: &Hosts| [(0, 1), (1, 2), (2, 0)].map(|(a, b)| reaches(hosts, a, b));
-        assert_eq!(all(&hosts), [true; 3]);
+        let check = |hosts: &Hosts, wanted: [bool; 3]| {
+            for ((from, to), reached) in [(0, 1), (1, 2), (2, 0)].into_iter().zip(wanted) {
+                let seconds = if reached { mainstay_testing::TIMEOUT.as_secs() } else { 1 };
+                assert_eq!(reaches(hosts, from, to, seconds), reached, "{from} of {wanted:?}");
+            }
+        };
+        check(&hosts, [true; 3]);
         hosts.cut(0, 1).expect("root");
         // A connection needs both directions.
-        assert_eq!(all(&hosts), [false, true, true]);
+        check(&hosts, [false, true, true]);
         hosts.cut(2, 0).expect("root");
-        assert_eq!(all(&hosts), [false, true, false]);
+        check(&hosts, [false, true, false]);
         hosts.heal().expect("root");
         hosts.disconnect(2).expect("root");
-        assert_eq!(all(&hosts), [true, false, false]);
+        check(&hosts, [true, false, false]);
         hosts.reconnect(2).expect("root");
-        assert_eq!(all(&hosts), [true; 3]);
+        check(&hosts, [true; 3]);
         let space = hosts.namespace(0);
         drop(hosts);
         assert!(!ip_output(&["netns", "list"]).expect("root").contains(&space));

@@ -12,6 +12,9 @@ use servers::{Folder, our_etcd};
 const ROWS: &str = "put@1,put@200/s,range@8,range-serializable@2,txn@4,page500@2,page500-pinned@2,\
     count@2,keepalive@8,watch20s4@50/s,watch20s1@2,watchkeys20s2@50/s,kube100@200/s";
 
+/// Flag with which no request to a lone member times out on a slow machine.
+const PATIENT: &str = "--election-timeout=50000";
+
 fn bench(args: &[&str]) -> Output {
     let output = Command::new(env!("CARGO_BIN_EXE_bench")).args(args).output();
     output.expect("the built program starts")
@@ -35,7 +38,7 @@ fn table(lines: &[String]) -> Vec<Vec<String>> {
     lines.iter().filter(is_row).map(cells).filter(|c| !heads.contains(&c[0].as_str())).collect()
 }
 
-fn compare(theirs: &Path, transport: &str, rows: &str) -> Vec<Vec<String>> {
+fn compare(theirs: &Path, transport: &str, rows: &str, seconds: f64) -> Vec<Vec<String>> {
     let folder = Folder::new("bench");
     let ours = our_etcd();
     let output = bench(&[
@@ -52,7 +55,12 @@ fn compare(theirs: &Path, transport: &str, rows: &str) -> Vec<Vec<String>> {
         "--rounds",
         "1",
         "--seconds",
-        "0.2",
+        &seconds.to_string(),
+        "--ours-flags",
+        PATIENT,
+        // The real etcd would wait that long for its first election.
+        "--theirs-flags",
+        if theirs == ours { PATIENT } else { "--election-timeout=1000" },
         "--warm-up",
         "0.05",
         "--keys",
@@ -70,19 +78,25 @@ fn both_positive(cell: &str) -> bool {
 
 #[test]
 fn every_row_runs_against_our_member() {
-    let rows = compare(&our_etcd(), "--plain", ROWS);
-    assert_eq!(rows.len(), ROWS.split(',').count(), "{rows:?}");
-    for row in rows {
-        assert_eq!(row.last().map(String::as_str), Some("0 / 0"), "errors: {row:?}");
-        assert!(both_positive(&row[1]), "CPU: {row:?}");
-        assert!(both_positive(&row[6]), "p99: {row:?}");
-        assert!(both_positive(&row[14]), "RSS: {row:?}");
+    let (mut names, mut seconds): (Vec<&str>, f64) = (ROWS.split(',').collect(), 0.2);
+    // A stall can cover a whole measurement. A row that has measured nothing gets a longer one.
+    while !names.is_empty() {
+        assert!(seconds < 60.0, "no CPU time or no p99: {names:?}");
+        let rows = compare(&our_etcd(), "--plain", &names.join(","), seconds);
+        assert_eq!(rows.len(), names.len(), "{rows:?}");
+        for row in &rows {
+            assert_eq!(row.last().map(String::as_str), Some("0 / 0"), "errors: {row:?}");
+            assert!(both_positive(&row[14]), "RSS: {row:?}");
+        }
+        let mut measured = rows.iter().map(|row| both_positive(&row[1]) && both_positive(&row[6]));
+        names.retain(|_| measured.next() == Some(false));
+        seconds *= 4.0;
     }
 }
 
 #[test]
 fn rows_run_over_mutual_tls() {
-    let rows = compare(&our_etcd(), "--tls", "put@4,range@200/s,watch20s4@50/s");
+    let rows = compare(&our_etcd(), "--tls", "put@4,range@200/s,watch20s4@50/s", 0.2);
     assert_eq!(rows.len(), 3, "{rows:?}");
     assert!(rows.iter().all(|row| row.last().is_some_and(|errors| errors == "0 / 0")), "{rows:?}");
 }
@@ -94,6 +108,7 @@ fn rows_run_against_the_real_etcd() {
         &real,
         "--tls",
         "put@4,txn@2,page500-pinned@1,watch20s4@50/s,keepalive@2,kube100@4",
+        0.2,
     );
     assert_eq!(rows.len(), 6, "{rows:?}");
     assert!(rows.iter().all(|row| row.last().is_some_and(|errors| errors == "0 / 0")), "{rows:?}");
@@ -109,7 +124,10 @@ fn alone(command: &str, more: &[&str]) -> Output {
 
 #[test]
 fn a_cluster_runs_the_kubernetes_mix_and_shows_its_threads() {
-    let lines = lines(&alone("cluster", &["--rows", "idle,kube100@300/s", "--threads"]));
+    // A change of the leader would fail requests.
+    let flags = "--election-timeout=5000";
+    let more = ["--rows", "idle,kube100@300/s", "--threads", "--ours-flags", flags];
+    let lines = lines(&alone("cluster", &more));
     let has = |text: &str| lines.iter().any(|line| line.contains(text));
     for text in [" events, ", "| CPU ms/minute", "| ours | leader |", "| ours | followers |"] {
         assert!(has(text), "{text}: {lines:#?}");

@@ -115,6 +115,7 @@ mod tests {
             last = Some(due);
             count += 1;
         }
-        assert!((49..=51).contains(&count), "{count} of 50");
+        let left = Duration::from_millis(50).saturating_sub(schedule.start - begun);
+        assert_eq!(count, left.as_millis() + 1);
     }
 }

@@ -80,13 +80,14 @@ async fn an_open_loop_counts_from_the_intended_start() {
     };
     let target = Target { endpoints: vec![endpoint], pids: vec![std::process::id()], leader: None };
     let load = Load::start(&target, &plan, &window).await.expect("it listens");
+    // The requests start when all connections are open, at most this long after the window.
+    let late_ms = window.begin.elapsed().as_secs_f64() * 1e3;
     let counters = window.watch(&target).await;
     load.wait().await;
     let shown = window.result(&counters);
     assert_eq!((shown.errors, shown.last_error.as_str()), (0, ""));
     let counted = window.counts.lock().expect("nobody panicked").latency.len();
-    // The requests start when all connections are open, a little after the window.
-    assert!((400..=1001).contains(&counted), "{counted} of 1000");
-    assert!(shown.p50_ms >= 100.0, "half of them waited longer: {shown:?}");
-    assert!(shown.max_ms >= 200.0, "the first waited for the stall's end: {shown:?}");
+    assert!((998.0 - 2.0 * late_ms..=1001.0).contains(&(counted as f64)), "{counted} of 1000");
+    assert!(shown.p50_ms >= 145.0 - late_ms / 2.0, "half of them waited longer: {shown:?}");
+    assert!(shown.max_ms >= 395.0 - late_ms, "the first waited for the stall's end: {shown:?}");
 }
