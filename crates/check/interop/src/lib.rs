@@ -50,12 +50,3 @@ pub fn our_program(name: &str) -> PathBuf {
     });
     folder.join(name)
 }
-
-/// Returns the length of a file's bytes without the zeros at their end.
-pub fn used_len(mut bytes: &[u8]) -> usize {
-    // A WAL segment has 64 MB. An unoptimized loop over single bytes takes a second for them.
-    while let Some(rest) = bytes.strip_suffix(&[0; 4096]) {
-        bytes = rest;
-    }
-    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
-}

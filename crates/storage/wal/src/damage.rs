@@ -31,6 +31,7 @@
 //! file keeps the removed bytes.
 
 use crate::record::{Content, FRAMING_BYTES_MAX, Kind, LENGTH_BYTES, Length, Record};
+use crate::zeros::used_len;
 use mainstay_raft::HardState;
 
 /// Size of the smallest unit that a disk writes atomically, in bytes.
@@ -76,10 +77,10 @@ impl Suspect<'_> {
     /// Diagnoses the position, which must be a multiple of eight.
     pub(crate) fn diagnose(&self) -> Diagnosis {
         let rest = &self.bytes[self.at..];
-        let Some(end) = rest.iter().rposition(|byte| *byte != 0).map(|last| self.at + last + 1)
-        else {
+        let end = self.at + used_len(rest);
+        if end == self.at {
             return Diagnosis::End;
-        };
+        }
         if rest.len() >= LENGTH_BYTES && has_one_bit(rest) {
             return Diagnosis::End;
         }

@@ -34,12 +34,14 @@ pub mod salvage;
 mod segment;
 pub mod snap;
 mod wal;
+mod zeros;
 
 pub use error::WalError;
 pub use record::{Metadata, SnapshotMark};
 pub use replay::{Replay, exists, owner, read, valid_snapshots};
 pub use segment::TornTail;
 pub use wal::{Observer, Step, Wal, WalOptions, WhenFull};
+pub use zeros::used_len;
 
 #[cfg(test)]
 mod tests;

@@ -11,6 +11,7 @@ use crate::error::{IoContext, WalError};
 use crate::name::SegmentName;
 use crate::record::{Content, DecodeError, Kind, LENGTH_BYTES, Length, Metadata, Record};
 use crate::resync::{Gap, resync};
+use crate::zeros::used_len;
 
 /// Number of bytes per read.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -427,7 +428,7 @@ impl<'a> Reader<'a> {
         let mut at = at;
         while at < self.len {
             let end = self.len.min(at + WINDOW_BYTES as u64);
-            if self.bytes(at..end)?.iter().any(|byte| *byte != 0) {
+            if used_len(self.bytes(at..end)?) > 0 {
                 return Ok(false);
             }
             at = end;

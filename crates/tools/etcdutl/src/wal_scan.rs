@@ -78,7 +78,7 @@ impl Segment {
     pub(crate) fn frame(&self, offset: usize) -> Result<Frame, ScanEnd> {
         let rest = self.bytes.get(offset..).unwrap_or_default();
         let Some(field) = rest.first_chunk::<LENGTH_BYTES>() else {
-            let is_zero = rest.iter().all(|byte| *byte == 0);
+            let is_zero = mainstay_wal::used_len(rest) == 0;
             return Err(if is_zero {
                 ScanEnd::End
             } else {

@@ -181,7 +181,7 @@ fn go_starts_after_our_repair_of_its_log() {
     check_repair("etcdutl-log", |dir| {
         let wal = dir.join("member/wal/0000000000000000-0000000000000000.wal");
         let mut bytes = fs::read(&wal).expect("a segment");
-        let used = mainstay_interop::used_len(&bytes) - 1;
+        let used = mainstay_wal::used_len(&bytes) - 1;
         bytes[used / 2] ^= 4;
         fs::write(&wal, bytes).expect("written");
     });

@@ -78,7 +78,7 @@ fn newest_segment(dir: &Path) -> PathBuf {
 /// Overwrites the last bytes of the log's content.
 fn damage_log_end(dir: &Path) {
     change(&newest_segment(dir), |bytes| {
-        let end = mainstay_interop::used_len(bytes);
+        let end = mainstay_wal::used_len(bytes);
         bytes[end - 300..end].fill(0xa5);
     });
 }
@@ -86,7 +86,7 @@ fn damage_log_end(dir: &Path) {
 /// Flips a bit in the middle of the newest segment's content, or overwrites `zeros` bytes.
 fn damage_log(dir: &Path, zeros: usize) {
     change(&newest_segment(dir), |bytes| {
-        let end = mainstay_interop::used_len(bytes) - 1;
+        let end = mainstay_wal::used_len(bytes) - 1;
         match zeros {
             0 => {
                 let at = last_byte_of_a_record(bytes, end / 2);

@@ -188,7 +188,7 @@ fn files(folder: &Path, outputs: &mut Outputs) {
             files(&path, outputs);
         } else if let Ok(mut bytes) = fs::read(&path) {
             // Remove the zeros at the end of the log's segments, which are 64 MB long.
-            let end = mainstay_interop::used_len(&bytes);
+            let end = mainstay_wal::used_len(&bytes);
             bytes.truncate(end);
             outputs.add(path.display().to_string(), bytes);
         }

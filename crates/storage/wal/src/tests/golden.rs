@@ -189,7 +189,7 @@ impl Etcd {
         for file in std::fs::read_dir(self.data.join("member/wal")).unwrap() {
             let file = file.unwrap();
             let mut bytes = std::fs::read(file.path()).unwrap();
-            let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+            let end = crate::used_len(&bytes);
             bytes.truncate(end.next_multiple_of(8));
             disk.install(dir().join(file.file_name()), &bytes);
         }

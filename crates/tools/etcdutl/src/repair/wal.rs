@@ -362,7 +362,7 @@ fn flipped_byte(byte: u8) -> u32 {
 
 /// Returns whether the rest has any bytes other than zeros.
 fn has_more(segment: &Segment, offset: usize) -> bool {
-    segment.bytes.get(offset..).unwrap_or_default().iter().any(|byte| *byte != 0)
+    mainstay_wal::used_len(&segment.bytes) > offset
 }
 
 /// Returns the next plausible record whose successor has a matching checksum.

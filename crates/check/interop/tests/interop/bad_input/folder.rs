@@ -50,7 +50,7 @@ fn a_bit_in_the_log_is_named() {
 /// bit.
 #[test]
 fn a_bit_in_the_last_record_of_the_log_is_turned_back() {
-    let last = |bytes: &[u8]| mainstay_interop::used_len(bytes) - 1;
+    let last = |bytes: &[u8]| mainstay_wal::used_len(bytes) - 1;
     flipped_in_the_log("last-bit", last);
 }
 

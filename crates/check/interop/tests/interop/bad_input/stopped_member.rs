@@ -159,7 +159,7 @@ fn contents(root: &Path) -> BTreeMap<PathBuf, u64> {
         } else {
             let bytes = fs::read(&path).expect("a file");
             let mut hasher = DefaultHasher::new();
-            (bytes.len(), &bytes[..mainstay_interop::used_len(&bytes)]).hash(&mut hasher);
+            (bytes.len(), &bytes[..mainstay_wal::used_len(&bytes)]).hash(&mut hasher);
             hasher.finish()
         };
         found.insert(path, sum);
