@@ -29,7 +29,7 @@ pub(crate) fn peer_tls(
     let verifier: Arc<dyn ServerCertVerifier> = match &files.trusted_ca {
         // No authority has signed the certificates of `--peer-auto-tls`.
         _ if files.auto => Arc::new(AcceptAnyServer),
-        None => ServerVerifier::new(Authorities::of_system()),
+        None => ServerVerifier::of_system(),
         Some(path) => {
             let trusted = Authorities::new(path, &certificates(path)?);
             ServerVerifier::new(trusted.map_err(|why| file_error(path, &why))?)
@@ -62,7 +62,7 @@ pub(crate) fn peer_tls(
 /// Returns the configuration for discovery services: the machine's authorities, and no client
 /// certificate.
 pub(crate) fn discovery_tls() -> Arc<ClientConfig> {
-    let verifier = ServerVerifier::new(Authorities::of_system());
+    let verifier = ServerVerifier::of_system();
     let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
     Arc::new(builder.with_no_client_auth())
 }

@@ -1,6 +1,6 @@
 //! Certificate verifiers for rustls.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -36,7 +36,7 @@ pub struct ClientVerifier {
 
 /// Verifies the certificates of servers.
 #[derive(Debug)]
-pub struct ServerVerifier(Authorities);
+pub struct ServerVerifier(OnceLock<Authorities>);
 
 /// Accepts any certificate of a server, but verifies that the server has its key. Used for
 /// `--insecure-skip-tls-verify` and self-signed certificates of members.
@@ -54,7 +54,13 @@ impl ClientVerifier {
 impl ServerVerifier {
     /// Requires server certificates that lead to one of these authorities.
     pub fn new(authorities: Authorities) -> Arc<ServerVerifier> {
-        Arc::new(ServerVerifier(authorities))
+        Arc::new(ServerVerifier(authorities.into()))
+    }
+
+    /// Trusts the authorities of this machine. As in Go, the first handshake reads them: most
+    /// members never need them.
+    pub fn of_system() -> Arc<ServerVerifier> {
+        Arc::new(ServerVerifier(OnceLock::new()))
     }
 }
 
@@ -158,7 +164,12 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let (chain, host) = (chain(end_entity, intermediates), server_name.to_str());
-        let verified = self.0.verify(&chain, Purpose::Server, Some(&host), seconds(now));
+        let verified = self.0.get_or_init(Authorities::of_system).verify(
+            &chain,
+            Purpose::Server,
+            Some(&host),
+            seconds(now),
+        );
         verified.map_err(|refusal| refuse_server(&refusal))?;
         Ok(ServerCertVerified::assertion())
     }

@@ -301,7 +301,7 @@ fn tls_config(options: &Options, protocol: &[u8]) -> Result<ClientConfig, Connec
     let provider = Arc::clone(builder.crypto_provider());
     let verifier: Arc<dyn ServerCertVerifier> = match &options.ca_file {
         _ if options.skip_verify => Arc::new(AcceptAnyServer),
-        None => ServerVerifier::new(Authorities::of_system()),
+        None => ServerVerifier::of_system(),
         Some(path) => {
             let trusted = Authorities::new(path, &certificates(path)?);
             ServerVerifier::new(trusted.map_err(|why| file_error(path, &why))?)

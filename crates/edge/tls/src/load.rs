@@ -204,7 +204,7 @@ pub(super) fn client_config(
     let verifier: Arc<dyn ServerCertVerifier> = if trust_any_server {
         Arc::new(AcceptAnyServer)
     } else {
-        let inner = ServerVerifier::new(trusted.unwrap_or_else(Authorities::of_system));
+        let inner = trusted.map_or_else(ServerVerifier::of_system, ServerVerifier::new);
         Arc::new(AllowedServers { allowed: files.allowlist.clone(), revoked, inner })
     };
     let mut config = builder
