@@ -117,7 +117,7 @@ impl State {
     }
 
     /// Returns the open connection with the most data, and whether that is more than
-    /// `LOBBY_LITTLE_BYTES`.
+    /// `UNTRUSTED_GUARANTEED_BYTES`.
     fn largest(&self) -> Option<(u64, bool)> {
         let stay = self.connections.iter().filter(|(_, connection)| !connection.closing);
         let (number, connection) =
@@ -182,10 +182,17 @@ impl AdmissionControl {
     fn check_capacity(&self) -> Result<(), Duration> {
         let mut state = self.state.lock();
         // The first connection is always admitted.
-        let full =
-            state.bytes + NEW_CONNECTION_BYTES > self.bytes_max && !state.connections.is_empty();
-        if state.connections.len() < self.connections_max && !full {
+        let has_capacity = |count: usize, bytes: usize| {
+            count == 0
+                || (count < self.connections_max && bytes + NEW_CONNECTION_BYTES <= self.bytes_max)
+        };
+        if has_capacity(state.connections.len(), state.bytes) {
             return Ok(());
+        }
+        // A busy shard drops a closed connection late, which must not cost further connections.
+        let open = state.connections.values().filter(|connection| !connection.closing).count();
+        if has_capacity(open, state.bytes - state.closing_bytes) {
+            return Err(EVICTION_AGE_MIN);
         }
         let first = state.connections.iter().find(|(_, connection)| !connection.closing);
         let Some((&first, connection)) = first else { return Err(EVICTION_AGE_MIN) };

@@ -31,7 +31,8 @@ fn the_oldest_makes_room_but_not_at_once() {
     age(&lobby, EVICTION_AGE_MIN);
     assert!(lobby.check_capacity().is_err(), "it is not gone yet");
     assert!(is_ended(&first));
-    assert!(!is_ended(&second));
+    assert!(lobby.check_capacity().is_err());
+    assert!(!is_ended(&second), "one closed connection is enough, however late it is dropped");
     drop(first);
     assert_eq!(lobby.check_capacity(), Ok(()));
     let third = lobby.admit();
