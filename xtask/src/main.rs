@@ -6,6 +6,7 @@
 mod circles;
 mod codegen;
 mod packages;
+mod parallel;
 mod shapes;
 mod suites;
 mod tidy;
@@ -18,7 +19,7 @@ const USAGE: &str = "usage: cargo xtask COMMAND
   verify            every read-only gate: formatting, lints, tidy, generated code
   test              every test but the soak tests
   test --missed     the tests that did not run in the last `cargo test --workspace`
-  test --soak       the tests that take minutes, with etcd 3.5, 3.6 and 3.7
+  test --soak       every test at its full size, with etcd 3.5, 3.6 and 3.7
   test --operator   every scenario of the operator, on three hosts; more words choose some
   fix               format and regenerate
   tidy              rules about the source that no lint checks

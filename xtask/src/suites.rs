@@ -2,16 +2,18 @@
 //!
 //! A slow test has the attribute `#[ignore = "soak"]`, with which `cargo test` skips it.
 
-use mainstay_testing::last_skipped_tests;
+use mainstay_testing::{SOAK_VARIABLE, last_skipped_tests};
 
+use crate::parallel;
 use crate::watchdog::tests;
 
 /// Runs every test of the workspace except the soak tests.
 pub(crate) fn run_all() -> Result<(), String> {
-    tests(&["test", "--workspace", "--locked", "--no-fail-fast"], &[])
+    parallel::tests(&[])?;
+    crate::cargo(&["test", "--quiet", "--locked", "--workspace", "--doc"])
 }
 
-/// Lists the tests that did not run in the last `cargo test --workspace` because a program or right
+/// Runs the tests that did not run in the last `cargo test --workspace` because a program or right
 /// was missing.
 pub(crate) fn missed() -> Result<(), String> {
     let program = std::env::current_exe().map_err(|e| e.to_string())?;
@@ -25,16 +27,17 @@ pub(crate) fn missed() -> Result<(), String> {
         eprintln!("every test ran in the last `cargo test --workspace`");
         return Ok(());
     }
-    let options = ["test", "--workspace", "--locked", "--no-fail-fast", "--", "--exact"];
-    tests(&[&options, &names[..]].concat(), &[])
+    parallel::tests(&[&["--exact"], &names[..]].concat())
 }
 
-/// Runs the soak tests, also with other versions of etcd, and the tests that need a build with
-/// failure points.
+/// Runs all tests at their full size, the soak tests among them. Mixed clusters also run with other
+/// versions of etcd.
 pub(crate) fn soak() -> Result<(), String> {
     // The operator's scenarios take hours, and have a command of their own.
     let packages = ["test", "--workspace", "--exclude", "mainstay-kubeadm-bed", "--locked"];
-    tests(&[&packages[..], &["--no-fail-fast", "--", "--ignored"]].concat(), &[])?;
+    // Some checks of a soak run measure time, so few tests run at once.
+    let options = ["--no-fail-fast", "--", "--include-ignored", "--test-threads=3"];
+    tests(&[&packages[..], &options].concat(), &[(SOAK_VARIABLE, "1")])?;
     for version in ["3.6", "3.7"] {
         with_etcd_version(version)?;
     }
@@ -52,7 +55,7 @@ pub(crate) fn operator(chosen: &[&str]) -> Result<(), String> {
 /// Runs the tests of rolling upgrades and of joining members with an etcd of another minor version.
 fn with_etcd_version(version: &str) -> Result<(), String> {
     eprintln!("mixed clusters with etcd {version}");
-    let filters = ["--include-ignored", "mixed::rolling::", "mixed::joining::"];
+    let filters = ["--test-threads=1", "mixed::rolling::", "mixed::joining::"];
     let args = [&["test", "--workspace", "--locked", "--test", "interop", "--"], &filters[..]];
-    tests(&args.concat(), &[("MAINSTAY_MIXED_WITH", version)])
+    tests(&args.concat(), &[("MAINSTAY_MIXED_WITH", version), (SOAK_VARIABLE, "1")])
 }

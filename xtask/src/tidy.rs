@@ -31,6 +31,7 @@ pub(crate) fn run() -> Result<(), String> {
     for path in &sources {
         let text = fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
         check_source(path, &text, &mut faults);
+        check_examples(path, &text, &mut faults);
     }
     check_manifests(&mut faults);
     let listed = list_files()?;
@@ -62,6 +63,21 @@ fn check_source(path: &Path, text: &str, faults: &mut Vec<String>) {
         if length > cap {
             faults.push(format!("{shown}: fn {name} has {length} lines (cap {cap})"));
         }
+    }
+}
+
+/// Refuses an example in a crate without doctests. Crates without examples turn doctests off,
+/// because rustdoc takes a second to find none.
+fn check_examples(path: &Path, text: &str, faults: &mut Vec<String>) {
+    let docs = text.lines().map(str::trim_start);
+    let fences = docs.filter_map(|l| l.strip_prefix("/// ```").or(l.strip_prefix("//! ```")));
+    if fences.step_by(2).all(|language| language == "text") {
+        return;
+    }
+    let manifest = path.ancestors().find_map(|dir| fs::read_to_string(dir.join("Cargo.toml")).ok());
+    if manifest.is_some_and(|manifest| manifest.contains("doctest = false")) {
+        faults
+            .push(format!("{}: the example never runs; remove `doctest = false`", path.display()));
     }
 }
 

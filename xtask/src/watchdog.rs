@@ -2,16 +2,17 @@
 //! as failed, and the next ones run. The last lines before its end name the test that "has been
 //! running for over 60 seconds".
 
+use std::fs::File;
 use std::io::{Read as _, Write as _};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mainstay_testing::signal::{self, Signal};
 
 /// Timeout of a program without output. The slowest test takes four minutes on a slow machine, and
 /// some tests first build a peer.
-const SILENCE_MAX: Duration = Duration::from_secs(900);
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(900);
 
 /// Runs the tests that `args` select, with these environment variables.
 pub(crate) fn tests(args: &[&str], variables: &[(&str, &str)]) -> Result<(), String> {
@@ -48,6 +49,30 @@ fn run(command: &mut Command, quiet: Duration) -> Result<bool, String> {
         }
     }
     Ok(child.wait().map_err(fail)?.success())
+}
+
+/// Waits for a program that writes to `output`, and kills it if it is silent for `quiet`.
+pub(crate) fn wait(
+    mut child: Child,
+    output: &File,
+    quiet: Duration,
+) -> std::io::Result<ExitStatus> {
+    let (mut length, mut since) = (0, Instant::now());
+    loop {
+        if let Some(status) = child.try_wait()? {
+            return Ok(status);
+        }
+        let now = output.metadata()?.len();
+        if now != length {
+            (length, since) = (now, Instant::now());
+        } else if since.elapsed() > quiet {
+            eprintln!("xtask: a test program had no output for {quiet:?}, and is killed");
+            end_children(child.id());
+            child.kill()?;
+            return child.wait();
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
 }
 
 /// Returns the command's output as it arrives.
@@ -91,5 +116,12 @@ mod tests {
         assert_eq!(shell("sleep 1000; [ $? = 137 ]"), Ok(true));
         assert_eq!(shell("exit 1"), Ok(false));
         assert_eq!(shell("sleep 5 & exit 0"), Ok(true));
+    }
+
+    #[test]
+    fn a_program_that_writes_nothing_to_its_file_is_killed() {
+        let child = Command::new("sleep").arg("1000").spawn().expect("sleep starts");
+        let output = File::open("/dev/null").expect("every Linux has it");
+        assert_eq!(wait(child, &output, Duration::ZERO).expect("our own child").code(), None);
     }
 }

@@ -298,7 +298,9 @@ impl Cluster {
                     .collect();
                 panic!("not within {TIMEOUT:?}: {what}\n{}", tails.join("\n"));
             }
-            std::thread::sleep(Duration::from_millis(10));
+            // A look may start a program, so a long wait looks less often.
+            let pause = (begun.elapsed() / 8).min(Duration::from_millis(250));
+            std::thread::sleep(pause + Duration::from_millis(10));
         }
     }
 

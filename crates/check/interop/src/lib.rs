@@ -11,6 +11,7 @@ mod folder;
 mod kubelet;
 mod load;
 mod member;
+pub mod patient;
 mod process;
 pub mod secrets;
 

@@ -19,7 +19,7 @@ pub(crate) mod writer;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use mainstay_client::{Client, Options};
+use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::SplitMix64;
 use tokio::sync::Notify;
@@ -61,7 +61,7 @@ pub struct RunSummary {
 
 /// Connects, or returns the reason of the failure.
 async fn connect(endpoint: &str) -> Result<Client, String> {
-    Client::connect(endpoint, &Options::default()).await.map_err(|e| e.to_string())
+    Client::connect(endpoint, &crate::patient::options()).await.map_err(|e| e.to_string())
 }
 
 /// Counters that the writers update and the run waits for.

@@ -11,12 +11,15 @@
 
 pub mod signal;
 mod skipped;
+mod soak;
 mod wait;
 
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 
 pub use skipped::{SkippedTest, last_skipped_tests, skipped_tests};
+pub use soak::{SOAK_VARIABLE, enable_soak, gate_or_soak, is_soak};
 pub use wait::{TIMEOUT, pause, until, until_some};
 
 /// Variable that makes a missing program or right a failure, as in CI.
@@ -76,10 +79,17 @@ pub fn real_program(peer: RealProgram) -> Option<PathBuf> {
         );
         return None;
     };
+    // Tests ask before each command, and the version costs as much time as most commands.
+    static CHECKED: Mutex<Vec<RealProgram>> = Mutex::new(Vec::new());
+    let mut checked = CHECKED.lock().unwrap_or_else(PoisonError::into_inner);
+    if checked.contains(&peer) {
+        return Some(path);
+    }
     let told = Command::new(&path).arg(arg).env("ETCDCTL_API", "3").output();
     let told = told.unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let first = String::from_utf8_lossy(&told.stdout).lines().next().unwrap_or("").to_owned();
     assert!(first.contains(wanted), "{variable} is {first:?}, and the tests are about {wanted}");
+    checked.push(peer);
     Some(path)
 }
 

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 /// and busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(240);
 
-/// Interval between two checks.
+/// Shortest and longest interval between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// Waits until `holds` returns true. The panic's message names the condition `what`.
 ///
@@ -35,7 +36,8 @@ pub fn until_some<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
             return found;
         }
         assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
-        pause();
+        // A check may start a program, so a long wait checks less often.
+        thread::sleep((begun.elapsed() / 10).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
     }
 }
 

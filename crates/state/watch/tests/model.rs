@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
+use mainstay_testing::gate_or_soak;
 use mainstay_types::KeyRange;
 use mainstay_types::SplitMix64;
 use mainstay_watch::{
@@ -510,7 +511,7 @@ fn check_events(got: &[mvccpb::Event], want: &[(i64, Event)], prev_kv: bool, sto
 #[test]
 fn every_watcher_sees_exactly_its_events() {
     let (mut delivered, mut progress, mut compactions) = (0, 0, 0);
-    for seed in 0..1500 {
+    for seed in 0..gate_or_soak(400, 1500) {
         let mut run = Run::new(seed);
         for _ in 0..3 {
             for _ in 0..200 {
@@ -523,7 +524,7 @@ fn every_watcher_sees_exactly_its_events() {
         compactions += run.world.compactions;
     }
     // The random runs must have covered all these cases.
-    assert!(delivered > 50_000, "{delivered}");
-    assert!(progress > 1_000, "{progress}");
-    assert!(compactions > 500, "{compactions}");
+    assert!(delivered > gate_or_soak(12_000, 50_000), "{delivered}");
+    assert!(progress > gate_or_soak(250, 1_000), "{progress}");
+    assert!(compactions > gate_or_soak(120, 500), "{compactions}");
 }

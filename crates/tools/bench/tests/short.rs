@@ -144,6 +144,7 @@ fn flags_reach_the_member_and_refused_requests_fail_the_command() {
 }
 
 #[test]
+#[ignore = "soak: measures in windows of 0.2 s, and waits for an idle machine"]
 fn the_big_run_loads_kills_hashes_and_reads() {
     let folder = Folder::new("bench-big");
     let ours = our_etcd().display().to_string();

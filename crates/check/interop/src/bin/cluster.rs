@@ -16,6 +16,7 @@ use mainstay_interop::cluster::{Implementation, Report};
 const FAULT_DURATION: std::ops::Range<u64> = 3_000..10_000;
 
 fn main() -> Result<(), Box<dyn Error>> {
+    mainstay_testing::enable_soak();
     let mut args = std::env::args().skip(1);
     let name = args.next().unwrap_or_default();
     let (mut writes, mut size) = (1_000, 3);

@@ -39,6 +39,11 @@ const WRITERS: usize = 2;
 const WRITE_PAUSE: Duration = Duration::from_millis(4);
 /// Pause of a reader between two reads.
 const READ_PAUSE: Duration = Duration::from_millis(10);
+/// Pause of writers and readers while the test waits for something else than writes. A soak run
+/// never slows down.
+const SLOW_PAUSE: Duration = Duration::from_millis(150);
+/// Time of full speed after a wait for writes, in which the test usually injects its next fault.
+const FULL_SPEED_TIME: Duration = Duration::from_millis(300);
 /// Timeout of a request.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -162,6 +167,7 @@ impl Load {
         let goal = self.acknowledged() + count;
         cluster.eventually(&format!("{count} more writes are acknowledged"), |_| {
             assert!(!self.thread.is_finished(), "the load has ended");
+            self.record(|record| record.speed_up(None));
             (self.acknowledged() >= goal).then_some(())
         });
     }
@@ -175,6 +181,7 @@ impl Load {
         let goal = acknowledged() + count;
         cluster.eventually(&format!("{count} more writes through member {}", n + 1), |_| {
             assert!(!self.thread.is_finished(), "the load has ended");
+            self.record(|record| record.speed_up(Some(n)));
             (acknowledged() >= goal).then_some(())
         });
     }

@@ -8,13 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mainstay_bench::Hosts;
+use mainstay_testing::TIMEOUT;
 
 use super::{Implementation, RealVersion};
 use crate::secrets;
 use crate::signal::{self, Signal};
-
-/// Timeout for the end of a process after SIGTERM.
-const END_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Member with its address, its data, and its process if it runs.
 pub struct Node {
@@ -183,7 +181,7 @@ impl Node {
 
     /// Waits until the process has ended, and returns its exit status.
     pub(super) fn wait_end(&mut self) -> ExitStatus {
-        let patience = Instant::now() + END_TIMEOUT;
+        let patience = Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = self.ended() {
                 return status;

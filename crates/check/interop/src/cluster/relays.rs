@@ -68,6 +68,10 @@ impl Relays {
                 let pids = Arc::clone(&pids);
                 let cuts = cuts.subscribe();
                 tokio::spawn(async move {
+                    // Peers dial a stopped member all the time, and the system's table is slow.
+                    if TcpStream::connect(("127.0.0.1", port)).await.is_err() {
+                        return;
+                    }
                     let from =
                         tokio::task::spawn_blocking(move || member_of_port(from.port(), &pids))
                             .await;

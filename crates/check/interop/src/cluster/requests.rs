@@ -3,13 +3,13 @@
 use std::future::Future;
 use std::time::Duration;
 
-use mainstay_client::{Client, Options};
+use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 
 use super::{Cluster, Node};
 
-/// Timeout of a request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout of a request, far above that of members. A lost transfer of leadership has no other end.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Status of a member.
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ async fn query<T, F>(endpoint: String, question: impl FnOnce(Client) -> F) -> Re
 where
     F: Future<Output = Result<T, tonic::Status>>,
 {
-    let options = Options { dial_timeout: Duration::from_secs(1), ..Options::default() };
+    let options = crate::patient::options();
     let asked = async {
         let client = Client::connect(&endpoint, &options).await.map_err(|e| e.to_string())?;
         question(client).await.map_err(|e| e.message().to_owned())
@@ -87,12 +87,10 @@ impl Cluster {
         })
     }
 
-    /// Records the ids of the members that reply.
+    /// Records the ids of the running members.
     pub fn learn_ids(&mut self) {
         for n in self.running() {
-            if let Ok(told) = self.status(n) {
-                self.nodes[n].id = told.id;
-            }
+            self.nodes[n].id = self.eventually("a status", |cluster| cluster.status(n).ok()).id;
         }
     }
 

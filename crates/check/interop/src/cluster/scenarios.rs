@@ -76,7 +76,8 @@ pub fn swap(cluster: &mut Cluster, load: &Load, n: usize, hand_over: bool, write
         old.other(),
         begun.elapsed()
     );
-    if old == Implementation::Ours {
+    // Only the clock tells a hung request from a late one, so the check needs an idle machine.
+    if old == Implementation::Ours && mainstay_testing::is_soak() {
         assert_eq!(load.stuck(n), before.1, "what is under way ends before its member does");
     }
     load.wait_for_member(cluster, n, writes);

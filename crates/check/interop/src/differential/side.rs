@@ -51,7 +51,7 @@ pub(crate) struct MemberConnection {
 impl MemberConnection {
     /// Connects to a member, which must have no other clients.
     pub(crate) async fn connect(member: &Member) -> Result<MemberConnection, String> {
-        let options = Options { send_bytes_max: 64 << 20, ..Options::default() };
+        let options = Options { send_bytes_max: 64 << 20, ..crate::patient::options() };
         let endpoint = member.endpoint();
         let client = Client::connect(&endpoint, &options).await;
         let client = client.map_err(|e| format!("{endpoint}: {e}"))?;

@@ -81,7 +81,7 @@ impl Session {
     /// Starts a new member.
     pub(crate) fn new(ctl: &Path, kind: Kind, ports: (u16, u16)) -> Option<Session> {
         let folder = Folder::new("etcdctl");
-        let mut start = Start::new(kind, &folder.path().join("m.etcd"));
+        let mut start = Start::new(kind, &folder.path().join("m.etcd")).flag("--bcrypt-cost=4");
         start.ports = ports;
         let member = start.run()?;
         let (lease, revision) = (None, String::new());

@@ -1,4 +1,4 @@
-//! Differential test with 20,000 operations, and tests that the comparison finds differences.
+//! Differential test with up to 20,000 operations, and tests that the comparison finds differences.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
@@ -8,6 +8,7 @@ use mainstay_interop::differential::{
     Generator, Item, Op, Outcome, Pair, Pairing, Plan, Reply, run, shrink,
 };
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::gate_or_soak;
 
 fn runs_the_same(seed: u64, ops: u64) {
     let plan = Plan {
@@ -26,14 +27,14 @@ fn runs_the_same(seed: u64, ops: u64) {
 
 #[test]
 fn fixed_seeds_are_answered_as_the_real_one_does() {
-    runs_the_same(1, 17_500);
+    runs_the_same(1, gate_or_soak(2500, 17_500));
 }
 
 #[test]
 fn a_fresh_seed_is_answered_as_the_real_one_does() {
     let seed = RandomState::new().hash_one(0) >> 16;
     eprintln!("the fresh seed is {seed}");
-    runs_the_same(seed, 2500);
+    runs_the_same(seed, gate_or_soak(1000, 2500));
 }
 
 /// Time limit that is never reached, because the reduction ends by itself.

@@ -271,6 +271,12 @@ fn a_load_is_judged_and_leaves_nothing() {
     let verdicts = ["PASS: Throughput is ", "FAIL: Throughput too low: "];
     assert!(told.iter().any(|line| verdicts.iter().any(|v| line.starts_with(v))), "{told:?}");
     place.until_keys("/etcdctl-check-perf/", 0);
+}
+
+#[test]
+#[ignore = "soak: each etcdctl writes 10,000 keys"]
+fn check_datascale_prints_the_same_and_leaves_nothing() {
+    let Some(place) = Fixture::new("check-datascale") else { return };
     // Compare the first and the last line, because Debian's etcdctl prints a progress bar between
     // them.
     let [theirs, ours] = place.both().map(|ctl| {

@@ -131,7 +131,7 @@ impl Tmpfs {
     /// # Panics
     /// The disk does not fill up.
     pub(crate) fn fill(&self) {
-        let mut zeros = std::io::repeat(0);
+        let mut zeros = fs::File::open("/dev/zero").expect("every Linux has it");
         let ballast = self.ballast();
         let mut file = fs::File::create(&ballast).expect("there is room for a name");
         let error = std::io::copy(&mut zeros, &mut file).expect_err("the disk fills up");

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use mainstay_interop::{Folder, Kind, Start, tool};
+use mainstay_testing::gate_or_soak;
 
 /// Folders with Go tests. The tests of the lock and election services need etcd's server module.
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go");
@@ -34,7 +35,7 @@ fn go_tests_pass_on(kind: Kind, tests_in: &str, objects: usize) {
 
 #[test]
 fn the_go_client_works_with_ours() {
-    go_tests_pass_on(Kind::Ours, CLIENTS, OBJECTS);
+    go_tests_pass_on(Kind::Ours, CLIENTS, gate_or_soak(2_000, OBJECTS));
 }
 
 #[test]

@@ -2,21 +2,21 @@
 //! others completely or not at all, and nothing else.
 
 use mainstay_interop::{CrashLoop, Folder, Kind, Start};
-
-/// Number of kills in a normal test run. `cargo run -p mainstay-interop --bin kill` does more.
-const KILLS: usize = 20;
+use mainstay_testing::gate_or_soak;
 
 #[test]
 fn acknowledged_writes_survive_kills() {
     let folder = Folder::new("kill");
     let start = Start::new(Kind::Ours, &folder.path().join("m.etcd")).flag("--snapshot-count=200");
     let mut lives = CrashLoop::new(1, start);
-    for kill in 0..KILLS {
+    // `cargo run -p mainstay-interop --bin kill` does more.
+    let kills = gate_or_soak(8, 20);
+    for kill in 0..kills {
         lives.run_and_kill(1 + kill * 37).unwrap_or_else(|why| panic!("kill {kill}: {why}"));
     }
     lives.check_and_stop().unwrap_or_else(|why| panic!("at the end: {why}"));
     eprintln!("{:?}", lives.figures());
-    assert!(lives.figures().acknowledged > KILLS, "nothing was proved");
+    assert!(lives.figures().acknowledged > kills, "nothing was proved");
 }
 
 #[test]

@@ -32,7 +32,6 @@ mod node_client;
 mod online_defrag;
 mod openshift;
 mod packages;
-mod patient;
 mod peer_listener;
 mod python_client;
 mod raft_oracle;
@@ -47,3 +46,5 @@ mod third_party;
 mod tls;
 mod trio;
 mod v2;
+
+use mainstay_interop::patient;

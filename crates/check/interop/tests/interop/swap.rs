@@ -10,6 +10,7 @@ use std::process::Command;
 
 use crate::member_state::{MemberState, lower_alarm, raise_alarm, read_state};
 use mainstay_interop::{Folder, Kind, Load, Member, Start, tool};
+use mainstay_testing::gate_or_soak;
 
 /// Number of turns per directory.
 const HOPS: usize = 4;
@@ -145,7 +146,7 @@ fn check_turns(born: Kind, end: TurnEnd) {
     };
     let mut kind = born;
     let mut member = SharedDirectory::start(&start, kind);
-    for hop in 0..HOPS {
+    for hop in 0..gate_or_soak(2, HOPS) {
         world.turn_number = hop;
         let told = world.turn(member, end);
         let (after, next) = world.switch_program(&start, kind);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mainstay_sim::{Bug, Options, Stats, run};
+use mainstay_testing::gate_or_soak;
 
 /// Seeds of a normal test run.
 const SEEDS: std::ops::Range<u64> = 300..340;
@@ -45,7 +46,7 @@ fn a_handful_of_clusters_keeps_every_promise() {
     let mut total = Stats::default();
     for seed in SEEDS.start..SEEDS.end + MORE_SEEDS_MAX {
         let whole = REQUIRED_EVENTS.iter().all(|what| total.of(what) > 0);
-        if seed >= SEEDS.end && whole {
+        if seed >= gate_or_soak(SEEDS.start + 10, SEEDS.end) && whole {
             break;
         }
         match run(options(seed)) {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use mainstay_raft::{
     ConfState, Config, Entry, EntryKind, HardState, LogStart, Message, MessageKind, Raft, Snapshot,
 };
+use mainstay_testing::gate_or_soak;
 use mainstay_types::{Index, MemberId, Term};
 use proptest::prelude::*;
 
@@ -87,7 +88,7 @@ prop_compose! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 3_000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: gate_or_soak(750, 3_000), failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
     fn no_message_makes_a_core_panic(
         steps in prop::collection::vec((0u8..10, message()), 1..30),

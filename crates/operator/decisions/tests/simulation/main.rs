@@ -17,6 +17,8 @@ mod actors;
 mod humans;
 mod world;
 
+use mainstay_testing::gate_or_soak;
+
 use std::collections::BTreeSet;
 
 use world::{Bug, World};
@@ -51,7 +53,10 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
 
 #[test]
 fn rules_hold_in_simulated_clusters() {
-    let seeds = std::env::var("SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(2000);
+    let seeds = std::env::var("SEEDS")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(gate_or_soak(500, 2000));
     let first = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
     let failed = |seed| run(seed, None).err().map(|why| format!("seed {seed}: {why}"));
     let failures: Vec<String> = (first..first + seeds).filter_map(failed).take(10).collect();

@@ -9,6 +9,7 @@ use mainstay_env::Rng;
 use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_mvcc::{MvccError, Store, View, WriteTxn};
 use mainstay_proto::{Message as _, mvccpb::KeyValue};
+use mainstay_testing::gate_or_soak;
 use mainstay_types::{KeyRange, LeaseId, Revision};
 
 use crate::model::{Model, Record, rows_in};
@@ -250,7 +251,7 @@ impl Txn {
 #[test]
 fn the_store_is_as_the_model() {
     let mut finished = 0;
-    for seed in 0..60 {
+    for seed in 0..gate_or_soak(15, 60) {
         let mut run = Run::new(seed);
         for step in 0..300 {
             run.what = format!("seed {seed} step {step}");
@@ -258,5 +259,5 @@ fn the_store_is_as_the_model() {
         }
         finished += run.finished;
     }
-    assert!(finished > 300, "only {finished} looks at a finished compaction");
+    assert!(finished > gate_or_soak(60, 300), "only {finished} looks at a finished compaction");
 }

@@ -7,6 +7,7 @@ use mainstay_backend::bolt::Goal;
 use mainstay_backend::{Backend, BackendError, bolt};
 use mainstay_env::Rng as _;
 use mainstay_env_sim::{FailingCall, SimDisk, Unsynced};
+use mainstay_testing::gate_or_soak;
 use mainstay_types::Index;
 
 use crate::support::{CHECKSUM_PATH, Generator, PATH, State, read_all, try_open};
@@ -121,14 +122,17 @@ fn write<T>(
 #[test]
 fn a_power_cut_at_any_step_loses_nothing_acknowledged() {
     let (mut cuts, mut ahead) = (0, 0);
-    for seed in 0..3 {
+    for seed in 0..gate_or_soak(1, 3) {
         let judged = trace(seed, 1000, false);
         let (count, first) = (judged.complaints.len(), judged.complaints.first());
         assert_eq!(first, None, "and {count} in all");
         cuts += judged.cuts;
         ahead += judged.ahead;
     }
-    assert!(cuts > 3000 && ahead > 100, "{cuts} cuts, {ahead} of them ahead");
+    assert!(
+        cuts > gate_or_soak(900, 3000) && ahead > gate_or_soak(25, 100),
+        "{cuts} cuts, {ahead} of them ahead"
+    );
 }
 
 /// Test of the checks themselves: without syncs, the same operations fail.

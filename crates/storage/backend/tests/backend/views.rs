@@ -8,6 +8,7 @@ use mainstay_backend::bolt::Goal;
 use mainstay_backend::{Backend, BackendView, Rows};
 use mainstay_env::Rng;
 use mainstay_env_sim::SimDisk;
+use mainstay_testing::gate_or_soak;
 use mainstay_types::Revision;
 
 use crate::support::{Generator, try_open};
@@ -125,7 +126,7 @@ impl InterleavedWalk {
 
 #[test]
 fn a_view_shows_every_row_once() {
-    for seed in 0..4 {
+    for seed in 0..gate_or_soak(1, 4) {
         run(seed);
     }
 }

@@ -10,6 +10,7 @@ use mainstay_bolt::{
 };
 use mainstay_env::{Disk, OpenMode, Rng};
 use mainstay_env_sim::{FailingCall, SimDisk, SimRng, Unsynced};
+use mainstay_testing::gate_or_soak;
 
 use crate::support::{Generator, PATH, State, options, read_all};
 
@@ -352,7 +353,7 @@ fn a_copy_beside_a_writer_is_not_called_damaged() {
     let (disk, mut state) = sample(5, 15);
     let mut bolt = open(&disk);
     let mut generator = Generator::new(55);
-    for _ in 0..10 {
+    for _ in 0..gate_or_soak(3, 10) {
         let (reader, expected) = (bolt.reader(), state.clone());
         let copy = reader.file_image();
         let mut bytes = vec![0; copy.len() as usize];
@@ -373,7 +374,7 @@ fn a_copy_beside_a_writer_is_not_called_damaged() {
 #[test]
 fn a_cut_or_a_kill_at_any_step_calls_nothing_damaged() {
     let (mut kills, mut dropped) = (0, 0);
-    for seed in 0..2 {
+    for seed in 0..gate_or_soak(1, 2) {
         let disk = SimDisk::new(seed);
         let seen = Arc::new(Mutex::new((0, 0)));
         let counts = Arc::clone(&seen);
@@ -417,7 +418,10 @@ fn a_cut_or_a_kill_at_any_step_calls_nothing_damaged() {
         let counts = *seen.lock().unwrap();
         (kills, dropped) = (kills + counts.0, dropped + counts.1);
     }
-    assert!(kills > 100 && dropped > 10, "{kills} kills, sums dropped {dropped} times");
+    assert!(
+        kills > gate_or_soak(50, 100) && dropped > gate_or_soak(4, 10),
+        "{kills} kills, sums dropped {dropped} times"
+    );
 }
 
 /// Checksums are dropped if Go changed the db, if they belong to another file, or if they are

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use mainstay_bolt::{Bolt, Error, Goal};
 use mainstay_env_sim::{FailingCall, SimDisk, Unsynced};
+use mainstay_testing::gate_or_soak;
 
 use crate::support::{Generator, PATH, State, open, options, read_all};
 
@@ -72,8 +73,8 @@ fn trace(seed: u64, commits: usize) -> u64 {
 
 #[test]
 fn a_power_cut_at_any_step_loses_nothing_acknowledged() {
-    let cuts: u64 = (0..4).map(|seed| trace(seed, 30)).sum();
-    assert!(cuts > 1000, "{cuts} cuts");
+    let cuts: u64 = (0..gate_or_soak(1, 4)).map(|seed| trace(seed, 30)).sum();
+    assert!(cuts > gate_or_soak(200, 1000), "{cuts} cuts");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use mainstay_bolt::{Bolt, Error, MetaFault, Reader, Result, WriteBatch};
 use mainstay_env::Rng;
 use mainstay_env_sim::{SimDisk, SimRng};
+use mainstay_testing::gate_or_soak;
 
 use crate::support::{Generator, PATH, State, open, options};
 
@@ -53,7 +54,7 @@ fn flipped_bits_are_reported_and_never_panic() {
     let (bytes, _) = sample(3);
     let mut rng = SimRng::new(9);
     let (mut named, mut unnoticed) = (0, 0);
-    for round in 0..1500 {
+    for round in 0..gate_or_soak(500, 1500) {
         let disk = SimDisk::new(round);
         disk.install(PATH, &bytes);
         for _ in 0..1 + rng.below(3) {
@@ -73,7 +74,10 @@ fn flipped_bits_are_reported_and_never_panic() {
             Err(error) => panic!("{error}"),
         }
     }
-    assert!(named > 300 && unnoticed > 100, "{named} named, {unnoticed} unnoticed");
+    assert!(
+        named > gate_or_soak(90, 300) && unnoticed > gate_or_soak(30, 100),
+        "{named} named, {unnoticed} unnoticed"
+    );
 }
 
 #[test]

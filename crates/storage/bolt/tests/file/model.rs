@@ -9,6 +9,7 @@ use bytes::Bytes;
 use mainstay_bolt::{Bolt, Reader, WriteBatch, write_compacted};
 use mainstay_env::{Disk, Rng};
 use mainstay_env_sim::SimDisk;
+use mainstay_testing::gate_or_soak;
 
 /// Compares lookups, seeks and backward iteration with the model.
 fn probe(reader: &Reader, state: &State, generator: &mut Generator) {
@@ -107,10 +108,10 @@ fn run(seed: u64, page_size: usize, batches: usize) {
 
 #[test]
 fn reads_what_it_wrote() {
-    for seed in 0..12 {
+    for seed in 0..gate_or_soak(3, 12) {
         run(seed, 1024, 60);
     }
-    for seed in 12..20 {
+    for seed in 12..gate_or_soak(14, 20) {
         run(seed, 4096, 60);
     }
 }

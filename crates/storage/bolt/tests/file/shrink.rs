@@ -7,6 +7,7 @@ use bytes::Bytes;
 use mainstay_bolt::{Bolt, Goal, Reader, ShrinkProgress, WriteBatch};
 use mainstay_env::Rng;
 use mainstay_env_sim::{SimDisk, Unsynced};
+use mainstay_testing::gate_or_soak;
 
 use crate::crash::AllowedStates;
 use crate::support::{Generator, PATH, State, open, options, read_all};
@@ -166,10 +167,13 @@ fn trace(seed: u64, commits: usize) -> (u64, u64) {
 
 #[test]
 fn a_power_cut_at_any_step_of_shrinking_loses_nothing() {
-    let found: Vec<_> = (20..23).map(|seed| trace(seed, 40)).collect();
+    let found: Vec<_> = (20..gate_or_soak(21, 23)).map(|seed| trace(seed, 40)).collect();
     let cuts: u64 = found.iter().map(|(cuts, _)| cuts).sum();
     let shortened: u64 = found.iter().map(|(_, shortened)| shortened).sum();
-    assert!(cuts > 1000 && shortened > 5, "{cuts} power cuts, {shortened} cuts of the file");
+    assert!(
+        cuts > gate_or_soak(300, 1000) && shortened > gate_or_soak(0, 5),
+        "{cuts} power cuts, {shortened} cuts of the file"
+    );
 }
 
 fn key(n: u32) -> Bytes {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use mainstay_env::{Disk, Rng};
 use mainstay_env_sim::{SimDisk, SimRng, Unsynced};
 use mainstay_raft::{Entry, HardState};
+use mainstay_testing::gate_or_soak;
 use mainstay_types::Index;
 
 use super::support::{create, data, dir, entry, mark, open, shared, small_segments, state};
@@ -307,12 +308,14 @@ impl CrashTest {
 }
 
 #[test]
-fn a_thousand_operations_survive_a_cut_at_every_step() {
+fn a_long_trace_survives_a_cut_at_every_step() {
     let mut run = CrashTest::new(11);
-    run.trace(1000);
+    run.trace(gate_or_soak(150, 1000));
     let crashes = run.crashes.load(Ordering::Relaxed);
-    assert!(crashes > 2000, "{crashes}");
-    for (counter, least) in [(&TORN, 100), (&TORN_BEFORE_VALID, 10)] {
+    assert!(crashes > gate_or_soak(300, 2000), "{crashes}");
+    for (counter, least) in
+        [(&TORN, gate_or_soak(15, 100)), (&TORN_BEFORE_VALID, gate_or_soak(1, 10))]
+    {
         let count = counter.load(Ordering::Relaxed);
         assert!(count >= least, "{count} of {least}");
     }
@@ -320,7 +323,7 @@ fn a_thousand_operations_survive_a_cut_at_every_step() {
 
 #[test]
 fn short_traces_of_many_seeds_survive_a_cut_at_every_step() {
-    for seed in 100..160 {
+    for seed in 100..gate_or_soak(110, 160) {
         CrashTest::new(seed).trace(40);
     }
 }

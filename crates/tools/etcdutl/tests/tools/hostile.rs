@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use mainstay_testing::gate_or_soak;
+
 use crate::fixture::{DirSpec, Folder, run, tree};
 
 /// Commands that must not change the directory.
@@ -111,7 +113,7 @@ fn no_command_falls_over_damaged_files() {
     let mut repaired = 0;
     // `ETCDUTL_SEEDS` sets the number of seeds. Some figures below apply to the first forty.
     let asked = std::env::var("ETCDUTL_SEEDS").ok().and_then(|text| text.parse().ok());
-    for seed in 1..=asked.unwrap_or(40) {
+    for seed in 1..=asked.unwrap_or(gate_or_soak(15, 40)) {
         let mut rng = XorShift64(0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(seed));
         let folder = Folder::new();
         copy(&sound.0, &folder.0);
@@ -148,5 +150,5 @@ fn no_command_falls_over_damaged_files() {
         let _ = run(&folder.0, "defrag --data-dir $D");
         let _ = run(&folder.0, "migrate --data-dir $D --target-version 3.6");
     }
-    assert!(repaired > 8, "only {repaired} were repaired");
+    assert!(repaired > gate_or_soak(2, 8), "only {repaired} were repaired");
 }

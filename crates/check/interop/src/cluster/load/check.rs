@@ -250,6 +250,12 @@ fn is_stopping(record: &Record, failure: &Failure) -> bool {
 /// Returns whether a new term began near the failure: while the request was in progress, soon after
 /// it had failed, or just before it was sent.
 fn is_electing(record: &Record, failure: &Failure) -> bool {
+    // The terms of a member's replies show an election of any duration.
+    if let (Some(before), Some(after)) = surrounding_replies(record, failure)
+        && before.term < after.term
+    {
+        return true;
+    }
     let mut began: BTreeMap<u64, Duration> = BTreeMap::new();
     for answer in record.replies.values().flatten() {
         let first = began.entry(answer.term).or_insert(answer.at);

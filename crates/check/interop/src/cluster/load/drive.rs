@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mainstay_client::{Client, Options};
+use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::SplitMix64;
 use pb::request_op::Request;
@@ -115,7 +115,7 @@ impl MemberClient {
         if let Some(client) = &self.client {
             return Ok(client.clone());
         }
-        let client = Client::connect(&self.endpoint, &Options::default()).await;
+        let client = Client::connect(&self.endpoint, &crate::patient::options()).await;
         let client = client.map_err(|e| format!("no connection: {e}"))?;
         Ok(self.client.insert(client).clone())
     }
@@ -165,7 +165,8 @@ async fn write(shared: Rc<Shared>, at: (usize, String), writer: usize, seed: u64
         if let Err(why) = noted {
             shared.fail(why);
         }
-        tokio::time::sleep(if failed { RETRY_PAUSE } else { WRITE_PAUSE }).await;
+        let shortest = if failed { RETRY_PAUSE } else { WRITE_PAUSE };
+        tokio::time::sleep(shared.with(|record| record.pause(line.member, shortest))).await;
     }
 }
 
@@ -268,7 +269,8 @@ async fn read(shared: Rc<Shared>, at: (usize, String), seed: u64) {
         if let Err(why) = noted {
             shared.fail(why);
         }
-        tokio::time::sleep(if failed { RETRY_PAUSE } else { READ_PAUSE }).await;
+        let shortest = if failed { RETRY_PAUSE } else { READ_PAUSE };
+        tokio::time::sleep(shared.with(|record| record.pause(line.member, shortest))).await;
     }
 }
 
@@ -294,7 +296,9 @@ async fn compact(shared: Rc<Shared>) {
         if shared.quit.get() || revision <= shared.with(|r| r.compacted) {
             continue;
         }
-        let Ok(client) = Client::connect(&endpoint, &Options::default()).await else { continue };
+        let Ok(client) = Client::connect(&endpoint, &crate::patient::options()).await else {
+            continue;
+        };
         // Record the revision first, because the compaction may take effect even without a reply.
         shared.with(|record| record.compacted = revision);
         let request = pb::CompactionRequest { revision, physical: false };

@@ -66,6 +66,8 @@ pub(super) struct Record {
     /// Revision up to which the watcher has seen all changes.
     pub(super) watched: i64,
     pub(super) resumed: usize,
+    /// End of the load at full speed, and its member; `None` means all.
+    full_speed: (Duration, Option<usize>),
 }
 
 impl Record {
@@ -85,12 +87,25 @@ impl Record {
             compacted: from,
             watched: from,
             resumed: 0,
+            full_speed: (Duration::ZERO, None),
         }
     }
 
     /// Returns the time since the start.
     pub(super) fn now(&self) -> Duration {
         self.began.elapsed()
+    }
+
+    /// Lets the load through one member, or through all, run at full speed for a moment.
+    pub(super) fn speed_up(&mut self, member: Option<usize>) {
+        self.full_speed = (self.now() + super::FULL_SPEED_TIME, member);
+    }
+
+    /// Returns the pause before the next request through `member`: `shortest` at full speed.
+    pub(super) fn pause(&self, member: usize, shortest: Duration) -> Duration {
+        let (until, only) = self.full_speed;
+        let is_awaited = self.now() < until && only.is_none_or(|only| only == member);
+        if is_awaited || mainstay_testing::is_soak() { shortest } else { super::SLOW_PAUSE }
     }
 
     pub(super) fn allow_failures(&mut self, n: usize) {

@@ -3,8 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use mainstay_client::{Client, Options};
+use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::TIMEOUT;
 use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -18,14 +19,12 @@ use crate::load::observe::{History, add_response};
 const STAY_TIME: Duration = Duration::from_secs(4);
 /// Time without events after which the watcher leaves a member earlier.
 const SILENCE_MAX: Duration = Duration::from_millis(1500);
-/// Timeout for the last revision, and for reading a whole history.
-const END_TIMEOUT: Duration = Duration::from_secs(45);
 
 type Stream = (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>);
 
 /// Opens a watch on all keys from a revision on. The stream lasts as long as the sender.
 async fn open(endpoint: &str, from: i64) -> Result<Stream, String> {
-    let options = Options { dial_timeout: Duration::from_secs(1), ..Options::default() };
+    let options = crate::patient::options();
     let client = Client::connect(endpoint, &options).await.map_err(|e| e.to_string())?;
     let (requests, stream) = mpsc::channel(1);
     let create = pb::WatchCreateRequest {
@@ -36,8 +35,8 @@ async fn open(endpoint: &str, from: i64) -> Result<Stream, String> {
     };
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     requests.try_send(create).map_err(|e| e.to_string())?;
-    let answers = timeout(SILENCE_MAX, client.watch().watch(ReceiverStream::new(stream))).await;
-    let answers = answers.map_err(|_| "no answer")?.map_err(|e| e.to_string())?;
+    let answers = client.watch().watch(ReceiverStream::new(stream)).await;
+    let answers = answers.map_err(|e| e.to_string())?;
     Ok((requests, answers.into_inner()))
 }
 
@@ -74,7 +73,7 @@ pub(super) async fn watch(shared: Rc<Shared>) -> Result<History, String> {
             if seen >= until {
                 return Ok(history);
             }
-            let end = end.get_or_insert_with(|| Instant::now() + END_TIMEOUT);
+            let end = end.get_or_insert_with(|| Instant::now() + TIMEOUT);
             if Instant::now() > *end {
                 return Err(format!("watched up to {seen}, and the end is {until}"));
             }
@@ -84,9 +83,9 @@ pub(super) async fn watch(shared: Rc<Shared>) -> Result<History, String> {
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
         };
-        let mut stream = match open(&endpoint, seen + 1).await {
-            Ok(stream) => stream,
-            Err(_) => {
+        let mut stream = match timeout(SILENCE_MAX, open(&endpoint, seen + 1)).await {
+            Ok(Ok(stream)) => stream,
+            _ => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 continue;
             }
@@ -151,6 +150,6 @@ pub(super) async fn read_history(endpoint: &str, from: i64, to: i64) -> Result<H
         }
         Ok::<(), String>(())
     };
-    timeout(END_TIMEOUT, all).await.map_err(|_| "it does not come".to_owned())??;
+    timeout(TIMEOUT, all).await.map_err(|_| "it does not come".to_owned())??;
     Ok(history)
 }

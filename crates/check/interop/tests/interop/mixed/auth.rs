@@ -60,8 +60,9 @@ fn status_number(cluster: &Cluster, n: usize, name: &str) -> Option<u64> {
 
 #[test]
 fn ours_follows_and_leads_where_authentication_is_on() {
-    let _alone = crate::mixed::lock_clusters();
     let plan = Plan::new("auth", &[Implementation::Go, Implementation::Go, Implementation::Ours]);
+    // A stall must not change the leader.
+    let plan = plan.flag("--bcrypt-cost=4").flag("--election-timeout=5000");
     let Some(mut cluster) = plan.our_flag("--unsafe-old-members-with-auth").start() else { return };
     put(&cluster, 2).expect("before");
     enable(&mut cluster, 0);
@@ -78,10 +79,11 @@ fn ours_follows_and_leads_where_authentication_is_on() {
         }
         None
     });
-    let granted = ctl(&cluster, 0, &[ROOT, "lease", "grant", "2"]).expect("granted");
-    let lease = granted.split_ascii_whitespace().nth(1).expect("an id").to_owned();
-    let lease = format!("--lease={lease}");
-    ctl(&cluster, 0, &[ROOT, "put", &lease, "leased", "v"]).expect("put");
+    cluster.eventually("a put before the lease has expired", |cluster| {
+        let granted = ctl(cluster, 0, &[ROOT, "lease", "grant", "2"]).ok()?;
+        let lease = granted.split_ascii_whitespace().nth(1).expect("an id");
+        ctl(cluster, 0, &[ROOT, "put", &format!("--lease={lease}"), "leased", "v"]).ok()
+    });
     cluster.eventually("the lease has run out", |cluster| {
         let told = ctl(cluster, 1, &[ROOT, "get", "leased"]).ok()?;
         told.is_empty().then_some(())
@@ -124,10 +126,9 @@ fn ours_follows_and_leads_where_authentication_is_on() {
 
 #[test]
 fn ours_keeps_away_from_members_that_decide_otherwise() {
-    let _alone = crate::mixed::lock_clusters();
     let plan =
         Plan::new("auth-old", &[Implementation::Go, Implementation::Go, Implementation::Ours]);
-    let Some(mut cluster) = plan.start() else { return };
+    let Some(mut cluster) = plan.flag("--bcrypt-cost=4").start() else { return };
     enable(&mut cluster, 0);
     if !RealVersion::of_this_run().applies_differently() {
         // The versions in this run apply all entries alike, so the member rejoins the cluster.

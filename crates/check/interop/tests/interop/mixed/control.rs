@@ -4,7 +4,6 @@ use mainstay_interop::cluster::{Implementation, Load, Plan};
 
 #[test]
 fn a_cluster_that_forgets_is_caught() {
-    let _alone = crate::mixed::lock_clusters();
     let Some(mut cluster) = Plan::new("control", &[Implementation::Go; 3]).start() else { return };
     let load = Load::start(15, &mut cluster, false);
     load.wait_for(&mut cluster, 200);

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan};
+use mainstay_testing::TIMEOUT;
 
 /// Maximum growth of a member's memory in kilobytes: three times the largest message here. The
 /// message exists in pieces and as a whole, and the allocator may keep its memory for a while.
@@ -34,9 +35,12 @@ fn send_and_close(port: u16, bytes: &[u8]) {
 /// Sends bytes and returns the response, which is empty if the connection was just closed.
 fn send(port: u16, bytes: &[u8]) -> String {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
-    socket.set_read_timeout(Some(Duration::from_secs(3))).expect("a socket");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("a socket");
     // The member may close the connection before all is sent.
     let _ = socket.write_all(bytes);
+    // The response is one write, after which the connection may stay open.
+    let _ = socket.peek(&mut [0]);
+    socket.set_read_timeout(Some(Duration::from_millis(200))).expect("a socket");
     let mut answer = Vec::new();
     let _ = socket.read_to_end(&mut answer);
     String::from_utf8_lossy(&answer).into_owned()
@@ -125,13 +129,15 @@ fn numbers_and_kinds_that_there_are_not(cluster: &Cluster, (go, id): (u64, u64),
 
 #[test]
 fn a_peer_listener_bears_strangers_and_rubbish() {
-    let _alone = crate::mixed::lock_clusters();
     let makes =
         [Implementation::Ours, Implementation::Go, Implementation::Ours, Implementation::Ours];
-    let Some(mut cluster) = Plan::new("hostile", &makes).start() else { return };
+    // A stall must not change the term.
+    let plan = Plan::new("hostile", &makes).flag("--election-timeout=5000");
+    let Some(mut cluster) = plan.start() else { return };
     let load = Load::start(12, &mut cluster, false);
     load.wait_for(&mut cluster, 50);
     // The removed member is stopped, so that it does not learn of its removal.
+    cluster.move_leader(1);
     load.remove_member(3);
     cluster.nodes[3].kill();
     cluster.eventually("a member is removed", |cluster| cluster.remove(0, 3).ok());
@@ -220,7 +226,6 @@ fn serve_false_replies(listener: &TcpListener, of: u64, asked: &AtomicUsize) {
 
 #[test]
 fn a_member_that_lies_is_named_and_borne() {
-    let _alone = crate::mixed::lock_clusters();
     let Some(mut cluster) =
         Plan::new("liar", &[Implementation::Ours, Implementation::Go, Implementation::Ours])
             .start()

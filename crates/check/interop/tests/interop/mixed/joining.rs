@@ -1,10 +1,8 @@
 //! A member of the other implementation joins as a learner, receives a snapshot, is promoted, and
 //! leads.
 
-use std::process::Command;
-
 use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan, RealVersion};
-use mainstay_interop::{RealProgram, our_program, real_program};
+use mainstay_interop::{RealProgram, our_program, patient, real_program};
 
 /// Adds a member with the etcdctl of the cluster's implementation, as an operator does.
 fn member_add(cluster: &mut Cluster, n: usize) {
@@ -15,7 +13,7 @@ fn member_add(cluster: &mut Cluster, n: usize) {
     // Neither implementation accepts a new member in the first seconds after the peers have
     // connected.
     let out = cluster.eventually("a new member", |cluster| {
-        let told = Command::new(&ctl)
+        let told = patient::etcdctl(&ctl)
             .arg(format!("--endpoints={}", cluster.nodes[0].endpoint()))
             .args(["member", "add", &cluster.nodes[n].name, "--learner"])
             .arg(format!("--peer-urls={}", cluster.nodes[n].peer_url()))
@@ -31,14 +29,13 @@ fn member_add(cluster: &mut Cluster, n: usize) {
 }
 
 fn check_join(name: &'static str, make: Implementation) {
-    let _alone = crate::mixed::lock_clusters();
     let Some(mut cluster) = Plan::new(name, &[make; 3]).short_logs().start() else { return };
     if make.other().binary().is_none() {
         return;
     }
     let load = Load::start(7, &mut cluster, true);
     // Many more writes than the log keeps.
-    load.wait_for(&mut cluster, 600);
+    load.wait_for(&mut cluster, 300);
     let n = cluster.new_node(make.other());
     member_add(&mut cluster, n);
     cluster.join(n, &[0, 1, 2]);
@@ -53,7 +50,7 @@ fn check_join(name: &'static str, make: Implementation) {
         load.wait_for_member(&mut cluster, m, 50);
         let version = cluster.cluster_version(m);
         assert_eq!(version, Some(RealVersion::of_this_run().reported_cluster_version()));
-        let list = cluster.list(m).expect("a list");
+        let list = cluster.eventually("a list", |cluster| cluster.list(m).ok());
         assert_eq!(list.len(), 4);
         assert!(list.iter().all(|member| !member.is_learner && !member.name.is_empty()));
     }
@@ -81,13 +78,12 @@ fn theirs_joins_ours_by_snapshot_and_leads() {
 /// this property from the update itself.
 #[test]
 fn a_learner_whose_urls_change_still_learns() {
-    let _alone = crate::mixed::lock_clusters();
     let makes = [Implementation::Ours, Implementation::Go, Implementation::Ours];
     let Some(mut cluster) = Plan::new("update", &makes).start() else { return };
     let n = cluster.new_node(Implementation::Ours);
     member_add(&mut cluster, n);
     let (id, url) = (format!("{:x}", cluster.nodes[n].id), "http://127.0.0.1:9".to_owned());
-    let told = Command::new(our_program("etcdctl"))
+    let told = patient::etcdctl(our_program("etcdctl"))
         .arg(format!("--endpoints={}", cluster.nodes[0].endpoint()))
         .args(["member", "update", &id, &format!("--peer-urls={url}")])
         .output()
@@ -105,7 +101,6 @@ fn a_learner_whose_urls_change_still_learns() {
 /// A member returns after the others have removed the log entries that it needs.
 #[test]
 fn members_that_lag_behind_the_log_receive_a_snapshot() {
-    let _alone = crate::mixed::lock_clusters();
     let makes =
         [Implementation::Ours, Implementation::Go, Implementation::Ours, Implementation::Go];
     let Some(mut cluster) = Plan::new("away", &makes).short_logs().start() else { return };

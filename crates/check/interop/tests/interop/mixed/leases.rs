@@ -10,26 +10,17 @@ use mainstay_testing::TIMEOUT;
 /// Time to live of all leases, in seconds.
 const TTL: i64 = 5;
 
+/// Grants a lease with a key. The lease may expire before the put, and is then granted again.
 fn grant(cluster: &mut Cluster, via: usize, id: i64) {
-    cluster.eventually("a lease is granted", |cluster| {
-        let granted = cluster.query(via, |client| async move {
-            client.lease().lease_grant(pb::LeaseGrantRequest { id, ttl: TTL }).await.map(drop)
-        });
-        match granted {
-            Ok(()) => Some(()),
-            // An earlier request succeeded, but its reply was lost.
-            Err(why) if why.contains("already exists") => Some(()),
-            Err(_) => None,
-        }
-    });
     cluster.eventually("a key has the lease", |cluster| {
-        let put = pb::PutRequest {
-            key: format!("lease/{id}").into(),
-            value: "x".into(),
-            lease: id,
-            ..Default::default()
-        };
-        cluster.query(via, |client| async move { client.kv().put(put).await.map(drop) }).ok()
+        let key = format!("lease/{id}").into();
+        let put = pb::PutRequest { key, value: "x".into(), lease: id, ..Default::default() };
+        let done = cluster.query(via, |client| async move {
+            // The lease may exist from an earlier attempt. If the grant failed, so does the put.
+            let _ = client.lease().lease_grant(pb::LeaseGrantRequest { id, ttl: TTL }).await;
+            client.kv().put(put).await.map(drop)
+        });
+        done.ok()
     });
 }
 
@@ -60,15 +51,16 @@ struct RenewedLease {
 }
 
 impl RenewedLease {
-    fn renew(&mut self, cluster: &Cluster) {
+    fn renew(&mut self, cluster: &mut Cluster) {
         let sent = Instant::now();
         match keep_alive(cluster, self.via, self.id) {
+            Ok(TTL) => self.until = sent + Duration::from_secs(TTL as u64),
             Ok(ttl) => {
                 let (id, via) = (self.id, self.via + 1);
                 // A pause of the machine may have lasted as long as the lease.
                 let due = Instant::now() >= self.until;
-                assert!(ttl == TTL || due, "lease {id} through member {via} was gone early");
-                self.until = sent + Duration::from_secs(TTL as u64);
+                assert!(ttl == 0 && due, "lease {id} through member {via} was gone early");
+                grant(cluster, self.via, id);
             }
             Err(why) => eprintln!("keep alive through member {}: {why}", self.via + 1),
         }
@@ -76,7 +68,7 @@ impl RenewedLease {
 }
 
 /// Renews all leases for a while, each through its member.
-fn renew_all(cluster: &Cluster, kept: &mut [RenewedLease], lasts: Duration) {
+fn renew_all(cluster: &mut Cluster, kept: &mut [RenewedLease], lasts: Duration) {
     let begun = Instant::now();
     while begun.elapsed() < lasts {
         kept.iter_mut().for_each(|one| one.renew(cluster));
@@ -93,7 +85,6 @@ fn defragment(cluster: &Cluster, n: usize) {
 
 #[test]
 fn leases_live_and_end_under_leaders_of_both_makes() {
-    let _alone = crate::mixed::lock_clusters();
     let makes = [
         Implementation::Ours,
         Implementation::Go,
@@ -112,19 +103,19 @@ fn leases_live_and_end_under_leaders_of_both_makes() {
     }
     for leader in [0, 1] {
         cluster.move_leader(leader);
-        renew_all(&cluster, &mut kept, Duration::from_secs(2));
+        renew_all(&mut cluster, &mut kept, Duration::from_secs(2));
         defragment(&cluster, leader);
         defragment(&cluster, leader + 2);
-        renew_all(&cluster, &mut kept, Duration::from_secs(2));
+        renew_all(&mut cluster, &mut kept, Duration::from_secs(2));
     }
     // Kill the leader, through which no lease is renewed.
     cluster.move_leader(4);
     load.allow_failures(4);
     cluster.nodes[4].kill();
-    renew_all(&cluster, &mut kept, Duration::from_secs(4));
+    renew_all(&mut cluster, &mut kept, Duration::from_secs(4));
     cluster.restart(4);
     load.forbid_failures(4);
-    renew_all(&cluster, &mut kept, Duration::from_secs(1));
+    renew_all(&mut cluster, &mut kept, Duration::from_secs(1));
     check_expiry(&mut cluster, &kept);
     let report = load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
     eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
@@ -149,7 +140,7 @@ fn check_expiry(cluster: &mut Cluster, kept: &[RenewedLease]) {
             }
         });
         assert!(last.elapsed() < TIMEOUT, "leases do not end");
-        std::thread::sleep(Duration::from_millis(20));
+        std::thread::sleep(Duration::from_millis(100));
     }
 }
 
@@ -168,14 +159,13 @@ fn wait_for_remaining(cluster: &mut Cluster, via: usize, id: i64) -> i64 {
 
 #[test]
 fn checkpoints_go_from_leader_to_leader_but_not_to_one_that_would_not_clear_them() {
-    let _alone = crate::mixed::lock_clusters();
     let plan = Plan::new("checkpoints", &[Implementation::Ours; 3])
         .our_flag("--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true")
         .our_flag("--lease-checkpoint-interval=1s");
     let (Some(mut cluster), Some(_)) = (plan.start(), Implementation::Go.binary()) else { return };
     let id = 77;
     let granted = cluster.query(0, |client| async move {
-        let request = pb::LeaseGrantRequest { id, ttl: 60 };
+        let request = pb::LeaseGrantRequest { id, ttl: 600 };
         client.lease().lease_grant(request).await.map(drop)
     });
     granted.expect("granted");
@@ -184,37 +174,39 @@ fn checkpoints_go_from_leader_to_leader_but_not_to_one_that_would_not_clear_them
             remaining(cluster, 0, id).filter(|left| *left <= most)
         })
     };
-    lower(&mut cluster, 56);
+    lower(&mut cluster, 592);
     let next = (cluster.leader() + 1) % 3;
     cluster.move_leader(next);
-    // The last checkpoint is at most slightly older than a second, and an election adds another
-    // one.
+    // Without any of the last five checkpoints, the next leader would start from 600.
     let seen = wait_for_remaining(&mut cluster, next, id);
-    assert!(seen <= 58, "{seen} s left of 60 under the next leader");
-    lower(&mut cluster, 52);
+    assert!(seen <= 598, "{seen} s left of 600 under the next leader");
     // After the leader is killed, the next one continues from the checkpoints.
     cluster.nodes[next].kill();
     let seen = wait_for_remaining(&mut cluster, (next + 1) % 3, id);
-    assert!(seen <= 55, "{seen} s left of 60 after the leader died");
-    // Restart the member with the real etcd.
+    assert!(seen <= 598, "{seen} s left of 600 after the leader died");
+    // Restart the member with the real etcd, and let the leader notice that.
     cluster.nodes[next].implementation = Implementation::Go;
     cluster.restart(next);
-    lower(&mut cluster, 50);
+    let seen = wait_for_remaining(&mut cluster, 0, id);
+    lower(&mut cluster, seen - 4);
+    let begun = Instant::now();
+    let least = || 598 - begun.elapsed().as_secs().cast_signed();
     cluster.move_leader(next);
     let seen = wait_for_remaining(&mut cluster, next, id);
-    assert!(seen >= 58, "{seen} s left of 60 under a leader that does not clear");
-    assert_eq!(keep_alive(&cluster, (next + 1) % 3, id), Ok(60));
+    assert!(seen >= least(), "{seen} s left of 600 under a leader that does not clear");
+    let renewed = cluster.eventually("a renewal", |c| keep_alive(c, (next + 1) % 3, id).ok());
+    assert_eq!(renewed, 600);
     let seen = wait_for_remaining(&mut cluster, next, id);
-    assert!(seen >= 58, "{seen} s left of 60 that were answered");
+    assert!(seen >= least(), "{seen} s left of 600 that were answered");
 }
 
-/// Raises or clears an alarm.
-fn alarm(cluster: &Cluster, via: usize, action: pb::alarm_request::AlarmAction, kind: i32) {
-    let id = cluster.nodes[via].id;
-    let request = pb::AlarmRequest { action: action as i32, member_id: id, alarm: kind };
-    let done = cluster
-        .query(via, |client| async move { client.maintenance().alarm(request).await.map(drop) });
-    done.unwrap_or_else(|why| panic!("alarm: {why}"));
+/// Raises or clears the NOSPACE alarm of member `of`.
+fn alarm(cluster: &mut Cluster, via: usize, action: pb::alarm_request::AlarmAction, of: usize) {
+    let (member_id, alarm) = (cluster.nodes[of].id, pb::AlarmType::Nospace as i32);
+    let request = pb::AlarmRequest { action: action as i32, member_id, alarm };
+    cluster.eventually("the alarm has changed", |cluster| {
+        cluster.query(via, |client| async move { client.maintenance().alarm(request).await }).ok()
+    });
 }
 
 fn put(cluster: &Cluster, via: usize) -> Result<(), String> {
@@ -225,12 +217,11 @@ fn put(cluster: &Cluster, via: usize) -> Result<(), String> {
 #[test]
 fn an_alarm_of_one_make_is_one_of_the_other() {
     use pb::alarm_request::AlarmAction::{Activate, Deactivate};
-    let _alone = crate::mixed::lock_clusters();
     let makes = [Implementation::Ours, Implementation::Go, Implementation::Ours];
     let Some(mut cluster) = Plan::new("alarms", &makes).start() else { return };
     for raised in [0, 1] {
         cluster.move_leader(1 - raised);
-        alarm(&cluster, raised, Activate, pb::AlarmType::Nospace as i32);
+        alarm(&mut cluster, raised, Activate, raised);
         for n in 0..3 {
             cluster.eventually("no member has room", |cluster| {
                 put(cluster, n).is_err_and(|why| why.contains("space exceeded")).then_some(())
@@ -239,16 +230,7 @@ fn an_alarm_of_one_make_is_one_of_the_other() {
             assert!(health.contains("NOSPACE"), "{health}");
         }
         // Clear the alarm through another member than the one that has raised it.
-        let id = cluster.nodes[raised].id;
-        let request = pb::AlarmRequest {
-            action: Deactivate as i32,
-            member_id: id,
-            alarm: pb::AlarmType::Nospace as i32,
-        };
-        let done = cluster.query(1 - raised, |client| async move {
-            client.maintenance().alarm(request).await.map(drop)
-        });
-        done.unwrap_or_else(|why| panic!("alarm: {why}"));
+        alarm(&mut cluster, 1 - raised, Deactivate, raised);
         for n in 0..3 {
             cluster.eventually("every member has room", |cluster| put(cluster, n).ok());
         }

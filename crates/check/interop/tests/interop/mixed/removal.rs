@@ -7,6 +7,7 @@ use std::path::Path;
 use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan};
 use mainstay_interop::{Folder, Kind, Start};
 use mainstay_testing::TIMEOUT;
+use mainstay_testing::gate_or_soak;
 
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 
@@ -60,7 +61,6 @@ fn check_removed_members(cluster: &mut Cluster, load: &Load, told: usize, away: 
 }
 
 fn check_removal(name: &'static str, makes: &[Implementation; 5], told: usize, away: usize) {
-    let _alone = crate::mixed::lock_clusters();
     let Some(mut cluster) = Plan::new(name, makes).start() else { return };
     let load = Load::start(9, &mut cluster, true);
     load.wait_for(&mut cluster, 100);
@@ -119,7 +119,6 @@ pub(crate) fn copy(from: &Path, to: &Path) {
 
 #[test]
 fn all_end_and_come_back_and_one_goes_on_alone() {
-    let _alone = crate::mixed::lock_clusters();
     let makes = [
         Implementation::Ours,
         Implementation::Go,
@@ -131,7 +130,7 @@ fn all_end_and_come_back_and_one_goes_on_alone() {
         return;
     };
     let load = Load::start(10, &mut cluster, true);
-    for signal in [true, false, true] {
+    for signal in [true, false, true].into_iter().take(gate_or_soak(2, 3)) {
         load.wait_for(&mut cluster, 200);
         (0..5).for_each(|n| load.allow_failures(n));
         for n in 0..5 {
@@ -171,11 +170,12 @@ fn all_end_and_come_back_and_one_goes_on_alone() {
 
 /// Returns the hash at a revision, and the number of members.
 fn hash_at(endpoint: &str, revision: i64) -> (u32, usize) {
-    use mainstay_client::{Client, Options};
+    use mainstay_client::Client;
     use mainstay_proto::etcdserverpb as pb;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let asked = async {
-        let client = Client::connect(endpoint, &Options::default()).await.expect("it listens");
+        let client =
+            Client::connect(endpoint, &crate::patient::options()).await.expect("it listens");
         let hash = client.maintenance().hash_kv(pb::HashKvRequest { revision }).await;
         let list = client.cluster().member_list(pb::MemberListRequest { linearizable: true }).await;
         let members = list.expect("a list").into_inner().members.len();

@@ -1,11 +1,12 @@
 //! A cluster under load changes its implementation, one member at a time.
 
 use mainstay_interop::cluster::scenarios;
+use mainstay_testing::gate_or_soak;
 
 #[test]
 fn go_members_become_ours_one_at_a_time_and_go_again() {
-    let _alone = crate::mixed::lock_clusters();
-    let Some(report) = scenarios::roll(1, 3, 150) else { return };
+    let writes = gate_or_soak(100, 150);
+    let Some(report) = scenarios::roll(1, 3, writes) else { return };
     eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
-    assert!(report.acknowledged > 1_000, "nothing was proved");
+    assert!(report.acknowledged >= 7 * writes, "nothing was proved");
 }

@@ -17,7 +17,6 @@ fn run_rounds(seed: u64, makes: &[Implementation]) {
 }
 
 fn run(rounds: &Rounds) {
-    let _alone = crate::mixed::lock_clusters();
     let Some(report) = scenarios::rounds(rounds) else { return };
     eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
     assert!(report.acknowledged > 300, "nothing was proved");

@@ -55,7 +55,6 @@ fn stop_line(pid: u32) -> String {
 
 #[test]
 fn the_script_rolls_a_cluster() {
-    let _alone = crate::mixed::lock_clusters();
     let Some(mut cluster) = Plan::new("script", &[Implementation::Go; 3]).start() else { return };
     let load = Load::start(14, &mut cluster, false);
     load.wait_for(&mut cluster, 100);
@@ -88,7 +87,6 @@ fn the_script_rolls_a_cluster() {
 
 #[test]
 fn the_script_stops_nothing_in_a_cluster_that_is_not_whole() {
-    let _alone = crate::mixed::lock_clusters();
     let Some(mut cluster) = Plan::new("script-unfit", &[Implementation::Go; 3]).start() else {
         return;
     };

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use mainstay_proto::Message as _;
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_testing::gate_or_soak;
 use mainstay_types::KeyRange;
 
 use super::*;
@@ -252,7 +253,7 @@ impl World {
 #[test]
 fn every_watcher_sees_its_events_once_and_in_order() {
     let (mut shared, mut compacted) = (0, 0);
-    for seed in 1..=2_000 {
+    for seed in 1..=gate_or_soak(500, 2_000) {
         let clients = (0..4).map(|n| (n, Client::default())).collect();
         let relay = WatchCoalescer::default();
         let (rng, cluster) = (XorShift64(seed), Cluster::default());
@@ -275,7 +276,8 @@ fn every_watcher_sees_its_events_once_and_in_order() {
         shared += watchers - legs;
         compacted += world.compacted;
     }
-    assert!(shared > 1_000 && compacted > 1_000, "{shared} {compacted}");
+    let least = gate_or_soak(200, 1_000);
+    assert!(shared > least && compacted > least, "{shared} {compacted}");
 }
 
 fn create(key: &'static str, watch_id: i64) -> pb::WatchCreateRequest {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use mainstay_interop::Kind;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
+use mainstay_testing::gate_or_soak;
 
 use super::record_hole;
 use crate::holes::Holes;
@@ -138,16 +139,15 @@ pub(crate) fn floods(kind: Kind) -> Holes {
 
 /// Twenty thousand leases that expire in the same second.
 pub(crate) fn leases(kind: Kind) -> Holes {
-    const LEASES: usize = 20_000;
     let world = World::open(kind, "many-leases", &[]);
     with_timeout(async {
         let mut holes = Vec::new();
         let client = world.client().await;
         let mut granting = tokio::task::JoinSet::new();
-        for n in 0..LEASES {
+        for n in 0..gate_or_soak(3_000, 20_000) {
             let client = client.clone();
             granting.spawn(async move {
-                let grant = pb::LeaseGrantRequest { ttl: 5, id: 1000 + n as i64 };
+                let grant = pb::LeaseGrantRequest { ttl: 5, id: 1000 + n };
                 client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await.is_ok()
             });
             if granting.len() >= 64 {
@@ -166,6 +166,7 @@ pub(crate) fn leases(kind: Kind) -> Holes {
             if left.leases.is_empty() {
                 break;
             }
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
         record_hole(&mut holes, worst > REPLY_TIMEOUT, || {
             format!("a put takes {worst:?} meanwhile")

@@ -7,17 +7,17 @@ use mainstay_client::Options;
 use mainstay_testing::TIMEOUT;
 
 /// Returns the options of our client library.
-pub(crate) fn options() -> Options {
+pub fn options() -> Options {
     Options { dial_timeout: TIMEOUT, keepalive_timeout: TIMEOUT, ..Options::default() }
 }
 
 /// Returns the timeout flags of any etcdctl. A later flag of the same name replaces one of them.
-pub(crate) fn flags() -> [String; 3] {
+pub fn flags() -> [String; 3] {
     ["dial", "command", "keepalive"].map(|name| format!("--{name}-timeout={}s", TIMEOUT.as_secs()))
 }
 
 /// Returns a command of this etcdctl with [`flags`].
-pub(crate) fn etcdctl(program: impl AsRef<OsStr>) -> Command {
+pub fn etcdctl(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.args(flags());
     command

@@ -1,0 +1,119 @@
+//! Runs the test programs of the workspace beside one another.
+//!
+//! `cargo test` runs one program at a time, and leaves processors idle while the last test of each
+//! program waits. The output of a program is printed only if the program fails.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::Mutex;
+use std::time::Instant;
+
+use crate::watchdog;
+
+/// Number of programs that run at once, and of tests in each.
+const PROGRAMS_AT_ONCE: usize = 2;
+const TESTS_AT_ONCE: &str = "8";
+/// The program that takes longer than all others together, and starts first.
+const LONGEST: &str = "interop/interop";
+/// The program that lists the tests that did not run, and runs last.
+const SUMMARY: &str = "xtask/missing";
+
+/// A compiled test program.
+struct Program {
+    /// `PACKAGE-FOLDER/TARGET`.
+    name: String,
+    path: PathBuf,
+    /// Folder of the package, in which cargo would run the program.
+    folder: PathBuf,
+}
+
+/// Builds the test programs, and runs each with `args`. The error names those that failed.
+pub(crate) fn tests(args: &[&str]) -> Result<(), String> {
+    let (summary, mut programs): (Vec<_>, Vec<_>) =
+        build()?.into_iter().partition(|program| program.name == SUMMARY);
+    let summary = summary.first().ok_or("cargo has not listed its test programs")?;
+    programs.sort_by_key(|program| (program.name != LONGEST, program.name.clone()));
+    let failed = run_all(&programs, args);
+    Command::new(&summary.path).status().map_err(|e| format!("{SUMMARY}: {e}"))?;
+    if failed.is_empty() { Ok(()) } else { Err(failed.join("; ")) }
+}
+
+fn build() -> Result<Vec<Program>, String> {
+    let mut cargo = Command::new("cargo");
+    cargo.args(["test", "--workspace", "--locked", "--no-run"]);
+    cargo.arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit());
+    let built = cargo.output().map_err(|e| format!("cargo: {e}"))?;
+    if !built.status.success() {
+        return Err("the tests do not compile".to_owned());
+    }
+    Ok(String::from_utf8_lossy(&built.stdout).lines().filter_map(parse_artifact).collect())
+}
+
+/// Returns the test program that a message of cargo announces.
+fn parse_artifact(line: &str) -> Option<Program> {
+    let message: serde_json::Value = serde_json::from_str(line).ok()?;
+    message["profile"]["test"].as_bool().filter(|is_test| *is_test)?;
+    let folder = PathBuf::from(message["manifest_path"].as_str()?).parent()?.to_owned();
+    let name = format!("{}/{}", folder.file_name()?.display(), message["target"]["name"].as_str()?);
+    Some(Program { name, path: message["executable"].as_str()?.into(), folder })
+}
+
+/// Returns one error for each program that failed.
+fn run_all(programs: &[Program], args: &[&str]) -> Vec<String> {
+    let queue = Mutex::new(programs.iter());
+    let next = || queue.lock().expect("no thread panics with the lock").next();
+    let work = || -> Vec<String> {
+        let error = |p: &Program| run(p, args).err().map(|why| format!("{}: {why}", p.name));
+        std::iter::from_fn(next).filter_map(error).collect()
+    };
+    std::thread::scope(|scope| {
+        let workers: Vec<_> = (0..PROGRAMS_AT_ONCE).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().flat_map(|worker| worker.join().expect("no worker panics")).collect()
+    })
+}
+
+fn run(program: &Program, args: &[&str]) -> std::io::Result<()> {
+    let log = program.path.with_extension("log");
+    let file = File::create(&log)?;
+    let mut command = Command::new(&program.path);
+    command.args(args).args(["--test-threads", TESTS_AT_ONCE]).current_dir(&program.folder);
+    command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file.try_clone()?);
+    if program.name == LONGEST {
+        eprintln!("{LONGEST} takes minutes; its progress is in {}", log.display());
+    }
+    let begun = Instant::now();
+    let status = watchdog::wait(command.spawn()?, &file, watchdog::SILENCE_MAX)?;
+    let output = String::from_utf8_lossy(&fs::read(&log)?).into_owned();
+    if !status.success() {
+        eprintln!("{output}");
+        return Err(std::io::Error::other(format!("tests failed ({status})")));
+    }
+    let counts = output.rsplit_once("test result: ok. ").map(|(_, counts)| counts);
+    let passed = counts.and_then(|counts| counts.split(' ').next()).unwrap_or("0");
+    if passed != "0" {
+        let seconds = begun.elapsed().as_secs_f64();
+        eprintln!("{:<40} {passed:>4} passed {seconds:>7.1} s", program.name);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_failing_program_is_reported() {
+        let folder = std::env::temp_dir().join(format!("mainstay-xtask-{}", std::process::id()));
+        fs::create_dir_all(&folder).expect("a new folder");
+        let programs = [("a", "false"), ("b", "true"), ("c", "false")].map(|(name, program)| {
+            let path = folder.join(name);
+            std::os::unix::fs::symlink(format!("/bin/{program}"), &path).expect("a new link");
+            Program { name: name.to_owned(), path, folder: folder.clone() }
+        });
+        let mut failed = run_all(&programs, &[]);
+        fs::remove_dir_all(&folder).expect("our own folder");
+        failed.sort();
+        assert_eq!(failed, ["a", "c"].map(|name| format!("{name}: tests failed (exit status: 1)")));
+    }
+}
