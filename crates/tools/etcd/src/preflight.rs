@@ -170,23 +170,38 @@ fn log_data_dir(dir: &Path, kind: &str) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Refuses a data directory that another process uses, and locks it until the result is dropped.
-///
-/// A boot removes temporary files and repairs damage before it has locked the log and the db. Beside
-/// a running member, the boot would remove the snapshot that this member is writing.
-///
-/// # Errors
-///
-/// Another process holds a lock.
-pub(crate) fn lock_data_dir(options: &Options) -> Result<Option<Box<dyn File>>, WalError> {
-    let folder = try_lock(options.snap_path(), LockKind::Flock)?;
-    // Go's etcd and etcdutl lock only files. The boot takes these locks again, and keeps them.
-    let names = OsDisk.list(&options.wal_path()).unwrap_or_default();
-    if let Some(newest) = names.iter().rfind(|name| name.ends_with(".wal")) {
-        try_lock(options.wal_path().join(newest), LockKind::OpenFileDescription)?;
+/// Lock of the folder `member/snap`, which lasts while the db and the log's segments are replaced.
+pub(crate) struct DataDirLock {
+    path: PathBuf,
+    folder: Option<Box<dyn File>>,
+}
+
+impl DataDirLock {
+    /// Refuses a data directory that another process uses, and locks an existing one.
+    ///
+    /// A boot removes temporary files and repairs damage before it has locked the log and the db.
+    /// Beside a running member, the boot would remove the snapshot that this member is writing.
+    ///
+    /// # Errors
+    ///
+    /// Another process holds a lock.
+    pub(crate) fn acquire(options: &Options) -> Result<DataDirLock, WalError> {
+        let folder = try_lock(options.snap_path(), LockKind::Flock)?;
+        // Go's etcd and etcdutl lock only files. The boot takes these locks again, and keeps them.
+        let names = OsDisk.list(&options.wal_path()).unwrap_or_default();
+        if let Some(newest) = names.iter().rfind(|name| name.ends_with(".wal")) {
+            try_lock(options.wal_path().join(newest), LockKind::OpenFileDescription)?;
+        }
+        try_lock(options.db_path(), LockKind::Flock)?;
+        Ok(DataDirLock { path: options.snap_path(), folder })
     }
-    try_lock(options.db_path(), LockKind::Flock)?;
-    Ok(folder)
+
+    /// Locks the folder if the boot has just created it. The boot's own locks suffice if that fails.
+    pub(crate) fn lock_new_folder(&mut self) {
+        if self.folder.is_none() {
+            self.folder = try_lock(self.path.clone(), LockKind::Flock).ok().flatten();
+        }
+    }
 }
 
 /// Locks a file or folder. Returns `None` if it cannot be opened or locked at all: the boot reports

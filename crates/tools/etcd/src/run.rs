@@ -56,19 +56,19 @@ pub(crate) fn run(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _runtime_guard = runtime.enter();
     let clock = Arc::new(OsClock::new());
-    // Bind before the member boots: a start that fails because an address is in use must not create
-    // a member.
+    // Bind first: a start that fails because an address is in use must not create a member.
     let expiry = Arc::<Expiry>::default();
     let sockets = BoundListeners::bind(server_config(config, &expiry))?;
     let peer_sockets = BoundListeners::bind(peer_server_config(config, &expiry))?;
-    let _data_dir_lock = preflight::lock_data_dir(&options)?;
     let audit_log = audit::start(config.audit.as_ref())?;
     if let Some(bootstrap) = preflight::bootstrap(config, &options)? {
         options.bootstrap = bootstrap;
     }
+    let mut data_dir_lock = preflight::DataDirLock::acquire(&options)?;
     let transport = PeerTransport::start(peer_options(config), dialing_tls(config, &expiry)?)?;
     let mut driver =
         Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), transport.clone())?;
+    data_dir_lock.lock_new_folder();
     // Until here a signal ends the process at once, as in etcd. A boot may take long, and each of
     // its steps can be interrupted.
     let mut signals = Signals::listen()?;

@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,15 +96,14 @@ pub(crate) fn lock_db(
     run: &mut Context<'_>,
     line: &Line,
     path: &Path,
-) -> Result<Box<dyn File>, Failure> {
+) -> Result<Vec<Box<dyn File>>, Failure> {
     must_exist(run, path)?;
-    let file = run.disk.open(path, OpenMode::Read).map_err(|e| path_error("open", path, &e))?;
     let timeout = line.duration("timeout");
     let began = run.clock.now();
     let mut has_warned = false;
     loop {
-        if file.try_lock(LockKind::Flock).map_err(|e| path_error("flock", path, &e))? {
-            return Ok(file);
+        if let Some(locks) = try_lock_db(run, path)? {
+            return Ok(locks);
         }
         let waited = run.clock.now().saturating_sub(began);
         if timeout > Duration::ZERO && waited >= timeout {
@@ -116,6 +116,27 @@ pub(crate) fn lock_db(
         }
         std::thread::sleep(LOCK_RETRY.min(timeout.max(LOCK_RETRY)));
     }
+}
+
+/// Makes one attempt of [`lock_db`]. A running member replaces its db at times, so each attempt
+/// opens the file anew: the lock of a replaced file is free, and protects nothing.
+fn try_lock_db(run: &Context<'_>, path: &Path) -> Result<Option<Vec<Box<dyn File>>>, Failure> {
+    let mut locks = Vec::new();
+    // Our members also lock the folder, where the file system allows that.
+    if let Some(folder) = path.parent().filter(|_| path.ends_with("snap/db"))
+        && let Ok(folder) = run.disk.open(folder, OpenMode::Read)
+    {
+        if matches!(folder.try_lock(LockKind::Flock), Ok(false)) {
+            return Ok(None);
+        }
+        locks.push(folder);
+    }
+    let inode = || std::fs::metadata(path).ok().map(|found| found.ino());
+    let opened = inode();
+    let file = run.disk.open(path, OpenMode::Read).map_err(|e| path_error("open", path, &e))?;
+    let is_locked = file.try_lock(LockKind::Flock).map_err(|e| path_error("flock", path, &e))?;
+    locks.push(file);
+    Ok((is_locked && inode() == opened).then_some(locks))
 }
 
 /// Locks all segments of a log, so that no member can open it.

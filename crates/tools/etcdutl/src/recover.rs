@@ -97,7 +97,7 @@ pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
     let mut survivors = Vec::new();
     for root in &line.args {
         let dir = DataDir::at(Path::new(root), "");
-        locks.push(lock_db(run, line, &dir.db)?);
+        locks.extend(lock_db(run, line, &dir.db)?);
         locks.extend(lock_wal(run, &dir.wal)?);
         survivors.push(read(run, Path::new(root), &dir)?);
     }

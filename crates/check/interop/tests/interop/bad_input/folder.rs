@@ -3,11 +3,12 @@
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::process::Command;
 
 use bytes::Bytes;
 use mainstay_bolt::{Bolt, Options, WriteBatch};
 use mainstay_env_os::OsDisk;
-use mainstay_interop::{Folder, Kind, Member, Start};
+use mainstay_interop::{Folder, InteractiveProcess, Kind, Member, Start, our_program};
 
 use crate::bad_input::stopped_member::{StoppedMember, refused};
 
@@ -162,6 +163,43 @@ fn a_directory_in_use_since_its_creation_is_left_alone() {
         let Some(member) = Start::new(kind, &folder.path().join("m.etcd")).run() else { return };
         assert_second_start_is_refused(&member);
     }
+}
+
+fn defrag(data_dir: &Path, timeout: &str) -> InteractiveProcess {
+    let mut command = Command::new(our_program("etcdutl"));
+    InteractiveProcess::start(command.args(["defrag", timeout, "--data-dir"]).arg(data_dir))
+}
+
+/// A member's new db has no lock for a moment after it is renamed.
+#[test]
+fn etcdutl_leaves_the_unlocked_db_of_a_running_member_alone() {
+    let folder = Folder::new("unlocked-db");
+    let data_dir = folder.path().join("m.etcd");
+    let _member = Start::new(Kind::Ours, &data_dir).run().expect("ours is never missing");
+    let (db, copy) = (data_dir.join("member/snap/db"), folder.path().join("copy"));
+    fs::copy(&db, &copy).and_then(|_| fs::rename(&copy, &db)).expect("a writable folder");
+    let (code, errors) = defrag(&data_dir, "--timeout=1ms").end();
+    assert!(code == Some(1) && errors.contains("another process"), "{errors}");
+}
+
+/// Go's etcd locks no folder, and replaces its db in each defragmentation.
+#[test]
+fn a_waiting_etcdutl_does_not_take_the_lock_of_a_replaced_db() {
+    let rest = StoppedMember::new("replaced-db");
+    let (db, copy) = (rest.path("snap/db"), rest.path("snap/copy"));
+    fs::copy(&db, &copy).expect("a writable folder");
+    let [old, _new] = [&db, &copy].map(|path| {
+        let file = fs::File::open(path).expect("a db");
+        file.lock().expect("a free lock");
+        file
+    });
+    let waiting = defrag(&rest.start().data_dir, "--timeout=5s");
+    // After a stall, the first line is already the timeout.
+    let first = waiting.error();
+    assert!(first.contains("another process"), "{first}");
+    fs::rename(&copy, &db).expect("a writable folder");
+    drop(old);
+    assert_eq!(waiting.end().0, Some(1));
 }
 
 #[test]
