@@ -164,12 +164,20 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let (chain, host) = (chain(end_entity, intermediates), server_name.to_str());
-        let verified = self.0.get_or_init(Authorities::of_system).verify(
-            &chain,
-            Purpose::Server,
-            Some(&host),
-            seconds(now),
-        );
+        let verify =
+            |all: &Authorities| all.verify(&chain, Purpose::Server, Some(&host), seconds(now));
+        let verified = match self.0.get() {
+            Some(authorities) => verify(authorities),
+            None => {
+                let authorities = Authorities::of_system();
+                let verified = verify(&authorities);
+                // A process without free descriptors reads no file. The next handshake tries again.
+                if !authorities.certificates().is_empty() {
+                    self.0.get_or_init(|| authorities);
+                }
+                verified
+            }
+        };
         verified.map_err(|refusal| refuse_server(&refusal))?;
         Ok(ServerCertVerified::assertion())
     }
