@@ -28,15 +28,36 @@ struct Program {
     folder: PathBuf,
 }
 
-/// Builds the test programs, and runs each with `args`. The error names those that failed.
-pub(crate) fn tests(args: &[&str]) -> Result<(), String> {
-    let (summary, mut programs): (Vec<_>, Vec<_>) =
-        build()?.into_iter().partition(|program| program.name == SUMMARY);
-    let summary = summary.first().ok_or("cargo has not listed its test programs")?;
-    programs.sort_by_key(|program| (program.name != LONGEST, program.name.clone()));
-    let failed = run_all(&programs, args);
+/// Builds and runs all test programs. The error names those that failed.
+pub(crate) fn all_tests() -> Result<(), String> {
+    let (summary, programs) = programs()?;
+    let failed = run_all(&programs, &[]);
     Command::new(&summary.path).status().map_err(|e| format!("{SUMMARY}: {e}"))?;
     if failed.is_empty() { Ok(()) } else { Err(failed.join("; ")) }
+}
+
+/// Runs the tests with these names. A name that no program has is an error.
+pub(crate) fn named_tests(names: &[&str]) -> Result<(), String> {
+    let (summary, programs) = programs()?;
+    let failed = run_all(&programs, &[&["--exact"], names].concat());
+    if !failed.is_empty() {
+        return Err(failed.join("; "));
+    }
+    let logs = programs.iter().filter_map(|p| fs::read(p.path.with_extension("log")).ok());
+    let logs = String::from_utf8_lossy(&logs.flatten().collect::<Vec<u8>>()).into_owned();
+    if let Some(name) = names.iter().find(|name| !logs.contains(&format!("test {name} "))) {
+        return Err(format!("no test program has the test {name:?}"));
+    }
+    // The summary replaces the list of missed tests, which must outlast a failure.
+    Command::new(&summary.path).status().map(drop).map_err(|e| format!("{SUMMARY}: {e}"))
+}
+
+/// Returns [`SUMMARY`], and the other programs in the order in which they start.
+fn programs() -> Result<(Program, Vec<Program>), String> {
+    let mut programs = build()?;
+    programs.sort_by_key(|program| (program.name != LONGEST, program.name.clone()));
+    let summary = programs.iter().position(|program| program.name == SUMMARY);
+    Ok((programs.remove(summary.ok_or("cargo has not listed its test programs")?), programs))
 }
 
 fn build() -> Result<Vec<Program>, String> {
@@ -90,7 +111,8 @@ fn run(program: &Program, args: &[&str]) -> std::io::Result<()> {
         return Err(std::io::Error::other(format!("tests failed ({status})")));
     }
     let counts = output.rsplit_once("test result: ok. ").map(|(_, counts)| counts);
-    let passed = counts.and_then(|counts| counts.split(' ').next()).unwrap_or("0");
+    let passed = counts.and_then(|counts| counts.split(' ').next());
+    let passed = passed.ok_or_else(|| std::io::Error::other("ended without a result"))?;
     if passed != "0" {
         let seconds = begun.elapsed().as_secs_f64();
         eprintln!("{:<40} {passed:>4} passed {seconds:>7.1} s", program.name);
@@ -106,14 +128,14 @@ mod tests {
     fn every_failing_program_is_reported() {
         let folder = std::env::temp_dir().join(format!("mainstay-xtask-{}", std::process::id()));
         fs::create_dir_all(&folder).expect("a new folder");
-        let programs = [("a", "false"), ("b", "true"), ("c", "false")].map(|(name, program)| {
+        let programs = [("a", "false"), ("b", "true"), ("c", "echo")].map(|(name, program)| {
             let path = folder.join(name);
             std::os::unix::fs::symlink(format!("/bin/{program}"), &path).expect("a new link");
             Program { name: name.to_owned(), path, folder: folder.clone() }
         });
-        let mut failed = run_all(&programs, &[]);
+        let mut failed = run_all(&programs, &["test result: ok. 0 passed"]);
         fs::remove_dir_all(&folder).expect("our own folder");
         failed.sort();
-        assert_eq!(failed, ["a", "c"].map(|name| format!("{name}: tests failed (exit status: 1)")));
+        assert_eq!(failed, ["a: tests failed (exit status: 1)", "b: ended without a result"]);
     }
 }

@@ -9,8 +9,23 @@ use crate::watchdog::tests;
 
 /// Runs every test of the workspace except the soak tests.
 pub(crate) fn run_all() -> Result<(), String> {
-    parallel::tests(&[])?;
-    crate::cargo(&["test", "--quiet", "--locked", "--workspace", "--doc"])
+    crate::cargo(&["test", "--workspace", "--locked", "--no-run", "--quiet"])?;
+    doctests().and(parallel::all_tests())
+}
+
+/// Runs the examples in comments, which are named after their files. `--doc` would also search the
+/// crates that have turned doctests off.
+fn doctests() -> Result<(), String> {
+    let mut cargo = std::process::Command::new("cargo");
+    cargo.args(["test", "--workspace", "--locked", "--quiet", "--", ".rs"]);
+    let done = cargo.output().map_err(|e| format!("cargo: {e}"))?;
+    if done.status.success() {
+        return Ok(());
+    }
+    Err(format!(
+        "doctests failed:\n{}",
+        String::from_utf8_lossy(&[done.stdout, done.stderr].concat())
+    ))
 }
 
 /// Runs the tests that did not run in the last `cargo test --workspace` because a program or right
@@ -27,7 +42,7 @@ pub(crate) fn missed() -> Result<(), String> {
         eprintln!("every test ran in the last `cargo test --workspace`");
         return Ok(());
     }
-    parallel::tests(&[&["--exact"], &names[..]].concat())
+    parallel::named_tests(&names)
 }
 
 /// Runs all tests at their full size, the soak tests among them. Mixed clusters also run with other

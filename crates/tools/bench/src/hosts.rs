@@ -52,6 +52,9 @@ impl Hosts {
     /// The program `ip` is missing, or the process lacks the permission.
     pub fn new(count: usize) -> Result<Hosts, HostsError> {
         static SERIAL: AtomicU32 = AtomicU32::new(0);
+        // Another process must not choose the network before its bridge has the address.
+        let lock = std::fs::File::open("/sys/class/net");
+        let _choosing = lock.and_then(|folder| folder.lock().map(|()| folder));
         remove_leftovers()?;
         let pid = std::process::id();
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed);

@@ -72,9 +72,10 @@ impl Relays {
                     if TcpStream::connect(("127.0.0.1", port)).await.is_err() {
                         return;
                     }
-                    let from =
-                        tokio::task::spawn_blocking(move || member_of_port(from.port(), &pids))
-                            .await;
+                    let from = tokio::task::spawn_blocking(move || {
+                        member_of_port(from.port(), known, &pids)
+                    })
+                    .await;
                     relay(near, port, from.ok().flatten(), n, cuts).await;
                 });
             }
@@ -103,13 +104,15 @@ impl Relays {
     }
 }
 
-/// Returns the member whose process has a connection with this local port.
-fn member_of_port(port: u16, pids: &Mutex<BTreeMap<u32, usize>>) -> Option<usize> {
+/// Returns the member whose process has a connection from `port` to the port `relay`.
+fn member_of_port(port: u16, relay: u16, pids: &Mutex<BTreeMap<u32, usize>>) -> Option<usize> {
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
     let mine = format!("0100007F:{port:04X}");
+    let theirs = format!("0100007F:{relay:04X}");
     let inode = table.lines().find_map(|line| {
         let mut words = line.split_ascii_whitespace();
-        (words.nth(1)? == mine).then(|| words.nth(7).map(str::to_owned))?
+        (words.nth(1)? == mine && words.next()? == theirs)
+            .then(|| words.nth(6).map(str::to_owned))?
     })?;
     let wanted = format!("socket:[{inode}]");
     let pids = pids.lock().ok()?.clone();

@@ -158,6 +158,7 @@ fn the_cluster_of_3_5() {
 }
 
 #[test]
+#[ignore = "soak: a variant of another test of this file"]
 fn keys_of_3_4() {
     check_same(RealProgram::Etcdctl34, &keys());
 }

@@ -4,6 +4,7 @@
 use crate::ctl::{Step, StepOutput, run, step, step_with_input};
 use crate::patient;
 use mainstay_interop::{Folder, Kind, RealProgram, Start, free_ports, our_program, real_program};
+use mainstay_testing::gate_or_soak;
 
 /// Commands before authentication is enabled.
 const SETUP: &[&str] = &[
@@ -139,7 +140,7 @@ fn debians_etcdctl_hears_from_ours_what_it_hears_from_its_own() {
 #[test]
 fn our_etcdctl_says_what_debians_says() {
     let Some(debian) = real_program(RealProgram::Etcdctl) else { return };
-    for kind in [Kind::Ours, Kind::Real] {
+    for kind in [Kind::Ours, Kind::Real].into_iter().take(gate_or_soak(1, 2)) {
         let Some(theirs) = run(&debian, kind, free_ports(), &script()) else { return };
         let ours =
             run(&our_program("etcdctl"), kind, free_ports(), &script()).expect("it ran before");

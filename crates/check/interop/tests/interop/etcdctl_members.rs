@@ -434,6 +434,7 @@ fn added_as_a_learner_and_promoted_when_it_is_ready(kind: Kind) {
 }
 
 #[test]
+#[ignore = "soak: a variant of another test of this file"]
 fn a_real_member_is_promoted_when_it_is_ready() {
     added_as_a_learner_and_promoted_when_it_is_ready(Kind::Real);
 }

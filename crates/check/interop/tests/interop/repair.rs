@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use mainstay_driver::damage_marker::{Damage, marker_path, write_marker};
 use mainstay_env_os::OsDisk;
 use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan};
+use mainstay_testing::gate_or_soak;
 use mainstay_types::{ClusterId, MemberId};
 
 const PAGE: usize = 4096;
@@ -199,7 +200,7 @@ fn a_db_that_is_damaged_missing_or_behind_comes_back() {
         ("a db that ends within a page", cut_within_a_page),
         ("a note of an earlier life", write_damage_marker),
     ];
-    for (what, damage) in damages {
+    for (what, damage) in damages.into_iter().skip(gate_or_soak(1, 0)).step_by(gate_or_soak(2, 1)) {
         let n = follower(&mut cluster);
         check_repair(&mut cluster, &load, n, what, damage);
         let kept = cluster.nodes[n].dir().join("member/snap/db.broken");

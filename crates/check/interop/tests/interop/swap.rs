@@ -12,7 +12,7 @@ use crate::member_state::{MemberState, lower_alarm, raise_alarm, read_state};
 use mainstay_interop::{Folder, Kind, Load, Member, Start, tool};
 use mainstay_testing::gate_or_soak;
 
-/// Number of turns per directory.
+/// Number of turns per directory in a soak run.
 const HOPS: usize = 4;
 /// Acknowledged operations per turn.
 const OPERATIONS: usize = 250;
@@ -168,6 +168,7 @@ fn has_snap(data_dir: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "soak: a variant of another test of this file"]
 fn ours_then_theirs_after_clean_ends() {
     check_turns(Kind::Ours, TurnEnd::Clean);
 }
@@ -183,6 +184,7 @@ fn theirs_then_ours_after_clean_ends() {
 }
 
 #[test]
+#[ignore = "soak: a variant of another test of this file"]
 fn theirs_then_ours_after_kills() {
     check_turns(Kind::Real, TurnEnd::Kill);
 }

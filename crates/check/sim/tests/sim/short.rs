@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mainstay_sim::{Bug, Options, Stats, run};
 use mainstay_testing::gate_or_soak;
 
-/// Seeds of a normal test run.
+/// Seeds of a soak run. The gate takes at least the first ten.
 const SEEDS: std::ops::Range<u64> = 300..340;
 /// Maximum number of further seeds, until each event in [`REQUIRED_EVENTS`] has occurred. The rarest needs
 /// dozens of seeds.

@@ -111,7 +111,7 @@ fn no_command_falls_over_damaged_files() {
     let right = entries(&sound.0);
     assert_eq!(right.len(), 60);
     let mut repaired = 0;
-    // `ETCDUTL_SEEDS` sets the number of seeds. Some figures below apply to the first forty.
+    // `ETCDUTL_SEEDS` sets the number of seeds. Some figures below apply to the default.
     let asked = std::env::var("ETCDUTL_SEEDS").ok().and_then(|text| text.parse().ok());
     for seed in 1..=asked.unwrap_or(gate_or_soak(15, 40)) {
         let mut rng = XorShift64(0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(seed));

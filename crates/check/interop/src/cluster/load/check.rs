@@ -250,9 +250,10 @@ fn is_stopping(record: &Record, failure: &Failure) -> bool {
 /// Returns whether a new term began near the failure: while the request was in progress, soon after
 /// it had failed, or just before it was sent.
 fn is_electing(record: &Record, failure: &Failure) -> bool {
-    // The terms of a member's replies show an election of any duration.
+    // The terms of a member's replies show an election of any duration. A soak run limits it.
     if let (Some(before), Some(after)) = surrounding_replies(record, failure)
         && before.term < after.term
+        && !mainstay_testing::is_soak()
     {
         return true;
     }

@@ -3,6 +3,7 @@
 
 use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan, RealVersion};
 use mainstay_interop::{RealProgram, our_program, patient, real_program};
+use mainstay_testing::gate_or_soak;
 
 /// Adds a member with the etcdctl of the cluster's implementation, as an operator does.
 fn member_add(cluster: &mut Cluster, n: usize) {
@@ -108,7 +109,7 @@ fn members_that_lag_behind_the_log_receive_a_snapshot() {
     load.wait_for(&mut cluster, 100);
     // etcd keeps its log for half a minute after it has sent a snapshot, so each leader sends only
     // one here.
-    for (leader, away) in [(0, 1), (1, 0), (0, 2)] {
+    for (leader, away) in [(0, 1), (1, 0), (0, 2)].into_iter().take(gate_or_soak(2, 3)) {
         cluster.move_leader(leader);
         load.allow_failures(away);
         cluster.nodes[away].kill();

@@ -131,7 +131,7 @@ fn all_end_and_come_back_and_one_goes_on_alone() {
     };
     let load = Load::start(10, &mut cluster, true);
     for signal in [true, false, true].into_iter().take(gate_or_soak(2, 3)) {
-        load.wait_for(&mut cluster, 200);
+        load.wait_for(&mut cluster, gate_or_soak(160, 200));
         (0..5).for_each(|n| load.allow_failures(n));
         for n in 0..5 {
             if signal {

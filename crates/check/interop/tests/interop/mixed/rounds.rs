@@ -67,6 +67,7 @@ fn a_partition_between_the_makes_with_most_of_theirs() {
 }
 
 #[test]
+#[ignore = "soak: a variant of another test of this file"]
 fn leaders_that_hear_nobody() {
     partition(
         6,

@@ -88,7 +88,7 @@ pub(crate) fn bodies(kind: Kind) -> Holes {
     raw::send_until_blocked(&mut socket, &chunk, SIZE >> 20);
     raw::drain(&mut socket, Duration::from_secs(1));
     holes.extend(grown(&world, before, "128 MiB in chunks"));
-    holes.extend(world.check_healthy("after large bodies", TIMEOUT));
+    holes.extend(world.check_healthy("after large bodies", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
     holes
 }
 
@@ -131,13 +131,13 @@ pub(crate) fn floods(kind: Kind) -> Holes {
             }
             Some(piece) => drop(raw::send_until_blocked(&mut socket, &piece, 2000)),
         }
-        holes.extend(world.check_healthy(what, TIMEOUT));
+        holes.extend(world.check_healthy(what, gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
         holes.extend(grown(&world, before, what));
     }
     holes
 }
 
-/// Twenty thousand leases that expire in the same second.
+/// thousands of leases that expire in the same second.
 pub(crate) fn leases(kind: Kind) -> Holes {
     let world = World::open(kind, "many-leases", &[]);
     with_timeout(async {
@@ -168,7 +168,7 @@ pub(crate) fn leases(kind: Kind) -> Holes {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        record_hole(&mut holes, worst > REPLY_TIMEOUT, || {
+        record_hole(&mut holes, worst > gate_or_soak(TIMEOUT, REPLY_TIMEOUT), || {
             format!("a put takes {worst:?} meanwhile")
         });
         holes
@@ -218,7 +218,12 @@ pub(crate) fn readers(kind: Kind) -> Holes {
     let mut holes = Vec::new();
     let until = Instant::now() + Duration::from_secs(5);
     while Instant::now() < until {
-        holes.extend(world.check_healthy("while ten clients read nothing", TIMEOUT));
+        holes.extend(
+            world.check_healthy(
+                "while ten clients read nothing",
+                gate_or_soak(TIMEOUT, REPLY_TIMEOUT),
+            ),
+        );
     }
     let grown = world.rss_peak().saturating_sub(before) >> 20;
     // A separate copy for each client would take ten times the size of the store.
@@ -254,11 +259,11 @@ pub(crate) fn false_lengths(kind: Kind) -> Holes {
                 socket
             })
             .collect();
-        holes.extend(world.check_healthy(what, TIMEOUT));
+        holes.extend(world.check_healthy(what, gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
         drop(sockets);
     }
     bomb(&endpoint);
-    holes.extend(world.check_healthy("after a bomb", TIMEOUT));
+    holes.extend(world.check_healthy("after a bomb", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
     holes.extend(grown(&world, before, "lengths that lie"));
     holes
 }
@@ -312,6 +317,6 @@ pub(crate) fn snapshot(kind: Kind) -> Holes {
     });
     holes.extend(grown(&world, before, "ten snapshots that nobody reads"));
     drop(sockets);
-    holes.extend(world.check_healthy("afterwards", TIMEOUT));
+    holes.extend(world.check_healthy("afterwards", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
     holes
 }
