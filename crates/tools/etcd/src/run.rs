@@ -69,8 +69,7 @@ pub(crate) fn run(
     let mut driver =
         Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), transport.clone())?;
     data_dir_lock.lock_new_folder();
-    // Until here a signal ends the process at once, as in etcd. A boot may take long, and each of
-    // its steps can be interrupted.
+    // Until here a signal ends the process at once, as in etcd: a long boot can be interrupted.
     let mut signals = Signals::listen()?;
     let handle = driver.handle();
     transport.attach(Arc::new(handle.clone()));

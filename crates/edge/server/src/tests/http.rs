@@ -229,7 +229,7 @@ fn an_idle_connection_stays_and_half_a_head_does_not() {
             let has_stalled = is_split && begun.elapsed() >= header_timeout / 2;
             let read = socket.read(&mut answer).await.unwrap_or(0);
             if has_stalled && read == 0 {
-                // This head was already the incomplete one, and has had its time.
+                // The stall made the split head incomplete for as long as the timeout.
                 return;
             }
             assert!(
