@@ -19,7 +19,6 @@ mod generate;
 #[path = "real/rows.rs"]
 mod rows;
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -63,8 +62,7 @@ impl Etcd {
 
     /// Starts etcd. `name` distinguishes the data directories of different tests.
     fn start_with(program: &str, name: &str, more: &[&str]) -> Etcd {
-        let free = || TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let (port, peer) = (free(), free());
+        let (port, peer) = mainstay_bench::free_ports();
         let dir = std::env::temp_dir().join(format!("apply-real-{}-{name}", std::process::id()));
         let client = format!("http://127.0.0.1:{port}");
         let peer = format!("http://127.0.0.1:{peer}");

@@ -38,9 +38,9 @@ impl Drop for GoMember {
     }
 }
 
-/// Returns an address whose port was free a moment ago.
+/// Returns an address whose port no other test gets.
 fn free_address() -> String {
-    Listener::open().address.to_string()
+    format!("127.0.0.1:{}", mainstay_bench::free_ports().0)
 }
 
 impl GoMember {

@@ -5,7 +5,6 @@
 //! and a lease. `records.txt` lists its records as another program read them: offset, crc, kind and
 //! fields.
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -134,10 +133,7 @@ impl Etcd {
         let binary = real_program(RealProgram::Etcd)?;
         let data = std::env::temp_dir().join(format!("mainstay-wal-{test}-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&data);
-        let port = || TcpListener::bind("127.0.0.1:0").unwrap();
-        let (client, peer) = (port(), port());
-        let number = |listener: &TcpListener| listener.local_addr().unwrap().port();
-        let ports = (number(&client), number(&peer));
+        let ports = mainstay_bench::free_ports();
         Some(Etcd { binary, data, ports, running: None })
     }
 
