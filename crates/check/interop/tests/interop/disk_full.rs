@@ -251,9 +251,10 @@ fn a_member_of_three_keeps_its_vote() {
     cluster.check_equal_hashes();
 }
 
-/// The real etcd 3.5.16 in the same situation.
+/// The real etcd 3.5.16 in the same situation. A start on the full disk is not tried: etcd may
+/// then keep running, for example on the free pages of its db.
 #[test]
-fn etcd_ends_and_does_not_start_until_there_is_room() {
+fn etcd_ends_and_has_its_data_when_there_is_room() {
     let folder = Folder::new("disk-full-etcd");
     let Some(disk) = Tmpfs::new(folder.path(), MEGABYTES) else { return };
     let dir = data_dir_on(&disk, &folder.path().join("m.etcd"));
@@ -269,15 +270,6 @@ fn etcd_ends_and_does_not_start_until_there_is_room() {
         log.lines().filter(|line| line.contains("panic") || line.contains("fatal")).collect();
     eprintln!("{ran:?}; it ended with {status}: {said:?}");
     assert!(!status.success());
-    let mut again = start.command().expect("it was there a moment ago");
-    let again = again.stdout(Stdio::null()).stderr(Stdio::piped()).output().expect("it starts");
-    let said = String::from_utf8_lossy(&again.stderr);
-    eprintln!(
-        "started again it ended with {}: {}",
-        again.status,
-        said.lines().last().unwrap_or("")
-    );
-    assert!(!again.status.success());
     disk.free_space();
     let member = start.run().expect("it is there");
     world.verify(&member, "with room again");
