@@ -85,9 +85,9 @@ fn commands_that_end_by_themselves_have_equal_output() {
     let Some(place) = Fixture::new("contests-same") else { return };
     for line in [
         "lock",
-        "lock a -- false",
-        "lock a -- grep x /nowhere",
-        "lock a nosuchcommand",
+        "lock --ttl=600 a -- false",
+        "lock --ttl=600 a -- grep x /nowhere",
+        "lock --ttl=600 a nosuchcommand",
         "lock a --ttl 0 -- cat",
         "elect",
         "elect e",
@@ -110,7 +110,8 @@ fn commands_that_end_by_themselves_have_equal_output() {
 fn a_command_knows_its_lock() {
     let Some(place) = Fixture::new("contests-command") else { return };
     for ctl in place.both() {
-        let (code, out, _) = place.run(ctl, "lock a printenv ETCD_LOCK_KEY ETCD_LOCK_REV");
+        let (code, out, _) =
+            place.run(ctl, "lock --ttl=600 a printenv ETCD_LOCK_KEY ETCD_LOCK_REV");
         assert_eq!(code, Some(0));
         let (key, revision) = out.trim_end().split_once('\n').expect("two lines");
         assert!(key.strip_prefix("a/").is_some_and(|id| i64::from_str_radix(id, 16).is_ok()));
@@ -127,7 +128,7 @@ fn a_lock_passes_from_one_to_the_next() {
     let Some(place) = Fixture::new("contests-lock") else { return };
     let mut line = Vec::new();
     for (ahead, ctl) in [&place.ours, &place.theirs, &place.ours, &place.ours].iter().enumerate() {
-        line.push(place.begin(ctl, "lock l"));
+        line.push(place.begin(ctl, "lock --ttl=600 l"));
         place.until_keys("l/", ahead + 1);
     }
     // A client that gives up its place in the queue removes its key.
@@ -154,7 +155,7 @@ fn commands_end_when_their_lease_is_lost() {
     let mut ending = Vec::new();
     for ctl in place.both() {
         for (line, says) in [
-            ("lock l", "Error: session expired\n"),
+            ("lock --ttl=60 l", "Error: session expired\n"),
             ("elect l v", "Error: elect: session expired\n"),
         ] {
             let running = place.begin(ctl, line);

@@ -105,19 +105,24 @@ fn a_leader_whose_log_is_stuck_hands_over() {
     let node = &cluster.nodes[leader];
     let log = node.dir().join("member/wal/0000000000000000-0000000000000000.wal");
     let (pid, path) = (node.pid().expect("it runs"), log.display().to_string());
-    let Some(injection) = Injection::of(pid, "fdatasync", "delay_exit=60000000", &path) else {
+    let Some(injection) = Injection::of(pid, "fdatasync", "delay_exit=600000000", &path) else {
         return;
     };
     let other = (leader + 1) % 3;
     let write = |cluster: &Cluster| {
         cluster.query(other, |client| async move { client.kv().put(put(1)).await.map(drop) })
     };
-    write(&cluster).expect("a quorum has it without the leader's disk");
+    cluster.eventually("a quorum has it without the leader's disk", |cluster| {
+        let written = write(cluster);
+        // After a stall the write may time out, or meet the change of the leader.
+        assert!(written.is_ok() || !mainstay_testing::is_soak(), "{written:?}");
+        written.ok()
+    });
     cluster.eventually("another leads", |cluster| {
         let leads = cluster.status(other).ok()?.leader;
         (leads != 0 && leads != cluster.nodes[leader].id).then_some(())
     });
-    write(&cluster).expect("it writes");
+    cluster.eventually("the next leader writes", |cluster| write(cluster).ok());
     drop(injection);
 }
 

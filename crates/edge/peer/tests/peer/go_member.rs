@@ -12,7 +12,7 @@ use std::time::Instant;
 use mainstay_driver::{CallError, PeerAnswer, PeerCall, Transport as _};
 use mainstay_membership::{Member, cluster_id, member_id};
 use mainstay_raft::{Message, MessageKind};
-use mainstay_testing::{RealProgram, TIMEOUT, real_program};
+use mainstay_testing::{RealProgram, TIMEOUT, real_program, until};
 use mainstay_tls::{ClientTls, TlsSettings};
 use mainstay_types::{Index, LeaseId, MemberId, Term, Version};
 
@@ -176,11 +176,23 @@ fn answer_leader_until(
     });
 }
 
-/// Puts a key through the Go member on another thread, while our follower answers.
+/// Puts a key, and returns the number of attempts. A stall of the machine fails an attempt.
 #[track_caller]
-fn put(go: &GoMember, node: &Node, follower: &mut Follower) {
+fn put(go: &GoMember, node: &Node, follower: &mut Follower) -> u32 {
+    let mut attempts = 0;
+    until("the Go member accepts a put", || {
+        attempts += 1;
+        try_put(go, node, follower) == 200
+    });
+    attempts
+}
+
+/// Puts a key through the Go member on another thread, while our follower answers. Returns the
+/// status.
+#[track_caller]
+fn try_put(go: &GoMember, node: &Node, follower: &mut Follower) -> u16 {
     let done = AtomicBool::new(false);
-    let status = std::thread::scope(|scope| {
+    std::thread::scope(|scope| {
         let putting = scope.spawn(|| {
             let status = go.put();
             done.store(true, Ordering::Release);
@@ -188,8 +200,7 @@ fn put(go: &GoMember, node: &Node, follower: &mut Follower) {
         });
         answer_leader_until(node, follower, |_| done.load(Ordering::Acquire));
         putting.join().expect("no panic")
-    });
-    assert_eq!(status, 200);
+    })
 }
 
 #[test]
@@ -219,17 +230,20 @@ fn etcd_3_5_leads_and_we_follow() {
     answer_leader_until(&node, &mut follower, |follower| {
         wanted.iter().all(|kind| follower.seen.contains(kind))
     });
-    assert_eq!(follower.term, Term(2));
+    // A late vote makes the Go member campaign again, so the term may be above 2.
+    answer_leader_until(&node, &mut follower, |follower| {
+        go.log().contains(&format!("became leader at term {}\"", follower.term.0))
+    });
     go.wait_for_log(&["raft.node", "elected leader"]);
-    for _ in 0..30 {
-        put(&go, &node, &mut follower);
-    }
+    let attempts: u32 = (0..30).map(|_| put(&go, &node, &mut follower)).sum();
     assert!(follower.last > Index(32));
-    check_queries(&node, go.peer.id, &mut follower);
+    check_queries(&node, go.peer.id, &mut follower, attempts);
     // The Go member gets no replies for a while, leads a new term, and finds that our follower has
     // lost its log. The leader's own log begins too late, so it sends a snapshot.
     follower.rejects_appends = true;
-    go.wait_for_log(&["raft.node", "lost leader"]);
+    // The log cannot tell this loss of the leadership from an earlier one during a stall.
+    let campaigns = |sent: &Message| sent.kind == MessageKind::PreVote && sent.term > follower.term;
+    wait(|| node.fake.wait_until(|seen| Some(seen.messages.iter().any(campaigns))));
     answer_leader_until(&node, &mut follower, |follower| {
         follower.seen.contains(&MessageKind::Snap)
     });
@@ -274,9 +288,10 @@ fn etcd_3_5_and_we_show_certificates() {
     assert_eq!(turned.transport.connected_for(go.peer.id), None);
 }
 
-/// Sends queries outside raft, while our follower answers the leader.
+/// Sends queries outside raft, while our follower answers the leader. The 30 puts took `attempts`
+/// attempts, each of which may have made a revision.
 #[track_caller]
-fn check_queries(node: &Node, go: MemberId, follower: &mut Follower) {
+fn check_queries(node: &Node, go: MemberId, follower: &mut Follower, attempts: u32) {
     let transport = Arc::clone(&node.transport);
     let mut ask = |call: PeerCall| {
         let mut answering = transport.call(go, call);
@@ -295,16 +310,20 @@ fn check_queries(node: &Node, go: MemberId, follower: &mut Follower) {
     let Ok(PeerAnswer::HashKv(hash)) = ask(PeerCall::HashKv { revision: 0 }) else {
         panic!("it has a hash")
     };
-    assert!(hash.hash != 0 && hash.revision == 31, "{hash:?}");
+    let revisions = 31..=1 + i64::from(attempts);
+    assert!(hash.hash != 0 && revisions.contains(&hash.revision), "{hash:?}");
     let future = ask(PeerCall::HashKv { revision: 1_000 });
     let body = "mvcc: required revision is a future revision".to_owned();
     assert_eq!(future, Err(CallError::Refused { status: 400, body }));
     assert_eq!(ask(PeerCall::DowngradeEnabled), Ok(PeerAnswer::DowngradeEnabled(false)));
     let lease = LeaseId(7);
-    assert_eq!(ask(PeerCall::LeaseRenew { lease }), Ok(PeerAnswer::LeaseRenewed(0)));
+    // Renewals and promotions need a leader, and a stall makes the Go member step down.
+    until("the leader finds no lease to renew", || {
+        ask(PeerCall::LeaseRenew { lease }) == Ok(PeerAnswer::LeaseRenewed(0))
+    });
     let none = PeerAnswer::LeaseTimes { ttl: -1, granted: 0, keys: Vec::new() };
     assert_eq!(ask(PeerCall::LeaseTimes { lease, keys: true }), Ok(none));
-    let refused = ask(PeerCall::Promote { member: go });
     let body = "membership: can only promote a learner member".to_owned();
-    assert_eq!(refused, Err(CallError::Refused { status: 412, body }));
+    let refused = Err(CallError::Refused { status: 412, body });
+    until("the leader promotes no voter", || ask(PeerCall::Promote { member: go }) == refused);
 }

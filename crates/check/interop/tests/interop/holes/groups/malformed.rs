@@ -186,7 +186,7 @@ pub(crate) fn numbers(kind: Kind) -> Holes {
                     format!("a lease of {ttl} s")
                 });
             }
-            let twice = pb::LeaseGrantRequest { ttl: 60, id: 4711 };
+            let twice = pb::LeaseGrantRequest { ttl: 3600, id: 4711 };
             client.call(&format!("{lease}/LeaseGrant"), &twice).await;
             let answer = client.call(&format!("{lease}/LeaseGrant"), &twice).await;
             record_hole(&mut holes, answer.is_ok(), || "a lease is granted twice".to_owned());
