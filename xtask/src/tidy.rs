@@ -34,6 +34,8 @@ pub(crate) fn run() -> Result<(), String> {
         check_examples(path, &text, &mut faults);
     }
     check_manifests(&mut faults);
+    let workspace = fs::read_to_string("Cargo.toml").map_err(|e| format!("Cargo.toml: {e}"))?;
+    check_profiles(&workspace, &mut faults);
     let listed = list_files()?;
     check_names(&listed, &mut faults);
     circles::check(&sources, &mut faults);
@@ -44,6 +46,22 @@ pub(crate) fn run() -> Result<(), String> {
     }
     faults.sort();
     Err(format!("tidy found {} faults:\n{}", faults.len(), faults.join("\n")))
+}
+
+/// Refuses a crate that `dist` would compile with the lower optimization of `release`.
+fn check_profiles(manifest: &str, faults: &mut Vec<String>) {
+    let crates_of = |table: &str| -> Vec<&str> {
+        let rows = manifest.lines().skip_while(|line| *line != table).skip(1);
+        let rows = rows.take_while(|line| !line.starts_with('['));
+        rows.filter_map(|row| Some(row.split_once(".opt-level")?.0)).collect()
+    };
+    let restored = crates_of("[profile.dist.package]");
+    for name in crates_of("[profile.release.package]") {
+        if !restored.contains(&name) {
+            faults
+                .push(format!("Cargo.toml: add `{name}.opt-level = 3` to [profile.dist.package]"));
+        }
+    }
 }
 
 fn check_source(path: &Path, text: &str, faults: &mut Vec<String>) {
@@ -214,6 +232,14 @@ mod tests {
         let text =
             "fn a() {\n    x();\n}\n\nimpl T {\n    pub fn b(&self) -> u8 {\n        1\n    }\n}\n";
         assert_eq!(functions(text), vec![("a".into(), 3), ("b".into(), 3)]);
+    }
+
+    #[test]
+    fn an_unoptimized_crate_in_dist_is_a_fault() {
+        let mut faults = Vec::new();
+        let manifest = include_str!("../../Cargo.toml").replace("jiff.opt-level = 3", "");
+        check_profiles(&manifest, &mut faults);
+        assert_eq!(faults, ["Cargo.toml: add `jiff.opt-level = 3` to [profile.dist.package]"]);
     }
 
     #[test]
