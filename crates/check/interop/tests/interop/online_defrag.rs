@@ -15,6 +15,8 @@ const KEYS: usize = 10_000;
 const VALUE_BYTES: usize = 4_000;
 /// Number of kills while the file shrinks.
 const KILLS: usize = 3;
+/// Free space for which a member begins no pass (docs/design/online-defragmentation.md).
+const TOLERATED_FREE_BYTES: u64 = 16 << 20;
 
 async fn client(endpoint: &str) -> Result<Client, String> {
     Client::connect(endpoint, &patient::options()).await.map_err(|e| e.to_string())
@@ -107,10 +109,12 @@ fn a_file_that_is_killed_while_it_shrinks_has_every_key_and_is_taken_by_etcd() {
     let run = || -> Member { ours.run().expect("ours is there") };
     let mut member = run();
     done("prepare", runtime.block_on(prepare(&member.endpoint())));
-    let mut before = std::fs::metadata(&db).expect("a db").len();
+    let largest = std::fs::metadata(&db).expect("a db").len();
+    let mut before = largest;
     assert!(before > 30 << 20, "{before} bytes");
+    let small = |bytes: u64, in_use: u64| bytes < in_use + TOLERATED_FREE_BYTES;
     for kill in 0..KILLS {
-        let smaller = |bytes: u64, in_use: u64| bytes < before || bytes * 4 <= in_use * 5;
+        let smaller = |bytes: u64, in_use: u64| bytes < before || small(bytes, in_use);
         let shrunk = runtime.block_on(put_until(&member.endpoint(), &db, smaller));
         done("shrink", shrunk);
         member.kill();
@@ -119,9 +123,10 @@ fn a_file_that_is_killed_while_it_shrinks_has_every_key_and_is_taken_by_etcd() {
         let keys = runtime.block_on(live_keys(&member.endpoint())).expect("a count");
         assert_eq!(keys, KEYS as i64 / 10, "after kill {kill}, at {before} bytes");
     }
-    let small = |bytes: u64, in_use: u64| bytes * 4 <= in_use * 5;
     let shrunk = runtime.block_on(put_until(&member.endpoint(), &db, small));
     done("shrink", shrunk);
+    let bytes = std::fs::metadata(&db).expect("a db").len();
+    assert!(bytes < largest, "the puts have filled the file of {bytes} bytes");
     let told = runtime.block_on(read_state(&member)).expect("our own state");
     member.stop();
     let Some(theirs) = start.with_kind(Kind::Real).run() else { return };
