@@ -636,20 +636,23 @@ fn a_restore_that_fails_half_way_says_how_to_go_back_and_on() {
     host.wait_for_pods();
     assert_eq!(host.etcdctl(&["get", "later"]), "later\n1\n");
 
-    // Two restores without an undo in between, followed by two undos, the newest first.
     let fails = || {
         let pod = broken.display().to_string();
         let told = host.restore(&dir, &["--patience", STEP, "--restore-pod", &pod]);
         assert_eq!(told.status.code(), Some(1), "{}", text(&told.stderr));
         told
     };
-    let (first, second) = (fails(), fails());
-    let warned = text(&second.stderr);
-    assert!(warned.contains("an earlier restore did not come to its end"), "{warned}");
-    run_undo_commands(&second);
-    run_undo_commands(&first);
-    host.wait_for_pods();
-    assert_eq!(host.etcdctl(&["get", "later"]), "later\n1\n");
+    // Two restores without an undo in between, followed by two undos, the newest first. Each failure
+    // waits for a timeout.
+    if mainstay_testing::is_soak() {
+        let (first, second) = (fails(), fails());
+        let warned = text(&second.stderr);
+        assert!(warned.contains("an earlier restore did not come to its end"), "{warned}");
+        run_undo_commands(&second);
+        run_undo_commands(&first);
+        host.wait_for_pods();
+        assert_eq!(host.etcdctl(&["get", "later"]), "later\n1\n");
+    }
 
     // After another failure, a restore without the cause succeeds.
     fails();

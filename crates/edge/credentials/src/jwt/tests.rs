@@ -52,6 +52,7 @@ fn pem(label: &str, der: &[u8]) -> String {
 }
 
 /// A private key in PEM, and its public key.
+#[derive(Clone)]
 struct Pair {
     private: String,
     public: String,
@@ -85,14 +86,14 @@ fn ed_pair() -> Pair {
     Pair { private: pem("PRIVATE KEY", der.as_ref()), public: spki(pair.public_key()) }
 }
 
-fn pair_for(method: Method) -> Pair {
+fn pair_for(method: Method, rsa: &Pair) -> Pair {
     match method {
         Method::Hs256 | Method::Hs384 | Method::Hs512 => {
             Pair { private: "a secret".into(), public: String::new() }
         }
         Method::Es256 | Method::Es384 | Method::Es512 => ec_pair(method),
         Method::EdDsa => ed_pair(),
-        _ => rsa_pair(),
+        _ => rsa.clone(),
     }
 }
 
@@ -159,8 +160,11 @@ fn assert_changes_are_seen(jwt: &Jwt, token: &str) {
 
 #[test]
 fn own_tokens_are_valid() {
+    // An RSA key takes long to generate, so its six methods share two.
+    let rsa_pairs = [rsa_pair(), rsa_pair()];
     for method in Method::ALL {
-        let (folder, pair, name) = (TempDir::new(), pair_for(method), method.name());
+        let (folder, name) = (TempDir::new(), method.name());
+        let [pair, stranger] = rsa_pairs.each_ref().map(|rsa| pair_for(method, rsa));
         let private = folder.put("private", &pair.private);
         let jwt = load(&format!("jwt,sign-method={name},priv-key={private},ttl=1m")).expect(name);
         let token = jwt.sign("älice \"&\"", 1 << 40, b"$2a$hash", NOW).expect(name);
@@ -181,7 +185,7 @@ fn own_tokens_are_valid() {
         assert_eq!(other.sign("a", 1, b"", NOW), Err(JwtSignError::VerifyOnly));
         let both = format!("jwt,sign-method={name},pub-key={public},priv-key={private}");
         assert!(load(&both).expect(name).signs());
-        folder.put("public", &pair_for(method).public);
+        folder.put("public", &stranger.public);
         let error = load(&both).expect_err("another one's half");
         assert_eq!(error, "auth: public and private keys don't match", "{name}");
     }

@@ -12,8 +12,10 @@ use crate::support::{
     DATA, FILE, Sample, disk_with, initial_members, open, restore_options, rows, run_restore,
 };
 
-/// Flips with the checksum, and as many without: 10,000 together.
-const FLIPS: u64 = 5_000;
+/// Returns the number of flips with the checksum, and of those without.
+fn flips() -> u64 {
+    mainstay_testing::gate_or_soak(1_000, 5_000)
+}
 
 fn small() -> Sample {
     Sample { writes: 12, ..Sample::default() }
@@ -25,7 +27,7 @@ fn a_flipped_bit_is_refused() {
     let founders = initial_members();
     let usual = restore_options(&founders);
     let mut rng = SimRng::new(5);
-    for _ in 0..FLIPS {
+    for _ in 0..flips() {
         let (at, bit) = (rng.below(file.len() as u64) as usize, rng.below(8));
         let mut bytes = file.clone();
         bytes[at] ^= 1 << bit;
@@ -47,7 +49,7 @@ fn a_flipped_bit_without_checksum_is_found_or_harmless() {
     let whole = rows(&disk, &path);
     let mut rng = SimRng::new(6);
     let mut seen = BTreeMap::<&str, u64>::new();
-    for _ in 0..FLIPS {
+    for _ in 0..flips() {
         let (at, bit) = (rng.below(db.len() as u64) as usize, rng.below(8));
         let mut bytes = db.clone();
         bytes[at] ^= 1 << bit;
@@ -74,7 +76,7 @@ fn a_flipped_bit_without_checksum_is_found_or_harmless() {
         *seen.entry(outcome).or_default() += 1;
     }
     eprintln!("{seen:?}");
-    assert!(seen["found"] > 500 && seen["harmless"] > 500, "{seen:?}");
+    assert!(seen["found"] > flips() / 10 && seen["harmless"] > flips() / 10, "{seen:?}");
     // Bytes of values, of keys in them, of leases: nothing in the format reveals their change.
-    assert!(seen["changed"] < FLIPS / 3, "{seen:?}");
+    assert!(seen["changed"] < flips() / 3, "{seen:?}");
 }

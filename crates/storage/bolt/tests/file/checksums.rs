@@ -180,7 +180,7 @@ fn damage_under_an_open_file_goes_nowhere() {
     let (disk, state) = sample(4, 25);
     let mut rng = SimRng::new(18);
     let mut refused = [0; 5];
-    for round in 0..100 {
+    for round in 0..gate_or_soak(30, 100) {
         let disk = disk.copy();
         let mut bolt = open(&disk);
         let reader = bolt.reader();
@@ -225,7 +225,7 @@ fn damage_under_an_open_file_goes_nowhere() {
             Err(error) => panic!("{error}"),
         }
     }
-    assert!(refused.iter().all(|n| *n > 20), "{refused:?}");
+    assert!(refused.iter().all(|n| *n > gate_or_soak(5, 20)), "{refused:?}");
 }
 
 /// Shrinks a damaged file and deletes rows. Damaged rows stay detectable, or are deleted. Returns

@@ -118,9 +118,11 @@ fn run(seed: u64, page_size: usize, batches: usize) -> u64 {
 
 #[test]
 fn rows_and_readers_stay_while_the_file_shrinks() {
-    let cuts: u64 =
-        (100..107).map(|seed| run(seed, if seed < 104 { 1024 } else { 4096 }, 60)).sum();
-    assert!(cuts > 12, "{cuts} cuts");
+    let cuts: u64 = (100..107)
+        .step_by(gate_or_soak(3, 1))
+        .map(|seed| run(seed, if seed < 104 { 1024 } else { 4096 }, 60))
+        .sum();
+    assert!(cuts > gate_or_soak(4, 12), "{cuts} cuts");
 }
 
 /// Runs random commits, and simulates a power cut before every disk operation, also with torn

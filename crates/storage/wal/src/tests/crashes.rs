@@ -382,7 +382,7 @@ fn saves_that_waited_for_room_tear_like_others() {
     let found = Arc::clone(&left);
     disk.observe(move |disk, step| {
         let ways = [Unsynced::Kept, Unsynced::Lost, Unsynced::Ordered].map(|way| (way, 1));
-        let scattered = (0..60).map(|seed| (Unsynced::Scattered, seed));
+        let scattered = (0..gate_or_soak(20, 60)).map(|seed| (Unsynced::Scattered, seed));
         for (way, seed) in ways.into_iter().chain(scattered) {
             let what = format!("step {}, {way:?}, seed {seed}", step.number);
             found.lock().unwrap().push((what, disk.crash_with(way, seed)));
@@ -396,5 +396,5 @@ fn saves_that_waited_for_room_tear_like_others() {
         torn += u64::from(replay.torn_tail.is_some());
         assert!(replay.entries.len() as u64 >= saved, "{what}");
     }
-    assert!(torn > 50, "{torn} torn");
+    assert!(torn > gate_or_soak(15, 50), "{torn} torn");
 }
