@@ -152,6 +152,26 @@ fn clients() -> Vec<PathBuf> {
 }
 
 #[test]
+fn a_client_without_cacert_trusts_the_authorities_of_its_machine() {
+    let secured = Secured::start(false);
+    let get = |authorities: &str, flags: &[&str]| {
+        let mut command = patient::etcdctl(our_program("etcdctl"));
+        command.env("SSL_CERT_FILE", secured.folder.path().join(authorities));
+        command.env("SSL_CERT_DIR", secured.folder.path().join("none"));
+        command.arg(format!("--endpoints=https://127.0.0.1:{}", secured.port));
+        command.args(["get", "a"]).args(flags).output().expect("etcdctl starts")
+    };
+    let trusting = get("ca.crt", &[]);
+    assert!(trusting.status.success(), "{trusting:?}");
+    mainstay_testing::until("etcdctl refuses the member", || {
+        let refusing = get("other-ca.crt", &["--dial-timeout=1s", "--command-timeout=1s"]);
+        assert!(!refusing.status.success(), "{refusing:?}");
+        String::from_utf8_lossy(&refusing.stderr).contains("unknown authority")
+    });
+    secured.member.stop();
+}
+
+#[test]
 fn tls_serves_who_trusts_it_and_no_plain_client() {
     let secured = Secured::start(false);
     for ctl in clients() {
