@@ -7,6 +7,9 @@ use mainstay_testing::{SOAK_VARIABLE, last_skipped_tests};
 use crate::parallel;
 use crate::watchdog::tests;
 
+/// Tests that replace the program `etcd` while they build, so that no other test may run meanwhile.
+const FAILPOINTS: &str = "failpoints::";
+
 /// Runs every test of the workspace except the soak tests.
 pub(crate) fn run_all() -> Result<(), String> {
     crate::cargo(&["test", "--workspace", "--locked", "--no-run", "--quiet"])?;
@@ -52,11 +55,19 @@ pub(crate) fn soak() -> Result<(), String> {
     let packages = ["test", "--workspace", "--exclude", "mainstay-kubeadm-bed", "--locked"];
     // Some checks of a soak run measure time, so few tests run at once.
     let options = ["--no-fail-fast", "--", "--include-ignored", "--test-threads=3"];
-    tests(&[&packages[..], &options].concat(), &[(SOAK_VARIABLE, "1")])?;
-    for version in ["3.6", "3.7"] {
-        with_etcd_version(version)?;
-    }
-    tests(&["test", "--locked", "-p", "mainstay-failpoints", "--features", "on"], &[])
+    let run = |filter: &[&str]| {
+        tests(&[&packages[..], &options, filter].concat(), &[(SOAK_VARIABLE, "1")])
+    };
+    // A failure does not end the run, because a second run takes as long again.
+    let results = [
+        run(&["--skip", FAILPOINTS]),
+        run(&[FAILPOINTS]),
+        with_etcd_version("3.6"),
+        with_etcd_version("3.7"),
+        tests(&["test", "--locked", "-p", "mainstay-failpoints", "--features", "on"], &[]),
+    ];
+    let failed: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+    if failed.is_empty() { Ok(()) } else { Err(failed.join("\n")) }
 }
 
 /// Runs the acceptance scenarios of the operator whose names contain one of the words, or all.
@@ -70,7 +81,7 @@ pub(crate) fn operator(chosen: &[&str]) -> Result<(), String> {
 /// Runs the tests of rolling upgrades and of joining members with an etcd of another minor version.
 fn with_etcd_version(version: &str) -> Result<(), String> {
     eprintln!("mixed clusters with etcd {version}");
-    let filters = ["--test-threads=1", "mixed::rolling::", "mixed::joining::"];
+    let filters = ["--test-threads=3", "mixed::rolling::", "mixed::joining::"];
     let args = [&["test", "--workspace", "--locked", "--test", "interop", "--"], &filters[..]];
     tests(&args.concat(), &[("MAINSTAY_MIXED_WITH", version), (SOAK_VARIABLE, "1")])
 }
