@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -66,7 +66,7 @@ impl Etcd {
 
     fn replies(&self, disk: &SimDisk) -> Result<Replies, String> {
         let folder = Folder::with(disk).map_err(|error| error.to_string())?;
-        let (client, peer) = free_ports().map_err(|error| error.to_string())?;
+        let (client, peer) = mainstay_bench::free_ports();
         let log = fs::File::create(folder.0.join("log")).map_err(|error| error.to_string())?;
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let child = Command::new(&self.program)
@@ -159,12 +159,6 @@ fn unchunked(mut rest: &str) -> String {
         rest = after.trim_start_matches("\r\n");
     }
     out
-}
-
-fn free_ports() -> io::Result<(u16, u16)> {
-    let bind = || TcpListener::bind(("127.0.0.1", 0));
-    let (one, other) = (bind()?, bind()?);
-    Ok((one.local_addr()?.port(), other.local_addr()?.port()))
 }
 
 /// Process that is killed when dropped.

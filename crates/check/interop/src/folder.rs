@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Temporary folder, removed at the end of a test. After a panic the folder is kept for inspection.
 pub struct Folder {
@@ -15,10 +14,7 @@ impl Folder {
     /// # Panics
     /// The file system refuses.
     pub fn new(name: &str) -> Folder {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let n = COUNT.fetch_add(1, Ordering::Relaxed);
-        let pid = std::process::id();
-        let path = std::env::temp_dir().join(format!("mainstay-{name}-{pid}-{n}"));
+        let path = mainstay_testing::temp_path(name);
         fs::create_dir_all(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
         Folder { path }
     }

@@ -12,6 +12,7 @@
 pub mod signal;
 mod skipped;
 mod soak;
+mod temp_path;
 mod wait;
 
 use std::path::PathBuf;
@@ -20,6 +21,7 @@ use std::sync::{Mutex, PoisonError};
 
 pub use skipped::{SkippedTest, last_skipped_tests, skipped_tests};
 pub use soak::{SOAK_VARIABLE, enable_soak, gate_or_soak, is_soak};
+pub use temp_path::temp_path;
 pub use wait::{TIMEOUT, pause, until, until_some};
 
 /// Variable that makes a missing program or right a failure, as in CI.

@@ -189,7 +189,7 @@ struct TempDir(PathBuf);
 
 impl TempDir {
     fn new(name: &str) -> TempDir {
-        let path = std::env::temp_dir().join(format!("audit-{name}-{}", std::process::id()));
+        let path = mainstay_testing::temp_path(name);
         fs::create_dir_all(&path).expect("a folder");
         TempDir(path)
     }

@@ -474,7 +474,7 @@ pub(crate) mod tests {
     /// Returns host `a` without files, and a round without objects or members.
     pub(crate) fn offline(name: &str) -> (Context, Round) {
         let mut flags = Flags::parse(&["--node-name=a".to_owned()]).unwrap();
-        flags.root = std::env::temp_dir().join(format!("mainstay-{name}-{}", std::process::id()));
+        flags.root = mainstay_testing::temp_path(name);
         let context = Context::new(flags).unwrap();
         let round = Round {
             server: context.own_server(),

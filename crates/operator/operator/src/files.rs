@@ -382,8 +382,7 @@ mod tests {
 
     /// Host of kubeadm in a folder of its own.
     fn host(name: &str) -> (PathBuf, Files) {
-        let root = std::env::temp_dir().join(format!("mainstay-{name}-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&root);
+        let root = mainstay_testing::temp_path(name);
         fs::create_dir_all(root.join("etc/kubernetes/manifests")).unwrap();
         fs::create_dir_all(root.join("var/lib/etcd/member")).unwrap();
         let files = Files::new(&root);

@@ -23,7 +23,7 @@ struct Certificates {
 
 impl Certificates {
     fn new(name: &str) -> Certificates {
-        let folder = std::env::temp_dir().join(format!("bootstrap-{name}-{}", std::process::id()));
+        let folder = mainstay_testing::temp_path(name);
         std::fs::create_dir_all(&folder).expect("a folder");
         let mut params = CertificateParams::new(Vec::new()).expect("no names");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -47,7 +47,7 @@ impl GoMember {
     /// Starts the Go member of a new cluster. The second member is ours, and is reached at `ours`.
     /// With `tls`, both use certificates.
     fn start(program: &Path, name: &str, ours: &str, tls: Option<&TlsSettings>) -> GoMember {
-        let dir = std::env::temp_dir().join(format!("mainstay-go-{name}-{}", std::process::id()));
+        let dir = mainstay_testing::temp_path(name);
         std::fs::create_dir_all(&dir).expect("a folder");
         let scheme = if tls.is_some() { "https" } else { "http" };
         let (client, peer) = (free_address(), format!("{scheme}://{}", free_address()));

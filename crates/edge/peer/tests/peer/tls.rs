@@ -34,7 +34,7 @@ impl Authority {
         let mut params = CertificateParams::new(Vec::new()).expect("parameters");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let pem = params.self_signed(&key).expect("a certificate").pem();
-        let dir = std::env::temp_dir().join(format!("mainstay-peer-{name}-{}", std::process::id()));
+        let dir = mainstay_testing::temp_path(name);
         std::fs::create_dir_all(&dir).expect("a folder");
         std::fs::write(dir.join("ca.pem"), &pem).expect("written");
         Authority { issuer: Issuer::new(params, key), pem, dir }

@@ -225,9 +225,7 @@ fn urls_that_cannot_be_used_are_named() {
 
 /// Creates an empty directory for a test.
 pub(super) fn scratch(name: &str) -> std::path::PathBuf {
-    let dir = std::env::temp_dir().join(format!("mainstay-server-{name}-{}", std::process::id()));
-    // An earlier run that failed may have left the directory behind.
-    let _ = std::fs::remove_dir_all(&dir);
+    let dir = mainstay_testing::temp_path(name);
     std::fs::create_dir_all(&dir).expect("a directory");
     dir
 }

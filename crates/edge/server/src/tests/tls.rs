@@ -204,10 +204,7 @@ fn plain_text_on_an_encrypted_port_is_refused() {
 #[test]
 fn one_port_may_be_plain_and_encrypted() {
     let (dir, authority) = (scratch("both"), Authority::new());
-    let port = {
-        let probe = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        probe.local_addr().expect("an address").port()
-    };
+    let (port, _) = mainstay_bench::free_ports();
     let server = Running::start(ServerConfig {
         client_urls: vec![format!("http://127.0.0.1:{port}"), format!("https://127.0.0.1:{port}")],
         client_tls: Some(files(&dir, &authority.leaf())),

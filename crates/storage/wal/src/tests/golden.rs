@@ -131,8 +131,7 @@ impl Etcd {
     /// Returns `None`, with a visible message, if there is no etcd binary.
     fn new(test: &str) -> Option<Etcd> {
         let binary = real_program(RealProgram::Etcd)?;
-        let data = std::env::temp_dir().join(format!("mainstay-wal-{test}-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&data);
+        let data = mainstay_testing::temp_path(test);
         let ports = mainstay_bench::free_ports();
         Some(Etcd { binary, data, ports, running: None })
     }

@@ -5,7 +5,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use mainstay_bench::own_programs;
 
@@ -26,9 +25,7 @@ pub(crate) struct Folder(PathBuf);
 impl Folder {
     /// Creates a new folder whose name contains `name`, to identify leftovers.
     pub(crate) fn new(name: &str) -> Folder {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let (pid, n) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let path = std::env::temp_dir().join(format!("mainstay-{name}-{pid}-{n}"));
+        let path = mainstay_testing::temp_path(name);
         std::fs::create_dir_all(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
         Folder(path)
     }

@@ -6,7 +6,6 @@ use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,10 +24,7 @@ pub(crate) struct Folder(pub(crate) PathBuf);
 
 impl Folder {
     pub(crate) fn new() -> Folder {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let n = COUNT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("mainstay-etcdutl-{}-{n}", std::process::id());
-        let path = std::env::temp_dir().join(name);
+        let path = mainstay_testing::temp_path("etcdutl");
         fs::create_dir_all(&path).expect("a folder");
         Folder(path)
     }

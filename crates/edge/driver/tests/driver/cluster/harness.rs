@@ -174,9 +174,7 @@ impl Cluster {
         size: usize,
         change: impl FnOnce(&mut Cluster),
     ) -> Cluster {
-        let folder = format!("mainstay-cluster-{name}-{}", std::process::id());
-        let root = std::env::temp_dir().join(folder);
-        let _ = std::fs::remove_dir_all(&root);
+        let root = mainstay_testing::temp_path(name);
         let members: Vec<Member> = (0..size).map(member).collect();
         let wires = Arc::new(Network::default());
         let mut cluster = Cluster {
