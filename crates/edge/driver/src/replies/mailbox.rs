@@ -11,15 +11,21 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use mainstay_env_os::wake_after_io;
 use mainstay_types::limits::WATCH_WAKES_PER_BATCH;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::{Instant, Sleep, sleep};
 
 use crate::request::{ProposalResult, RequestError};
+
+/// Duration of the timer of [`keep_early_timer`]. Shorter than the usual timeouts of requests.
+const EARLY_TIMER: Duration = Duration::from_secs(1);
 
 /// A reply and its channel. If the caller has given up, the reply is dropped.
 pub(crate) enum QueuedReply {
@@ -220,6 +226,7 @@ pub(crate) async fn run_mailbox(announce: impl Fn()) {
     let mailbox = Arc::<Mailbox>::default();
     // Dropped before `announce`. The next tick processes commands that were not announced.
     let _guard = MailboxGuard::install(&mailbox);
+    let mut early_timer = pin!(sleep(Duration::ZERO));
     poll_fn(|cx| {
         let is_deferred = THREAD_MAILBOX.with_borrow_mut(|here| {
             let here = here.as_mut().expect("this thread has a mailbox");
@@ -232,6 +239,9 @@ pub(crate) async fn run_mailbox(announce: impl Fn()) {
             announce();
         }
         let (replies, sleepers) = mailbox.collect(cx);
+        if !replies.is_empty() {
+            keep_early_timer(early_timer.as_mut(), cx);
+        }
         send_all(replies);
         let is_full_batch = sleepers.len() == WATCH_WAKES_PER_BATCH;
         sleepers.into_iter().for_each(Waker::wake);
@@ -245,6 +255,16 @@ pub(crate) async fn run_mailbox(announce: impl Fn()) {
         Poll::<()>::Pending
     })
     .await;
+}
+
+/// Restarts `timer` if it has expired, so that the timeout of a request is not the thread's first.
+///
+/// tokio interrupts its own wait for sockets whenever a new timer is the earliest one. A lone
+/// request would pay a write to an eventfd and a further `epoll_wait` for its timeout.
+fn keep_early_timer(mut timer: Pin<&mut Sleep>, cx: &mut Context<'_>) {
+    while timer.as_mut().poll(cx).is_ready() {
+        timer.as_mut().reset(Instant::now() + EARLY_TIMER);
+    }
 }
 
 #[cfg(test)]
