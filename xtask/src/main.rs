@@ -24,6 +24,7 @@ const USAGE: &str = "usage: cargo xtask COMMAND
   fix               format and regenerate
   tidy              rules about the source that no lint checks
   codegen [--check] protobuf types from the .proto files
+  pgo               the fastest `etcd`, for servers and benchmarks: profile-guided optimization
   image [OPTION]... an OCI image with etcd, etcdctl, etcdutl and the operator
   deb [OPTION]...   a Debian package with etcd, etcdctl, etcdutl, unit, man pages and completions";
 
@@ -37,6 +38,7 @@ fn main() -> ExitCode {
         ["test"] => suites::run_all(),
         ["test", "--missed"] => suites::missed(),
         ["test", "--soak"] => suites::soak(),
+        ["pgo"] => packages::pgo(),
         ["image", options @ ..] => packages::image(options),
         ["deb", options @ ..] => packages::deb(options),
         ["test", "--operator", chosen @ ..] => suites::operator(chosen),

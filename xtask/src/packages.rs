@@ -8,6 +8,7 @@
 mod deb;
 mod image;
 mod man;
+mod pgo;
 mod shared_libraries;
 mod stage;
 mod tables;
@@ -101,6 +102,13 @@ pub(crate) fn deb(args: &[&str]) -> Result<(), String> {
     deb::make(&PackageOptions::read(args)?).map(|path| eprintln!("{}", path.display()))
 }
 
+/// `cargo xtask pgo`.
+pub(crate) fn pgo() -> Result<(), String> {
+    let program = pgo::build(&target_folder()?, &pgo::profdata_program()?)?;
+    eprintln!("{}", program.display());
+    Ok(())
+}
+
 impl PackageOptions {
     /// Reads the options, and builds the programs unless they are given.
     fn read(args: &[&str]) -> Result<PackageOptions, String> {
@@ -188,7 +196,19 @@ fn build(arch: Arch, target: &Path) -> Result<PathBuf, String> {
         folder.push(arch.target());
     }
     run(&mut cargo)?;
-    Ok(folder.join("dist"))
+    folder.push("dist");
+    if arch != Arch::HOST {
+        return Ok(folder);
+    }
+    match pgo::profdata_program() {
+        Ok(profdata) => {
+            let (optimized, etcd) = (pgo::build(target, &profdata)?, folder.join("etcd"));
+            // A copy would write through cargo's hard link into its cache.
+            fs::rename(optimized, &etcd).map_err(|e| stage::io_error(&etcd, &e))?;
+        }
+        Err(why) => eprintln!("*** etcd is built without profile-guided optimization: {why}"),
+    }
+    Ok(folder)
 }
 
 /// Names the compilers for another architecture, where the environment names none.
