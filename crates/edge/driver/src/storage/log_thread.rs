@@ -11,7 +11,7 @@ mod tests;
 mod writer;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use mainstay_env::Clock;
@@ -33,6 +33,9 @@ pub(crate) use writer::{LogWriter, Persist, warn_of_slow_sync};
 /// Most queued persists. Raft pauses before the queue is full, because it cannot continue without
 /// its log.
 const QUEUE_MAX: usize = 4096;
+/// A write that takes longer than this leaves the next ones to the log thread, for [`SLOW_FOR`].
+const SLOW_WRITE: Duration = Duration::from_millis(20);
+const SLOW_FOR: Duration = Duration::from_secs(5);
 /// Time between two attempts to write a record on a full disk.
 const RECORD_RETRY: Duration = Duration::from_millis(100);
 
@@ -64,6 +67,8 @@ struct SharedLog {
     queued: AtomicUsize,
     progress: Arc<SyncProgress>,
     persisted: Mutex<Option<Mark>>,
+    /// Until when the disk counts as slow, in milliseconds of the member's clock.
+    slow_until_ms: AtomicU64,
     clock: Arc<dyn Clock>,
     /// Whether the member is stopping, so that writes no longer wait for disk space.
     stopping: AtomicBool,
@@ -103,7 +108,7 @@ impl LogHandle {
 
     /// Returns whether recent writes were fast.
     pub(crate) fn is_disk_fast(&self) -> bool {
-        self.log.progress.is_disk_fast(self.log.clock.now())
+        millis(self.log.clock.now()) >= self.log.slow_until_ms.load(Ordering::Relaxed)
     }
 
     /// Writes on the caller's thread and returns the mark, which is durable then. If other persists
@@ -122,6 +127,7 @@ impl LogHandle {
         };
         let mark = persist.mark;
         let mut batch = PersistBatch::from(persist);
+        let begun = self.log.clock.now();
         self.log.progress.count_submitted();
         match writer.save(&mut batch) {
             Ok(()) => self.log.progress.complete(1),
@@ -140,6 +146,10 @@ impl LogHandle {
                 self.log.stop.fail(save_failed(&error));
                 return None;
             }
+        }
+        let ended = self.log.clock.now();
+        if ended.saturating_sub(begun) > SLOW_WRITE {
+            self.log.slow_until_ms.store(millis(ended + SLOW_FOR), Ordering::Relaxed);
         }
         if !batch.then_send.is_empty() {
             fail_point!("raftBeforeFollowerSend");
@@ -176,6 +186,10 @@ impl LogHandle {
     }
 }
 
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
 fn save_failed(error: &WalError) -> String {
     tracing::error!(error = %error, "failed to save Raft hard state and entries");
     format!("failed to save Raft hard state and entries: {error}")
@@ -205,6 +219,7 @@ impl LogPart {
     ) -> (LogHandle, LogPart) {
         let (sender, commands) = bounded(QUEUE_MAX);
         let log = Arc::new(SharedLog {
+            slow_until_ms: AtomicU64::new(0),
             clock: Arc::clone(&writer.clock),
             progress: Arc::clone(&writer.progress),
             writer: Mutex::new(writer),

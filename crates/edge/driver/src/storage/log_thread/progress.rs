@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::millis;
+
 /// A write that takes longer is worth a warning (etcd, `warnSyncDuration`), and linearizable reads
 /// wait for it.
 pub(crate) const SLOW_SYNC: Duration = Duration::from_secs(1);
-/// A write that takes longer than this leaves the next ones to the log thread, for [`SLOW_FOR`].
-const SLOW_WRITE: Duration = Duration::from_millis(20);
-const SLOW_FOR: Duration = Duration::from_secs(1);
 /// Least time between two warnings, except for the last warning about a write.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// Time between two checks without a notification.
@@ -33,8 +32,6 @@ pub(crate) struct SyncProgress {
     warned: AtomicU64,
     /// Start of the write that was warned about while it was running.
     warned_of: AtomicU64,
-    /// Time until which the disk counts as slow.
-    slow_until: AtomicU64,
     changed: Notify,
 }
 
@@ -58,19 +55,11 @@ impl SyncProgress {
     /// Records the end of a write. Returns whether the duration `took` is worth a warning.
     pub(super) fn end(&self, now: Duration, took: Duration) -> bool {
         let since = self.since.swap(0, Ordering::AcqRel);
-        if took > SLOW_WRITE {
-            self.slow_until.store(millis(now + SLOW_FOR) + 1, Ordering::Relaxed);
-        }
         if took <= SLOW_SYNC {
             return false;
         }
         let is_last = self.warned_of.load(Ordering::Relaxed) == since;
         self.may_warn(now, is_last)
-    }
-
-    /// Returns whether recent writes were fast, on whichever thread they ran.
-    pub(super) fn is_disk_fast(&self, now: Duration) -> bool {
-        millis(now) + 1 >= self.slow_until.load(Ordering::Relaxed)
     }
 
     /// Returns how long the current write has taken, if that is worth a warning now.
@@ -125,10 +114,6 @@ impl SyncProgress {
     }
 }
 
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -157,18 +142,6 @@ mod tests {
         assert_eq!(warnings.count(), 3);
         progress.begin(at(90_000));
         assert!(!progress.end(at(90_900), at(900)), "quick enough");
-    }
-
-    #[test]
-    fn a_disk_counts_as_slow_until_a_second_after_its_last_slow_write() {
-        let progress = SyncProgress::default();
-        progress.end(at(100), at(20));
-        assert!(progress.is_disk_fast(at(100)));
-        progress.end(at(200), at(21));
-        progress.end(at(900), at(21));
-        progress.end(at(1000), at(1));
-        assert!(!progress.is_disk_fast(at(1899)));
-        assert!(progress.is_disk_fast(at(1900)));
     }
 
     #[test]
