@@ -31,6 +31,7 @@ const USAGE: &str = "\
 options:
   --arch amd64|arm64    architecture (that of this machine)
   --programs FOLDER     take the programs from there instead of building them
+  --etcd FILE           take this program as etcd, such as that of `cargo xtask pgo`
   --to FOLDER           where the package is written (target/packages)
   --repository NAME     image only: as imageRepository of kubeadm (localhost/mainstay)
   --root FOLDER         image only: a root folder with glibc and /bin/sh, / for that of this
@@ -85,6 +86,8 @@ struct PackageOptions {
     arch: Arch,
     /// Where the programs are.
     programs: PathBuf,
+    /// Replaces the `etcd` of that folder.
+    etcd: Option<PathBuf>,
     to: PathBuf,
     repository: String,
     root: Option<PathBuf>,
@@ -104,7 +107,7 @@ pub(crate) fn deb(args: &[&str]) -> Result<(), String> {
 
 /// `cargo xtask pgo`.
 pub(crate) fn pgo() -> Result<(), String> {
-    let program = pgo::build(&target_folder()?, &pgo::profdata_program()?)?;
+    let program = pgo::build(&target_folder()?)?;
     eprintln!("{}", program.display());
     Ok(())
 }
@@ -116,6 +119,7 @@ impl PackageOptions {
         let mut options = PackageOptions {
             arch: Arch::HOST,
             programs: PathBuf::new(),
+            etcd: None,
             to: target.join("packages"),
             repository: "localhost/mainstay".to_owned(),
             root: None,
@@ -128,6 +132,7 @@ impl PackageOptions {
                 ("--arch", "amd64") => options.arch = Arch::Amd64,
                 ("--arch", "arm64") => options.arch = Arch::Arm64,
                 ("--programs", folder) => options.programs = folder.into(),
+                ("--etcd", file) => options.etcd = Some(file.into()),
                 ("--to", folder) => options.to = folder.into(),
                 ("--repository", name) => {
                     options.repository = name.trim_end_matches('/').to_owned()
@@ -143,11 +148,17 @@ impl PackageOptions {
         Ok(options)
     }
 
+    /// Returns the path of a program.
+    fn program(&self, name: &str) -> PathBuf {
+        let given = self.etcd.clone().filter(|_| name == "etcd");
+        given.unwrap_or_else(|| self.programs.join(name))
+    }
+
     /// Returns the libraries that the programs need together.
     fn shared_libraries(&self) -> Result<SharedLibraries, String> {
         let mut all = SharedLibraries::default();
         for program in PROGRAMS {
-            all.add(SharedLibraries::of(&self.programs.join(program), self.arch)?);
+            all.add(SharedLibraries::of(&self.program(program), self.arch)?);
         }
         Ok(all)
     }
@@ -196,19 +207,7 @@ fn build(arch: Arch, target: &Path) -> Result<PathBuf, String> {
         folder.push(arch.target());
     }
     run(&mut cargo)?;
-    folder.push("dist");
-    if arch != Arch::HOST {
-        return Ok(folder);
-    }
-    match pgo::profdata_program() {
-        Ok(profdata) => {
-            let (optimized, etcd) = (pgo::build(target, &profdata)?, folder.join("etcd"));
-            // A copy would write through cargo's hard link into its cache.
-            fs::rename(optimized, &etcd).map_err(|e| stage::io_error(&etcd, &e))?;
-        }
-        Err(why) => eprintln!("*** etcd is built without profile-guided optimization: {why}"),
-    }
-    Ok(folder)
+    Ok(folder.join("dist"))
 }
 
 /// Names the compilers for another architecture, where the environment names none.

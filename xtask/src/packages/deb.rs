@@ -30,7 +30,7 @@ pub(super) fn make(options: &PackageOptions) -> Result<PathBuf, String> {
     let work = options.to.join(format!("deb-{}", options.arch.debian()));
     let files = StagingDir::new(work.join("files"))?;
     for program in PROGRAMS {
-        files.copy(&options.programs.join(program), &format!("usr/bin/{program}"), 0o755)?;
+        files.copy(&options.program(program), &format!("usr/bin/{program}"), 0o755)?;
     }
     files.copy(Path::new("deploy/etcd.service"), "usr/lib/systemd/system/etcd.service", 0o644)?;
     documents(options, &files)?;

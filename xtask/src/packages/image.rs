@@ -41,10 +41,10 @@ pub(super) fn make(options: &PackageOptions) -> Result<PathBuf, String> {
 /// Adds every file that a container sees.
 fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> Result<(), String> {
     let mut needs = options.shared_libraries()?;
-    needs.add(SharedLibraries::of(&options.programs.join(OPERATOR), options.arch)?);
+    needs.add(SharedLibraries::of(&options.program(OPERATOR), options.arch)?);
     for program in PROGRAMS.into_iter().chain([OPERATOR]) {
         let path = format!("usr/local/bin/{program}");
-        files.copy(&options.programs.join(program), &path, 0o755)?;
+        files.copy(&options.program(program), &path, 0o755)?;
     }
     // Packages of Debian 13 and later have no files in `/bin`.
     let shell = root.join(if root.join("bin/sh").exists() { "bin/sh" } else { "usr/bin/sh" });

@@ -29,10 +29,7 @@ const RELOCATE_COUNTERS: &str = "-Cllvm-args=-runtime-counter-relocation";
 const NO_VALUE_PROFILES: &str = "-Cllvm-args=-disable-vp";
 
 /// Returns LLVM's `llvm-profdata` in the version of the compiler.
-///
-/// # Errors
-/// The program is not installed. The text says how to install it.
-pub(super) fn profdata_program() -> Result<PathBuf, String> {
+fn profdata_program() -> Result<PathBuf, String> {
     let libraries = run(Command::new("rustc").args(["--print", "target-libdir"]))?;
     let program = Path::new(libraries.trim_end()).with_file_name("bin").join("llvm-profdata");
     if !program.is_file() {
@@ -42,7 +39,8 @@ pub(super) fn profdata_program() -> Result<PathBuf, String> {
 }
 
 /// Builds `etcd` for this machine's architecture below the target folder, and returns its path.
-pub(super) fn build(target: &Path, profdata: &Path) -> Result<PathBuf, String> {
+pub(super) fn build(target: &Path) -> Result<PathBuf, String> {
+    let profdata = profdata_program()?;
     let work = StagingDir::new(target.join("pgo"))?;
     let (counts, merged) = (work.root().join("counts"), work.root().join("etcd.profdata"));
 
@@ -68,7 +66,8 @@ pub(super) fn build(target: &Path, profdata: &Path) -> Result<PathBuf, String> {
     Ok(program)
 }
 
-/// Builds `etcd` with further flags for rustc, and returns its path.
+/// Builds `etcd` with further flags for rustc, and returns its path. Cargo ignores the `rustflags`
+/// of its configuration then, so only `RUSTFLAGS` can add more.
 fn build_etcd(target: &Path, flags: &[&str]) -> Result<PathBuf, String> {
     let host = run(Command::new("rustc").args(["--print", "host-tuple"]))?;
     let host = host.trim_end();
