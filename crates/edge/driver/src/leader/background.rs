@@ -27,8 +27,9 @@ use crate::threads::queue::{Inbox, Receiver};
 const TASK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a member waits for its own attributes before it proposes them again.
 const PUBLISH_RETRY: Duration = Duration::from_secs(2);
-/// How long a proposal to raise an alarm may take.
-const ALARM_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a proposal to raise an alarm may take. A paused leader forwards proposals when it
+/// resumes, long after the disk has space again, and this member has to clear that alarm too.
+const ALARM_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time between two checks whether the start is complete.
 const START_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a start waits for the cluster while this member refuses to talk to some members. After
@@ -50,7 +51,7 @@ pub(crate) struct BackgroundTasks {
     /// Answer to the read that ends the start.
     first_read: Option<oneshot::Receiver<Result<(), RequestError>>>,
     compactor: Option<AutoCompactor>,
-    /// When NOSPACE was last raised for the disk.
+    /// When NOSPACE was last raised for the disk. An alarm of an earlier run counts from the start.
     nospace_raised_at: Option<Duration>,
     checkpoints: LeaseCheckpoints,
 }
@@ -80,14 +81,15 @@ impl BackgroundTasks {
         stop: Receiver<()>,
         ready: watch::Sender<bool>,
     ) -> BackgroundTasks {
+        let now = shared.clock.now();
         BackgroundTasks {
             stop,
             ready,
-            started_at: shared.clock.now(),
+            started_at: now,
             published_at: None,
             first_read: None,
             compactor: shared.options.auto_compaction.map(AutoCompactor::new),
-            nospace_raised_at: shared.space.has_raised_nospace().then_some(Duration::ZERO),
+            nospace_raised_at: shared.space.has_raised_nospace().then_some(now),
             checkpoints: LeaseCheckpoints::default(),
             shared,
         }
