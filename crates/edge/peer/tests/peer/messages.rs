@@ -10,7 +10,8 @@ use mainstay_types::limits::{PEER_PIPELINE_QUEUE_MAX, PEER_STREAM_QUEUE_MAX};
 use mainstay_types::{Index, MemberId, Term};
 
 use crate::support::{
-    CLUSTER, FakeMember, Listener, Node, TIMEOUT, append, cluster, membership, numbered, wait,
+    CLUSTER, FakeMember, Listener, Node, TIMEOUT, append, cluster, membership, numbered,
+    refusing_url, wait,
 };
 
 #[test]
@@ -92,7 +93,7 @@ fn a_member_that_restarts_is_found_again() {
 fn another_url_is_tried_when_one_fails() {
     let (a, b) = (Node::start(1), Node::start(2));
     // The first URL refuses connections.
-    let nobody = Listener::open().url();
+    let nobody = refusing_url();
     let mut other = b.as_member();
     other.peer_urls.insert(0, nobody);
     a.update_members(&[a.as_member(), other]);

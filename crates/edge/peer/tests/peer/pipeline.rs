@@ -10,7 +10,7 @@ use mainstay_raft::{Message, MessageKind};
 use mainstay_types::MemberId;
 use mainstay_types::limits::PEER_STREAM_QUEUE_MAX;
 
-use crate::support::{Listener, Node, TIMEOUT, cluster, numbered, wait};
+use crate::support::{Node, TIMEOUT, cluster, numbered, refusing_url, wait};
 
 /// A peer that refuses streams, accepts messages, and records their bodies.
 struct RecordingPeer {
@@ -107,7 +107,7 @@ fn a_message_without_an_answer_is_not_sent_again() {
 #[test]
 fn proposals_that_found_nobody_are_given_back() {
     let (node, other) = (Node::start(1), Node::start(2));
-    let url = Listener::open().url();
+    let url = refusing_url();
     let peer = Member { id: MemberId(2), peer_urls: vec![url], ..Member::default() };
     node.update_members(&[node.as_member(), peer]);
     let proposal = numbered(MessageKind::Prop, &node, &other, 1);

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use mainstay_bench::free_ports;
 use mainstay_driver::{DbCopy, DbExport, TermReport, Transport as _};
 use mainstay_membership::{Member, Membership};
 use mainstay_net::{BodyWriter, RaftHttpHandler as _, SharedStream};
@@ -222,8 +223,10 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
+    /// Binds a reserved port. Members of a test go on dialling a peer that has stopped, and must
+    /// not meet a member of another test there.
     pub(crate) fn open() -> Listener {
-        Listener::open_at("127.0.0.1:0")
+        Listener::open_at(&format!("127.0.0.1:{}", free_ports().0))
     }
 
     /// Binds a listener. Connections of an earlier one may still hold the port.
@@ -245,6 +248,11 @@ impl Listener {
     pub(crate) fn url(&self) -> String {
         format!("http://{}", self.address)
     }
+}
+
+/// Returns a URL that refuses connections. No other test gets its port.
+pub(crate) fn refusing_url() -> String {
+    format!("http://127.0.0.1:{}", free_ports().0)
 }
 
 /// A thread that serves raft's paths, and stops when it is dropped.
