@@ -99,6 +99,11 @@ pub trait File: Send + Sync {
     }
     /// Writes all of `buf` at `at`, extending the file when needed.
     fn write_at(&self, at: u64, buf: &[u8]) -> io::Result<()>;
+    /// Writes like [`File::write_at`], for a log that is synced after each write. Only zeros may
+    /// follow `at`, because the disk may write further zeros behind `buf`.
+    fn append_at(&self, at: u64, buf: &[u8]) -> io::Result<()> {
+        self.write_at(at, buf)
+    }
     /// Truncates the file to `len` bytes, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Reserves blocks so that the file is at least `len` bytes long. New bytes are zero. Fails

@@ -7,9 +7,11 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode};
+use parking_lot::Mutex;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, statvfs};
 use rustix::io::Errno;
 
+use crate::direct_append::Appender;
 use crate::{gradual_truncate, lock};
 
 /// Mode of new files (etcd, `fileutil.PrivateFileMode`).
@@ -30,6 +32,8 @@ pub struct OsDisk;
 #[derive(Debug)]
 pub struct OsFile {
     file: fs::File,
+    /// Reset by every other change of the file, because it keeps a copy of the last block.
+    appender: Mutex<Appender>,
 }
 
 impl OsDisk {
@@ -52,7 +56,7 @@ impl Disk for OsDisk {
                 options.write(true).create_new(true).mode(FILE_MODE);
             }
         }
-        Ok(Box::new(OsFile { file: options.open(path)? }))
+        Ok(Box::new(OsFile { file: options.open(path)?, appender: Mutex::default() }))
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
@@ -146,12 +150,20 @@ impl File for OsFile {
     }
 
     fn write_at(&self, at: u64, buf: &[u8]) -> io::Result<()> {
+        *self.appender.lock() = Appender::Unopened;
         self.file.write_all_at(buf, at)?;
         run_io_hook();
         Ok(())
     }
 
+    fn append_at(&self, at: u64, buf: &[u8]) -> io::Result<()> {
+        self.appender.lock().append(&self.file, at, buf)?;
+        run_io_hook();
+        Ok(())
+    }
+
     fn set_len(&self, len: u64) -> io::Result<()> {
+        *self.appender.lock() = Appender::Unopened;
         self.file.set_len(len)
     }
 

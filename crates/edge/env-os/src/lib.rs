@@ -5,6 +5,7 @@
 //! etcd. The crate contains no unsafe code.
 
 mod clock;
+mod direct_append;
 mod disk;
 mod file_stamp;
 mod gradual_truncate;

@@ -9,17 +9,17 @@ use mainstay_env::{Clock, Disk, File, LockKind, OpenMode, Rng};
 use crate::{OsClock, OsDisk, OsRng};
 
 /// A directory that is removed at the end of the test.
-struct Scratch(PathBuf);
+pub(crate) struct Scratch(pub(crate) PathBuf);
 
 impl Scratch {
-    fn new() -> Scratch {
+    pub(crate) fn new() -> Scratch {
         let path =
             std::env::temp_dir().join(format!("mainstay-env-os-{:x}", OsRng::new().next_u64()));
         OsDisk::new().create_dir_all(&path).unwrap();
         Scratch(path)
     }
 
-    fn create(&self, name: &str) -> Box<dyn File> {
+    pub(crate) fn create(&self, name: &str) -> Box<dyn File> {
         OsDisk::new().open(&self.0.join(name), OpenMode::CreateNew).unwrap()
     }
 }

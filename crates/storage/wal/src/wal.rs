@@ -534,7 +534,12 @@ impl Wal {
             };
             self.allocated = given?;
         }
-        file.write_at(self.offset, &self.encoder.buffer[..bytes]).context("write", path)
+        let records = &self.encoder.buffer[..bytes];
+        let written = match self.options.sync {
+            true => file.append_at(self.offset, records),
+            false => file.write_at(self.offset, records),
+        };
+        written.context("write", path)
     }
 
     /// Ends the segment and starts the next one, whose head is synced before it gets its name.
