@@ -39,6 +39,14 @@ impl ChunkQueue {
         }
     }
 
+    /// Adds a copy of a chunk of a connection's read buffer.
+    ///
+    /// Raft's log keeps entries as slices of their chunks. A slice of the read buffer would hold
+    /// all of its 8 KiB or more, however short the entry is.
+    pub fn push_copy(&mut self, chunk: &[u8]) {
+        self.push(Bytes::copy_from_slice(chunk));
+    }
+
     /// Returns the number of buffered bytes.
     pub fn len(&self) -> usize {
         self.length

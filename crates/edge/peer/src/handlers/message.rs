@@ -101,7 +101,7 @@ where
 {
     let (mut input, mut unfinished) = (ChunkQueue::default(), shared.message_budget.share());
     while let Some(chunk) = next_chunk(&mut body).await? {
-        input.push(chunk);
+        input.push_copy(&chunk);
         let fits = unfinished.set(input.len()).is_ok();
         if !fits || input.len() > PEER_MESSAGE_BYTES_MAX {
             return Err("rafthttp: error limit exceeded".to_owned());

@@ -7,7 +7,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::{Method, Response};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -255,7 +254,7 @@ impl<'a> StreamReader<'a> {
                 Some(Err(error)) => return to_io_error(error).into(),
                 Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
             };
-            if let Err(malformed) = self.decode_chunk(chunk) {
+            if let Err(malformed) = self.decode_chunk(&chunk) {
                 self.peer.stats.received_failures.inc();
                 return malformed.into();
             }
@@ -263,9 +262,9 @@ impl<'a> StreamReader<'a> {
     }
 
     /// Passes every complete message to the member.
-    fn decode_chunk(&mut self, chunk: Bytes) -> Result<(), Malformed> {
+    fn decode_chunk(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
         self.peer.stats.received_bytes.add(chunk.len() as u64);
-        self.input.push(chunk);
+        self.input.push_copy(chunk);
         let mut handed = false;
         let read = loop {
             let arrival = match &mut self.decoder {

@@ -67,6 +67,19 @@ fn messages_keep_their_order() {
     assert!(batches < received.len(), "some of them came together: {batches}");
 }
 
+/// Raft's log keeps the data of each entry, and with it the whole allocation.
+#[test]
+fn a_short_entry_does_not_hold_the_read_buffer_of_its_connection() {
+    let nodes = cluster(2);
+    let (a, b) = (&nodes[0], &nodes[1]);
+    let [mut first, _] = [1, 2].map(|index| {
+        a.transport.send(vec![append(a, b, index)]);
+        b.fake.take(1).remove(0)
+    });
+    let data = first.entries.remove(0).data.try_into_mut().expect("the reader has dropped it");
+    assert!(data.capacity() < 200, "{} bytes are held", data.capacity());
+}
+
 #[test]
 fn a_member_that_restarts_is_found_again() {
     let mut nodes = cluster(2);

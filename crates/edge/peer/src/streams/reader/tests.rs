@@ -28,9 +28,9 @@ fn messages_that_do_not_end_are_bounded_for_all_together() {
     ];
     for (kind, begin) in begins {
         let mut reader = StreamReader::new(&shared, &peer, kind);
-        reader.decode_chunk(Bytes::from_static(begin)).expect("it has only begun");
-        reader.decode_chunk(entry.clone()).expect("there is room for one");
-        reader.decode_chunk(entry.clone()).expect_err("and not for two");
+        reader.decode_chunk(begin).expect("it has only begun");
+        reader.decode_chunk(&entry).expect("there is room for one");
+        reader.decode_chunk(&entry).expect_err("and not for two");
     }
 }
 
@@ -40,6 +40,6 @@ fn a_message_of_a_local_kind_ends_the_stream() {
     let (_transport, shared) = start_idle();
     let peer = start_pipeline(&shared, mainstay_types::MemberId(2), &[]);
     let mut reader = StreamReader::new(&shared, &peer, StreamKind::Plain);
-    let refused = reader.decode_chunk(Bytes::from_static(&[0; 8])).expect_err("it is a local one");
+    let refused = reader.decode_chunk(&[0; 8]).expect_err("it is a local one");
     assert!(refused.to_string().contains("only send to themselves"), "{refused}");
 }
