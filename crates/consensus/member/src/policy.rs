@@ -41,6 +41,7 @@ impl MemberConfig {
         MemberConfig {
             raft: Config {
                 delay_commit_acks: true,
+                count_reading_voter: true,
                 retry_elections_early: true,
                 ..Config::new(id)
             },

@@ -37,6 +37,9 @@ pub struct Config {
     /// one more message per follower and write. The delay is harmless: the leader waits only for
     /// responses about entries, and a probe ends within a tick.
     pub delay_commit_acks: bool,
+    /// A leader answers a forwarded read at once if it forms a quorum with the voter that reads.
+    /// etcd first sends a heartbeat to every member. docs/design/reads.md has the proof.
+    pub count_reading_voter: bool,
     /// Failed elections are retried within ticks. etcd waits for another election timeout, and the
     /// cluster has no leader meanwhile.
     ///
@@ -75,6 +78,7 @@ impl Config {
             pre_vote: true,
             step_down_on_removal: false,
             delay_commit_acks: false,
+            count_reading_voter: false,
             retry_elections_early: false,
             lost_promises_until: Term(0),
             seed: 0,

@@ -111,10 +111,20 @@ impl Raft {
     }
 
     fn start_read(&mut self, request: ReadRequest) {
+        if self.config.count_reading_voter && self.is_quorum_with(request.from) {
+            // The reader confirms the term itself: in a later term it drops the response.
+            return self.answer_read(request, self.log.committed());
+        }
         self.reads.waiting.push_back((request, self.log.committed()));
         self.reads.acknowledged.insert(self.config.id, self.reads.newest());
         self.confirm_reads();
         self.heartbeat_due |= !self.reads.waiting.is_empty();
+    }
+
+    /// Returns whether this member and another one form a quorum.
+    fn is_quorum_with(&self, other: MemberId) -> bool {
+        let counts = |id| u64::from(id == self.config.id || id == other);
+        other != MemberId::NONE && self.tracker.conf.reached(counts) == 1
     }
 
     /// Starts the queued reads after the term's first commit.

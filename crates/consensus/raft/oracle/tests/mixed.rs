@@ -247,6 +247,7 @@ impl Run {
             let mut config = configured(id, seed, &mut rng);
             (config.pre_vote, config.check_quorum) = (pre_vote, check_quorum);
             config.delay_commit_acks = seed.is_multiple_of(2);
+            config.count_reading_voter = !seed.is_multiple_of(5);
             config.retry_elections_early = seed.is_multiple_of(3);
             let core = if kinds >> (id - 1) & 1 == 0 {
                 let hard_state = HardState { term, commit: index, ..HardState::default() };

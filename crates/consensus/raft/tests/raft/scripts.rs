@@ -5,16 +5,19 @@
 //! exist here: reads by the leader's lease alone, and configuration changes without validation.
 //!
 //! ```text
-//! members VOTERS [of=CORES] [prevote=off] [checkquorum=off] [echoes=held] [stepdown=on] [window=N]
-//! [maxsize=N] [uncommitted=N] campaign ID · tick ID [N] · timeout ID (ticks until it campaigns)
-//! propose ID DATA.. · change ID add=X learner=X remove=X.. [v1|joint|explicit] · leave ID log ID
-//! [term=T] TERM.. (restarts with entries of these terms after its snapshot) forget ID (forgets the
-//! leader) read ID CTX · transfer ID TO · compact ID TO · unreachable ID TO · gone ID PEER · crash
-//! ID snapshot ID TO · snapshot-failed ID TO · snapshot-arrived ID TO turn ID (processes the
-//! output) · persist ID [N] (makes all or the first N pending writes durable) deliver [from=X]
-//! [to=X] [kind=K] [n=N] (all matching messages, or the first N) · drop [from=X] [to=X] [kind=K] ·
-//! wire cut A B · mend · settle (until nothing is pending) · status · peers ID · applied ID · disk
-//! ID ```
+//! members VOTERS [of=CORES] [prevote=off] [checkquorum=off] [echoes=held] [reader=counts]
+//!     [stepdown=on] [window=N] [maxsize=N] [uncommitted=N]
+//! campaign ID · tick ID [N] · timeout ID (ticks until it campaigns) · propose ID DATA..
+//! change ID add=X learner=X remove=X.. [v1|joint|explicit] · leave ID
+//! log ID [term=T] TERM.. (restarts with entries of these terms after its snapshot)
+//! forget ID (forgets the leader) · read ID CTX · transfer ID TO · compact ID TO
+//! unreachable ID TO · gone ID PEER · crash ID
+//! snapshot ID TO · snapshot-failed ID TO · snapshot-arrived ID TO
+//! turn ID (processes the output) · persist ID [N] (makes all or the first N writes durable)
+//! deliver [from=X] [to=X] [kind=K] [n=N] (all matching messages, or the first N)
+//! drop [from=X] [to=X] [kind=K] · wire · cut A B · mend · settle (until nothing is pending)
+//! status · peers ID · applied ID · disk ID
+//! ```
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -125,6 +128,7 @@ impl ScriptRunner {
         self.cluster = Some(Cluster::new(all, voters, |config| {
             config.pre_vote = option(words, "prevote") != Some("off");
             config.delay_commit_acks = option(words, "echoes") == Some("held");
+            config.count_reading_voter = option(words, "reader") == Some("counts");
             config.retry_elections_early = option(words, "asks") == Some("again");
             config.check_quorum = option(words, "checkquorum") != Some("off");
             config.step_down_on_removal = option(words, "stepdown") == Some("on");
