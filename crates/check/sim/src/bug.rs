@@ -136,6 +136,9 @@ bugs! {
     /// docs/design/rounds.md, invariants.
     KeptProposedTwice = "kept-proposed-twice",
         "a deposed leader forwards a kept proposal twice";
+    /// docs/design/full-disk.md.
+    LateAlarmStays = "late-alarm-stays",
+        "a member with free space forgets at once that it has proposed NOSPACE";
 }
 
 impl Bug {

@@ -80,4 +80,6 @@ pub enum Step {
     PromoteLeases,
     /// End the countdown of leases on a former leader.
     DemoteLeases,
+    /// Keep the note of a NOSPACE for the disk while its proposal may still arrive.
+    AwaitLateAlarm,
 }

@@ -66,6 +66,7 @@ impl PlantedBug {
             | (Bug::SnapshotAhead, Step::CommitBeforeSnapshot)
             | (Bug::WatchLostAtCompaction, Step::ReportCompaction)
             | (Bug::WatchLostWhenFull, Step::ReportFullOutbox)
+            | (Bug::LateAlarmStays, Step::AwaitLateAlarm)
             | (Bug::RenewByDeposed, Step::ConfirmLeader)
             | (Bug::LeaseNotExtended, Step::DemoteLeases) => true,
             (Bug::LeaseNotExtended, Step::PromoteLeases) => {

@@ -64,15 +64,6 @@ fn a_handful_of_clusters_keeps_every_promise() {
     eprintln!("{seeds} seeds");
 }
 
-/// In this seed, a paused leader forwards a member's NOSPACE after that member has restarted with
-/// free space. A change of the simulator may give the seed another history.
-#[test]
-fn a_late_alarm_for_a_full_disk_is_disarmed() {
-    if let Err(failure) = run(options(2_782_200_528_001_038)) {
-        panic!("{}", failure.story);
-    }
-}
-
 #[test]
 fn the_same_seed_is_the_same_run() {
     for seed in [3, 17, 42] {

@@ -14,6 +14,7 @@ use mainstay_types::limits::LEASE_REVOKES_PER_RUN;
 use tokio::sync::{oneshot, watch};
 
 use crate::consensus::command::{Command, ReadReplySender};
+use crate::hooks::Step;
 use crate::leader::auto_compaction::AutoCompactor;
 use crate::leader::corruption::CorruptionChecker;
 use crate::leader::lease_checkpoints::LeaseCheckpoints;
@@ -246,10 +247,14 @@ impl BackgroundTasks {
                 "the db is far below its quota again: disarming NOSPACE"
             );
             shared.propose_nospace(pb::alarm_request::AlarmAction::Deactivate);
-        } else if !alarmed && raised_at.is_some_and(|at| now >= at + ALARM_TIMEOUT) {
+        } else if !alarmed && raised_at.is_some_and(|at| !self.may_alarm_arrive(at, now)) {
             self.nospace_raised_at = None;
             shared.space.set_nospace_raised(false);
         }
+    }
+
+    fn may_alarm_arrive(&self, raised_at: Duration, now: Duration) -> bool {
+        now < raised_at + ALARM_TIMEOUT && !self.shared.hooks.skips(Step::AwaitLateAlarm)
     }
 
     /// Warns of a log write that hangs, while it hangs. etcd warns only after the write has ended.
