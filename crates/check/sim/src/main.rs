@@ -37,6 +37,10 @@ struct RunArgs {
 }
 
 fn main() -> ExitCode {
+    if cfg!(panic = "abort") {
+        print_line("sim has to catch panics: build without --release, or with --profile dist");
+        return ExitCode::from(2);
+    }
     let asked = match parse(std::env::args().skip(1)) {
         Ok(Some(asked)) => asked,
         Ok(None) => return ExitCode::SUCCESS,
@@ -160,7 +164,7 @@ fn run_seed(asked: &RunArgs, seed: u64, total: &Mutex<(Stats, Vec<Failure>)>) {
             let minutes =
                 if minutes == 5 { String::new() } else { format!(" --minutes {minutes}") };
             print_line(&format!(
-                "FAILED seed {seed} after {} good ones: {}\n  cargo run --release -p mainstay-sim \
+                "FAILED seed {seed} after {} good ones: {}\n  cargo run -p mainstay-sim \
                  --bin sim -- --seed {seed}{minutes}{bug}",
                 total.0.of("seeds"),
                 failure.story

@@ -17,6 +17,7 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio_rustls::TlsAcceptor;
 
 use super::admission::{Admission, AdmissionControl, TLS_BYTES};
+use super::client_stream::ClientStream;
 use super::listener::{Acceptor, Listener, ListenerKind};
 use super::rewind::{Protocol, Rewind};
 use super::shutdown::Shutdown;
@@ -46,36 +47,6 @@ pub struct Accepted {
     pub permit: OwnedSemaphorePermit,
     /// Limits for the connection while its client is untrusted.
     pub admission: Admission,
-}
-
-/// The connection's bytes, including those that protocol detection has read.
-pub enum ClientStream {
-    /// Without TLS.
-    Plain(Rewind<Socket>),
-    /// With TLS.
-    Tls(Box<Rewind<tokio_rustls::server::TlsStream<Rewind<Socket>>>>),
-}
-
-impl ClientStream {
-    fn socket(&mut self) -> &mut Socket {
-        match self {
-            ClientStream::Plain(io) => io.inner(),
-            ClientStream::Tls(io) => io.inner().get_mut().0.inner(),
-        }
-    }
-
-    /// Deregisters the socket from the runtime of the current thread.
-    fn deregister(&mut self) -> io::Result<()> {
-        self.socket().deregister()
-    }
-
-    /// Registers the socket with the runtime of the current thread.
-    ///
-    /// # Errors
-    /// The runtime could not register it.
-    pub fn register(&mut self) -> io::Result<()> {
-        self.socket().register()
-    }
 }
 
 /// A new connection, before its handshake.

@@ -73,12 +73,7 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
         in_flight: Cell::new(0),
         calls: InFlightCount::default(),
     });
-    let serving = async {
-        match io {
-            ClientStream::Plain(io) => run_protocol(context, protocol, io).await,
-            ClientStream::Tls(io) => run_protocol(context, protocol, *io).await,
-        }
-    };
+    let serving = run_protocol(context, protocol, io);
     admission
         .cancel_token()
         .run_until_cancelled(run_until_revoked(revocation_guard.as_ref(), serving))
@@ -86,11 +81,11 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
     drop(permit);
 }
 
-async fn run_protocol<M, IO>(context: Rc<ConnectionContext<M>>, protocol: Protocol, io: IO)
-where
-    M: MemberApi,
-    IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+async fn run_protocol<M: MemberApi>(
+    context: Rc<ConnectionContext<M>>,
+    protocol: Protocol,
+    io: ClientStream,
+) {
     // Errors of one connection are caused by its client, so they are logged at debug level only.
     let outcome = match protocol {
         Protocol::Http2 => run_http2(context, io).await,
@@ -102,11 +97,10 @@ where
     }
 }
 
-async fn run_http2<M, IO>(context: Rc<ConnectionContext<M>>, io: IO) -> hyper::Result<()>
-where
-    M: MemberApi,
-    IO: AsyncRead + AsyncWrite + Unpin + 'static,
-{
+async fn run_http2<M: MemberApi>(
+    context: Rc<ConnectionContext<M>>,
+    io: ClientStream,
+) -> hyper::Result<()> {
     let shutdown = context.shard.shutdown.clone();
     let builder = http2_builder(&context.shard);
     let goaway = GoAway::default();

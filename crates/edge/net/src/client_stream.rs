@@ -1,0 +1,80 @@
+//! Common type for connections with and without TLS, so that each protocol is compiled once.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::rewind::Rewind;
+use super::socket::Socket;
+
+/// The connection's bytes, including those that protocol detection has read.
+pub enum ClientStream {
+    /// Without TLS.
+    Plain(Rewind<Socket>),
+    /// With TLS.
+    Tls(Box<Rewind<tokio_rustls::server::TlsStream<Rewind<Socket>>>>),
+}
+
+impl ClientStream {
+    pub(crate) fn socket(&mut self) -> &mut Socket {
+        match self {
+            ClientStream::Plain(io) => io.inner(),
+            ClientStream::Tls(io) => io.inner().get_mut().0.inner(),
+        }
+    }
+
+    /// Deregisters the socket from the runtime of the current thread.
+    pub(crate) fn deregister(&mut self) -> io::Result<()> {
+        self.socket().deregister()
+    }
+
+    /// Registers the socket with the runtime of the current thread.
+    ///
+    /// # Errors
+    /// The runtime could not register it.
+    pub fn register(&mut self) -> io::Result<()> {
+        self.socket().register()
+    }
+}
+
+impl AsyncRead for ClientStream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            ClientStream::Plain(io) => Pin::new(io).poll_read(cx, buf),
+            ClientStream::Tls(io) => Pin::new(io).poll_read(cx, buf),
+        }
+    }
+}
+
+impl AsyncWrite for ClientStream {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            ClientStream::Plain(io) => Pin::new(io).poll_write(cx, buf),
+            ClientStream::Tls(io) => Pin::new(io).poll_write(cx, buf),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            ClientStream::Plain(io) => Pin::new(io).poll_flush(cx),
+            ClientStream::Tls(io) => Pin::new(io).poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            ClientStream::Plain(io) => Pin::new(io).poll_shutdown(cx),
+            ClientStream::Tls(io) => Pin::new(io).poll_shutdown(cx),
+        }
+    }
+}
