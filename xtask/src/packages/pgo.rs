@@ -75,6 +75,8 @@ fn build_etcd(target: &Path, flags: &[&str]) -> Result<PathBuf, String> {
     let flags = given.split_whitespace().chain(flags.iter().copied()).chain([NO_VALUE_PROFILES]);
     let mut cargo = Command::new("cargo");
     cargo.args(["build", "--locked", "--profile", "dist", "--package", "mainstay-etcd"]);
+    // `etcd` exits in its panic hook, so code for unwinding would never run.
+    cargo.args(["--config", "profile.dist.panic='abort'"]);
     // With an explicit target, build scripts and macros are compiled once, without the flags.
     cargo.args(["--target", host]).arg("--target-dir").arg(target);
     run(cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.collect::<Vec<_>>().join("\x1f")))?;
