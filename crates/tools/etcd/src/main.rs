@@ -26,6 +26,7 @@ use signal_hook::consts::{SIGALRM, SIGIO, SIGUSR1, SIGUSR2, SIGVTALRM, SIGXCPU, 
 static ALLOCATOR: mainstay_heap::MiMalloc = mainstay_heap::MiMalloc;
 
 fn main() -> ExitCode {
+    end_on_panic();
     disable_huge_pages();
     ignore_signals();
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
@@ -90,7 +91,6 @@ fn start(mut config: Config, args: &[String], notices: &[mainstay_config::Notice
     if let Err(e) = mainstay_log::init(&startup_log::log_settings(&config.log)) {
         return print_texts(1, "", &format!("etcd: opening the log: {e}\n"));
     }
-    end_on_panic();
     #[cfg(feature = "failpoints")]
     if let Err(e) = failpoints::start() {
         return print_texts(1, "", &format!("etcd: failure points: {e}\n"));
