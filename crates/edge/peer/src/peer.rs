@@ -110,9 +110,12 @@ impl Peer {
         shared: &Shared,
         version: ServerVersion,
     ) -> Result<(), String> {
-        *self.version.lock() = Some(version);
+        // The lock keeps an older verdict of another thread from overwriting this one.
+        let mut recorded = self.version.lock();
+        *recorded = Some(version);
         let why = shared.local().version_refusal(self.id, version);
         let before = self.refused.swap(why.is_some(), Ordering::AcqRel);
+        drop(recorded);
         let Some(why) = why else { return Ok(()) };
         if !before || self.may_warn() {
             tracing::error!("remote-peer-id" = %self.id, "{why}");
