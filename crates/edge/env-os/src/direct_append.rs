@@ -191,12 +191,36 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), expected);
     }
 
+    /// Returns a new file of a mebibyte of zeros.
+    fn allocated(scratch: &Scratch) -> fs::File {
+        scratch.create("log").allocate(1 << 20).unwrap();
+        fs::OpenOptions::new().read(true).write(true).open(scratch.0.join("log")).unwrap()
+    }
+
+    #[test]
+    fn a_file_system_with_direct_io_accepts_the_alignment() {
+        let file = allocated(&Scratch::new());
+        let mut appender = Appender::Unopened;
+        appender.append(&file, 0, b"one").unwrap();
+        appender.append(&file, 3, &[7; 5000]).unwrap();
+        assert_eq!(matches!(appender, Appender::Direct(_)), DirectFile::open(&file).is_some());
+    }
+
+    #[test]
+    fn an_append_goes_through_the_page_cache_when_its_blocks_find_no_space() {
+        let scratch = Scratch::new();
+        let file = fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
+        let memory = vec![0; 2 * BLOCK_BYTES].into();
+        let mut appender =
+            Appender::Direct(DirectFile { file, memory, end: None, written_to: 4096 });
+        appender.append(&allocated(&scratch), 0, b"one").unwrap();
+        assert!(matches!(appender, Appender::Buffered));
+        assert!(fs::read(scratch.0.join("log")).unwrap().starts_with(b"one\0"));
+    }
+
     #[test]
     fn only_short_appends_are_followed_by_zeros() {
-        let scratch = Scratch::new();
-        scratch.create("log").allocate(1 << 20).unwrap();
-        let file = fs::File::open(scratch.0.join("log")).unwrap();
-        let memory = Box::default();
+        let (file, memory) = (allocated(&Scratch::new()), Box::default());
         let direct = DirectFile { file, memory, end: None, written_to: 8192 };
         let len = |start, used| direct.write_len(start, used, used).unwrap();
         assert_eq!(len(4096, 100), Some(4096));
