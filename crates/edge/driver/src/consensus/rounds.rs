@@ -21,7 +21,7 @@ const PACING_TIME: Duration = Duration::from_secs(5);
 /// An attempt that lasted so long has ended because the load changed, and causes no backoff.
 const SUCCESS_TIME: Duration = Duration::from_millis(500);
 /// The interval, in durations of a round. On average, a write waits half of it.
-const INTERVAL_ROUND_TIMES: u32 = 4;
+const INTERVAL_ROUND_TIMES: u32 = 6;
 /// Fewest entries in an interval that are worth the wait.
 const SHARED_ENTRIES_MIN: f64 = 1.5;
 /// Share of the measured rate that must still arrive with an interval.
