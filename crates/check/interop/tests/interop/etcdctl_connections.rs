@@ -57,8 +57,9 @@ fn a_lock_outlives_its_token() {
         command.arg("--user=root:canary-of-root");
         command
     };
-    let holder =
-        InteractiveProcess::start(root().args(["lock", "--ttl=9", "job", "sleep", "infinity"]));
+    // The job ends with its etcdctl, which the test kills.
+    let job = ["--", "sh", "-c", "while kill -0 $PPID; do sleep 1; done"];
+    let holder = InteractiveProcess::start(root().args(["lock", "--ttl=9", "job"]).args(job));
     let waits = InteractiveProcess::start(root().args(["lock", "--ttl=9", "job"]));
     let keys = || run_ok(root().args(["get", "job/", "--prefix", "--keys-only"]));
     let entries = || keys().split(|byte| *byte == b'\n').filter(|key| !key.is_empty()).count();
