@@ -244,6 +244,32 @@ fn a_member_out_of_its_quota_helps_itself_when_it_may() {
 }
 
 #[test]
+fn a_pass_that_gained_little_does_not_delay_the_next_one_after_a_large_compaction() {
+    const KEYS: usize = 7_000;
+    let scratch = Scratch::new("cooldown");
+    let mut driver = start(&scratch, Options { quota_bytes: 1 << 30, ..patient() });
+    let full = block_on(async {
+        driver.ready().await;
+        fill(&driver.handle(), KEYS, 1_000).await;
+        driver.handle().backend().commit().expect("a commit");
+        driver.handle().backend().size()
+    });
+    driver.stop();
+    let quota_bytes = (full + full / 10).cast_signed();
+    let mut driver = start(&scratch, Options { quota_bytes, ..patient() });
+    block_on(async {
+        driver.ready().await;
+        let handle = driver.handle();
+        // An eighth of the file is enough for a pass, which leaves a tenth free.
+        delete_most(&handle, 900).await;
+        wait_until("the file shrinks a little", || handle.backend().size() < full).await;
+        delete_most(&handle, KEYS).await;
+        wait_until("the file shrinks again", || handle.backend().size() < full / 2).await;
+    });
+    driver.stop();
+}
+
+#[test]
 fn a_compaction_writes_to_the_room_that_it_makes() {
     const KEYS: usize = 16_000;
     let scratch = Scratch::new("room");

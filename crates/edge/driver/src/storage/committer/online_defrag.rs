@@ -98,6 +98,9 @@ pub(crate) struct OnlineDefrag {
     /// The part in use when it last fell, and the time of that.
     in_use: (u64, Duration),
     cooldown_until: Duration,
+    /// Part in use at the start of a pass that gained nothing. The cooldown ends early when a
+    /// tenth of that part is freed, because a member at its quota may wait for the space.
+    cooldown_in_use: u64,
 }
 
 impl Committer {
@@ -143,6 +146,9 @@ impl Committer {
             defrag.in_use = (in_use, now);
         }
         defrag.in_use.0 = in_use.max(defrag.in_use.0);
+        if in_use + in_use / SLACK_DIVISOR < defrag.cooldown_in_use {
+            (defrag.cooldown_until, defrag.cooldown_in_use) = (now, 0);
+        }
         let soon = is_urgent || free * 100 > size * SOON_FREE_PERCENT;
         let lasted = since + if soon { Duration::ZERO } else { LASTING_FREE_TIME };
         let begin = lasted.max(defrag.in_use.1 + STEADY_TIME).max(defrag.cooldown_until);
@@ -354,6 +360,7 @@ impl Committer {
         }
         if !smaller && !work.only_truncates {
             self.online_defrag.cooldown_until = now + COOLDOWN;
+            self.online_defrag.cooldown_in_use = work.before.1;
         } else if smaller && size.saturating_sub(in_use) * 100 > size * LASTING_FREE_PERCENT {
             // Snapshots that were in the way are no longer read, or more space has become free
             // meanwhile.
