@@ -98,8 +98,8 @@ pub(crate) struct OnlineDefrag {
     /// The part in use when it last fell, and the time of that.
     in_use: (u64, Duration),
     cooldown_until: Duration,
-    /// Part in use at the start of a pass that gained nothing. The cooldown ends early when a
-    /// tenth of that part is freed, because a member at its quota may wait for the space.
+    /// Part in use at the start of the pass that caused the cooldown. A member at its quota may
+    /// wait for space, so the cooldown ends once that part has fallen by more than the slack.
     cooldown_in_use: u64,
 }
 
