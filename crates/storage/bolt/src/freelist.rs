@@ -45,9 +45,14 @@ impl FreeList {
         self.free + self.pending_pages
     }
 
-    /// Whether some pages wait for a live snapshot.
-    pub(crate) fn has_pending(&self) -> bool {
-        self.pending_pages > 0
+    /// Returns the transaction of the oldest snapshot for which pages wait.
+    pub(crate) fn oldest_holder(&self) -> Option<u64> {
+        self.pending.keys().next().copied()
+    }
+
+    /// Returns the transaction of the newest snapshot for which pages wait.
+    pub(crate) fn newest_holder(&self) -> Option<u64> {
+        self.pending.keys().next_back().copied()
     }
 
     /// Adds a run of free pages.

@@ -78,44 +78,39 @@ pub(crate) struct Pass {
     at: (Bytes, Bytes),
     /// Whether the whole tree has been walked.
     pub(crate) done: bool,
+    /// Set if the last slice ended at a leaf without a place before the goal. The pass continues
+    /// when the snapshots up to this transaction have given up their pages.
+    waits_for: Option<u64>,
     /// The error of a page that could not be read, which ended the pass.
     pub(crate) failed: Option<Error>,
 }
 
 impl Pass {
     pub(crate) fn new(goal: u64, pack: bool) -> Self {
-        Self { goal, pack, at: Default::default(), done: false, failed: None }
+        Self { goal, pack, at: Default::default(), done: false, waits_for: None, failed: None }
     }
 
     /// Selects the leaves of the next slice, with about `pages` pages. A page that cannot be read
     /// ends the pass, and the error is kept for [`Bolt::take_shrink_error`].
-    pub(crate) fn plan(&mut self, reader: &Reader, free: &FreeList, pages: u64) -> Moves {
+    pub(crate) fn plan(&mut self, reader: &Reader, free: &mut FreeList, pages: u64) -> Moves {
         let mut moves = Moves::default();
-        if self.done || !free.has_below(1, self.goal) {
-            // No free page lies before the goal. The pass ends unless live snapshots will free
-            // some.
-            self.done = self.done || !free.has_pending();
+        if self.done || self.is_blocked(free) {
             return moves;
         }
-        let planned = self.walk_slice(reader, free, pages, &mut moves);
-        self.done = planned.unwrap_or_else(|error| {
-            self.failed = Some(error);
-            true
-        });
-        moves
-    }
-
-    /// Walks the next slice. Returns whether the end of the tree was reached.
-    fn walk_slice(
-        &mut self,
-        reader: &Reader,
-        free: &FreeList,
-        pages: u64,
-        moves: &mut Moves,
-    ) -> Result<bool> {
+        if !free.has_below(1, self.goal) {
+            self.done = true;
+            return moves;
+        }
+        // The slice after a wait does not wait. Each commit makes new pages pending, so a leaf that
+        // fits nowhere would hold the pass for ever.
+        let holder = free.newest_holder().filter(|_| self.waits_for.is_none());
         let mut slice = Slice {
             reader,
             free,
+            reserved: Vec::new(),
+            reserved_branch: 0,
+            may_wait: holder.is_some(),
+            waits: false,
             goal: self.goal,
             pack: self.pack,
             pages,
@@ -125,7 +120,24 @@ impl Pass {
             before: None,
             touches: Vec::new(),
         };
-        let top = reader.root_bucket()?;
+        self.done = self.walk_slice(&mut slice, &mut moves).unwrap_or_else(|error| {
+            self.failed = Some(error);
+            true
+        });
+        self.waits_for = holder.filter(|_| slice.waits);
+        slice.release_reserved();
+        moves
+    }
+
+    /// Whether the next slice needs pages that live snapshots hold.
+    fn is_blocked(&self, free: &FreeList) -> bool {
+        let Some(oldest) = free.oldest_holder() else { return false };
+        !free.has_below(1, self.goal) || self.waits_for.is_some_and(|txid| oldest <= txid)
+    }
+
+    /// Walks the next slice. Returns whether the end of the tree was reached.
+    fn walk_slice(&mut self, slice: &mut Slice<'_>, moves: &mut Moves) -> Result<bool> {
+        let top = slice.reader.root_bucket()?;
         for name in top.buckets()? {
             if name < self.at.0 {
                 continue;
@@ -143,10 +155,10 @@ impl Pass {
             }
             slice.before = None;
         }
-        (slice.pack, slice.from) = (false, Bytes::new());
+        (slice.pack, slice.may_wait, slice.from) = (false, false, Bytes::new());
         (slice.pages, slice.branches, slice.leaves) = (u64::MAX, usize::MAX, usize::MAX);
         slice.tree(top.root())?;
-        moves.top = slice.touches;
+        moves.top = std::mem::take(&mut slice.touches);
         Ok(true)
     }
 }
@@ -154,7 +166,14 @@ impl Pass {
 /// One slice of a pass.
 struct Slice<'a> {
     reader: &'a Reader,
-    free: &'a FreeList,
+    free: &'a mut FreeList,
+    /// Runs taken from `free` as the commit will take them, so that no two leaves count on one run.
+    reserved: Vec<(u64, u64)>,
+    /// The last branch for which a run was taken.
+    reserved_branch: u64,
+    /// Whether a leaf without a place before the goal ends the slice, and whether one has.
+    may_wait: bool,
+    waits: bool,
     goal: u64,
     pack: bool,
     /// Remaining limits: pages to select, and branches and leaves to examine.
@@ -203,6 +222,9 @@ impl Slice<'_> {
             }
             if levels == 1 {
                 self.leaf(page, i)?;
+                if self.waits {
+                    return Ok(Some(page.key(i)));
+                }
                 continue;
             }
             let child = self.reader.pager().child(page, i, self.reader.meta().high_water)?;
@@ -230,8 +252,9 @@ impl Slice<'_> {
         // Reading the leaf now validates it before a commit depends on it.
         let leaf = pager.child(parent, i, self.reader.meta().high_water)?;
         let pages = leaf.pages(pager.page_size);
-        let moves = far && (pages == 1 || self.free.has_below(pages, id));
-        if !self.pack {
+        let moves = far && self.reserve_place(parent, id, pages);
+        self.waits = far && !moves && self.may_wait;
+        if self.waits || !self.pack {
             if moves {
                 self.select(parent.key(i), pages);
             }
@@ -257,6 +280,35 @@ impl Slice<'_> {
         }
         self.before = Some((parent.key(i), filled, chosen));
         Ok(())
+    }
+
+    /// Reserves a lower place for the leaf at page `id`, and one for its parent. Without such a
+    /// place, the commit would write the leaf to the end of the file.
+    fn reserve_place(&mut self, parent: &Page, id: u64, pages: u64) -> bool {
+        let limit = if self.may_wait { self.goal } else { id };
+        if self.reserved_branch != parent.id {
+            if !self.reserve(parent.pages(self.reader.pager().page_size), limit) && self.may_wait {
+                return false;
+            }
+            self.reserved_branch = parent.id;
+        }
+        self.reserve(pages, limit)
+    }
+
+    /// Takes a run of `pages` pages, if one begins before page `limit`.
+    fn reserve(&mut self, pages: u64, limit: u64) -> bool {
+        let Some(first) = self.free.allocate(pages, true) else { return false };
+        if first < limit {
+            self.reserved.push((first, pages));
+        } else {
+            self.free.add(first, pages);
+        }
+        first < limit
+    }
+
+    fn release_reserved(self) {
+        self.free.return_unused_run();
+        self.reserved.into_iter().for_each(|(first, pages)| self.free.add(first, pages));
     }
 
     fn select(&mut self, key: Bytes, pages: u64) {
@@ -286,9 +338,9 @@ impl Bolt {
         let (live, pager) = (self.pager.readers.lock().clone(), self.pager.clone());
         self.free.release(&live, |first, pages| pager.evict(first, pages));
         self.truncate()?;
-        if let Some(Pass { done: false, goal, .. }) = self.pass {
-            let stuck = !self.free.has_below(1, goal) && self.free.has_pending();
-            return Ok(if stuck { ShrinkProgress::Blocked } else { ShrinkProgress::Moving });
+        if let Some(pass) = self.pass.as_ref().filter(|pass| !pass.done) {
+            let is_blocked = pass.is_blocked(&self.free);
+            return Ok(if is_blocked { ShrinkProgress::Blocked } else { ShrinkProgress::Moving });
         }
         let high_water = self.current.meta().high_water;
         if self.would_lower_end() || (self.has_unused_end && self.file_end() < self.file_len) {
@@ -316,7 +368,7 @@ impl Bolt {
     ) -> Vec<Bytes> {
         let Some(pass) = self.pass.as_mut().filter(|_| bytes > 0) else { return Vec::new() };
         let pages = (bytes / self.pager.page_size as u64).max(1);
-        let moves = pass.plan(&self.current, &self.free, pages);
+        let moves = pass.plan(&self.current, &mut self.free, pages);
         for (name, keys) in moves.buckets {
             changes.entry(name).or_default().touch(keys);
         }

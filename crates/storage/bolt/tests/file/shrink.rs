@@ -278,6 +278,70 @@ fn a_reader_holds_the_end_of_the_file_and_nobody_waits() {
     assert!((disk.contents(PATH).unwrap().len() as u64) < len / 3);
 }
 
+/// Runs a pass beside a snapshot that is renewed only when the pass waits for it, like the
+/// published view of an idle member. Returns the largest size of the file meanwhile.
+fn pass_beside(bolt: &mut Bolt, snapshot: &mut Reader) -> u64 {
+    let (mut most, in_use) = (bolt.reader().size(), bolt.reader().in_use());
+    bolt.shrink(Goal { bytes: in_use + in_use / 10, pack: false });
+    for _ in 0..1_000 {
+        match bolt.shrink_progress().unwrap() {
+            ShrinkProgress::Inactive => return most,
+            ShrinkProgress::Blocked => *snapshot = bolt.reader(),
+            ShrinkProgress::Moving | ShrinkProgress::Finishing => {
+                bolt.commit_moving(WriteBatch::new(), 1 << 20).unwrap();
+            }
+        }
+        most = most.max(bolt.reader().size());
+    }
+    panic!("the pass does not end");
+}
+
+#[test]
+fn a_pass_waits_for_held_pages_instead_of_growing_the_file() {
+    for seed in 0..gate_or_soak(40, 1_000) {
+        let (disk, mut rng) = (SimDisk::new(seed), Generator::new(seed).rng);
+        let bytes = [200, 1_000, 4_000, 20_000][seed as usize % 4];
+        let rows = (4 << 20) / bytes as u64;
+        let mut bolt = filled(&disk, rows as u32, bytes);
+        // The pages of the first deletion are free. The snapshot holds those of the second.
+        let first = rng.below(rows / 20) as u32;
+        delete(&mut bolt, 0..first);
+        let mut snapshot = bolt.reader();
+        let (last, kept) = ((rows / 4 + rng.below(rows / 2)) as u32, 4 + rng.below(12));
+        delete(&mut bolt, (first..last).filter(|_| !rng.one_in(kept)));
+        let (before, in_use) = (bolt.reader().size(), bolt.reader().in_use());
+        // A leaf of several pages may find its place only where the first pass has made one.
+        let most = pass_beside(&mut bolt, &mut snapshot).max(pass_beside(&mut bolt, &mut snapshot));
+        // Branches need a few pages.
+        assert!(most <= before + 8 * 4096, "seed {seed}: grew from {before} to {most} bytes");
+        let after = bolt.reader().size();
+        assert!(after * 4 <= in_use * 5, "seed {seed}: {after} bytes for {in_use} in use");
+        assert_eq!(bolt.check().unwrap(), [], "seed {seed}");
+    }
+}
+
+#[test]
+fn a_leaf_that_fits_nowhere_does_not_hold_a_pass_beside_writes() {
+    let disk = SimDisk::new(6);
+    let mut bolt = filled(&disk, 2_000, 1000);
+    let mut batch = WriteBatch::new();
+    batch.put(b"key", key(2_000), Bytes::from(vec![1; 1 << 20]));
+    bolt.commit(batch).unwrap();
+    delete(&mut bolt, (0..2_000).filter(|n| n % 400 < 200));
+    // The large leaf lies behind the goal, and each free run has a fifth of its length.
+    bolt.shrink(Goal { bytes: 3 << 19, pack: false });
+    let ended = (0..100).any(|_| {
+        // A snapshot of the state before the last commit is always live.
+        let _snapshot = bolt.reader();
+        let mut batch = WriteBatch::new();
+        batch.put(b"key", key(0), Bytes::from_static(b"meanwhile"));
+        bolt.commit(batch).unwrap();
+        bolt.commit_moving(WriteBatch::new(), 1 << 20).unwrap();
+        bolt.shrink_progress().unwrap() == ShrinkProgress::Inactive
+    });
+    assert!(ended);
+}
+
 #[test]
 fn a_free_end_is_cut_without_being_asked() {
     let disk = SimDisk::new(4);
