@@ -218,7 +218,11 @@ fn new_lease_timers(options: &Options, clock: &Arc<dyn Clock>) -> LeaseTimers {
 
 fn new_committer(shared: &Arc<Shared>) -> Committer {
     let (notified, applier) = (Arc::clone(shared), shared.apply.clone());
+    let alarmed = Arc::clone(shared);
     Committer {
+        awaits_disarm: Box::new(move || {
+            alarmed.options.quota_auto_disarm_percent > 0 && alarmed.has_nospace_alarm()
+        }),
         publish_view: Arc::new(move || applier.publish_view()),
         online_defrag: OnlineDefrag::default(),
         quota: Quota::from_flag(shared.options.quota_bytes).limit(),

@@ -167,6 +167,12 @@ impl Shared {
         let _ = self.consensus.try_send(Command::ProposeAsLeader { id: request.id, term, data });
     }
 
+    /// Returns whether the NOSPACE alarm of this member is raised.
+    pub(crate) fn has_nospace_alarm(&self) -> bool {
+        let alarms = self.alarms.load().list(pb::AlarmType::Nospace as i32);
+        alarms.iter().any(|alarm| alarm.member_id == self.identity.member.0)
+    }
+
     /// Raises the NOSPACE alarm for this member.
     pub(crate) fn raise_nospace(&self) {
         self.propose_nospace(pb::alarm_request::AlarmAction::Activate);

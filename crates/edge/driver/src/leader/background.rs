@@ -217,9 +217,7 @@ impl BackgroundTasks {
     fn update_nospace_alarm(&mut self) {
         let (shared, raised_at) = (&self.shared, self.nospace_raised_at);
         let now = shared.clock.now();
-        let me = shared.identity.member.0;
-        let alarms = shared.alarms.load().list(pb::AlarmType::Nospace as i32);
-        let alarmed = alarms.iter().any(|alarm| alarm.member_id == me);
+        let alarmed = shared.has_nospace_alarm();
         if shared.space.is_full() {
             // An alarm that exists already has another cause, and is not this thread's to clear.
             if !alarmed {

@@ -32,6 +32,7 @@ use crate::threads::part::{NextTurn, Part, earliest};
 use crate::threads::queue::Inbox;
 use crate::threads::stop::StopSignal;
 
+mod defrag_schedule;
 mod online_defrag;
 
 pub(crate) use online_defrag::OnlineDefrag;
@@ -67,6 +68,8 @@ pub(crate) struct Committer {
     pub(crate) online_defrag: OnlineDefrag,
     /// The quota in bytes; `None` means no quota.
     pub(crate) quota: Option<u64>,
+    /// Returns whether a NOSPACE alarm waits for the db to shrink (`--quota-auto-disarm-percent`).
+    pub(crate) awaits_disarm: Box<dyn Fn() -> bool + Send>,
 }
 
 /// The part of the committer thread.

@@ -215,56 +215,72 @@ fn a_defragmentation_stops_nobody() {
     check(&scratch, KEYS);
 }
 
+const QUOTA: u64 = 8 << 20;
+const DISARM_PERCENT: u64 = 60;
+
+fn start_with_quota(scratch: &Scratch) -> Driver {
+    let (quota_bytes, quota_auto_disarm_percent) = (QUOTA.cast_signed(), DISARM_PERCENT);
+    start(scratch, Options { quota_bytes, quota_auto_disarm_percent, ..patient() })
+}
+
+/// Puts keys until the quota refuses one and the alarm is raised. Returns the number of keys.
+async fn exceed_quota(handle: &Handle) -> usize {
+    let mut keys = 0;
+    let refused = loop {
+        match put(handle, keys, 4_000).await {
+            Ok(()) => keys += 1,
+            Err(error) => break error,
+        }
+        assert!(keys < 10_000, "the quota holds");
+    };
+    assert_eq!(refused, RequestError::Apply(ApplyError::NoSpace));
+    wait_until("the alarm is raised", || !handle.alarms().list(0).is_empty()).await;
+    keys
+}
+
 #[test]
 fn a_member_out_of_its_quota_helps_itself_when_it_may() {
     let scratch = Scratch::new("quota");
-    let options = Options { quota_bytes: 8 << 20, quota_auto_disarm_percent: 60, ..patient() };
-    let mut driver = start(&scratch, options);
+    let mut driver = start_with_quota(&scratch);
     block_on(async {
         driver.ready().await;
         let handle = driver.handle();
-        let mut keys = 0;
-        let refused = loop {
-            match put(&handle, keys, 4_000).await {
-                Ok(()) => keys += 1,
-                Err(error) => break error,
-            }
-            assert!(keys < 10_000, "the quota holds");
-        };
-        assert_eq!(refused, RequestError::Apply(ApplyError::NoSpace));
-        wait_until("the alarm is raised", || !handle.alarms().list(0).is_empty()).await;
+        let keys = exceed_quota(&handle).await;
         // Deletions, compactions and reads are still accepted.
         assert!(handle.view().get(b"k000001").expect("read").is_some());
         delete_most(&handle, keys / 10 * 10).await;
         wait_until("the alarm is disarmed", || handle.alarms().list(0).is_empty()).await;
-        assert!(handle.backend().size() <= (8 << 20) / 100 * 60);
+        assert!(handle.backend().size() <= QUOTA / 100 * DISARM_PERCENT);
         put(&handle, 1, 4_000).await.expect("there is room again");
     });
     driver.stop();
 }
 
 #[test]
-fn a_pass_that_gained_little_does_not_delay_the_next_one_after_a_large_compaction() {
-    const KEYS: usize = 7_000;
-    let scratch = Scratch::new("cooldown");
-    let mut driver = start(&scratch, Options { quota_bytes: 1 << 30, ..patient() });
-    let full = block_on(async {
+fn a_db_with_an_alarm_shrinks_further_when_it_is_no_longer_near_its_quota() {
+    let scratch = Scratch::new("two-steps");
+    let mut driver = start_with_quota(&scratch);
+    let keys = block_on(async {
         driver.ready().await;
-        fill(&driver.handle(), KEYS, 1_000).await;
-        driver.handle().backend().commit().expect("a commit");
-        driver.handle().backend().size()
+        let handle = driver.handle();
+        let keys = exceed_quota(&handle).await;
+        // Keys with 62 % of the quota remain, however far the last commit has exceeded it.
+        handle.commit_backend().await.expect("a commit");
+        let kept = keys as u64 * (QUOTA / 100 * 62) / handle.backend().size_in_use();
+        delete_most(&handle, (keys - kept as usize) / 9 * 10).await;
+        wait_until("the db is not near its quota", || handle.backend().size() < QUOTA / 100 * 80)
+            .await;
+        keys
     });
+    // A pass that is still running would go on by itself.
     driver.stop();
-    let quota_bytes = (full + full / 10).cast_signed();
-    let mut driver = start(&scratch, Options { quota_bytes, ..patient() });
+    let mut driver = start_with_quota(&scratch);
     block_on(async {
         driver.ready().await;
         let handle = driver.handle();
-        // An eighth of the file is enough for a pass, which leaves a tenth free.
-        delete_most(&handle, 900).await;
-        wait_until("the file shrinks a little", || handle.backend().size() < full).await;
-        delete_most(&handle, KEYS).await;
-        wait_until("the file shrinks again", || handle.backend().size() < full / 2).await;
+        assert!(!handle.alarms().list(0).is_empty(), "the db is still too large");
+        delete_most(&handle, keys / 10 * 10).await;
+        wait_until("the alarm is disarmed", || handle.alarms().list(0).is_empty()).await;
     });
     driver.stop();
 }

@@ -1,4 +1,4 @@
-//! Online defragmentation: decides when the db file is shrunk, and how fast.
+//! Online defragmentation: shrinks the db file in passes, and paces them.
 //!
 //! The file is shrunk slowly in the background, and faster while a client waits for it
 //! (`Defragment`). The backend moves one slice of pages with each commit. Requests do not wait,
@@ -12,6 +12,7 @@ use mainstay_failpoints::{fail_point, fail_value};
 use mainstay_types::format_bytes;
 use mainstay_types::limits::DEFRAGMENTS_WAITING_MAX;
 
+use super::defrag_schedule::{LASTING_FREE_PERCENT, STEADY_TIME, Schedule, Usage};
 use super::{Committer, Failure, reply};
 use crate::hooks::Setting;
 use crate::request::RequestError;
@@ -27,25 +28,8 @@ const REQUESTED_SLICE_BYTES: u64 = 512 << 10;
 /// Shortest pause after a slice while a client waits. The pause is at least as long as the slice
 /// took, so that the log has half of the disk's time.
 const REQUESTED_PAUSE: Duration = Duration::from_millis(5);
-/// Least free space for which a file is shrunk.
-const FREE_MIN: u64 = 16 << 20;
-/// Percentage of free space above which shrinking begins soon. A compaction frees less, and the
-/// next minutes fill that again.
-const SOON_FREE_PERCENT: u64 = 40;
-/// Percentage of free space above which shrinking begins after [`LASTING_FREE_TIME`].
-const LASTING_FREE_PERCENT: u64 = 20;
-/// Percentage of the quota above which shrinking begins at once, and with less free space.
+/// Percentage of the quota above which shrinking is urgent.
 const NEAR_QUOTA_PERCENT: u64 = 80;
-const NEAR_QUOTA_FREE_PERCENT: u64 = 10;
-const NEAR_QUOTA_FREE_MIN: u64 = 256 << 10;
-/// Longer than the time between two compactions (kube-apiserver: 5 minutes), so that the file keeps
-/// the space that is reused after each of them.
-const LASTING_FREE_TIME: Duration = Duration::from_secs(600);
-/// How long the part in use must not fall before shrinking begins. A falling part in use means that
-/// a compaction is running.
-const STEADY_TIME: Duration = Duration::from_secs(2);
-/// How long a file is left alone after a pass that did not make it smaller.
-const COOLDOWN: Duration = Duration::from_secs(600);
 /// Free space left in the file: a tenth of the part in use.
 const SLACK_DIVISOR: u64 = 10;
 /// Free space left in the file for a client's request: a fiftieth of the part in use, enough for
@@ -93,14 +77,7 @@ pub(crate) struct OnlineDefrag {
     running: Option<RunningDefrag>,
     /// When the next turn is due.
     pub(super) due: Option<Duration>,
-    /// Since when more than [`LASTING_FREE_PERCENT`] has been free.
-    mostly_free_since: Option<Duration>,
-    /// The part in use when it last fell, and the time of that.
-    in_use: (u64, Duration),
-    cooldown_until: Duration,
-    /// Part in use at the start of the pass that caused the cooldown. A member at its quota may
-    /// wait for space, so the cooldown ends once that part has fallen by more than the slack.
-    cooldown_in_use: u64,
+    schedule: Schedule,
 }
 
 impl Committer {
@@ -111,7 +88,6 @@ impl Committer {
         }
         let now = self.clock.now();
         let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
-        let free = size.saturating_sub(in_use);
         // The next commit reports an error.
         if matches!(
             self.backend.shrink_progress(),
@@ -131,28 +107,11 @@ impl Committer {
                 (Some(work), Some(now + SLICE_INTERVAL));
             return;
         }
+        let is_near_quota =
+            self.quota.is_some_and(|quota| size >= quota / 100 * NEAR_QUOTA_PERCENT);
+        let is_urgent = is_near_quota || (self.awaits_disarm)();
         let defrag = &mut self.online_defrag;
-        let is_urgent = self.quota.is_some_and(|quota| size >= quota / 100 * NEAR_QUOTA_PERCENT);
-        let (free_min, percent) = match is_urgent {
-            true => (NEAR_QUOTA_FREE_MIN, NEAR_QUOTA_FREE_PERCENT),
-            false => (FREE_MIN, LASTING_FREE_PERCENT),
-        };
-        if free < free_min || free * 100 <= size * percent {
-            (defrag.mostly_free_since, defrag.due) = (None, None);
-            return;
-        }
-        let since = *defrag.mostly_free_since.get_or_insert(now);
-        if in_use + in_use / 100 < defrag.in_use.0 || defrag.in_use.0 == 0 {
-            defrag.in_use = (in_use, now);
-        }
-        defrag.in_use.0 = in_use.max(defrag.in_use.0);
-        if in_use + in_use / SLACK_DIVISOR < defrag.cooldown_in_use {
-            (defrag.cooldown_until, defrag.cooldown_in_use) = (now, 0);
-        }
-        let soon = is_urgent || free * 100 > size * SOON_FREE_PERCENT;
-        let lasted = since + if soon { Duration::ZERO } else { LASTING_FREE_TIME };
-        let begin = lasted.max(defrag.in_use.1 + STEADY_TIME).max(defrag.cooldown_until);
-        defrag.due = Some(begin);
+        defrag.due = defrag.schedule.next_pass(now, Usage { size, in_use, is_urgent });
     }
 
     /// Returns whether a turn is due. Unless a client waits, shrinking waits for the end of a
@@ -173,7 +132,7 @@ impl Committer {
     pub(super) fn defrag_step(&mut self, commands: &CommitQueue) -> StepOutcome {
         let now = self.clock.now();
         if self.online_defrag.running.is_none() {
-            self.online_defrag.mostly_free_since = None;
+            self.online_defrag.schedule.pass_begins();
             let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
             tracing::info!(
                 path = %self.db_path().display(),
@@ -329,7 +288,7 @@ impl Committer {
         let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
         if let Some(error) = self.backend.take_shrink_error() {
             tracing::error!(%error, "a page of the db cannot be read; the file is not made smaller");
-            self.online_defrag.cooldown_until = now + COOLDOWN;
+            self.online_defrag.schedule.pass_failed(now);
             self.online_defrag.running = Some(work);
             self.reply_to_clients(Err(RequestError::Storage(error.to_string())));
             self.online_defrag.running = None;
@@ -358,10 +317,12 @@ impl Committer {
                 "gave unused space back"
             );
         }
-        if !smaller && !work.only_truncates {
-            self.online_defrag.cooldown_until = now + COOLDOWN;
-            self.online_defrag.cooldown_in_use = work.before.1;
-        } else if smaller && size.saturating_sub(in_use) * 100 > size * LASTING_FREE_PERCENT {
+        if smaller {
+            self.online_defrag.schedule.pass_gained();
+        } else if !work.only_truncates {
+            self.online_defrag.schedule.pass_gained_little(now, work.before.1);
+        }
+        if smaller && size.saturating_sub(in_use) * 100 > size * LASTING_FREE_PERCENT {
             // Snapshots that were in the way are no longer read, or more space has become free
             // meanwhile.
             self.online_defrag.running = Some(work);
