@@ -68,6 +68,8 @@ pub struct Bolt {
     pub(crate) stopped: bool,
     /// The pass that shrinks the file, if one is active.
     pub(crate) pass: Option<Pass>,
+    /// The error of a page that could not be read, which ended the last pass.
+    pub(crate) shrink_error: Option<Error>,
     /// High water mark of the previous meta, to which a crash may fall back. `None` until this
     /// writer has committed.
     pub(crate) high_water_before: Option<u64>,
@@ -158,6 +160,7 @@ impl Bolt {
             no_sync: options.no_sync,
             stopped: false,
             pass: None,
+            shrink_error: None,
             high_water_before: None,
             has_unused_end: lowered,
             identity,

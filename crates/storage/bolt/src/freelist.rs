@@ -135,11 +135,6 @@ impl FreeList {
         Some(found)
     }
 
-    /// Whether a run of at least `pages` free pages begins before page `id`.
-    pub(crate) fn has_below(&self, pages: u64, id: u64) -> bool {
-        self.lowest(pages).is_some_and(|(_, first)| first < id)
-    }
-
     /// Returns the start of the free run that ends at `high_water`, or `high_water` if there is
     /// none.
     pub(crate) fn tail(&self, high_water: u64) -> u64 {

@@ -69,6 +69,17 @@ pub(crate) struct Moves {
     pub(crate) top: Vec<Bytes>,
 }
 
+/// The one wait of a pass for pages that live snapshots hold. Each commit makes new pages wait, so
+/// a pass that waited again and again would crawl beside writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wait {
+    /// Every leaf so far has found a place before the goal.
+    NotYet,
+    /// The pass continues when the snapshots up to this transaction have given up their pages.
+    /// Afterwards any lower place is good enough for a leaf.
+    ForSnapshots(u64),
+}
+
 /// An active pass over the tree.
 pub(crate) struct Pass {
     /// Nodes at or after this page are moved.
@@ -78,32 +89,27 @@ pub(crate) struct Pass {
     at: (Bytes, Bytes),
     /// Whether the whole tree has been walked.
     pub(crate) done: bool,
-    /// Set if the last slice ended at a leaf without a place before the goal. The pass continues
-    /// when the snapshots up to this transaction have given up their pages.
-    waits_for: Option<u64>,
-    /// The error of a page that could not be read, which ended the pass.
-    pub(crate) failed: Option<Error>,
+    wait: Wait,
 }
 
 impl Pass {
     pub(crate) fn new(goal: u64, pack: bool) -> Self {
-        Self { goal, pack, at: Default::default(), done: false, waits_for: None, failed: None }
+        Self { goal, pack, at: Default::default(), done: false, wait: Wait::NotYet }
     }
 
     /// Selects the leaves of the next slice, with about `pages` pages. A page that cannot be read
-    /// ends the pass, and the error is kept for [`Bolt::take_shrink_error`].
-    pub(crate) fn plan(&mut self, reader: &Reader, free: &mut FreeList, pages: u64) -> Moves {
-        let mut moves = Moves::default();
+    /// ends the pass with an error; the leaves before it are in `moves`.
+    fn plan(
+        &mut self,
+        reader: &Reader,
+        free: &mut FreeList,
+        pages: u64,
+        moves: &mut Moves,
+    ) -> Result<()> {
         if self.done || self.is_blocked(free) {
-            return moves;
+            return Ok(());
         }
-        if !free.has_below(1, self.goal) {
-            self.done = true;
-            return moves;
-        }
-        // The slice after a wait does not wait. Each commit makes new pages pending, so a leaf that
-        // fits nowhere would hold the pass for ever.
-        let holder = free.newest_holder().filter(|_| self.waits_for.is_none());
+        let holder = free.newest_holder().filter(|_| self.wait == Wait::NotYet);
         let mut slice = Slice {
             reader,
             free,
@@ -120,19 +126,19 @@ impl Pass {
             before: None,
             touches: Vec::new(),
         };
-        self.done = self.walk_slice(&mut slice, &mut moves).unwrap_or_else(|error| {
-            self.failed = Some(error);
-            true
-        });
-        self.waits_for = holder.filter(|_| slice.waits);
+        let walked = self.walk_slice(&mut slice, moves);
+        self.done = !matches!(walked, Ok(false));
+        if let Some(txid) = holder.filter(|_| slice.waits) {
+            self.wait = Wait::ForSnapshots(txid);
+        }
         slice.release_reserved();
-        moves
+        walked.map(drop)
     }
 
     /// Whether the next slice needs pages that live snapshots hold.
     fn is_blocked(&self, free: &FreeList) -> bool {
-        let Some(oldest) = free.oldest_holder() else { return false };
-        !free.has_below(1, self.goal) || self.waits_for.is_some_and(|txid| oldest <= txid)
+        let Wait::ForSnapshots(txid) = self.wait else { return false };
+        free.oldest_holder().is_some_and(|oldest| oldest <= txid)
     }
 
     /// Walks the next slice. Returns whether the end of the tree was reached.
@@ -322,7 +328,7 @@ impl Bolt {
     /// [`Bolt::commit_moving`] continues the pass.
     pub fn shrink(&mut self, goal: Goal) {
         let pages = goal.bytes.div_ceil(self.pager.page_size as u64);
-        self.pass = Some(Pass::new(pages, goal.pack));
+        (self.pass, self.shrink_error) = (Some(Pass::new(pages, goal.pack)), None);
     }
 
     /// Stops the active pass.
@@ -356,7 +362,7 @@ impl Bolt {
 
     /// Returns, once, the error of the page that ended the last pass early.
     pub fn take_shrink_error(&mut self) -> Option<Error> {
-        self.pass.as_mut().and_then(|pass| pass.failed.take())
+        self.shrink_error.take()
     }
 
     /// Adds the moves of the next slice to the changes of a commit. Returns those of the top-level
@@ -368,7 +374,10 @@ impl Bolt {
     ) -> Vec<Bytes> {
         let Some(pass) = self.pass.as_mut().filter(|_| bytes > 0) else { return Vec::new() };
         let pages = (bytes / self.pager.page_size as u64).max(1);
-        let moves = pass.plan(&self.current, &mut self.free, pages);
+        let mut moves = Moves::default();
+        if let Err(error) = pass.plan(&self.current, &mut self.free, pages, &mut moves) {
+            self.shrink_error = Some(error);
+        }
         for (name, keys) in moves.buckets {
             changes.entry(name).or_default().touch(keys);
         }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use mainstay_bolt::{Bolt, Goal, Reader, ShrinkProgress, WriteBatch};
+use mainstay_bolt::{Bolt, Error, Goal, Reader, ShrinkProgress, WriteBatch};
 use mainstay_env::Rng;
 use mainstay_env_sim::{SimDisk, Unsynced};
 use mainstay_testing::gate_or_soak;
@@ -300,7 +300,7 @@ fn pass_beside(bolt: &mut Bolt, snapshot: &mut Reader) -> u64 {
 fn a_pass_waits_for_held_pages_instead_of_growing_the_file() {
     for seed in 0..gate_or_soak(40, 1_000) {
         let (disk, mut rng) = (SimDisk::new(seed), Generator::new(seed).rng);
-        let bytes = [200, 1_000, 4_000, 20_000][seed as usize % 4];
+        let bytes = [200, 1_000, 2_500, 4_000, 20_000][seed as usize % 5];
         let rows = (4 << 20) / bytes as u64;
         let mut bolt = filled(&disk, rows as u32, bytes);
         // The pages of the first deletion are free. The snapshot holds those of the second.
@@ -340,6 +340,37 @@ fn a_leaf_that_fits_nowhere_does_not_hold_a_pass_beside_writes() {
         bolt.shrink_progress().unwrap() == ShrinkProgress::Inactive
     });
     assert!(ended);
+}
+
+#[test]
+fn a_pass_that_has_waited_takes_places_behind_its_goal() {
+    let disk = SimDisk::new(7);
+    let mut bolt = filled(&disk, 4_000, 1000);
+    let snapshot = bolt.reader();
+    delete(&mut bolt, 0..3_600);
+    bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: false });
+    bolt.commit_moving(WriteBatch::new(), 64 << 10).unwrap();
+    assert_eq!(bolt.shrink_progress().unwrap(), ShrinkProgress::Blocked);
+    drop(snapshot);
+    // New rows take every page before the goal.
+    let mut batch = WriteBatch::new();
+    (0..800).for_each(|n| batch.put(b"key", key(n), Bytes::from(vec![7; 1000])));
+    bolt.commit(batch).unwrap();
+    finish_shrinking(&mut bolt);
+    let (size, in_use) = (bolt.reader().size(), bolt.reader().in_use());
+    assert!(size * 4 <= in_use * 5, "{size} bytes for {in_use} in use");
+}
+
+#[test]
+fn a_damaged_leaf_ends_a_pass_with_an_error() {
+    let disk = SimDisk::new(8);
+    let mut bolt = filled(&disk, 1_000, 1000);
+    delete(&mut bolt, 0..500);
+    // Page 200 is a leaf of the second half. Its header gets another id.
+    disk.flip(PATH, 200 * 4096, 0);
+    bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: false });
+    finish_shrinking(&mut bolt);
+    assert!(matches!(bolt.take_shrink_error(), Some(Error::Damaged { page: 200, .. })));
 }
 
 #[test]

@@ -63,7 +63,7 @@ impl Schedule {
             false => (FREE_MIN, LASTING_FREE_PERCENT),
         };
         if free < free_min || free * 100 <= size * percent {
-            self.mostly_free_since = None;
+            (self.mostly_free_since, self.cooldown) = (None, None);
             return None;
         }
         let since = *self.mostly_free_since.get_or_insert(now);
@@ -136,6 +136,16 @@ mod tests {
         schedule.pass_gained();
         schedule.pass_gained_little(NOW, 800 << 20);
         assert_eq!(delay(&mut schedule, 1000, 800, true), Some(2));
+    }
+
+    #[test]
+    fn a_small_gain_that_was_enough_delays_no_later_pass() {
+        let mut schedule = Schedule::default();
+        for _ in 0..10 {
+            schedule.pass_gained_little(NOW, 880 << 20);
+            assert_eq!(delay(&mut schedule, 968, 880, true), None);
+        }
+        assert_eq!(delay(&mut schedule, 968, 860, true), Some(2));
     }
 
     #[test]

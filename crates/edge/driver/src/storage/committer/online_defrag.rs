@@ -317,10 +317,10 @@ impl Committer {
                 "gave unused space back"
             );
         }
-        if smaller {
-            self.online_defrag.schedule.pass_gained();
-        } else if !work.only_truncates {
-            self.online_defrag.schedule.pass_gained_little(now, work.before.1);
+        match (work.only_truncates, smaller) {
+            (true, _) => {}
+            (false, true) => self.online_defrag.schedule.pass_gained(),
+            (false, false) => self.online_defrag.schedule.pass_gained_little(now, work.before.1),
         }
         if smaller && size.saturating_sub(in_use) * 100 > size * LASTING_FREE_PERCENT {
             // Snapshots that were in the way are no longer read, or more space has become free
