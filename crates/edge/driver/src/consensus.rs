@@ -142,8 +142,6 @@ impl Consensus {
     /// Processes all queued commands, a due tick, and the progress of other parts.
     fn turn(&mut self) {
         let now = self.shared.clock.now();
-        // A client may propose a change as soon as the previous one is answered. Raft must know by
-        // then that the previous change is applied.
         self.poll_applied();
         if self.next_round.is_some_and(|due| due <= now) {
             self.propose_kept();
@@ -197,6 +195,9 @@ impl Consensus {
                 }
             }
             Command::ProposeChange { id, change } => {
+                // The previous change may have been answered since this turn began. Raft drops a
+                // change unless it knows that the previous one is applied.
+                self.poll_applied();
                 self.feed(Input::ProposeConfChange { id, change });
             }
             Command::Read { slot } => self.new_reads.push(slot),
