@@ -74,10 +74,11 @@ impl TransferGuard<'_> {
 
 impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
-        self.stats.in_flight.add(-1);
+        // In this order, a reader of the metrics never misses the transfer.
         if !self.done {
             self.stats.failed.inc();
         }
+        self.stats.in_flight.add(-1);
     }
 }
 

@@ -174,7 +174,7 @@ fn a_member_that_leaves_is_left() {
     let nodes = cluster(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     let stats = a.transport.stats().of(b.id());
-    assert_eq!(stats.active.get(), 1);
+    wait(|| stats.active.get() == 1);
     a.update_members(&[a.as_member()]);
     assert_eq!(a.transport.connected_for(b.id()), None);
     assert_eq!(stats.active.get(), 0);

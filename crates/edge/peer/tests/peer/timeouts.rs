@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mainstay_driver::Transport as _;
 use mainstay_membership::Member;
@@ -18,6 +18,8 @@ use crate::support::{CLUSTER, FakeMember, Listener, Node, Recorded, numbered, wa
 const SHORT: Duration = Duration::from_millis(300);
 /// Longer than any test.
 const LONG: Duration = Duration::from_secs(3_600);
+/// Time after which a POST fails, whatever the write timeout is.
+const POST_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn with_timeouts(timeout: Duration) -> Node {
     let tune = |options| Options { read_timeout: timeout, write_timeout: timeout, ..options };
@@ -101,10 +103,12 @@ fn connections_that_take_no_bytes_are_closed_after_the_write_timeout() {
     };
     let failures =
         |seen: &Recorded| seen.unreachable.iter().filter(|id| **id == other.id()).count();
+    let begun = Instant::now();
     send(&long.0);
     for times in 1..=3 {
         send(&short.0);
         short.0.fake.wait_until(|seen| (failures(seen) >= times).then_some(()));
     }
-    assert_eq!(long.0.fake.wait_until(|seen| Some(failures(seen))), 0);
+    let failed = long.0.fake.wait_until(|seen| Some(failures(seen)));
+    assert!(failed == 0 || begun.elapsed() >= POST_TIMEOUT);
 }

@@ -112,11 +112,14 @@ fn members_talk_encrypted() {
 /// Checks that `a` refuses the certificate of `b` when it connects, so that no message arrives at
 /// `b`.
 fn assert_refuses(a: &Node, b: &Node) {
-    connect(a, b);
+    let members = [a.as_member(), b.as_member()];
+    a.update_members(&members);
     a.transport.send(vec![numbered(MessageKind::Vote, a, b, 3)]);
     a.fake.wait_until(|seen| seen.unreachable.contains(&b.id()).then_some(()));
     assert_eq!(a.transport.connected_for(b.id()), None);
     assert!(b.fake.wait_until(|seen| Some(seen.messages.is_empty())));
+    // Only now may `b` dial `a`, because its stream would have carried the message.
+    b.update_members(&members);
 }
 
 #[test]

@@ -71,6 +71,8 @@ fn cancelled_lock_calls_leave_no_keys() {
         for turn in 0..60 {
             // Uses a new connection each time, because a connection with many resets is closed.
             let client = Client::connect(&member.address).await;
+            // After an answer the server is known to read this connection.
+            waiting_keys(&client, "l/").await;
             let (_gone, mut goes) = client.open(client.request(LOCK)).await;
             goes.send_data(frame(&named("l").encode_to_vec()), true).expect("sent");
             // Resets the call after a different time in each round.
@@ -80,11 +82,10 @@ fn cancelled_lock_calls_leave_no_keys() {
             tokio::time::sleep(std::time::Duration::from_micros(turn * 40)).await;
             goes.send_reset(h2::Reason::CANCEL);
         }
-        // The response to a later call shows that the server has processed all earlier ones.
-        let other: LockResponse = client.call(LOCK, &named("m")).await.ok();
-        assert!(other.header.is_some());
-        until_waiting(&client, "l/", 1).await;
-        assert_eq!(waiting_keys(&client, "l/").await, [held.key]);
+        // The last calls may create and delete their keys only now.
+        while waiting_keys(&client, "l/").await != [held.key.clone()] {
+            tokio::time::sleep(std::time::Duration::from_millis(2)).await;
+        }
     });
 }
 

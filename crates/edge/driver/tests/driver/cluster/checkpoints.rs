@@ -84,6 +84,14 @@ fn set_go_member(cluster: &Cluster, id: MemberId, foreign: bool) {
     cluster.reconnect(id);
 }
 
+/// Stops the leader first, because it would clear the checkpoints once a member is away.
+fn stop_all(cluster: &mut Cluster) {
+    let leads = cluster.leader();
+    let mut ids: Vec<_> = cluster.members.iter().map(|member| member.id).collect();
+    ids.sort_by_key(|id| *id != leads);
+    ids.into_iter().for_each(|id| cluster.stop(id));
+}
+
 #[test]
 fn a_new_leader_goes_on_from_what_is_left() {
     let mut cluster = with_checkpoints("checkpoints");
@@ -105,9 +113,7 @@ fn a_new_leader_goes_on_from_what_is_left() {
     drop(next);
     // A restart of all members changes the leader, too.
     skip_to_checkpoint(&cluster);
-    for id in cluster.members.iter().map(|member| member.id).collect::<Vec<_>>() {
-        cluster.stop(id);
-    }
+    stop_all(&mut cluster);
     cluster.restart_all((None, None));
     let last = leader(&cluster);
     assert!(counted_down(&last) < TTL - STEP / 2, "{} of {TTL}", counted_down(&last));
@@ -146,9 +152,7 @@ fn leftover_checkpoints_are_cleared_without_the_gate() {
     let mut cluster = with_checkpoints("leftover");
     grant(&leader(&cluster));
     skip_to_checkpoint(&cluster);
-    for id in cluster.members.iter().map(|member| member.id).collect::<Vec<_>>() {
-        cluster.stop(id);
-    }
+    stop_all(&mut cluster);
     cluster.checkpoints = None;
     cluster.restart_all((None, None));
     let last = leader(&cluster);
