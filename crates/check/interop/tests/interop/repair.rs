@@ -261,9 +261,16 @@ fn a_log_that_has_lost_its_end_comes_back() {
         assert!(log.contains(anew), "{what}:\n{}", cluster.nodes[n].log_tail());
         load.forbid_failures(n);
         load.wait_for_member(&mut cluster, n, 30);
+        let log = cluster.nodes[n].log();
+        let first = log.lines().find(|line| line.contains(" elected leader ")).expect("a leader");
+        let itself = format!(" elected leader {:x} ", cluster.nodes[n].id);
+        assert!(!first.contains(&itself), "the first leader is another member: {first}");
+        // A later election may choose the repaired member.
+        if cluster.leader() == n {
+            cluster.move_leader((n + 1) % 3);
+        }
         // Without the leader, the remaining two members need each other's votes.
         let leader = cluster.leader();
-        assert_ne!(leader, n, "it was elected without it");
         load.allow_failures(leader);
         cluster.stop(leader);
         load.wait_for(&mut cluster, 30);
