@@ -54,23 +54,26 @@ others=$(tr , '\n' <<<"$endpoints" | grep -vxF "$member" || true)
 for endpoint in $member $others; do
   healthy "$endpoint" || fail "$endpoint is not healthy; nothing was stopped"
 done
-[ -z "$(ask "$member" alarm list)" ] || fail "an alarm is raised; nothing was stopped"
+alarms=$(ask "$member" alarm list) || fail "$member does not list its alarms; nothing was stopped"
+[ -z "$alarms" ] || fail "an alarm is raised; nothing was stopped"
 
 # 2. Leadership goes to another voter, so that the stop is no election.
 leads() { [ "$(field "$1" MemberID)" = "$(field "$1" Leader)" ]; }
-if leads "$member"; then
+hand_over() {
+  leads "$member" || return 0
   for heir in $others; do
     [ "$(field "$heir" IsLearner)" = true ] && continue
     id=$(printf %x "$(field "$heir" MemberID)")
     say "$member leads; leadership goes to $id at $heir"
     ask "$member" move-leader "$id" >/dev/null && break
   done
-  not_leading() { ! leads "$member"; }
-  await "$member gives leadership away" not_leading
-fi
+  ! leads "$member"
+}
+await "$member gives leadership away" hand_over
 
 # 3. Stop, swap, start.
-before=$(field "${others%%$'\n'*}" RaftIndex)
+has_index() { before=$(field "${others%%$'\n'*}" RaftIndex); [ -n "$before" ]; }
+await "another member tells its index" has_index
 say "stopping $member"
 bash -c "$stop"
 gone() { ! ask "$member" endpoint status >/dev/null; }
