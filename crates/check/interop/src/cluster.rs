@@ -110,8 +110,15 @@ impl Plan {
         // reply.
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build().expect("an event loop");
-        let mut cluster =
-            Cluster { nodes: Vec::new(), relays: wire, hosts, runtime, plan: self, folder };
+        let mut cluster = Cluster {
+            nodes: Vec::new(),
+            failed_go_transfers: Vec::new(),
+            relays: wire,
+            hosts,
+            runtime,
+            plan: self,
+            folder,
+        };
         for make in cluster.plan.implementations.clone() {
             cluster.new_node(make);
         }
@@ -152,6 +159,8 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// Relays between the members.
     pub relays: Option<Arc<Relays>>,
+    /// Times of leadership transfers that etcd gave up. Its leader drops all proposals meanwhile.
+    failed_go_transfers: Vec<std::ops::Range<Instant>>,
     hosts: Option<Arc<Hosts>>,
     runtime: tokio::runtime::Runtime,
     plan: Plan,

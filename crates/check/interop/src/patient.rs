@@ -22,3 +22,6 @@ pub fn etcdctl(program: impl AsRef<OsStr>) -> Command {
     command.args(flags());
     command
 }
+
+/// Flag for a cluster whose test expects no election. A busy machine stalls a member for seconds.
+pub const PATIENT_ELECTIONS: &str = "--election-timeout=5000";

@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 
 use super::{Cluster, TIMEOUT};
 use crate::load::observe::History;
-use record::Record;
+use record::{Record, ReplyTimes};
 
 pub use check::Report;
 
@@ -55,6 +55,16 @@ const DRAIN_TIME: Duration = Duration::from_millis(200);
 /// Returns whether the connection broke before the reply.
 fn is_lost(message: &str) -> bool {
     message.contains("transport") || message.contains("http2")
+}
+
+/// Records each member's term, so that an election before the first or after the last reply shows.
+fn record_terms(record: &Mutex<Record>, cluster: &mut Cluster) {
+    for n in cluster.running() {
+        let term = cluster.eventually("a status", |cluster| cluster.status(n).ok()).term;
+        let mut record = record.lock().expect("no thread panics with the lock");
+        let at = record.now();
+        record.replies.entry(n).or_default().push(ReplyTimes { sent: at, at, term });
+    }
 }
 
 /// Command for the running load.
@@ -87,6 +97,7 @@ impl Load {
         let first = members[0].0;
         let from = cluster.eventually("a first revision", |c| c.linearizable(first).ok());
         let record = Arc::new(Mutex::new(Record::new(from)));
+        record_terms(&record, cluster);
         let (orders, told) = mpsc::unbounded_channel();
         let (say_quiet, quiet) = mpsc::unbounded_channel();
         for (n, endpoint) in members {
@@ -201,6 +212,11 @@ impl Load {
         };
         cluster.runtime.block_on(rest);
         let revision = cluster.check_equal_hashes();
+        record_terms(&self.record, cluster);
+        for time in &cluster.failed_go_transfers {
+            (0..cluster.nodes.len())
+                .for_each(|n| self.record(|r| r.allow_failures_during(n, time)));
+        }
         let _ = self.commands.send(LoadCommand::Until(revision));
         let watched = self.thread.join().map_err(|_| "the load panicked".to_owned())??;
         let record = self.record.lock().map_err(|_| "the load panicked".to_owned())?;

@@ -128,11 +128,15 @@ impl Cluster {
                 return Some(());
             }
             let request = pb::MoveLeaderRequest { target_id: target };
+            let begun = std::time::Instant::now();
             let moved = cluster.query(leader, |client| async move {
                 client.maintenance().move_leader(request).await.map(drop)
             });
             if let Err(why) = moved {
                 eprintln!("move-leader: {why}");
+                if cluster.nodes[leader].implementation == super::Implementation::Go {
+                    cluster.failed_go_transfers.push(begun..std::time::Instant::now());
+                }
             }
             None
         });
@@ -218,6 +222,18 @@ impl Cluster {
         let body = self.http_get(n, "/version").ok()?;
         let told: serde_json::Value = serde_json::from_str(&body).ok()?;
         told["etcdcluster"].as_str().map(str::to_owned)
+    }
+
+    /// Waits until all members report the version of this run. etcd's first leader sets 3.0.0 if a
+    /// member has not answered yet, and raises that only while all members run.
+    ///
+    /// # Panics
+    /// The version is not reported in time.
+    pub fn wait_for_cluster_version(&mut self) {
+        let wanted = Some(super::RealVersion::of_this_run().reported_cluster_version());
+        self.eventually("the cluster version", |cluster| {
+            cluster.running().iter().all(|n| cluster.cluster_version(*n) == wanted).then_some(())
+        });
     }
 
     /// Checks that every running member has an equal hash at an equal revision, and returns the

@@ -101,6 +101,7 @@ pub fn roll(seed: u64, size: usize, writes: usize) -> Option<Report> {
     let plan = Plan::new("roll", &vec![Implementation::Go; size]).flag("--snapshot-count=500");
     let mut cluster = plan.start()?;
     let mut numbers = SplitMix64::new(seed);
+    cluster.wait_for_cluster_version();
     let load = Load::start(seed, &mut cluster, true);
     load.wait_for(&mut cluster, writes);
     for _ in 0..2 {

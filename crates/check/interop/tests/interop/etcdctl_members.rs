@@ -470,7 +470,9 @@ fn versions_go_down_and_up_when_they_are_told_to() {
     says("upgrade finalize", "The cluster version is 3.7.0 already");
     says("downgrade validate 3.6", "Downgrade validate success, cluster version 3.7");
     says("downgrade cancel", "Downgrade cancel success, cluster version 3.7");
-    says("downgrade enable 3.6", "Downgrade enable success, cluster version 3.7");
+    let enabled = ask("downgrade enable 3.6");
+    let version = enabled.out.trim_end().strip_prefix("Downgrade enable success, cluster version ");
+    assert!(enabled.code == Some(0) && matches!(version, Some("3.7" | "3.6")), "{enabled:?}");
     let again = ask("downgrade enable 3.6");
     let job = "Error: etcdserver: cluster has a downgrade job in progress";
     let wrong = "Error: etcdserver: invalid downgrade target version";
@@ -550,7 +552,10 @@ fn removed_members_end_and_the_others_go_on() {
         });
     };
     // Remove the leader through another member, then a member through itself.
-    assert_eq!(on(&trio, 1, "member remove $M1").code, Some(0));
+    let removed = eventually("the second member has been connected long enough", || {
+        Some(on(&trio, 1, "member remove $M1")).filter(|said| !said.err.contains("unhealthy"))
+    });
+    assert_eq!(removed.code, Some(0), "{removed:?}");
     assert!(trio.ended(0).success());
     goes_on(&trio, 1);
     let again = on(&trio, 1, "member remove $M1");

@@ -285,6 +285,10 @@ impl Systemd {
             .replace("PID_FILE", &pid_file.display().to_string())
             .replace("ETCDCTL", &our_program("etcdctl").display().to_string());
         fs::write(&systemctl, written).expect("a file");
+        // A child of another test may have inherited the open file, which then cannot be executed.
+        mainstay_testing::until("the script can be executed", || {
+            Command::new(&systemctl).arg("daemon-reload").status().is_ok()
+        });
         let host = Systemd { root, systemctl, pid_file, client };
         run_ok(Command::new(&host.systemctl).args(["start", "etcd"]));
         host

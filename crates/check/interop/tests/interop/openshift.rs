@@ -10,6 +10,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mainstay_client::Client;
+use mainstay_interop::patient::PATIENT_ELECTIONS;
 use mainstay_interop::signal::{self, Signal};
 use mainstay_interop::{Folder, InteractiveProcess, Kubelet, free_ports, our_program, program};
 use mainstay_proto::etcdserverpb as pb;
@@ -106,6 +107,7 @@ impl Host {
             .replace("https://192.0.2.10:2379", &self.client())
             .replace("https://192.0.2.10:2380", &self.peer())
             .replace("node-1", &self.name)
+            .replace("exec etcd", &format!("exec etcd {PATIENT_ELECTIONS}"))
     }
 
     /// Starts the host's member, by writing the manifest of etcd and its resources.
@@ -120,6 +122,7 @@ impl Host {
             format!("--initial-advertise-peer-urls={}", self.peer()),
             format!("--initial-cluster={cluster}"),
             format!("--initial-cluster-state={state}"),
+            PATIENT_ELECTIONS.to_owned(),
         ];
         let text = pod(&[("etcdctl", idle()), ("etcd", command), ("etcd-metrics", idle())]);
         for revision in [1, 3] {
@@ -325,9 +328,7 @@ fn join_host(first: &Host, host: &Host) {
     assert_eq!(adding.end().0, Some(0));
 }
 
-#[test]
-fn a_cluster_of_three_comes_back_from_one_hosts_backup() {
-    let folder = Folder::new("openshift");
+fn start_three_hosts(folder: &Folder) -> Vec<Host> {
     let hosts: Vec<Host> =
         (1..=3).map(|n| Host::new(folder.path(), &format!("n{n}"), free_ports())).collect();
     let cluster: Vec<String> = hosts.iter().map(|h| format!("{}={}", h.name, h.peer())).collect();
@@ -337,6 +338,13 @@ fn a_cluster_of_three_comes_back_from_one_hosts_backup() {
     for host in &hosts {
         host.wait_for_pods();
     }
+    hosts
+}
+
+#[test]
+fn a_cluster_of_three_comes_back_from_one_hosts_backup() {
+    let folder = Folder::new("openshift");
+    let hosts = start_three_hosts(&folder);
     let dir = folder.path().join("backup");
     let load = Load { acknowledged: AtomicU64::new(0), quit: AtomicBool::new(false) };
     let (before, after, last) = std::thread::scope(|scope| {
@@ -345,6 +353,8 @@ fn a_cluster_of_three_comes_back_from_one_hosts_backup() {
         let _quit = Quit(&load.quit);
         load.wait_for_more(50);
         let before = load.acknowledged.load(Ordering::Relaxed);
+        // A snapshot has what its member has applied, and this read waits for that.
+        hosts[0].etcdctl(&["get", "load/00000000"]);
         let told = hosts[0].backup(&dir);
         let after = load.acknowledged.load(Ordering::Relaxed);
         assert!(told.status.success(), "{}", text(&told.stderr));

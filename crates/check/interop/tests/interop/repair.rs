@@ -186,7 +186,7 @@ fn a_db_that_is_damaged_missing_or_behind_comes_back() {
     fs::copy(db(cluster.nodes[n].dir()), &old).expect("copies");
     cluster.restart(n);
     load.forbid_failures(n);
-    load.wait_for(&mut cluster, 300);
+    load.wait_for_member(&mut cluster, n, 150);
     let behind = |dir: &Path| {
         fs::copy(&old, db(dir)).expect("copies");
     };
@@ -223,6 +223,8 @@ fn a_log_of_which_a_part_is_damaged_comes_back() {
     load.wait_for(&mut cluster, 200);
     for (what, zeros) in [("a bit of the log", 0), ("a sector of the log", 512)] {
         let n = follower(&mut cluster);
+        // The member must have applied the entry in the middle of its log.
+        load.wait_for_member(&mut cluster, n, 30);
         let fetched = check_log_repair(&mut cluster, &load, n, what, |dir| damage_log(dir, zeros));
         assert!(!fetched, "its own db has what is lost");
     }

@@ -60,7 +60,7 @@ impl Trio {
             .arg(format!("--listen-peer-urls={peer}"))
             .arg(format!("--initial-advertise-peer-urls={peer}"))
             // Tests rely on their leader, which must outlast a stall of the machine.
-            .arg("--election-timeout=5000")
+            .arg(crate::patient::PATIENT_ELECTIONS)
             .args(flags)
             .stdin(Stdio::null())
             .stdout(Stdio::null())

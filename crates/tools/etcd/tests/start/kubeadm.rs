@@ -82,9 +82,12 @@ fn check(member: &Program, pki: &Pki) {
         assert!(plain.as_ref().map_or(true, |(status, _)| *status >= 400), "{plain:?}");
     }
     for side in ["client", "peer"] {
-        let line = member.wait_line(&format!("rejected connection on {side} endpoint"));
-        let error = line["error"].as_str().unwrap_or_default();
-        assert!(error.starts_with("tls: client didn't provide a certificate"), "{line}");
+        // Several threads accept connections, so the lines have no order.
+        let message = format!("rejected connection on {side} endpoint");
+        let error = r#""error":"tls: client didn't provide a certificate"#;
+        member.wait(&message, |lines| {
+            lines.iter().any(|line| line.contains(&message) && line.contains(error)).then_some(())
+        });
     }
 }
 
@@ -116,7 +119,9 @@ fn the_manifest_we_hand_out_starts_a_member() {
     // Every flag of the manifest is supported, so the log has no warnings but those of refused
     // connections.
     let known = |line: &&String| {
-        !line.contains("rejected connection on") && !line.contains("simple token is not")
+        !line.contains("rejected connection on")
+            && !line.contains("simple token is not")
+            && !crate::program::warns_of_slowness(line)
     };
     assert_eq!(warnings.into_iter().filter(known).collect::<Vec<_>>(), Vec::<&String>::new());
 }

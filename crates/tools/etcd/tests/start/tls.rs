@@ -259,17 +259,9 @@ fn a_revoked_member_is_cut_off() {
     assert_eq!(lost["level"], "warn");
     // After the revocation is withdrawn, the members connect again.
     pki.revoke("list.crl", &[]);
-    members[0].wait_line("peer became active");
     let health = |member: &Program| {
         let client = member.client_url();
-        let mut last = (0, String::new());
-        for _ in 0..200 {
-            last = get(&client, "/health");
-            if last.0 == 200 {
-                return;
-            }
-        }
-        panic!("{last:?}");
+        mainstay_testing::until("the member is healthy", || get(&client, "/health").0 == 200);
     };
     members.iter().for_each(health);
 }

@@ -115,6 +115,11 @@ impl Record {
         }
     }
 
+    pub(super) fn allow_failures_during(&mut self, n: usize, time: &std::ops::Range<Instant>) {
+        let since = |at: Instant| at.saturating_duration_since(self.began);
+        self.failures_allowed.push((n, since(time.start), Some(since(time.end))));
+    }
+
     pub(super) fn forbid_failures(&mut self, n: usize) {
         let now = self.now();
         for window in self.failures_allowed.iter_mut().filter(|w| w.0 == n && w.2.is_none()) {

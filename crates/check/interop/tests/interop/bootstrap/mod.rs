@@ -96,7 +96,9 @@ fn a_bootstrapped_member_cannot_start_again_without_data() {
         format!("--initial-cluster=m1=http://127.0.0.1:{},m2=http://127.0.0.1:{}", one.1, two.1);
     let Some(m1) = Etcd::start_at("m1", one, &flags(&list)) else { return };
     let m2 = Etcd::start_at("m2", two, &flags(&list)).expect("it is here");
-    let (m1, _m2) = (m1.wait_ready(), m2.wait_ready());
+    let (m1, m2) = (m1.wait_ready(), m2.wait_ready());
+    // After a linearizable read, m2 knows that m1 has published its client URLs.
+    m2.ctl("get k");
     let again = format!("--initial-advertise-peer-urls={} {list}", m1.peer_url());
     let (our, real) = both_errors(&again).expect("it is here");
     assert_eq!(our, real);

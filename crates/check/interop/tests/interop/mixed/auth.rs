@@ -62,7 +62,7 @@ fn status_number(cluster: &Cluster, n: usize, name: &str) -> Option<u64> {
 fn ours_follows_and_leads_where_authentication_is_on() {
     let plan = Plan::new("auth", &[Implementation::Go, Implementation::Go, Implementation::Ours]);
     // A stall must not change the leader.
-    let plan = plan.flag("--bcrypt-cost=4").flag("--election-timeout=5000");
+    let plan = plan.flag("--bcrypt-cost=4").flag(crate::patient::PATIENT_ELECTIONS);
     let Some(mut cluster) = plan.our_flag("--unsafe-old-members-with-auth").start() else { return };
     put(&cluster, 2).expect("before");
     enable(&mut cluster, 0);

@@ -132,7 +132,7 @@ fn a_peer_listener_bears_strangers_and_rubbish() {
     let makes =
         [Implementation::Ours, Implementation::Go, Implementation::Ours, Implementation::Ours];
     // A stall must not change the term.
-    let plan = Plan::new("hostile", &makes).flag("--election-timeout=5000");
+    let plan = Plan::new("hostile", &makes).flag(crate::patient::PATIENT_ELECTIONS);
     let Some(mut cluster) = plan.start() else { return };
     let load = Load::start(12, &mut cluster, false);
     load.wait_for(&mut cluster, 50);

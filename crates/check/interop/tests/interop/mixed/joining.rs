@@ -30,7 +30,8 @@ fn member_add(cluster: &mut Cluster, n: usize) {
 }
 
 fn check_join(name: &'static str, make: Implementation) {
-    let Some(mut cluster) = Plan::new(name, &[make; 3]).short_logs().start() else { return };
+    let plan = Plan::new(name, &[make; 3]).flag(patient::PATIENT_ELECTIONS);
+    let Some(mut cluster) = plan.short_logs().start() else { return };
     if make.other().binary().is_none() {
         return;
     }
@@ -80,7 +81,8 @@ fn theirs_joins_ours_by_snapshot_and_leads() {
 #[test]
 fn a_learner_whose_urls_change_still_learns() {
     let makes = [Implementation::Ours, Implementation::Go, Implementation::Ours];
-    let Some(mut cluster) = Plan::new("update", &makes).start() else { return };
+    let plan = Plan::new("update", &makes).flag(patient::PATIENT_ELECTIONS);
+    let Some(mut cluster) = plan.start() else { return };
     let n = cluster.new_node(Implementation::Ours);
     member_add(&mut cluster, n);
     let (id, url) = (format!("{:x}", cluster.nodes[n].id), "http://127.0.0.1:9".to_owned());
@@ -110,21 +112,17 @@ fn members_that_lag_behind_the_log_receive_a_snapshot() {
     // etcd keeps its log for half a minute after it has sent a snapshot, so each leader sends only
     // one here.
     for (leader, away) in [(0, 1), (1, 0), (0, 2)].into_iter().take(gate_or_soak(2, 3)) {
-        cluster.move_leader(leader);
-        load.allow_failures(away);
-        cluster.nodes[away].kill();
-        load.wait_for_member(&mut cluster, leader, 200);
-        cluster.restart(away);
-        load.forbid_failures(away);
-        load.wait_for_member(&mut cluster, away, 20);
-        let (node, from) = (&cluster.nodes[away], cluster.nodes[leader].implementation);
-        let got = node.log().contains("applied snapshot");
-        assert!(
-            got,
-            "{:?} must have a snapshot of {from:?}:\n{}",
-            node.implementation,
-            node.log_tail()
-        );
+        // The leader may have sent a snapshot to a slow member, and then still has its log.
+        cluster.eventually(&format!("member {} gets a snapshot", away + 1), |cluster| {
+            cluster.move_leader(leader);
+            load.allow_failures(away);
+            cluster.nodes[away].kill();
+            load.wait_for_member(cluster, leader, 200);
+            cluster.restart(away);
+            load.forbid_failures(away);
+            load.wait_for_member(cluster, away, 20);
+            cluster.nodes[away].log().contains("applied snapshot").then_some(())
+        });
     }
     let report = load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
     eprintln!("{}\n{:#?}", report.line(), report.failure_texts);

@@ -164,21 +164,29 @@ fn checkpoints_go_from_leader_to_leader_but_not_to_one_that_would_not_clear_them
         .our_flag("--lease-checkpoint-interval=1s");
     let (Some(mut cluster), Some(_)) = (plan.start(), Implementation::Go.binary()) else { return };
     let id = 77;
-    let granted = cluster.query(0, |client| async move {
-        let request = pb::LeaseGrantRequest { id, ttl: 600 };
-        client.lease().lease_grant(request).await.map(drop)
+    cluster.eventually("a lease", |cluster| {
+        let granted = cluster.query(0, |client| async move {
+            let request = pb::LeaseGrantRequest { id, ttl: 600 };
+            client.lease().lease_grant(request).await.map(drop)
+        });
+        granted.err().is_none_or(|why| why.contains("already exists")).then_some(())
     });
-    granted.expect("granted");
     let lower = |cluster: &mut Cluster, most: i64| {
         cluster.eventually("time passes", |cluster| {
             remaining(cluster, 0, id).filter(|left| *left <= most)
         })
     };
-    lower(&mut cluster, 592);
-    let next = (cluster.leader() + 1) % 3;
-    cluster.move_leader(next);
+    // A leader that has just been elected clears the checkpoints before a transfer.
+    let (next, seen) = cluster.eventually("a transfer without an election", |cluster| {
+        let term = cluster.status(0).ok()?.term;
+        let from = wait_for_remaining(cluster, 0, id);
+        lower(cluster, from.min(600) - 8);
+        let next = (cluster.leader() + 1) % 3;
+        cluster.move_leader(next);
+        let seen = wait_for_remaining(cluster, next, id);
+        (cluster.status(next).ok()?.term == term + 1).then_some((next, seen))
+    });
     // Without any of the last five checkpoints, the next leader would start from 600.
-    let seen = wait_for_remaining(&mut cluster, next, id);
     assert!(seen <= 598, "{seen} s left of 600 under the next leader");
     // After the leader is killed, the next one continues from the checkpoints.
     cluster.nodes[next].kill();

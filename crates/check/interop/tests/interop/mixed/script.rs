@@ -56,6 +56,7 @@ fn stop_line(pid: u32) -> String {
 #[test]
 fn the_script_rolls_a_cluster() {
     let Some(mut cluster) = Plan::new("script", &[Implementation::Go; 3]).start() else { return };
+    cluster.wait_for_cluster_version();
     let load = Load::start(14, &mut cluster, false);
     load.wait_for(&mut cluster, 100);
     // A leader is among those to be rolled, first.
@@ -65,13 +66,23 @@ fn the_script_rolls_a_cluster() {
         let pid_file = cluster.folder().join(format!("{n}.pid"));
         cluster.nodes[n].implementation = Implementation::Ours;
         load.allow_failures(n);
-        let rolled = script()
-            .args(["--member", &cluster.nodes[n].endpoint(), "--endpoints", &endpoints(&cluster)])
-            .arg("--stop")
-            .arg(stop_line(cluster.nodes[n].pid().expect("it runs")))
-            .args(["--start", &start_line(&cluster, n, &pid_file)])
-            .output()
-            .expect("bash runs");
+        // The script refuses a cluster that does not answer at once.
+        let rolled = cluster.eventually("the cluster is fit", |cluster| {
+            let rolled = script()
+                .args([
+                    "--member",
+                    &cluster.nodes[n].endpoint(),
+                    "--endpoints",
+                    &endpoints(cluster),
+                ])
+                .arg("--stop")
+                .arg(stop_line(cluster.nodes[n].pid().expect("it runs")))
+                .args(["--start", &start_line(cluster, n, &pid_file)])
+                .output()
+                .expect("bash runs");
+            let refused = String::from_utf8_lossy(&rolled.stderr).contains("nothing was stopped");
+            (!refused).then_some(rolled)
+        });
         started.0.push(pid_file);
         load.forbid_failures(n);
         let told = String::from_utf8_lossy(&rolled.stderr).into_owned();

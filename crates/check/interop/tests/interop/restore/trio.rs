@@ -55,7 +55,7 @@ impl Trio {
     /// Starts all three members, which must form a cluster, have every key, and accept writes.
     fn check_serves(&self, etcd: &Path, by: &str, revision: i64) {
         // An election after a stall of the machine would fail the put.
-        let flags = ["--election-timeout=5000"];
+        let flags = [crate::patient::PATIENT_ELECTIONS];
         let members: Vec<Running> = (0..3)
             .map(|n| {
                 let (dir, name) = (self.dir(by, n), format!("m{n}"));

@@ -233,13 +233,18 @@ pub(crate) fn files(kind: Kind) -> Holes {
     });
     let mut holes = Vec::new();
     let top = world.member.start().data_dir.clone();
+    assert!(top.join("member/snap/db").is_file());
     // A closed directory protects its files, but backups may copy their modes.
     open_to_others(&top, &mut holes);
     holes
 }
 
 fn open_to_others(path: &Path, holes: &mut Holes) {
-    let found = fs::symlink_metadata(path).expect("it is there");
+    let found = match fs::symlink_metadata(path) {
+        // The member renames and removes snapshots meanwhile.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
+        found => found.expect("readable"),
+    };
     let mode = found.permissions().mode() & 0o077;
     record_hole(holes, mode != 0, || format!("{} has {mode:03o} for others", path.display()));
     if found.is_dir() {
