@@ -11,13 +11,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::our_program;
 use crate::signal::{self, Signal};
 
 /// Interval at which the folder is read.
 const TICK: Duration = Duration::from_millis(20);
+/// Shortest time between two starts of a container that keeps ending.
+const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 /// Folder of a host's static manifests.
 const MANIFESTS: &str = "etc/kubernetes/manifests";
 
@@ -103,6 +105,13 @@ pub fn program(path: &Path, script: &str) -> PathBuf {
 struct Running {
     name: String,
     child: Child,
+    started: Instant,
+}
+
+impl Running {
+    fn lives(&mut self) -> bool {
+        matches!(self.child.try_wait(), Ok(None))
+    }
 }
 
 /// State of the kubelet's thread.
@@ -141,15 +150,17 @@ impl Host {
             .collect();
         for name in gone {
             let (_, containers) = self.pods.remove(&name).expect("it was listed just now");
-            for running in containers {
-                // The process may have ended already.
-                signal::send(running.child.id(), Signal::TERM);
+            for mut running in containers {
+                // The id of a process that has ended may belong to another one.
+                if running.lives() {
+                    signal::send(running.child.id(), Signal::TERM);
+                }
                 self.ending.push(running);
             }
         }
         let running = self.folder.join("running");
         self.ending.retain_mut(|ended| {
-            let lives = matches!(ended.child.try_wait(), Ok(None));
+            let lives = ended.lives();
             if !lives {
                 let _ = fs::remove_file(running.join(&ended.name));
             }
@@ -163,7 +174,9 @@ impl Host {
                 continue;
             }
             let mut all = self.pods.remove(&name).map_or_else(Vec::new, |(_, all)| all);
-            all.retain_mut(|container| matches!(container.child.try_wait(), Ok(None)));
+            all.retain_mut(|container| {
+                container.lives() || container.started.elapsed() < RESTART_INTERVAL
+            });
             for container in &pod.containers {
                 if !all.iter().any(|running| running.name == container.name) {
                     all.push(self.start(container, &pod.folders));
@@ -201,7 +214,7 @@ impl Host {
         let child = child.unwrap_or_else(|e| panic!("{first}: {e}"));
         let file = self.folder.join("running").join(&container.name);
         fs::write(file, format!("{}\n", child.id())).expect("a file");
-        Running { name: container.name.clone(), child }
+        Running { name: container.name.clone(), child, started: Instant::now() }
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use mainstay_testing::{TIMEOUT, pause, until_some};
+use mainstay_testing::{TIMEOUT, pause_since, until_some};
 
 use crate::cluster::Implementation;
 use crate::signal::{self, Signal};
@@ -175,7 +175,7 @@ impl Member {
     }
 
     fn wait_healthy(&mut self) {
-        let patience = Instant::now() + TIMEOUT;
+        let begun = Instant::now();
         loop {
             if let Some(status) = self.child.as_mut().and_then(|c| c.try_wait().ok().flatten()) {
                 panic!("{:?} ended with {status}; it logged:\n{}", self.start.kind, self.log());
@@ -187,8 +187,8 @@ impl Member {
             {
                 return;
             }
-            assert!(Instant::now() < patience, "not healthy; it logged:\n{}", self.log());
-            pause();
+            assert!(begun.elapsed() < TIMEOUT, "not healthy; it logged:\n{}", self.log());
+            pause_since(begun);
         }
     }
 }

@@ -22,7 +22,7 @@ use std::sync::{Mutex, PoisonError};
 pub use skipped::{SkippedTest, last_skipped_tests, skipped_tests};
 pub use soak::{SOAK_VARIABLE, enable_soak, gate_or_soak, is_soak};
 pub use temp_path::temp_path;
-pub use wait::{TIMEOUT, pause, until, until_some};
+pub use wait::{TIMEOUT, pause, pause_since, until, until_some};
 
 /// Variable that makes a missing program or right a failure, as in CI.
 const REQUIRE: &str = "MAINSTAY_REQUIRE_PEERS";

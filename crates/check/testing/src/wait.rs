@@ -36,9 +36,14 @@ pub fn until_some<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
             return found;
         }
         assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
-        // A check may start a program, so a long wait checks less often.
-        thread::sleep((begun.elapsed() / 10).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
+        pause_since(begun);
     }
+}
+
+/// Sleeps between two checks of a wait that began at `begun`. A check may be expensive, so a long
+/// wait checks less often.
+pub fn pause_since(begun: Instant) {
+    thread::sleep((begun.elapsed() / 10).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
 }
 
 /// Sleeps for a moment between two checks of a condition.

@@ -334,7 +334,7 @@ start() {
   echo $pid >PID_FILE
   until ETCDCTL --endpoints="$ETCD_ADVERTISE_CLIENT_URLS" endpoint health >/dev/null 2>&1; do
     ! gone $pid || exit 1
-    sleep 0.02
+    sleep 0.1
   done
 }
 case $1 in

@@ -160,7 +160,8 @@ pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> 
             return answer;
         }
         assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
-        std::thread::sleep(Duration::from_millis(5));
+        // A look starts a program, which would keep a core busy for the whole wait.
+        std::thread::sleep((begun.elapsed() / 4).min(Duration::from_millis(500)));
     }
 }
 

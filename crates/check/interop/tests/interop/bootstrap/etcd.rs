@@ -70,14 +70,14 @@ impl Etcd {
 
     /// Waits for a log line with this message.
     pub(crate) fn wait(&self, message: &str) -> serde_json::Value {
-        let until = Instant::now() + TIMEOUT;
+        let begun = Instant::now();
         loop {
             let found = self.lines().into_iter().find(|line| line["msg"] == message);
             if let Some(line) = found {
                 return line;
             }
-            assert!(Instant::now() < until, "no {message:?} in {:#?}", self.lines());
-            std::thread::sleep(Duration::from_millis(10));
+            assert!(begun.elapsed() < TIMEOUT, "no {message:?} in {:#?}", self.lines());
+            mainstay_testing::pause_since(begun);
         }
     }
 
