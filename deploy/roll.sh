@@ -58,22 +58,29 @@ alarms=$(ask "$member" alarm list) || fail "$member does not list its alarms; no
 [ -z "$alarms" ] || fail "an alarm is raised; nothing was stopped"
 
 # 2. Leadership goes to another voter, so that the stop is no election.
-leads() { [ "$(field "$1" MemberID)" = "$(field "$1" Leader)" ]; }
+# A member that does not answer, or knows no leader, may lead.
+follows() {
+  local status id leader
+  status=$(ask "$1" endpoint status -w fields) || return 1
+  id=$(sed -n '/^"MemberID" : /{s///p;q}' <<<"$status")
+  leader=$(sed -n '/^"Leader" : /{s///p;q}' <<<"$status")
+  [ "${leader:-0}" != 0 ] && [ "$leader" != "$id" ]
+}
 hand_over() {
-  leads "$member" || return 0
+  follows "$member" && return
   for heir in $others; do
     [ "$(field "$heir" IsLearner)" = true ] && continue
     id=$(printf %x "$(field "$heir" MemberID)")
     say "$member leads; leadership goes to $id at $heir"
     ask "$member" move-leader "$id" >/dev/null && break
   done
-  ! leads "$member"
+  follows "$member"
 }
-await "$member gives leadership away" hand_over
+await "$member gives leadership away; nothing was stopped" hand_over
 
 # 3. Stop, swap, start.
 has_index() { before=$(field "${others%%$'\n'*}" RaftIndex); [ -n "$before" ]; }
-await "another member tells its index" has_index
+await "another member tells its index; nothing was stopped" has_index
 say "stopping $member"
 bash -c "$stop"
 gone() { ! ask "$member" endpoint status >/dev/null; }
