@@ -1,6 +1,7 @@
 //! Disk space of a running member: the file shrinks during traffic, a defragmentation blocks no
 //! request, and a member clears its own quota alarm if configured.
 
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -213,6 +214,32 @@ fn a_defragmentation_stops_nobody() {
     });
     driver.stop();
     check(&scratch, KEYS);
+}
+
+#[test]
+fn a_defragmentation_that_meets_a_damaged_page_fails() {
+    const KEYS: usize = 2_000;
+    let scratch = Scratch::new("damaged");
+    let mut driver = start(&scratch, patient());
+    block_on(async {
+        driver.ready().await;
+        fill(&driver.handle(), KEYS, 1_000).await;
+        delete_most(&driver.handle(), KEYS / 2).await;
+    });
+    // After a restart no leaf is in the cache.
+    driver.stop();
+    let mut driver = start(&scratch, patient());
+    block_on(async {
+        driver.ready().await;
+        let file = std::fs::OpenOptions::new().write(true).open(scratch.db()).expect("a db");
+        let bytes = std::fs::read(scratch.db()).expect("a db");
+        for (at, _) in bytes.windows(7).enumerate().filter(|(_, key)| key == b"k001500") {
+            file.write_all_at(b"x", at as u64).expect("written");
+        }
+        let result = driver.handle().defragment().await;
+        assert!(matches!(result, Err(RequestError::Storage(_))), "{result:?}");
+    });
+    driver.stop();
 }
 
 const QUOTA: u64 = 8 << 20;

@@ -40,7 +40,8 @@ struct Cooldown {
     begun: Duration,
     length: Duration,
     /// The cooldown ends early once the part in use is below this: a pass then has new room.
-    ends_below: u64,
+    /// `None` after a damaged page, when only time ends the cooldown.
+    ends_below: Option<u64>,
 }
 
 /// The history that the next pass depends on.
@@ -63,7 +64,8 @@ impl Schedule {
             false => (FREE_MIN, LASTING_FREE_PERCENT),
         };
         if free < free_min || free * 100 <= size * percent {
-            (self.mostly_free_since, self.cooldown) = (None, None);
+            self.mostly_free_since = None;
+            self.cooldown.take_if(|cooldown| cooldown.ends_below.is_some());
             return None;
         }
         let since = *self.mostly_free_since.get_or_insert(now);
@@ -71,7 +73,7 @@ impl Schedule {
             self.in_use = (in_use, now);
         }
         self.in_use.0 = in_use.max(self.in_use.0);
-        self.cooldown.take_if(|cooldown| in_use < cooldown.ends_below);
+        self.cooldown.take_if(|cooldown| cooldown.ends_below.is_some_and(|bytes| in_use < bytes));
         let cooled = self.cooldown.map_or(Duration::ZERO, |last| last.begun + last.length);
         let soon = is_urgent || free * 100 > size * SOON_FREE_PERCENT;
         let lasted = since + if soon { Duration::ZERO } else { LASTING_FREE_TIME };
@@ -89,12 +91,13 @@ impl Schedule {
     /// Records a pass that began with `in_use` bytes in use, and left the file almost as it was.
     pub(super) fn pass_gained_little(&mut self, now: Duration, in_use: u64) {
         let length = self.cooldown.map_or(COOLDOWN_MIN, |last| (last.length * 2).min(COOLDOWN_MAX));
-        self.cooldown = Some(Cooldown { begun: now, length, ends_below: in_use - in_use / 10 });
+        self.cooldown =
+            Some(Cooldown { begun: now, length, ends_below: Some(in_use - in_use / 10) });
     }
 
     /// Records a pass that a damaged page has ended.
     pub(super) fn pass_failed(&mut self, now: Duration) {
-        self.cooldown = Some(Cooldown { begun: now, length: COOLDOWN_MAX, ends_below: 0 });
+        self.cooldown = Some(Cooldown { begun: now, length: COOLDOWN_MAX, ends_below: None });
     }
 }
 
@@ -155,6 +158,7 @@ mod tests {
         assert_eq!(delay(&mut schedule, 1000, 720, true), Some(600));
         assert_eq!(delay(&mut schedule, 1000, 719, true), Some(2));
         schedule.pass_failed(NOW);
+        assert_eq!(delay(&mut schedule, 1000, 950, true), None);
         assert_eq!(delay(&mut schedule, 1000, 100, true), Some(600));
     }
 }

@@ -68,6 +68,8 @@ struct RunningDefrag {
     /// Whether only the end of the file has to be cut off, as a commit or a crash left it. No page
     /// is moved then.
     only_truncates: bool,
+    /// Whether a page could not be read. The pass then only cuts off the space it has gained.
+    has_failed: bool,
     request: Option<DefragRequest>,
 }
 
@@ -101,6 +103,7 @@ impl Committer {
                 size,
                 waiting_since,
                 only_truncates: true,
+                has_failed: false,
                 request: asked,
             };
             (self.online_defrag.running, self.online_defrag.due) =
@@ -235,6 +238,7 @@ impl Committer {
             size,
             waiting_since: None,
             only_truncates: false,
+            has_failed: false,
             request: asked,
         });
         self.online_defrag.due = Some(now);
@@ -257,11 +261,24 @@ impl Committer {
         if let Some(work) = &mut self.online_defrag.running {
             work.waiting_since = None;
         }
+        self.report_unreadable_page(ended);
         if written? == 0 {
             // Without new entries, nothing else publishes a view of the newest commit.
             (self.publish_view)();
         }
         Ok(())
+    }
+
+    /// Fails the clients' request at once if the last slice could not read a page. The end of the
+    /// pass may wait for a snapshot.
+    fn report_unreadable_page(&mut self, now: Duration) {
+        let Some(error) = self.backend.take_shrink_error() else { return };
+        tracing::error!(%error, "a page of the db cannot be read; the file is not made smaller");
+        self.online_defrag.schedule.pass_failed(now);
+        self.reply_to_clients(Err(RequestError::Storage(error.to_string())));
+        if let Some(work) = &mut self.online_defrag.running {
+            work.has_failed = true;
+        }
     }
 
     /// Waits while a snapshot is read. After [`REQUESTED_WAIT_MAX`] the clients get their result,
@@ -286,12 +303,7 @@ impl Committer {
             return StepOutcome::NothingCommitted;
         };
         let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
-        if let Some(error) = self.backend.take_shrink_error() {
-            tracing::error!(%error, "a page of the db cannot be read; the file is not made smaller");
-            self.online_defrag.schedule.pass_failed(now);
-            self.online_defrag.running = Some(work);
-            self.reply_to_clients(Err(RequestError::Storage(error.to_string())));
-            self.online_defrag.running = None;
+        if work.has_failed {
             self.schedule_defrag();
             return StepOutcome::NothingCommitted;
         }
