@@ -189,12 +189,13 @@ const LOGINS: usize = 15;
 /// default, which determines the difference.
 pub(crate) fn time(kind: Kind) -> Holes {
     let world = World::guarded(kind, "time", &["--bcrypt-cost=10"]);
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let client = world.client().await;
-        let mut shortest = [Duration::MAX; 3];
-        // The names take turns, so that a busy period of the machine slows all of them.
-        for n in 0..LOGINS {
+    let mut holes = Vec::new();
+    let mut shortest = [Duration::MAX; 3];
+    // The names take turns, so that a busy period of the machine slows all of them.
+    for n in 0..LOGINS {
+        // Passwords are compared at a low priority, so all turns together may take minutes.
+        with_timeout(async {
+            let client = world.client().await;
             for (name, least) in ["alice", "nobody-of-this-name", ""].into_iter().zip(&mut shortest)
             {
                 let wrong = format!("wrong {n}");
@@ -206,16 +207,16 @@ pub(crate) fn time(kind: Kind) -> Holes {
                     format!("{name:?} logs in with a wrong password")
                 });
             }
-        }
-        // Compare the shortest times, which a busy machine affects least. A factor of three is far
-        // below the effect of a password comparison.
-        let (known, unknown) = (shortest[0], shortest[1]);
-        let differs = known > unknown * 3 || unknown > known * 3;
-        record_hole(&mut holes, differs, || {
-            format!("a known user's wrong password takes {known:?}, an unknown user's {unknown:?}")
         });
-        holes
-    })
+    }
+    // Compare the shortest times, which a busy machine affects least. A factor of three is far
+    // below the effect of a password comparison.
+    let (known, unknown) = (shortest[0], shortest[1]);
+    let differs = known > unknown * 3 || unknown > known * 3;
+    record_hole(&mut holes, differs, || {
+        format!("a known user's wrong password takes {known:?}, an unknown user's {unknown:?}")
+    });
+    holes
 }
 
 /// Secrets in requests must appear only where they belong, and in no other output.
