@@ -15,6 +15,7 @@ mod soak;
 mod temp_path;
 mod wait;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
@@ -136,6 +137,13 @@ pub fn namespace(args: &[&str]) -> Option<Command> {
     }
     missing("the right to make namespaces", "run the tests as root outside a container");
     None
+}
+
+/// Returns the variables of `.ci/jitter`, for a program that starts with an empty environment.
+pub fn jitter_variables() -> impl Iterator<Item = (&'static str, OsString)> {
+    ["LD_PRELOAD", "MAINSTAY_JITTER_MS"]
+        .into_iter()
+        .filter_map(|name| Some((name, std::env::var_os(name)?)))
 }
 
 /// Records that the running test, or a part of it, does not run because `what` is missing. `remedy`

@@ -56,7 +56,7 @@ impl Drop for Folder {
 /// Returns a command that runs the binary under test.
 pub(crate) fn ours() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
-    command.env_clear().stdin(Stdio::null());
+    command.env_clear().envs(mainstay_testing::jitter_variables()).stdin(Stdio::null());
     command
 }
 

@@ -44,6 +44,7 @@ impl Etcd {
         let mut command = Command::new(program);
         command
             .env_clear()
+            .envs(mainstay_testing::jitter_variables())
             .arg(format!("--name={name}"))
             .arg(format!("--data-dir={}", folder.path().join("data").display()))
             .arg(format!("--listen-client-urls=http://127.0.0.1:{client}"))
