@@ -88,19 +88,8 @@ impl Driver {
         rng: &mut dyn Rng,
         transport: Arc<dyn Transport>,
     ) -> Result<Driver, BootError> {
-        Driver::start_with_hooks(options, disk, clock, rng, transport, &mut ())
-    }
-
-    fn start_with_hooks(
-        options: Options,
-        disk: Arc<dyn Disk>,
-        clock: Arc<dyn Clock>,
-        rng: &mut dyn Rng,
-        transport: Arc<dyn Transport>,
-        tuning: &mut dyn BootHooks,
-    ) -> Result<Driver, BootError> {
         let seed = rng.next_u64();
-        let (booted, repairs) = boot_with_repair(&disk, &options, &*transport, seed, tuning)?;
+        let (booted, repairs) = boot_with_repair(&disk, &options, &*transport, seed, &mut ())?;
         let threads = |source| BootError::Disk {
             doing: "start the threads of",
             path: options.data_dir.clone(),

@@ -7,3 +7,5 @@ mod force_new_cluster;
 pub(crate) mod log;
 mod lost_log_marker;
 pub(crate) mod repair;
+#[cfg(test)]
+pub(crate) mod test_member;

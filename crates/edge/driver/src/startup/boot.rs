@@ -4,7 +4,7 @@
 //! the start flags only describe how to run (as in etcd).
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -4,29 +4,19 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mainstay_env::Disk;
-use mainstay_env_os::{OsClock, OsRng};
 use mainstay_env_sim::{SimDisk, Unsynced};
-use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{ConfState, Entry, HardState};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
 use mainstay_wal::{Metadata, SnapshotMark, Wal, WalOptions, snap};
 
 use super::{BootError, BootHooks, Booted, boot};
+use crate::Options;
 use crate::startup::force_new_cluster::{LoadedLog, rewrite_log};
 use crate::startup::log::OpenedLog;
-use crate::{Driver, NoPeers, Options, RequestField};
-
-/// Uses segments so small that old ones are removed.
-pub(crate) struct SmallSegments;
-
-impl BootHooks for SmallSegments {
-    fn wal_options(&mut self, options: &mut WalOptions) {
-        options.segment_bytes = 4096;
-    }
-}
+use crate::startup::test_member::{SmallSegments, TestMember};
 
 fn options(data_dir: &str) -> Options {
     Options {
@@ -65,30 +55,12 @@ fn cut_at_every_step(disk: &SimDisk, options: &Options, times: usize) -> Vec<Cra
         let step = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
         found.lock().expect("no panic holds it").push(CrashStates { step, acknowledged, disks });
     });
-    let mut driver = Driver::start_with_hooks(
-        options.clone(),
-        Arc::new(disk.clone()),
-        Arc::new(OsClock::new()),
-        &mut OsRng::new(),
-        Arc::new(NoPeers),
-        &mut SmallSegments,
-    )
-    .expect("starts");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    runtime.expect("a runtime").block_on(async {
-        driver.ready().await;
-        let handle = driver.handle();
-        for n in 0..times {
-            let put = pb::PutRequest {
-                key: format!("k{n}").into(),
-                value: vec![b'v'; 300].into(),
-                ..Default::default()
-            };
-            handle.propose(RequestField::Put, &put).await.expect("put");
-            acknowledged.store(handle.raft_status().applied.0, Ordering::Release);
-        }
-    });
-    driver.stop();
+    let mut member = TestMember::start(disk, options);
+    for number in 0..times {
+        member.put(number);
+        acknowledged.store(member.handle().raft_status().applied.0, Ordering::Release);
+    }
+    member.stop();
     std::mem::take(&mut left.lock().expect("no panic holds it"))
 }
 
@@ -240,16 +212,7 @@ fn a_start_that_refuses_a_db_has_not_rewritten_it() {
     let old = early.disks[0].contents(options.db_path()).expect("a db");
     disk.install(options.db_path(), &old);
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    // The monitor thread of the first member is not joined, and may hold the db a moment longer.
-    let patience = Instant::now() + Duration::from_secs(60);
-    let refused = loop {
-        let refused =
-            boot(&shared, &options, 1, &mut AlwaysDefragment).err().expect("it is too old");
-        if !refused.to_string().contains("locked by another process") || Instant::now() > patience {
-            break refused;
-        }
-        std::thread::yield_now();
-    };
+    let refused = boot(&shared, &options, 1, &mut AlwaysDefragment).err().expect("it is too old");
     assert!(matches!(refused, BootError::DbBehind { .. }), "{refused}");
     assert!(disk.contents(options.db_path()) == Some(old), "the db was written anew");
 }

@@ -3,24 +3,21 @@
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mainstay_env::Disk;
-use mainstay_env_os::{OsClock, OsRng};
 use mainstay_env_sim::{SimDisk, Unsynced};
 use mainstay_membership::{Change, Member, Membership};
-use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{Entry, HardState, Message};
-use mainstay_testing::TIMEOUT;
 use mainstay_types::{ClusterId, Index, MemberId, Term};
 
 use super::*;
+use crate::NoPeers;
 use crate::peers::transport::{
     DbCopy, DbRequest, FetchError, FetchedDb, PeerCall, PendingAnswer, TermQuery, TermReport,
 };
-use crate::startup::boot::tests::SmallSegments;
 use crate::startup::damage_marker::{Damage, write_marker};
-use crate::{Driver, NoPeers, RequestField};
+use crate::startup::test_member::{SmallSegments, TestMember};
 
 /// A function that damages a disk.
 type DamageFn<'a> = &'a dyn Fn(&SimDisk);
@@ -86,40 +83,15 @@ fn options() -> Options {
 
 /// Runs a voter with a learner beside it, which puts `times` values.
 fn run_member(disk: &SimDisk, times: usize) {
-    let begun = Instant::now();
-    let mut driver = loop {
-        let disk = Arc::new(disk.clone());
-        let clock = Arc::new(OsClock::new());
-        let rng = &mut OsRng::new();
-        let alone = Arc::new(NoPeers);
-        match Driver::start_with_hooks(options(), disk, clock, rng, alone, &mut SmallSegments) {
-            Ok(driver) => break driver,
-            // A thread of the previous run, which is not joined, may hold the directory a moment
-            // longer.
-            Err(why) => assert!(begun.elapsed() < TIMEOUT, "{why}"),
-        }
-        std::thread::yield_now();
-    };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    runtime.expect("a runtime").block_on(async {
-        driver.ready().await;
-        let handle = driver.handle();
-        if driver.is_new() {
-            let peer_urls = vec!["http://10.0.0.2:2380".to_owned()];
-            let learner =
-                Member { id: MemberId(7), peer_urls, is_learner: true, ..Member::default() };
-            handle.change_membership(&Change::Add(learner)).await.expect("adds");
-        }
-        for n in 0..times {
-            let put = pb::PutRequest {
-                key: format!("k{n}").into(),
-                value: vec![b'v'; 300].into(),
-                ..Default::default()
-            };
-            handle.propose(RequestField::Put, &put).await.expect("put");
-        }
-    });
-    driver.stop();
+    let mut member = TestMember::start(disk, &options());
+    let handle = member.handle();
+    if handle.membership().member(MemberId(7)).is_none() {
+        let peer_urls = vec!["http://10.0.0.2:2380".to_owned()];
+        let learner = Member { id: MemberId(7), peer_urls, is_learner: true, ..Member::default() };
+        member.block_on(handle.change_membership(&Change::Add(learner))).expect("adds");
+    }
+    (0..times).for_each(|number| member.put(number));
+    member.stop();
 }
 
 /// A member's disk, with peers that have applied as much and more.

@@ -13,8 +13,8 @@ use mainstay_raft::{Entry, EntryKind, HardState, Mark, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
 
 use super::{LogWriter, Persist, PersistBatch};
-use crate::startup::boot::tests::SmallSegments;
 use crate::startup::boot::{Booted, boot};
+use crate::startup::test_member::SmallSegments;
 use crate::stats::Stats;
 use crate::storage::snapshot_receiver::SnapshotReceiver;
 use crate::storage::space_monitor::SpaceMonitor;
