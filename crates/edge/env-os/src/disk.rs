@@ -5,6 +5,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode};
 use parking_lot::Mutex;
@@ -34,6 +35,22 @@ pub struct OsFile {
     file: fs::File,
     /// Reset by every other change of the file, because it keeps a copy of the last block.
     appender: Mutex<Appender>,
+    is_locked: AtomicBool,
+}
+
+impl Drop for OsFile {
+    fn drop(&mut self) {
+        // A child process that another thread is starting shares the file, and would keep its lock.
+        if *self.is_locked.get_mut() {
+            lock::release(&self.file);
+        }
+    }
+}
+
+impl OsFile {
+    pub(crate) fn new(file: fs::File) -> OsFile {
+        OsFile { file, appender: Mutex::default(), is_locked: AtomicBool::new(false) }
+    }
 }
 
 impl OsDisk {
@@ -56,7 +73,7 @@ impl Disk for OsDisk {
                 options.write(true).create_new(true).mode(FILE_MODE);
             }
         }
-        Ok(Box::new(OsFile { file: options.open(path)?, appender: Mutex::default() }))
+        Ok(Box::new(OsFile::new(options.open(path)?)))
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
@@ -190,7 +207,9 @@ impl File for OsFile {
     }
 
     fn try_lock(&self, kind: LockKind) -> io::Result<bool> {
-        lock::try_exclusive(&self.file, kind)
+        let is_locked = lock::try_exclusive(&self.file, kind)?;
+        self.is_locked.fetch_or(is_locked, Ordering::Relaxed);
+        Ok(is_locked)
     }
 
     fn drop_cache(&self, at: u64, len: u64) {

@@ -7,6 +7,7 @@ use mainstay_env::LockKind;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
+use rustix::fs::{FlockOperation, flock};
 
 /// Tries to take an exclusive lock. Returns `false` if another process holds it.
 ///
@@ -16,7 +17,7 @@ use nix::libc;
 pub(crate) fn try_exclusive(file: &File, kind: LockKind) -> io::Result<bool> {
     match kind {
         LockKind::Flock => try_flock(file),
-        LockKind::OpenFileDescription => match try_description_lock(file) {
+        LockKind::OpenFileDescription => match set_description_lock(file, libc::F_WRLCK) {
             Err(Errno::EINVAL | Errno::ENOSYS | Errno::EOPNOTSUPP) => try_flock(file),
             Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
             Err(error) => Err(error.into()),
@@ -25,9 +26,16 @@ pub(crate) fn try_exclusive(file: &File, kind: LockKind) -> io::Result<bool> {
     }
 }
 
-fn try_description_lock(file: &File) -> Result<(), Errno> {
+/// Releases the locks of both kinds, also for other descriptors of the same open file.
+pub(crate) fn release(file: &File) {
+    // After an error the lock ends when the file is closed.
+    let _ = set_description_lock(file, libc::F_UNLCK);
+    let _ = flock(file, FlockOperation::Unlock);
+}
+
+fn set_description_lock(file: &File, lock: libc::c_int) -> Result<(), Errno> {
     let whole_file = libc::flock {
-        l_type: libc::F_WRLCK as libc::c_short,
+        l_type: lock as libc::c_short,
         l_whence: libc::SEEK_SET as libc::c_short,
         l_start: 0,
         l_len: 0, // to the end, however far the file grows
@@ -37,7 +45,6 @@ fn try_description_lock(file: &File) -> Result<(), Errno> {
 }
 
 fn try_flock(file: &File) -> io::Result<bool> {
-    use rustix::fs::{FlockOperation, flock};
     match flock(file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(true),
         Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),

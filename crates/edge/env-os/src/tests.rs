@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use mainstay_env::{Clock, Disk, File, LockKind, OpenMode, Rng};
 
-use crate::{OsClock, OsDisk, OsRng};
+use crate::{OsClock, OsDisk, OsFile, OsRng};
 
 /// A directory that is removed at the end of the test.
 pub(crate) struct Scratch(pub(crate) PathBuf);
@@ -112,6 +112,20 @@ fn locks_exclude_each_other_and_end_with_the_file() {
         assert!(second.try_lock(kind).unwrap());
         drop(second);
         assert!(open().try_lock(kind).unwrap());
+    }
+}
+
+/// A child process has a copy of each descriptor until it executes its program.
+#[test]
+fn a_copy_of_a_descriptor_keeps_no_lock() {
+    for kind in [LockKind::OpenFileDescription, LockKind::Flock] {
+        let scratch = Scratch::new();
+        let other = scratch.create("a");
+        let copy = std::fs::File::options().write(true).open(scratch.0.join("a")).unwrap();
+        let holder = OsFile::new(copy.try_clone().unwrap());
+        assert!(holder.try_lock(kind).unwrap());
+        drop(holder);
+        assert!(other.try_lock(kind).unwrap());
     }
 }
 
