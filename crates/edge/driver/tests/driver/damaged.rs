@@ -1,47 +1,26 @@
 //! A lone member with a damaged page in its db: reads of that page fail, the rest is served.
 
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_driver::{BootError, Driver, Handle, NoPeers, Options, RequestField};
-use mainstay_env_os::{OsClock, OsDisk, OsRng};
+use mainstay_driver::{BootError, Driver, Handle, Options, RequestField};
+use mainstay_env_os::OsDisk;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
+
+use crate::support::{Scratch, block_on, patient};
 
 /// Number of keys, with values of a KiB. The db has some hundred pages.
 const KEYS: usize = 400;
 
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn new(name: &str) -> Scratch {
-        Scratch(mainstay_testing::temp_path(name))
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
 fn start(scratch: &Scratch, scrub_period: Duration) -> Result<Driver, BootError> {
     let options = Options {
-        data_dir: scratch.0.clone(),
         scrub_period,
         // A commit between the puts could leave a second copy of a value in a free page.
         backend_batch_interval: Duration::from_secs(3600),
-        ..Options::default()
+        ..patient()
     };
-    let clock = Arc::new(OsClock::new());
-    Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), Arc::new(NoPeers))
-}
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    runtime.expect("a runtime").block_on(future)
+    scratch.start(options, OsDisk)
 }
 
 fn value(n: usize) -> String {

@@ -1,14 +1,14 @@
 //! A cluster of one member.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mainstay_driver::{Driver, Handle, NoPeers, Options, RequestField};
 use mainstay_env::{Clock, Disk, File, FsStats, LockKind, Metadata, OpenMode};
-use mainstay_env_os::{OsClock, OsDisk, OsRng};
+use mainstay_env_os::{OsDisk, OsRng};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{Message, MessageKind, Snapshot};
 use mainstay_testing::TIMEOUT;
@@ -16,38 +16,14 @@ use mainstay_types::limits::PEER_INBOX_BYTES_MAX;
 use mainstay_types::{Index, MemberId};
 
 use crate::clock::SkippingClock;
-use crate::patient;
-
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn new(name: &str) -> Scratch {
-        Scratch(mainstay_testing::temp_path(name))
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
+use crate::support::{Scratch, block_on, patient};
 
 fn start(scratch: &Scratch) -> Driver {
-    start_on(scratch, Arc::new(OsDisk))
+    start_on(scratch, OsDisk)
 }
 
-fn start_on(scratch: &Scratch, disk: Arc<dyn Disk>) -> Driver {
-    let options = Options { data_dir: scratch.0.clone(), snapshot_count: 50, ..patient() };
-    Driver::start(options, disk, Arc::new(OsClock::new()), &mut OsRng::new(), Arc::new(NoPeers))
-        .expect("starts")
-}
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .build()
-        .expect("a runtime")
-        .block_on(future)
+fn start_on(scratch: &Scratch, disk: impl Disk + 'static) -> Driver {
+    scratch.start(Options { snapshot_count: 50, ..patient() }, disk).expect("starts")
 }
 
 async fn put(handle: &Handle, key: &str, value: &str) {
@@ -151,7 +127,7 @@ fn messages_of_others_are_bounded_by_their_bytes() {
 fn a_compaction_deletes_no_row_before_it_is_hashed() {
     const KEYS: i64 = 40;
     let (scratch, gate) = (Scratch::new("hashed"), Gate::default());
-    let mut driver = start_on(&scratch, Arc::new(GatedDisk(gate.clone())));
+    let mut driver = start_on(&scratch, GatedDisk(gate.clone()));
     block_on(async {
         driver.ready().await;
         let handle = driver.handle();

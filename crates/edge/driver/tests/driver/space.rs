@@ -2,51 +2,21 @@
 //! request, and a member clears its own quota alarm if configured.
 
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use mainstay_apply::{ApplyError, AuthInfo};
 use mainstay_backend::bolt::Reader;
-use mainstay_driver::{Driver, Handle, NoPeers, Options, RequestError, RequestField};
-use mainstay_env_os::{OsClock, OsDisk, OsRng};
+use mainstay_driver::{Driver, Handle, Options, RequestError, RequestField};
+use mainstay_env_os::OsDisk;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
-use crate::patient;
-
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn new(name: &str) -> Scratch {
-        Scratch(mainstay_testing::temp_path(name))
-    }
-
-    fn db(&self) -> PathBuf {
-        self.0.join("member/snap/db")
-    }
-
-    fn bytes(&self) -> u64 {
-        std::fs::metadata(self.db()).expect("a db").len()
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
+use crate::support::{Scratch, block_on, patient};
 
 fn start(scratch: &Scratch, options: Options) -> Driver {
-    let options = Options { data_dir: scratch.0.clone(), ..options };
-    let (clock, rng) = (Arc::new(OsClock::new()), &mut OsRng::new());
-    Driver::start(options, Arc::new(OsDisk), clock, rng, Arc::new(NoPeers)).expect("starts")
-}
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    runtime.expect("a runtime").block_on(future)
+    scratch.start(options, OsDisk).expect("starts")
 }
 
 async fn put(handle: &Handle, n: usize, bytes: usize) -> Result<(), RequestError> {
@@ -168,10 +138,10 @@ fn deleted_space_is_freed_while_puts_go_on() {
         wait_until("the file is small", || {
             let live = backend.size_in_use();
             if begun.elapsed() > TIMEOUT - Duration::from_secs(1) {
-                let sizes = (scratch.bytes(), backend.size(), live);
+                let sizes = (scratch.db_bytes(), backend.size(), live);
                 eprintln!("file, size, in use: {sizes:?}, {:?}", backend.shrink_progress());
             }
-            live < full / 4 && backend.size() * 4 <= live * 5 && scratch.bytes() * 4 <= live * 5
+            live < full / 4 && backend.size() * 4 <= live * 5 && scratch.db_bytes() * 4 <= live * 5
         })
         .await;
         assert!(puts.count() > before, "puts went on");
@@ -207,7 +177,7 @@ fn a_defragmentation_stops_nobody() {
         drop(view);
         wait_until("the rest follows by itself", || {
             let live = handle.backend().size_in_use();
-            handle.backend().size() * 4 <= live * 5 && scratch.bytes() * 4 <= live * 5
+            handle.backend().size() * 4 <= live * 5 && scratch.db_bytes() * 4 <= live * 5
         })
         .await;
         handle.defragment().await.expect("nothing to do");
@@ -326,10 +296,10 @@ fn a_compaction_writes_to_the_room_that_it_makes() {
         // Every other row is overwritten, so that the compaction rewrites every page.
         fill_each(&handle, KEYS, 2, 1_000).await;
         handle.backend().commit().expect("a commit");
-        let full = scratch.bytes();
+        let full = scratch.db_bytes();
         let request = pb::CompactionRequest { revision: handle.view().revision(), physical: true };
         handle.compact(&AuthInfo::default(), &request).await.expect("its end");
-        let after = scratch.bytes();
+        let after = scratch.db_bytes();
         assert!(after <= full + full / 8, "{after} of {full} bytes");
     });
     driver.stop();
@@ -346,12 +316,12 @@ fn a_start_rewrites_the_file_when_that_frees_enough() {
         delete_most(&driver.handle(), KEYS).await;
     });
     driver.stop();
-    let full = scratch.bytes();
+    let full = scratch.db_bytes();
     let options = |mib| Options { bootstrap_defrag_threshold_mib: mib, ..patient() };
     start(&scratch, options(100)).stop();
-    assert_eq!(scratch.bytes(), full, "that would free too little");
+    assert_eq!(scratch.db_bytes(), full, "that would free too little");
     start(&scratch, options(2)).stop();
-    assert!(scratch.bytes() < full / 4, "{} of {full} bytes", scratch.bytes());
+    assert!(scratch.db_bytes() < full / 4, "{} of {full} bytes", scratch.db_bytes());
     check(&scratch, KEYS);
 }
 

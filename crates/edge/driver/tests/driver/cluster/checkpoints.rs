@@ -6,10 +6,12 @@ use std::time::Duration;
 use mainstay_driver::{Bootstrap, Handle, RequestField};
 use mainstay_membership::{Change, Member};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::until;
 use mainstay_testing::until_some;
 use mainstay_types::{LeaseId, MemberId};
 
-use crate::cluster::harness::{Cluster, block_on, member, wait_until};
+use crate::cluster::harness::{Cluster, member};
+use crate::support::block_on;
 
 const ID: LeaseId = LeaseId(7);
 const TTL: i64 = 10 * STEP;
@@ -35,7 +37,7 @@ fn remaining(handle: &Handle) -> i64 {
 /// Returns the remaining time that the leader counts down.
 fn counted_down(handle: &Handle) -> i64 {
     let mut times = None;
-    wait_until("the leader counts", || {
+    until("the leader counts", || {
         times = handle.lease_times(ID);
         times.is_some()
     });
@@ -48,7 +50,7 @@ fn handles(cluster: &Cluster) -> Vec<Handle> {
 
 fn wait_until_all(cluster: &Cluster, what: &str, holds: impl Fn(i64) -> bool) {
     let handles = handles(cluster);
-    wait_until(what, || handles.iter().all(|handle| holds(remaining(handle))));
+    until(what, || handles.iter().all(|handle| holds(remaining(handle))));
 }
 
 /// Sets the clock forward, and waits until all members have stored that a step has passed.
@@ -128,7 +130,7 @@ fn no_checkpoint_is_made_beside_a_member_that_would_not_clear_it() {
     let via = leader(&cluster);
     grant(&via);
     let all = handles(&cluster);
-    wait_until("time passes", || {
+    until("time passes", || {
         assert!(all.iter().all(|handle| remaining(handle) == 0), "beside a Go member");
         counted_down(&via) <= TTL - 4
     });
@@ -143,7 +145,7 @@ fn no_checkpoint_is_made_beside_a_member_that_would_not_clear_it() {
     cluster.disconnect(go);
     let there: Vec<Handle> =
         handles(&cluster).into_iter().filter(|one| one.identity().member != go).collect();
-    wait_until("cleared", || there.iter().all(|handle| remaining(handle) == 0));
+    until("cleared", || there.iter().all(|handle| remaining(handle) == 0));
     assert!(counted_down(&via) < TTL - 4, "what the leader counts is not touched");
 }
 

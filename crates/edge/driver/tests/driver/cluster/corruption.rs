@@ -7,12 +7,15 @@ use mainstay_backend::{Backend, Batch, KeyRow, OpenOptions};
 use mainstay_driver::RequestField;
 use mainstay_env_os::OsDisk;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::until;
 use mainstay_types::MemberId;
 
-use crate::cluster::harness::{Cluster, block_on, put, wait_until};
+use crate::cluster::harness::{Cluster, put};
+use crate::support::{block_on, wait_for_locks};
 
 /// Changes the value of the newest row of a stopped member.
 fn damage(cluster: &Cluster, n: usize) {
+    wait_for_locks(&cluster.dir_of(n));
     let mut newest = None;
     let backend = Backend::open(
         Arc::new(OsDisk),
@@ -59,7 +62,7 @@ fn a_comparison_names_the_one_that_differs() {
     let (mut cluster, wrong) = damaged("compare");
     cluster.restart_all((Some(Duration::from_millis(100)), None));
     let leader = cluster.leader();
-    wait_until("an alarm", || !corrupt(&cluster).is_empty());
+    until("an alarm", || !corrupt(&cluster).is_empty());
     // A damaged leader blames a follower first, as in etcd.
     let named = corrupt(&cluster);
     assert!(leader == wrong || named == [wrong.0], "{named:x?}, and {wrong} is wrong");
@@ -76,7 +79,7 @@ fn most_members_decide_whose_compaction_differs() {
     let revision = handle.view().revision();
     let compact = pb::CompactionRequest { revision, physical: false };
     block_on(handle.propose(RequestField::Compaction, &compact)).expect("compacted");
-    wait_until("an alarm", || !corrupt(&cluster).is_empty());
+    until("an alarm", || !corrupt(&cluster).is_empty());
     assert_eq!(corrupt(&cluster), [wrong.0]);
 }
 

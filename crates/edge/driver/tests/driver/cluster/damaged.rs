@@ -4,8 +4,10 @@ use std::os::unix::fs::FileExt as _;
 
 use mainstay_driver::damage_marker::{Marker, marker_path, read_marker};
 use mainstay_env_os::OsDisk;
+use mainstay_testing::until;
 
-use crate::cluster::harness::{Cluster, block_on, put, wait_until};
+use crate::cluster::harness::{Cluster, put};
+use crate::support::block_on;
 
 #[test]
 fn a_member_that_finds_a_damaged_page_stops_and_leaves_a_marker() {
@@ -32,7 +34,7 @@ fn a_member_that_finds_a_damaged_page_stops_and_leaves_a_marker() {
     for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&wanted)) {
         file.write_all_at(&[bytes[at + 500] ^ 4], at as u64 + 500).expect("written");
     }
-    wait_until("it is met", || handle.view().get(b"k50").is_err());
+    until("it is met", || handle.view().get(b"k50").is_err());
     let reason = block_on(handle.stopped()).to_string();
     assert!(reason.contains("is damaged: page"), "{reason}");
     let member_dir = db.ancestors().nth(2).expect("member/snap/db");

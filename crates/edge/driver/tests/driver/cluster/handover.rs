@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use mainstay_driver::{Handle, RequestField};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::until;
 use mainstay_types::LeaseId;
 
-use crate::cluster::harness::{Cluster, block_on, put, wait_until};
+use crate::cluster::harness::{Cluster, put};
+use crate::support::block_on;
 
 const LEASE: i64 = 77;
 
@@ -41,12 +43,12 @@ fn a_lease_that_expires_during_a_hand_over_lives_with_the_next_leader() {
         tokio::task::yield_now().await;
         from.progress().await.expect("it runs");
         cluster.clock.skip(Duration::from_secs(ttl.unsigned_abs()));
-        wait_until("the leader wants it revoked", || expired(&from) > before);
+        until("the leader wants it revoked", || expired(&from) > before);
         cluster.reconnect(second);
     };
     let (moved, ()) = block_on(async { tokio::join!(biased; from.move_leader(second), expire) });
     moved.expect("moved");
-    wait_until("the second member leads", || to.leads());
+    until("the second member leads", || to.leads());
     // Everything that the first leader has forwarded is in the log before these puts.
     block_on(put(&from, "behind", "it")).expect("put");
     block_on(put(&to, "and here", "too")).expect("put");

@@ -13,10 +13,11 @@ use mainstay_env_os::{OsDisk, OsRng};
 use mainstay_membership::{self as membership, Member, Membership};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{Message, MessageKind};
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{TIMEOUT, until};
 use mainstay_types::{ClusterId, ETCD_VERSION, MemberId, Term};
 
 use crate::clock::SkippingClock;
+use crate::support::{block_on, wait_for_locks};
 
 /// The running members, and the ones that are cut off.
 #[derive(Default)]
@@ -198,9 +199,14 @@ impl Cluster {
         cluster
     }
 
+    /// Returns the data directory of a member.
+    pub(crate) fn dir_of(&self, n: usize) -> PathBuf {
+        self.root.join(&self.members[n].name)
+    }
+
     /// Returns the path of a member's db.
     pub(crate) fn db_of(&self, n: usize) -> PathBuf {
-        self.root.join(&self.members[n].name).join("member/snap/db")
+        self.dir_of(n).join("member/snap/db")
     }
 
     /// Starts all members again, which must be stopped, with other settings.
@@ -226,7 +232,7 @@ impl Cluster {
             let (kind, from) = (MessageKind::TimeoutNow, ids[(n + 1) % ids.len()]);
             let request = Message { kind, from, to, term: self.term, ..Message::default() };
             let (handle, term) = (self.drivers[&to].handle(), Term(self.term.0 + 1));
-            wait_until("the election is decided", || {
+            until("the election is decided", || {
                 // A member ignores the request until it has applied its membership.
                 if handle.raft_status().term < term {
                     let _ = handle.receive(request.clone());
@@ -274,6 +280,7 @@ impl Cluster {
 
     pub(crate) fn start_as(&mut self, me: &Member, founding: Bootstrap, force_new_cluster: bool) {
         let options = Options { force_new_cluster, ..self.options(me, founding) };
+        wait_for_locks(&options.data_dir);
         let wire = TestTransport { me: me.id, network: Arc::clone(&self.network) };
         let clock = Arc::clone(&self.clock);
         let mut rng = OsRng::new();
@@ -319,7 +326,7 @@ impl Cluster {
     pub(crate) fn leader(&self) -> MemberId {
         let cut = self.network.disconnected.lock().expect("no panic holds it").clone();
         let mut found = MemberId::NONE;
-        wait_until("all agree on a leader that runs", || {
+        until("all agree on a leader that runs", || {
             let handles = self.drivers.iter().filter(|(id, _)| !cut.contains(id));
             let leaders: BTreeSet<MemberId> =
                 handles.map(|(_, driver)| driver.handle().raft_status().leader).collect();
@@ -336,7 +343,7 @@ impl Cluster {
     /// Checks that all running members have applied the same entries and have the same hash.
     pub(crate) fn check_equal(&self) {
         let handles: Vec<Handle> = self.drivers.values().map(Driver::handle).collect();
-        wait_until("all have applied the same", || {
+        until("all have applied the same", || {
             let applied: BTreeSet<u64> =
                 handles.iter().map(|handle| handle.raft_status().applied.0).collect();
             applied.len() == 1
@@ -344,20 +351,6 @@ impl Cluster {
         let hashes: BTreeSet<u32> =
             handles.iter().map(|handle| handle.view().hash_kv(0).expect("reads").hash).collect();
         assert_eq!(hashes.len(), 1, "the same log gives the same rows");
-    }
-}
-
-pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    runtime.expect("a runtime").block_on(future)
-}
-
-/// Waits for a condition.
-pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let begun = std::time::Instant::now();
-    while !holds() {
-        assert!(begun.elapsed() < TIMEOUT, "never happened: {what}");
-        std::thread::sleep(Duration::from_millis(2));
     }
 }
 

@@ -8,10 +8,12 @@ mod harness;
 
 use std::time::Duration;
 
-use harness::{Cluster, block_on, get, member, put, wait_until};
+use crate::support::block_on;
+use harness::{Cluster, get, member, put};
 use mainstay_driver::{Bootstrap, RequestError, RequestField};
 use mainstay_membership::{Change, Member};
 use mainstay_proto::membershippb::DowngradeInfoSetRequest;
+use mainstay_testing::until;
 
 #[test]
 fn a_write_acknowledged_by_one_member_is_read_from_all() {
@@ -36,7 +38,7 @@ fn a_silent_leader_is_replaced_after_the_election_timeout() {
     let first = cluster.leader();
     cluster.disconnect(first);
     assert_ne!(cluster.leader(), first);
-    wait_until("the first leader steps down", || !cluster.drivers[&first].handle().leads());
+    until("the first leader steps down", || !cluster.drivers[&first].handle().leads());
 }
 
 #[test]
@@ -101,7 +103,7 @@ fn a_learner_joins_is_promoted_and_another_member_leaves() {
     cluster.start_as(&fourth, founding, false);
     cluster.wait_ready();
     let joined = cluster.drivers[&fourth.id].handle();
-    wait_until("the learner has everything", || joined.view().len() == 200);
+    until("the learner has everything", || joined.view().len() == 200);
     let promote = Change::Promote(fourth.id);
     let members = block_on(cluster.handle(leader).change_membership(&promote)).expect("promoted");
     assert!(members.iter().all(|member| !member.is_learner));
@@ -196,5 +198,5 @@ fn a_downgrade_ends_when_it_is_looked_at() {
     cluster.start(0);
     cluster.wait_ready();
     let handle = cluster.handle(0);
-    wait_until("it has ended", || !handle.membership().downgrade().enabled);
+    until("it has ended", || !handle.membership().downgrade().enabled);
 }
