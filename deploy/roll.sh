@@ -71,7 +71,7 @@ hand_over() {
   for heir in $others; do
     [ "$(field "$heir" IsLearner)" = true ] && continue
     id=$(printf %x "$(field "$heir" MemberID)")
-    say "$member leads; leadership goes to $id at $heir"
+    say "$member is not known to follow; leadership goes to $id at $heir"
     ask "$member" move-leader "$id" >/dev/null && break
   done
   follows "$member"
