@@ -69,7 +69,7 @@ pub struct Driver {
     handle: Handle,
     ready: tokio::sync::watch::Receiver<bool>,
     background: Option<Sender<()>>,
-    consensus: Option<JoinHandle<()>>,
+    parts: Vec<(PartName, JoinHandle<()>)>,
     joins: Vec<JoinHandle<()>>,
     /// Whether this start created the member.
     is_new: bool,
@@ -118,24 +118,30 @@ impl Driver {
         let _ = self.ready.wait_for(|ready| *ready).await;
     }
 
-    /// Stops all threads in the order in which work flows through them. At the end, everything
-    /// applied is committed to the db.
+    /// Stops the threads in the order in which work flows through them. At the end, everything
+    /// applied is committed to the db, and a requested snapshot is recorded in the log.
+    ///
+    /// A thread that waits for a peer or computes a hash may keep the files open for longer.
     pub fn stop(mut self) {
-        let shared = &self.handle.shared;
+        let shared = Arc::clone(&self.handle.shared);
         shared.log.stop_waiting_for_space();
         self.background = None;
         // A closed queue means that the thread has stopped already.
         let _ = shared.consensus.send(Command::Stop);
-        if let Some(consensus) = self.consensus.take() {
-            // The consensus thread gives its last work to the other threads before it ends.
-            join(consensus);
-        }
-        shared.log.stop();
+        // Each thread gives its last work to the next one before it ends.
+        self.join_part(PartName::Consensus);
         shared.apply.stop();
+        self.join_part(PartName::Apply);
         shared.committer.stop();
+        self.join_part(PartName::Committer);
+        shared.log.stop();
         shared.watch.stop();
         shared.read_pool.stop();
-        self.joins.drain(..).for_each(join);
+        self.parts.into_iter().map(|(_, thread)| thread).chain(self.joins).for_each(join);
+    }
+
+    fn join_part(&mut self, name: PartName) {
+        self.parts.extract_if(.., |(part, _)| *part == name).for_each(|(_, thread)| join(thread));
     }
 }
 
@@ -150,19 +156,17 @@ fn start_threads(options: Options, env: Environment, booted: Booted) -> std::io:
     let (pool, workers) = ReadPool::new(read_threads());
     let mut joins = workers.start(&env.disk)?;
     let Assembly { shared, parts, ready, running, .. } = Assembly::new(options, env, booted, pool);
-    let mut consensus = None;
+    let mut threads = Vec::new();
     for (name, part) in parts {
         let thread = part::spawn(name.thread_name(), part, &shared.clock)?;
-        match name {
-            PartName::Consensus => consensus = Some(thread),
-            // Not joined at the end: the hash of a large store takes seconds.
-            PartName::CompactHash => {}
-            _ => joins.push(thread),
+        // Not joined at the end: the hash of a large store takes seconds.
+        if name != PartName::CompactHash {
+            threads.push((name, thread));
         }
     }
     start_monitors(&shared, &running.1, &mut joins)?;
     let (handle, background) = (Handle { shared }, Some(running.0));
-    Ok(Driver { handle, ready, background, consensus, joins, is_new })
+    Ok(Driver { handle, ready, background, parts: threads, joins, is_new })
 }
 
 /// Starts the threads that check versions, pages and hashes, until `running` closes.

@@ -88,8 +88,9 @@ impl TestMember {
         let shared = self.handle().shared;
         shared.consensus.send(Command::Stop).expect("the member runs");
         self.settle();
-        shared.log.stop();
         shared.committer.stop();
+        self.settle();
+        shared.log.stop();
         self.settle();
     }
 

@@ -21,6 +21,11 @@ impl SkippingClock {
         state.1 = Some(self.clock.now() + time);
     }
 
+    /// Moves a clock that stands still.
+    pub(crate) fn step(&self, time: Duration) {
+        self.state.lock().expect("no panic holds it").0 += time;
+    }
+
     pub(crate) fn skip(&self, time: Duration) {
         let mut state = self.state.lock().expect("no panic holds it");
         *state = (state.0 + time, None);

@@ -6,12 +6,12 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mainstay_driver::{Driver, Handle, NoPeers, Options, RequestField};
-use mainstay_env::{Clock, Disk, File, FsStats, LockKind, Metadata, OpenMode};
-use mainstay_env_os::{OsDisk, OsRng};
+use mainstay_driver::{Driver, Handle, Options, RequestField};
+use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode};
+use mainstay_env_os::OsDisk;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{Message, MessageKind, Snapshot};
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{TIMEOUT, until};
 use mainstay_types::limits::PEER_INBOX_BYTES_MAX;
 use mainstay_types::{Index, MemberId};
 
@@ -59,6 +59,35 @@ fn acknowledged_writes_survive_a_restart() {
         });
         driver.stop();
     }
+}
+
+/// The apply thread is late here, so the stop finds entries in its queue.
+#[test]
+fn a_stop_finishes_the_work_of_the_apply_thread() {
+    let scratch = Scratch::new("late");
+    let mut driver = start(&scratch);
+    let handle = driver.handle();
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let (report, is_blocked) = tokio::sync::oneshot::channel();
+    let committed = block_on(async {
+        driver.ready().await;
+        let block = handle.query_state(move |_| report.send(()).map(|()| released.recv()));
+        tokio::select! {
+            _ = block => unreachable!("the query waits for its release"),
+            _ = is_blocked => {}
+        }
+        let last = handle.raft_status().committed.0 + 10;
+        let request = pb::PutRequest { key: "k".into(), ..Default::default() };
+        let _puts: Vec<_> = (0..10).map(|_| handle.propose(RequestField::Put, &request)).collect();
+        until("the puts are committed", || handle.raft_status().committed.0 >= last);
+        last
+    });
+    let stopping = std::thread::spawn(move || driver.stop());
+    until("the consensus thread has ended", || block_on(handle.progress()).is_err());
+    drop(release);
+    stopping.join().expect("stops");
+    assert!(handle.raft_status().applied.0 >= committed);
+    assert_eq!(handle.backend().pending_ops(), 0, "applied rows are not in the db");
 }
 
 #[test]
@@ -169,11 +198,8 @@ fn a_log_that_hangs_fails_reads_and_health_checks() {
     let (scratch, gate) = (Scratch::new("hung"), Gate::at_log_syncs());
     gate.open();
     let clock = Arc::new(SkippingClock::default());
-    let options = Options { data_dir: scratch.0.clone(), ..patient() };
-    let disk: Arc<dyn Disk> = Arc::new(GatedDisk(gate.clone()));
-    let as_clock: Arc<dyn Clock> = clock.clone();
-    let mut driver = Driver::start(options, disk, as_clock, &mut OsRng::new(), Arc::new(NoPeers))
-        .expect("starts");
+    let disk = GatedDisk(gate.clone());
+    let mut driver = scratch.start_with_clock(patient(), disk, clock.clone()).expect("starts");
     block_on(async {
         driver.ready().await;
         let handle = driver.handle();

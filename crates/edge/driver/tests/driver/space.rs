@@ -13,6 +13,7 @@ use mainstay_env_os::OsDisk;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
+use crate::clock::SkippingClock;
 use crate::support::{Scratch, block_on, patient};
 
 fn start(scratch: &Scratch, options: Options) -> Driver {
@@ -103,6 +104,8 @@ impl BackgroundPuts {
                 while !until.load(Ordering::Relaxed) {
                     put(&handle, 0, 100).await.expect("a put beside it");
                     count.fetch_add(1, Ordering::Relaxed);
+                    // Where a sync costs nothing, the new revisions would fill the freed space.
+                    tokio::time::sleep(Duration::from_millis(5)).await;
                 }
             });
         });
@@ -286,9 +289,9 @@ fn a_db_with_an_alarm_shrinks_further_when_it_is_no_longer_near_its_quota() {
 fn a_compaction_writes_to_the_room_that_it_makes() {
     const KEYS: usize = 16_000;
     let scratch = Scratch::new("room");
-    let interval = Duration::from_millis(10);
-    let options = Options { backend_batch_interval: interval, compaction_batch: 200, ..patient() };
-    let mut driver = start(&scratch, options);
+    let (clock, pause) = (Arc::new(SkippingClock::default()), Duration::from_millis(10));
+    let options = Options { compaction_batch: 200, compaction_pause: pause, ..patient() };
+    let mut driver = scratch.start_with_clock(options, OsDisk, clock.clone()).expect("starts");
     block_on(async {
         driver.ready().await;
         let handle = driver.handle();
@@ -298,7 +301,20 @@ fn a_compaction_writes_to_the_room_that_it_makes() {
         handle.backend().commit().expect("a commit");
         let full = scratch.db_bytes();
         let request = pb::CompactionRequest { revision: handle.view().revision(), physical: true };
-        handle.compact(&AuthInfo::default(), &request).await.expect("its end");
+        // One commit follows each slice, however slow the disk is.
+        let slices = async {
+            loop {
+                handle.query_state(|_| ()).await.expect("a turn of the apply thread");
+                handle.commit_backend().await.expect("a commit");
+                clock.step(pause);
+            }
+        };
+        clock.hold_after(Duration::ZERO);
+        let nobody = AuthInfo::default();
+        tokio::select! {
+            done = handle.compact(&nobody, &request) => drop(done.expect("its end")),
+            () = slices => {}
+        }
         let after = scratch.db_bytes();
         assert!(after <= full + full / 8, "{after} of {full} bytes");
     });
@@ -313,6 +329,8 @@ fn a_start_rewrites_the_file_when_that_frees_enough() {
     block_on(async {
         driver.ready().await;
         fill(&driver.handle(), KEYS, 1_000).await;
+        // Rows that are deleted before their commit never take space in the file.
+        driver.handle().commit_backend().await.expect("a commit");
         delete_most(&driver.handle(), KEYS).await;
     });
     driver.stop();

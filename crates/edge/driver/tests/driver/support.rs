@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mainstay_driver::{BootError, Driver, NoPeers, Options};
-use mainstay_env::{Disk, LockKind, OpenMode};
+use mainstay_env::{Clock, Disk, LockKind, OpenMode};
 use mainstay_env_os::{OsClock, OsDisk, OsRng};
 use mainstay_testing::{TIMEOUT, temp_path, until};
 
@@ -30,10 +30,18 @@ impl Scratch {
         options: Options,
         disk: impl Disk + 'static,
     ) -> Result<Driver, BootError> {
+        self.start_with_clock(options, disk, Arc::new(OsClock::new()))
+    }
+
+    pub(crate) fn start_with_clock(
+        &self,
+        options: Options,
+        disk: impl Disk + 'static,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Driver, BootError> {
         wait_for_locks(&self.0);
         let options = Options { data_dir: self.0.clone(), ..options };
-        let (clock, rng) = (Arc::new(OsClock::new()), &mut OsRng::new());
-        Driver::start(options, Arc::new(disk), clock, rng, Arc::new(NoPeers))
+        Driver::start(options, Arc::new(disk), clock, &mut OsRng::new(), Arc::new(NoPeers))
     }
 }
 
