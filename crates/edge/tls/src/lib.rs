@@ -153,8 +153,9 @@ impl<C> HotReload<C> {
     /// Returns the configuration. If the files have changed, reloads them first. Keeps the old
     /// configuration if they are invalid.
     fn current(&self) -> Arc<C> {
-        let stamps = self.files.stamps();
+        // Stamps from before the lock could be older than those of another thread's reload.
         let mut read = self.loaded_stamps.lock();
+        let stamps = self.files.stamps();
         if *read != stamps {
             *read = stamps;
             match (self.build)(&self.files) {
