@@ -245,11 +245,14 @@ impl Cluster {
         let members = self.running();
         let revision =
             self.eventually("a revision", |cluster| cluster.linearizable(members[0]).ok());
+        // A compaction has an entry and no revision of its own.
+        let applied =
+            self.eventually("an index", |cluster| cluster.status(members[0]).ok()).applied;
         let mut first = None;
         for n in members {
             let hash = self.eventually(&format!("hash of member {}", n + 1), |cluster| {
                 let told = cluster.status(n).ok()?;
-                (told.revision >= revision).then_some(())?;
+                (told.revision >= revision && told.applied >= applied).then_some(())?;
                 let hash = cluster.query(n, |client| async move {
                     let request = pb::HashKvRequest { revision };
                     let told = client.maintenance().hash_kv(request).await?.into_inner();

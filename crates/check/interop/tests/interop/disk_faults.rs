@@ -208,6 +208,7 @@ fn check_full_disk(name: &str, megabytes: u64, place: impl Fn(Start, &Path) -> S
     world.write(&member, 100);
     world.verify(&member, "with room again");
     fill(&mut world, &member);
+    until("the alarm is raised", || !world.runtime.block_on(alarms(&member.endpoint())).is_empty());
     member.kill();
     let member = start.run().expect("ours is there");
     world.verify(&member, "started while it is full");
@@ -224,13 +225,20 @@ fn check_full_disk(name: &str, megabytes: u64, place: impl Fn(Start, &Path) -> S
     world.verify(&member, "in its next life");
 }
 
+async fn connect(endpoint: &str) -> mainstay_client::Client {
+    mainstay_client::Client::connect(endpoint, &patient::options()).await.expect("it serves")
+}
+
+/// Returns the NOSPACE alarms.
+async fn alarms(endpoint: &str) -> Vec<pb::AlarmMember> {
+    let list = pb::AlarmRequest { alarm: pb::AlarmType::Nospace as i32, ..Default::default() };
+    connect(endpoint).await.maintenance().alarm(list).await.expect("answers").into_inner().alarms
+}
+
 /// Clears the alarms, as an operator does after freeing space.
 async fn disarm(endpoint: &str) {
-    let options = patient::options();
-    let client = mainstay_client::Client::connect(endpoint, &options).await.expect("it serves");
-    let none = pb::AlarmRequest { alarm: pb::AlarmType::Nospace as i32, ..Default::default() };
-    let alarms = client.maintenance().alarm(none).await.expect("answers").into_inner().alarms;
-    for alarm in alarms {
+    let client = connect(endpoint).await;
+    for alarm in alarms(endpoint).await {
         let action = pb::alarm_request::AlarmAction::Deactivate as i32;
         let off = pb::AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm };
         client.maintenance().alarm(off).await.expect("answers");

@@ -1,6 +1,6 @@
 //! Members on a disk whose syncs take seconds, or never end.
 //!
-//! These tests mostly wait. Tests start in the order of their names, so others run meanwhile.
+//! The tests of this module mostly wait. Tests start in the order of their names, so others run meanwhile.
 
 use std::time::{Duration, Instant};
 

@@ -9,6 +9,7 @@ use mainstay_interop::cluster::{Implementation, Plan};
 use mainstay_interop::{Folder, Kind, Load, Member, RealProgram, Start, our_program, real_program};
 
 use crate::patient;
+use crate::repair::last_byte_of_a_record;
 
 fn call(program: &Path, args: &[&str]) -> Output {
     // A command with endpoints is one of etcdctl.
@@ -182,7 +183,8 @@ fn go_starts_after_our_repair_of_its_log() {
         let wal = dir.join("member/wal/0000000000000000-0000000000000000.wal");
         let mut bytes = fs::read(&wal).expect("a segment");
         let used = mainstay_wal::used_len(&bytes) - 1;
-        bytes[used / 2] ^= 4;
+        let at = last_byte_of_a_record(&bytes, used / 2);
+        bytes[at] ^= 4;
         fs::write(&wal, bytes).expect("written");
     });
 }

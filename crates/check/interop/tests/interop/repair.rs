@@ -100,7 +100,7 @@ fn damage_log(dir: &Path, zeros: usize) {
 
 /// Returns the last data byte of the first record that ends behind `from`. The padding up to eight
 /// bytes must not be chosen, because changes there are no damage.
-fn last_byte_of_a_record(segment: &[u8], from: usize) -> usize {
+pub(crate) fn last_byte_of_a_record(segment: &[u8], from: usize) -> usize {
     let mut at = 0;
     loop {
         let field = u64::from_le_bytes(segment[at..at + 8].try_into().expect("eight bytes"));
@@ -186,7 +186,14 @@ fn a_db_that_is_damaged_missing_or_behind_comes_back() {
     fs::copy(db(cluster.nodes[n].dir()), &old).expect("copies");
     cluster.restart(n);
     load.forbid_failures(n);
+    // The copy is too old only once the log has recorded a newer snapshot.
+    let copied = cluster.eventually("a status", |cluster| cluster.status(n).ok()).applied;
     load.wait_for_member(&mut cluster, n, 150);
+    cluster.eventually("a snapshot behind the copy", |cluster| {
+        let wal = cluster.nodes[n].dir().join("member/wal");
+        let marks = mainstay_wal::valid_snapshots(&OsDisk, &wal).ok()?;
+        marks.iter().any(|mark| mark.index.0 > copied).then_some(())
+    });
     let behind = |dir: &Path| {
         fs::copy(&old, db(dir)).expect("copies");
     };

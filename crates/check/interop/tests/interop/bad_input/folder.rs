@@ -11,6 +11,7 @@ use mainstay_env_os::OsDisk;
 use mainstay_interop::{Folder, InteractiveProcess, Kind, Member, Start, our_program};
 
 use crate::bad_input::stopped_member::{StoppedMember, refused};
+use crate::repair::last_byte_of_a_record;
 
 /// Flips one bit.
 fn flip(path: &Path, offset: u64) {
@@ -44,7 +45,7 @@ fn a_db_that_is_gone_is_missed() {
 /// disabled.
 #[test]
 fn a_bit_in_the_log_is_named() {
-    flipped_in_the_log("log-bit", |_| 1000);
+    flipped_in_the_log("log-bit", |bytes| last_byte_of_a_record(bytes, 1000));
 }
 
 /// The last record may be a vote, which is stored nowhere else. The checksum reveals the flipped

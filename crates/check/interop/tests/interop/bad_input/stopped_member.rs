@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use mainstay_interop::{Folder, Kind, Member, Start, free_ports};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::{TIMEOUT, pause};
+use mainstay_testing::{TIMEOUT, pause, until};
 
 use crate::bad_input::raw::{RawClient, with_timeout};
 
@@ -81,6 +81,7 @@ impl StoppedMember {
                 let _: pb::PutResponse = raw.request("/etcdserverpb.KV/Put", &put).await;
             }
         });
+        until("a snapshot", || member.log().contains("saved snapshot"));
         member.stop();
         StoppedMember { folder, start }
     }

@@ -128,7 +128,10 @@ fn ours_follows_and_leads_where_authentication_is_on() {
 fn ours_keeps_away_from_members_that_decide_otherwise() {
     let plan =
         Plan::new("auth-old", &[Implementation::Go, Implementation::Go, Implementation::Ours]);
-    let Some(mut cluster) = plan.flag("--bcrypt-cost=4").start() else { return };
+    let plan = plan.flag("--bcrypt-cost=4").flag(crate::patient::PATIENT_ELECTIONS);
+    let Some(mut cluster) = plan.start() else { return };
+    // As leader, Mainstay could leave the others before they learn that `auth enable` is committed.
+    cluster.move_leader(0);
     enable(&mut cluster, 0);
     if !RealVersion::of_this_run().applies_differently() {
         // The versions in this run apply all entries alike, so the member rejoins the cluster.

@@ -200,14 +200,16 @@ pub(crate) fn without_space(kind: Kind) -> Holes {
         let root = world.user("root").await;
         let (alice, bob) = (world.user("alice").await, world.user("bob").await);
         let value = "x".repeat(100_000);
-        let mut filled = false;
-        for n in 0..200 {
-            if !alice.put(&format!("a/fill{n}"), &value).await.is_ok() {
-                filled = true;
-                break;
+        let mut puts = 0;
+        while alice.put(&format!("a/fill{puts}"), &value).await.is_ok() {
+            puts += 1;
+            assert!(puts < 200, "the quota is never used up");
+            // The quota counts committed rows, and a hash commits them.
+            if puts % 25 == 0 {
+                let _: pb::HashResponse =
+                    root.request_ok("/etcdserverpb.Maintenance/Hash", &pb::HashRequest {}).await;
             }
         }
-        assert!(filled, "the quota is used up");
         let raised = pb::AlarmRequest::default();
         let alarms: pb::AlarmResponse =
             root.request_ok("/etcdserverpb.Maintenance/Alarm", &raised).await;
