@@ -10,6 +10,8 @@ use crate::load::observe::History;
 
 /// Maximum delay between the first member's notice of a new leader and that of any other.
 const LEADER_NOTICE_TIME: Duration = Duration::from_millis(500);
+/// Least time without a reply before a pre-vote: half of the default election timeout.
+const SILENCE_MIN: Duration = Duration::from_millis(500);
 /// Maximum duration of an election on a busy machine.
 const ELECTION: Duration = Duration::from_secs(3);
 
@@ -196,7 +198,7 @@ fn check_failures(
         let why = if is_stopping(record, failure) {
             report.failed_stopping += 1;
             "stopping"
-        } else if is_electing(record, failure) {
+        } else if is_electing(record, failure) || is_pre_voting(record, failure) {
             report.failed_electing += 1;
             "electing"
         } else {
@@ -267,7 +269,36 @@ fn is_electing(record: &Record, failure: &Failure) -> bool {
     new.any(|led| failure.sent <= *led + LEADER_NOTICE_TIME && *led <= failure.at + ELECTION)
 }
 
+/// Returns whether the member heard nothing from a stalled leader, and began a pre-vote. Waiting
+/// reads fail then, although the leader stays and no term begins. A soak run allows no such stall.
+fn is_pre_voting(record: &Record, failure: &Failure) -> bool {
+    let (before, _) = surrounding_replies(record, failure);
+    failure.message.contains("leader changed")
+        && before.is_some_and(|before| before.at + SILENCE_MIN <= failure.at)
+        && !mainstay_testing::is_soak()
+}
+
 /// Shortens large values, which would make a message unreadable.
 fn shortened(text: &str) -> String {
     text.replace("xxxxxxxx", "").chars().take(1_500).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_long_silence_excuses_a_lost_leader_within_a_term() {
+        let ms = Duration::from_millis;
+        let mut record = Record::new(1);
+        record.replies.insert(0, vec![ReplyTimes { sent: ms(90), at: ms(100), term: 5 }]);
+        let is_excused = |at, message: &str| {
+            let message = message.to_owned();
+            let failure = Failure { member: 0, sent: ms(110), at: ms(at), what: "read", message };
+            is_pre_voting(&record, &failure)
+        };
+        assert_eq!(is_excused(1_700, "etcdserver: leader changed"), !mainstay_testing::is_soak());
+        assert!(!is_excused(200, "etcdserver: leader changed"));
+        assert!(!is_excused(1_700, "etcdserver: request timed out"));
+    }
 }
