@@ -12,10 +12,10 @@ use mainstay_driver::{
 use mainstay_env::Rng as _;
 use mainstay_membership::Membership;
 use mainstay_raft::{Message, Role};
-use mainstay_types::MemberId;
+use mainstay_types::{Index, MemberId, Term};
 
 use crate::bug::Bug;
-use crate::node::RunningNode;
+use crate::node::{Node, RunningNode};
 use crate::plan::SECOND;
 use crate::world::World;
 
@@ -105,11 +105,27 @@ impl World {
         };
         let voters = newest.membership.voters();
         let stays = |id: &&MemberId| **id != wrecked && !self.removed_members.contains(*id);
-        let is_over = voters.iter().filter(stays).count() <= voters.len() / 2;
+        let is_over = voters.iter().filter(stays).count() <= voters.len() / 2
+            || self.survivors(wrecked).is_some_and(|survivors| !can_elect(&survivors));
         if is_over {
             self.ctx.stats.count("quorums lost with a log and a member that was removed");
         }
         is_over
+    }
+
+    /// Returns all members but `wrecked` and the removed ones. Returns `None` while one of them is
+    /// down or has committed entries to apply, because its voters may still change.
+    fn survivors(&self, wrecked: MemberId) -> Option<Vec<Survivor>> {
+        let stays = |node: &&Node| node.id != wrecked && !self.removed_members.contains(&node.id);
+        let survivor = |node: &Node| {
+            let running = node.running.as_ref()?;
+            let status = running.status;
+            let term = running.member.core().entry_term(status.last)?;
+            let voters = running.membership.voters();
+            let survivor = Survivor { id: node.id, voters, last: (term, status.last) };
+            (running.applied == status.commit).then_some(survivor)
+        };
+        self.nodes.values().filter(stays).map(survivor).collect()
     }
 
     /// Returns the replies of all peers to a starting member that asks for their terms. There are
@@ -143,6 +159,27 @@ impl World {
     }
 }
 
+/// A member that has its whole log.
+struct Survivor {
+    id: MemberId,
+    /// Voters of the last membership that this member has applied.
+    voters: Vec<MemberId>,
+    /// Term and index of the last entry of the log.
+    last: (Term, Index),
+}
+
+/// Returns whether the survivors can elect a leader. A candidate counts the voters that it knows,
+/// perhaps with a removed one. A voter with a newer log refuses (raft paper, 5.4.1).
+fn can_elect(survivors: &[Survivor]) -> bool {
+    survivors.iter().any(|candidate| {
+        let grants = |voter: &&Survivor| {
+            candidate.voters.contains(&voter.id) && voter.last <= candidate.last
+        };
+        candidate.voters.contains(&candidate.id)
+            && survivors.iter().filter(grants).count() > candidate.voters.len() / 2
+    })
+}
+
 /// Transport of a starting member, which only returns prepared replies.
 pub(crate) struct PreparedReplies(pub(crate) BTreeMap<MemberId, TermReport>);
 
@@ -165,5 +202,31 @@ impl Transport for PreparedReplies {
         let none = || FetchError::NotYet("it is not there".to_owned());
         let answer = |id| self.0.get(id).cloned().ok_or_else(none);
         ask.others.iter().map(|(id, _)| (*id, answer(id))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn survivor(id: u64, voters: &[u64], last: u64) -> Survivor {
+        let voters = voters.iter().copied().map(MemberId).collect();
+        Survivor { id: MemberId(id), voters, last: (Term(1), Index(last)) }
+    }
+
+    #[test]
+    fn a_removal_counts_only_for_a_candidate_that_has_applied_it() {
+        // Member 1 was removed, member 2 has lost its log, and member 5 is a learner.
+        let (old, new) = ([1, 2, 3, 4], [2, 3, 4]);
+        let beside = |fourth| [survivor(3, &old, 87), fourth, survivor(5, &new, 117)];
+        assert!(!can_elect(&beside(survivor(4, &old, 113))));
+        assert!(can_elect(&beside(survivor(4, &new, 113))));
+    }
+
+    #[test]
+    fn a_candidate_with_an_older_log_gets_no_vote() {
+        let beside = |last| [survivor(1, &[1, 2, 3], last), survivor(2, &[1, 2, 3, 4], 9)];
+        assert!(!can_elect(&beside(8)));
+        assert!(can_elect(&beside(9)));
     }
 }
