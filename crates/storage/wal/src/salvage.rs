@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mainstay_env::{Disk, OpenMode};
-use mainstay_raft::{Entry, HardState};
+use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{Index, Term};
 
 use crate::error::{IoContext, WalError};
@@ -54,6 +54,8 @@ struct IntactLog {
     last_lost: Index,
     /// The entries after `last_lost`, without a gap.
     entries: Vec<Entry>,
+    /// All intact configuration changes that no later entry has replaced.
+    conf_changes: Vec<Entry>,
     last: Option<Index>,
     /// Damage after which no entry was read yet.
     open: Option<Gap>,
@@ -140,6 +142,12 @@ impl Salvage {
     /// Returns the intact entries up to the end of the log, without a gap.
     pub fn entries(&self) -> &[Entry] {
         &self.intact.entries
+    }
+
+    /// Returns the intact configuration changes, also from before the damage. Changes between them
+    /// may be lost, so they only tell which members are worth asking.
+    pub fn conf_changes(&self) -> &[Entry] {
+        &self.intact.conf_changes
     }
 
     /// Starts a new log after the snapshot `mark`, whose `.snap` file and db are on the disk.
@@ -340,6 +348,10 @@ impl IntactLog {
             self.last_lost = self.last_lost.min(before);
         }
         self.entries.truncate(usize::try_from(kept).unwrap_or(usize::MAX));
+        while self.conf_changes.pop_if(|change| change.index >= index).is_some() {}
+        if entry.kind != EntryKind::Normal {
+            self.conf_changes.push(entry.clone());
+        }
         self.entries.push(entry);
         self.last = Some(index);
         Ok(())

@@ -252,7 +252,11 @@ impl SurvivingLog {
         if let Some(Ok(store)) = store {
             store.membership.members().for_each(|member| known.add(member));
         }
-        for entry in &self.entries {
+        let changes = match &self.log {
+            LogState::Damaged(salvage) => salvage.conf_changes(),
+            LogState::Intact(_) | LogState::Taken => &self.entries,
+        };
+        for entry in changes.iter().filter(|entry| entry.index > self.base().0) {
             let Ok(Some(change)) = ConfChangeV2::of_entry(entry) else { continue };
             for one in &change.changes {
                 match one.kind {

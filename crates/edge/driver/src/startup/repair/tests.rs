@@ -286,6 +286,20 @@ fn a_damaged_entry_comes_back_whatever_the_power_does() {
     assert!(refused.to_string().contains("only"), "{refused}");
 }
 
+/// Without a snapshot and a db, only the entries before the damage name the other members.
+#[test]
+fn members_that_joined_before_the_damage_are_asked() {
+    let disk = SimDisk::new(1);
+    run_member(&disk, 5);
+    let snaps = disk.list(&options().snap_path()).expect("a folder");
+    assert!(!snaps.iter().any(|name| name.ends_with(".snap")), "{snaps:?}");
+    let (before, giver) = (state_of(&disk), donor(&disk));
+    flip_in_log(&disk, "k2");
+    without_db(&disk);
+    let told = check_repair("no snapshot", &disk, &giver, &before);
+    assert_eq!(told, RepairCounts { dbs: 1, logs: 1 });
+}
+
 /// Returns where the last hard state of the log begins: its kind, after the field of its length.
 /// Checksum, term and vote follow.
 fn last_state(disk: &SimDisk) -> (PathBuf, u64) {
