@@ -119,7 +119,7 @@ impl Driver {
     }
 
     /// Stops the threads in the order in which work flows through them. At the end, everything
-    /// applied is committed to the db, and a requested snapshot is recorded in the log.
+    /// applied is committed to the db, unless the disk is full. The log has those entries anyway.
     ///
     /// A thread that waits for a peer or computes a hash may keep the files open for longer.
     pub fn stop(mut self) {
