@@ -483,7 +483,9 @@ async fn proxies_know_of_each_other_until_they_end() {
     let folder = Folder::new("grpc-proxy-registry");
     let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
     let member: Member = start.run().expect("ours is never missing");
-    let flags = ["--resolver-prefix=___proxies", "--resolver-ttl=600"];
+    // A proxy that stops has one second to revoke its lease. Only a soak run insists on that.
+    let ttl = format!("--resolver-ttl={}", mainstay_testing::gate_or_soak(5, 600));
+    let flags = ["--resolver-prefix=___proxies", &ttl];
     let (first, second) = (ours(&member.endpoint(), &flags), ours(&member.endpoint(), &flags));
     let client = Client::connect(&first.address, &patient::options()).await.expect("it listens");
     let mut wanted = vec![first.address.clone(), second.address.clone()];

@@ -215,7 +215,14 @@ fn a_log_that_hangs_fails_reads_and_health_checks() {
             }
             let logged = || tokio::time::timeout(Duration::from_millis(20), handle.log_synced());
             let read = |patience| tokio::time::timeout(patience, handle.linearizable());
-            logged().await.expect_err("a health check waits for the write that is under way");
+            // The sync of the next segment may reach the gate before the put reaches the log.
+            let check_waits = async {
+                while logged().await.is_ok() {
+                    tokio::task::yield_now().await;
+                }
+            };
+            let waited = tokio::time::timeout(TIMEOUT, check_waits).await;
+            waited.expect("a health check waits for the write that is under way");
             read(TIMEOUT).await.expect("other reads do not").expect("it leads");
             clock.skip(Duration::from_secs(2));
             read(Duration::from_millis(20)).await.expect_err("but for one that takes too long");
