@@ -27,14 +27,15 @@ const LONGER_TODAY: &[(&str, &str, usize)] = &[];
 /// Runs every rule. The error lists all failures.
 pub(crate) fn run() -> Result<(), String> {
     let mut faults = Vec::new();
+    let workspace = fs::read_to_string("Cargo.toml").map_err(|e| format!("Cargo.toml: {e}"))?;
     let sources = rust_sources();
     for path in &sources {
         let text = fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
         check_source(path, &text, &mut faults);
         check_examples(path, &text, &mut faults);
+        check_debug_assertions(path, &text, &workspace, &mut faults);
     }
     check_manifests(&mut faults);
-    let workspace = fs::read_to_string("Cargo.toml").map_err(|e| format!("Cargo.toml: {e}"))?;
     check_profiles(&workspace, &mut faults);
     let listed = list_files()?;
     check_names(&listed, &mut faults);
@@ -51,9 +52,7 @@ pub(crate) fn run() -> Result<(), String> {
 /// Refuses a crate that `dist` would compile with the lower optimization of `release`.
 fn check_profiles(manifest: &str, faults: &mut Vec<String>) {
     let crates_of = |table: &str| -> Vec<&str> {
-        let rows = manifest.lines().skip_while(|line| *line != table).skip(1);
-        let rows = rows.take_while(|line| !line.starts_with('['));
-        rows.filter_map(|row| Some(row.split_once(".opt-level")?.0)).collect()
+        rows_of(manifest, table).filter_map(|row| Some(row.split_once(".opt-level")?.0)).collect()
     };
     let restored = crates_of("[profile.dist.package]");
     for name in crates_of("[profile.release.package]") {
@@ -62,6 +61,22 @@ fn check_profiles(manifest: &str, faults: &mut Vec<String>) {
                 .push(format!("Cargo.toml: add `{name}.opt-level = 3` to [profile.dist.package]"));
         }
     }
+}
+
+/// Refuses a debug assertion in a crate whose test builds would leave it out.
+fn check_debug_assertions(path: &Path, text: &str, manifest: &str, faults: &mut Vec<String>) {
+    let folder = path.strip_prefix("crates").ok().and_then(|path| path.iter().nth(1));
+    let Some(folder) = folder.filter(|_| text.contains("debug_assert")) else { return };
+    let table = format!("[profile.dev.package.mainstay-{}]", folder.display());
+    if !rows_of(manifest, &table).any(|row| row == "debug-assertions = true") {
+        faults.push(format!("{}: needs `debug-assertions = true` in {table}", path.display()));
+    }
+}
+
+/// Returns the lines of a table of `Cargo.toml`.
+fn rows_of<'a>(manifest: &'a str, table: &str) -> impl Iterator<Item = &'a str> {
+    let rows = manifest.lines().skip_while(move |line| *line != table).skip(1);
+    rows.take_while(|line| !line.starts_with('['))
 }
 
 fn check_source(path: &Path, text: &str, faults: &mut Vec<String>) {
@@ -240,6 +255,17 @@ mod tests {
         let manifest = include_str!("../../Cargo.toml").replace("jiff.opt-level = 3", "");
         check_profiles(&manifest, &mut faults);
         assert_eq!(faults, ["Cargo.toml: add `jiff.opt-level = 3` to [profile.dist.package]"]);
+    }
+
+    #[test]
+    fn a_debug_assertion_that_no_test_would_check_is_a_fault() {
+        let manifest = include_str!("../../Cargo.toml");
+        for (file, count) in [("crates/state/watch/src/a.rs", 0), ("crates/state/mvcc/src/a.rs", 1)]
+        {
+            let mut faults = Vec::new();
+            check_debug_assertions(Path::new(file), "debug_assert!(a);", manifest, &mut faults);
+            assert_eq!(faults.len(), count, "{file}");
+        }
     }
 
     #[test]
