@@ -78,6 +78,7 @@ impl Start {
             .arg(format!("--initial-advertise-peer-urls={peer}"))
             .arg(format!("--initial-cluster=m1={peer}"))
             .args(&self.flags)
+            .envs(mainstay_testing::go_variables())
             .stdin(Stdio::null());
         Some(command)
     }

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::process::Command;
 
 use mainstay_client::Options;
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{TIMEOUT, go_variables};
 
 /// Returns the options of our client library.
 pub fn options() -> Options {
@@ -19,7 +19,7 @@ pub fn flags() -> [String; 3] {
 /// Returns a command of this etcdctl with [`flags`].
 pub fn etcdctl(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
-    command.args(flags());
+    command.args(flags()).envs(go_variables());
     command
 }
 

@@ -21,7 +21,7 @@ use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
 pub use skipped::{SkippedTest, last_skipped_tests, skipped_tests};
-pub use soak::{SOAK_VARIABLE, enable_soak, gate_or_soak, is_soak};
+pub use soak::{SOAK_VARIABLE, enable_soak, gate_or_soak, go_variables, is_soak};
 pub use temp_path::temp_path;
 pub use wait::{TIMEOUT, pause, pause_since, until, until_some};
 

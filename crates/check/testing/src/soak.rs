@@ -23,3 +23,9 @@ pub fn enable_soak() {
 pub fn gate_or_soak<T>(gate: T, soak: T) -> T {
     if is_soak() { soak } else { gate }
 }
+
+/// Returns variables that make a program of Go cheaper, outside soak runs. With several processors,
+/// Go's scheduler spends much of a test's time on waking idle threads. Our programs ignore them.
+pub fn go_variables() -> Vec<(&'static str, &'static str)> {
+    gate_or_soak(vec![("GOMAXPROCS", "1"), ("GOGC", "400")], Vec::new())
+}

@@ -130,7 +130,8 @@ impl Node {
             .arg(format!("--listen-peer-urls=http://{}:{}", self.address, self.peer_port))
             .arg(format!("--initial-advertise-peer-urls={}", self.peer_url()))
             .args(&self.flags)
-            .args(more);
+            .args(more)
+            .envs(mainstay_testing::go_variables());
         if self.implementation == Implementation::Ours {
             command.args(&self.ours);
         }

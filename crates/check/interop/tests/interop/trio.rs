@@ -53,6 +53,7 @@ impl Trio {
         let log = File::create(dir.with_extension("log")).expect("a new file");
         let (client, peer) = (self.client_url(n), self.peer_url(n));
         let child = Command::new(binary)
+            .envs(mainstay_testing::go_variables())
             .arg(format!("--name=m{}", n + 1))
             .arg(format!("--data-dir={}", dir.display()))
             .arg(format!("--listen-client-urls={client}"))

@@ -178,6 +178,7 @@ impl Running {
             (format!("http://127.0.0.1:{}", ports.0), format!("http://127.0.0.1:{}", ports.1));
         let log = dir.with_extension("log");
         let child = Command::new(etcd)
+            .envs(mainstay_testing::go_variables())
             .arg(format!("--name={name}"))
             .arg(format!("--data-dir={}", dir.display()))
             .arg(format!("--listen-client-urls={client}"))
