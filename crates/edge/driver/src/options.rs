@@ -107,8 +107,8 @@ pub struct Options {
     pub scrub_bytes_per_second: u64,
     /// How long a repair keeps asking the other members.
     pub repair_timeout: Duration,
-    /// The members of `--initial-cluster`. A repair asks them when the directory names no other
-    /// member.
+    /// The members of `--initial-cluster`. A repair asks them when the directory may not name all
+    /// members.
     pub initial_cluster: Vec<Member>,
     /// `--unsafe-no-fsync`.
     pub no_fsync: bool,

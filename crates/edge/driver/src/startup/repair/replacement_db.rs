@@ -1,7 +1,7 @@
 //! Finds a db for the repair: the member's own, one that has arrived before, or another member's.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
@@ -279,25 +279,37 @@ impl FetchedFile {
 
 /// Members with their peer URLs. Later information replaces earlier.
 #[derive(Default)]
-pub(super) struct PeerUrls(BTreeMap<MemberId, Vec<String>>);
+pub(super) struct PeerUrls {
+    members: BTreeMap<MemberId, Vec<String>>,
+    /// All URLs that were ever added, also those of removed members.
+    seen: BTreeSet<String>,
+}
 
 impl PeerUrls {
     pub(super) fn add(&mut self, member: &Member) {
         if !member.peer_urls.is_empty() {
-            self.0.insert(member.id, member.peer_urls.clone());
+            self.members.insert(member.id, member.peer_urls.clone());
+            self.seen.extend(member.peer_urls.iter().cloned());
+        }
+    }
+
+    /// Adds a member unless one of its URLs was added before.
+    pub(super) fn add_if_new(&mut self, member: &Member) {
+        if !member.peer_urls.iter().any(|url| self.seen.contains(url)) {
+            self.add(member);
         }
     }
 
     pub(super) fn remove(&mut self, member: MemberId) {
-        self.0.remove(&member);
+        self.members.remove(&member);
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.members.is_empty()
     }
 
     pub(super) fn without(mut self, me: MemberId) -> Vec<(MemberId, Vec<String>)> {
-        self.0.remove(&me);
-        self.0.into_iter().collect()
+        self.members.remove(&me);
+        self.members.into_iter().collect()
     }
 }

@@ -271,8 +271,9 @@ impl SurvivingLog {
                 }
             }
         }
-        if known.is_empty() {
-            options.initial_cluster.iter().for_each(|member| known.add(member));
+        // Without a snapshot, the entries that added members may be among the damaged ones.
+        if known.is_empty() || (self.snapshot.is_none() && self.is_damaged()) {
+            options.initial_cluster.iter().for_each(|member| known.add_if_new(member));
         }
         known.without(self.identity.member)
     }
