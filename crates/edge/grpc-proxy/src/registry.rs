@@ -91,8 +91,13 @@ impl Registry {
             let request = pb::LeaseRevokeRequest { id: lease.get() };
             let revoking =
                 self.upstream.request::<pb::LeaseRevokeResponse>(Rpc::LeaseRevoke, &request);
-            // If this fails, the lease expires by itself.
-            let _ = tokio::time::timeout(REVOKE_TIMEOUT, revoking).await;
+            if !matches!(tokio::time::timeout(REVOKE_TIMEOUT, revoking).await, Ok(Ok(_))) {
+                let ttl = resolver.ttl_seconds;
+                tracing::warn!(
+                    "lease-ttl" = ttl,
+                    "this proxy stays listed until its lease expires"
+                );
+            }
         }
     }
 
