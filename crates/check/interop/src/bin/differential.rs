@@ -12,6 +12,7 @@ use std::time::Duration;
 use mainstay_interop::differential::{Pairing, Plan, run};
 
 fn main() -> ExitCode {
+    mainstay_testing::enable_soak();
     let mut plan = Plan {
         pairing: Pairing::OURS_AND_REAL,
         seed: 1,

@@ -11,6 +11,7 @@ use mainstay_interop::{CrashLoop, Folder, Kind, Start};
 const COUNT_MAX: u64 = 3_000;
 
 fn main() -> Result<(), Box<dyn Error>> {
+    mainstay_testing::enable_soak();
     let (mut times, mut seed, mut kind) = (100, 1, Kind::Ours);
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
