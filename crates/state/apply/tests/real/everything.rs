@@ -30,7 +30,8 @@ fn rarer_requests(etcd: &Etcd, rng: &mut RequestGenerator) {
     let members = ask("/v3/cluster/member/list", json!({}));
     let me = id(&members["members"][0]);
     for round in 0..3 {
-        let url = |n: u64| format!("http://127.0.0.1:{}", 10_000 + 100 * round + n);
+        // Below the ports of `free_ports`, one of which the member itself has.
+        let url = |n: u64| format!("http://127.0.0.1:{}", 900 + 10 * round + n);
         let urls = json!([url(1), url(2)]);
         let body = json!({ "peerURLs": urls, "isLearner": true });
         let learner = id(&ask("/v3/cluster/member/add", body)["member"]);
