@@ -293,9 +293,10 @@ impl PeerUrls {
         }
     }
 
-    /// Adds a member unless one of its URLs was added before.
+    /// Adds a member unless its id is known, or one of its URLs was added before.
     pub(super) fn add_if_new(&mut self, member: &Member) {
-        if !member.peer_urls.iter().any(|url| self.seen.contains(url)) {
+        let is_seen = member.peer_urls.iter().any(|url| self.seen.contains(url));
+        if !is_seen && !self.members.contains_key(&member.id) {
             self.add(member);
         }
     }

@@ -299,17 +299,18 @@ fn members_that_joined_before_the_damage_are_asked() {
     let told = check_repair("no snapshot", &disk, &giver, &before);
     assert_eq!(told, RepairCounts { dbs: 1, logs: 1 });
 
-    // The flags may name a member whose entry was damaged. Their ids differ from those in the log.
+    // The flags may name a member whose entry was damaged. Their ids and URLs may be outdated.
     let named = |id, host| Member {
         id: MemberId(id),
         peer_urls: vec![format!("http://10.0.0.{host}:2380")],
         ..Member::default()
     };
-    let options = Options { initial_cluster: vec![named(20, 2), named(30, 3)], ..options() };
+    let initial_cluster = vec![named(20, 2), named(7, 9), named(30, 3)];
+    let options = Options { initial_cluster, ..options() };
     let shared: Arc<dyn Disk> = Arc::new(disk);
     boot_with_repair(&shared, &options, &giver, 1, &mut SmallSegments).expect("starts");
     let asked = giver.asked.lock().expect("no panic holds it").pop().expect("it was asked");
-    assert_eq!(asked.others.iter().map(|(id, _)| id.0).collect::<Vec<_>>(), [7, 30]);
+    assert_eq!(asked.others, [named(7, 2), named(30, 3)].map(|m| (m.id, m.peer_urls)));
 }
 
 /// Returns where the last hard state of the log begins: its kind, after the field of its length.
