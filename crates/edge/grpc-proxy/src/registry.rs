@@ -91,13 +91,16 @@ impl Registry {
             let request = pb::LeaseRevokeRequest { id: lease.get() };
             let revoking =
                 self.upstream.request::<pb::LeaseRevokeResponse>(Rpc::LeaseRevoke, &request);
-            if !matches!(tokio::time::timeout(REVOKE_TIMEOUT, revoking).await, Ok(Ok(_))) {
-                let ttl = resolver.ttl_seconds;
-                tracing::warn!(
-                    "lease-ttl" = ttl,
-                    "this proxy stays listed until its lease expires"
-                );
-            }
+            let error = match tokio::time::timeout(REVOKE_TIMEOUT, revoking).await {
+                Ok(Ok(_)) => return,
+                Ok(Err(refusal)) => refusal.status().to_string(),
+                Err(_) => format!("no member answered within {REVOKE_TIMEOUT:?}"),
+            };
+            tracing::warn!(
+                "lease-ttl" = resolver.ttl_seconds,
+                error,
+                "this proxy stays listed until its lease expires"
+            );
         }
     }
 

@@ -510,4 +510,10 @@ async fn proxies_know_of_each_other_until_they_end() {
     if mainstay_testing::is_soak() || !log.contains("stays listed") {
         knows(std::slice::from_ref(&first.address)).await;
     }
+
+    drop((client, member));
+    first.running.signal(Signal::TERM);
+    let (_, log) = first.running.end();
+    let warning = log.lines().find(|line| line.contains("stays listed"));
+    assert!(warning.is_some_and(|line| line.contains(r#""error":"#)), "{log}");
 }
