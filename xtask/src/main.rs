@@ -4,10 +4,8 @@
 //! `test`, too.
 
 mod circles;
-mod codegen;
 mod packages;
 mod parallel;
-mod shapes;
 mod suites;
 mod tidy;
 mod watchdog;
@@ -31,8 +29,8 @@ const USAGE: &str = "usage: cargo xtask COMMAND
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let result = match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-        ["codegen"] => codegen::run(false),
-        ["codegen", "--check"] => codegen::run(true),
+        ["codegen"] => codegen(&[]),
+        ["codegen", "--check"] => codegen(&["--check"]),
         ["tidy"] => tidy::run(),
         ["verify"] => verify(),
         ["test"] => suites::run_all(),
@@ -42,7 +40,7 @@ fn main() -> ExitCode {
         ["image", options @ ..] => packages::image(options),
         ["deb", options @ ..] => packages::deb(options),
         ["test", "--operator", chosen @ ..] => suites::operator(chosen),
-        ["fix"] => codegen::run(false).and_then(|()| cargo(&["fmt", "--all"])),
+        ["fix"] => codegen(&[]).and_then(|()| cargo(&["fmt", "--all"])),
         _ => Err(USAGE.to_owned()),
     };
     match result {
@@ -57,8 +55,15 @@ fn main() -> ExitCode {
 fn verify() -> Result<(), String> {
     cargo(&["fmt", "--all", "--check"])?;
     tidy::run()?;
-    codegen::run(true)?;
-    cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"])
+    codegen(&["--check"])?;
+    let targets = ["clippy", "--workspace", "--all-targets", "--features", "codegen/generators"];
+    cargo(&[&targets[..], &["--locked", "--", "-D", "warnings"]].concat())
+}
+
+/// Builds and runs the program in `xtask/codegen`.
+fn codegen(options: &[&str]) -> Result<(), String> {
+    let run = ["run", "--quiet", "--package", "codegen", "--features", "generators", "--"];
+    cargo(&[&run, options].concat())
 }
 
 fn cargo(args: &[&str]) -> Result<(), String> {

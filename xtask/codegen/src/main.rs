@@ -3,8 +3,11 @@
 //! The output is checked in, so that a build needs no code generator; `--check`
 //! regenerates and compares.
 
+mod shapes;
+
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
 const PROTO_DIR: &str = "crates/base/proto/proto";
 const MESSAGES: &str = "crates/base/proto/src/generated";
@@ -45,8 +48,18 @@ const PACKAGES: &[(&str, &str)] = &[
     (".mainstaypb", "::mainstay_proto::mainstaypb"),
 ];
 
+fn main() -> ExitCode {
+    match run(std::env::args().any(|arg| arg == "--check")) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(message) => {
+            eprintln!("codegen: {message}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
 /// Writes the generated files, or with `check` fails when they differ.
-pub(crate) fn run(check: bool) -> Result<(), String> {
+fn run(check: bool) -> Result<(), String> {
     let scratch = PathBuf::from("target/codegen");
     for (target, stubs) in [(MESSAGES, false), (STUBS, true)] {
         let out = scratch.join(if stubs { "stubs" } else { "messages" });
@@ -64,7 +77,7 @@ fn generate(out: &Path, stubs: bool) -> Result<(), String> {
     let mut config = prost_build::Config::new();
     config.out_dir(out).bytes(["."]).btree_map(["."]);
     if !stubs {
-        let shapes = crate::shapes::source(&files, SHAPED)?;
+        let shapes = shapes::source(&files, SHAPED)?;
         fs::write(out.join("shapes.rs"), shapes).map_err(|e| e.to_string())?;
         fs::write(out.join("rpcs.rs"), rpcs(&files)).map_err(|e| e.to_string())?;
         // Comments of the .proto files would otherwise become doc tests.
