@@ -126,6 +126,19 @@ impl Member {
         self.child.as_ref().expect("the member runs").id()
     }
 
+    /// Returns the processor time of all threads so far, in clock ticks. Unlike a duration, this
+    /// time does not grow while other processes occupy the machine.
+    ///
+    /// # Panics
+    /// The member was stopped.
+    pub fn cpu_ticks(&self) -> u64 {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid())).expect("it runs");
+        // proc_pid_stat(5): the name is field 2, and `utime` and `stime` are fields 14 and 15.
+        let (_, fields) = stat.rsplit_once(')').expect("a name in parentheses");
+        let times = fields.split_whitespace().skip(11).take(2);
+        times.map(|ticks| ticks.parse::<u64>().expect("a number")).sum()
+    }
+
     /// Returns the log so far.
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use mainstay_interop::Kind;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{TIMEOUT, is_soak};
 use rcgen::KeyPair;
 
 use super::record_hole;
@@ -185,35 +185,47 @@ async fn void(root: &Client, client: &Client) -> Holes {
 /// Number of logins of each kind.
 const LOGINS: usize = 15;
 
+/// Cost of the logins of one name.
+#[derive(Clone, Copy, Debug)]
+struct LoginCost {
+    /// Processor time of the member during all logins, in clock ticks.
+    ticks: u64,
+    /// Duration of the quickest login.
+    shortest: Duration,
+}
+
 /// The duration of a login must not reveal whether the user exists. The cost of passwords is etcd's
 /// default, which determines the difference.
 pub(crate) fn time(kind: Kind) -> Holes {
     let world = World::guarded(kind, "time", &["--bcrypt-cost=10"]);
     let mut holes = Vec::new();
-    let mut shortest = [Duration::MAX; 3];
+    let mut costs = [LoginCost { ticks: 0, shortest: Duration::MAX }; 3];
     // The names take turns, so that a busy period of the machine slows all of them.
     for n in 0..LOGINS {
         // Passwords are compared at a low priority, so all turns together may take minutes.
         with_timeout(async {
             let client = world.client().await;
-            for (name, least) in ["alice", "nobody-of-this-name", ""].into_iter().zip(&mut shortest)
-            {
+            for (name, cost) in ["alice", "nobody-of-this-name", ""].into_iter().zip(&mut costs) {
                 let wrong = format!("wrong {n}");
                 let request = pb::AuthenticateRequest { name: name.into(), password: wrong };
-                let begun = Instant::now();
+                let (begun, ticks_before) = (Instant::now(), world.member.cpu_ticks());
                 let answer = client.call(AUTHENTICATE, &request).await;
-                *least = begun.elapsed().min(*least);
+                cost.shortest = begun.elapsed().min(cost.shortest);
+                cost.ticks += world.member.cpu_ticks() - ticks_before;
                 record_hole(&mut holes, answer.is_ok(), || {
                     format!("{name:?} logs in with a wrong password")
                 });
             }
         });
     }
-    // Compare the shortest times, which a busy machine affects least. A factor of three is far
-    // below the effect of a password comparison.
-    let (known, unknown) = (shortest[0], shortest[1]);
-    let differs = known > unknown * 3 || unknown > known * 3;
-    record_hole(&mut holes, differs, || {
+    // A factor of three is far below the effect of a password comparison. On a busy machine even
+    // the shortest durations differ by more, so only soak runs compare them.
+    let [known, unknown, _] = costs;
+    assert!(known.ticks > 0, "the kernel counts no processor time");
+    let work_differs = known.ticks > unknown.ticks * 3 || unknown.ticks > known.ticks * 3;
+    let duration_differs =
+        known.shortest > unknown.shortest * 3 || unknown.shortest > known.shortest * 3;
+    record_hole(&mut holes, work_differs || (is_soak() && duration_differs), || {
         format!("a known user's wrong password takes {known:?}, an unknown user's {unknown:?}")
     });
     holes
