@@ -35,7 +35,12 @@ pub enum Input {
     /// The state machine is applying a configuration change: one input per such
     /// entry, in order, before the `Applied` that covers it. A refused change comes
     /// with [`MemberId::NONE`] as its node.
-    ConfChangeApplied(ConfChange),
+    ConfChangeApplied {
+        /// The index of the entry.
+        index: Index,
+        /// The change.
+        change: ConfChange,
+    },
     /// The state up to `index` is in a snapshot, so the log on disk may release all entries up to
     /// there.
     SnapshotTaken {

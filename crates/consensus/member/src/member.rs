@@ -138,7 +138,7 @@ impl MemberCore {
             Input::ReadIndex(ctx) => self.read(ctx),
             Input::Persisted(mark) => self.raft.persisted(mark),
             Input::Applied(index) => self.applied(index),
-            Input::ConfChangeApplied(change) => self.conf_change_applied(change),
+            Input::ConfChangeApplied { index, change } => self.conf_change_applied(index, change),
             Input::SnapshotTaken { index } => {
                 self.policy.snapshot_taken(index);
                 self.pending_effects.push(Effect::ReleaseLog { to: index });
@@ -416,7 +416,12 @@ impl MemberCore {
         self.campaign_if_alone();
     }
 
-    fn conf_change_applied(&mut self, change: ConfChange) {
+    fn conf_change_applied(&mut self, index: Index, change: ConfChange) {
+        // A snapshot has replaced the entry while the state machine lagged. Raft has the snapshot's
+        // configuration, which the change would take back: it could make a learner of a voter.
+        if index < self.raft.status().first {
+            return;
+        }
         // The state machine checks changes before raft gets them. A change that raft cannot apply
         // would leave the two with different members for good.
         if let Err(refusal) = self.raft.apply_conf_change(change) {

@@ -211,10 +211,24 @@ fn a_change_and_its_refusal_by_the_state_machine() {
     member.feed(Input::ProposeConfChange { id: 1, change: change.clone() });
     complete_storage(&mut member);
     // The state machine refuses the change, so raft gets a no-op.
-    member.feed(Input::ConfChangeApplied(ConfChange { node: MemberId::NONE, ..change.clone() }));
+    let (index, refused) = (Index(2), ConfChange { node: MemberId::NONE, ..change.clone() });
+    member.feed(Input::ConfChangeApplied { index, change: refused });
     assert_eq!(member.conf_state(), voters(1));
-    member.feed(Input::ConfChangeApplied(change));
+    member.feed(Input::ConfChangeApplied { index, change });
     assert_eq!(member.conf_state().learners, [MemberId(2)]);
+}
+
+#[test]
+fn a_change_that_is_applied_late_does_not_alter_the_voters_of_a_snapshot() {
+    let mut member = member(2, |_| {});
+    let (index, term) = (Index(50), Term(3));
+    let snapshot = Snapshot { index, term, conf_state: voters(3), data: Bytes::new() };
+    let (kind, from, snapshot) = (MessageKind::Snap, MemberId(2), Some(Box::new(snapshot)));
+    member.feed(Input::Peer(Message { kind, from, to: ME, term, snapshot, ..Message::default() }));
+    let kind = ConfChangeKind::AddLearnerNode;
+    let change = ConfChange { kind, node: MemberId(3), ..ConfChange::default() };
+    member.feed(Input::ConfChangeApplied { index: Index(7), change });
+    assert_eq!(member.conf_state(), voters(3));
 }
 
 #[test]
@@ -453,7 +467,7 @@ impl TestCluster {
                 for entry in entries {
                     if entry.kind == EntryKind::ConfChange {
                         let change = ConfChange::decode(&entry.data).expect("it was encoded here");
-                        self.feed(id, Input::ConfChangeApplied(change));
+                        self.feed(id, Input::ConfChangeApplied { index: entry.index, change });
                     }
                     self.applied.entry(id).or_default().push(entry);
                 }

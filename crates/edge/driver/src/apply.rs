@@ -244,7 +244,7 @@ impl Applier {
 
     fn membership_changed(&self, change: ConfEffect) {
         let shared = &*self.shared;
-        shared.report_event(MemberEvent::ConfChanged(change.raft));
+        shared.report_event(MemberEvent::ConfChanged(self.applied.0, change.raft));
         match change.outcome {
             Ok(MemberChange::Removed(id)) => {
                 tracing::info!("removed-remote-peer-id" = %id, "removed member");

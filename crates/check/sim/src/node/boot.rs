@@ -8,7 +8,7 @@ use std::time::Duration;
 use mainstay_driver::simulation::{Environment, SimulatedMember};
 use mainstay_driver::{BootHooks, Booted, Bootstrap, Options};
 use mainstay_env::{Disk, Rng as _};
-use mainstay_member::{Input, MemberConfig};
+use mainstay_member::MemberConfig;
 use mainstay_raft::Entry;
 use mainstay_types::{Index, MemberId};
 use mainstay_wal::{Replay, WalOptions};
@@ -248,7 +248,7 @@ fn boot(
     let mut booted = booted.map_err(|error| error.to_string())?;
     let unapplied = hooks.changes.iter().filter(|entry| entry.index > booted.applied);
     for change in unapplied.filter_map(planted::change_of) {
-        booted.member.feed(Input::ConfChangeApplied(change));
+        booted.member.feed(change);
     }
     Ok(booted)
 }

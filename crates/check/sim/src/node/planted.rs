@@ -90,7 +90,7 @@ impl PlantedBug {
                 return None;
             }
             (_, Input::Propose { id, data }) => return self.proposal(member, *id, data.clone()),
-            (Bug::ConfAtAppend, Input::ConfChangeApplied(_)) => return None,
+            (Bug::ConfAtAppend, Input::ConfChangeApplied { .. }) => return None,
             (Bug::SnapshotAhead, Input::SnapshotReady { snapshot, .. }) => {
                 snapshot.index = status.applied;
                 snapshot.term = member.entry_term(status.applied).unwrap_or(snapshot.term);
@@ -170,9 +170,7 @@ impl PlantedBug {
             (Bug::TermForgotten, None) if entries.is_empty() => *hard_state = None,
             (Bug::ConfAtAppend, _) => {
                 let changes = entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
-                changes
-                    .filter_map(change_of)
-                    .for_each(|change| member.feed(Input::ConfChangeApplied(change)));
+                changes.filter_map(change_of).for_each(|change| member.feed(change));
             }
             (Bug::RenameBeforeRecord, Some(snapshot)) => {
                 // A copy, because the driver renames the received file later.
@@ -331,9 +329,10 @@ pub(super) fn changes_at_boot(ctx: &Ctx, entries: &[Entry]) -> Vec<Entry> {
     entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange).cloned().collect()
 }
 
-/// Returns the configuration change in an entry.
-pub(super) fn change_of(entry: &Entry) -> Option<ConfChange> {
-    ConfChange::decode(&entry.data).ok()
+/// Returns the input that applies the configuration change in an entry.
+pub(super) fn change_of(entry: &Entry) -> Option<Input> {
+    let change = ConfChange::decode(&entry.data).ok()?;
+    Some(Input::ConfChangeApplied { index: entry.index, change })
 }
 
 /// Writes a received db without a sync.

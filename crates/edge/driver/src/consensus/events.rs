@@ -15,8 +15,8 @@ use crate::peers::transport::DbCopy;
 
 /// Event reported by a thread of this member.
 pub(crate) enum MemberEvent {
-    /// A configuration change has been applied.
-    ConfChanged(ConfChange),
+    /// The configuration change of the entry at this index has been applied.
+    ConfChanged(Index, ConfChange),
     /// State up to `index` is in the backend and in a `.snap` file.
     SnapshotTaken {
         /// The last index it covers.

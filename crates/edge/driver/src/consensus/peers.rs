@@ -47,7 +47,9 @@ impl Consensus {
     pub(super) fn drain_events(&mut self) {
         for event in self.shared.events.drain() {
             match event {
-                MemberEvent::ConfChanged(change) => self.feed(Input::ConfChangeApplied(change)),
+                MemberEvent::ConfChanged(index, change) => {
+                    self.feed(Input::ConfChangeApplied { index, change });
+                }
                 MemberEvent::SnapshotTaken { index } => self.feed(Input::SnapshotTaken { index }),
                 MemberEvent::SnapshotReady { to, snapshot, db } => {
                     self.outgoing_snapshots.insert(to, db);
