@@ -467,6 +467,12 @@ impl MemberCore {
             && self.raft.has_committed_in_term()
     }
 
+    /// Returns whether this member is a lone leader without learners. No other member then learns
+    /// of an entry, so no client can have seen more than this member has applied.
+    pub fn is_only_member(&self) -> bool {
+        self.is_lone_leader() && !self.raft.has_peers()
+    }
+
     /// Returns the term of the entry at `index`, while the entry is in memory or just below.
     pub fn entry_term(&self, index: Index) -> Option<Term> {
         self.raft.entry_term(index)

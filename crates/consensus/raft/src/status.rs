@@ -122,6 +122,11 @@ impl Raft {
         self.tracker.conf.is_only_voter(self.config.id)
     }
 
+    /// Whether the configuration has other members, learners included.
+    pub fn has_peers(&self) -> bool {
+        self.tracker.progress.keys().any(|id| *id != self.config.id)
+    }
+
     /// Whether an entry of the leader's own term is committed. From then on the commit index is up
     /// to date, and reads are too.
     pub fn has_committed_in_term(&self) -> bool {

@@ -75,8 +75,8 @@ pub(crate) struct Consensus {
     applied: Index,
     /// Time of the last warning about late heartbeats.
     warned_late: Option<Duration>,
-    /// Commit index when this member was first known to lead as the only voter.
-    lone_leader_since: Option<Index>,
+    /// Commit index when this member was first known to lead as the only member.
+    only_member_since: Option<Index>,
     /// Newest mark sent to the log, and newest mark reported as persisted.
     marks: (Mark, Mark),
     read_ctx: u64,
@@ -124,7 +124,7 @@ impl Consensus {
             kept: Vec::new(),
             applied,
             warned_late: None,
-            lone_leader_since: None,
+            only_member_since: None,
             marks: (Mark(0), Mark(0)),
             read_ctx: 0,
             new_reads: Vec::new(),
@@ -380,12 +380,15 @@ impl Consensus {
         atomics.term.store(status.term.0, Ordering::Release);
         atomics.committed.store(status.commit.0, Ordering::Release);
         atomics.leader.store(leader.0, Ordering::Release);
-        // A lone leader's view is linearizable once it shows everything that was committed when the
-        // member began to lead. After a start the log is still being applied.
+        // The view of the only member is linearizable once it shows everything that was committed
+        // before: the log after a start, and all that a removed member may have applied. A learner
+        // ends this, because the learner may apply entries first, its own promotion among them.
         let lone = self.member.is_lone_leader();
-        self.lone_leader_since = lone.then(|| self.lone_leader_since.unwrap_or(status.commit));
-        let shown = self.lone_leader_since.is_some_and(|since| self.applied >= since);
-        atomics.lone_leader.store(shown, Ordering::Release);
+        let only =
+            self.member.is_only_member() || lone && self.shared.hooks.skips(Step::CountLearners);
+        self.only_member_since = only.then(|| self.only_member_since.unwrap_or(status.commit));
+        let shown = self.only_member_since.is_some_and(|since| self.applied >= since);
+        atomics.only_member.store(shown, Ordering::Release);
         self.shared.consensus.restrict_to_own_thread(lone || self.stopping);
     }
 }

@@ -131,9 +131,9 @@ impl Handle {
     /// `TooManyRequests`, a timeout, or `Stopped`. After a change of leaders the next leader is
     /// asked. (etcd answers "leader changed" instead, and its clients retry.)
     pub async fn linearizable(&self) -> Result<(), RequestError> {
-        // A lone voter that leads cannot be deposed, and its view is published before any reply. So
-        // the current view is linearizable.
-        if self.shared.status.lone_leader.load(Ordering::Acquire) {
+        // The only member cannot be deposed, and publishes its view before any reply. So the
+        // current view is linearizable.
+        if self.shared.status.only_member.load(Ordering::Acquire) {
             // Health checks of clients and load balancers are such reads. A member whose log hangs
             // must not look healthy.
             return if self.is_log_stuck() { self.log_synced().await } else { Ok(()) };

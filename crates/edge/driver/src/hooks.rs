@@ -55,7 +55,8 @@ pub enum Setting {
     DefragSlackBytes,
 }
 
-/// A step that the simulator may leave out. Without any step but the first, a member is wrong.
+/// A step that the simulator may leave out. A member may skip the steps that take a lock. Without
+/// any other step, a member is wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Take the free lock of another part. Skipped, as if the thread of that part held the lock.
@@ -74,6 +75,8 @@ pub enum Step {
     ReportCompaction,
     /// Tell the watch hub that an outbox has refused a response.
     ReportFullOutbox,
+    /// Read through raft while a lone voter has learners.
+    CountLearners,
     /// Confirm the leadership before renewing a lease.
     ConfirmLeader,
     /// Start the countdown of leases anew on a new leader.

@@ -199,9 +199,9 @@ pub(crate) struct AtomicStatus {
     pub(crate) committed: AtomicU64,
     /// Last applied index, stored after the view that contains the entry is published.
     pub(crate) applied: AtomicU64,
-    /// Whether this member leads as the only voter. No other member can depose it, so its applied
-    /// state is linearizable at once.
-    pub(crate) lone_leader: AtomicBool,
+    /// Whether this member leads without any other member, learners included. Its view is then
+    /// linearizable at once. Cleared before the first message to a new member leaves.
+    pub(crate) only_member: AtomicBool,
     pub(crate) leader_changes: AtomicU64,
     /// Whether this member leads and every other member supports lease checkpoints.
     pub(crate) checkpoints: AtomicBool,

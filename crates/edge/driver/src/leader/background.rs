@@ -163,7 +163,7 @@ impl BackgroundTasks {
     /// begins the read that tells. A member that has just started may be far behind.
     fn is_up_to_date(&mut self) -> bool {
         let shared = &self.shared;
-        if shared.status.lone_leader.load(Ordering::Acquire) {
+        if shared.status.only_member.load(Ordering::Acquire) {
             return true;
         }
         match self.first_read.as_mut().map(oneshot::Receiver::try_recv) {
