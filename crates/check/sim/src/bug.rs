@@ -139,6 +139,15 @@ bugs! {
     /// docs/design/full-disk.md.
     LateAlarmStays = "late-alarm-stays",
         "a member with free space forgets at once that it has proposed NOSPACE";
+    /// docs/design/departures.md, apply beside raft.
+    ChangeOverSnapshot = "change-over-snapshot",
+        "raft applies an old configuration change on top of the configuration of a newer snapshot";
+    /// docs/design/departures.md, reads without ReadIndex.
+    ReadBesideLearner = "read-beside-learner",
+        "a lone voter reads from its view although it has a learner, which may be ahead";
+    /// docs/design/departures.md, the late commit of the db.
+    ChangeCommitUnsynced = "change-commit-unsynced",
+        "a configuration change takes effect before its commit is on the disk";
 }
 
 impl Bug {

@@ -40,6 +40,9 @@ impl World {
             let delay = 2 * SECOND + self.ctx.rng.below(self.ctx.plan.client_pause_max);
             self.ctx.schedule.after(delay, Event::Client(client));
         }
+        for holder in 0..self.ctx.plan.lease_holders {
+            self.ctx.schedule.after(2 * SECOND, Event::LeaseHolder(holder));
+        }
     }
 
     /// Runs the next action of a client.

@@ -6,7 +6,7 @@ use mainstay_types::MemberId;
 
 use crate::node::{Node, NodeEnd, NodeEvent, RATE_ERROR_MAX};
 use crate::ops::Operation;
-use crate::plan::{MS, SECOND};
+use crate::plan::{Fault, MS, SECOND, pick};
 use crate::schedule::Event;
 use crate::world::World;
 
@@ -27,30 +27,53 @@ impl World {
         }
         let pause = self.ctx.jittered(2 * self.ctx.plan.fault_every);
         self.ctx.schedule.after(pause, Event::Fault);
-        if self.figure8.is_some() {
+        if self.figure8.is_some() || self.ctx.plan.faults.is_empty() {
             return;
         }
         let victim = self.draw_victim();
-        match self.ctx.rng.below(24) {
-            0 | 1 => self.kill(victim, false),
-            2 | 3 => self.kill(victim, true),
-            4 | 5 => self.cut_power_soon(victim),
-            6 | 7 => self.pause(victim),
-            8 | 9 => self.isolate(victim, 30 * SECOND),
-            10 => self.block_incoming(victim),
-            11 => self.split(),
-            12 => self.slow_links(victim),
-            13 => self.slow_disk(victim),
-            14 => self.fail_sync(victim),
-            15 => self.fill_disk(victim),
-            16 if self.loses_log() => self.damage_log_end(victim),
-            16 => self.flip_bit(victim),
-            17 | 18 => self.transfer(victim),
-            19 => self.figure_eight(),
-            20 => self.shift_clocks(victim),
-            21 => self.flip_meta(victim),
-            22 => self.flip_row(victim),
-            _ => self.kill_all(),
+        match pick(&mut self.ctx.rng, &self.ctx.plan.faults) {
+            Fault::Kill => self.kill(victim, false),
+            Fault::PowerOff => self.kill(victim, true),
+            Fault::PowerCut => self.cut_power_soon(victim),
+            Fault::PowerOffEverywhere => self.kill_all(),
+            Fault::Pause => self.pause(victim),
+            Fault::Isolate => self.isolate(victim, 30 * SECOND),
+            Fault::OneWay => self.block_incoming(victim),
+            Fault::Split => self.split(),
+            Fault::SlowLinks => self.slow_links(victim),
+            Fault::SlowDisk => self.slow_disk(victim),
+            Fault::FailSync => self.fail_sync(victim),
+            Fault::FillDisk => self.fill_disk(victim),
+            Fault::FlipBit if self.loses_log() => self.damage_log_end(victim),
+            Fault::FlipBit => self.flip_bit(victim),
+            Fault::FlipMeta => self.flip_meta(victim),
+            Fault::FlipRow => self.flip_row(victim),
+            Fault::Transfer => self.transfer(victim),
+            Fault::Figure8 => self.figure_eight(),
+            Fault::ShiftClocks => self.shift_clocks(victim),
+        }
+    }
+
+    /// Stalls threads of a random member, and schedules the next stall.
+    pub(crate) fn inject_stall(&mut self) {
+        if !self.faults_ended {
+            let pause = self.ctx.jittered(2 * self.ctx.plan.stall_every);
+            self.ctx.schedule.after(pause, Event::Stall);
+            self.stall_any_member();
+        }
+    }
+
+    /// Stalls one or several threads of a random member, each for its own time.
+    pub(crate) fn stall_any_member(&mut self) {
+        let victim = self.draw_victim();
+        while !self.ctx.plan.stalling_parts.is_empty() {
+            let part = pick(&mut self.ctx.rng, &self.ctx.plan.stalling_parts);
+            let longest = self.ctx.plan.stall_max / pick(&mut self.ctx.rng, &[1, 1, 5, 100]);
+            let time = MS + self.ctx.rng.below(longest);
+            self.ctx.at_node(0, victim, 0, NodeEvent::Stall(part, time));
+            if !self.ctx.rng.one_in(3) {
+                return;
+            }
         }
     }
 
@@ -185,7 +208,7 @@ impl World {
         self.ctx.schedule.after(delay, Event::Repair(Repair::Net));
     }
 
-    fn isolate(&mut self, id: MemberId, longest: u64) {
+    pub(crate) fn isolate(&mut self, id: MemberId, longest: u64) {
         self.ctx.stats.count("fault: isolated");
         self.ctx.log(|| format!("{id} is isolated"));
         for other in self.other_nodes(id) {

@@ -17,6 +17,7 @@ mod clients;
 mod ctx;
 mod faults;
 mod figure8;
+mod lease_holders;
 mod lost_log_end;
 mod net;
 mod node;

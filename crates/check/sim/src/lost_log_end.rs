@@ -40,7 +40,9 @@ impl World {
 
     pub(crate) fn loses_log(&mut self) -> bool {
         let often = self.ctx.has(Bug::PromisesForgotten);
-        self.ctx.rng.one_in(if often { OFTEN } else { LOG_DAMAGE_ONE_IN })
+        // The other members must stay a quorum until the damaged one has caught up.
+        self.ctx.plan.voters_min >= 3
+            && self.ctx.rng.one_in(if often { OFTEN } else { LOG_DAMAGE_ONE_IN })
     }
 
     /// Overwrites the last bytes of a member's log while it is down.

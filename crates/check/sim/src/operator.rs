@@ -9,12 +9,12 @@ use mainstay_types::MemberId;
 use crate::clients::propose;
 use crate::node::Node;
 use crate::ops::Operation;
-use crate::plan::{MS, SECOND, member};
+use crate::plan::{MS, SECOND, member, pick};
 use crate::schedule::Event;
 use crate::world::World;
 
-/// Maximum number of members.
-const MEMBERS_MAX: usize = 6;
+/// Maximum number of members beyond the fewest voters of a run.
+const EXTRA_MEMBERS_MAX: usize = 3;
 /// Id of the first added member.
 const FIRST_JOINER: u64 = 100;
 
@@ -27,15 +27,16 @@ impl World {
     }
 
     pub(crate) fn run_operator(&mut self) {
-        if self.faults_ended {
-            return;
-        }
-        let pause = self.ctx.jittered(20 * SECOND);
+        let Some(every) = self.ctx.plan.change_every.filter(|_| !self.faults_ended) else { return };
+        let pause = self.ctx.jittered(every);
         self.ctx.schedule.after(pause, Event::Operator);
         let Some(membership) = self.newest_membership() else { return };
         let (voters, learners) = (membership.voters(), membership.learners());
         let Some(change) = self.draw_change(&voters, &learners) else { return };
         self.ctx.stats.count("membership changes asked for");
+        if self.ctx.rng.one_in(4) {
+            self.stall_any_member();
+        }
         let at = self.any_node();
         self.send_request(at, None, Operation::Change(change));
         if let Some(leader) = self.leader() {
@@ -59,23 +60,35 @@ impl World {
                 }
             });
         }
-        if let Some(learner) = learners.first()
-            && !rng.one_in(3)
-        {
+        if !learners.is_empty() && rng.one_in(2) {
+            let learner = pick(rng, learners);
             if rng.one_in(4) {
-                return Some(Change::Remove(*learner));
+                return Some(Change::Remove(learner));
             }
-            return self.is_ready(*learner).then_some(Change::Promote(*learner));
+            return self.is_ready(learner).then_some(Change::Promote(learner));
         }
-        let few = voters.len() + learners.len() < MEMBERS_MAX;
-        if voters.len() >= 4 && rng.one_in(2) {
-            // A quorum of the remaining members has the change before the removed one stops.
-            let at = rng.below(voters.len() as u64) as usize;
-            return Some(Change::Remove(voters[at]));
+        // Small clusters stay small, so that they often have a lone voter.
+        let least = self.ctx.plan.voters_min;
+        if voters.len() > least && (rng.one_in(2) || voters.len() > least + 1 && rng.one_in(2)) {
+            return Some(Change::Remove(pick(rng, voters)));
         }
         let is_learner = !rng.one_in(3);
         let id = self.next_joiner();
+        let few = voters.len() + learners.len() < least + EXTRA_MEMBERS_MAX;
         few.then(|| Change::Add(Member { is_learner, ..member(id) }))
+    }
+
+    /// Returns whether a leader has committed its own removal and stopped, while the only other
+    /// voter has not learned of the commit. That voter waits for a vote for ever, as in etcd, and
+    /// needs `--force-new-cluster` (docs/design/departures.md). So the run ends.
+    pub(crate) fn has_last_voter_missed_removal(&self) -> bool {
+        let Some((index, removed, voter)) = self.ctx.checkers.members.last_voter_left_by_leader()
+        else {
+            return false;
+        };
+        let running = self.nodes.get(&voter).and_then(|node| node.running.as_ref());
+        self.removed_members.contains(&removed)
+            && running.is_some_and(|running| running.status.commit < index)
     }
 
     /// Disarms the NOSPACE alarm of a removed member. Every other member must disarm its own.

@@ -1,5 +1,6 @@
 //! Parameters of a run, drawn from its seed, so that runs differ as much as possible.
 
+use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng;
 use mainstay_env_sim::SimRng;
 use mainstay_membership::Member;
@@ -12,6 +13,31 @@ pub(crate) type Time = u64;
 pub(crate) const MS: Time = 1_000;
 /// One second.
 pub(crate) const SECOND: Time = 1_000 * MS;
+
+/// Kind of a fault, apart from the stall of a thread. `faults.rs` injects each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    Kill,
+    PowerOff,
+    /// The power fails at one of the next steps of the disk.
+    PowerCut,
+    PowerOffEverywhere,
+    Pause,
+    Isolate,
+    OneWay,
+    Split,
+    SlowLinks,
+    SlowDisk,
+    FailSync,
+    FillDisk,
+    /// A bit of the log or of a `.snap` file flips, or the log loses its end.
+    FlipBit,
+    FlipMeta,
+    FlipRow,
+    Transfer,
+    Figure8,
+    ShiftClocks,
+}
 
 /// Parameters of one run.
 #[derive(Clone, Debug)]
@@ -49,51 +75,107 @@ pub(crate) struct Plan {
     pub(crate) client_pause_max: Time,
     pub(crate) keys: u64,
     pub(crate) watchers: usize,
+    /// Clients that keep a lease alive.
+    pub(crate) lease_holders: usize,
     /// Average time between faults.
     pub(crate) fault_every: Time,
+    /// Faults of this run. A fault that is listed twice is twice as likely.
+    pub(crate) faults: Vec<Fault>,
+    /// Average time between two stalls of threads.
+    pub(crate) stall_every: Time,
+    /// Maximum duration of a stall.
+    pub(crate) stall_max: Time,
+    /// Parts whose threads may stall; none in some runs.
+    pub(crate) stalling_parts: Vec<PartName>,
     /// Probability that a new leader is isolated or killed soon: one in this number.
     pub(crate) new_leader_fault_one_in: u64,
     /// Maximum bytes of entries in a message.
     pub(crate) message_bytes: u64,
-    /// Whether members are added and removed.
-    pub(crate) membership: bool,
+    /// Maximum time between two changes of the membership; `None` without changes.
+    pub(crate) change_every: Option<Time>,
+    /// Number of voters below which the operator removes none.
+    pub(crate) voters_min: usize,
     /// Time of the last fault.
     pub(crate) end: Time,
 }
 
 impl Plan {
     pub(crate) fn draw(rng: &mut SimRng, minutes: u64) -> Plan {
-        let tick = [100 * MS, 100 * MS, 250 * MS][rng.below(3) as usize];
+        let tick = pick(rng, &[100 * MS, 100 * MS, 250 * MS]);
         let calm = rng.one_in(3);
-        let loss = if calm { 0 } else { [2, 10, 50, 150][rng.below(4) as usize] };
+        let loss = if calm { 0 } else { pick(rng, &[2, 10, 50, 150]) };
+        let is_small = rng.one_in(3);
+        let changes = rng.one_in(2) || is_small && !rng.one_in(3);
         Plan {
-            initial_members: [3, 3, 3, 5][rng.below(4) as usize],
+            initial_members: pick(rng, if is_small { &[1, 1, 2, 3] } else { &[3, 3, 3, 5] }),
             tick,
-            election_ticks: [4, 10, 10][rng.below(3) as usize],
+            election_ticks: pick(rng, &[4, 10, 10]),
             loss,
             duplicates: if calm { 0 } else { rng.below(30) },
             stragglers: if calm { 2 } else { rng.below(60) },
-            delay: [2 * MS, 5 * MS, 30 * MS][rng.below(3) as usize],
-            sync: [MS, 4 * MS, 20 * MS][rng.below(3) as usize],
-            apply: [MS / 2, MS, 20 * MS][rng.below(3) as usize],
-            commit: [100 * MS, SECOND, 5 * SECOND][rng.below(3) as usize],
-            round_interval: [0, 50 * MS, SECOND][rng.below(3) as usize],
-            snapshot_count: [10, 30, 100][rng.below(3) as usize],
-            catchup_entries: [1, 10, 60][rng.below(3) as usize],
-            segment_bytes: [4096, 16_384, 65_536][rng.below(3) as usize],
+            delay: pick(rng, &[2 * MS, 5 * MS, 30 * MS]),
+            sync: pick(rng, &[MS, 4 * MS, 20 * MS]),
+            apply: pick(rng, &[MS / 2, MS, 20 * MS]),
+            commit: pick(rng, &[100 * MS, SECOND, 5 * SECOND]),
+            round_interval: pick(rng, &[0, 50 * MS, SECOND]),
+            snapshot_count: pick(rng, &[10, 30, 100]),
+            catchup_entries: pick(rng, &[1, 10, 60]),
+            segment_bytes: pick(rng, &[4096, 16_384, 65_536]),
             max_snapshots: 1 + rng.below(4) as usize,
             max_wals: 1 + rng.below(4) as usize,
             pre_vote: !rng.one_in(5),
             clients: 3 + rng.below(4) as usize,
-            client_pause_max: [2, 4][rng.below(2) as usize] * SECOND,
-            keys: [2, 6, 20][rng.below(3) as usize],
+            client_pause_max: pick(rng, &[2, 4]) * SECOND,
+            keys: pick(rng, &[2, 6, 20]),
             watchers: 1 + rng.below(3) as usize,
-            fault_every: [8, 15, 30][rng.below(3) as usize] * SECOND,
-            new_leader_fault_one_in: [20, 8, 2][rng.below(3) as usize],
-            message_bytes: [1 << 20, 1 << 20, 16][rng.below(3) as usize],
-            membership: rng.one_in(2),
+            fault_every: pick(rng, &[8, 15, 30]) * SECOND,
+            new_leader_fault_one_in: pick(rng, &[20, 8, 2]),
+            message_bytes: pick(rng, &[1 << 20, 1 << 20, 16]),
+            change_every: changes.then(|| pick(rng, &[4, 20]) * SECOND),
+            voters_min: if is_small { 1 } else { 3 },
+            lease_holders: rng.below(3) as usize,
+            faults: draw_faults(rng, is_small),
+            stall_every: pick(rng, &[3, 10, 30]) * SECOND,
+            stall_max: pick(rng, &[2, 20, 150]) * SECOND,
+            stalling_parts: draw_stalling_parts(rng),
             end: minutes * 60 * SECOND,
         }
+    }
+}
+
+/// Returns one of `choices`, which must not be empty.
+pub(crate) fn pick<T: Copy>(rng: &mut SimRng, choices: &[T]) -> T {
+    choices[rng.below(choices.len() as u64) as usize]
+}
+
+/// Returns all faults, or a random half of them. Some faults prevent others from having an effect,
+/// so runs without them reach other states (Groce and others, "Swarm testing", 2012).
+fn draw_faults(rng: &mut SimRng, is_small: bool) -> Vec<Fault> {
+    use Fault::*;
+    let common = [Kill, PowerOff, PowerCut, Pause, Isolate, Transfer];
+    let rare = [OneWay, Split, SlowLinks, SlowDisk, FailSync, FillDisk, FlipBit, Figure8];
+    let rarest = [ShiftClocks, FlipMeta, FlipRow, PowerOffEverywhere];
+    let has_all = rng.one_in(2);
+    let mut faults = Vec::new();
+    for fault in common.into_iter().chain(rare).chain(rarest) {
+        // A damaged member is replaced, for which the others must be a quorum.
+        if (has_all || rng.one_in(2)) && !(is_small && fault == FlipRow) {
+            faults.extend(std::iter::repeat_n(fault, if common.contains(&fault) { 2 } else { 1 }));
+        }
+    }
+    faults
+}
+
+/// Returns all parts, a random half, or none. The applier is listed more often, because most
+/// other parts depend on it.
+fn draw_stalling_parts(rng: &mut SimRng) -> Vec<PartName> {
+    use PartName::*;
+    let all =
+        [Apply, Apply, Apply, Log, Committer, Consensus, Background, Watch, WatchRead, CompactHash];
+    match rng.below(5) {
+        0 => Vec::new(),
+        1 | 2 => all.to_vec(),
+        _ => all.into_iter().filter(|_| rng.one_in(2)).collect(),
     }
 }
 

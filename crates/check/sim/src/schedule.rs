@@ -33,6 +33,10 @@ pub(crate) enum Event {
     Watcher(usize),
     /// Injection of a fault.
     Fault,
+    /// Stall of threads.
+    Stall,
+    /// Next action of a client that keeps a lease alive.
+    LeaseHolder(usize),
     /// Repair of a fault.
     Repair(crate::faults::Repair),
     /// Next action of the operator.

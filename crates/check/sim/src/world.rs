@@ -14,7 +14,8 @@ use crate::checkers::watch::{StreamState, WatchChecker};
 use crate::clients::{Clients, propose};
 use crate::ctx::{Ctx, end_of_faults};
 use crate::figure8::Figure8;
-use crate::node::Node;
+use crate::lease_holders::LeaseHolder;
+use crate::node::{Node, NodeEvent};
 use crate::ops::{OpId, PendingOperation};
 use crate::plan::{MS, Plan, SECOND, Time, member};
 use crate::schedule::Event;
@@ -41,6 +42,7 @@ pub(crate) struct World {
     pub(crate) removed_members: BTreeSet<MemberId>,
     pub(crate) ops: BTreeMap<OpId, PendingOperation>,
     pub(crate) clients: Clients,
+    pub(crate) lease_holders: Vec<Option<LeaseHolder>>,
     watchers: Vec<Watcher>,
     pub(crate) joiners: u64,
     /// Running scenario of figure 8.
@@ -75,6 +77,7 @@ impl World {
             ctx.schedule.after(delay, Event::Boot(member.id));
         }
         World {
+            lease_holders: vec![None; ctx.plan.lease_holders],
             ctx,
             nodes,
             cluster: mainstay_membership::cluster_id(members.iter().map(|member| member.id)),
@@ -98,8 +101,10 @@ impl World {
         self.start_watchers();
         let first_fault = 5 * SECOND + self.ctx.rng.below(self.ctx.plan.fault_every);
         self.ctx.schedule.after(first_fault, Event::Fault);
-        if self.ctx.plan.membership {
-            let first = self.ctx.jittered(20 * SECOND);
+        let first_stall = self.ctx.rng.below(2 * self.ctx.plan.stall_every);
+        self.ctx.schedule.after(first_stall, Event::Stall);
+        if let Some(every) = self.ctx.plan.change_every {
+            let first = self.ctx.jittered(every);
             self.ctx.schedule.after(first, Event::Operator);
         }
         while let Some(event) = self.ctx.schedule.next() {
@@ -145,6 +150,8 @@ impl World {
             Event::Timeout(op) => self.handle_timeout(op),
             Event::Watcher(watcher) => self.run_watcher(watcher),
             Event::Fault => self.inject_fault(),
+            Event::Stall => self.inject_stall(),
+            Event::LeaseHolder(holder) => self.run_lease_holder(holder),
             Event::Repair(repair) => self.repair(repair),
             Event::Operator => self.run_operator(),
             Event::Figure8(number) => self.figure8_timeout(number),
@@ -209,6 +216,7 @@ impl World {
         end_of_faults(&mut self.ctx);
         for (id, node) in &mut self.nodes {
             node.resume(&mut self.ctx);
+            self.ctx.at_node(3 * MS, *id, 0, NodeEvent::EndStalls);
             node.faults.slow_disk = 0;
             node.faults.full = false;
             node.disk.set_capacity(None);
@@ -233,6 +241,10 @@ impl World {
 
     fn has_recovered(&mut self) -> bool {
         self.stop_removed();
+        if self.has_last_voter_missed_removal() {
+            self.ctx.stats.count("last voters that missed the removal of their leader");
+            return true;
+        }
         if self.possibly_damaged().is_some() || self.member_without_log_end().is_some() {
             return self.is_beyond_repair();
         }
@@ -339,6 +351,8 @@ impl World {
         for response in incarnation.watch_take(&mut self.ctx, stream) {
             self.ctx.log(|| format!("watcher {n} gets {response:?}"));
             let goes = watcher.checker.check_response(&self.ctx.checkers.kv, id, &response);
+            // Every revision that a client has seen is a floor for later linearizable reads.
+            self.ctx.checkers.acked = self.ctx.checkers.acked.max(response.revision);
             if goes == StreamState::Ended {
                 self.ctx.stats.count("watchers overtaken by compactions");
                 incarnation.watch_close(stream);

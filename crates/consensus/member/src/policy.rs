@@ -43,6 +43,7 @@ impl MemberConfig {
                 delay_commit_acks: true,
                 count_reading_voter: true,
                 retry_elections_early: true,
+                sync_change_commits: true,
                 ..Config::new(id)
             },
             last_snapshot: Index(0),

@@ -231,6 +231,39 @@ fn a_change_that_is_applied_late_does_not_alter_the_voters_of_a_snapshot() {
     assert_eq!(member.conf_state(), voters(3));
 }
 
+fn removal(node: MemberId) -> ConfChange {
+    ConfChange { kind: ConfChangeKind::RemoveNode, node, ..ConfChange::default() }
+}
+
+/// The removed member stops. A leader that forgot the commit in a crash would need its vote.
+#[test]
+fn a_removal_takes_effect_nowhere_before_the_leader_has_synced_its_commit() {
+    let mut net = TestCluster::new(3);
+    net.run(40);
+    let leader = net.leader();
+    let removed = (1..=3).map(MemberId).find(|id| *id != leader).expect("three members");
+    net.stuck = Some(leader);
+    net.feed(leader, Input::ProposeConfChange { id: 5, change: removal(removed) });
+    net.run(10);
+    let status = net.members[&leader].status();
+    assert_eq!(status.commit, status.last, "the followers are a quorum");
+    assert!(net.members.values().all(|member| member.conf_state() == voters(3)));
+}
+
+#[test]
+fn a_start_knows_that_a_change_before_another_one_is_committed() {
+    let change = |index, node| Entry {
+        term: Term(2),
+        index: Index(index),
+        kind: EntryKind::ConfChange,
+        data: removal(MemberId(node)).encode(),
+    };
+    let start = LogStart { entries: vec![change(1, 5), change(2, 4)], ..LogStart::default() };
+    let state = HardState { term: Term(2), ..HardState::default() };
+    let member = MemberCore::new(MemberConfig::new(ME), state, voters(5), start).expect("it fits");
+    assert_eq!(member.status().commit, Index(1));
+}
+
 #[test]
 fn proposals_during_a_transfer_are_kept_for_the_next_leader() {
     let mut net = TestCluster::new(3);

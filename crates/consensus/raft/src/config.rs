@@ -52,6 +52,10 @@ pub struct Config {
     ///
     /// Needs `pre_vote`: pre-votes change no term, and members that hear a leader ignore them.
     pub retry_elections_early: bool,
+    /// The commit of a configuration change is synced before the change is applied, and before a
+    /// leader tells its followers. A removed member stops, so a member that forgot the commit in a
+    /// crash might never get the votes of the old configuration.
+    pub sync_change_commits: bool,
     /// The last term in which this member may have lost votes or acknowledged entries, because its
     /// log was damaged; 0 if nothing was lost. The member neither votes nor campaigns until its log
     /// ends with an entry of a later term. The leader of that term was elected without this member.
@@ -80,6 +84,7 @@ impl Config {
             delay_commit_acks: false,
             count_reading_voter: false,
             retry_elections_early: false,
+            sync_change_commits: false,
             lost_promises_until: Term(0),
             seed: 0,
         }

@@ -104,7 +104,7 @@ impl Raft {
 
     /// Sends missing entries to `to` until its window is full, or the commit index alone.
     fn catch_up(&mut self, to: MemberId) {
-        let commit = self.log.committed();
+        let commit = self.log.effective_commit();
         let send_commit =
             self.tracker.progress.get(&to).is_some_and(|progress| progress.can_bump_commit(commit));
         let mut sent = self.send_append(to, send_commit);
@@ -134,7 +134,7 @@ impl Raft {
         if entries.is_empty() && !even_if_empty {
             return false;
         }
-        let commit = self.log.committed();
+        let commit = self.log.effective_commit();
         let bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
         progress.sent_entries(entries.len(), bytes);
         progress.sent_commit(commit);
@@ -224,7 +224,7 @@ impl Raft {
     }
 
     fn send_heartbeat(&mut self, to: MemberId, context: Bytes) {
-        let committed = self.log.committed();
+        let committed = self.log.effective_commit();
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return };
         // Behind the matched index, the follower may have other entries, so it must not commit
         // further.

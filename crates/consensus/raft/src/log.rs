@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 
 use mainstay_types::{Index, Term};
 
-use crate::{Entry, Mark, Snapshot, StartError};
+use crate::{Config, Entry, EntryKind, Mark, Snapshot, StartError};
 
 /// The stored log with which a member starts.
 #[derive(Clone, Debug, Default)]
@@ -42,6 +42,8 @@ struct Write {
     mark: Mark,
     /// The last entry that is durable after this write.
     last: Index,
+    /// The commit index in the hard state of this write.
+    commit: Index,
     has_snapshot: bool,
 }
 
@@ -59,11 +61,24 @@ pub(crate) struct Log {
     snapshot: Option<Snapshot>,
     /// Whether a snapshot replaced the log and is not known to be durable.
     snapshot_pending: bool,
+    /// See [`Config::sync_change_commits`].
+    syncs_change_commits: bool,
+    /// Committed configuration changes that no durable commit index covers yet, in order.
+    unsynced_changes: VecDeque<Index>,
+}
+
+/// Returns the last but one configuration change in `entries`, which is committed. A leader appends
+/// a change only after it has applied the one before. The changes of term 1 found a cluster, and
+/// are appended together.
+fn last_but_one_change(entries: &[Entry]) -> Option<Index> {
+    let is_change = |entry: &&Entry| entry.kind != EntryKind::Normal && entry.term > Term(1);
+    entries.iter().rev().filter(is_change).nth(1).map(|entry| entry.index)
 }
 
 impl Log {
-    /// Creates the log from storage. Everything up to `applied` has been applied.
-    pub(crate) fn new(start: LogStart, applied: Index, commit: Index) -> Result<Log, StartError> {
+    /// Creates the log from storage. `commit` is the stored commit index.
+    pub(crate) fn new(start: LogStart, config: &Config, commit: Index) -> Result<Log, StartError> {
+        let applied = config.applied;
         let base = EntryId { index: start.snapshot_index, term: start.snapshot_term };
         let mut before = base;
         for entry in &start.entries {
@@ -77,6 +92,9 @@ impl Log {
         // The stored commit index may lag behind the applied index, but applied entries are
         // committed.
         let committed = commit.max(applied).max(base.index);
+        // A power cut may keep entries without the hard state behind them. A member must still not
+        // campaign with a configuration that is two changes old, whose quorums may be disjoint.
+        let committed = committed.max(last_but_one_change(&start.entries).unwrap_or_default());
         if committed > last {
             return Err(StartError::CommitBeyondLog { commit: committed, last });
         }
@@ -92,6 +110,8 @@ impl Log {
             writes: VecDeque::new(),
             snapshot: None,
             snapshot_pending: false,
+            syncs_change_commits: config.sync_change_commits,
+            unsynced_changes: VecDeque::new(),
         })
     }
 
@@ -111,6 +131,17 @@ impl Log {
 
     pub(crate) fn committed(&self) -> Index {
         self.committed
+    }
+
+    /// Returns the commit index that may take effect, here and on followers. The index stays before
+    /// a configuration change until the commit of that change is durable.
+    pub(crate) fn effective_commit(&self) -> Index {
+        self.unsynced_changes.front().map_or(self.committed, |change| Index(change.0 - 1))
+    }
+
+    /// Whether a configuration change is committed that the commit index `written` does not cover.
+    pub(crate) fn has_change_committed_after(&self, written: Index) -> bool {
+        self.unsynced_changes.back().is_some_and(|change| *change > written)
     }
 
     pub(crate) fn applied(&self) -> Index {
@@ -237,6 +268,12 @@ impl Log {
         if index > self.last() {
             return false;
         }
+        if self.syncs_change_commits {
+            let is_change = |entry: &&Entry| entry.kind != EntryKind::Normal;
+            let changes = self.between(self.committed, index).filter(is_change);
+            let changes: Vec<Index> = changes.map(|entry| entry.index).collect();
+            self.unsynced_changes.extend(changes);
+        }
         self.committed = self.committed.max(index);
         true
     }
@@ -249,7 +286,7 @@ impl Log {
 
     /// Returns committed entries that are durable on this member and were not handed out before.
     pub(crate) fn take_committed(&mut self) -> Vec<Entry> {
-        let to = self.committed.min(self.durable);
+        let to = self.effective_commit().min(self.durable);
         if self.snapshot_pending || to <= self.handed_out {
             return Vec::new();
         }
@@ -259,7 +296,7 @@ impl Log {
     }
 
     pub(crate) fn has_committed(&self) -> bool {
-        !self.snapshot_pending && self.committed.min(self.durable) > self.handed_out
+        !self.snapshot_pending && self.effective_commit().min(self.durable) > self.handed_out
     }
 
     pub(crate) fn has_unstored(&self) -> bool {
@@ -275,7 +312,12 @@ impl Log {
 
     /// Records that everything up to `taken` was given to storage under `mark`.
     pub(crate) fn record_write(&mut self, mark: Mark, has_snapshot: bool) {
-        self.writes.push_back(Write { mark, last: self.taken, has_snapshot });
+        self.writes.push_back(Write {
+            mark,
+            last: self.taken,
+            commit: self.committed,
+            has_snapshot,
+        });
     }
 
     /// Whether everything given to storage is durable.
@@ -288,6 +330,7 @@ impl Log {
         while self.writes.front().is_some_and(|write| write.mark <= mark) {
             let Some(write) = self.writes.pop_front() else { break };
             self.durable = self.durable.max(write.last);
+            self.unsynced_changes.retain(|change| *change > write.commit);
             let newest = self.snapshot.is_none() && !self.writes.iter().any(|w| w.has_snapshot);
             if write.has_snapshot && newest {
                 self.snapshot_pending = false;
@@ -301,6 +344,7 @@ impl Log {
         assert!(snapshot.index > self.committed, "a snapshot never takes back what is committed");
         self.base = EntryId { index: snapshot.index, term: snapshot.term };
         self.entries.clear();
+        self.unsynced_changes.clear();
         self.committed = snapshot.index;
         self.handed_out = snapshot.index;
         self.taken = snapshot.index;

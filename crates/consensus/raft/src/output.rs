@@ -28,7 +28,8 @@ pub struct Output {
     /// The hard state to store. A new commit index alone is stored with the next entries, or at the
     /// next tick.
     pub hard_state: Option<HardState>,
-    /// Whether storage must sync before it reports `mark`. A commit index alone needs no sync.
+    /// Whether storage must sync before it reports `mark`. A commit index alone needs no sync,
+    /// unless it commits a configuration change.
     pub must_sync: bool,
     /// Entries to store, before the hard state.
     pub entries: Vec<Entry>,
@@ -87,7 +88,8 @@ impl Raft {
         let published = self.outbox.last_hard_state;
         let vote_changed = (hard_state.term, hard_state.vote) != (published.term, published.vote);
         let (entries, snapshot) = self.log.take_unstored();
-        let must_sync = vote_changed || !entries.is_empty() || snapshot.is_some();
+        let commits_change = self.log.has_change_committed_after(published.commit);
+        let must_sync = vote_changed || commits_change || !entries.is_empty() || snapshot.is_some();
         let commit_alone = self.outbox.commit_due && hard_state != published;
         let stores = must_sync || commit_alone;
         let committed = self.log.take_committed();
@@ -126,6 +128,7 @@ impl Raft {
         let published = self.outbox.last_hard_state;
         let vote_changed = (hard_state.term, hard_state.vote) != (published.term, published.vote);
         vote_changed
+            || self.log.has_change_committed_after(published.commit)
             || (self.outbox.commit_due && hard_state != published)
             || self.is_sending_due()
             || self.log.has_unstored()
@@ -140,7 +143,9 @@ impl Raft {
     /// Reports that all writes of the outputs up to `mark` are durable.
     pub fn persisted(&mut self, mark: Mark) {
         assert!(mark <= self.outbox.last_mark, "storage is ahead of what it was given");
+        let commit = self.log.effective_commit();
         self.log.persisted(mark);
+        self.append_due |= self.role == Role::Leader && self.log.effective_commit() > commit;
         while let Some(&(written, term, vote)) = self.outbox.votes.front() {
             if written > mark {
                 break;

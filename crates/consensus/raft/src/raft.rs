@@ -125,7 +125,7 @@ impl Raft {
         start: LogStart,
     ) -> Result<Raft, StartError> {
         config.check()?;
-        let log = Log::new(start, config.applied, hard_state.commit)?;
+        let log = Log::new(start, &config, hard_state.commit)?;
         let window = Inflights::new(config.max_inflight_messages, config.max_inflight_bytes);
         let members =
             ProgressTracker::restore(window, &conf_state, log.last()).map_err(StartError::Conf)?;

@@ -129,7 +129,7 @@ impl Applier {
     pub(crate) fn apply_inline(applier: &Mutex<Applier>, shared: &Shared, mut entries: Vec<Entry>) {
         let Shared { apply: queue, hooks, .. } = shared;
         let is_next = queue.queued() == 0 || hooks.skips(Step::CheckApplyQueue);
-        let free = is_next && !hooks.skips(Step::LockInline);
+        let free = is_next && !hooks.skips(Step::LockApplier);
         let Some(mut applier) = free.then(|| applier.try_lock()).flatten() else {
             return queue.apply(entries);
         };

@@ -278,6 +278,9 @@ impl Consensus {
             let timer = next_round.filter(|_| !self.shared.hooks.skips(Step::HandOverRoundTimer));
             return self.log.persist(persist, timer);
         }
+        if self.shared.hooks.skips(Step::LockLog) {
+            return self.log.persist(persist, None);
+        }
         // Marks stay in order: the log thread's writes came before this one.
         let earlier = self.log.take_persisted();
         for mark in earlier.into_iter().chain(self.log.persist_inline(persist)) {

@@ -59,8 +59,12 @@ pub enum Setting {
 /// any other step, a member is wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Take the free lock of another part. Skipped, as if the thread of that part held the lock.
+    /// Take the free lock of the watch hub. Skipped, as if the watch thread held the lock.
     LockInline,
+    /// Take the free lock of the applier. Skipped, as if the apply thread held the lock.
+    LockApplier,
+    /// Take the free lock of the log. Skipped, as if the log thread held the lock.
+    LockLog,
     /// Check that no entries wait for the apply thread, before applying others inline.
     CheckApplyQueue,
     /// Tell the log thread when the next round is due.

@@ -54,6 +54,12 @@ impl SimulatedMember {
         self.handle.shared.consensus.run_pending(ThreadKind::Shard);
     }
 
+    /// Keeps other threads from working on raft until the next turn of the consensus thread, as if
+    /// that thread held raft's lock.
+    pub fn hold_raft(&self) {
+        self.handle.shared.consensus.restrict_to_own_thread(true);
+    }
+
     /// Locks raft.
     pub fn core(&self) -> impl Deref<Target = MemberCore> {
         MappedMutexGuard::map(self.consensus(), |consensus| &mut consensus.member)

@@ -363,7 +363,7 @@ impl Model {
             (must.count, must.more),
             "{from}: count of a read at {at}"
         );
-        (!serializable).then_some(got.revision)
+        Some(got.revision)
     }
 }
 

@@ -1,4 +1,5 @@
-//! Checker for leases: none expires early, and all expire.
+//! Checker for leases: none ends before its promised time, or while its leader could have renewed
+//! it, and all expire.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +14,13 @@ struct Promise {
     until: Time,
     /// Whether a client has requested the revocation.
     revoked: bool,
+}
+
+impl Promise {
+    /// Returns by how much the lease may end early. Clock rates differ by up to a twentieth.
+    fn margin(&self) -> Time {
+        self.ttl / 15 + 100 * MS
+    }
 }
 
 /// Times to live that clients were promised.
@@ -52,15 +60,28 @@ impl LeaseChecker {
         }
     }
 
-    /// Checks that the lease has not ended early. Clock rates differ by up to a twentieth, for
-    /// which the limit leaves a margin.
+    /// Records that a renewal has reached the newest leader. If it came in time, the lease must
+    /// last for its time to live, even if a stalled thread keeps the leader from answering.
+    pub(crate) fn reached_leader(&mut self, lease: i64, now: Time) {
+        if let Some(promise) = self.promises.get_mut(&lease)
+            && now + promise.margin() < promise.until
+        {
+            promise.until = promise.until.max(now + promise.ttl);
+        }
+    }
+
+    /// Returns the time to live of a lease whose grant was answered.
+    pub(crate) fn ttl(&self, lease: i64) -> Option<Time> {
+        self.promises.get(&lease).map(|promise| promise.ttl)
+    }
+
+    /// Checks that the lease has not ended early.
     pub(crate) fn revoked(&mut self, lease: i64, now: Time) {
         let Some(promise) = self.promises.get(&lease) else { return };
         self.expired += u64::from(!promise.revoked);
         let early = promise.until.saturating_sub(now);
-        let allowed = promise.ttl / 15 + 100 * MS;
         assert!(
-            promise.revoked || early <= allowed,
+            promise.revoked || early <= promise.margin(),
             "lease {lease} ends {early} us before its time ({} us)",
             promise.ttl
         );

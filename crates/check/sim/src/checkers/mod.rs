@@ -3,6 +3,7 @@
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod linear;
+pub(crate) mod members;
 pub(crate) mod raft;
 pub(crate) mod watch;
 
@@ -18,9 +19,10 @@ use crate::plan::Time;
 #[derive(Default)]
 pub(crate) struct Checkers {
     pub(crate) raft: raft::RaftChecker,
+    pub(crate) members: members::MemberChecker,
     pub(crate) kv: kv::Model,
     pub(crate) leases: lease::LeaseChecker,
-    /// Highest revision in any reply to a client.
+    /// Highest revision that any client has seen, also in a serializable read or a watch.
     pub(crate) acked: i64,
     /// The id that a member has given to the proposal of each operation.
     pub(crate) request_ids: BTreeMap<OpId, u64>,

@@ -155,6 +155,11 @@ impl RaftChecker {
         assert_eq!(known, digest, "{first} and {by} differ in their state at {index}");
     }
 
+    /// Returns whether no leader was elected in a term after `term`.
+    pub(crate) fn is_newest_term(&self, term: Term) -> bool {
+        self.leaders.last_key_value().is_none_or(|(newest, _)| *newest <= term)
+    }
+
     /// Returns the last index that any member has applied.
     pub(crate) fn applied_index(&self) -> Index {
         Index(self.applied.len() as u64)

@@ -79,6 +79,7 @@ impl BootHooks for SimHooks<'_> {
 
     fn member_config(&mut self, config: &mut MemberConfig) {
         config.raft.max_size_per_message = self.ctx.plan.message_bytes;
+        config.raft.sync_change_commits = !self.ctx.has(Bug::ChangeCommitUnsynced);
     }
 
     fn defrag_threshold(&mut self, _: u64) -> u64 {
@@ -129,7 +130,11 @@ impl Node {
         let faults = &self.faults;
         let is_intact = faults.flipped.is_none() && !faults.lost_log_end && !faults.may_be_damaged;
         match boot(&disk, &self.options, ctx, is_intact) {
-            Ok(booted) => self.start_node(ctx, booted),
+            Ok(booted) => {
+                let commit = booted.member.status().commit;
+                ctx.checkers.members.check_start(self.id, commit, is_intact);
+                self.start_node(ctx, booted);
+            }
             Err(why) => self.handle_failed_boot(ctx, &why),
         }
     }
@@ -176,6 +181,7 @@ impl Node {
             observations: Mutex::default(),
             planted: PlantedBug::new(ctx, &self.disk).map(Mutex::new),
             rng: Mutex::new(ctx.rng.fork()),
+            locked_parts: Mutex::default(),
             round_interval: ctx.plan.round_interval,
         });
         let clock = Arc::new(DriverClock::default());

@@ -41,7 +41,11 @@ impl RunningNode {
                     ctx.stats.count("entries written right behind a snapshot");
                 }
             }
-            Observation::ReceivedSnapshot(index) => self.received_snapshots.push(index),
+            Observation::Reconfigured => self.check_conf = true,
+            Observation::ReceivedSnapshot(index) => {
+                self.check_conf = true;
+                self.received_snapshots.push(index);
+            }
             Observation::SnapshotWanted => self.takes_snapshot = true,
             Observation::SnapshotTaken => {
                 self.takes_snapshot = false;
@@ -52,12 +56,14 @@ impl RunningNode {
                 ctx.stats.events += 1;
                 ctx.log(|| format!("{} applies {} of term {}", self.id, entry.index, entry.term));
                 ctx.checkers.check_applying(self.id, &entry, ctx.schedule.now());
-                self.check_conf |= entry.kind != EntryKind::Normal;
                 if let Some(batch) = batch.filter(|_| !self.may_be_damaged) {
                     ctx.checkers.raft.check_batch(self.id, entry.index, &batch);
                 }
             }
             Observation::MemberAdded(member) => ctx.new_members.push(*member),
+            Observation::Configured(index, conf) => {
+                ctx.checkers.members.applied(self.id, index, conf)
+            }
             Observation::Digest(..) if self.may_be_damaged => {}
             Observation::Digest(index, digest) => {
                 ctx.checkers.raft.check_digest(self.id, index, digest.map_err(NodeEnd::disk)?);
@@ -90,7 +96,15 @@ impl RunningNode {
         super::planted::report_commit(ctx, &core);
         if status.commit != self.seen_commit {
             ctx.checkers.raft.check_committed(&core, &status, self.seen_commit);
+            if status.role == Role::Leader {
+                ctx.checkers.members.committed(self.id, self.seen_commit.next()..=status.commit);
+            }
             self.seen_commit = status.commit;
+        }
+        // Raft uses the initial members before they are applied.
+        let index = status.applied.max(Index(status.first.0 - 1));
+        if std::mem::take(&mut self.check_conf) && index.0 >= ctx.plan.initial_members as u64 {
+            ctx.checkers.members.check_raft(self.id, index, &core.conf_state());
         }
         if (before.leader, before.term) != (status.leader, status.term) {
             ctx.log(|| format!("{} has changed to {status:?}", self.id));
@@ -112,15 +126,12 @@ impl RunningNode {
     /// Checks the replicated state, and counts the effects of a full disk.
     pub(super) fn check_state(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
         self.applied = self.handle().raft_status().applied;
-        if self.received_snapshots.first().is_some_and(|index| *index <= self.applied) {
-            let index = self.received_snapshots.remove(0);
+        let installed = self.received_snapshots.extract_if(.., |index| *index <= self.applied);
+        if let Some(index) = installed.last() {
             ctx.log(|| format!("{} installs the snapshot at {index}", self.id));
             ctx.stats.count("snapshots installed");
             self.last_commit_complete = false;
             self.check_digest(ctx)?;
-        }
-        if self.check_conf {
-            self.check_configuration(ctx);
         }
         let before = std::mem::replace(&mut self.space, self.member.space());
         self.last_commit_complete &= !self.space.db_full;
@@ -142,24 +153,5 @@ impl RunningNode {
             ctx.checkers.raft.check_digest(self.id, self.applied, digest);
         }
         Ok(())
-    }
-
-    /// Checks that raft's configuration is the applied one, and does not include proposed or
-    /// refused changes.
-    fn check_configuration(&mut self, ctx: &Ctx) {
-        let applied = self.applied;
-        // Raft uses the configuration of a received snapshot, and the initial members, before they
-        // are applied. Raft learns of other changes in its next turn.
-        let is_early = applied.0 < ctx.plan.initial_members as u64 || self.status.applied < applied;
-        if is_early || self.is_installing() {
-            return;
-        }
-        self.check_conf = false;
-        let (raft, members) = (self.member.core().conf_state(), self.member.machine().conf_state());
-        assert!(
-            raft.is_equivalent(&members),
-            "{} counts {raft:?} at {applied}, where the members are {members:?}",
-            self.id
-        );
     }
 }

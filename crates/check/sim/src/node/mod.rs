@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_driver::simulation::{SimulatedMember, SpaceStatus};
+use mainstay_driver::simulation::{PartName, SimulatedMember, SpaceStatus};
 use mainstay_driver::{Bootstrap, Handle, Options, StopReason, WatchStream};
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimDisk;
@@ -48,6 +48,12 @@ pub(crate) enum NodeEvent {
     Turn(usize),
     /// Deadline of the thread with this number, by the node's clock.
     Timer(usize, Duration),
+    /// The thread of this part gets no turn for this time.
+    Stall(PartName, Time),
+    /// End of the stall of the thread with this number.
+    EndStall(usize),
+    /// End of all stalls.
+    EndStalls,
     /// Next step of a requested defragmentation.
     Defrag,
     /// Check whether the cluster has a version.
@@ -154,7 +160,7 @@ pub(crate) struct RunningNode {
     takes_snapshot: bool,
     /// Ids of the proposals that the driver has accepted, but not given to raft.
     unproposed: BTreeSet<u64>,
-    /// Whether the configuration may have changed since the last check.
+    /// Whether raft's configuration may have changed since the last check.
     check_conf: bool,
     /// Commit index and leader's term at the last check.
     seen_commit: Index,
@@ -343,6 +349,9 @@ impl RunningNode {
         match what {
             NodeEvent::Turn(thread) => self.run_turn(ctx, thread),
             NodeEvent::Timer(thread, deadline) => self.timer_expired(ctx, thread, deadline),
+            NodeEvent::Stall(part, time) => self.stall(ctx, part, time),
+            NodeEvent::EndStall(thread) => self.end_stall(ctx, thread),
+            NodeEvent::EndStalls => (0..self.threads.len()).for_each(|n| self.end_stall(ctx, n)),
             NodeEvent::Defrag => self.poll_defrag(ctx)?,
             NodeEvent::SetVersion => self.set_version(ctx),
             NodeEvent::Packet(packet) => self.receive(ctx, *packet)?,

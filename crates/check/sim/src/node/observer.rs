@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use mainstay_apply::{Applied, Machine, MemberChange};
 use mainstay_backend::Batch;
-use mainstay_driver::simulation::{Hooks, Setting, Step};
+use mainstay_driver::simulation::{Hooks, PartName, Setting, Step};
 use mainstay_driver::{DbCopy, NoPeers, PeerCall, PendingAnswer, Transport};
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimRng;
 use mainstay_member::{Effect, Input, MemberCore};
 use mainstay_membership::{Member, Membership};
 use mainstay_mvcc::MvccError;
-use mainstay_raft::{Entry, Message, StepError};
+use mainstay_raft::{ConfState, Entry, Message, StepError};
 use mainstay_types::{Index, MemberId, Term};
 use mainstay_watch::{HistoryError, HistorySlice};
 use parking_lot::Mutex;
@@ -36,11 +36,15 @@ pub(super) enum Observation {
     Logged(Option<Term>, Vec<Entry>),
     /// A leader's snapshot went to the log.
     ReceivedSnapshot(Index),
+    /// Raft was told that a change of the configuration is applied.
+    Reconfigured,
     SnapshotWanted,
     SnapshotTaken,
     Ignored(MemberId, StepError),
     Applied(Entry, Option<Batch>),
     MemberAdded(Box<Member>),
+    /// The state machine has this configuration after the change at this index.
+    Configured(Index, ConfState),
     Digest(Index, Result<u64, MvccError>),
 }
 
@@ -49,6 +53,8 @@ pub(super) struct Observer {
     pub(super) observations: Mutex<Vec<Observation>>,
     pub(super) planted: Option<Mutex<PlantedBug>>,
     pub(super) rng: Mutex<SimRng>,
+    /// Parts whose stalled threads hold their locks.
+    pub(super) locked_parts: Mutex<Vec<PartName>>,
     /// Longest interval between two rounds.
     pub(super) round_interval: Time,
 }
@@ -61,6 +67,9 @@ impl Observer {
 
 impl Hooks for Observer {
     fn input(&self, member: &mut MemberCore, input: Input) -> Option<Input> {
+        if matches!(input, Input::ConfChangeApplied { .. }) {
+            self.record(Observation::Reconfigured);
+        }
         let input = match &self.planted {
             Some(planted) => planted.lock().input(member, input)?,
             None => input,
@@ -101,6 +110,9 @@ impl Hooks for Observer {
 
     fn before_rows(&self, machine: &Machine, entry: &Entry, applied: &Applied) {
         self.record(Observation::Applied(entry.clone(), applied.batch.clone()));
+        if applied.effects.conf_change.is_some() {
+            self.record(Observation::Configured(entry.index, machine.conf_state()));
+        }
         if let Some(change) = &applied.effects.conf_change
             && let Ok(MemberChange::Added(member)) = &change.outcome
         {
@@ -137,8 +149,12 @@ impl Hooks for Observer {
     }
 
     fn skips(&self, step: Step) -> bool {
+        let is_locked = |part| self.locked_parts.lock().contains(&part);
         match step {
-            Step::LockInline => self.rng.lock().one_in(3),
+            Step::LockInline => is_locked(PartName::Watch) || self.rng.lock().one_in(3),
+            Step::LockApplier => is_locked(PartName::Apply) || self.rng.lock().one_in(3),
+            // The only voter writes under raft's lock, which takes no simulated time.
+            Step::LockLog => is_locked(PartName::Log) || self.rng.lock().one_in(8),
             step => self.planted.as_ref().is_some_and(|planted| planted.lock().skips(step)),
         }
     }

@@ -67,6 +67,7 @@ impl PlantedBug {
             | (Bug::WatchLostAtCompaction, Step::ReportCompaction)
             | (Bug::WatchLostWhenFull, Step::ReportFullOutbox)
             | (Bug::LateAlarmStays, Step::AwaitLateAlarm)
+            | (Bug::ReadBesideLearner, Step::CountLearners)
             | (Bug::RenewByDeposed, Step::ConfirmLeader)
             | (Bug::LeaseNotExtended, Step::DemoteLeases) => true,
             (Bug::LeaseNotExtended, Step::PromoteLeases) => {
@@ -91,6 +92,9 @@ impl PlantedBug {
             }
             (_, Input::Propose { id, data }) => return self.proposal(member, *id, data.clone()),
             (Bug::ConfAtAppend, Input::ConfChangeApplied { .. }) => return None,
+            (Bug::ChangeOverSnapshot, Input::ConfChangeApplied { index, .. }) => {
+                *index = status.first.max(*index);
+            }
             (Bug::SnapshotAhead, Input::SnapshotReady { snapshot, .. }) => {
                 snapshot.index = status.applied;
                 snapshot.term = member.entry_term(status.applied).unwrap_or(snapshot.term);

@@ -56,6 +56,9 @@ impl RunningNode {
                 Box::pin(range(handle, request, serializable))
             }
             Operation::KeepAlive(lease) if handle.leads() => {
+                if ctx.checkers.raft.is_newest_term(self.status.term) {
+                    ctx.checkers.leases.reached_leader(lease, ctx.now());
+                }
                 Box::pin(async move { handle.lease_renew(LeaseId(lease)).await.map(Reply::Alive) })
             }
             Operation::KeepAlive(lease) => {

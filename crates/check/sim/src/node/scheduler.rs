@@ -1,7 +1,8 @@
 //! Runs the parts of the real driver as an operating system would run their threads.
 //!
 //! A part gets a turn only after a wake-up or at its deadline, and some time later. So a missing
-//! wake-up stalls a simulated member as it would stall a real one.
+//! wake-up stalls a simulated member as it would stall a real one. Any thread may also stall for
+//! minutes, with or without the lock of its part.
 
 use std::time::Duration;
 
@@ -22,11 +23,16 @@ pub(super) struct Thread {
     is_runnable: bool,
     /// Deadline for which a timer is scheduled.
     timer: Option<Duration>,
+    /// Whether the thread gets no turn, and whether it has missed one.
+    is_stalled: bool,
+    has_missed_turn: bool,
 }
 
 impl Thread {
     pub(super) fn new((name, part): (PartName, Box<dyn Part>)) -> Thread {
-        Thread { name, part, next: NextTurn::Now, is_runnable: false, timer: None }
+        let (is_runnable, is_stalled, has_missed_turn) = (false, false, false);
+        let (next, timer) = (NextTurn::Now, None);
+        Thread { name, part, next, is_runnable, timer, is_stalled, has_missed_turn }
     }
 
     fn waits_for_input(&self) -> bool {
@@ -64,7 +70,43 @@ impl RunningNode {
         }
     }
 
+    /// Gives the thread of a part no turn for `time`. In most cases the thread holds the lock
+    /// of its part, as in a slow entry or a sync. Other threads then cannot do its work inline.
+    pub(super) fn stall(&mut self, ctx: &mut Ctx, name: PartName, time: Time) {
+        let n = self.threads.iter().position(|thread| thread.name == name).expect("a part");
+        if !ctx.faults || std::mem::replace(&mut self.threads[n].is_stalled, true) {
+            return;
+        }
+        let holds_lock = !ctx.rng.one_in(3);
+        ctx.stats.count("fault: thread stalled");
+        ctx.log(|| format!("{name:?} of {} stalls for {} ms ({holds_lock})", self.id, time / MS));
+        if holds_lock {
+            self.observer.locked_parts.lock().push(name);
+            if name == PartName::Consensus {
+                self.member.hold_raft();
+            }
+        }
+        self.after(ctx, time, NodeEvent::EndStall(n));
+    }
+
+    pub(super) fn end_stall(&mut self, ctx: &mut Ctx, n: usize) {
+        let thread = &mut self.threads[n];
+        if !std::mem::take(&mut thread.is_stalled) {
+            return;
+        }
+        ctx.log(|| format!("{:?} of {} goes on", thread.name, self.id));
+        self.observer.locked_parts.lock().retain(|name| *name != thread.name);
+        if std::mem::take(&mut thread.has_missed_turn) {
+            self.after(ctx, 0, NodeEvent::Turn(n));
+        }
+    }
+
     pub(super) fn run_turn(&mut self, ctx: &mut Ctx, n: usize) {
+        let thread = &mut self.threads[n];
+        if thread.is_stalled {
+            (thread.is_runnable, thread.has_missed_turn) = (true, true);
+            return;
+        }
         let name = self.threads[n].name;
         self.before_turn(ctx, name);
         let had_rows = name == PartName::Committer && self.handle().backend().pending_ops() > 0;
