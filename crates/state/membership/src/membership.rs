@@ -37,6 +37,10 @@ pub enum ValidateError {
     /// The number of learners has reached `--max-learners`.
     #[error("membership: too many learner members in cluster")]
     TooManyLearners,
+    /// The member to remove is the only voter. Two removals that members check against outdated
+    /// lists lead here. etcd panics on such an entry, at every start.
+    #[error("membership: cannot remove the last voter")]
+    LastVoter,
 }
 
 /// A row of the membership buckets that cannot be decoded.
@@ -145,6 +149,7 @@ impl Membership {
                 Err(ValidateError::NotLearner)
             }
             (Change::UpdatePeerUrls(_, urls), Some(_)) => self.check_urls_free(id, urls),
+            (Change::Remove(_), Some(_)) if self.voters() == [id] => Err(ValidateError::LastVoter),
             (Change::Promote(_) | Change::Remove(_), Some(_)) => Ok(()),
         }
     }

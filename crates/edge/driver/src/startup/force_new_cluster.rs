@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use mainstay_membership::Member;
+use mainstay_membership::{Change, Member};
 use mainstay_raft::{
     ConfChange, ConfChangeKind, ConfChangeV2, ConfState, Entry, EntryKind, HardState, StartError,
 };
@@ -57,17 +57,21 @@ pub(super) fn rewrite_log(
             data: change.encode(),
         });
     };
-    for &other in members.iter().filter(|id| **id != me) {
-        append(ConfChangeKind::RemoveNode, other, Vec::new());
-    }
     if !members.contains(&me) {
-        // As in etcd: without this entry the cluster would have no voter.
+        // As in etcd. The entry comes first, because the last voter cannot be removed.
         let member = Member {
             id: me,
             peer_urls: vec!["http://localhost:2380".to_owned(), "http://localhost:7001".to_owned()],
             ..Member::default()
         };
         append(ConfChangeKind::AddNode, me, member.to_json());
+    } else if conf_state.learners.contains(&me) {
+        // Every member refuses this entry if the log has promoted this member before.
+        let promotion = Change::Promote(me).encode(0).context.unwrap_or_default();
+        append(ConfChangeKind::AddNode, me, promotion.to_vec());
+    }
+    for &other in members.iter().filter(|id| **id != me) {
+        append(ConfChangeKind::RemoveNode, other, Vec::new());
     }
     let commit = Index(last.0 + added.len() as u64);
     let state = HardState { commit, ..state };

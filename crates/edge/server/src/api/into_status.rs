@@ -57,6 +57,7 @@ impl IntoStatus for ValidateError {
             ValidateError::PeerUrlExists => errors::PEER_URL_EXIST,
             ValidateError::NotLearner => errors::MEMBER_NOT_LEARNER,
             ValidateError::TooManyLearners => errors::TOO_MANY_LEARNERS,
+            ValidateError::LastVoter => errors::MEMBER_NOT_ENOUGH_STARTED,
         };
         named.status()
     }

@@ -25,6 +25,7 @@ fn changes_are_refused_in_etcds_order() {
     let clash = Member { id: MemberId(9), ..member(3, true) };
     assert_eq!(check(Change::Add(member(2, false))), Err(ValidateError::IdRemoved));
     assert_eq!(check(Change::Remove(MemberId(2))), Err(ValidateError::IdRemoved));
+    assert_eq!(check(Change::Remove(MemberId(1))), Err(ValidateError::LastVoter));
     assert_eq!(check(Change::Add(member(1, false))), Err(ValidateError::IdExists));
     assert_eq!(check(Change::Add(clash)), Err(ValidateError::PeerUrlExists));
     assert_eq!(check(Change::Add(member(4, true))), Err(ValidateError::TooManyLearners));
