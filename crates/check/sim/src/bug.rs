@@ -148,6 +148,15 @@ bugs! {
     /// docs/design/departures.md, the late commit of the db.
     ChangeCommitUnsynced = "change-commit-unsynced",
         "a configuration change takes effect before its commit is on the disk";
+    /// docs/design/departures.md, renewals.
+    RenewAfterApplied = "renew-after-applied",
+        "a renewal waits for the leader's applier, while the countdown runs on";
+    /// docs/design/departures.md, renewals.
+    CheckRenewalAfterApplied = "check-renewal-after-applied",
+        "the permission for a renewal waits for the applier, while the countdown runs on";
+    /// docs/design/lease-checkpoints.md.
+    LateCheckpoint = "late-checkpoint",
+        "a lease is renewed while its checkpoint is on its way, and the next leader counts from that";
 }
 
 impl Bug {

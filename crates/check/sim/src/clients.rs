@@ -123,6 +123,9 @@ impl World {
         {
             self.ctx.maybe_kill(200, leader, "fault: killed after an answer");
         }
+        if matches!(reply, Reply::Applied(_)) {
+            self.auth_setup.applied(id);
+        }
         if self.probe == Some(id) && matches!(reply, Reply::Applied(Ok(_))) {
             self.probed = true;
         }
@@ -312,6 +315,10 @@ impl World {
     }
 
     fn draw_grant(&mut self) -> Operation {
+        // The model does not know that a revocation from before authentication would be refused.
+        if !self.continue_auth_setup() {
+            return self.draw_put(false);
+        }
         self.clients.next_lease += 1;
         let ttl = 2 + self.ctx.rng.below(30) as i64;
         let lease_grant = Some(pb::LeaseGrantRequest { id: self.clients.next_lease, ttl });

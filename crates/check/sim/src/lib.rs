@@ -10,6 +10,7 @@
 //! A checker panics when it finds a violation. [`run`] returns its message, and the seed reproduces
 //! the run. [`Bug`] reintroduces known bugs, to test that they are caught.
 
+mod auth;
 mod bit_flips;
 mod bug;
 mod checkers;

@@ -77,6 +77,10 @@ pub(crate) struct Plan {
     pub(crate) watchers: usize,
     /// Clients that keep a lease alive.
     pub(crate) lease_holders: usize,
+    /// Whether leaders write checkpoints of leases.
+    pub(crate) checkpoints: bool,
+    /// Whether authentication is turned on. A user who is not root then renews the leases.
+    pub(crate) auth: bool,
     /// Average time between faults.
     pub(crate) fault_every: Time,
     /// Faults of this run. A fault that is listed twice is twice as likely.
@@ -134,6 +138,8 @@ impl Plan {
             change_every: changes.then(|| pick(rng, &[4, 20]) * SECOND),
             voters_min: if is_small { 1 } else { 3 },
             lease_holders: rng.below(3) as usize,
+            checkpoints: rng.one_in(4),
+            auth: rng.one_in(3),
             faults: draw_faults(rng, is_small),
             stall_every: pick(rng, &[3, 10, 30]) * SECOND,
             stall_max: pick(rng, &[2, 20, 150]) * SECOND,

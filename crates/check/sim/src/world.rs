@@ -9,6 +9,7 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{ClusterId, KeyRange, MemberId};
 use mainstay_watch::{Create, Filters, StreamId};
 
+use crate::auth::AuthSetup;
 use crate::bug::Bug;
 use crate::checkers::watch::{StreamState, WatchChecker};
 use crate::clients::{Clients, propose};
@@ -42,6 +43,7 @@ pub(crate) struct World {
     pub(crate) removed_members: BTreeSet<MemberId>,
     pub(crate) ops: BTreeMap<OpId, PendingOperation>,
     pub(crate) clients: Clients,
+    pub(crate) auth_setup: AuthSetup,
     pub(crate) lease_holders: Vec<Option<LeaseHolder>>,
     watchers: Vec<Watcher>,
     pub(crate) joiners: u64,
@@ -77,6 +79,7 @@ impl World {
             ctx.schedule.after(delay, Event::Boot(member.id));
         }
         World {
+            auth_setup: AuthSetup::default(),
             lease_holders: vec![None; ctx.plan.lease_holders],
             ctx,
             nodes,
@@ -180,6 +183,7 @@ impl World {
         self.check_lost_log_end();
         self.disarm_for_removed();
         if !self.faults_ended {
+            self.continue_auth_setup();
             if now >= self.ctx.plan.end {
                 self.end_faults();
             }

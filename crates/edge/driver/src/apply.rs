@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_apply::{Applied, ConfEffect, Effects, LeaseChange, Machine, MemberChange};
+use mainstay_apply::{Applied, ConfEffect, Effects, Machine, MemberChange};
 use mainstay_failpoints::fail_point;
 use mainstay_raft::{Entry, EntryKind, Snapshot};
 use mainstay_types::{Index, Term};
@@ -82,10 +82,6 @@ impl Part for ApplyPart {
                 applier.lock().install(&snapshot);
                 shared.apply.count_executed();
                 shared.consensus.run_pending(ThreadKind::Apply);
-            }
-            Some(ApplyCommand::Query(question)) => {
-                shared.apply.count_query_taken();
-                question(&applier.lock().machine);
             }
             Some(ApplyCommand::TakeSnapshot) => applier.lock().take_snapshot(),
             Some(ApplyCommand::PublishView) => applier.lock().publish_view(),
@@ -195,7 +191,7 @@ impl Applier {
             fail_point!("compactAfterCommitScheduledCompact");
         }
         self.shared.hooks.after_rows(&self.machine);
-        self.change_leases(&leases);
+        self.shared.leases.apply(&leases);
         if let Some(batch) = event_batch(events) {
             turn.events.push(Arc::new(batch));
         }
@@ -211,7 +207,7 @@ impl Applier {
     /// Passes the effects of an entry on to the other parts of the member.
     fn apply_effects(&mut self, effects: Effects) {
         let shared = &*self.shared;
-        if effects.first_of_term && shared.leads() && !shared.hooks.skips(Step::PromoteLeases) {
+        if effects.first_of_term {
             // Leases start to count down on a new leader as it applies its first entry.
             let extend = shared.options.election_timeout;
             let term = self.applied.1;
@@ -235,6 +231,8 @@ impl Applier {
             shared.change_tokens(&change);
         }
         if effects.auth_changed {
+            // A new right must not open a view from before the grant, with keys deleted since.
+            shared.view.store(self.machine.view());
             shared.publish_auth(self.machine.auth());
         }
         if effects.snapshot_now {
@@ -290,11 +288,15 @@ impl Applier {
         }
     }
 
-    /// Publishes the results of a turn in this order: view, events, applied index, replies. A
+    /// Publishes the results of a turn in this order: view, leases, events, applied index, replies. A
     /// client that has its reply may already rely on the others.
     fn publish(&mut self, turn: ApplyResults) {
         let shared = &*self.shared;
         shared.view.store(self.machine.view());
+        let leases = self.machine.leases();
+        if leases.changes() != shared.lease_table.load().changes() {
+            shared.lease_table.store(Arc::new(leases.clone()));
+        }
         shared.watch.publish_all(turn.events);
         if let Some(revision) = turn.compacted {
             shared.watch.compacted(revision);
@@ -376,32 +378,20 @@ impl Applier {
         }
         shared.membership.store(Arc::clone(self.machine.membership()));
         shared.alarms.store(Arc::clone(self.machine.alarms()));
-        shared.void_changed_tokens(self.machine.auth());
-        shared.publish_auth(self.machine.auth());
-        // Only a leader counts leases down, and this member follows.
-        shared.leases.demote();
         let view = self.machine.view();
         let (revision, compacted) = (view.revision(), view.compact_revision());
         self.compacted = compacted;
         shared.hashes.clear();
+        shared.void_changed_tokens(self.machine.auth());
+        shared.publish_auth(self.machine.auth());
         shared.view.store(view);
+        shared.lease_table.store(Arc::new(self.machine.leases().clone()));
         shared.watch.skip_to(revision);
         if compacted > 0 {
             shared.watch.compacted(compacted);
         }
         shared.status.applied.store(self.applied.0.0, Ordering::Release);
         shared.update_transport();
-    }
-
-    fn change_leases(&self, changes: &[LeaseChange]) {
-        let leases = &self.shared.leases;
-        for change in changes {
-            match change {
-                LeaseChange::Granted(lease) => leases.granted(*lease),
-                LeaseChange::Revoked(id) => leases.revoked(*id),
-                LeaseChange::Checkpointed(id, remaining) => leases.checkpointed(*id, *remaining),
-            }
-        }
     }
 
     /// Requests a `.snap` file, with the membership exactly at the applied index.

@@ -132,6 +132,7 @@ impl Assembly {
             identity,
             status: AtomicStatus::default(),
             view,
+            lease_table: ArcSwap::from_pointee(machine.leases().clone()),
             membership: ArcSwap::new(Arc::clone(machine.membership())),
             alarms: ArcSwap::new(Arc::clone(machine.alarms())),
             auth: ArcSwap::new(Arc::clone(machine.auth())),

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use mainstay_apply::{Alarms, AuthInfo, Machine, Reply};
+use mainstay_apply::{Alarms, AuthInfo, Reply};
 use mainstay_backend::Backend;
 use mainstay_membership::Membership;
 use mainstay_mvcc::{HashKv, MvccError, View};
@@ -288,23 +288,6 @@ impl Handle {
     /// Opens a watch stream.
     pub fn watch_stream(&self) -> WatchStream {
         self.shared.watch.open_stream()
-    }
-
-    /// Runs `question` on the apply thread, between two entries.
-    ///
-    /// # Errors
-    /// `Stopped` when the member stops.
-    pub async fn query_state<T: Send + 'static>(
-        &self,
-        question: impl FnOnce(&Machine) -> T + Send + 'static,
-    ) -> Result<T, RequestError> {
-        let (slot, answer) = oneshot::channel();
-        let job = Box::new(move |machine: &Machine| {
-            // A cancelled caller has dropped its receiver.
-            let _ = slot.send(question(machine));
-        });
-        self.shared.apply.query(job).map_err(|_| RequestError::Stopped)?;
-        answer.await.map_err(|_| RequestError::Stopped)
     }
 
     /// Runs `work` on the read pool: disk reads and long scans, away from the shards.

@@ -83,10 +83,14 @@ pub enum Step {
     CountLearners,
     /// Confirm the leadership before renewing a lease.
     ConfirmLeader,
-    /// Start the countdown of leases anew on a new leader.
-    PromoteLeases,
-    /// End the countdown of leases on a former leader.
-    DemoteLeases,
+    /// End the countdown of leases when the leader changes.
+    RestartCountdown,
+    /// Renew a known lease without waiting for the applier.
+    RenewBeforeApplied,
+    /// Check the keys of a lease without waiting for the applier.
+    CheckRenewalAtOnce,
+    /// Clear a checkpoint that is proposed but not applied, before renewing its lease.
+    ClearProposedCheckpoint,
     /// Keep the note of a NOSPACE for the disk while its proposal may still arrive.
     AwaitLateAlarm,
 }

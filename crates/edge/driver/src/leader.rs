@@ -4,5 +4,6 @@ mod auto_compaction;
 pub(crate) mod background;
 pub(crate) mod corruption;
 pub(crate) mod lease_checkpoints;
+mod lease_expiry;
 pub(crate) mod leases;
 pub(crate) mod version_monitor;

@@ -11,6 +11,7 @@ use mainstay_apply::{Alarms, Auth, TokenChange};
 use mainstay_backend::Backend;
 use mainstay_credentials::SimpleTokens;
 use mainstay_env::{Clock, Disk};
+use mainstay_lease::LeaseTable;
 use mainstay_membership::{Member, Membership};
 use mainstay_mvcc::View;
 use mainstay_proto::etcdserverpb as pb;
@@ -45,6 +46,8 @@ pub(crate) struct Shared {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) status: AtomicStatus,
     pub(crate) view: Arc<ArcSwap<View>>,
+    /// The leases and their keys, as of the published view.
+    pub(crate) lease_table: ArcSwap<LeaseTable>,
     pub(crate) membership: ArcSwap<Membership>,
     pub(crate) alarms: ArcSwap<Alarms>,
     pub(crate) auth: ArcSwap<Auth>,

@@ -251,9 +251,11 @@ pub(crate) async fn authorize_lease<M: MemberApi, T>(
     require_user(caller.identity()).map_err(IntoStatus::into_status)?;
     let mut auth = member.auth();
     let mut caller = caller.clone();
-    if auth.check_admin(caller.identity()).is_err() {
-        // A member that lags may not know all keys of the lease. The leader, which will be asked,
-        // does.
+    // A renewal that passes must not wait for the applier, because the lease may expire meanwhile.
+    let renews =
+        || what == LeaseAccess::Renew && member.may_renew(caller.identity(), lease) == Some(true);
+    if auth.check_admin(caller.identity()).is_err() && !renews() {
+        // A member that lags may not know all keys of the lease, or a permission that was granted.
         member.linearizable().await?;
         caller = caller.refresh(member)?;
         auth = member.auth();
@@ -262,6 +264,32 @@ pub(crate) async fn authorize_lease<M: MemberApi, T>(
     let permitted = Authorized::new(request, caller.identity().clone(), auth.is_enabled());
     permitted.recheck(member.auth_enabled(), || member.auth().revision())?;
     Ok(permitted)
+}
+
+/// Like [`authorize_lease`] for a renewal. If this member lags so far that it does not know the
+/// lease, the keys that `leaders_keys` returns are checked.
+///
+/// # Errors
+/// As [`authorize`], or the error of `leaders_keys`.
+pub(crate) async fn authorize_renewal<M: MemberApi>(
+    member: &M,
+    caller: &Caller,
+    request: pb::LeaseKeepAliveRequest,
+    leaders_keys: impl Future<Output = Result<Vec<bytes::Bytes>, Status>>,
+) -> Result<Authorized<pb::LeaseKeepAliveRequest>, Status> {
+    let (lease, user) = (request.id, caller.identity());
+    if member.auth_enabled()
+        && require_user(user).is_ok()
+        && member.auth().check_admin(user).is_err()
+        && member.may_renew(user, lease).is_none()
+    {
+        let keys = leaders_keys.await?;
+        let (auth, point) = (member.auth(), bytes::Bytes::new());
+        if keys.iter().all(|key| auth.check_write(user, key, &point).is_ok()) {
+            return Ok(Authorized::new(request, user.clone(), true));
+        }
+    }
+    authorize_lease(member, caller, (lease, LeaseAccess::Renew), request).await
 }
 
 /// Checks access to every key that is attached to these leases on this member.
@@ -294,7 +322,7 @@ pub(crate) fn check_keys_readable<M: MemberApi>(
     readable.map_err(IntoStatus::into_status)
 }
 
-/// Number of leases that are checked in one go. No entries are applied in the meantime.
+/// Number of leases that are checked in one job of the read pool.
 const LEASES_PER_CHECK: usize = 1_000;
 
 /// Returns the request for the list of all leases if the caller may read every key of every lease.

@@ -14,7 +14,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_apply::{Auth, AuthError, AuthRequest, Reply};
+use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply};
 use mainstay_credentials::ClientOrigin;
 use mainstay_driver::{DbCopy, Identity};
 use mainstay_grpc::Status;
@@ -223,6 +223,10 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
         leases: Vec<i64>,
         check: impl Fn(&NextKey<'_>) -> Result<(), AuthError> + Send + 'static,
     ) -> impl Future<Output = Result<(), Status>>;
+
+    /// Returns whether a user may write all keys that this member knows to be attached to a lease,
+    /// or `None` if it does not know the lease.
+    fn may_renew(&self, user: &AuthInfo, lease: i64) -> Option<bool>;
 
     /// Returns the version of the storage. Files of 3.5 have none.
     fn storage_version(&self) -> Option<Version>;

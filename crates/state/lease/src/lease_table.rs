@@ -1,11 +1,13 @@
 //! Replicated lease state: the existing leases and the keys attached to them.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
-
 use bytes::Bytes;
+use immutable_chunkmap::map::Map;
+use immutable_chunkmap::set::Set;
 use mainstay_types::LeaseId;
 use mainstay_types::limits::LEASE_TTL_SECONDS_MAX;
+
+/// Items in one node of the table's trees. A change copies a node that a clone shares.
+const NODE_ITEMS: usize = 32;
 
 /// A lease as it is stored. The attached keys are stored with the key-value pairs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,16 +50,20 @@ struct LeaseTimes {
 }
 
 /// Replicated table of leases. A key is attached to at most one lease.
-#[derive(Debug)]
+///
+/// A clone takes constant time and shares the content. So other threads read a clone while the
+/// state machine works on a slow entry.
+#[derive(Clone, Debug)]
 pub struct LeaseTable {
     ttl_min: i64,
-    leases: BTreeMap<LeaseId, LeaseTimes>,
-    owners: BTreeMap<Bytes, LeaseId>,
+    leases: Map<LeaseId, LeaseTimes, NODE_ITEMS>,
+    owners: Map<Bytes, LeaseId, NODE_ITEMS>,
     // The pairs of `owners`, ordered by lease. One sorted set is smaller than a set per lease,
     // because most of a million leases have a single key.
-    attached: BTreeSet<(LeaseId, Bytes)>,
+    attached: Set<(LeaseId, Bytes), NODE_ITEMS>,
     /// Leases with a checkpoint.
-    checkpointed: BTreeSet<LeaseId>,
+    checkpointed: Set<LeaseId, NODE_ITEMS>,
+    changes: u64,
 }
 
 impl LeaseTable {
@@ -66,10 +72,11 @@ impl LeaseTable {
     pub fn new(ttl_min: i64) -> LeaseTable {
         LeaseTable {
             ttl_min,
-            leases: BTreeMap::new(),
-            owners: BTreeMap::new(),
-            attached: BTreeSet::new(),
-            checkpointed: BTreeSet::new(),
+            leases: Map::new(),
+            owners: Map::new(),
+            attached: Set::new(),
+            checkpointed: Set::new(),
+            changes: 0,
         }
     }
 
@@ -79,7 +86,7 @@ impl LeaseTable {
         let mut table = LeaseTable::new(ttl_min);
         for row in rows {
             let terms = LeaseTimes { ttl: row.ttl.max(ttl_min), remaining: row.remaining };
-            table.leases.insert(row.id, terms);
+            table.leases.insert_cow(row.id, terms);
             table.update_checkpointed(row.id, row.remaining);
         }
         table
@@ -93,23 +100,25 @@ impl LeaseTable {
         if ttl > LEASE_TTL_SECONDS_MAX {
             return Err(GrantError::TtlTooLarge);
         }
-        if self.leases.contains_key(&id) {
+        if self.contains(id) {
             return Err(GrantError::Exists);
         }
         let terms = LeaseTimes { ttl: ttl.max(self.ttl_min), remaining: 0 };
-        self.leases.insert(id, terms);
+        self.leases.insert_cow(id, terms);
+        self.changes += 1;
         Ok(Lease { id, ttl: terms.ttl, remaining: 0 })
     }
 
     /// Removes a lease and returns its keys in byte order, in which the caller must delete them.
     /// Returns `None` when the lease does not exist.
     pub fn revoke(&mut self, id: LeaseId) -> Option<Vec<Bytes>> {
-        self.leases.remove(&id)?;
-        self.checkpointed.remove(&id);
+        self.leases.remove_cow(&id)?;
+        self.changes += 1;
+        self.checkpointed.remove_cow(&id);
         let keys: Vec<Bytes> = self.keys(id).cloned().collect();
         for key in &keys {
-            self.owners.remove(key);
-            self.attached.remove(&(id, key.clone()));
+            self.owners.remove_cow(key);
+            self.attached.remove_cow(&(id, key.clone()));
         }
         Some(keys)
     }
@@ -117,30 +126,31 @@ impl LeaseTable {
     /// Sets the remaining time to live of a lease (0 clears the checkpoint) and returns the changed
     /// lease. As in etcd, a missing lease is no error.
     pub fn checkpoint(&mut self, id: LeaseId, remaining: i64) -> Option<Lease> {
-        let terms = self.leases.get_mut(&id)?;
+        let terms = self.leases.get_mut_cow(&id)?;
         terms.remaining = remaining;
         let ttl = terms.ttl;
+        self.changes += 1;
         self.update_checkpointed(id, remaining);
         Some(Lease { id, ttl, remaining })
     }
 
     fn update_checkpointed(&mut self, id: LeaseId, remaining: i64) {
         if remaining > 0 {
-            self.checkpointed.insert(id);
+            self.checkpointed.insert_cow(id);
         } else {
-            self.checkpointed.remove(&id);
+            self.checkpointed.remove_cow(&id);
         }
     }
 
     /// Returns the leases with a checkpoint, ordered by id.
-    pub fn checkpointed(&self) -> impl ExactSizeIterator<Item = LeaseId> {
-        self.checkpointed.iter().copied()
+    pub fn checkpointed(&self) -> impl Iterator<Item = LeaseId> {
+        self.checkpointed.into_iter().copied()
     }
 
     /// Attaches `key` to a lease and detaches it from any other. Returns `false` when the lease
     /// does not exist. The key is copied, so that it does not keep the request's buffer in memory.
     pub fn attach(&mut self, id: LeaseId, key: &[u8]) -> bool {
-        if !self.leases.contains_key(&id) {
+        if !self.contains(id) {
             return false;
         }
         if self.owners.get(key) == Some(&id) {
@@ -148,16 +158,19 @@ impl LeaseTable {
         }
         self.detach(key);
         let key = Bytes::copy_from_slice(key);
-        self.owners.insert(key.clone(), id);
-        self.attached.insert((id, key));
+        self.owners.insert_cow(key.clone(), id);
+        self.attached.insert_cow((id, key));
+        self.changes += 1;
         true
     }
 
     /// Detaches `key` from its lease, if it has one, and returns the lease.
     pub fn detach(&mut self, key: &[u8]) -> Option<LeaseId> {
         // Few keys have a lease, so the lookup comes before any copy.
-        let (key, id) = self.owners.remove_entry(key)?;
-        self.attached.remove(&(id, key));
+        let (key, id) = self.owners.get_full(key).map(|(key, id)| (key.clone(), *id))?;
+        self.owners.remove_cow(&key);
+        self.changes += 1;
+        self.attached.remove_cow(&(id, key));
         Some(id)
     }
 
@@ -174,13 +187,13 @@ impl LeaseTable {
 
     /// Whether the lease exists.
     pub fn contains(&self, id: LeaseId) -> bool {
-        self.leases.contains_key(&id)
+        self.leases.get(&id).is_some()
     }
 
     /// Returns the keys of a lease in byte order; none for a missing lease.
     pub fn keys(&self, id: LeaseId) -> impl Iterator<Item = &Bytes> {
         self.attached
-            .range((Bound::Included((id, Bytes::new())), Bound::Unbounded))
+            .range((id, Bytes::new())..)
             .take_while(move |(owner, _)| *owner == id)
             .map(|(_, key)| key)
     }
@@ -192,12 +205,17 @@ impl LeaseTable {
     }
 
     /// Returns all leases, ordered by id.
-    pub fn leases(&self) -> impl ExactSizeIterator<Item = Lease> {
-        self.leases.iter().map(|(id, terms)| Lease {
+    pub fn leases(&self) -> impl Iterator<Item = Lease> {
+        self.leases.into_iter().map(|(id, terms)| Lease {
             id: *id,
             ttl: terms.ttl,
             remaining: terms.remaining,
         })
+    }
+
+    /// Returns a number that grows with every change, so that an outdated clone can be told.
+    pub fn changes(&self) -> u64 {
+        self.changes
     }
 
     /// Returns the number of leases.
@@ -207,7 +225,7 @@ impl LeaseTable {
 
     /// Whether there is no lease.
     pub fn is_empty(&self) -> bool {
-        self.leases.is_empty()
+        self.len() == 0
     }
 }
 

@@ -31,9 +31,10 @@ pub struct TimerOptions {
 pub enum Renewal {
     /// The lease was renewed for its whole time to live, in seconds.
     Renewed(i64),
-    /// The lease has a checkpoint, which must be cleared through the log before the renewal.
-    /// Otherwise the next leader would count down from the checkpoint.
-    ClearCheckpoint,
+    /// The lease has a checkpoint, applied or on its way, which must be cleared through the log
+    /// before the renewal is answered. Otherwise the next leader would count down from the
+    /// checkpoint. The number is the argument for [`Timer::cleared`].
+    ClearCheckpoint(u32),
     /// The lease has expired and will be revoked. The caller must wait for the revocation.
     Expired,
     /// The lease does not exist.
@@ -56,11 +57,16 @@ struct TimedLease {
     expiry: Duration,
     /// The time of the next checkpoint. Heap entries with another time are obsolete.
     checkpoint_at: Option<Duration>,
+    /// Number of checkpoints that were proposed.
+    proposed: u32,
+    /// Number of those that cannot be applied any more, because they are applied or lost.
+    settled: u32,
 }
 
 impl TimedLease {
     fn new(lease: &Lease, expiry: Duration) -> TimedLease {
-        TimedLease { ttl: lease.ttl, remaining: lease.remaining, expiry, checkpoint_at: None }
+        let Lease { ttl, remaining, .. } = *lease;
+        TimedLease { ttl, remaining, expiry, checkpoint_at: None, proposed: 0, settled: 0 }
     }
 
     fn countdown(&self) -> i64 {
@@ -152,11 +158,20 @@ impl Timer {
         let Some(clock) = self.leases.get_mut(&id) else { return };
         clock.remaining = remaining;
         if remaining > 0 {
+            clock.settled = clock.proposed.min(clock.settled + 1);
             self.checkpointed_leases.insert(id);
         } else {
             self.checkpointed_leases.remove(&id);
         }
         self.schedule_checkpoint(now, id);
+    }
+
+    /// Records that the entry is applied which was proposed for a [`Renewal::ClearCheckpoint`] with
+    /// this number. The checkpoints that were proposed before that entry cannot follow it.
+    pub fn cleared(&mut self, id: LeaseId, proposed: u32) {
+        if let Some(clock) = self.leases.get_mut(&id) {
+            clock.settled = clock.settled.max(proposed).min(clock.proposed);
+        }
     }
 
     /// Returns up to `limit` leases with a checkpoint. A leader that must not create checkpoints
@@ -172,14 +187,20 @@ impl Timer {
         if clock.expiry <= now {
             return Renewal::Expired;
         }
-        if clock.remaining > 0 {
+        // Extended before the clearing, which takes as long as the state machine lags.
+        clock.expiry = clock.expiry.max(now + seconds(clock.ttl));
+        if clock.remaining > 0 || clock.settled < clock.proposed {
             // Also when checkpoints are disabled. etcd would renew the lease only for its remaining
             // time. The lease would then expire before a client that relies on the reported time
             // renews it.
-            return Renewal::ClearCheckpoint;
+            return Renewal::ClearCheckpoint(clock.proposed);
         }
-        clock.expiry = clock.expiry.max(now + seconds(clock.ttl));
         Renewal::Renewed(clock.ttl)
+    }
+
+    /// Returns whether the lease exists and has expired.
+    pub fn is_expired(&self, now: Duration, id: LeaseId) -> bool {
+        self.leases.get(&id).is_some_and(|clock| clock.expiry <= now)
     }
 
     /// Returns the granted and the remaining seconds of a lease. The remainder is rounded toward
@@ -222,6 +243,9 @@ impl Timer {
 
     /// Returns up to `limit` due checkpoints (etcd batches 1000); none when checkpoints are
     /// disabled. A checkpoint that gets lost is due again after the interval.
+    ///
+    /// The caller must propose the checkpoints before it calls [`Timer::renew`] again, so that an
+    /// entry which clears them follows them in the log.
     pub fn due_checkpoints(&mut self, now: Duration, limit: usize) -> Vec<Checkpoint> {
         let mut due = Vec::new();
         while due.len() < limit {
@@ -230,7 +254,7 @@ impl Timer {
                 _ => break,
             }
             let Some(Reverse((at, id))) = self.checkpoints.pop() else { break };
-            let Some(clock) = self.leases.get(&id) else { continue };
+            let Some(clock) = self.leases.get_mut(&id) else { continue };
             if clock.checkpoint_at != Some(at) {
                 continue;
             }
@@ -239,6 +263,7 @@ impl Timer {
             };
             let remaining = as_seconds(left) + i64::from(left.subsec_nanos() > 0);
             if remaining < clock.ttl {
+                clock.proposed += 1;
                 due.push(Checkpoint { id, remaining });
             }
             self.schedule_checkpoint(now, id);

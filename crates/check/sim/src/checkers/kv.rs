@@ -373,6 +373,13 @@ struct Txn {
     changes: Vec<Change>,
 }
 
+/// Returns whether the model computes the reply to a request.
+pub(crate) fn knows_reply(request: &pb::InternalRaftRequest) -> bool {
+    let pb::InternalRaftRequest { put, delete_range, txn, compaction, .. } = request;
+    let of_keys = put.is_some() || delete_range.is_some() || txn.is_some() || compaction.is_some();
+    of_keys || request.lease_grant.is_some() || request.lease_revoke.is_some()
+}
+
 /// Returns whether a NOSPACE alarm refuses the request (semantics 9.5).
 fn needs_space(request: &pb::InternalRaftRequest) -> bool {
     let mut actions = request.txn.iter().flat_map(|txn| txn.success.iter().chain(&txn.failure));

@@ -62,7 +62,7 @@ impl Checkers {
         reply: &Reply,
     ) {
         let revision = match (reply, &op.operation) {
-            (Reply::Applied(outcome), Operation::Propose(request)) if request.alarm.is_none() => {
+            (Reply::Applied(outcome), Operation::Propose(request)) if kv::knows_reply(request) => {
                 let revision = self.kv.check_outcome(self.request_ids[&id], op, outcome);
                 self.leases.handle_reply(op, outcome);
                 revision

@@ -39,6 +39,7 @@ pub(super) fn options(plan: &Plan, id: MemberId, bootstrap: Bootstrap) -> Option
         watch_progress_interval: Duration::from_secs(10),
         disk_reserve_mib: 1,
         simple_token_ttl: None,
+        lease_checkpoint_every: plan.checkpoints.then_some(Duration::from_secs(2)),
         tick: Duration::from_micros(plan.tick),
         election_timeout: Duration::from_micros(plan.tick * u64::from(plan.election_ticks)),
         pre_vote: plan.pre_vote,

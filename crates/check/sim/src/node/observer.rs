@@ -7,7 +7,9 @@ use std::time::Duration;
 use mainstay_apply::{Applied, Machine, MemberChange};
 use mainstay_backend::Batch;
 use mainstay_driver::simulation::{Hooks, PartName, Setting, Step};
-use mainstay_driver::{DbCopy, NoPeers, PeerCall, PendingAnswer, Transport};
+use mainstay_driver::{
+    DbCopy, NoPeers, PeerAnswer, PeerCall, PeerFeatures, PendingAnswer, Transport,
+};
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimRng;
 use mainstay_member::{Effect, Input, MemberCore};
@@ -174,11 +176,17 @@ impl Transport for Observer {
     }
 
     fn connected_for(&self, _: MemberId) -> Option<Duration> {
-        None
+        Some(Duration::MAX)
     }
 
     fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {
-        NoPeers.call(to, call)
+        if !matches!(call, PeerCall::Features) {
+            return NoPeers.call(to, call);
+        }
+        // Only a leader that makes checkpoints asks, and all members have the same options.
+        let (slot, answer) = tokio::sync::oneshot::channel();
+        let _ = slot.send(Ok(PeerAnswer::Features(PeerFeatures { lease_checkpoints: true })));
+        answer
     }
 }
 

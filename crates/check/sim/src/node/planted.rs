@@ -69,10 +69,10 @@ impl PlantedBug {
             | (Bug::LateAlarmStays, Step::AwaitLateAlarm)
             | (Bug::ReadBesideLearner, Step::CountLearners)
             | (Bug::RenewByDeposed, Step::ConfirmLeader)
-            | (Bug::LeaseNotExtended, Step::DemoteLeases) => true,
-            (Bug::LeaseNotExtended, Step::PromoteLeases) => {
-                std::mem::replace(&mut self.seen.has_led, true)
-            }
+            | (Bug::RenewAfterApplied, Step::RenewBeforeApplied)
+            | (Bug::CheckRenewalAfterApplied, Step::CheckRenewalAtOnce)
+            | (Bug::LateCheckpoint, Step::ClearProposedCheckpoint) => true,
+            (Bug::LeaseNotExtended, Step::RestartCountdown) => self.seen.has_led,
             (Bug::RecordBeforeSnap, Step::SaveSnapFile) => self.rng.one_in(2),
             _ => false,
         }
@@ -143,6 +143,7 @@ impl PlantedBug {
                 Effect::Send(messages) => {
                     messages.iter_mut().for_each(|message| raise_commit(self.bug, member, message));
                 }
+                Effect::Apply(_) => self.seen.has_led |= member.status().role == Role::Leader,
                 Effect::ReadReady { index, .. } if self.bug == Bug::ReadUnapplied => {
                     *index = Index(0)
                 }

@@ -13,6 +13,7 @@ use mainstay_types::{LeaseId, MemberId};
 use mainstay_watch::{Create, Response, StreamId};
 
 use super::{NodeEnd, NodeEvent, RunningNode};
+use crate::auth;
 use crate::ctx::Ctx;
 use crate::ops::{OpId, Operation, ReadError, Reply, Request};
 use crate::plan::{MS, SECOND, Time};
@@ -56,10 +57,12 @@ impl RunningNode {
                 Box::pin(range(handle, request, serializable))
             }
             Operation::KeepAlive(lease) if handle.leads() => {
-                if ctx.checkers.raft.is_newest_term(self.status.term) {
+                // The next leader may count from a checkpoint until the renewal is answered.
+                if ctx.checkers.raft.is_newest_term(self.status.term) && !ctx.plan.checkpoints {
                     ctx.checkers.leases.reached_leader(lease, ctx.now());
                 }
-                Box::pin(async move { handle.lease_renew(LeaseId(lease)).await.map(Reply::Alive) })
+                ctx.stats.add("renewals by a user who is not root", handle.auth_enabled().into());
+                Box::pin(renew(handle, LeaseId(lease)))
             }
             Operation::KeepAlive(lease) => {
                 self.forward_renewal(ctx, op, lease, forwarded);
@@ -191,16 +194,34 @@ impl RunningNode {
 fn propose(handle: &Handle, request: pb::InternalRaftRequest) -> BoxFuture<mainstay_apply::Reply> {
     use RequestField as F;
     use pb::InternalRaftRequest as R;
+    let root = &auth::user(auth::ROOT);
     match request {
-        R { put: Some(r), .. } => Box::pin(handle.propose(F::Put, &r)),
-        R { delete_range: Some(r), .. } => Box::pin(handle.propose(F::DeleteRange, &r)),
-        R { txn: Some(r), .. } => Box::pin(handle.propose(F::Txn, &r)),
-        R { compaction: Some(r), .. } => Box::pin(handle.propose(F::Compaction, &r)),
-        R { lease_grant: Some(r), .. } => Box::pin(handle.propose(F::LeaseGrant, &r)),
-        R { lease_revoke: Some(r), .. } => Box::pin(handle.propose(F::LeaseRevoke, &r)),
-        R { alarm: Some(r), .. } => Box::pin(handle.propose(F::Alarm, &r)),
+        R { put: Some(r), .. } => Box::pin(handle.propose_as(root, F::Put, &r)),
+        R { delete_range: Some(r), .. } => Box::pin(handle.propose_as(root, F::DeleteRange, &r)),
+        R { txn: Some(r), .. } => Box::pin(handle.propose_as(root, F::Txn, &r)),
+        R { compaction: Some(r), .. } => Box::pin(handle.propose_as(root, F::Compaction, &r)),
+        R { lease_grant: Some(r), .. } => Box::pin(handle.propose_as(root, F::LeaseGrant, &r)),
+        R { lease_revoke: Some(r), .. } => Box::pin(handle.propose_as(root, F::LeaseRevoke, &r)),
+        R { alarm: Some(r), .. } => Box::pin(handle.propose_as(root, F::Alarm, &r)),
+        R { auth_user_add: Some(r), .. } => Box::pin(handle.propose_as(root, F::AuthUserAdd, &r)),
+        R { auth_role_add: Some(r), .. } => Box::pin(handle.propose_as(root, F::AuthRoleAdd, &r)),
+        R { auth_user_grant_role: Some(r), .. } => {
+            Box::pin(handle.propose_as(root, F::AuthUserGrantRole, &r))
+        }
+        R { auth_role_grant_permission: Some(r), .. } => {
+            Box::pin(handle.propose_as(root, F::AuthRoleGrantPermission, &r))
+        }
+        R { auth_enable: Some(r), .. } => Box::pin(handle.propose_as(root, F::AuthEnable, &r)),
         other => unreachable!("clients do not send {other:?}"),
     }
+}
+
+/// Renews a lease as the server does, which catches up before it refuses a user.
+async fn renew(handle: Handle, lease: LeaseId) -> Result<Reply, RequestError> {
+    if handle.auth_enabled() && handle.may_renew(&auth::user(auth::HOLDER), lease) != Some(true) {
+        handle.linearizable().await?;
+    }
+    handle.lease_renew(lease).await.map(Reply::Alive)
 }
 
 async fn range(

@@ -126,8 +126,8 @@ impl Consensus {
                 "raft.node: {me} changed leader from {before} to {leader} at term {term} (was {before_term})"
             );
         }
-        if role != Role::Leader && !self.shared.hooks.skips(Step::DemoteLeases) {
-            self.shared.leases.demote();
+        if !self.shared.hooks.skips(Step::RestartCountdown) {
+            self.shared.leases.lead((role == Role::Leader).then_some(term));
         }
         if leader != MemberId::NONE {
             let now = u64::try_from(self.shared.clock.now().as_millis()).unwrap_or(u64::MAX);

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mainstay_apply::AuthInfo;
+use mainstay_lease::{LeaseTable, Renewal};
 use mainstay_types::LeaseId;
 use mainstay_types::limits::LEASE_CHECKPOINTS_PER_ENTRY;
 
@@ -11,8 +13,8 @@ use super::Handle;
 use crate::consensus::command::{Command, ReadReplySender};
 use crate::hooks::Step;
 use crate::leader::lease_checkpoints::clear_request;
-use crate::leader::leases::RenewOutcome;
 use crate::request::{LeaseTimes, RequestError, RequestField};
+use crate::shared::Shared;
 
 impl Handle {
     /// Returns a lease id that is unique in the cluster: a request id without its sign (semantics
@@ -21,28 +23,58 @@ impl Handle {
         LeaseId((self.shared.next_request_id() & (i64::MAX as u64)) as i64)
     }
 
-    /// Extends a lease; returns its TTL in seconds.
+    /// Returns the leases with their keys, as of the published view.
+    pub fn lease_table(&self) -> Arc<LeaseTable> {
+        self.shared.lease_table.load_full()
+    }
+
+    /// Returns whether a user may write all keys that this member knows to be attached to a lease,
+    /// or `None` if it does not know the lease. Waits for nothing, as in etcd, because the leader's
+    /// countdown does not wait either.
+    pub fn may_renew(&self, user: &AuthInfo, lease: LeaseId) -> Option<bool> {
+        let leases = self.lease_table();
+        let may_write = || self.auth().check_write_all(user, |from| leases.key_from(lease, from));
+        let at_once = !self.shared.hooks.skips(Step::CheckRenewalAtOnce);
+        leases.contains(lease).then(|| may_write().is_ok() && at_once)
+    }
+
+    /// Extends a lease; returns its TTL in seconds. Waits for the applier only if the lease is
+    /// unknown or has a checkpoint.
     ///
     /// # Errors
-    /// `LeaseNotFound` when there is no such lease or it has expired.
+    /// `LeaseNotFound` when there is no such lease or it has expired. `NoLeader` when this member
+    /// counts no leases down.
     pub async fn lease_renew(&self, lease: LeaseId) -> Result<i64, RequestError> {
+        let Shared { leases: timers, hooks, .. } = &*self.shared;
+        let mut has_caught_up = hooks.skips(Step::RenewBeforeApplied);
+        if has_caught_up {
+            Box::pin(self.linearizable()).await?;
+        }
+        // The rare futures are boxed, because the future of every renewal would have their size.
         loop {
             if !self.shared.leads() {
                 return Err(RequestError::NoLeader);
             }
             if self.may_be_deposed() {
-                // Boxed, because the future of every renewal would have this size.
+                // Only the answer needs a quorum. The lease must not expire during the wait.
+                timers.renew(lease);
                 Box::pin(self.confirm_leader()).await?;
             }
-            match self.shared.leases.renew(lease) {
-                RenewOutcome::Renewed(ttl) => return Ok(ttl),
+            match timers.renew(lease).ok_or(RequestError::NoLeader)? {
+                Renewal::Renewed(ttl) => return Ok(ttl),
                 // After clearing, no new checkpoint is made for a while, so the loop ends.
-                RenewOutcome::ClearCheckpoint => self.clear_checkpoint(lease).await?,
-                RenewOutcome::Missing => return Err(RequestError::LeaseNotFound),
-                RenewOutcome::NotLeading => return Err(RequestError::NoLeader),
-                RenewOutcome::Expired => {
+                Renewal::ClearCheckpoint(proposed) => {
+                    Box::pin(self.clear_checkpoint(lease, proposed)).await?;
+                }
+                Renewal::Missing if has_caught_up => return Err(RequestError::LeaseNotFound),
+                // Another member may have answered the grant already (semantics 7.7).
+                Renewal::Missing => {
+                    Box::pin(self.linearizable()).await?;
+                    has_caught_up = true;
+                }
+                Renewal::Expired => {
                     // etcd answers once the revocation has been applied.
-                    self.wait_until_revoked(lease).await;
+                    Box::pin(self.wait_until_revoked(lease)).await;
                     return Err(RequestError::LeaseNotFound);
                 }
             }
@@ -62,15 +94,11 @@ impl Handle {
     /// `Stopped` when the member stops.
     pub async fn leases(&self) -> Result<Vec<LeaseId>, RequestError> {
         let shared = Arc::clone(&self.shared);
-        match self.on_read_pool(move || shared.leases.by_expiry()).await? {
-            Some(ids) => Ok(ids),
-            None => {
-                self.query_state(|machine| {
-                    machine.leases().leases().map(|lease| lease.id).collect()
-                })
-                .await
-            }
-        }
+        self.on_read_pool(move || {
+            let by_id = || shared.lease_table.load_full().leases().map(|lease| lease.id).collect();
+            shared.leases.by_expiry().unwrap_or_else(by_id)
+        })
+        .await
     }
 
     /// Returns whether a successor might end a lease before a renewal that is made now.
@@ -104,15 +132,27 @@ impl Handle {
         }
     }
 
-    /// Clears the checkpoint of a lease, and waits until the change is applied.
-    pub(crate) async fn clear_checkpoint(&self, lease: LeaseId) -> Result<(), RequestError> {
-        self.propose(RequestField::LeaseCheckpoint, &clear_request(&[lease])).await.map(drop)
+    /// Clears the checkpoint of a lease, and waits until the change is applied. `proposed` is the
+    /// number of [`Renewal::ClearCheckpoint`].
+    async fn clear_checkpoint(&self, lease: LeaseId, proposed: u32) -> Result<(), RequestError> {
+        let timers = &self.shared.leases;
+        let term = timers.with_timer(|_, _, term| term);
+        let is_applied = || self.lease_table().lease(lease).is_none_or(|lease| lease.remaining > 0);
+        if !self.shared.hooks.skips(Step::ClearProposedCheckpoint) || is_applied() {
+            self.propose(RequestField::LeaseCheckpoint, &clear_request(&[lease])).await?;
+        }
+        // The timer of a later term counts its own checkpoints.
+        timers.with_timer(|timer, _, now_leads| {
+            if term == Some(now_leads) {
+                timer.cleared(lease, proposed);
+            }
+        });
+        Ok(())
     }
 
     /// Clears all checkpoints. Called before a member may lead that does not support them.
     pub(crate) async fn clear_checkpoints(&self) -> Result<(), RequestError> {
-        let marked =
-            self.query_state(|machine| machine.leases().checkpointed().collect::<Vec<_>>()).await?;
+        let marked: Vec<LeaseId> = self.lease_table().checkpointed().collect();
         for ids in marked.chunks(LEASE_CHECKPOINTS_PER_ENTRY) {
             self.propose(RequestField::LeaseCheckpoint, &clear_request(ids)).await?;
         }

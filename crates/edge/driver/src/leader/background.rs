@@ -10,7 +10,6 @@ use std::time::Duration;
 use mainstay_apply::quota::Quota;
 use mainstay_failpoints::fail_point;
 use mainstay_proto::{etcdserverpb as pb, membershippb};
-use mainstay_types::limits::LEASE_REVOKES_PER_RUN;
 use tokio::sync::{oneshot, watch};
 
 use crate::consensus::command::{Command, ReadReplySender};
@@ -18,6 +17,7 @@ use crate::hooks::Step;
 use crate::leader::auto_compaction::AutoCompactor;
 use crate::leader::corruption::CorruptionChecker;
 use crate::leader::lease_checkpoints::LeaseCheckpoints;
+use crate::leader::lease_expiry::ExpiredLeases;
 use crate::request::RequestError;
 use crate::shared::Shared;
 use crate::storage::log_thread::warn_of_slow_sync;
@@ -36,8 +36,6 @@ const START_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a start waits for the cluster while this member refuses to talk to some members. After
 /// that the member stops, with the reason for the refusal.
 const INCOMPATIBLE_PEER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The user who may do everything.
-const ROOT: &str = "root";
 
 /// The part of the background thread.
 pub(crate) struct BackgroundTasks {
@@ -55,20 +53,24 @@ pub(crate) struct BackgroundTasks {
     /// When NOSPACE was last raised for the disk. An alarm of an earlier run counts from the start.
     nospace_raised_at: Option<Duration>,
     checkpoints: LeaseCheckpoints,
+    expired: Option<ExpiredLeases>,
+    next_tasks: Duration,
 }
 
 impl Part for BackgroundTasks {
     fn turn(&mut self) -> NextTurn {
         let is_ready = *self.ready.borrow();
         if is_ready {
-            self.run_tasks();
-        } else if let Err(reason) = self.continue_start() {
+            return NextTurn::OnInput(Some(self.run_when_due()));
+        }
+        if let Err(reason) = self.continue_start() {
             tracing::error!("{reason}");
             self.shared.stop.fail(reason);
             return NextTurn::Never;
         }
-        let pause = if *self.ready.borrow() { TASK_INTERVAL } else { START_CHECK_INTERVAL };
-        NextTurn::OnInput(Some(self.shared.clock.now() + pause))
+        let now = self.shared.clock.now();
+        self.next_tasks = now + TASK_INTERVAL;
+        NextTurn::OnInput(Some(now + START_CHECK_INTERVAL))
     }
 
     fn inbox(&self) -> &dyn Inbox {
@@ -92,8 +94,22 @@ impl BackgroundTasks {
             compactor: shared.options.auto_compaction.map(AutoCompactor::new),
             nospace_raised_at: shared.space.has_raised_nospace().then_some(now),
             checkpoints: LeaseCheckpoints::default(),
+            expired: None,
+            next_tasks: now,
             shared,
         }
+    }
+
+    /// Does the work that is due, and returns the time of the next turn.
+    fn run_when_due(&mut self) -> Duration {
+        self.expired = self.expired.take().and_then(|leases| leases.revoke_when_read(&self.shared));
+        let now = self.shared.clock.now();
+        if now >= self.next_tasks {
+            self.run_tasks();
+            self.next_tasks = now + TASK_INTERVAL;
+        }
+        let next_check = self.expired.as_ref().map(|leases| leases.next_check(now));
+        next_check.map_or(self.next_tasks, |check| check.min(self.next_tasks))
     }
 
     fn run_tasks(&mut self) {
@@ -106,7 +122,7 @@ impl BackgroundTasks {
         let leads = self.shared.leads();
         self.compact(leads);
         if leads {
-            self.revoke_expired();
+            self.expired = self.expired.take().or_else(|| ExpiredLeases::find(&self.shared));
             self.checkpoints.run(&self.shared);
         } else {
             self.checkpoints.reset(&self.shared);
@@ -271,31 +287,5 @@ impl BackgroundTasks {
         let quota = Quota::from_flag(self.shared.options.quota_bytes).limit();
         let size = self.shared.backend.size();
         percent > 0 && quota.is_none_or(|quota| size <= quota / 100 * percent)
-    }
-
-    /// Returns the user in whose name a leader proposes while authentication is on (etcd,
-    /// `WithRoot`).
-    fn root_header(&self) -> Option<pb::RequestHeader> {
-        let auth = self.shared.auth.load();
-        let header = || pb::RequestHeader {
-            id: 0,
-            username: ROOT.to_owned(),
-            auth_revision: auth.revision(),
-        };
-        auth.is_enabled().then(header)
-    }
-
-    fn revoke_expired(&self) {
-        let (term, expired) = self.shared.leases.expired(LEASE_REVOKES_PER_RUN);
-        let header = self.root_header();
-        for id in expired {
-            self.shared.stats.leases_expired.inc();
-            let request = pb::InternalRaftRequest {
-                header: header.clone(),
-                lease_revoke: Some(pb::LeaseRevokeRequest { id: id.0 }),
-                ..Default::default()
-            };
-            self.shared.propose_as_leader(term, request);
-        }
     }
 }

@@ -156,10 +156,9 @@ impl LeaseCheckpoints {
             return;
         }
         let most = LEASE_CHECKPOINTS_PER_ENTRY * LEASE_CHECKPOINT_ENTRIES_PER_RUN;
-        let (term, marked) = shared.leases.marked(most);
-        if marked.is_empty() {
-            return;
-        }
+        let marked =
+            shared.leases.with_timer(|timer, _, term| (term, timer.checkpointed_leases(most)));
+        let Some((term, marked)) = marked.filter(|(_, marked)| !marked.is_empty()) else { return };
         self.cleared_at = Some(now);
         tracing::info!(leases = marked.len(), "clearing checkpoints of leases");
         for ids in marked.chunks(LEASE_CHECKPOINTS_PER_ENTRY) {
@@ -176,12 +175,16 @@ fn is_current(word: &PeerSupport, connected: Option<Duration>, now: Duration) ->
 
 fn propose_due(shared: &Shared) {
     for _ in 0..LEASE_CHECKPOINT_ENTRIES_PER_RUN {
-        let (term, due) = shared.leases.due_checkpoints(LEASE_CHECKPOINTS_PER_ENTRY);
-        let is_last = due.len() < LEASE_CHECKPOINTS_PER_ENTRY;
-        if !due.is_empty() {
-            shared.propose_as_leader(term, entry(request(due)));
-        }
-        if is_last {
+        // Proposed under the timer's lock, so that no renewal's clearing overtakes the entry.
+        let count = shared.leases.with_timer(|timer, now, term| {
+            let due = timer.due_checkpoints(now, LEASE_CHECKPOINTS_PER_ENTRY);
+            let count = due.len();
+            if count > 0 {
+                shared.propose_as_leader(term, entry(request(due)));
+            }
+            count
+        });
+        if count != Some(LEASE_CHECKPOINTS_PER_ENTRY) {
             return;
         }
     }

@@ -4,9 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_apply::LeaseChange;
 use mainstay_env::Clock;
 use mainstay_failpoints::fail_point;
-use mainstay_lease::{Checkpoint, Lease, Renewal, Timer, TimerOptions};
+use mainstay_lease::{Lease, Renewal, Timer, TimerOptions};
 use mainstay_types::{LeaseId, Term};
 use parking_lot::Mutex;
 
@@ -16,30 +17,22 @@ use crate::request::LeaseTimes;
 pub(crate) struct LeaseTimers {
     clock: Arc<dyn Clock>,
     options: TimerOptions,
-    /// The timer, with the term in which this member leads.
-    timer: Mutex<Option<(Term, Timer)>>,
+    leadership: Mutex<Leadership>,
     /// Monotonic time and time of day after which a quorum last confirmed the leader.
     confirmed_at: Mutex<Option<(Duration, Duration)>>,
 }
 
-/// Outcome of a renewal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RenewOutcome {
-    /// The lease lives for this many seconds again.
-    Renewed(i64),
-    /// The lease has a checkpoint, which must be cleared first.
-    ClearCheckpoint,
-    /// The lease has expired and waits for its revocation.
-    Expired,
-    /// There is no such lease.
-    Missing,
-    /// Only a leader renews leases, and this member does not lead.
-    NotLeading,
+#[derive(Default)]
+struct Leadership {
+    /// The term in which this member leads, if it does.
+    term: Option<Term>,
+    /// The timer, once the first entry of that term is applied.
+    timer: Option<Timer>,
 }
 
 impl LeaseTimers {
     pub(crate) fn new(clock: Arc<dyn Clock>, options: TimerOptions) -> LeaseTimers {
-        LeaseTimers { clock, options, timer: Mutex::new(None), confirmed_at: Mutex::new(None) }
+        LeaseTimers { clock, options, leadership: Mutex::default(), confirmed_at: Mutex::new(None) }
     }
 
     /// Records that a quorum has confirmed the leader after these times.
@@ -54,58 +47,71 @@ impl LeaseTimers {
         self.clock.now() < then + age && self.clock.wall().abs_diff(wall) < age
     }
 
-    /// Starts the countdown of every lease anew, when this member has become leader.
+    /// Records the term in which this member leads now, or `None`. The countdown of an earlier term
+    /// ends.
+    pub(crate) fn lead(&self, term: Option<Term>) {
+        let ended =
+            std::mem::replace(&mut *self.leadership.lock(), Leadership { term, timer: None });
+        // Freeing a million leases takes time, so the lock is released first.
+        drop(ended);
+    }
+
+    /// Starts the countdown of every lease, if this member leads in `term`. An applier that lags
+    /// meets the first entries of earlier terms, where it knows leases that have ended since.
     pub(crate) fn promote(
         &self,
         term: Term,
         leases: impl IntoIterator<Item = Lease>,
         extend: Duration,
     ) {
+        let is_due = |state: &Leadership| state.term == Some(term) && state.timer.is_none();
+        if !is_due(&self.leadership.lock()) {
+            return;
+        }
+        // Made without the lock, because a million leases take a second.
         let timer = Timer::promote(self.options, self.clock.now(), extend, leases);
-        *self.timer.lock() = Some((term, timer));
-    }
-
-    /// Ends the countdown, when this member does not lead any more.
-    pub(crate) fn demote(&self) {
-        *self.timer.lock() = None;
-    }
-
-    pub(crate) fn granted(&self, lease: Lease) {
-        let now = self.clock.now();
-        if let Some((_, timer)) = self.timer.lock().as_mut() {
-            timer.granted(now, lease);
+        let mut state = self.leadership.lock();
+        if is_due(&state) {
+            state.timer = Some(timer);
         }
     }
 
-    pub(crate) fn revoked(&self, id: LeaseId) {
-        if let Some((_, timer)) = self.timer.lock().as_mut() {
-            timer.revoked(id);
+    /// Calls `work` with the timer, the current time and the term, under the lock. Returns `None`
+    /// when this member counts no leases down.
+    ///
+    /// Only the leader of that term may propose what the timer finds, because a later leader starts
+    /// its own countdown.
+    pub(crate) fn with_timer<T>(
+        &self,
+        work: impl FnOnce(&mut Timer, Duration, Term) -> T,
+    ) -> Option<T> {
+        let mut state = self.leadership.lock();
+        let term = state.term?;
+        // The time is read under the lock. With an older time, a thread that has stalled could
+        // renew a lease whose revocation is proposed.
+        Some(work(state.timer.as_mut()?, self.clock.now(), term))
+    }
+
+    /// Passes the changes of an applied entry on to the timer.
+    pub(crate) fn apply(&self, changes: &[LeaseChange]) {
+        for change in changes {
+            self.with_timer(|timer, now, _| match *change {
+                LeaseChange::Granted(lease) => timer.granted(now, lease),
+                LeaseChange::Revoked(id) => timer.revoked(id),
+                LeaseChange::Checkpointed(id, remaining) => timer.checkpointed(now, id, remaining),
+            });
         }
     }
 
-    pub(crate) fn checkpointed(&self, id: LeaseId, remaining: i64) {
-        let now = self.clock.now();
-        if let Some((_, timer)) = self.timer.lock().as_mut() {
-            timer.checkpointed(now, id, remaining);
-        }
-    }
-
-    pub(crate) fn renew(&self, id: LeaseId) -> RenewOutcome {
+    /// Renews a lease. Returns `None` when this member counts no leases down.
+    pub(crate) fn renew(&self, id: LeaseId) -> Option<Renewal> {
         fail_point!("beforeCheckpointInLeaseRenew");
-        let now = self.clock.now();
-        let mut timer = self.timer.lock();
-        let Some((_, timer)) = timer.as_mut() else { return RenewOutcome::NotLeading };
-        match timer.renew(now, id) {
-            Renewal::Renewed(ttl) => RenewOutcome::Renewed(ttl),
-            Renewal::ClearCheckpoint => RenewOutcome::ClearCheckpoint,
-            Renewal::Missing => RenewOutcome::Missing,
-            Renewal::Expired => RenewOutcome::Expired,
-        }
+        self.with_timer(|timer, now, _| timer.renew(now, id))
     }
 
     pub(crate) fn times(&self, id: LeaseId) -> Option<LeaseTimes> {
-        let now = self.clock.now();
-        let (granted, remaining) = self.timer.lock().as_ref()?.1.time_to_live(now, id)?;
+        let (granted, remaining) =
+            self.with_timer(|timer, now, _| timer.time_to_live(now, id))??;
         Some(LeaseTimes { granted, remaining })
     }
 
@@ -113,38 +119,32 @@ impl LeaseTimers {
     /// `None` when this member does not lead.
     pub(crate) fn by_expiry(&self) -> Option<Vec<LeaseId>> {
         // Sorted without the lock, which every grant and renewal needs.
-        let mut order = self.timer.lock().as_ref().map(|(_, timer)| timer.expiries())?;
+        let mut order = self.with_timer(|timer, _, _| timer.expiries())?;
         order.sort_unstable();
         Some(order.into_iter().map(|(_, id)| id).collect())
     }
+}
 
-    /// Returns expired leases, to be revoked through the log, with the term in which this member
-    /// leads. Only the leader of that term may revoke them, because a later leader starts its own
-    /// countdown.
-    pub(crate) fn expired(&self, limit: usize) -> (Term, Vec<LeaseId>) {
-        let now = self.clock.now();
-        match self.timer.lock().as_mut() {
-            Some((term, timer)) => (*term, timer.expired(now, limit)),
-            None => (Term(0), Vec::new()),
-        }
-    }
+#[cfg(test)]
+mod tests {
+    use mainstay_env_os::OsClock;
 
-    /// Returns at most `limit` remaining times that are due for the log, with the term in which
-    /// this member leads. Only the leader of that term may propose them.
-    pub(crate) fn due_checkpoints(&self, limit: usize) -> (Term, Vec<Checkpoint>) {
-        let now = self.clock.now();
-        match self.timer.lock().as_mut() {
-            Some((term, timer)) => (*term, timer.due_checkpoints(now, limit)),
-            None => (Term(0), Vec::new()),
-        }
-    }
+    use super::*;
 
-    /// Returns at most `limit` leases with a checkpoint, and the term in which this member leads.
-    /// On other members the list is empty.
-    pub(crate) fn marked(&self, limit: usize) -> (Term, Vec<LeaseId>) {
-        match self.timer.lock().as_ref() {
-            Some((term, timer)) => (*term, timer.checkpointed_leases(limit)),
-            None => (Term(0), Vec::new()),
-        }
+    #[test]
+    fn only_the_first_entry_of_the_current_term_starts_the_countdown() {
+        let options = TimerOptions { retry: Duration::ZERO, checkpoint_every: None };
+        let timers = LeaseTimers::new(Arc::new(OsClock::new()), options);
+        let lease = Lease { id: LeaseId(1), ttl: 1000, remaining: 0 };
+        let promote = |term| {
+            timers.promote(Term(term), [lease], Duration::ZERO);
+            timers.renew(lease.id)
+        };
+        assert_eq!(promote(2), None, "a follower");
+        timers.lead(Some(Term(4)));
+        assert_eq!(promote(2), None, "the applier lags");
+        assert_eq!(promote(4), Some(Renewal::Renewed(1000)));
+        timers.lead(None);
+        assert_eq!(promote(4), None, "deposed before the entry was applied");
     }
 }

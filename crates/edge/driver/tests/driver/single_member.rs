@@ -61,21 +61,27 @@ fn acknowledged_writes_survive_a_restart() {
     }
 }
 
+/// Stalls the apply thread in an entry that is too large to be applied inline.
+pub(crate) fn stall_applier(handle: &Handle, clock: &SkippingClock) {
+    clock.stall(Some("apply"));
+    let value = vec![0; 300 << 10].into();
+    drop(handle.propose(
+        RequestField::Put,
+        &pb::PutRequest { key: "large".into(), value, ..Default::default() },
+    ));
+    until("the apply thread stalls", || clock.has_stalled());
+}
+
 /// The apply thread is late here, so the stop finds entries in its queue.
 #[test]
 fn a_stop_finishes_the_work_of_the_apply_thread() {
     let scratch = Scratch::new("late");
-    let mut driver = start(&scratch);
+    let clock = Arc::new(SkippingClock::default());
+    let mut driver = scratch.start_with_clock(patient(), OsDisk, clock.clone()).expect("starts");
     let handle = driver.handle();
-    let (release, released) = std::sync::mpsc::channel::<()>();
-    let (report, is_blocked) = tokio::sync::oneshot::channel();
     let committed = block_on(async {
         driver.ready().await;
-        let block = handle.query_state(move |_| report.send(()).map(|()| released.recv()));
-        tokio::select! {
-            _ = block => unreachable!("the query waits for its release"),
-            _ = is_blocked => {}
-        }
+        stall_applier(&handle, &clock);
         let last = handle.raft_status().committed.0 + 10;
         let request = pb::PutRequest { key: "k".into(), ..Default::default() };
         let _puts: Vec<_> = (0..10).map(|_| handle.propose(RequestField::Put, &request)).collect();
@@ -84,7 +90,7 @@ fn a_stop_finishes_the_work_of_the_apply_thread() {
     });
     let stopping = std::thread::spawn(move || driver.stop());
     until("the consensus thread has ended", || block_on(handle.progress()).is_err());
-    drop(release);
+    clock.stall(None);
     stopping.join().expect("stops");
     assert!(handle.raft_status().applied.0 >= committed);
     assert_eq!(handle.backend().pending_ops(), 0, "applied rows are not in the db");

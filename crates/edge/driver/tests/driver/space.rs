@@ -304,7 +304,10 @@ fn a_compaction_writes_to_the_room_that_it_makes() {
         // One commit follows each slice, however slow the disk is.
         let slices = async {
             loop {
-                handle.query_state(|_| ()).await.expect("a turn of the apply thread");
+                // An entry of this size is applied by the apply thread, before a slice that is due.
+                let unknown =
+                    pb::DeleteRangeRequest { key: vec![0; 300 << 10].into(), ..Default::default() };
+                handle.propose(RequestField::DeleteRange, &unknown).await.expect("a turn");
                 handle.commit_backend().await.expect("a commit");
                 clock.step(pause);
             }

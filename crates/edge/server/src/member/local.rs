@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
-use mainstay_apply::{Auth, AuthError, AuthRequest, Reply, classify};
+use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply, classify};
 use mainstay_backend::bolt::{self, FileImage};
 use mainstay_credentials::ClientOrigin;
 use mainstay_driver::{
@@ -88,14 +88,9 @@ impl LocalMember {
 
     /// Returns `answer` for a lease that this member does not count down. If the lease exists
     /// anyway, this member has just lost the leadership, and the caller has to ask the new leader.
-    async fn recheck_leadership<T>(
-        &self,
-        lease: LeaseId,
-        answer: T,
-    ) -> Result<IfLeader<T>, Status> {
-        let known = self.handle.query_state(move |machine| machine.leases().contains(lease));
-        let known = known.await.map_err(IntoStatus::into_status)?;
-        Ok(if known || !self.handle.leads() { IfLeader::NotLeader } else { IfLeader::Done(answer) })
+    fn recheck_leadership<T>(&self, lease: LeaseId, answer: T) -> IfLeader<T> {
+        let known = self.handle.lease_table().contains(lease);
+        if known || !self.handle.leads() { IfLeader::NotLeader } else { IfLeader::Done(answer) }
     }
 
     /// Commits all applied entries to the db file.
@@ -224,12 +219,16 @@ impl MemberApi for LocalMember {
         leases: Vec<i64>,
         check: impl Fn(&NextKey<'_>) -> Result<(), AuthError> + Send + 'static,
     ) -> Result<(), Status> {
-        let checked = move |machine: &mainstay_apply::Machine| {
-            let (lease_table, mut leases) = (machine.leases(), leases.into_iter().map(LeaseId));
-            leases.try_for_each(|lease| check(&|from: &Bytes| lease_table.key_from(lease, from)))
-        };
-        let checked = self.handle.query_state(checked).await.map_err(IntoStatus::into_status)?;
-        checked.map_err(IntoStatus::into_status)
+        let table = self.handle.lease_table();
+        let checked = self.handle.on_read_pool(move || {
+            let mut leases = leases.into_iter().map(LeaseId);
+            leases.try_for_each(|lease| check(&|from: &Bytes| table.key_from(lease, from)))
+        });
+        checked.await.map_err(IntoStatus::into_status)?.map_err(IntoStatus::into_status)
+    }
+
+    fn may_renew(&self, user: &AuthInfo, lease: i64) -> Option<bool> {
+        self.handle.may_renew(user, LeaseId(lease))
     }
 
     fn cluster_version(&self) -> Option<Version> {
@@ -346,7 +345,7 @@ impl MemberApi for LocalMember {
         let lease = request.id;
         match self.handle.lease_renew(LeaseId(lease)).await {
             Ok(ttl) => Ok(IfLeader::Done(Some(ttl))),
-            Err(RequestError::LeaseNotFound) => self.recheck_leadership(LeaseId(lease), None).await,
+            Err(RequestError::LeaseNotFound) => Ok(self.recheck_leadership(LeaseId(lease), None)),
             Err(RequestError::NoLeader) => Ok(IfLeader::NotLeader),
             Err(error) => Err(error.into_status()),
         }
@@ -360,14 +359,13 @@ impl MemberApi for LocalMember {
         let mut answer =
             pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
         let Some(times) = self.handle.lease_times(id) else {
-            return self.recheck_leadership(id, answer).await;
+            return Ok(self.recheck_leadership(id, answer));
         };
         answer.ttl = times.remaining;
         answer.granted_ttl = times.granted;
         if request.keys {
-            let keys = self
-                .handle
-                .query_state(move |machine| machine.leases().keys(id).cloned().collect());
+            let table = self.handle.lease_table();
+            let keys = self.handle.on_read_pool(move || table.keys(id).cloned().collect());
             answer.keys = keys.await.map_err(IntoStatus::into_status)?;
         }
         self.recheck(request)?;

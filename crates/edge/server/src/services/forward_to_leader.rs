@@ -40,18 +40,7 @@ pub(crate) async fn renew_lease<M: MemberApi>(
         Err(CallError::Refused { status: 404, .. }) => LeaderReply::Final(Ok(None)),
         _ => LeaderReply::Retry,
     };
-    let here = || async {
-        match member.lease_renew(request).await? {
-            // The grant may not be applied here yet, or another leader may have revoked the lease
-            // (semantics 7.7).
-            IfLeader::Done(None) => {
-                wait_until_applied(member).await?;
-                member.lease_renew(request).await
-            }
-            answer => Ok(answer),
-        }
-    };
-    forward_to_leader(member, here, &question, handle_reply).await
+    forward_to_leader(member, || member.lease_renew(request), &question, handle_reply).await
 }
 
 /// Returns the times of a lease, and its keys if the request wants them. A TTL of -1 means that the
@@ -195,13 +184,11 @@ where
                 if let IfLeader::Done(answer) = here().await? {
                     return Ok(answer);
                 }
-            } else if leader != MemberId::NONE {
-                // The answer is lost if the transport shuts down.
-                if let Ok(answer) = member.call(leader, question.clone()).await
-                    && let LeaderReply::Final(result) = handle_reply(answer)
-                {
-                    return result;
-                }
+            } else if leader != MemberId::NONE
+                && let Some(answer) = ask_while_leading(member, leader, question).await
+                && let LeaderReply::Final(result) = handle_reply(answer)
+            {
+                return result;
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -210,5 +197,25 @@ where
         Ok(result) => result,
         Err(_) if member.raft_status().leader == MemberId::NONE => Err(errors::NO_LEADER.status()),
         Err(_) => Err(errors::TIMEOUT.status()),
+    }
+}
+
+/// Returns the answer of `leader`, or `None` once this member knows of another leader or of none. A
+/// leader that hangs would not answer before its successor has ended a short lease.
+async fn ask_while_leading<M: MemberApi>(
+    member: &M,
+    leader: MemberId,
+    question: &PeerCall,
+) -> Option<Result<PeerAnswer, CallError>> {
+    let mut answer = std::pin::pin!(member.call(leader, question.clone()));
+    // A promotion may have taken effect, and its repetition would fail.
+    let is_repeatable = !matches!(question, PeerCall::Promote { .. });
+    loop {
+        match tokio::time::timeout(PAUSE, &mut answer).await {
+            // The answer is lost if the transport shuts down.
+            Ok(answer) => return answer.ok(),
+            Err(_) if is_repeatable && member.raft_status().leader != leader => return None,
+            Err(_) => {}
+        }
     }
 }

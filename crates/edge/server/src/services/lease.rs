@@ -140,8 +140,12 @@ impl<M: MemberApi> Services<M> {
         let caller = session.caller().inspect_err(|status| {
             session.record(None, asked, Err(status));
         })?;
-        let renew = (id, LeaseAccess::Renew);
-        let permitted = authz::authorize_lease(self.member(), &caller, renew, request).await;
+        let leaders_keys = async {
+            let question = Authorized::from_member(pb::LeaseTimeToLiveRequest { id, keys: true });
+            Ok(Box::pin(forward_to_leader::lease_times(self.member(), &question)).await?.keys)
+        };
+        let permitted =
+            authz::authorize_renewal(self.member(), &caller, request, leaders_keys).await;
         session.record(Some(&caller), asked, permitted.as_ref().map(drop));
         permitted
     }

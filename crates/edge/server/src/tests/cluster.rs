@@ -232,14 +232,13 @@ fn a_follower_asks_the_leader_about_leases() {
 }
 
 #[test]
-fn a_lease_is_gone_only_when_everything_is_applied() {
+fn the_times_of_a_lease_wait_for_the_applier_and_its_renewal_does_not() {
     let server = member_with_others(&[0xb]);
     *server.member.0.read_error.lock() = Some(errors::LEADER_CHANGED.status());
     run(async {
         let client = Client::connect(&server.address()).await;
         let ttl = |answer: Answer| answer.ok::<pb::LeaseKeepAliveResponse>().ttl;
         assert_eq!(ttl(keep_alive(&client, 1).await), 60, "one that is known costs no round");
-        assert_error(&keep_alive(&client, 2).await, errors::LEADER_CHANGED);
         let times = pb::LeaseTimeToLiveRequest { id: 1, keys: false };
         let times = client.call("/etcdserverpb.Lease/LeaseTimeToLive", &times).await;
         assert_error(&times, errors::LEADER_CHANGED);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_apply::{Auth, AuthError, AuthRequest, Reply};
+use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply};
 use mainstay_credentials::ClientOrigin;
 use mainstay_driver::stats::Stats;
 use mainstay_driver::{DbCopy, Identity};
@@ -259,6 +259,11 @@ impl MemberApi for Fake {
         let key = leases.contains(&1).then_some(Bytes::from_static(b"k"));
         check(&|from: &Bytes| key.as_ref().filter(|key| from <= *key))
             .map_err(IntoStatus::into_status)
+    }
+
+    fn may_renew(&self, _: &AuthInfo, _: i64) -> Option<bool> {
+        // Leaves the decision to `check_leases`.
+        Some(false)
     }
 
     fn cluster_version(&self) -> Option<Version> {

@@ -92,12 +92,18 @@ fn leases_are_renewed() {
         assert_text(&told, 400, "error unmarshalling request\n");
         let told = peer.ask("POST", "/leases", &vec![0; PEER_REQUEST_BYTES_MAX + 1]).await;
         assert_text(&told, 413, "request body too large\n");
-        peer.server.member.0.raft_status.lock().leader = MemberId(0xb);
+        let own =
+            std::mem::replace(&mut peer.server.member.0.raft_status.lock().leader, MemberId(0xb));
         let told = peer.ask("POST", "/leases", &renew(1)).await;
         assert_text(&told, 400, "not a primary lessor\n");
         *peer.server.member.0.read_error.lock() = Some(errors::TIMEOUT.status());
         let late = "waiting for node to catch up its applied index has timed out\n";
-        assert_text(&peer.ask("POST", "/leases", &renew(1)).await, 408, late);
+        let request = Some(pb::LeaseTimeToLiveRequest { id: 1, keys: false });
+        let times = leasepb::LeaseInternalRequest { lease_time_to_live_request: request };
+        assert_text(&peer.ask("POST", "/leases/internal", &times.encode_to_vec()).await, 408, late);
+        peer.server.member.0.raft_status.lock().leader = own;
+        let told = peer.ask("POST", "/leases", &renew(1)).await;
+        assert_eq!(told.0, 200, "a renewal does not wait for the applier");
     });
 }
 

@@ -85,7 +85,7 @@ fn a_new_leader_counts_from_the_checkpoint() {
         ]
     );
     timer.checkpointed(at(300), LeaseId(2), 700);
-    assert_eq!(timer.renew(at(301), LeaseId(2)), Renewal::ClearCheckpoint);
+    assert_eq!(timer.renew(at(301), LeaseId(2)), Renewal::ClearCheckpoint(1));
     timer.checkpointed(at(301), LeaseId(2), 0);
     assert_eq!(timer.renew(at(301), LeaseId(2)), Renewal::Renewed(1000));
     assert_eq!(timer.time_to_live(at(301), LeaseId(2)), Some((1000, 1000)));
@@ -97,14 +97,32 @@ fn a_checkpoint_that_is_left_over_is_cleared_before_a_renewal() {
     let left = Lease { id: LeaseId(1), ttl: 1000, remaining: 40 };
     let mut timer = Timer::promote(OPTIONS, at(0), Duration::ZERO, [left, lease(2, 1000)]);
     assert_eq!(timer.checkpointed_leases(10), [LeaseId(1)]);
-    assert_eq!(timer.renew(at(1), LeaseId(1)), Renewal::ClearCheckpoint);
+    assert_eq!(timer.renew(at(1), LeaseId(1)), Renewal::ClearCheckpoint(0));
     timer.checkpointed(at(1), LeaseId(1), 0);
     assert!(timer.checkpointed_leases(10).is_empty());
-    assert_eq!(timer.time_to_live(at(1), LeaseId(1)), Some((1000, 39)), "it stays as it was");
+    assert_eq!(
+        timer.time_to_live(at(1), LeaseId(1)),
+        Some((1000, 1000)),
+        "it does not expire meanwhile"
+    );
     assert_eq!(timer.renew(at(1), LeaseId(1)), Renewal::Renewed(1000));
     assert_eq!(timer.expired(at(1000), 500), [LeaseId(2)], "the answer was true");
     assert_eq!(timer.expired(at(1001), 500), [LeaseId(1)]);
     assert!(timer.due_checkpoints(at(100_000), 10).is_empty());
+}
+
+#[test]
+fn a_checkpoint_on_its_way_is_cleared_before_a_renewal() {
+    let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
+    let (mut timer, id) =
+        (Timer::promote(options, at(0), Duration::ZERO, [lease(1, 325)]), LeaseId(1));
+    assert_eq!(timer.due_checkpoints(at(300), 10), [Checkpoint { id, remaining: 25 }]);
+    assert_eq!(timer.renew(at(301), id), Renewal::ClearCheckpoint(1));
+    timer.checkpointed(at(302), id, 0);
+    assert_eq!(timer.renew(at(302), id), Renewal::ClearCheckpoint(1), "an older clearing");
+    timer.checkpointed(at(303), id, 25);
+    timer.checkpointed(at(303), id, 0);
+    assert_eq!(timer.renew(at(303), id), Renewal::Renewed(325));
 }
 
 #[test]
@@ -116,6 +134,8 @@ fn a_checkpoint_that_got_lost_is_due_again() {
     assert!(timer.due_checkpoints(at(599), 10).is_empty());
     assert_eq!(timer.due_checkpoints(at(600), 10), due(400));
     // The lease was just renewed, so no checkpoint is due now, but later.
+    assert_eq!(timer.renew(at(900), LeaseId(1)), Renewal::ClearCheckpoint(2));
+    timer.cleared(LeaseId(1), 2);
     assert_eq!(timer.renew(at(900), LeaseId(1)), Renewal::Renewed(1000));
     assert!(timer.due_checkpoints(at(900), 10).is_empty());
     assert_eq!(timer.due_checkpoints(at(1200), 10), due(700));
@@ -133,7 +153,7 @@ fn checkpoints_and_clearings_do_not_multiply() {
             made += 1;
             timer.checkpointed(at(second), checkpoint.id, checkpoint.remaining);
         }
-        if timer.renew(at(second), LeaseId(1)) == Renewal::ClearCheckpoint {
+        if let Renewal::ClearCheckpoint(_) = timer.renew(at(second), LeaseId(1)) {
             timer.checkpointed(at(second), LeaseId(1), 0);
             assert_eq!(timer.renew(at(second), LeaseId(1)), Renewal::Renewed(1000));
         }

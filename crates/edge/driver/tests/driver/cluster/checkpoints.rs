@@ -28,9 +28,7 @@ fn grant(handle: &Handle) {
 /// Returns the remaining time that a member has stored for the lease.
 fn remaining(handle: &Handle) -> i64 {
     until_some("the member has the lease", || {
-        let asked =
-            handle.query_state(|machine| machine.leases().lease(ID).map(|lease| lease.remaining));
-        block_on(asked).expect("it runs")
+        handle.lease_table().lease(ID).map(|lease| lease.remaining)
     })
 }
 

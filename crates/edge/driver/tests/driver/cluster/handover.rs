@@ -38,9 +38,7 @@ fn a_lease_that_expires_during_a_hand_over_lives_with_the_next_leader() {
     let expired = |handle: &Handle| handle.stats().leases_expired.get();
     let before = expired(&from);
     let expire = async {
-        // The transfer passes the applier and then raft. These queries follow it through both.
-        from.query_state(|_| ()).await.expect("it runs");
-        tokio::task::yield_now().await;
+        // The query follows the transfer through raft's queue.
         from.progress().await.expect("it runs");
         cluster.clock.skip(Duration::from_secs(ttl.unsigned_abs()));
         until("the leader wants it revoked", || expired(&from) > before);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use mainstay_proto::{Message, etcdserverpb as pb, leasepb};
+use tokio::time::timeout;
 
 use super::{BadBody, only_post};
 use crate::authz::Authorized;
@@ -15,7 +16,7 @@ use crate::http::request::HttpRequest;
 use crate::http::response::{error, with_type};
 use crate::member::{IfLeader, MemberApi};
 
-/// Time that this member has to apply all committed entries (etcd, `leasehttp.applyTimeout`).
+/// Time that a request may wait for a quorum or for the applier (etcd, `leasehttp.applyTimeout`).
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Error texts of etcd, which its members compare (`lease.ErrLeaseNotFound`,
@@ -29,7 +30,10 @@ pub(super) async fn renew<M: MemberApi>(http: &Http<M>, asked: HttpRequest) -> R
         Err(refusal) => return refusal,
     };
     let request = Authorized::from_member(request);
-    match http.member.lease_renew(&request).await {
+    let Ok(renewed) = timeout(APPLY_TIMEOUT, http.member.lease_renew(&request)).await else {
+        return timed_out();
+    };
+    match renewed {
         Ok(IfLeader::Done(Some(ttl))) => {
             http.member.stats().leases_renewed.inc();
             message(&pb::LeaseKeepAliveResponse { header: None, id: request.id, ttl })
@@ -48,6 +52,9 @@ pub(super) async fn times<M: MemberApi>(http: &Http<M>, asked: HttpRequest) -> R
     let Some(request) = request.lease_time_to_live_request else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
+    if !matches!(timeout(APPLY_TIMEOUT, http.member.linearizable()).await, Ok(Ok(()))) {
+        return timed_out();
+    }
     match http.member.lease_time_to_live(&Authorized::from_member(request)).await {
         // A granted TTL of 0 means that the lease does not exist.
         Ok(IfLeader::Done(times)) if times.granted_ttl == 0 => {
@@ -63,7 +70,7 @@ pub(super) async fn times<M: MemberApi>(http: &Http<M>, asked: HttpRequest) -> R
     }
 }
 
-/// Decodes the request in the body, then waits until this member has applied all committed entries.
+/// Decodes the request in the body.
 async fn read_request<M: MemberApi, T: Message + Default>(
     http: &Http<M>,
     mut asked: HttpRequest,
@@ -76,15 +83,12 @@ async fn read_request<M: MemberApi, T: Message + Default>(
             BadBody::TooLarge => error(StatusCode::PAYLOAD_TOO_LARGE, "request body too large"),
             BadBody::Broken => error(StatusCode::BAD_REQUEST, "error reading body"),
         })?;
-    let question = T::decode(body)
-        .map_err(|_| error(StatusCode::BAD_REQUEST, "error unmarshalling request"))?;
-    match tokio::time::timeout(APPLY_TIMEOUT, http.member.linearizable()).await {
-        Ok(Ok(())) => Ok(question),
-        Ok(Err(_)) | Err(_) => {
-            let text = "waiting for node to catch up its applied index has timed out";
-            Err(error(StatusCode::REQUEST_TIMEOUT, text))
-        }
-    }
+    T::decode(body).map_err(|_| error(StatusCode::BAD_REQUEST, "error unmarshalling request"))
+}
+
+fn timed_out() -> Response<Body> {
+    let text = "waiting for node to catch up its applied index has timed out";
+    error(StatusCode::REQUEST_TIMEOUT, text)
 }
 
 fn message(message: &impl Message) -> Response<Body> {
