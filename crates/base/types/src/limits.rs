@@ -52,6 +52,25 @@ pub const READS_UNCONFIRMED_MAX: usize = 65_536;
 /// Proposals that may wait for the consensus thread (ours).
 pub const PROPOSALS_WAITING_MAX: usize = 16_384;
 
+/// Memory of a log entry or a row beside its own bytes (ours). Counted in the limits below.
+pub const ITEM_OVERHEAD_BYTES: u64 = 128;
+/// Unanswered proposals of a member's clients, in bytes (ours). Further clients wait. Proposals of
+/// clients that gave up may wait for raft as well, up to twice as many bytes.
+pub const PROPOSAL_WINDOW_BYTES: u64 = 64 << 20;
+/// Requests of clients that wait for room in that window, in bytes. Further ones are refused (ours;
+/// etcd has no limit).
+pub const PROPOSALS_BLOCKED_BYTES_MAX: u64 = 2 << 30;
+/// Entries of raft's log that are not applied yet, in bytes, give or take a message (ours). Beyond
+/// that, proposals wait and a follower takes no further entries.
+pub const RAFT_BACKLOG_BYTES_MAX: u64 = 64 << 20;
+/// Applied entries that are kept in memory for slow followers, in bytes (ours). Four times as many
+/// are kept for the receiver of a snapshot.
+pub const CATCHUP_BYTES_MAX: u64 = 256 << 20;
+/// Rows that are applied but not in the db file, in bytes, give or take an entry (ours). Beyond
+/// that, the applier waits. Twice as many may wait for a full disk, so that alarms and deletions
+/// are applied.
+pub const OVERLAY_BYTES_MAX: u64 = 64 << 20;
+
 /// Responses that may wait in one watch stream before its watchers switch to reading history (ours;
 /// etcd 128).
 pub const WATCH_OUTBOX_RESPONSES_MAX: usize = 256;
@@ -281,11 +300,9 @@ pub const DNS_SEARCH_MAX: usize = 6;
 /// are dropped, and raft sends them again.
 pub const PEER_INBOX_BYTES_MAX: usize = 256 << 20;
 
-/// Messages with followers' proposals that a leader keeps during a leadership transfer. Further
-/// ones are dropped.
-pub const PROPOSALS_HELD_MAX: usize = 1_024;
-/// Entries in those messages, in bytes.
-pub const PROPOSALS_HELD_BYTES_MAX: usize = 64 << 20;
+/// Proposals of followers that a leader keeps while it transfers leadership or its backlog is full,
+/// in bytes (ours). Enough for the windows of four followers. Further ones are dropped.
+pub const PROPOSALS_HELD_BYTES_MAX: u64 = 4 * PROPOSAL_WINDOW_BYTES;
 
 /// Different values of one metric label (ours).
 pub const METRIC_REASONS_MAX: usize = 32;

@@ -157,6 +157,15 @@ bugs! {
     /// docs/design/lease-checkpoints.md.
     LateCheckpoint = "late-checkpoint",
         "a lease is renewed while its checkpoint is on its way, and the next leader counts from that";
+    /// docs/design/back-pressure.md.
+    OverlayUnbounded = "overlay-unbounded",
+        "the applier never waits for the committer";
+    /// docs/design/back-pressure.md.
+    BacklogUnbounded = "backlog-unbounded",
+        "a follower takes entries however many wait for its applier";
+    /// docs/design/back-pressure.md.
+    ApplyQueueFlooded = "apply-queue-flooded",
+        "orders to publish the view pile up in the queue of a stalled applier";
 }
 
 impl Bug {

@@ -1,5 +1,6 @@
 //! Parameters of a run, drawn from its seed, so that runs differ as much as possible.
 
+use mainstay_driver::ByteLimits;
 use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng;
 use mainstay_env_sim::SimRng;
@@ -64,6 +65,8 @@ pub(crate) struct Plan {
     pub(crate) commit: Time,
     /// Maximum interval between two rounds. Far above the real one, because clients are slow here.
     pub(crate) round_interval: Time,
+    /// Limits of the queues, most of them so small that they are reached.
+    pub(crate) limits: ByteLimits,
     pub(crate) snapshot_count: u64,
     pub(crate) catchup_entries: u64,
     pub(crate) segment_bytes: u64,
@@ -122,6 +125,7 @@ impl Plan {
             apply: pick(rng, &[MS / 2, MS, 20 * MS]),
             commit: pick(rng, &[100 * MS, SECOND, 5 * SECOND]),
             round_interval: pick(rng, &[0, 50 * MS, SECOND]),
+            limits: draw_limits(rng),
             snapshot_count: pick(rng, &[10, 30, 100]),
             catchup_entries: pick(rng, &[1, 10, 60]),
             segment_bytes: pick(rng, &[4096, 16_384, 65_536]),
@@ -152,6 +156,17 @@ impl Plan {
 /// Returns one of `choices`, which must not be empty.
 pub(crate) fn pick<T: Copy>(rng: &mut SimRng, choices: &[T]) -> T {
     choices[rng.below(choices.len() as u64) as usize]
+}
+
+/// Returns limits for a few entries, for dozens, or the real ones.
+fn draw_limits(rng: &mut SimRng) -> ByteLimits {
+    let real = ByteLimits::default();
+    ByteLimits {
+        proposals: pick(rng, &[400, 2_000, real.proposals]),
+        backlog: pick(rng, &[1_000, 6_000, real.backlog]),
+        catchup: pick(rng, &[1_000, 6_000, real.catchup]),
+        overlay: pick(rng, &[1_000, 6_000, real.overlay]),
+    }
 }
 
 /// Returns all faults, or a random half of them. Some faults prevent others from having an effect,

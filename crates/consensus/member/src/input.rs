@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use mainstay_raft::{ConfChange, Mark, Message, Snapshot};
-use mainstay_types::{Index, MemberId};
+use mainstay_types::{Index, MemberId, Term};
 
 /// An event for the member. Inputs are fed in the order in which they happened.
 #[derive(Debug)]
@@ -15,6 +15,16 @@ pub enum Input {
     Propose {
         /// Id of the proposal, returned in [`Effect::Refuse`](crate::Effect::Refuse).
         id: u64,
+        /// The entry's data.
+        data: Bytes,
+    },
+    /// Append `data` to the log if this member leads in `term`, and otherwise drop it. The proposal
+    /// never waits, and is never forwarded.
+    ProposeAsLeader {
+        /// Id of the proposal, returned in [`Effect::Refuse`](crate::Effect::Refuse).
+        id: u64,
+        /// The term.
+        term: Term,
         /// The entry's data.
         data: Bytes,
     },

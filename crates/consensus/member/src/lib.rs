@@ -26,11 +26,13 @@
 //! ```
 
 mod effect;
+mod handover;
 mod input;
 mod member;
 mod policy;
+mod proposals;
 
 pub use effect::{Effect, RefuseReason};
 pub use input::Input;
-pub use member::MemberCore;
+pub use member::{MemberCore, Memory};
 pub use policy::MemberConfig;

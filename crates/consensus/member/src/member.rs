@@ -1,45 +1,26 @@
 //! Raft, with queues for proposals and reads that wait for a leader.
 
-use std::collections::VecDeque;
-
-use bytes::Bytes;
 use mainstay_raft::{
     ConfChange, ConfState, HardState, InitialVoter, LogStart, Message, MessageKind, NodeStatus,
     Output, PeerStatus, ProposeError, Raft, Role, SoftState, StartError,
 };
 use mainstay_types::{Index, MemberId, Term, limits};
 
+use crate::handover::Handover;
 use crate::policy::SnapshotPolicy;
+use crate::proposals::{Forwarded, Proposal, WaitQueue};
 use crate::{Effect, Input, MemberConfig, RefuseReason};
 
-/// Content of a proposal.
-#[derive(Debug)]
-enum Proposal {
-    Data(Bytes),
-    Change(ConfChange),
+/// Memory of a member's entries and proposals, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Memory {
+    /// Applied entries, which are kept for slow followers.
+    pub applied: u64,
+    /// Entries that are not applied yet.
+    pub unapplied: u64,
+    /// This member's proposals that wait for a leader, or for room among the unapplied entries.
+    pub proposals: u64,
 }
-
-/// Forwarded proposals that wait for a leader: a follower's, or our own that did not reach the
-/// leader.
-#[derive(Debug)]
-struct ForwardedProposal {
-    message: Message,
-    expires_at: u64,
-    /// First tick at which the current leader may get them again.
-    retry_at: u64,
-}
-
-/// A new proposal that waits for a leader.
-#[derive(Debug)]
-struct QueuedProposal {
-    id: u64,
-    proposal: Proposal,
-    expires_at: u64,
-}
-
-/// Election timeouts for which a leader waits for its own disk. After that, leadership goes to a
-/// voter that has synced more. A leader without a disk applies and answers nothing.
-const STUCK_DISK_ELECTIONS: u64 = 3;
 
 /// The newest unconfirmed read. An answer to it also confirms all earlier reads.
 #[derive(Clone, Copy, Debug)]
@@ -57,15 +38,14 @@ pub struct MemberCore {
     /// Ticks since the start.
     now: u64,
     applied: Index,
-    queued: VecDeque<QueuedProposal>,
-    forwarded: VecDeque<ForwardedProposal>,
+    /// New proposals that wait, with their ids.
+    queued: WaitQueue<(u64, Proposal)>,
+    forwarded: WaitQueue<Forwarded>,
     /// The peer whose host refuses proposals, with the ticks of the first and the last refusal.
     refusing_peer: Option<(MemberId, u64, u64)>,
     pending_read: Option<PendingRead>,
     newest_read: u64,
-    /// Index up to which this member's log is durable, and the tick at which that index last grew
-    /// or nothing was left to write.
-    durable: (Index, u64),
+    handover: Handover,
     /// Leader and term that were reported last.
     last_reported_leader: Option<(MemberId, Term)>,
     /// Refusals and other effects for the next flush.
@@ -104,16 +84,16 @@ impl MemberCore {
         let applied = raft.status().applied;
         let mut member = MemberCore {
             policy: SnapshotPolicy::new(&config, applied),
+            queued: WaitQueue::new(config.proposals_waiting_bytes),
+            forwarded: WaitQueue::new(limits::PROPOSALS_HELD_BYTES_MAX),
             raft,
             config,
             now: 0,
             applied,
-            queued: VecDeque::new(),
-            forwarded: VecDeque::new(),
             refusing_peer: None,
             pending_read: None,
             newest_read: 0,
-            durable: (Index(0), 0),
+            handover: Handover::default(),
             last_reported_leader: None,
             pending_effects: Vec::new(),
         };
@@ -134,6 +114,13 @@ impl MemberCore {
             Input::Tick => self.tick(),
             Input::Peer(message) => self.step(message),
             Input::Propose { id, data } => self.propose(id, Proposal::Data(data)),
+            Input::ProposeAsLeader { id, term, data } => {
+                let status = self.raft.status();
+                let leads = status.role == Role::Leader && status.transferee.is_none();
+                if leads && status.term == term && !self.has_too_many_unapplied() {
+                    self.propose_now(id, Proposal::Data(data));
+                }
+            }
             Input::ProposeConfChange { id, change } => self.propose(id, Proposal::Change(change)),
             Input::ReadIndex(ctx) => self.read(ctx),
             Input::Persisted(mark) => self.raft.persisted(mark),
@@ -218,15 +205,14 @@ impl MemberCore {
         self.now += 1;
         self.raft.tick();
         self.policy.tick(self.now);
-        self.transfer_to_faster_disk();
-        while self.queued.front().is_some_and(|waiting| waiting.expires_at <= self.now) {
-            if let Some(late) = self.queued.pop_front() {
-                self.refuse(late.id, RefuseReason::NoLeader);
-            }
+        let election = u64::from(self.config.raft.election_tick);
+        if let Some(next) = self.handover.successor(&self.raft, self.now, election) {
+            self.raft.transfer_leader(next);
         }
-        while self.forwarded.front().is_some_and(|held| held.expires_at <= self.now) {
-            self.forwarded.pop_front();
+        while let Some((id, _)) = self.queued.pop_until(self.now) {
+            self.refuse_waiting(id);
         }
+        while self.forwarded.pop_until(self.now).is_some() {}
         if let Some(reading) = self.pending_read
             && self.now >= reading.requested_at + self.config.read_retry_ticks
         {
@@ -234,42 +220,21 @@ impl MemberCore {
         }
     }
 
-    /// Transfers leadership to the voter that has synced most, if this leader's disk does not
-    /// answer.
-    fn transfer_to_faster_disk(&mut self) {
-        let status = self.raft.status();
-        let waits = status.role == Role::Leader && status.durable < status.last;
-        if !waits || status.durable > self.durable.0 {
-            self.durable = (status.durable, self.now);
-            return;
+    fn step(&mut self, message: Message) {
+        // If the proposal were dropped, its client would wait in vain after every planned
+        // transfer. A former leader learns of the next one a little after it steps down.
+        if message.kind == MessageKind::Prop && self.must_wait() {
+            return self.queue_forwarded(message, self.now);
         }
-        let timeout_ticks = STUCK_DISK_ELECTIONS * u64::from(self.config.raft.election_tick);
-        if self.now < self.durable.1 + timeout_ticks {
-            return;
-        }
-        // One transfer is attempted in that time.
-        self.durable.1 = self.now;
-        let others = self.raft.peers().into_iter().filter(|peer| !peer.is_learner);
-        let next =
-            others.max_by_key(|peer| peer.matched).filter(|peer| peer.matched > status.durable);
-        if let Some(next) = next {
-            self.raft.transfer_leader(next.id);
-        }
+        self.step_now(message);
     }
 
-    fn step(&mut self, mut message: Message) {
+    fn step_now(&mut self, mut message: Message) {
         let from = message.from;
-        if message.kind == MessageKind::Prop {
-            // If the proposal were dropped, its client would wait in vain after every planned
-            // transfer. A former leader learns of the next one a little after it steps down.
-            if self.raft.is_transferring() || self.raft.leader().is_none() {
-                return self.queue_forwarded(message, self.now);
-            }
-            if self.raft.leader() == Some(from) {
-                // The sender forwarded the proposals before it led. Raft does not return proposals
-                // to their sender, so they are forwarded as our own.
-                message.from = self.config.raft.id;
-            }
+        if message.kind == MessageKind::Prop && self.raft.leader() == Some(from) {
+            // The sender forwarded the proposals before it led. Raft does not return proposals to
+            // their sender, so they are forwarded as our own.
+            message.from = self.config.raft.id;
         }
         if let Err(error) = self.raft.step(message) {
             self.pending_effects.push(Effect::Ignored { from, error });
@@ -295,32 +260,49 @@ impl MemberCore {
         }
     }
 
-    /// Keeps proposals for the next leader, within fixed limits of number and size.
-    fn queue_forwarded(&mut self, message: Message, again: u64) {
-        let bytes_of = |message: &Message| -> usize {
-            message.entries.iter().map(|entry| entry.data.len()).sum()
-        };
-        let bytes: usize = self.forwarded.iter().map(|held| bytes_of(&held.message)).sum();
-        let fits = bytes + bytes_of(&message) <= limits::PROPOSALS_HELD_BYTES_MAX;
-        if fits && self.forwarded.len() < limits::PROPOSALS_HELD_MAX {
-            let until = self.now + self.config.proposal_timeout_ticks;
-            self.forwarded.push_back(ForwardedProposal {
-                message,
-                expires_at: until,
-                retry_at: again,
-            });
+    fn queue_forwarded(&mut self, message: Message, retry_at: u64) {
+        let (from, held) = (message.from, Forwarded { message, retry_at });
+        let (bytes, until) = (held.memory_bytes(), self.now + self.config.proposal_timeout_ticks);
+        if !self.forwarded.push(held, bytes, until) {
+            let error = ProposeError::TooMuchUncommitted.into();
+            self.pending_effects.push(Effect::Ignored { from, error });
         }
     }
 
+    /// Returns whether raft can take a proposal now.
+    fn may_propose(&self) -> bool {
+        self.raft.leader().is_some() && !self.raft.is_transferring() && !self.raft.is_backlog_full()
+    }
+
+    /// Returns whether a new proposal has to wait, so that it does not overtake waiting ones either.
+    fn must_wait(&self) -> bool {
+        !self.may_propose() || self.queued.front().is_some() || self.next_forwarded().is_some()
+    }
+
+    /// Returns the tick at which the oldest forwarded proposals expire, if they may be proposed.
+    fn next_forwarded(&self) -> Option<u64> {
+        let (expires_at, held) = self.forwarded.front()?;
+        let is_due = held.retry_at <= self.now || self.raft.leader() != Some(held.message.to);
+        is_due.then_some(expires_at)
+    }
+
+    /// Returns whether etcd would refuse proposals, because too many entries wait to be applied.
+    fn has_too_many_unapplied(&self) -> bool {
+        self.raft.commit_index().0.saturating_sub(self.applied.0) > self.config.apply_backlog_max
+    }
+
     fn propose(&mut self, id: u64, proposal: Proposal) {
-        let committed = self.raft.commit_index();
-        if committed.0.saturating_sub(self.applied.0) > self.config.apply_backlog_max {
+        if self.has_too_many_unapplied() {
             return self.refuse(id, RefuseReason::ApplyBacklog);
         }
-        if self.raft.leader().is_none() || self.raft.is_transferring() {
-            return self.queue_proposal(id, proposal);
+        if !self.must_wait() {
+            return self.propose_now(id, proposal);
         }
-        self.propose_now(id, proposal);
+        let (bytes, until) =
+            (proposal.memory_bytes(), self.now + self.config.proposal_timeout_ticks);
+        if !self.queued.push((id, proposal), bytes, until) {
+            self.refuse_waiting(id);
+        }
     }
 
     fn propose_now(&mut self, id: u64, proposal: Proposal) {
@@ -335,31 +317,24 @@ impl MemberCore {
         }
     }
 
-    fn queue_proposal(&mut self, id: u64, proposal: Proposal) {
-        if self.queued.len() >= self.config.proposals_waiting_max {
-            return self.refuse(id, RefuseReason::NoLeader);
-        }
-        let until = self.now + self.config.proposal_timeout_ticks;
-        self.queued.push_back(QueuedProposal { id, proposal, expires_at: until });
-    }
-
+    /// Gives raft the waiting proposals that it can take, the oldest first.
     fn propose_queued(&mut self) {
-        if (self.queued.is_empty() && self.forwarded.is_empty())
-            || self.raft.leader().is_none()
-            || self.raft.is_transferring()
-        {
-            return;
-        }
-        for held in std::mem::take(&mut self.forwarded) {
-            if held.retry_at > self.now && self.raft.leader() == Some(held.message.to) {
-                self.forwarded.push_back(held);
+        while self.may_propose() {
+            let forwarded_until = self.next_forwarded();
+            if let Some((id, proposal)) = self.queued.pop_until(forwarded_until.unwrap_or(u64::MAX))
+            {
+                self.propose_now(id, proposal);
+            } else if let Some(held) = forwarded_until.and_then(|at| self.forwarded.pop_until(at)) {
+                self.step_now(held.message);
             } else {
-                self.step(held.message);
+                return;
             }
         }
-        for QueuedProposal { id, proposal, .. } in std::mem::take(&mut self.queued) {
-            self.propose_now(id, proposal);
-        }
+    }
+
+    fn refuse_waiting(&mut self, id: u64) {
+        let is_full = self.raft.is_backlog_full();
+        self.refuse(id, if is_full { RefuseReason::ApplyBacklog } else { RefuseReason::NoLeader });
     }
 
     fn refuse(&mut self, id: u64, reason: RefuseReason) {
@@ -413,6 +388,7 @@ impl MemberCore {
         if let Some(to) = self.policy.wants_compaction(index) {
             self.raft.compact(to);
         }
+        self.raft.compact_to_bytes(self.policy.catchup_bytes());
         self.campaign_if_alone();
     }
 
@@ -440,6 +416,12 @@ impl MemberCore {
     /// Returns raft's status. Cheap.
     pub fn status(&self) -> NodeStatus {
         self.raft.status()
+    }
+
+    /// Returns the memory of entries and proposals.
+    pub fn memory(&self) -> Memory {
+        let (applied, unapplied) = self.raft.log_bytes();
+        Memory { applied, unapplied, proposals: self.queued.bytes() }
     }
 
     /// Returns whether this member has no vote yet, because it may have lost promises (see

@@ -19,11 +19,13 @@ pub struct MemberConfig {
     pub snapshot_count: u64,
     /// Applied entries that are kept in memory for slow followers.
     pub catchup_entries: u64,
+    /// Most bytes of these entries. Four times as many are kept for the receiver of a snapshot.
+    pub catchup_bytes: u64,
     /// Committed entries that may wait for apply before proposals are refused.
     pub apply_backlog_max: u64,
-    /// Most proposals that may wait for a leader.
-    pub proposals_waiting_max: usize,
-    /// How long a proposal waits for a leader.
+    /// Most bytes of proposals that may wait for a leader, or for room in the backlog.
+    pub proposals_waiting_bytes: u64,
+    /// How long a proposal waits for that.
     pub proposal_timeout_ticks: u64,
     /// How long a read may stay unconfirmed before it is repeated (etcd: 500 ms).
     pub read_retry_ticks: u64,
@@ -44,13 +46,16 @@ impl MemberConfig {
                 count_reading_voter: true,
                 retry_elections_early: true,
                 sync_change_commits: true,
+                max_inflight_bytes: limits::RAFT_BACKLOG_BYTES_MAX,
+                max_unapplied_bytes: limits::RAFT_BACKLOG_BYTES_MAX,
                 ..Config::new(id)
             },
             last_snapshot: Index(0),
             snapshot_count: limits::SNAPSHOT_COUNT_DEFAULT,
             catchup_entries: limits::SNAPSHOT_CATCHUP_ENTRIES_DEFAULT,
             apply_backlog_max: limits::APPLY_BACKLOG_ENTRIES_MAX,
-            proposals_waiting_max: limits::PROPOSALS_WAITING_MAX,
+            proposals_waiting_bytes: 2 * limits::PROPOSAL_WINDOW_BYTES,
+            catchup_bytes: limits::CATCHUP_BYTES_MAX,
             proposal_timeout_ticks: 70,
             read_retry_ticks: 5,
             compaction_hold_ticks: 300,
@@ -64,6 +69,7 @@ impl MemberConfig {
 pub(crate) struct SnapshotPolicy {
     snapshot_count: u64,
     catchup_entries: u64,
+    catchup_bytes: u64,
     hold_ticks: u64,
     last_snapshot: Index,
     /// Whether a snapshot was requested and not reported yet.
@@ -80,6 +86,7 @@ impl SnapshotPolicy {
         SnapshotPolicy {
             snapshot_count: config.snapshot_count,
             catchup_entries: config.catchup_entries,
+            catchup_bytes: config.catchup_bytes,
             hold_ticks: config.compaction_hold_ticks,
             last_snapshot: config.last_snapshot,
             taking: false,
@@ -114,6 +121,11 @@ impl SnapshotPolicy {
         }
         self.last_compaction = applied;
         applied.0.checked_sub(self.catchup_entries).map(Index)
+    }
+
+    /// Returns how many bytes of applied entries may stay in memory now.
+    pub(crate) fn catchup_bytes(&self) -> u64 {
+        self.catchup_bytes.saturating_mul(if self.sending.is_empty() { 1 } else { 4 })
     }
 
     pub(crate) fn sending(&mut self, to: MemberId) {

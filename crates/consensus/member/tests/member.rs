@@ -8,6 +8,7 @@ use mainstay_raft::{
     ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, LogStart, Mark, Message,
     MessageKind, Role, Snapshot,
 };
+use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
 use mainstay_types::{Index, MemberId, Term};
 
 const ME: MemberId = MemberId(1);
@@ -146,7 +147,7 @@ fn proposals_are_refused_when_apply_lags() {
 fn proposals_wait_for_a_leader_but_not_forever() {
     let mut member = member(3, |config| {
         config.proposal_timeout_ticks = 3;
-        config.proposals_waiting_max = 2;
+        config.proposals_waiting_bytes = 2 * ITEM_OVERHEAD_BYTES;
     });
     for id in 1..=3 {
         member.feed(Input::Propose { id, data: data("x") });
@@ -229,6 +230,52 @@ fn a_change_that_is_applied_late_does_not_alter_the_voters_of_a_snapshot() {
     let change = ConfChange { kind, node: MemberId(3), ..ConfChange::default() };
     member.feed(Input::ConfChangeApplied { index: Index(7), change });
     assert_eq!(member.conf_state(), voters(3));
+}
+
+/// Limit of the unapplied entries in a [`TestCluster`].
+const BACKLOG_BYTES: u64 = 1 << 20;
+
+#[test]
+fn a_quorum_whose_appliers_lag_makes_proposals_wait_and_loses_none() {
+    let mut net = TestCluster::new(3);
+    net.run(40);
+    let (leader, large) = (net.leader(), Bytes::from(vec![7; 100_000]));
+    net.lagging = (1..=3).map(MemberId).filter(|id| *id != leader).map(|id| (id, vec![])).collect();
+    for id in 0..40 {
+        net.feed(leader, Input::Propose { id, data: large.clone() });
+        net.run(1);
+    }
+    assert!(net.members.values().all(|member| member.memory().unapplied < 2 * BACKLOG_BYTES));
+    assert!(net.members[&leader].memory().proposals > BACKLOG_BYTES);
+    for (id, entries) in std::mem::take(&mut net.lagging) {
+        net.execute_effect(id, Effect::Apply(entries));
+    }
+    net.run(20);
+    assert_eq!(net.refused, []);
+    assert_eq!(net.applied[&leader].iter().filter(|entry| entry.data == large).count(), 40);
+}
+
+#[test]
+fn a_leader_whose_applier_is_stuck_hands_over() {
+    let mut net = TestCluster::new(3);
+    net.run(40);
+    let leader = net.leader();
+    net.lagging.insert(leader, Vec::new());
+    net.feed(leader, Input::Propose { id: 5, data: data("slow") });
+    net.run(45);
+    assert_eq!(net.leader(), leader, "an entry may take a while");
+    net.run(10);
+    assert_ne!(net.leader(), leader);
+}
+
+#[test]
+fn large_entries_leave_memory_before_their_number_says_so() {
+    let mut member = new_leader(|config| config.catchup_bytes = 10_000);
+    for id in 0..20 {
+        member.feed(Input::Propose { id, data: Bytes::from(vec![7; 4_000]) });
+        complete_storage(&mut member);
+    }
+    assert_eq!(member.memory().applied, 2 * (4_000 + ITEM_OVERHEAD_BYTES));
 }
 
 fn removal(node: MemberId) -> ConfChange {
@@ -383,7 +430,7 @@ fn proposals_for_a_former_leader_wait_for_the_next() {
         .filter(|message| message.kind == MessageKind::Prop)
         .flat_map(|m| m.entries.into_iter().map(move |entry| (m.to, entry.data)))
         .collect();
-    assert_eq!(passed_on, [(MemberId(3), data("late")), (MemberId(3), data("early"))]);
+    assert_eq!(passed_on, [(MemberId(3), data("early")), (MemberId(3), data("late"))]);
 }
 
 /// The proposals were never sent, so no other member can bring them into the log.
@@ -432,6 +479,8 @@ struct TestCluster {
     down: Vec<MemberId>,
     /// The member whose disk does not answer.
     stuck: Option<MemberId>,
+    /// Members whose state machines do not work, each with the entries that wait.
+    lagging: BTreeMap<MemberId, Vec<Entry>>,
     applied: BTreeMap<MemberId, Vec<Entry>>,
     installed: BTreeMap<MemberId, Index>,
     reads: Vec<(MemberId, u64, Index)>,
@@ -445,6 +494,7 @@ impl TestCluster {
             let mut config = MemberConfig::new(MemberId(id));
             config.catchup_entries = 5;
             config.snapshot_count = 50;
+            config.raft.max_unapplied_bytes = BACKLOG_BYTES;
             config.read_epoch = id << 32;
             let conf = voters(count);
             let start = LogStart {
@@ -460,6 +510,7 @@ impl TestCluster {
             in_flight: VecDeque::new(),
             down: Vec::new(),
             stuck: None,
+            lagging: BTreeMap::new(),
             applied: BTreeMap::new(),
             installed: BTreeMap::new(),
             reads: Vec::new(),
@@ -495,6 +546,9 @@ impl TestCluster {
                 }
             }
             Effect::Send(messages) => self.in_flight.extend(messages),
+            Effect::Apply(entries) if self.lagging.contains_key(&id) => {
+                self.lagging.entry(id).or_default().extend(entries);
+            }
             Effect::Apply(entries) => {
                 let last = entries.last().expect("never empty").index;
                 for entry in entries {

@@ -24,6 +24,9 @@ pub struct Config {
     pub max_inflight_bytes: u64,
     /// Maximum number of uncommitted payload bytes before a leader refuses proposals.
     pub max_uncommitted_bytes: u64,
+    /// Bytes of unapplied entries beyond which a follower drops appends, as if they were lost. So
+    /// a slow disk or state machine slows the leader down, if a quorum needs that follower.
+    pub max_unapplied_bytes: u64,
     /// A leader that does not hear a quorum for an election timeout steps down.
     pub check_quorum: bool,
     /// A member starts an election only after a quorum has granted pre-votes (raft thesis, 9.6).
@@ -78,6 +81,7 @@ impl Config {
             max_inflight_messages: 512,
             max_inflight_bytes: u64::MAX,
             max_uncommitted_bytes: u64::MAX,
+            max_unapplied_bytes: u64::MAX,
             check_quorum: true,
             pre_vote: true,
             step_down_on_removal: false,

@@ -16,6 +16,10 @@ impl Raft {
             self.acknowledge(message.from, self.log.committed());
             return Ok(());
         }
+        if !message.entries.is_empty() && self.waits_for_backlog() {
+            // The leader sends the entries again. Heartbeats bring the commit index meanwhile.
+            return Ok(());
+        }
         let before = EntryId { term: message.log_term, index: message.index };
         if !self.log.matches(before) {
             self.reject_append(&message);
@@ -39,6 +43,13 @@ impl Raft {
             self.acknowledge(message.from, last_new);
         }
         Ok(())
+    }
+
+    /// Whether the backlog is full, and the disk or the state machine works on it. A backlog that
+    /// only waits for its commit must not keep out the first entry of a new leader, which commits it.
+    fn waits_for_backlog(&self) -> bool {
+        let log = &self.log;
+        self.is_backlog_full() && (log.applied() < log.committed() || log.durable() < log.last())
     }
 
     /// Repeats the last acknowledgment, if a response to the leader is due.

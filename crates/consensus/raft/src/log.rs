@@ -51,6 +51,9 @@ struct Write {
 pub(crate) struct Log {
     base: EntryId,
     entries: VecDeque<Entry>,
+    /// Memory of all entries, and of the applied ones.
+    bytes: u64,
+    applied_bytes: u64,
     committed: Index,
     applied: Index,
     handed_out: Index,
@@ -65,6 +68,10 @@ pub(crate) struct Log {
     syncs_change_commits: bool,
     /// Committed configuration changes that no durable commit index covers yet, in order.
     unsynced_changes: VecDeque<Index>,
+}
+
+fn memory_bytes<'a>(entries: impl Iterator<Item = &'a Entry>) -> u64 {
+    entries.map(Entry::memory_bytes).sum()
 }
 
 /// Returns the last but one configuration change in `entries`, which is committed. A leader appends
@@ -99,8 +106,11 @@ impl Log {
             return Err(StartError::CommitBeyondLog { commit: committed, last });
         }
         let applied = applied.max(base.index);
+        let applied_entries = start.entries.iter().take_while(|entry| entry.index <= applied);
         Ok(Log {
             base,
+            bytes: memory_bytes(start.entries.iter()),
+            applied_bytes: memory_bytes(applied_entries),
             entries: VecDeque::from(start.entries),
             committed,
             applied,
@@ -146,6 +156,14 @@ impl Log {
 
     pub(crate) fn applied(&self) -> Index {
         self.applied
+    }
+
+    pub(crate) fn applied_bytes(&self) -> u64 {
+        self.applied_bytes
+    }
+
+    pub(crate) fn unapplied_bytes(&self) -> u64 {
+        self.bytes - self.applied_bytes
     }
 
     pub(crate) fn handed_out(&self) -> Index {
@@ -207,6 +225,7 @@ impl Log {
     pub(crate) fn push(&mut self, entry: Entry) {
         assert!(entry.index == self.last().next(), "entries follow one another");
         assert!(entry.term >= self.last_id().term, "terms never fall along the log");
+        self.bytes += entry.memory_bytes();
         self.entries.push_back(entry);
     }
 
@@ -227,12 +246,14 @@ impl Log {
         if first.index <= self.last() {
             self.cut(first.index);
         }
+        self.bytes += memory_bytes(entries.iter());
         self.entries.extend(entries.iter().cloned());
     }
 
     /// Removes the entry at `from` and all after it.
     fn cut(&mut self, from: Index) {
         let kept = Index(from.0 - 1);
+        self.bytes -= memory_bytes(self.between(kept, self.last()));
         self.entries.truncate((kept.0 - self.base.index.0) as usize);
         self.taken = self.taken.min(kept);
         self.durable = self.durable.min(kept);
@@ -281,6 +302,7 @@ impl Log {
     /// Records that the state machine has applied everything up to `index`.
     pub(crate) fn applied_to(&mut self, index: Index) {
         assert!(index <= self.handed_out, "applied {index} before it was handed out");
+        self.applied_bytes += memory_bytes(self.between(self.applied, index));
         self.applied = self.applied.max(index);
     }
 
@@ -344,6 +366,7 @@ impl Log {
         assert!(snapshot.index > self.committed, "a snapshot never takes back what is committed");
         self.base = EntryId { index: snapshot.index, term: snapshot.term };
         self.entries.clear();
+        (self.bytes, self.applied_bytes) = (0, 0);
         self.unsynced_changes.clear();
         self.committed = snapshot.index;
         self.handed_out = snapshot.index;
@@ -361,6 +384,15 @@ impl Log {
         assert!(to <= self.applied, "only applied entries are forgotten");
         let Some(at) = self.position(to) else { return };
         self.base = EntryId { index: to, term: self.entries[at].term };
-        self.entries.drain(..=at);
+        let freed: u64 = self.entries.drain(..=at).map(|entry| entry.memory_bytes()).sum();
+        self.bytes -= freed;
+        self.applied_bytes -= freed;
+    }
+
+    /// Removes the oldest entries, until the applied ones take at most `bytes_max`.
+    pub(crate) fn compact_to_bytes(&mut self, bytes_max: u64) {
+        while self.applied_bytes > bytes_max {
+            self.compact(self.first());
+        }
     }
 }

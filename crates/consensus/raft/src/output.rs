@@ -183,4 +183,9 @@ impl Raft {
     pub fn compact(&mut self, to: Index) {
         self.log.compact(to);
     }
+
+    /// Compacts the log until its applied entries take at most `bytes_max` of memory.
+    pub fn compact_to_bytes(&mut self, bytes_max: u64) {
+        self.log.compact_to_bytes(bytes_max);
+    }
 }

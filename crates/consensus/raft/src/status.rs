@@ -117,6 +117,16 @@ impl Raft {
         self.role == Role::Leader && self.transferee != MemberId::NONE
     }
 
+    /// Whether the unapplied entries exceed [`Config::max_unapplied_bytes`](crate::Config).
+    pub fn is_backlog_full(&self) -> bool {
+        self.log.unapplied_bytes() > self.config.max_unapplied_bytes
+    }
+
+    /// Returns the memory of the log's applied entries and of its unapplied ones, in bytes.
+    pub fn log_bytes(&self) -> (u64, u64) {
+        (self.log.applied_bytes(), self.log.unapplied_bytes())
+    }
+
     /// Whether this member forms a quorum alone.
     pub fn is_only_voter(&self) -> bool {
         self.tracker.conf.is_only_voter(self.config.id)

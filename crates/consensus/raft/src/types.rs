@@ -31,6 +31,11 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Returns the bytes that the entry counts for in limits of memory.
+    pub fn memory_bytes(&self) -> u64 {
+        self.data.len() as u64 + mainstay_types::limits::ITEM_OVERHEAD_BYTES
+    }
+
     /// Returns the length of the entry in raftpb's encoding, in bytes. Limits on messages count it.
     pub fn encoded_len(&self) -> u64 {
         let data = self.data.len() as u64;

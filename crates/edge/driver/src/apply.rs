@@ -39,6 +39,10 @@ use membership::complete_membership;
 
 /// Most entries of a turn, so that the first reply of many does not wait for the last.
 const APPLY_BATCH_ENTRIES_MAX: usize = 256;
+/// Time after which a turn takes no further entry, for the same reason.
+const APPLY_BATCH_TIME_MAX: Duration = Duration::from_millis(20);
+/// Time between two checks whether the committer has caught up.
+const DB_RETRY: Duration = Duration::from_millis(10);
 
 /// The state machine, with the state of a running compaction.
 pub(crate) struct Applier {
@@ -67,17 +71,18 @@ pub(crate) struct ApplyPart {
     pub(crate) shared: Arc<Shared>,
     pub(crate) applier: Arc<Mutex<Applier>>,
     pub(crate) commands: Receiver<ApplyCommand>,
+    /// Entries of the current order that are not applied yet.
+    pub(crate) entries: std::vec::IntoIter<Entry>,
 }
 
 impl Part for ApplyPart {
     fn turn(&mut self) -> NextTurn {
-        let ApplyPart { shared, applier, commands } = self;
-        match commands.try_recv() {
-            Some(ApplyCommand::Apply(entries)) => {
-                applier.lock().apply(&entries, Duration::MAX);
-                shared.apply.count_executed();
-                shared.consensus.run_pending(ThreadKind::Apply);
-            }
+        let ApplyPart { shared, applier, commands, entries } = self;
+        if waits_for_db(shared) {
+            return NextTurn::At(shared.clock.now() + DB_RETRY);
+        }
+        match (entries.len() == 0).then(|| commands.try_recv()).flatten() {
+            Some(ApplyCommand::Apply(next)) => *entries = next.into_iter(),
             Some(ApplyCommand::InstallSnapshot(snapshot)) => {
                 applier.lock().install(&snapshot);
                 shared.apply.count_executed();
@@ -88,17 +93,37 @@ impl Part for ApplyPart {
             Some(ApplyCommand::CheckCompaction) | None => {}
             Some(ApplyCommand::Stop) => return NextTurn::Never,
         }
+        if entries.len() > 0 {
+            let deadline = shared.clock.now() + APPLY_BATCH_TIME_MAX;
+            let applied = applier.lock().apply(entries.as_slice(), deadline);
+            entries.by_ref().take(applied).for_each(drop);
+            if entries.len() == 0 {
+                shared.apply.count_executed();
+            }
+            shared.consensus.run_pending(ThreadKind::Apply);
+        }
         let mut applier = applier.lock();
         if applier.failed {
             return NextTurn::Never;
         }
         applier.compact_when_due();
-        NextTurn::OnInput(applier.slice_due)
+        if entries.len() > 0 { NextTurn::Now } else { NextTurn::OnInput(applier.slice_due) }
     }
 
     fn inbox(&self) -> &dyn Inbox {
         &self.commands
     }
+}
+
+/// Returns whether so many rows are not in the db file that the applier has to wait. Raft's backlog
+/// then fills up, which slows the writers.
+fn waits_for_db(shared: &Shared) -> bool {
+    let (pending, limit) = (shared.backend.pending_bytes(), shared.options.limits.overlay);
+    // On a full disk, the alarm and the deletions that free space have to be applied.
+    pending >= limit
+        && (pending >= 2 * limit || !shared.space.is_db_full())
+        && !shared.apply.is_stopping()
+        && !shared.hooks.skips(Step::WaitForDb)
 }
 
 impl Applier {
@@ -125,7 +150,7 @@ impl Applier {
     pub(crate) fn apply_inline(applier: &Mutex<Applier>, shared: &Shared, mut entries: Vec<Entry>) {
         let Shared { apply: queue, hooks, .. } = shared;
         let is_next = queue.queued() == 0 || hooks.skips(Step::CheckApplyQueue);
-        let free = is_next && !hooks.skips(Step::LockApplier);
+        let free = is_next && !waits_for_db(shared) && !hooks.skips(Step::LockApplier);
         let Some(mut applier) = free.then(|| applier.try_lock()).flatten() else {
             return queue.apply(entries);
         };
@@ -139,27 +164,27 @@ impl Applier {
         }
     }
 
-    /// Applies entries until `deadline`, publishes the results, and returns their number. An entry
-    /// that cannot be applied stops the member, and no later entry is applied.
+    /// Applies the first entries, until `deadline` or a limit is reached. Publishes the results and
+    /// returns their number. An entry that cannot be applied stops the member, and no later entry
+    /// is applied.
     fn apply(&mut self, entries: &[Entry], deadline: Duration) -> usize {
-        let (mut count, mut is_late) = (0, false);
-        while count < entries.len() && !self.failed && !is_late {
-            let mut turn = ApplyResults::default();
-            for entry in entries[count..].iter().take(APPLY_BATCH_ENTRIES_MAX) {
-                if let Err(reason) = self.apply_one(entry, &mut turn) {
-                    tracing::error!(%reason, "failed to apply");
-                    self.shared.stop.fail(reason);
-                    self.failed = true;
-                    return count;
-                }
-                count += 1;
-                is_late = self.shared.clock.now() >= deadline;
-                if is_late {
-                    break;
-                }
-            }
-            mailbox::with_one_wakeup(|| self.publish(turn));
+        if self.failed {
+            return 0;
         }
+        let (mut turn, mut count) = (ApplyResults::default(), 0);
+        for entry in entries.iter().take(APPLY_BATCH_ENTRIES_MAX) {
+            if let Err(reason) = self.apply_one(entry, &mut turn) {
+                tracing::error!(%reason, "failed to apply");
+                self.shared.stop.fail(reason);
+                self.failed = true;
+                return count;
+            }
+            count += 1;
+            if self.shared.clock.now() >= deadline || waits_for_db(&self.shared) {
+                break;
+            }
+        }
+        mailbox::with_one_wakeup(|| self.publish(turn));
         count
     }
 
@@ -303,7 +328,7 @@ impl Applier {
         }
         shared.status.applied.store(self.applied.0.0, Ordering::Release);
         shared.pending_proposals.complete_all(turn.replies);
-        shared.committer.report_pending(shared.backend.pending_ops());
+        shared.committer.report_pending(&shared.backend);
     }
 
     /// Publishes the current state again, with its rows where they are in the file now.

@@ -21,18 +21,19 @@ use crate::consensus::Consensus;
 use crate::consensus::combiner::{Combiner, ConsensusPart};
 use crate::consensus::command::Command;
 use crate::consensus::events::EventQueue;
-use crate::hooks::Hooks;
+use crate::hooks::{Hooks, Step};
 use crate::leader::background::BackgroundTasks;
 use crate::leader::leases::LeaseTimers;
 use crate::options::Options;
 use crate::peers::transport::Transport;
+use crate::proposal_window::ProposalWindow;
 use crate::replies::pending_proposals::PendingProposals;
 use crate::request::Identity;
 use crate::shared::{AtomicStatus, RequestIds, Shared};
 use crate::startup::boot::Booted;
 use crate::stats::Stats;
 use crate::storage::committer::{Committer, OnlineDefrag};
-use crate::storage::committer_handle::CommitterHandle;
+use crate::storage::committer_handle::{BatchLimit, CommitterHandle};
 use crate::storage::log_thread::{LogPart, LogWriter};
 use crate::storage::space_monitor::{MemberDirs, SpaceMonitor};
 use crate::storage::{page_damage, reserve};
@@ -114,7 +115,7 @@ impl Assembly {
         let (sender, commands) = bounded(PROPOSALS_WAITING_MAX);
         let combiner = Arc::new(Combiner::new(sender));
         let (apply, apply_queue) = ApplyHandle::new();
-        let (committer, commit_queue) = CommitterHandle::new(options.backend_batch_ops);
+        let (committer, commit_queue) = CommitterHandle::new(batch_limit(&options));
         let (hashes, hash_part) = CompactionHashes::new(Arc::clone(&disk));
         let view = Arc::new(ArcSwap::new(machine.view()));
         let (watch, watch_part, history_part) = watch::new(WatchDeps {
@@ -140,6 +141,7 @@ impl Assembly {
             auth_changes: tokio::sync::watch::channel(0).0,
             backend,
             pending_proposals: PendingProposals::new(),
+            proposal_window: ProposalWindow::new(options.limits.proposals),
             consensus: combiner,
             log,
             apply,
@@ -181,8 +183,12 @@ impl Assembly {
         (member, commands): (MemberCore, Receiver<Command>),
     ) -> Assembly {
         let applier = Arc::new(Mutex::new(Applier::new(shared.clone(), machine)));
-        let apply =
-            ApplyPart { shared: shared.clone(), applier: applier.clone(), commands: apply_queue };
+        let apply = ApplyPart {
+            shared: shared.clone(),
+            applier: applier.clone(),
+            commands: apply_queue,
+            entries: Default::default(),
+        };
         parts.push((PartName::Apply, Box::new(apply)));
         let consensus = Consensus::new(shared.clone(), member, applier.clone(), commands.clone());
         let combiner = Arc::clone(&shared.consensus);
@@ -217,14 +223,23 @@ fn new_lease_timers(options: &Options, clock: &Arc<dyn Clock>) -> LeaseTimers {
     LeaseTimers::new(Arc::clone(clock), TimerOptions { retry, checkpoint_every })
 }
 
+/// Returns the limit of a commit. A commit begins long before the applier has to wait for it.
+fn batch_limit(options: &Options) -> BatchLimit {
+    BatchLimit { ops: options.backend_batch_ops, bytes: options.limits.overlay / 4 }
+}
+
 fn new_committer(shared: &Arc<Shared>) -> Committer {
-    let (notified, applier) = (Arc::clone(shared), shared.apply.clone());
+    let (notified, applier, hooks) =
+        (Arc::clone(shared), shared.apply.clone(), shared.hooks.clone());
     let alarmed = Arc::clone(shared);
     Committer {
         awaits_disarm: Box::new(move || {
             alarmed.options.quota_auto_disarm_percent > 0 && alarmed.has_nospace_alarm()
         }),
-        publish_view: Arc::new(move || applier.publish_view()),
+        publish_view: Arc::new(move || match hooks.skips(Step::MergePublishView) {
+            true => applier.publish_view_again(),
+            false => applier.publish_view(),
+        }),
         online_defrag: OnlineDefrag::default(),
         quota: Quota::from_flag(shared.options.quota_bytes).limit(),
         disk: Arc::clone(&shared.disk),
@@ -240,6 +255,6 @@ fn new_committer(shared: &Arc<Shared>) -> Committer {
         snap_dir: shared.options.snap_path(),
         max_snapshots: shared.options.max_snapshots,
         interval: shared.options.backend_batch_interval,
-        ops_limit: shared.options.backend_batch_ops,
+        limit: batch_limit(&shared.options),
     }
 }

@@ -49,10 +49,10 @@ const KEPT_PROPOSALS_MAX: usize = 1024;
 /// Most bytes that a follower writes on the receiving thread. More are worth a wake-up of the log
 /// thread.
 const INLINE_WRITE_BYTES_MAX: usize = 256 * 1024;
-/// Backlog of the log and apply queues up to which other threads may work on raft.
-pub(crate) const QUEUED_COMMANDS_MAX: usize = 256;
-/// Time between two checks of a log or apply queue that is nearly full.
-const BACKLOG_RETRY: Duration = Duration::from_millis(1);
+/// Queued writes of the log up to which other threads may work on raft.
+const QUEUED_WRITES_MAX: usize = 256;
+/// Time between two checks of a log whose queue is full.
+const BACKLOG_RETRY: Duration = Duration::from_millis(10);
 
 /// State that the lock in `combiner` protects: raft, and everything that waits for its progress.
 pub(crate) struct Consensus {
@@ -184,15 +184,11 @@ impl Consensus {
     }
 
     fn execute_command(&mut self, command: Command) {
+        self.shared.consensus.count_taken(command.proposal_bytes());
         match command {
             Command::Propose { id, data } => self.feed(Input::Propose { id, data }),
             Command::ProposeAsLeader { id, term, data } => {
-                let status = self.member.status();
-                // During a leadership transfer the member queues proposals for the next leader.
-                let leads = status.role == Role::Leader && status.transferee.is_none();
-                if leads && status.term == term {
-                    self.feed(Input::Propose { id, data });
-                }
+                self.feed(Input::ProposeAsLeader { id, term, data });
             }
             Command::ProposeChange { id, change } => {
                 // The previous change may have been answered since this turn began. Raft drops a
@@ -365,15 +361,16 @@ impl Consensus {
         self.count_late_heartbeats(now);
         self.feed(Input::Tick);
         self.drop_cancelled_reads();
+        self.shared.stats.unapplied_bytes.set(self.member.memory().unapplied as i64);
         // After a pause (SIGSTOP, a stalled machine) missed ticks are not made up for, because they
         // would only trigger elections.
         self.next_tick = now + self.shared.options.tick;
     }
 
-    /// Returns whether the effects of a turn might not fit into the queue of the log or the
-    /// applier.
+    /// Returns whether the queue of the log is full, so that raft has to pause. Entries that wait
+    /// for the applier are in raft's log, which has its own limit.
     fn is_backlogged(&self) -> bool {
-        !self.has_capacity() && (self.log.is_nearly_full() || self.shared.apply.is_nearly_full())
+        self.log.is_full(2 * self.shared.options.limits.backlog)
     }
 
     fn publish_status(&mut self) {
@@ -414,7 +411,7 @@ impl Work for Consensus {
     }
 
     fn has_capacity(&self) -> bool {
-        self.log.queued().max(self.shared.apply.queued()) < QUEUED_COMMANDS_MAX
+        self.log.queued() < QUEUED_WRITES_MAX && !self.is_backlogged()
     }
 
     /// Waits until the log has persisted everything sent to it, and executes the resulting effects.

@@ -20,7 +20,7 @@ use mainstay_mvcc::{HashKv, MvccError, View};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{Index, MemberId, Term};
 use prost::Message;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::consensus::command::{Command, ReadReplySender, ThreadKind};
 use crate::replies::mailbox;
@@ -58,6 +58,21 @@ fn encode_request<M: Message>(
         prost::encoding::message::encode(field, message, &mut out);
     }
     out.freeze()
+}
+
+/// A proposal that is queued for raft.
+struct QueuedProposal {
+    id: u64,
+    answer: oneshot::Receiver<ProposalResult>,
+    /// Room in the window, which is free again when the caller has its answer or gives up.
+    _room: OwnedSemaphorePermit,
+}
+
+/// A proposal that was just encoded.
+enum NewProposal {
+    Queued(QueuedProposal),
+    /// The window has no room for the entry with this id.
+    Blocked(u64, Bytes),
 }
 
 /// Raft status of a member, as `Status` reports it.
@@ -181,7 +196,7 @@ impl Handle {
 
     /// Proposes a request in the name of a user, and waits until it is applied here. Permissions
     /// are checked when the request is applied. The entry is encoded before this function returns,
-    /// so that the future holds only the reply slot.
+    /// so that the future does not hold the request.
     ///
     /// # Errors
     /// The error of the state machine, or why there is no reply.
@@ -194,9 +209,9 @@ impl Handle {
         let this = self.clone();
         let sent = self.start_proposal(auth_info, field, message);
         async move {
-            let (id, answer) = sent?;
-            let guard = PendingGuard::new(&this.shared.pending_proposals, id);
             let started = this.shared.clock.now();
+            let QueuedProposal { id, answer, _room } = this.until_queued(sent?).await?;
+            let guard = PendingGuard::new(&this.shared.pending_proposals, id);
             let reply = this.within_timeout(started, answer).await;
             match reply {
                 Ok(_) => guard.disarm(),
@@ -218,7 +233,8 @@ impl Handle {
         auth_info: &AuthInfo,
         request: &pb::CompactionRequest,
     ) -> Result<Reply, RequestError> {
-        let (id, mut answer) = self.start_proposal(auth_info, RequestField::Compaction, request)?;
+        let proposal = self.start_proposal(auth_info, RequestField::Compaction, request)?;
+        let QueuedProposal { id, mut answer, _room } = self.until_queued(proposal).await?;
         let guard = PendingGuard::new(&self.shared.pending_proposals, id);
         let started = self.shared.clock.now();
         let reply = loop {
@@ -250,19 +266,51 @@ impl Handle {
         auth_info: &AuthInfo,
         field: RequestField,
         message: &M,
-    ) -> Result<(u64, oneshot::Receiver<ProposalResult>), RequestError> {
+    ) -> Result<NewProposal, RequestError> {
         let id = self.shared.next_request_id();
         let data = encode_request(id, auth_info, field, message);
         if data.len() as u64 > self.shared.options.max_request_bytes {
             return Err(RequestError::TooLarge);
         }
         self.check_apply_backlog()?;
+        match self.shared.proposal_window.try_enter(data.len()) {
+            Some(room) => self.queue_proposal(id, data, room).map(NewProposal::Queued),
+            None => Ok(NewProposal::Blocked(id, data)),
+        }
+    }
+
+    /// Waits for room in the window if there was none, for the request timeout at most.
+    async fn until_queued(&self, proposal: NewProposal) -> Result<QueuedProposal, RequestError> {
+        let (id, data) = match proposal {
+            NewProposal::Queued(queued) => return Ok(queued),
+            NewProposal::Blocked(id, data) => (id, data),
+        };
+        let room = self.shared.proposal_window.enter(data.len());
+        // Boxed, because the future of every write would have this size.
+        let room = Box::pin(tokio::time::timeout(self.request_timeout(), room)).await;
+        let room = room.unwrap_or(Err(RequestError::Timeout)).inspect_err(|_| {
+            self.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
+        })?;
+        self.queue_proposal(id, data, room)
+    }
+
+    fn queue_proposal(
+        &self,
+        id: u64,
+        data: Bytes,
+        room: OwnedSemaphorePermit,
+    ) -> Result<QueuedProposal, RequestError> {
+        // Beyond the window, the queue holds proposals of callers that gave up while raft stalled.
+        if self.shared.consensus.proposal_bytes() > 2 * self.shared.options.limits.proposals {
+            self.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
+            return Err(RequestError::TooManyRequests);
+        }
         let answer = self.shared.pending_proposals.register(id);
         if let Err(error) = self.send_batched(Command::Propose { id, data }) {
             self.shared.pending_proposals.remove(id);
             return Err(error);
         }
-        Ok((id, answer))
+        Ok(QueuedProposal { id, answer, _room: room })
     }
 
     /// Batches the proposals of the calling thread's tasks, and the replies to them, so that many
@@ -364,6 +412,11 @@ impl Handle {
     /// Proposals without an answer yet.
     pub fn proposals_pending(&self) -> usize {
         self.shared.pending_proposals.len()
+    }
+
+    /// Bytes of the proposals that wait because too many others are unanswered.
+    pub fn proposals_blocked_bytes(&self) -> u64 {
+        self.shared.proposal_window.blocked_bytes()
     }
 
     /// Changes of the leader seen since the start.

@@ -91,6 +91,10 @@ pub enum Step {
     CheckRenewalAtOnce,
     /// Clear a checkpoint that is proposed but not applied, before renewing its lease.
     ClearProposedCheckpoint,
+    /// Wait for the committer while too many rows are not in the db file.
+    WaitForDb,
+    /// Keep at most one order to publish the view in the applier's queue.
+    MergePublishView,
     /// Keep the note of a NOSPACE for the disk while its proposal may still arrive.
     AwaitLateAlarm,
 }

@@ -1,7 +1,7 @@
 //! Runs a member: boots it, starts its threads, executes its effects, stops it.
 //!
-//! Shards of the server call a [`Handle`]. ARCHITECTURE.md has the table of all threads. No two
-//! threads ever wait for each other's queues (see `consensus`). The simulator runs the same parts
+//! Shards of the server call a [`Handle`]. ARCHITECTURE.md has the table of all threads. No
+//! thread waits for room in the queue of another one. The simulator runs the same parts
 //! without threads, see [`simulation`].
 
 mod apply;
@@ -13,6 +13,7 @@ mod leader;
 mod options;
 pub mod peer_stats;
 mod peers;
+mod proposal_window;
 mod replies;
 mod request;
 mod shared;
@@ -29,7 +30,6 @@ use std::thread::JoinHandle;
 use mainstay_env::{Clock, Disk, Rng};
 
 use assembly::{Assembly, Environment, PartName};
-use consensus::command::Command;
 use leader::corruption::CorruptionChecker;
 use leader::version_monitor::VersionMonitor;
 use shared::Shared;
@@ -39,7 +39,7 @@ use threads::queue::{Receiver, Sender};
 use threads::read_pool::ReadPool;
 
 pub use handle::{Handle, RaftStatus};
-pub use options::{AutoCompaction, Bootstrap, Options};
+pub use options::{AutoCompaction, Bootstrap, ByteLimits, Options};
 pub use peers::transport::{
     CallError, DbCopy, DbExport, DbRequest, FetchError, FetchedDb, NoPeers, PeerAnswer, PeerCall,
     PeerFeatures, PeerHash, PendingAnswer, TermQuery, TermReport, Transport,
@@ -126,8 +126,7 @@ impl Driver {
         let shared = Arc::clone(&self.handle.shared);
         shared.log.stop_waiting_for_space();
         self.background = None;
-        // A closed queue means that the thread has stopped already.
-        let _ = shared.consensus.send(Command::Stop);
+        shared.consensus.stop();
         // Each thread gives its last work to the next one before it ends.
         self.join_part(PartName::Consensus);
         shared.apply.stop();

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mainstay_membership::Member;
-use mainstay_types::{ClusterId, MemberId, Version};
+use mainstay_types::{ClusterId, MemberId, Version, limits};
 
 /// Everything that decides how a member boots and runs. The binary fills it from the flag table,
 /// which checks times and sizes.
@@ -112,6 +112,33 @@ pub struct Options {
     pub initial_cluster: Vec<Member>,
     /// `--unsafe-no-fsync`.
     pub no_fsync: bool,
+    /// Limits of memory. Only tests change them.
+    pub limits: ByteLimits,
+}
+
+/// Limits of the queues between a client and the db file, in bytes. `mainstay_types::limits`
+/// describes each.
+#[derive(Clone, Copy, Debug)]
+pub struct ByteLimits {
+    /// [`limits::PROPOSAL_WINDOW_BYTES`].
+    pub proposals: u64,
+    /// [`limits::RAFT_BACKLOG_BYTES_MAX`].
+    pub backlog: u64,
+    /// [`limits::CATCHUP_BYTES_MAX`].
+    pub catchup: u64,
+    /// [`limits::OVERLAY_BYTES_MAX`].
+    pub overlay: u64,
+}
+
+impl Default for ByteLimits {
+    fn default() -> ByteLimits {
+        ByteLimits {
+            proposals: limits::PROPOSAL_WINDOW_BYTES,
+            backlog: limits::RAFT_BACKLOG_BYTES_MAX,
+            catchup: limits::CATCHUP_BYTES_MAX,
+            overlay: limits::OVERLAY_BYTES_MAX,
+        }
+    }
 }
 
 /// How to create a member in a directory without a log. Made from the flags, and from the answers
@@ -258,6 +285,7 @@ impl Default for Options {
             scrub_bytes_per_second: 16 << 20,
             initial_cluster: Vec::new(),
             no_fsync: false,
+            limits: ByteLimits::default(),
         }
     }
 }

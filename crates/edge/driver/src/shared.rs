@@ -29,6 +29,7 @@ use crate::consensus::events::{EventQueue, MemberEvent};
 use crate::hooks::Hooks;
 use crate::leader::leases::LeaseTimers;
 use crate::peers::transport::Transport;
+use crate::proposal_window::ProposalWindow;
 use crate::replies::pending_proposals::PendingProposals;
 use crate::request::Identity;
 use crate::stats::Stats;
@@ -57,6 +58,7 @@ pub(crate) struct Shared {
     pub(crate) auth_changes: watch::Sender<u64>,
     pub(crate) backend: Backend,
     pub(crate) pending_proposals: PendingProposals,
+    pub(crate) proposal_window: ProposalWindow,
     pub(crate) consensus: Arc<Combiner>,
     pub(crate) log: LogHandle,
     pub(crate) apply: ApplyHandle,

@@ -41,6 +41,17 @@ pub struct SpaceStatus {
     pub reserve_used_up: bool,
 }
 
+/// Content of the queues outside raft.
+#[derive(Clone, Copy, Debug)]
+pub struct Queues {
+    /// Bytes of the proposals that raft has not seen.
+    pub proposal_bytes: u64,
+    /// Bytes that wait for the log thread.
+    pub log_bytes: u64,
+    /// Orders for the apply thread that have neither entries nor a snapshot.
+    pub other_apply_orders: usize,
+}
+
 impl SimulatedMember {
     /// Makes a member as [`Driver::start`](crate::Driver::start) does, and returns its parts.
     pub fn new(options: Options, env: Environment, booted: Booted) -> (SimulatedMember, Parts) {
@@ -74,6 +85,16 @@ impl SimulatedMember {
     pub fn next_round(&self) -> (Option<Duration>, usize) {
         let consensus = self.consensus();
         (consensus.next_round, consensus.kept.len())
+    }
+
+    /// Returns the content of the queues outside raft.
+    pub fn queues(&self) -> Queues {
+        let shared = &self.handle.shared;
+        Queues {
+            proposal_bytes: shared.consensus.proposal_bytes(),
+            log_bytes: shared.log.queued_bytes(),
+            other_apply_orders: shared.apply.len().saturating_sub(shared.apply.queued()),
+        }
     }
 
     /// Returns the id of the newest proposal.

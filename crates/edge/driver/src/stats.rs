@@ -193,6 +193,8 @@ pub struct Stats {
     pub scrubbed_pages: Counter,
     /// `mainstay_raft_round_interval_seconds`: interval after the last round, in microseconds.
     pub round_interval_micros: Gauge,
+    /// `mainstay_raft_unapplied_bytes`: entries of the log that are not applied yet.
+    pub unapplied_bytes: Gauge,
     /// `mainstay_db_scrubs_total`: complete passes of the scrub thread.
     pub scrub_passes: Counter,
     /// `mainstay_db_scrub_last_end_seconds`: end of the last pass, since 1970; 0 before.
@@ -331,6 +333,7 @@ impl Default for Stats {
             damaged_pages: Counter::default(),
             scrubbed_pages: Counter::default(),
             round_interval_micros: Gauge::default(),
+            unapplied_bytes: Gauge::default(),
             scrub_passes: Counter::default(),
             scrub_ended: Gauge::default(),
             refetched_dbs: Counter::default(),

@@ -91,6 +91,10 @@ pub struct StoreSizes {
     pub proposals_failed: u64,
     /// Number of leader changes that this member has seen.
     pub leader_changes: u64,
+    /// Bytes of the writes that wait because too many others are unanswered.
+    pub proposals_blocked_bytes: u64,
+    /// Bytes of the rows that are applied but not in the db file.
+    pub db_pending: u64,
     /// Free bytes on the disk.
     pub disk_free: u64,
     /// Bytes on the disk that the member keeps in reserve.

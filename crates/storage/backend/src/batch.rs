@@ -1,6 +1,7 @@
 //! The db changes of one log entry.
 
 use bytes::Bytes;
+use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
 use mainstay_types::{Index, Revision, Term};
 
 use crate::bucket::Bucket;
@@ -74,6 +75,14 @@ impl Batch {
     /// Returns the number of rows and deletions.
     pub fn len(&self) -> usize {
         self.rows.len() + self.others.len()
+    }
+
+    /// Returns the bytes that the rows and deletions count for in limits of memory.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let of_other = |row: &OtherRow| row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
+        let bytes =
+            self.rows.iter().map(|row| row.value.len()).chain(self.others.iter().map(of_other));
+        bytes.map(|bytes| bytes as u64 + ITEM_OVERHEAD_BYTES).sum()
     }
 
     /// Whether only the applied index changes.

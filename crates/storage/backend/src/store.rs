@@ -119,6 +119,8 @@ struct Inner {
     on_damage: OnceLock<OnDamage>,
     /// Kept outside of `front`'s lock, because every write reads them.
     sizes: Sizes,
+    /// See [`Backend::pending_bytes`]. Changed under the lock `shared`.
+    pending_bytes: AtomicU64,
     /// The writer, which must be locked before `front`. `None` once another file has replaced the
     /// db and could not be opened.
     writer: Mutex<Option<Bolt>>,
@@ -189,6 +191,7 @@ impl Backend {
             shared: front,
             on_damage,
             sizes,
+            pending_bytes: AtomicU64::new(0),
             writer,
         })))
     }
@@ -196,7 +199,9 @@ impl Backend {
     /// Appends the rows of the next entry, without waiting for the disk.
     pub fn append(&self, batch: Batch) {
         fail_point!("beforeWritebackBuf");
+        let bytes = batch.memory_bytes();
         let mut front = self.0.shared.lock();
+        self.0.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
         assert!(batch.applied.0 >= front.applied.0, "entries are applied in order");
         front.applied = batch.applied;
         // An entry without rows counts as one operation, so that the applied index is committed
@@ -235,6 +240,12 @@ impl Backend {
         self.0.shared.lock().ops
     }
 
+    /// Returns the memory of the rows and deletions that are not in the file, in bytes. Those of a
+    /// running commit count until it ends.
+    pub fn pending_bytes(&self) -> u64 {
+        self.0.pending_bytes.load(Ordering::Relaxed)
+    }
+
     /// Returns the number of open read transactions: the one that new views share, and older ones
     /// in use.
     pub fn open_readers(&self) -> usize {
@@ -270,13 +281,13 @@ impl Backend {
     /// pages.
     fn commit_locked(&self, bolt: &mut Bolt, moving: u64) -> Result<CommitStats, BackendError> {
         fail_point!("beforeStartDBTxn");
-        let (chunks, others, applied, ops) = {
+        let (chunks, others, applied, ops, pending_bytes) = {
             let mut front = self.0.shared.lock();
             front.open = false;
             let ops = std::mem::take(&mut front.ops);
             let others = std::mem::take(&mut front.others);
             let chunks = front.overlay.oldest(front.overlay.len()).to_vec();
-            (chunks, others, front.applied, ops)
+            (chunks, others, front.applied, ops, self.pending_bytes())
         };
         if ops == 0 && moving == 0 {
             return Ok(CommitStats { ops, bytes_written: 0, applied: applied.0 });
@@ -313,6 +324,7 @@ impl Backend {
         let before = std::mem::replace(&mut front.reader, reader);
         front.overlay.drop_oldest(taken);
         front.committed = applied.0;
+        self.0.pending_bytes.fetch_sub(pending_bytes, Ordering::Relaxed);
         drop(front);
         // Freeing many rows takes time, so the lock is released first.
         drop((before, chunks));
@@ -345,6 +357,8 @@ impl Backend {
         inner.register_damage_callback(&bolt);
         inner.sizes.set(&fresh.reader);
         let before = std::mem::replace(&mut *inner.shared.lock(), fresh);
+        // Only the caller appends rows.
+        inner.pending_bytes.store(0, Ordering::Relaxed);
         *writer = Some(bolt);
         drop(before);
         Ok(())
@@ -353,6 +367,11 @@ impl Backend {
     /// Returns the used length of the file in bytes (etcd's `DbSize`).
     pub fn size(&self) -> u64 {
         self.0.sizes.file.load(Ordering::Relaxed)
+    }
+
+    /// Returns the size that the quota sees: about that of the file once the pending rows are in it.
+    pub fn size_with_pending(&self) -> u64 {
+        self.size().max(self.size_in_use() + self.pending_bytes())
     }
 
     /// Returns the size of the pages in use, in bytes (etcd's `DbSizeInUse`).

@@ -39,6 +39,7 @@ pub(super) fn options(plan: &Plan, id: MemberId, bootstrap: Bootstrap) -> Option
         watch_progress_interval: Duration::from_secs(10),
         disk_reserve_mib: 1,
         simple_token_ttl: None,
+        limits: plan.limits,
         lease_checkpoint_every: plan.checkpoints.then_some(Duration::from_secs(2)),
         tick: Duration::from_micros(plan.tick),
         election_timeout: Duration::from_micros(plan.tick * u64::from(plan.election_ticks)),
@@ -80,6 +81,9 @@ impl BootHooks for SimHooks<'_> {
 
     fn member_config(&mut self, config: &mut MemberConfig) {
         config.raft.max_size_per_message = self.ctx.plan.message_bytes;
+        if self.ctx.has(Bug::BacklogUnbounded) {
+            config.raft.max_unapplied_bytes = u64::MAX;
+        }
         config.raft.sync_change_commits = !self.ctx.has(Bug::ChangeCommitUnsynced);
     }
 
@@ -199,6 +203,7 @@ impl Node {
         // The simulated network carries no db for a repair, so the operator replaces the member.
         let options = Options { repair_from_peers: false, ..self.options.clone() };
         let (status, applied) = (booted.member.status(), booted.applied);
+        let unapplied_bytes = booted.member.memory().unapplied;
         let (member, parts) = SimulatedMember::new(options, environment, booted);
         RunningNode {
             id: self.id,
@@ -225,6 +230,8 @@ impl Node {
             takes_snapshot: false,
             unproposed: Default::default(),
             check_conf: true,
+            unapplied_bytes,
+            log_bytes: 0,
             seen_commit: Index(0),
             seen_lead: Default::default(),
             member,

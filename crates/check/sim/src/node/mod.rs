@@ -7,6 +7,7 @@ mod boot;
 mod checks;
 mod clock;
 mod defrag;
+mod limits;
 mod observer;
 mod paths;
 mod planted;
@@ -162,6 +163,9 @@ pub(crate) struct RunningNode {
     unproposed: BTreeSet<u64>,
     /// Whether raft's configuration may have changed since the last check.
     check_conf: bool,
+    /// Bytes of raft's unapplied entries, and of the log's queue, at the last check.
+    unapplied_bytes: u64,
+    log_bytes: u64,
     /// Commit index and leader's term at the last check.
     seen_commit: Index,
     seen_lead: Term,
@@ -319,7 +323,7 @@ impl RunningNode {
         self.clocks.show(ctx.now(), &self.clock, ctx.has(Bug::LeasesByTheDay));
         // Most events are ticks and heartbeats, which hand nothing over.
         let hands_over = matches!(what, NodeEvent::Turn(_) | NodeEvent::Request(_));
-        let before = (self.status.last, self.status.commit);
+        let before = self.status;
         let executed = self.execute(ctx, what);
         let stop = self.member.stop_reason();
         if stop == Some(StopReason::Removed) {
@@ -333,14 +337,15 @@ impl RunningNode {
         }
         executed.and(observed)?;
         self.check_state(ctx)?;
+        self.check_limits(ctx, &before);
         self.poll_tasks(ctx)?;
         if stop.is_some() {
             ctx.stats.count("members removed");
             return Err(NodeEnd::Removed);
         }
         self.schedule_threads(ctx);
-        if hands_over || before != (self.status.last, self.status.commit) {
-            self.check_hand_overs(ctx);
+        if hands_over || (before.last, before.commit) != (self.status.last, self.status.commit) {
+            self.check_hand_overs();
         }
         Ok(())
     }

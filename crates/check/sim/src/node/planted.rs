@@ -68,6 +68,8 @@ impl PlantedBug {
             | (Bug::WatchLostWhenFull, Step::ReportFullOutbox)
             | (Bug::LateAlarmStays, Step::AwaitLateAlarm)
             | (Bug::ReadBesideLearner, Step::CountLearners)
+            | (Bug::OverlayUnbounded, Step::WaitForDb)
+            | (Bug::ApplyQueueFlooded, Step::MergePublishView)
             | (Bug::RenewByDeposed, Step::ConfirmLeader)
             | (Bug::RenewAfterApplied, Step::RenewBeforeApplied)
             | (Bug::CheckRenewalAfterApplied, Step::CheckRenewalAtOnce)
@@ -91,6 +93,13 @@ impl PlantedBug {
                 return None;
             }
             (_, Input::Propose { id, data }) => return self.proposal(member, *id, data.clone()),
+            (Bug::RevokeByDeposed, Input::ProposeAsLeader { id, data, .. })
+                if is_revocation(data) =>
+            {
+                let later = self.seen.ticks + self.rng.below(50);
+                self.seen.delayed.push((later, Input::Propose { id: *id, data: data.clone() }));
+                return None;
+            }
             (Bug::ConfAtAppend, Input::ConfChangeApplied { .. }) => return None,
             (Bug::ChangeOverSnapshot, Input::ConfChangeApplied { index, .. }) => {
                 *index = status.first.max(*index);
@@ -126,10 +135,6 @@ impl PlantedBug {
             Bug::KeptProposedTwice if was_kept => member.feed(input()),
             Bug::ProposedTwice if member.status().leader.is_none() => {
                 self.seen.delayed.push((later, input()))
-            }
-            Bug::RevokeByDeposed if is_revocation(&data) => {
-                self.seen.delayed.push((later, input()));
-                return None;
             }
             _ => {}
         }

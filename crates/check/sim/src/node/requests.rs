@@ -29,6 +29,9 @@ pub(super) struct Task {
     op: Option<OpId>,
     future: BoxFuture<Reply>,
     expires: Time,
+    /// Id of the newest proposal of the task.
+    proposal: Option<u64>,
+    is_renewal: bool,
 }
 
 /// Whether any task of a node was woken.
@@ -45,6 +48,7 @@ impl RunningNode {
     pub(super) fn request(&mut self, ctx: &mut Ctx, request: Request) -> Result<(), NodeEnd> {
         let Request { op, operation, forwarded } = request;
         let handle = self.handle().clone();
+        let is_renewal = matches!(operation, Operation::KeepAlive(_));
         let future: BoxFuture<Reply> = match operation {
             Operation::Propose(request) => {
                 Box::pin(async move { Ok(Reply::Applied(Ok(propose(&handle, *request).await?))) })
@@ -69,7 +73,7 @@ impl RunningNode {
                 return Ok(());
             }
         };
-        self.spawn(ctx, Some(op), future);
+        self.spawn(ctx, Some(op), is_renewal, future);
         self.poll_tasks(ctx)?;
         if ctx.rng.one_in(2) {
             self.member.run_on_shard();
@@ -94,7 +98,7 @@ impl RunningNode {
     pub(super) fn transfer(&mut self, ctx: &mut Ctx, to: MemberId) {
         let handle = self.handle().clone();
         let moving = async move { handle.move_leader(to).await.map(|()| Reply::Refused) };
-        self.spawn(ctx, None, Box::pin(moving));
+        self.spawn(ctx, None, false, Box::pin(moving));
     }
 
     /// Gives a new cluster its version, which the real monitor gets by asking the other members.
@@ -109,9 +113,15 @@ impl RunningNode {
         }
     }
 
-    fn spawn(&mut self, ctx: &Ctx, op: Option<OpId>, future: BoxFuture<Reply>) {
+    fn spawn(&mut self, ctx: &Ctx, op: Option<OpId>, is_renewal: bool, future: BoxFuture<Reply>) {
         self.tasks.retain(|task| task.expires > ctx.now());
-        self.tasks.push(Task { op, future, expires: ctx.now() + TASK_TIMEOUT });
+        self.tasks.push(Task {
+            op,
+            future,
+            expires: ctx.now() + TASK_TIMEOUT,
+            proposal: None,
+            is_renewal,
+        });
         self.woken.0.store(true, Ordering::Relaxed);
     }
 
@@ -122,12 +132,24 @@ impl RunningNode {
         }
         let waker = Waker::from(Arc::clone(&self.woken));
         for mut task in std::mem::take(&mut self.tasks) {
-            let before = self.member.last_request_id();
+            let before = (self.member.last_request_id(), self.handle().proposals_pending());
             let polled = task.future.as_mut().poll(&mut Context::from_waker(&waker));
             let id = self.member.last_request_id();
-            if let Some(op) = task.op.filter(|_| id != before && polled.is_pending()) {
-                ctx.checkers.request_ids.insert(op, id);
-                self.unproposed.insert(id);
+            if id != before.0 {
+                task.proposal = Some(id);
+            }
+            // A proposal is queued at once, or when the window has room.
+            let is_queued = polled.is_pending() && self.handle().proposals_pending() > before.1;
+            if let (Some(op), Some(id)) = (task.op, task.proposal) {
+                // A refused renewal may have cleared a checkpoint.
+                if !task.is_renewal {
+                    ctx.checkers.request_ids.insert(op, id);
+                }
+                if is_queued {
+                    self.unproposed.insert(id);
+                } else if id != before.0 && polled.is_pending() {
+                    ctx.stats.count("proposals that waited for the window");
+                }
             }
             match (polled, task.op) {
                 (Poll::Pending, _) => self.tasks.push(task),

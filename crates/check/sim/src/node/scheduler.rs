@@ -10,7 +10,6 @@ use mainstay_driver::simulation::{NextTurn, Part, PartName};
 use mainstay_env::{Clock as _, Rng as _};
 
 use super::{NodeEvent, RunningNode};
-use crate::bug::Bug;
 use crate::ctx::Ctx;
 use crate::plan::{MS, SECOND, Time};
 
@@ -89,6 +88,10 @@ impl RunningNode {
         self.after(ctx, time, NodeEvent::EndStall(n));
     }
 
+    pub(super) fn is_log_stalled(&self) -> bool {
+        self.threads.iter().any(|thread| thread.name == PartName::Log && thread.is_stalled)
+    }
+
     pub(super) fn end_stall(&mut self, ctx: &mut Ctx, n: usize) {
         let thread = &mut self.threads[n];
         if !std::mem::take(&mut thread.is_stalled) {
@@ -165,7 +168,7 @@ impl RunningNode {
 
     /// Checks that no work waits for a thread that sleeps. The next tick would hide such a fault,
     /// and only the latency would show it.
-    pub(super) fn check_hand_overs(&self, ctx: &Ctx) {
+    pub(super) fn check_hand_overs(&self) {
         let (id, (round, kept)) = (self.id, self.member.next_round());
         let mut has_timer = false;
         for thread in &self.threads {
@@ -176,9 +179,7 @@ impl RunningNode {
             if matches!(name, PartName::Consensus | PartName::Log) {
                 has_timer |= !sleeps || thread.timer.is_some() && thread.timer <= round;
             }
-            // One bug delays proposals on purpose, and the checker of leases has to catch it.
-            if name == PartName::Consensus && is_idle && kept == 0 && !ctx.has(Bug::RevokeByDeposed)
-            {
+            if name == PartName::Consensus && is_idle && kept == 0 {
                 assert!(self.unproposed.is_empty(), "{id} has forgotten a proposal");
             }
         }

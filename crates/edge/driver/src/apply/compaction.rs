@@ -110,7 +110,7 @@ impl Applier {
             fail_point!("compactBeforeCommitBatch");
         }
         self.shared.backend.append(batch);
-        self.shared.committer.report_pending(self.shared.backend.pending_ops());
+        self.shared.committer.report_pending(&self.shared.backend);
         if is_last {
             fail_point!("compactAfterSetFinishedCompact");
         }

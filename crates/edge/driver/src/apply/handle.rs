@@ -1,14 +1,14 @@
 //! Orders for the apply thread.
+//!
+//! A sender never waits, because it may hold raft's lock or be the apply thread itself. The queued
+//! entries are those of raft's backlog, and at most one order of each other kind is queued.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use mainstay_raft::{Entry, Snapshot};
 
 use crate::threads::queue::{Receiver, Sender, bounded};
-
-/// Most queued commands. Raft pauses before the queue is full.
-const QUEUE_MAX: usize = 1024;
 
 /// Order for the apply thread.
 pub(crate) enum ApplyCommand {
@@ -27,36 +27,31 @@ pub(crate) enum ApplyCommand {
 #[derive(Clone)]
 pub(crate) struct ApplyHandle {
     commands: Sender<ApplyCommand>,
-    /// Orders that are queued or being executed. Other entries must not overtake them.
+    /// Orders with entries or a snapshot that are queued or being executed. Other entries must not
+    /// overtake them.
     queued: Arc<AtomicUsize>,
+    stopping: Arc<AtomicBool>,
 }
 
 impl ApplyHandle {
     pub(crate) fn new() -> (ApplyHandle, Receiver<ApplyCommand>) {
-        let (commands, queue) = bounded(QUEUE_MAX);
-        (ApplyHandle { commands, queued: Arc::default() }, queue)
+        let (commands, queue) = bounded(usize::MAX);
+        (ApplyHandle { commands, queued: Arc::default(), stopping: Arc::default() }, queue)
     }
 
-    /// Returns how many commands are queued or being executed.
+    /// Returns how many orders with entries or a snapshot are queued or being executed.
     pub(crate) fn queued(&self) -> usize {
         self.queued.load(Ordering::Acquire)
     }
 
-    /// Returns whether the queue will soon be full.
-    pub(crate) fn is_nearly_full(&self) -> bool {
-        self.commands.is_nearly_full()
+    /// Returns the length of the queue.
+    pub(crate) fn len(&self) -> usize {
+        self.commands.len()
     }
 
     pub(crate) fn apply(&self, entries: Vec<Entry>) {
         self.queued.fetch_add(1, Ordering::AcqRel);
-        // The queue is closed only after the thread has stopped and recorded the reason.
-        let _ = self.commands.send(ApplyCommand::Apply(entries));
-    }
-
-    /// Makes the apply thread check whether a slice of a compaction is due.
-    pub(super) fn check_compaction(&self) {
-        // A full queue means that the thread is awake and will check by itself.
-        let _ = self.commands.try_send(ApplyCommand::CheckCompaction);
+        self.commands.force_send(ApplyCommand::Apply(entries));
     }
 
     /// Counts an order of [`ApplyHandle::queued`] as executed.
@@ -64,25 +59,48 @@ impl ApplyHandle {
         self.queued.fetch_sub(1, Ordering::AcqRel);
     }
 
+    /// Queues a snapshot in place of the entries and snapshots that it covers. Raft's backlog no
+    /// longer counts them, so they would pile up behind an applier that is stuck.
     pub(crate) fn install(&self, snapshot: Snapshot) {
+        use ApplyCommand::{Apply, InstallSnapshot};
         self.queued.fetch_add(1, Ordering::AcqRel);
-        // The queue is closed only after a stop.
-        let _ = self.commands.send(ApplyCommand::InstallSnapshot(snapshot));
+        let is_covered = |queued: &ApplyCommand| matches!(queued, Apply(_) | InstallSnapshot(_));
+        let covered = self.commands.send_replacing(InstallSnapshot(snapshot), is_covered);
+        self.queued.fetch_sub(covered, Ordering::AcqRel);
+    }
+
+    /// Makes the apply thread check whether a slice of a compaction is due.
+    pub(super) fn check_compaction(&self) {
+        self.send_once(ApplyCommand::CheckCompaction);
     }
 
     pub(crate) fn take_snapshot(&self) {
-        // The queue is closed only after a stop.
-        let _ = self.commands.send(ApplyCommand::TakeSnapshot);
+        self.send_once(ApplyCommand::TakeSnapshot);
     }
 
     /// Publishes a view of the newest commit, because older views hold pages of the file.
     pub(crate) fn publish_view(&self) {
-        // A full queue means that entries wait, which soon publish a view.
-        let _ = self.commands.try_send(ApplyCommand::PublishView);
+        self.send_once(ApplyCommand::PublishView);
     }
 
+    /// Like [`ApplyHandle::publish_view`] without the limit of one order, for the simulator.
+    pub(crate) fn publish_view_again(&self) {
+        self.commands.force_send(ApplyCommand::PublishView);
+    }
+
+    /// Queues a command, in place of one of the same kind.
+    fn send_once(&self, command: ApplyCommand) {
+        let kind = std::mem::discriminant(&command);
+        self.commands.send_replacing(command, |queued| std::mem::discriminant(queued) == kind);
+    }
+
+    /// Ends the thread after all queued commands, which no longer wait for the db.
     pub(crate) fn stop(&self) {
-        // The queue is closed only after a stop.
-        let _ = self.commands.send(ApplyCommand::Stop);
+        self.stopping.store(true, Ordering::Release);
+        self.commands.force_send(ApplyCommand::Stop);
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
     }
 }

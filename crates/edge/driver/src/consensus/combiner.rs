@@ -8,7 +8,7 @@
 
 use std::any::Any;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
@@ -31,7 +31,7 @@ pub(crate) trait Work: Any + Send {
     /// Returns when the consensus thread needs its next turn.
     fn next_turn(&self) -> NextTurn;
 
-    /// Returns whether the other parts keep up, so that every thread may run a turn.
+    /// Returns whether the log keeps up, so that every thread may run a turn.
     fn has_capacity(&self) -> bool;
 
     /// Completes what earlier turns have begun, on its own thread, after a turn has returned
@@ -45,6 +45,7 @@ pub(crate) trait Work: Any + Send {
 /// Lock around raft's state, with the queue of commands.
 pub(crate) struct Combiner {
     commands: Sender<Command>,
+    proposal_bytes: AtomicU64,
     state: Mutex<Option<Box<dyn Work>>>,
     /// Whether input has arrived that the lock holder may have missed.
     pass_requested: AtomicBool,
@@ -57,6 +58,7 @@ impl Combiner {
     pub(crate) fn new(commands: Sender<Command>) -> Combiner {
         Combiner {
             commands,
+            proposal_bytes: AtomicU64::new(0),
             state: Mutex::new(None),
             pass_requested: AtomicBool::new(false),
             own_thread_only: AtomicBool::new(true),
@@ -70,17 +72,29 @@ impl Combiner {
 
     /// Queues a command, and wakes the consensus thread.
     pub(crate) fn try_send(&self, command: Command) -> Result<(), TrySendError> {
-        self.commands.try_send(command)
+        self.try_send_unannounced(command).inspect(|()| self.wake_if_queued())
     }
 
     /// Queues a command without a wake-up. The caller announces it or works on it.
     pub(crate) fn try_send_unannounced(&self, command: Command) -> Result<(), TrySendError> {
-        self.commands.try_send_unannounced(command)
+        let bytes = command.proposal_bytes();
+        self.proposal_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.commands.try_send_unannounced(command).inspect_err(|_| self.count_taken(bytes))
     }
 
-    /// Queues a command. Blocks while the queue is full.
-    pub(crate) fn send(&self, command: Command) -> Result<(), TrySendError> {
-        self.commands.send(command)
+    /// Returns the bytes of the queued proposals that raft has not seen.
+    pub(crate) fn proposal_bytes(&self) -> u64 {
+        self.proposal_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Subtracts the bytes of a proposal that raft sees now.
+    pub(crate) fn count_taken(&self, bytes: u64) {
+        self.proposal_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Ends the consensus thread after all queued commands.
+    pub(crate) fn stop(&self) {
+        self.commands.force_send(Command::Stop);
     }
 
     /// Wakes the consensus thread if commands are queued.

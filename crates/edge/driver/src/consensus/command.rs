@@ -39,6 +39,16 @@ pub(crate) enum Command {
 }
 
 impl Command {
+    /// Returns the bytes of a proposal's data, and 0 for other commands.
+    pub(super) fn proposal_bytes(&self) -> u64 {
+        match self {
+            Command::Propose { data, .. } | Command::ProposeAsLeader { data, .. } => {
+                data.len() as u64
+            }
+            _ => 0,
+        }
+    }
+
     /// Returns whether the command makes a leader append entries.
     pub(super) fn is_proposal(&self) -> bool {
         match self {

@@ -332,6 +332,9 @@ impl Start<'_> {
         config.read_epoch = self.seed << 32;
         config.snapshot_count = options.snapshot_count;
         config.catchup_entries = options.snapshot_catchup_entries;
+        config.catchup_bytes = options.limits.catchup;
+        config.proposals_waiting_bytes = 2 * options.limits.proposals;
+        config.raft.max_unapplied_bytes = options.limits.backlog;
         self.hooks.member_config(&mut config);
         config
     }

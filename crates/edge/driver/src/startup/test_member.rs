@@ -13,7 +13,6 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_wal::WalOptions;
 
 use super::boot::{BootHooks, boot};
-use crate::consensus::command::Command;
 use crate::simulation::{Environment, NextTurn, Parts, SimulatedMember};
 use crate::{Handle, NoPeers, Options, RequestField};
 
@@ -86,7 +85,7 @@ impl TestMember {
     pub(super) fn stop(mut self) {
         self.settle();
         let shared = self.handle().shared;
-        shared.consensus.send(Command::Stop).expect("the member runs");
+        shared.consensus.stop();
         self.settle();
         shared.committer.stop();
         self.settle();

@@ -1,8 +1,8 @@
 //! Committer thread: writes applied changes to the db file, asynchronously.
 //!
 //! The log is the only synchronous write of a request. The committer commits pending rows after
-//! `--backend-batch-interval`, or sooner when `--backend-batch-limit` operations are pending. The
-//! thread also takes the snapshots that let log segments be removed, and shrinks the db file.
+//! `--backend-batch-interval`, or sooner when `--backend-batch-limit` operations or many bytes
+//! are pending. The thread also takes the snapshots that let log segments be removed, and shrinks the db file.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::peers::transport::{DbCopy, DbExport};
 use crate::request::RequestError;
 use crate::stats::Stats;
 use crate::storage::committer_handle::{
-    CommitCommand, CommitQueue, ExportSender, ReplySender, SnapshotRequest,
+    BatchLimit, CommitCommand, CommitQueue, ExportSender, ReplySender, SnapshotRequest,
 };
 use crate::storage::log_thread::LogHandle;
 use crate::storage::space_monitor::{DiskUser, SpaceMonitor};
@@ -53,7 +53,7 @@ pub(crate) struct Committer {
     pub(crate) snap_dir: PathBuf,
     pub(crate) max_snapshots: usize,
     pub(crate) interval: Duration,
-    pub(crate) ops_limit: usize,
+    pub(crate) limit: BatchLimit,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) log: LogHandle,
     pub(crate) notify: Notify,
@@ -138,7 +138,10 @@ impl Committer {
         let result = match command {
             Some(CommitCommand::RowsPending) => {
                 due.get_or_insert(now + self.interval);
-                if self.backend.pending_ops() < self.ops_limit || self.space.is_db_full() {
+                // A commit may have taken the rows since. The applier must report the next ones,
+                // because it waits for their commit.
+                commands.notified_full.store(false, Ordering::SeqCst);
+                if !self.limit.is_reached(&self.backend) || self.space.is_db_full() {
                     return StepOutcome::NothingCommitted;
                 }
                 self.commit(commands)

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use mainstay_backend::Backend;
 use mainstay_raft::ConfState;
 use mainstay_types::{Index, MemberId, Term};
 use tokio::sync::oneshot;
@@ -15,12 +16,23 @@ use crate::threads::queue::{Receiver, Sender, TrySendError, bounded};
 pub(super) type ReplySender = oneshot::Sender<Result<(), RequestError>>;
 pub(super) type ExportSender = oneshot::Sender<Result<DbExport, RequestError>>;
 
-/// Most queued commands.
-const QUEUE_MAX: usize = 1024;
+/// Most queued commands of clients; more are refused. The member's own threads queue at most one
+/// command of each kind, and one for each follower.
+const CLIENT_COMMANDS_MAX: usize = 512;
 
-/// Most queued commands of clients; more are refused. The remaining space is for the member's own
-/// threads, which must not wait while a commit runs.
-const CLIENT_COMMANDS_MAX: usize = QUEUE_MAX / 2;
+/// Amount of pending rows at which a commit does not wait for its interval.
+#[derive(Clone, Copy)]
+pub(crate) struct BatchLimit {
+    /// `--backend-batch-limit`.
+    pub(crate) ops: usize,
+    pub(crate) bytes: u64,
+}
+
+impl BatchLimit {
+    pub(super) fn is_reached(self, backend: &Backend) -> bool {
+        backend.pending_bytes() >= self.bytes || backend.pending_ops() >= self.ops
+    }
+}
 
 /// Order for the committer.
 pub(super) enum CommitCommand {
@@ -57,12 +69,12 @@ pub(crate) struct CommitterHandle {
     /// Number of queued commands of clients.
     client_commands: Arc<AtomicUsize>,
     compacting: Arc<AtomicBool>,
-    ops_limit: usize,
+    limit: BatchLimit,
 }
 
 impl CommitterHandle {
-    pub(crate) fn new(ops_limit: usize) -> (CommitterHandle, CommitQueue) {
-        let (commands, queue) = bounded(QUEUE_MAX);
+    pub(crate) fn new(limit: BatchLimit) -> (CommitterHandle, CommitQueue) {
+        let (commands, queue) = bounded(usize::MAX);
         let gathering = Arc::new(AtomicBool::new(false));
         let full = Arc::new(AtomicBool::new(false));
         let asked = Arc::new(AtomicUsize::new(0));
@@ -73,7 +85,7 @@ impl CommitterHandle {
             notified_full: full,
             client_commands: asked,
             compacting,
-            ops_limit,
+            limit,
         };
         let CommitterHandle {
             notified: gathering,
@@ -100,14 +112,14 @@ impl CommitterHandle {
         self.compacting.store(is, Ordering::Release);
     }
 
-    /// Reports how many operations are pending. Called by the apply thread after each turn; never
-    /// blocks.
-    pub(crate) fn report_pending(&self, pending: usize) {
+    /// Reports that rows are pending. Called by the applier after each turn; never blocks.
+    pub(crate) fn report_pending(&self, backend: &Backend) {
         let first = !self.notified.swap(true, Ordering::AcqRel);
-        let full = pending >= self.ops_limit && !self.notified_full.swap(true, Ordering::AcqRel);
+        let full =
+            self.limit.is_reached(backend) && !self.notified_full.swap(true, Ordering::AcqRel);
         if first || full {
-            // A full queue means that the committer is awake and will check by itself.
-            let _ = self.commands.try_send(CommitCommand::RowsPending);
+            let is_same = |queued: &CommitCommand| matches!(queued, CommitCommand::RowsPending);
+            self.commands.send_replacing(CommitCommand::RowsPending, is_same);
         }
     }
 
@@ -119,22 +131,22 @@ impl CommitterHandle {
         self.request(CommitCommand::Defragment).await
     }
 
-    /// Queues a snapshot. Raft requests one at a time.
+    /// Queues a snapshot, in place of an older one that still waits.
     pub(crate) fn snapshot(&self, state: SnapshotRequest) {
-        // A closed queue means that the member stops.
-        let _ = self.commands.send(CommitCommand::Snapshot(state));
+        let is_older = |queued: &CommitCommand| matches!(queued, CommitCommand::Snapshot(_));
+        self.commands.send_replacing(CommitCommand::Snapshot(state), is_older);
     }
 
     /// Makes a snapshot for a follower. An event tells raft when it is ready, or that it failed.
     pub(crate) fn snapshot_for(&self, to: MemberId) {
-        // A closed queue means that the member stops.
-        let _ = self.commands.send(CommitCommand::SnapshotFor(to));
+        let is_same =
+            |queued: &CommitCommand| matches!(queued, CommitCommand::SnapshotFor(id) if *id == to);
+        self.commands.send_replacing(CommitCommand::SnapshotFor(to), is_same);
     }
 
     /// Ends the thread after a last commit.
     pub(crate) fn stop(&self) {
-        // A closed queue means that the member stops.
-        let _ = self.commands.send(CommitCommand::Stop);
+        self.commands.force_send(CommitCommand::Stop);
     }
 
     /// Commits pending rows, and returns the db pinned at that commit.
@@ -182,20 +194,5 @@ impl CommitQueue {
 
     pub(super) fn is_compacting(&self) -> bool {
         self.compacting.load(Ordering::Acquire)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A defragmenting committer does not empty its queue, in which the member's own threads must
-    /// find space.
-    #[test]
-    fn pending_rows_are_reported_once_while_the_committer_is_busy() {
-        let (handle, commands) = CommitterHandle::new(10);
-        (0..QUEUE_MAX * 2).for_each(|pending| handle.report_pending(pending));
-        let told = std::iter::from_fn(|| commands.queue.try_recv());
-        assert_eq!(told.filter(|command| matches!(command, CommitCommand::RowsPending)).count(), 2);
     }
 }

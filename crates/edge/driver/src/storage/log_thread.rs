@@ -30,8 +30,7 @@ use progress::SyncProgress;
 use writer::PersistBatch;
 pub(crate) use writer::{LogWriter, Persist, warn_of_slow_sync};
 
-/// Most queued persists. Raft pauses before the queue is full, because it cannot continue without
-/// its log.
+/// Most queued persists. Raft pauses at a full queue, because it cannot continue without its log.
 const QUEUE_MAX: usize = 4096;
 /// A write that takes longer than this leaves the next ones to the log thread, for [`SLOW_FOR`].
 const SLOW_WRITE: Duration = Duration::from_millis(20);
@@ -65,6 +64,7 @@ struct SharedLog {
     writer: Mutex<LogWriter>,
     /// Persists that are queued but not yet written. Other persists must not overtake them.
     queued: AtomicUsize,
+    queued_bytes: AtomicU64,
     progress: Arc<SyncProgress>,
     persisted: Mutex<Option<Mark>>,
     /// Until when the disk counts as slow, in milliseconds of the member's clock.
@@ -81,9 +81,9 @@ impl LogHandle {
     /// for each round anyway, so its timer costs no further wake-up.
     pub(crate) fn persist(&self, persist: Persist, next_round: Option<Duration>) {
         self.log.queued.fetch_add(1, Ordering::AcqRel);
+        self.log.queued_bytes.fetch_add(persist.bytes(), Ordering::Relaxed);
         self.log.progress.count_submitted();
-        // The queue is closed only after the thread has stopped and recorded the reason.
-        let _ = self.commands.send(LogCommand::Persist { persist, next_round });
+        self.commands.force_send(LogCommand::Persist { persist, next_round });
     }
 
     /// Returns how many persists are queued but not yet written.
@@ -91,9 +91,14 @@ impl LogHandle {
         self.log.queued.load(Ordering::Acquire)
     }
 
-    /// Returns whether the queue will soon be full.
-    pub(crate) fn is_nearly_full(&self) -> bool {
-        self.commands.is_nearly_full()
+    /// Returns the bytes of these persists.
+    pub(crate) fn queued_bytes(&self) -> u64 {
+        self.log.queued_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether too many persists are queued, or more than `bytes_max`.
+    pub(crate) fn is_full(&self, bytes_max: u64) -> bool {
+        (self.queued() >= QUEUE_MAX || self.queued_bytes() > bytes_max) && !self.has_ended()
     }
 
     /// Returns whether the log thread has ended.
@@ -164,8 +169,8 @@ impl LogHandle {
 
     /// Writes a snapshot record, removes the segments that the snapshot covers, then calls `done`.
     pub(crate) fn snapshot(&self, mark: SnapshotMark, done: Box<dyn FnOnce() + Send>) {
-        // The queue is closed only after a stop.
-        let _ = self.commands.send(LogCommand::Snapshot { mark, done });
+        // Only applied entries lead to a snapshot, so few records wait for a log that hangs.
+        self.commands.force_send(LogCommand::Snapshot { mark, done });
     }
 
     /// Returns the newest durable mark of the queued persists, if there is one since the last call.
@@ -181,8 +186,7 @@ impl LogHandle {
 
     /// Ends the thread after all queued commands.
     pub(crate) fn stop(&self) {
-        // The queue is closed only after a stop.
-        let _ = self.commands.send(LogCommand::Stop);
+        self.commands.force_send(LogCommand::Stop);
     }
 }
 
@@ -224,6 +228,7 @@ impl LogPart {
             progress: Arc::clone(&writer.progress),
             writer: Mutex::new(writer),
             queued: AtomicUsize::new(0),
+            queued_bytes: AtomicU64::new(0),
             persisted: Mutex::new(None),
             stopping: AtomicBool::new(false),
             stop,
@@ -288,7 +293,8 @@ impl LogPart {
         if let Some(done) = self.on_recorded.take() {
             done();
         }
-        let Some(PersistBatch { then_send, mark: Some(mark), count, .. }) = self.batch.take()
+        let Some(PersistBatch { then_send, mark: Some(mark), count, bytes, .. }) =
+            self.batch.take()
         else {
             return Ok(());
         };
@@ -298,6 +304,7 @@ impl LogPart {
         }
         *log.persisted.lock() = Some(mark);
         log.queued.fetch_sub(count, Ordering::AcqRel);
+        log.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
         log.progress.complete(count);
         self.consensus.run_pending(ThreadKind::Log);
         Ok(())

@@ -103,9 +103,33 @@ impl<T> Sender<T> {
         self.0.state.lock().closed
     }
 
-    /// Returns whether less than a quarter of the queue is free. A closed queue is empty.
-    pub(crate) fn is_nearly_full(&self) -> bool {
-        self.0.state.lock().items.len() > self.0.bound / 4 * 3
+    /// Queues an item without waiting, also beyond the bound. The sender must limit such items
+    /// itself. The item is dropped if the receiver is gone.
+    pub(crate) fn force_send(&self, item: T) {
+        self.push(self.0.state.lock(), item);
+    }
+
+    /// Like [`Sender::force_send`], but first removes the items that `item` makes obsolete. Returns
+    /// their number.
+    pub(crate) fn send_replacing(&self, item: T, is_obsolete: impl Fn(&T) -> bool) -> usize {
+        let mut state = self.0.state.lock();
+        let before = state.items.len();
+        state.items.retain(|queued| !is_obsolete(queued));
+        let removed = before - state.items.len();
+        self.push(state, item);
+        removed
+    }
+
+    fn push(&self, mut state: parking_lot::MutexGuard<'_, State<T>>, item: T) {
+        if !state.closed {
+            state.items.push_back(item);
+            self.wake(state);
+        }
+    }
+
+    /// Returns the number of queued items.
+    pub(crate) fn len(&self) -> usize {
+        self.0.state.lock().items.len()
     }
 
     /// Queues an item. Blocks while the queue is full, and fails only when the receiver is gone.

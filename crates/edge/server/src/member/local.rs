@@ -151,7 +151,7 @@ impl MemberApi for LocalMember {
     }
 
     fn db_size(&self) -> u64 {
-        self.handle.backend().size()
+        self.handle.backend().size_with_pending()
     }
 
     fn is_disk_full(&self) -> bool {
@@ -172,6 +172,8 @@ impl MemberApi for LocalMember {
             proposals_pending: self.handle.proposals_pending() as u64,
             proposals_failed: self.handle.proposals_failed(),
             leader_changes: self.handle.leader_changes(),
+            proposals_blocked_bytes: self.handle.proposals_blocked_bytes(),
+            db_pending: backend.pending_bytes(),
             disk_free,
             disk_reserve,
         }

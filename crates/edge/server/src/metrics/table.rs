@@ -65,6 +65,7 @@ pub(super) fn families<M: MemberApi>(
     audit(&mut table, registry);
     applied(&mut table, member.stats());
     disk(&mut table, member.stats());
+    queues(&mut table, member);
     mvcc(&mut table, member);
     debugging(&mut table, member.stats());
     active_alarms(&mut table, alarms);
@@ -182,6 +183,26 @@ fn proposals<M: MemberApi>(t: &mut Table, member: &M) {
         "mainstay_disk_full",
         "1 while this member refuses writes because its disk lacks room.",
         f64::from(u8::from(member.is_disk_full())),
+    );
+}
+
+/// Bytes in the queues between a client and the db file.
+fn queues<M: MemberApi>(t: &mut Table, member: &M) {
+    let sizes = member.sizes();
+    t.gauge(
+        "mainstay_proposals_blocked_bytes",
+        "Bytes of the writes that wait because too many others are unanswered.",
+        sizes.proposals_blocked_bytes as f64,
+    );
+    t.gauge(
+        "mainstay_raft_unapplied_bytes",
+        "Bytes of the log entries that this member has not applied yet.",
+        member.stats().unapplied_bytes.get() as f64,
+    );
+    t.gauge(
+        "mainstay_db_pending_bytes",
+        "Bytes of the rows that are applied but not in the db file.",
+        sizes.db_pending as f64,
     );
 }
 

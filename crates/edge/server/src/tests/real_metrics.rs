@@ -24,9 +24,11 @@ enum Expected {
     Zero,
     /// Exactly this number.
     Exactly(f64),
+    /// Any value, because work may be on its way.
+    Passing,
 }
 
-use Expected::{Exactly, Something, Zero};
+use Expected::{Exactly, Passing, Something, Zero};
 
 /// Every metric family, by name.
 const TABLE: &[(&str, Expected)] = &[
@@ -146,6 +148,10 @@ const TABLE: &[(&str, Expected)] = &[
     ("mainstay_db_scrub_last_end_seconds", Zero),
     ("mainstay_db_scrubbed_pages_total", Zero),
     ("mainstay_db_scrubs_total", Zero),
+    // The driver's tests of stalls fill the queues.
+    ("mainstay_db_pending_bytes", Passing),
+    ("mainstay_proposals_blocked_bytes", Zero),
+    ("mainstay_raft_unapplied_bytes", Passing),
     ("mainstay_disk_free_bytes", Something),
     ("mainstay_disk_full", Zero),
     ("mainstay_disk_reserve_bytes", Something),

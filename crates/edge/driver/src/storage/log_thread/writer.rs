@@ -36,7 +36,7 @@ pub(crate) struct Persist {
 
 impl Persist {
     /// Returns the most bytes that this persist can take in the log.
-    fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         let entry = |entry: &Entry| entry.data.len() as u64 + RECORD_OVERHEAD_BYTES;
         // One record of hard state before the entries, and one after them.
         2 * RECORD_OVERHEAD_BYTES + self.entries.iter().map(entry).sum::<u64>()
@@ -59,6 +59,8 @@ pub(super) struct PersistBatch {
     pub(super) mark: Option<Mark>,
     /// Number of merged persists.
     pub(super) count: usize,
+    /// Sum of their [`Persist::bytes`].
+    pub(super) bytes: u64,
 }
 
 impl From<Persist> for PersistBatch {
@@ -71,6 +73,7 @@ impl From<Persist> for PersistBatch {
 
 impl PersistBatch {
     pub(super) fn add(&mut self, persist: Persist) {
+        self.bytes += persist.bytes();
         self.hard_state = persist.hard_state.or(self.hard_state.take());
         if self.entries.is_empty() {
             self.entries = persist.entries;
