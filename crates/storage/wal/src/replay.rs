@@ -47,8 +47,8 @@ pub fn read(disk: &dyn Disk, dir: &Path, from: &SnapshotMark) -> Result<Replay, 
     collector.finish(dir, &end)
 }
 
-/// Returns the committed snapshots that the log records, oldest first. A `.snap` file is valid only
-/// if it is among them.
+/// Returns the committed snapshots that the log records, the lowest index first. A `.snap` file is
+/// valid only if it is among them.
 ///
 /// # Errors
 /// When the log is damaged or incomplete.
@@ -91,6 +91,8 @@ pub(crate) fn keep_valid(
         let start = names.iter().rposition(|name| name.first <= mark.index);
         mark.index <= commit && (start.is_none() || start <= *at)
     });
+    // A late own snapshot may be recorded after a newer one of the leader.
+    marks.sort_by_key(|(mark, _)| mark.index);
     marks.into_iter().map(|(mark, _)| mark).collect()
 }
 

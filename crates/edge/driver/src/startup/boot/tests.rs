@@ -105,7 +105,8 @@ fn a_member_without_snap_files_starts_from_the_record_in_its_log() {
     assert_eq!((is.last, is.term, is.commit), (was.last, was.term, was.commit));
 }
 
-/// A leader's snapshot covered entries that the log of this member never had.
+/// A leader's snapshot covered entries that the log of this member never had. A late committer of
+/// an earlier version has recorded an older snapshot after it.
 #[test]
 fn a_received_snapshot_without_its_file_is_started_from() {
     let (disk, options) = (SimDisk::new(1), options("/m"));
@@ -119,6 +120,7 @@ fn a_received_snapshot_without_its_file_is_started_from() {
     let mark = SnapshotMark { index: Index(9), term: Term(1), conf_state: Some(voters.clone()) };
     wal.save_received(&mark, Some(state(9))).expect("saves");
     wal.save(Some(&state(10)), &[entry(10)], true).expect("saves");
+    wal.save_snapshot(&SnapshotMark { index: Index(2), ..mark }).expect("saves");
     drop(wal);
     disk.create_dir_all(&options.snap_path()).expect("makes it");
     let log = OpenedLog::open(&shared, &options, WalOptions::default()).expect("opens");

@@ -1,5 +1,8 @@
 //! Writes batches to the WAL, with metrics and the state of the disk.
 
+#[cfg(test)]
+mod tests;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,6 +104,8 @@ pub(crate) struct LogWriter {
     hooks: Arc<dyn Hooks>,
     /// When to retry a segment that did not fit.
     retry_at: Duration,
+    /// Index of the newest snapshot that a leader has sent since the start.
+    received: Index,
     /// Whether a write has failed. Any later write would leave a gap.
     failed: bool,
     pub(super) progress: Arc<SyncProgress>,
@@ -129,6 +134,7 @@ impl LogWriter {
             space,
             hooks,
             retry_at: Duration::ZERO,
+            received: Index(0),
             failed: false,
             progress: Arc::default(),
         };
@@ -176,6 +182,7 @@ impl LogWriter {
         let received = batch.snapshot.take();
         if let Some(snapshot) = &received {
             batch.release_to = Some(snapshot.index);
+            self.received = snapshot.index;
             self.record_received(snapshot, batch.hard_state)?;
             fail_point!("raftAfterSaveSnap");
         }
@@ -183,7 +190,8 @@ impl LogWriter {
         let entries = std::mem::take(&mut batch.entries);
         self.wal.save(batch.hard_state.take().as_ref(), &entries, batch.must_sync)?;
         fail_point!("raftAfterSave");
-        if let Some(mark) = batch.record.take() {
+        // A late committer may bring an older snapshot, and etcd starts from the last record.
+        if let Some(mark) = batch.record.take().filter(|mark| mark.index > self.received) {
             batch.release_to = batch.release_to.max(Some(mark.index));
             self.record_own(&mark)?;
         }
