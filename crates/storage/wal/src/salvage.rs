@@ -50,9 +50,7 @@ struct IntactLog {
     marks: Vec<(SnapshotMark, PathBuf)>,
     /// The errors, one for each damaged position.
     damage: Vec<WalError>,
-    /// The last index that may be lost.
-    last_lost: Index,
-    /// The entries after `last_lost`, without a gap.
+    /// The entries after the last one that may be lost, without a gap.
     entries: Vec<Entry>,
     /// All intact configuration changes that no later entry has replaced.
     conf_changes: Vec<Entry>,
@@ -126,12 +124,10 @@ impl Salvage {
 
     /// Returns the index that a supplied state must include, so that no entry is lost. If intact
     /// entries follow the damage, the state must include the first of them, whose term shows
-    /// whether they continue the state.
+    /// whether they continue the state. Otherwise the state must reach the end of the log, which
+    /// may be the record of a leader's snapshot.
     pub fn min_index(&self) -> Index {
-        match self.intact.entries.first() {
-            Some(first) => first.index,
-            None => self.intact.last_lost,
-        }
+        self.intact.entries.first().map_or(self.last(), |first| first.index)
     }
 
     /// Returns the index of the last entry.
@@ -324,7 +320,6 @@ impl IntactLog {
 
     fn entry(&mut self, position: &RecordPosition<'_>, entry: Entry) -> Result<(), WalError> {
         let index = entry.index;
-        let before = Index(index.0.saturating_sub(1));
         let gap = self.open.take();
         let next = self.last.map(Index::next);
         let most = match gap {
@@ -336,17 +331,11 @@ impl IntactLog {
             let expected = format!("an entry at index {} or before", next.unwrap_or_default());
             return Err(position.corrupt(&expected, &format!("one at index {index}")));
         }
+        // Lost records may have replaced any earlier entry.
         let kept = match self.entries.first() {
             Some(first) if gap.is_none() && index >= first.index => index.0 - first.index.0,
             _ => 0,
         };
-        if gap.is_some() {
-            // The lost records may have replaced any earlier entry.
-            self.last_lost = before;
-        } else if kept == 0 {
-            // The entry also replaces lost ones at its index and after.
-            self.last_lost = self.last_lost.min(before);
-        }
         self.entries.truncate(usize::try_from(kept).unwrap_or(usize::MAX));
         while self.conf_changes.pop_if(|change| change.index >= index).is_some() {}
         if entry.kind != EntryKind::Normal {
@@ -368,8 +357,7 @@ impl IntactLog {
         }
         if self.open.take().is_some() {
             // One damaged record without an entry after it: at most the next entry is lost.
-            self.last_lost = self.last.unwrap_or_default().next();
-            self.last = Some(self.last_lost);
+            self.last = Some(self.last.unwrap_or_default().next());
             self.entries.clear();
         }
         Ok(())

@@ -8,8 +8,9 @@ use std::time::Duration;
 use mainstay_env::Disk;
 use mainstay_env_sim::{SimDisk, Unsynced};
 use mainstay_membership::{Change, Member, Membership};
-use mainstay_raft::{Entry, HardState, Message};
+use mainstay_raft::{ConfState, Entry, HardState, Message};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
+use mainstay_wal::SnapshotMark;
 
 use super::*;
 use crate::NoPeers;
@@ -284,6 +285,38 @@ fn a_damaged_entry_comes_back_whatever_the_power_does() {
     let young = Donor { index: Index(before.last.0 - 5), ..donor(&world.disk) };
     let refused = start(&disk, &young).map(|_| ()).expect_err("nobody has it");
     assert!(refused.to_string().contains("only"), "{refused}");
+}
+
+/// A damaged log ends with a leader's snapshot, and the committer was far behind. No db may replace
+/// that log unless it has all acknowledged entries.
+#[test]
+fn a_db_that_lags_does_not_replace_a_log_that_ends_with_a_snapshot() {
+    let disk = SimDisk::new(1);
+    run_member(&disk, 2);
+    let old = db_of(&disk);
+    let mut member = TestMember::start(&disk, &options());
+    (100..104).for_each(|number| member.put(number));
+    member.stop();
+    let lagging = donor(&disk);
+    let conf_state = Some(ConfState { voters: vec![MemberId(7)], ..ConfState::default() });
+    let mark = SnapshotMark { index: Index(900), term: lagging.term, conf_state };
+    let mut wrong = Vec::new();
+    for case in ["cut before its commit", "without its .snap file"] {
+        let disk = disk.copy();
+        let (Booted { mut wal, .. }, _) = start(&disk, &lagging).expect("starts");
+        match case {
+            "cut before its commit" => wal.save_snapshot(&mark).expect("saves"),
+            _ => wal.save_received(&mark, None).expect("saves"),
+        }
+        drop(wal);
+        write(&disk, &options().db_path(), &old);
+        flip_in_log(&disk, "k0");
+        match start(&disk, &lagging) {
+            Ok((booted, _)) => wrong.push((case, booted.member.status().last)),
+            Err(why) => assert!(why.to_string().contains("is applied"), "{case}: {why}"),
+        }
+    }
+    assert_eq!(wrong, [], "new ends of a log with {} acknowledged entries", lagging.index);
 }
 
 /// Without a snapshot and a db, only the entries before the damage name the other members.
