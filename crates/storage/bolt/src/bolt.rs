@@ -126,6 +126,11 @@ impl Bolt {
             Some(found) if found.len > 0 => {
                 let file = disk.open(path, OpenMode::ReadWrite).map_err(|e| fail("open", e))?;
                 lock(&*file, path)?;
+                // A killed process may have left its last meta page in the cache alone. The next
+                // commit overwrites pages of the state before it.
+                if !options.no_sync {
+                    file.sync().map_err(|e| fail("sync", e))?;
+                }
                 file
             }
             _ => create(disk, path, options)?,

@@ -126,7 +126,8 @@ fn a_record_of_a_commit_that_was_cut_short_does_not_come_back() {
     for way in Unsynced::ALL {
         for syncs_fail in 0..4 {
             let disk = cut_short();
-            disk.fail(FailingCall::Sync, 1);
+            // The first sync is that of the db.
+            disk.fail(FailingCall::Sync, 2);
             (1..=syncs_fail).for_each(|nth| disk.fail(FailingCall::SyncDir, nth));
             let mut bolt = open(&disk);
             assert!(bolt.take_checksum_error().is_some());

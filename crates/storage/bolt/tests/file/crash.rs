@@ -77,6 +77,37 @@ fn a_power_cut_at_any_step_loses_nothing_acknowledged() {
     assert!(cuts > gate_or_soak(200, 1000), "{cuts} cuts");
 }
 
+/// A process that is killed before the last sync of a commit leaves a meta page that is only in the
+/// cache of the system. The next process must not overwrite the pages of the state before it.
+#[test]
+fn a_power_cut_after_a_killed_commit_leaves_a_whole_state() {
+    let run = |kill_at: Option<u64>| {
+        let (disk, mut generator, mut state) = (SimDisk::new(1), Generator::new(5), State::new());
+        let mut bolt = open(&disk, 1024);
+        for _ in 0..5 {
+            bolt.commit(generator.batch(&mut state)).unwrap();
+        }
+        if let Some(step) = kill_at {
+            disk.cut_at(step);
+        }
+        assert_eq!(bolt.commit(generator.batch(&mut state)).is_err(), kill_at.is_some());
+        (disk, generator, state)
+    };
+    let last_sync = run(None).0.steps();
+    let (disk, mut generator, mut state) = run(Some(last_sync));
+    disk.revive();
+    let mut bolt = open(&disk, 1024);
+    disk.observe(move |disk, step| {
+        for seed in 0..8 {
+            let what = format!("cut before step {}, seed {seed}", step.number);
+            let after = disk.crash_with(Unsynced::Scattered, seed);
+            let found = Bolt::open(&after, PATH.as_ref(), options(1024));
+            assert_eq!(found.unwrap_or_else(|e| panic!("{what}: {e}")).check().unwrap(), []);
+        }
+    });
+    bolt.commit(generator.batch(&mut state)).unwrap();
+}
+
 #[test]
 fn a_failed_write_or_sync_stops_the_writer() {
     for (call, nth) in [
