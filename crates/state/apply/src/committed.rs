@@ -19,15 +19,14 @@ pub struct CommittedState {
 
 /// Returns the last committed state of `backend`. All parts are read from the file, so the index,
 /// the members and the rows are consistent. etcd-io/etcd#20426 describes an inconsistency between
-/// two of them. No commit may happen during the call, so only the committing thread may call this
-/// function.
+/// two of them.
 ///
 /// # Errors
 /// When the disk fails or a row cannot be decoded.
 pub fn committed_state(backend: &Backend) -> Result<CommittedState, LoadError> {
-    let reader = backend.snapshot().reader().clone();
-    let meta = backend.meta()?;
-    let membership = load_membership(backend)?;
+    // One view for all parts, because the apply thread may install another file meanwhile.
+    let view = backend.snapshot();
+    let (reader, meta, membership) = (view.reader().clone(), view.meta()?, load_membership(&view)?);
     let snapshot = Snapshot {
         index: meta.applied,
         term: meta.term,

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mainstay_auth::{self as auth, Auth};
-use mainstay_backend::{Backend, BackendError, Bucket, Meta, OpenOptions};
+use mainstay_backend::{Backend, BackendError, BackendView, Bucket, Meta, OpenOptions};
 use mainstay_env::Disk;
 use mainstay_lease::{Lease, LeaseTable};
 use mainstay_membership::{Membership, RowError};
@@ -94,7 +94,7 @@ impl Machine {
         if auth.is_enabled() && !options.allow_auth {
             return Err(LoadError::AuthEnabled);
         }
-        let membership = load_membership(&backend)?;
+        let membership = load_membership(&backend.snapshot())?;
         let alarms = load_alarms(&backend)?;
         let LoadedStore { store, attached } = loading.finish(&backend)?;
         let mut leases = load_leases(&backend, options.lease_ttl_min)?;
@@ -149,15 +149,15 @@ fn load_auth(backend: &Backend) -> Result<Auth, LoadError> {
     })?)
 }
 
-pub(crate) fn load_membership(backend: &Backend) -> Result<Membership, LoadError> {
+pub(crate) fn load_membership(view: &BackendView) -> Result<Membership, LoadError> {
     let mut membership = Membership::default();
-    for (key, value) in backend.rows_of(Bucket::Members)? {
+    for (key, value) in view.rows_of(Bucket::Members)? {
         membership.load_member(&key, &value)?;
     }
-    for (key, _) in backend.rows_of(Bucket::MembersRemoved)? {
+    for (key, _) in view.rows_of(Bucket::MembersRemoved)? {
         membership.load_removed(&key)?;
     }
-    for (key, value) in backend.rows_of(Bucket::Cluster)? {
+    for (key, value) in view.rows_of(Bucket::Cluster)? {
         match key.as_ref() {
             b"clusterVersion" => membership.load_version(&value)?,
             b"downgrade" => membership.load_downgrade(&value)?,

@@ -384,7 +384,7 @@ impl Backend {
     /// # Errors
     /// When the disk fails or a row is malformed.
     pub fn meta(&self) -> Result<Meta, BackendError> {
-        read_meta(&self.snapshot().reader)
+        self.snapshot().meta()
     }
 
     /// Returns the committed rows of a bucket, in order.
@@ -392,18 +392,7 @@ impl Backend {
     /// # Errors
     /// When the disk fails or a page is damaged.
     pub fn rows_of(&self, bucket: Bucket) -> Result<Vec<(Bytes, Bytes)>, BackendError> {
-        let reader = self.snapshot().reader;
-        if reader.bucket(bucket.name())?.is_none() {
-            return Ok(Vec::new());
-        }
-        let mut cursor = reader.cursor(bucket.name())?;
-        let mut rows = Vec::new();
-        let mut next = cursor.first()?;
-        while let Some(row) = next {
-            rows.push(row);
-            next = cursor.next()?;
-        }
-        Ok(rows)
+        self.snapshot().rows_of(bucket)
     }
 }
 
@@ -514,7 +503,7 @@ fn write_batch(
     batch
 }
 
-fn read_meta(reader: &Reader) -> Result<Meta, BackendError> {
+pub(crate) fn read_meta(reader: &Reader) -> Result<Meta, BackendError> {
     let get = |key: &[u8]| reader.get(Bucket::Meta.name(), key);
     let bad = |key: &[u8], why: String| BackendError::Row {
         bucket: "meta".into(),

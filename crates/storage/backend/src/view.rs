@@ -7,9 +7,10 @@ use mainstay_bolt::{Cursor, Reader};
 use mainstay_types::Revision;
 
 use crate::batch::KeyRow;
+use crate::bucket::Bucket;
 use crate::codec::{decode_revision, encode_revision, revision_key};
 use crate::overlay::Overlay;
-use crate::store::BackendError;
+use crate::store::{BackendError, Meta, read_meta};
 
 /// A view of the `key` bucket. Every row appended before its creation is in the snapshot or in the
 /// overlay. Later rows may appear in the overlay, so callers must limit their reads to a known
@@ -74,6 +75,32 @@ impl BackendView {
             fresh: true,
             buffer: VecDeque::new(),
         })
+    }
+
+    /// Returns the `meta` bucket of the committed state.
+    ///
+    /// # Errors
+    /// When the disk fails or a row is malformed.
+    pub fn meta(&self) -> Result<Meta, BackendError> {
+        read_meta(&self.reader)
+    }
+
+    /// Returns the rows of a bucket in the committed state, in order.
+    ///
+    /// # Errors
+    /// When the disk fails or a page is damaged.
+    pub fn rows_of(&self, bucket: Bucket) -> Result<Vec<(Bytes, Bytes)>, BackendError> {
+        if self.reader.bucket(bucket.name())?.is_none() {
+            return Ok(Vec::new());
+        }
+        let mut cursor = self.reader.cursor(bucket.name())?;
+        let mut rows = Vec::new();
+        let mut next = cursor.first()?;
+        while let Some(row) = next {
+            rows.push(row);
+            next = cursor.next()?;
+        }
+        Ok(rows)
     }
 
     /// Returns the committed state, for the other buckets, hashes and copies.

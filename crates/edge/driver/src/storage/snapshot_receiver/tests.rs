@@ -1,9 +1,13 @@
-//! Wrong files that a peer may send in the place of a db.
+//! Wrong files that a peer may send in the place of a db, and the installation of a right one.
 
 use std::sync::Arc;
 
+use mainstay_apply::{CommittedState, committed_state};
+use mainstay_backend::{Backend, Batch, OpenOptions};
 use mainstay_env::Disk as _;
 use mainstay_env_sim::SimDisk;
+use mainstay_membership::Member;
+use mainstay_types::{MemberId, Term};
 
 use super::*;
 
@@ -29,11 +33,7 @@ fn a_file_that_is_no_db_gets_no_name() {
 #[test]
 fn a_sound_db_of_another_entry_gets_no_name() {
     let disk = SimDisk::new(1);
-    let made: Arc<dyn Disk> = Arc::new(disk.clone());
-    let options = mainstay_backend::OpenOptions::default();
-    let backend =
-        mainstay_backend::Backend::open(made, Path::new("/db"), options, &mut |_, _, _| {});
-    drop(backend.expect("a new db"));
+    drop(open(&disk));
     let bytes = disk.contents("/db").expect("it is there");
     let mut db = receiving(&disk);
     db.write(&bytes).expect("it is taken");
@@ -60,4 +60,44 @@ fn a_body_without_end_leaves_room_for_the_log() {
     assert!(db.len() > total / 2, "it was not hasty");
     drop(db);
     assert_eq!(disk.fs_stats(Path::new("/snap")).expect("a sound disk").free, total);
+}
+
+/// Returns a db at `index`, whose only member has that number as its id.
+fn db_at(index: u64) -> Vec<u8> {
+    let disk = SimDisk::new(1);
+    let backend = open(&disk);
+    let mut batch = Batch::new((Index(index), Term(1)));
+    let member = Member { id: MemberId(index), ..Member::default() };
+    batch.put(Bucket::Members, member.id.to_string(), member.to_json());
+    backend.append(batch);
+    backend.commit().expect("commits");
+    disk.contents("/db").expect("it is there")
+}
+
+fn open(disk: &SimDisk) -> Backend {
+    let (disk, options) = (Arc::new(disk.clone()), OpenOptions::default());
+    Backend::open(disk, Path::new("/db"), options, &mut |_, _, _| {}).expect("opens")
+}
+
+/// The committer makes a snapshot for another member while the apply thread installs one.
+#[test]
+fn a_snapshot_is_of_one_db_while_received_ones_are_installed() {
+    let (disk, dbs) = (SimDisk::new(1), [db_at(1), db_at(2)]);
+    disk.install("/db", &dbs[0]);
+    let backend = open(&disk);
+    std::thread::scope(|scope| {
+        let apply = scope.spawn(|| {
+            for db in dbs.iter().cycle().take(5000) {
+                disk.install("/received", db);
+                backend.replace_db(Path::new("/received"), &mut |_, _, _| {}).expect("installs");
+            }
+        });
+        while !apply.is_finished() {
+            let CommittedState { snapshot, reader } = committed_state(&backend).expect("reads");
+            let index = snapshot.index.0;
+            assert_eq!(snapshot.conf_state.voters, [MemberId(index)], "members of another db");
+            let row = reader.get(Bucket::Meta.name(), meta::CONSISTENT_INDEX).expect("reads");
+            assert_eq!(row.expect("an index"), index.to_be_bytes()[..], "rows of another db");
+        }
+    });
 }
