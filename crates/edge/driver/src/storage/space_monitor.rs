@@ -147,10 +147,10 @@ impl SpaceMonitor {
         let Some(fs_stats) = dirs.fs_stats(&dirs.folder) else { return };
         self.0.free.store(fs_stats.free, Ordering::Relaxed);
         self.check_watermarks(dirs, fs_stats);
-        if !dirs.reserve.is_used_up() {
-            return;
-        }
-        if dirs.reserve.refill(fs_stats) && self.0.reserve_used_up.swap(false, Ordering::AcqRel) {
+        // A writer that stalls may set the flag after the reserve was filled again.
+        let was_flagged = self.is_reserve_used_up();
+        let is_filled = !dirs.reserve.is_used_up() || dirs.reserve.refill(fs_stats);
+        if was_flagged && is_filled && self.0.reserve_used_up.swap(false, Ordering::AcqRel) {
             tracing::info!(
                 path = %dirs.reserve.path().display(),
                 bytes = dirs.reserve.reserved_bytes(),

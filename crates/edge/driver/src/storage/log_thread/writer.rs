@@ -318,7 +318,13 @@ impl LogWriter {
     }
 
     pub(super) fn prepare_next(&mut self) {
-        self.wal.grow_only(self.space.is_reserve_used_up());
+        let grows = self.space.is_reserve_used_up();
+        self.wal.grow_only(grows);
+        if grows {
+            // No further attempt would clear the flag. The disk counts as full until the reserve is
+            // filled again.
+            self.space.set_log_full(false);
+        }
         if !self.wants_segment() {
             return;
         }

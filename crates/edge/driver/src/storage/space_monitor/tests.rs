@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
@@ -96,4 +97,16 @@ fn a_log_on_another_disk_has_no_part_in_the_reserve() {
     assert!(!space.release_reserve(DiskUser::Log) && !space.is_full());
     assert!(space.set_log_waiting(true) && !space.set_log_waiting(true) && space.is_full());
     assert!(space.set_log_waiting(false) && !space.is_full());
+}
+
+/// A writer gives up the reserve and stalls. The reserve is filled again before that writer has
+/// recorded its step.
+#[test]
+fn a_late_report_of_a_used_up_reserve_does_not_last() {
+    let space = space(&SimDisk::new(1), None);
+    space.0.dirs.as_ref().expect("it has folders").reserve.release();
+    space.refresh();
+    space.0.reserve_used_up.store(true, Ordering::Release);
+    space.refresh();
+    assert!(!space.is_full() && space.reserved_bytes() == SIZE);
 }
