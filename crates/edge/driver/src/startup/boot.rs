@@ -139,7 +139,8 @@ fn make_directories(disk: &dyn Disk, options: &Options, is_new: bool) -> Result<
             done => done.map_err(disk_error("sync", dir))?,
         }
     }
-    for dir in [data_dir.as_path(), &options.member_dir()] {
+    // A killed process may not have synced the name of the db.
+    for dir in [data_dir.as_path(), &options.member_dir(), &snap_dir] {
         disk.sync_dir(dir).map_err(disk_error("sync", dir))?;
     }
     // Temporary files of an interrupted defragmentation or snapshot transfer.

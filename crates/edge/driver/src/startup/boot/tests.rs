@@ -249,3 +249,22 @@ fn a_new_directory_does_not_vanish() {
         assert!(mainstay_wal::exists(&left, &options.wal_path()).expect("readable"), "{data_dir}");
     }
 }
+
+/// A killed start leaves names that are only in the cache of the system. The next start relies on
+/// them.
+#[test]
+fn a_killed_first_start_and_a_later_power_cut_leave_a_member_that_starts() {
+    let (whole, options) = (SimDisk::new(1), options("/m"));
+    start(&whole, &options);
+    for step in 1..=whole.steps() {
+        let disk = SimDisk::new(1);
+        disk.cut_at(step);
+        drop(boot(&(Arc::new(disk.clone()) as Arc<dyn Disk>), &options, 1, &mut SmallSegments));
+        disk.revive();
+        start(&disk, &options);
+        let left: Arc<dyn Disk> = Arc::new(disk.crash_with(Unsynced::Lost, 1));
+        if let Err(why) = boot(&left, &options, 1, &mut SmallSegments) {
+            panic!("killed at step {step}: {why}");
+        }
+    }
+}
