@@ -26,7 +26,7 @@ use crate::request::Identity;
 use crate::startup::error::{BootError, disk_error, is_damage};
 use crate::startup::log::OpenedLog;
 use crate::startup::{force_new_cluster, lost_log_marker};
-use crate::storage::snapshot_receiver::received_db_path;
+use crate::storage::snapshot_receiver::{list_received_dbs, received_db_path};
 use crate::{Bootstrap, Options};
 
 fn is_full(error: &BackendError) -> bool {
@@ -386,6 +386,7 @@ impl Start<'_> {
         let backend = machine.backend().clone();
         let applied =
             check_applied_index(machine.applied().0, snapshot.as_ref(), &replay.entries, &db)?;
+        remove_unused_received(&**disk, &options.snap_path(), applied)?;
         // The db is rewritten only after these checks. A db whose newest meta page is damaged opens
         // with an older state, and the newer data can be saved only while the file is not
         // rewritten.
@@ -498,6 +499,20 @@ fn finish_install(
         snapshot.index = snapshot.index.0,
         "finished installing a snapshot of the leader"
     );
+    Ok(())
+}
+
+/// Removes received dbs that no start can need, because they take the space of the next one. A db
+/// after `applied` stays if it has a `.snap` file. The log may have a record of that snapshot, which
+/// counts once its index is committed.
+fn remove_unused_received(disk: &dyn Disk, folder: &Path, applied: Index) -> Result<(), BootError> {
+    let snaps = snap::list(disk, folder)?;
+    for index in list_received_dbs(disk, folder).map_err(disk_error("list", folder))? {
+        if index <= applied || snaps.iter().all(|name| name.index != index) {
+            let path = received_db_path(folder, index);
+            disk.remove_file(&path).map_err(disk_error("remove", &path))?;
+        }
+    }
     Ok(())
 }
 

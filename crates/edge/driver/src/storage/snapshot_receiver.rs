@@ -26,6 +26,15 @@ pub fn received_db_path(snap_dir: &Path, index: Index) -> PathBuf {
     snap_dir.join(format!("{:016x}.snap.db", index.0))
 }
 
+/// Returns the indexes of all dbs that wait to be installed.
+pub(crate) fn list_received_dbs(disk: &dyn Disk, snap_dir: &Path) -> io::Result<Vec<Index>> {
+    let index = |name: &String| {
+        let index = Index(u64::from_str_radix(name.strip_suffix(".snap.db")?, 16).ok()?);
+        received_db_path(snap_dir, index).ends_with(name).then_some(index)
+    };
+    Ok(disk.list(snap_dir)?.iter().filter_map(index).collect())
+}
+
 /// File that is being received. If dropped before [`SnapshotReceiver::finish`], the file is
 /// removed.
 pub struct SnapshotReceiver {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mainstay_env::Disk;
 use mainstay_env_sim::{SimDisk, Unsynced};
-use mainstay_raft::{ConfState, Entry, HardState};
+use mainstay_raft::{ConfState, Entry, HardState, Snapshot};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
 use mainstay_wal::{Metadata, SnapshotMark, Wal, WalOptions, snap};
 
@@ -17,6 +17,7 @@ use crate::Options;
 use crate::startup::force_new_cluster::{LoadedLog, rewrite_log};
 use crate::startup::log::OpenedLog;
 use crate::startup::test_member::{SmallSegments, TestMember};
+use crate::storage::snapshot_receiver::received_db_path;
 
 fn options(data_dir: &str) -> Options {
     Options {
@@ -228,6 +229,22 @@ fn a_full_disk_has_no_room_to_defragment_and_the_member_starts() {
     boot(&shared, &options, 1, &mut AlwaysDefragment).expect("starts");
     let left = disk.list(&options.snap_path()).expect("a folder");
     assert!(!left.iter().any(|name| name.starts_with("db.tmp")), "{left:?}");
+}
+
+/// Such a db would take the space of the next snapshot, without which the member may never catch
+/// up.
+#[test]
+fn a_start_removes_received_dbs_that_the_log_cannot_need() {
+    let (disk, options) = (SimDisk::new(1), options("/m"));
+    TestMember::start(&disk, &options).stop();
+    let (folder, applied) = (options.snap_path(), start(&disk, &options).applied);
+    let paths = [applied, Index(500), Index(600)].map(|index| received_db_path(&folder, index));
+    paths.iter().for_each(|path| disk.install(path, b"a db"));
+    // The log may have a record of this snapshot, which counts once its index is committed.
+    let recorded = Snapshot { index: Index(600), term: Term(2), ..Snapshot::default() };
+    snap::save(&disk, &folder, &recorded).expect("saves");
+    start(&disk, &options);
+    assert_eq!(paths.map(|path| disk.contents(path).is_some()), [false, false, true]);
 }
 
 /// The data directory and all above it that a start has made have durable names.

@@ -16,7 +16,7 @@ use super::{FETCHED_DB, Repair, min_index};
 use crate::peers::transport::{DbRequest, FetchError, FetchedDb};
 use crate::startup::boot::open_machine_at;
 use crate::startup::error::{BootError, disk_error};
-use crate::storage::snapshot_receiver::received_db_path;
+use crate::storage::snapshot_receiver::{list_received_dbs, received_db_path};
 
 /// Time between two queries to the other members.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -214,12 +214,8 @@ impl Repair<'_> {
     /// place.
     fn earlier_db(&self, surviving: &SurvivingLog) -> Result<Option<VerifiedDb>, BootError> {
         let folder = self.options.snap_path();
-        let names = self.disk.list(&folder).map_err(disk_error("list", &folder))?;
-        let index = |name: &String| {
-            let hex = name.strip_suffix(".snap.db").filter(|hex| hex.len() == 16)?;
-            u64::from_str_radix(hex, 16).ok().map(Index)
-        };
-        let newest = names.iter().filter_map(index).max();
+        let received = list_received_dbs(&**self.disk, &folder);
+        let newest = received.map_err(disk_error("list", &folder))?.into_iter().max();
         let Some(index) = newest.filter(|index| *index >= min_index(surviving.min_index())) else {
             return Ok(None);
         };
