@@ -97,4 +97,6 @@ pub enum Step {
     MergePublishView,
     /// Keep the note of a NOSPACE for the disk while its proposal may still arrive.
     AwaitLateAlarm,
+    /// Keep a waiting progress request when its stream makes another one.
+    KeepOldestProgressRequest,
 }

@@ -464,7 +464,12 @@ impl Worker {
         match command {
             WatchCommand::Create(create) => self.hub.create(stream, create, &mut self.port),
             WatchCommand::Cancel(id) => self.hub.cancel(stream, id, &mut self.port),
-            WatchCommand::Progress => self.hub.progress_request(stream, &mut self.port),
+            WatchCommand::Progress => {
+                if self.port.hooks.skips(Step::KeepOldestProgressRequest) {
+                    self.hub.drop_progress_requests(stream);
+                }
+                self.hub.progress_request(stream, &mut self.port);
+            }
         }
         if let Some(end) = self.port.outboxes.get(&stream) {
             end.0.command_done();

@@ -133,10 +133,19 @@ pub(crate) struct Stream {
     pub(crate) unsynced_watchers: usize,
     /// Watchers in [`Phase::Blocked`].
     blocked: BTreeSet<u32>,
-    /// The revision that a pending progress request waits for.
-    pub(crate) progress_from: i64,
+    /// The progress requests that are not answered yet.
+    pub(crate) progress: Option<PendingProgress>,
     pub(crate) deadline: Duration,
     pub(crate) interval: Duration,
+}
+
+/// The revisions that the unanswered progress requests of a stream wait for.
+#[derive(Clone, Copy)]
+pub(crate) struct PendingProgress {
+    /// The next notification is due at this revision. Later requests do not move it.
+    pub(crate) oldest: i64,
+    /// A notification at this revision answers all requests.
+    pub(crate) newest: i64,
 }
 
 /// The selection of events for a watcher. Watchers with equal selections share the encoded events.
@@ -167,7 +176,8 @@ pub struct Hub {
     lagging: usize,
     pub(crate) recent: Recent,
     pub(crate) reader: Reader,
-    pub(crate) progress_requested: BTreeSet<StreamId>,
+    /// Streams with progress requests, ordered by [`PendingProgress::oldest`].
+    pub(crate) progress_requested: BTreeSet<(i64, StreamId)>,
     pub(crate) deadlines: BTreeSet<(Duration, StreamId)>,
     pub(crate) progress_interval: Duration,
     pub(crate) seed: u64,
@@ -230,7 +240,7 @@ impl Hub {
             paused: false,
             unsynced_watchers: 0,
             blocked: BTreeSet::new(),
-            progress_from: 0,
+            progress: None,
             deadline: now + interval,
             interval,
         };
@@ -244,7 +254,7 @@ impl Hub {
         let Some(entry) = self.streams.get(&stream) else { return };
         let watchers: Vec<u32> = entry.watchers.values().copied().collect();
         self.deadlines.remove(&(entry.deadline, stream));
-        self.progress_requested.remove(&stream);
+        self.drop_progress_requests(stream);
         for ix in watchers {
             self.remove_watcher(ix);
         }

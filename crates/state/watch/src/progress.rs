@@ -3,38 +3,49 @@
 
 use std::time::Duration;
 
-use crate::hub::{Hub, Phase, Port, StreamId};
+use crate::hub::{Hub, PendingProgress, Phase, Port, StreamId};
 use crate::interval::scramble;
 use crate::response::{Body, NO_WATCHER, Response};
+
+const OPEN: &str = "closing a stream drops its progress requests";
+const PENDING: &str = "only streams with requests are queued";
 
 impl Hub {
     /// Handles a progress request of the client. The response has watch id -1 and is sent only if
     /// every watcher of the stream is live and none starts in the future. If the store has already
     /// shown revisions whose batches are still on their way to the hub, the response waits for
-    /// them.
+    /// them. Requests that wait together get one response for the oldest, and one for the newest.
     pub fn progress_request(&mut self, stream: StreamId, port: &mut dyn Port) {
-        if self.store_revision > self.revision {
-            if let Some(entry) = self.streams.get_mut(&stream) {
-                entry.progress_from = self.store_revision;
-                self.progress_requested.insert(stream);
-            }
-            return;
+        let Some(entry) = self.streams.get(&stream) else { return };
+        let newest = self.store_revision;
+        let oldest = entry.progress.map_or(newest, |pending| pending.oldest);
+        self.queue_progress(stream, PendingProgress { oldest, newest });
+        self.answer_arrived_progress(port);
+    }
+
+    /// Drops the unanswered progress requests of a stream.
+    pub fn drop_progress_requests(&mut self, stream: StreamId) {
+        if let Some(pending) = self.streams.get_mut(&stream).and_then(|it| it.progress.take()) {
+            self.progress_requested.remove(&(pending.oldest, stream));
         }
-        self.answer_progress(stream, port);
+    }
+
+    fn queue_progress(&mut self, stream: StreamId, pending: PendingProgress) {
+        self.streams.get_mut(&stream).expect(OPEN).progress = Some(pending);
+        self.progress_requested.insert((pending.oldest, stream));
     }
 
     /// Answers the progress requests whose revision has arrived.
     pub(crate) fn answer_arrived_progress(&mut self, port: &mut dyn Port) {
-        if self.progress_requested.is_empty() {
-            return;
-        }
-        let due = |stream: &StreamId| {
-            self.streams.get(stream).is_none_or(|entry| entry.progress_from <= self.revision)
-        };
-        let due: Vec<StreamId> = self.progress_requested.iter().copied().filter(due).collect();
-        for stream in due {
-            self.progress_requested.remove(&stream);
+        while let Some(&(oldest, stream)) = self.progress_requested.first()
+            && oldest <= self.revision
+        {
+            let PendingProgress { newest, .. } = self.streams[&stream].progress.expect(PENDING);
+            self.drop_progress_requests(stream);
             self.answer_progress(stream, port);
+            if newest > self.revision {
+                self.queue_progress(stream, PendingProgress { oldest: newest, newest });
+            }
         }
     }
 

@@ -239,6 +239,22 @@ fn progress_waits_for_what_the_store_has_shown() {
 }
 
 #[test]
+fn later_progress_requests_do_not_delay_the_answer_to_the_first() {
+    let mut t = Test::new();
+    t.create(|_| ());
+    for shown in 12..=14 {
+        t.hub.observe_store(shown);
+        assert_eq!(t.progress(), None);
+    }
+    for revision in 11..=15 {
+        t.put(revision, &["z"]);
+    }
+    assert_eq!(t.next(), response(-1, 12, Body::Progress));
+    assert_eq!(t.next(), response(-1, 14, Body::Progress), "the newest request is answered too");
+    assert_eq!(t.next(), None);
+}
+
+#[test]
 fn rule_6_15_cancel() {
     let mut t = Test::new();
     t.create(|_| ());
