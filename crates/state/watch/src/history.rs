@@ -70,6 +70,7 @@ pub(crate) struct Reader {
 impl Hub {
     /// Does one bounded piece of work for lagging watchers. Returns whether more work may be left.
     pub fn work(&mut self, port: &mut dyn Port) -> bool {
+        self.answer_arrived_progress(port);
         let Some(anchor) = self.choose_anchor() else { return false };
         let members = self.take_unsynced(anchor);
         if members.is_empty() {
@@ -120,6 +121,8 @@ impl Hub {
             }
         }
         self.trim_recent();
+        // The next batch may follow a gap, after which the watchers would lag again.
+        self.answer_arrived_progress(port);
     }
 
     /// Returns the next revision to serve: that of the next watcher in turn that can be served now.

@@ -131,6 +131,8 @@ pub(crate) struct Stream {
     pub(crate) paused: bool,
     /// Number of watchers that are not live.
     pub(crate) unsynced_watchers: usize,
+    /// Number of watchers in [`Phase::Canceled`].
+    pub(crate) canceled_watchers: usize,
     /// Watchers in [`Phase::Blocked`].
     blocked: BTreeSet<u32>,
     /// The progress requests that are not answered yet.
@@ -144,7 +146,7 @@ pub(crate) struct Stream {
 pub(crate) struct PendingProgress {
     /// The next notification is due at this revision. Later requests do not move it.
     pub(crate) oldest: i64,
-    /// A notification at this revision answers all requests.
+    /// A notification at this revision or a later one answers all requests.
     pub(crate) newest: i64,
 }
 
@@ -239,6 +241,7 @@ impl Hub {
             next_id: 0,
             paused: false,
             unsynced_watchers: 0,
+            canceled_watchers: 0,
             blocked: BTreeSet::new(),
             progress: None,
             deadline: now + interval,
@@ -310,6 +313,7 @@ impl Hub {
         let Some(&ix) = entry.watchers.get(&watch_id) else { return };
         self.remove_watcher(ix);
         self.trim_recent();
+        self.resume_progress(stream);
         let revision = self.store_revision;
         port.push(stream, Response { watch_id, revision, fragment: false, body: Body::Canceled });
     }
@@ -401,6 +405,7 @@ impl Hub {
             let next = watcher.next;
             self.unsynced.insert((next, ix));
         }
+        self.resume_progress(stream);
     }
 
     /// Sends the batch to a group's watchers. A watcher whose outbox is full lags from here on.
@@ -466,6 +471,10 @@ impl Hub {
             watcher.phase = Phase::Synced { group, position };
             entry.unsynced_watchers -= 1;
             self.lagging -= 1;
+            if entry.unsynced_watchers == 0 {
+                let stream = watcher.stream;
+                self.resume_progress(stream);
+            }
         } else if watcher.next < self.compacted {
             self.cancel_compacted(ix, port);
         } else if entry.paused {
@@ -523,6 +532,8 @@ impl Hub {
         let watcher = self.watcher_mut(ix);
         watcher.phase = Phase::Canceled;
         let (stream, watch_id) = (watcher.stream, watcher.id);
+        self.streams.get_mut(&stream).expect(OPEN).canceled_watchers += 1;
+        self.drop_progress_requests(stream);
         port.push(stream, Response { watch_id, revision, fragment: false, body });
     }
 
@@ -535,6 +546,7 @@ impl Hub {
         let watcher = self.watchers[ix as usize].take().expect(HELD);
         let entry = self.streams.get_mut(&watcher.stream).expect(OPEN);
         entry.unsynced_watchers -= 1;
+        entry.canceled_watchers -= usize::from(watcher.phase == Phase::Canceled);
         entry.watchers.remove(&watcher.id);
         self.free.push(ix);
     }

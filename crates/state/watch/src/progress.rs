@@ -11,10 +11,12 @@ const OPEN: &str = "closing a stream drops its progress requests";
 const PENDING: &str = "only streams with requests are queued";
 
 impl Hub {
-    /// Handles a progress request of the client. The response has watch id -1 and is sent only if
-    /// every watcher of the stream is live and none starts in the future. If the store has already
-    /// shown revisions whose batches are still on their way to the hub, the response waits for
-    /// them. Requests that wait together get one response for the oldest, and one for the newest.
+    /// Handles a progress request of the client. The response has watch id -1. The response waits
+    /// until every watcher of the stream is live and has the revisions that the store has shown.
+    /// Requests that wait together get one response for the oldest, and one for the newest.
+    ///
+    /// A stream gets no response without watchers, with a watcher that starts in the future, or
+    /// with a watcher that the hub has canceled.
     pub fn progress_request(&mut self, stream: StreamId, port: &mut dyn Port) {
         let Some(entry) = self.streams.get(&stream) else { return };
         let newest = self.store_revision;
@@ -35,27 +37,50 @@ impl Hub {
         self.progress_requested.insert((pending.oldest, stream));
     }
 
+    /// Checks the progress requests of a stream again, after a watcher has caught up or the outbox
+    /// has drained.
+    pub(crate) fn resume_progress(&mut self, stream: StreamId) {
+        if let Some(pending) = self.streams.get(&stream).and_then(|entry| entry.progress) {
+            self.progress_requested.insert((pending.oldest, stream));
+        }
+    }
+
     /// Answers the progress requests whose revision has arrived.
     pub(crate) fn answer_arrived_progress(&mut self, port: &mut dyn Port) {
         while let Some(&(oldest, stream)) = self.progress_requested.first()
             && oldest <= self.revision
         {
-            let PendingProgress { newest, .. } = self.streams[&stream].progress.expect(PENDING);
-            self.drop_progress_requests(stream);
+            self.progress_requested.pop_first();
             self.answer_progress(stream, port);
-            if newest > self.revision {
-                self.queue_progress(stream, PendingProgress { oldest: newest, newest });
-            }
         }
     }
 
+    /// Answers the requests of a stream, drops them, or lets them wait. Requests that are neither
+    /// dropped nor queued wait for [`Hub::resume_progress`].
     fn answer_progress(&mut self, stream: StreamId, port: &mut dyn Port) {
-        let Some(entry) = self.streams.get(&stream) else { return };
-        let synced = !entry.watchers.is_empty()
-            && entry.unsynced_watchers == 0
-            && entry.watchers.values().all(|&ix| self.has_everything(ix));
-        if synced {
-            self.send_progress(stream, NO_WATCHER, port);
+        let entry = self.streams.get(&stream).expect(OPEN);
+        let PendingProgress { newest, .. } = entry.progress.expect(PENDING);
+        if entry.watchers.is_empty() || entry.canceled_watchers > 0 {
+            return self.drop_progress_requests(stream);
+        }
+        if entry.unsynced_watchers > 0 || entry.paused {
+            return;
+        }
+        let watchers = entry.watchers.values().map(|&ix| self.watcher(ix));
+        if watchers.clone().any(|watcher| watcher.start_revision > self.store_revision) {
+            return self.drop_progress_requests(stream);
+        }
+        // A watcher is ahead of the hub if it was created, or read history, while the hub lagged.
+        let reached = watchers.map(|watcher| watcher.start_revision.max(watcher.next - 1));
+        let oldest = reached.fold(self.revision, i64::max);
+        if oldest > self.revision {
+            return self.queue_progress(stream, PendingProgress { oldest, newest });
+        }
+        if self.send_progress(stream, NO_WATCHER, port) {
+            self.drop_progress_requests(stream);
+            if newest > self.revision {
+                self.queue_progress(stream, PendingProgress { oldest: newest, newest });
+            }
         }
     }
 
@@ -106,13 +131,14 @@ impl Hub {
             && watcher.next <= self.revision + 1
     }
 
-    /// Queues a notification. A full outbox loses it, which is harmless.
-    fn send_progress(&mut self, stream: StreamId, watch_id: i64, port: &mut dyn Port) {
-        let Some(entry) = self.streams.get_mut(&stream) else { return };
+    /// Queues a notification. Returns `false` if the stream's outbox is full.
+    fn send_progress(&mut self, stream: StreamId, watch_id: i64, port: &mut dyn Port) -> bool {
+        let entry = self.streams.get_mut(&stream).expect(OPEN);
         if !entry.paused {
             let revision = self.revision;
             let response = Response { watch_id, revision, fragment: false, body: Body::Progress };
             entry.paused = !port.try_send(stream, response);
         }
+        !entry.paused
     }
 }

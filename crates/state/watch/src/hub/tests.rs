@@ -255,6 +255,51 @@ fn later_progress_requests_do_not_delay_the_answer_to_the_first() {
 }
 
 #[test]
+fn a_progress_request_waits_for_a_watcher_that_reads_history() {
+    let mut t = Test::new();
+    t.create(|_| ());
+    t.hub.observe_store(12);
+    assert_eq!(t.progress(), None);
+    t.hub.skip_to(12, &mut t.port);
+    t.work();
+    let read = t.port.reads.pop().unwrap();
+    let slice = HistorySlice { batches: vec![put(13, &["a"])], next_revision: 14, at_revision: 13 };
+    t.hub.history_done(read.id, Ok(slice), &mut t.port);
+    t.work();
+    assert_eq!(t.next().unwrap().events().len(), 1);
+    assert_eq!(t.next(), None, "progress at 12 would go back");
+    t.put(13, &["a"]);
+    assert_eq!(t.next(), response(-1, 13, Body::Progress));
+    assert_eq!(t.next(), None);
+}
+
+#[test]
+fn a_progress_request_waits_for_a_watcher_that_was_created_after_it() {
+    let mut t = Test::new();
+    t.create(|_| ());
+    t.hub.observe_store(11);
+    assert_eq!(t.progress(), None);
+    t.hub.observe_store(12);
+    t.create(|_| ());
+    t.put(11, &["z"]);
+    assert_eq!(t.next(), None, "the second watcher was created at 12");
+    t.put(12, &["z"]);
+    assert_eq!(t.next(), response(-1, 12, Body::Progress));
+}
+
+#[test]
+fn a_progress_request_waits_for_a_full_outbox() {
+    let mut t = Test::new();
+    t.create(|_| ());
+    t.port.capacity = 1;
+    t.put(11, &["a"]);
+    assert_eq!(t.progress().unwrap().events().len(), 1);
+    t.hub.outbox_drained(S);
+    t.work();
+    assert_eq!(t.next(), response(-1, 11, Body::Progress));
+}
+
+#[test]
 fn rule_6_15_cancel() {
     let mut t = Test::new();
     t.create(|_| ());
