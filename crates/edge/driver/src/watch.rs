@@ -11,6 +11,7 @@ mod outbox;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -48,6 +49,8 @@ const INLINE_WATCHERS_MAX: usize = 16_384;
 pub enum WatchCommand {
     /// Watch a range.
     Create(Create),
+    /// Answer a create request with a refusal for this reason.
+    Refuse(Cow<'static, str>),
     /// Stop the watcher with this id.
     Cancel(i64),
     /// Report how far all watchers are.
@@ -463,6 +466,7 @@ impl Worker {
         self.hub.observe_store(self.port.history.revision());
         match command {
             WatchCommand::Create(create) => self.hub.create(stream, create, &mut self.port),
+            WatchCommand::Refuse(reason) => self.hub.refuse(stream, reason, &mut self.port),
             WatchCommand::Cancel(id) => self.hub.cancel(stream, id, &mut self.port),
             WatchCommand::Progress => {
                 if self.port.hooks.skips(Step::KeepOldestProgressRequest) {

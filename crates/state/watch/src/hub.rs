@@ -1,5 +1,6 @@
 //! The watch hub: streams, watchers, and the progress of each.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -305,6 +306,13 @@ impl Hub {
             Response { watch_id: id, revision, fragment: false, body: Body::Created },
         );
         self.place_watcher(ix, port);
+    }
+
+    /// Refuses a watcher for a reason of the caller. The response follows those of earlier requests.
+    pub fn refuse(&mut self, stream: StreamId, reason: Cow<'static, str>, port: &mut dyn Port) {
+        if self.streams.contains_key(&stream) {
+            port.push(stream, Response::refused(self.store_revision, reason));
+        }
     }
 
     /// Cancels a watcher at the client's request. An unknown id gets no response (semantics 6.15).

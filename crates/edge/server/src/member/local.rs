@@ -496,10 +496,6 @@ impl WatchLink for Link {
         self.stream.send(command);
     }
 
-    fn revision(&self) -> i64 {
-        self.handle.view().revision()
-    }
-
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Response>> {
         self.stream.poll_next(cx)
     }

@@ -29,8 +29,6 @@ pub(crate) trait WatchLink {
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()>;
     /// Sends a request to the hub.
     fn send(&mut self, command: WatchCommand);
-    /// Returns the store's current revision, for responses that the hub does not make.
-    fn revision(&self) -> i64;
     /// Returns the next response, or `None` when the member stops.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Response>>;
     /// Records in the metrics that a response with `events` events was sent since `begun`.
@@ -83,16 +81,8 @@ pub(crate) async fn serve(
             }
             StreamEvent::Request(None) => turns.open = false,
             StreamEvent::Request(Some(request)) => {
-                match parse_request(request?, &mut authorizer, &mut watched)? {
-                    Some(ParsedRequest::Request(ask)) => link.send(ask),
-                    Some(ParsedRequest::Refused(reason)) => {
-                        let refused = Response::refused(link.revision(), reason);
-                        refused.messages(header(), fragment_bytes, |message| writer.add(message));
-                        for (head, tail) in writer.messages.drain(..) {
-                            responses.send_parts(head, tail).await;
-                        }
-                    }
-                    None => {}
+                if let Some(command) = parse_request(request?, &mut authorizer, &mut watched)? {
+                    link.send(command);
                 }
             }
             StreamEvent::Response(None) => return Err(errors::WATCH_CANCELED.status()),
@@ -245,19 +235,12 @@ impl PermittedRanges {
     }
 }
 
-/// Result of a decoded request.
-enum ParsedRequest {
-    Request(WatchCommand),
-    /// The watcher is not permitted, for this reason.
-    Refused(Cow<'static, str>),
-}
-
 /// Decodes and authorizes a request. Returns `None` for an empty request, which is ignored.
 fn parse_request(
     request: Bytes,
     authorizer: &mut impl WatchAuthorizer,
     watched: &mut PermittedRanges,
-) -> Result<Option<ParsedRequest>, Status> {
+) -> Result<Option<WatchCommand>, Status> {
     let request = pb::WatchRequest::decode(request).map_err(|error| {
         Status::internal(format!("grpc: failed to unmarshal the received message: {error}"))
     })?;
@@ -269,7 +252,11 @@ fn parse_request(
             WatchCommand::Create(translate_create(create))
         }
         Some(RequestUnion::CreateRequest(create)) => match authorizer.authorize(create) {
-            Err(reason) => return Ok(Some(ParsedRequest::Refused(reason))),
+            // Only the order ties a refusal to its request, so the hub sends this response too.
+            Err(reason) => {
+                watched.requested.push_back(None);
+                WatchCommand::Refuse(reason)
+            }
             Ok(create) => {
                 let (mut create, _) = create.into_parts();
                 // A slice would keep the whole request in memory as long as the watcher lives.
@@ -284,7 +271,7 @@ fn parse_request(
         Some(RequestUnion::CancelRequest(cancel)) => WatchCommand::Cancel(cancel.watch_id),
         Some(RequestUnion::ProgressRequest(_)) => WatchCommand::Progress,
     };
-    Ok(Some(ParsedRequest::Request(ask)))
+    Ok(Some(ask))
 }
 
 fn translate_create(create: pb::WatchCreateRequest) -> Create {

@@ -35,9 +35,6 @@ impl WatchLink for FakeStream {
         desk.capacity -= 1;
         desk.asked.push(ask);
     }
-    fn revision(&self) -> i64 {
-        9
-    }
     fn poll_next(&mut self, _: &mut Context<'_>) -> Poll<Option<Response>> {
         self.0.borrow_mut().responses.pop_front().map_or(Poll::Pending, Poll::Ready)
     }
@@ -163,4 +160,21 @@ fn a_request_that_cannot_be_read_ends_the_stream() {
     end.0.borrow_mut().requests.push_back(Some(Ok(Bytes::from_static(b"\x0a\xff"))));
     let Poll::Ready(Err(status)) = poll(&end) else { panic!("it must end") };
     assert_eq!(status.code, Code::Internal);
+}
+
+fn create(key: &'static str) -> Option<Result<Bytes, Status>> {
+    let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
+    request(RequestUnion::CreateRequest(create))
+}
+
+#[test]
+fn a_refusal_does_not_overtake_the_hub() {
+    let end = FakeStream::default();
+    end.0.borrow_mut().capacity = 9;
+    end.0.borrow_mut().denied.push("theirs".into());
+    end.0.borrow_mut().requests.extend([create("mine"), create("theirs")]);
+    assert!(poll(&end).is_pending());
+    let hub = end.0.borrow();
+    assert_eq!(hub.sent, []);
+    assert!(matches!(hub.asked[..], [WatchCommand::Create(_), WatchCommand::Refuse(_)]));
 }
