@@ -109,7 +109,9 @@ impl<M: MemberApi> WatchAuthorizer for StreamAuth<M> {
     }
 
     fn needs_recheck(&self) -> bool {
-        self.member.auth_enabled()
+        // A stream with a user outlives a time without authentication. Other streams end when
+        // authentication is turned on.
+        self.member.auth_enabled() || !self.caller.identity().user.is_empty()
     }
 }
 

@@ -148,3 +148,20 @@ fn streams_that_nobody_was_asked_about_end_when_authentication_goes_on() {
         let _: pb::PutResponse = call(&client, "", "/etcdserverpb.KV/Put", &put).await.ok();
     });
 }
+
+#[test]
+fn a_watcher_from_a_time_without_authentication_is_checked_when_it_goes_on() {
+    let member = member("auth-revoked-pause");
+    run(async {
+        let client = Client::connect(&member.address).await;
+        let (root, bob) = bob(&client).await;
+        let mut stream = watching(&client, &bob, "b").await;
+        change(&client, &root, "AuthDisable", &pb::AuthDisableRequest {}).await;
+        watch_more(&mut stream, "secret").await;
+        change(&client, "", "AuthEnable", &pb::AuthEnableRequest {}).await;
+        let (root, put) = (log_in(&client, "root").await, put("secret", "v"));
+        let _: pb::PutResponse = call(&client, &root, "/etcdserverpb.KV/Put", &put).await.ok();
+        let ended = next(&mut stream).await;
+        assert!(ended.canceled && ended.watch_id == 1, "{ended:?}");
+    });
+}
