@@ -53,6 +53,13 @@ pub enum WatchCommand {
     Refuse(Cow<'static, str>),
     /// Stop the watcher with this id.
     Cancel(i64),
+    /// Stop a watcher that has lost its permission, unless the client has stopped it already.
+    Revoke {
+        /// The watcher's id, which the client may have given to another watcher by now.
+        watch_id: i64,
+        /// Number of watchers that the stream has created before this one.
+        ordinal: u64,
+    },
     /// Report how far all watchers are.
     Progress,
 }
@@ -468,6 +475,9 @@ impl Worker {
             WatchCommand::Create(create) => self.hub.create(stream, create, &mut self.port),
             WatchCommand::Refuse(reason) => self.hub.refuse(stream, reason, &mut self.port),
             WatchCommand::Cancel(id) => self.hub.cancel(stream, id, &mut self.port),
+            WatchCommand::Revoke { watch_id, ordinal } => {
+                self.hub.revoke(stream, watch_id, ordinal, &mut self.port);
+            }
             WatchCommand::Progress => {
                 if self.port.hooks.skips(Step::KeepOldestProgressRequest) {
                     self.hub.drop_progress_requests(stream);

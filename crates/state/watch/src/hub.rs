@@ -123,11 +123,15 @@ pub(crate) struct Watcher {
     pub(crate) phase: Phase,
     /// Distinguishes the watcher from a later one in the same slot.
     pub(crate) serial: u64,
+    /// Number of watchers that the stream has created before this one.
+    ordinal: u64,
 }
 
 pub(crate) struct Stream {
     pub(crate) watchers: BTreeMap<i64, u32>,
     next_id: i64,
+    /// Number of watchers that were ever created.
+    created: u64,
     /// Whether the outbox was full. Nothing more is offered until it has drained.
     pub(crate) paused: bool,
     /// Number of watchers that are not live.
@@ -240,6 +244,7 @@ impl Hub {
         let entry = Stream {
             watchers: BTreeMap::new(),
             next_id: 0,
+            created: 0,
             paused: false,
             unsynced_watchers: 0,
             canceled_watchers: 0,
@@ -288,7 +293,9 @@ impl Hub {
             next: if start_revision == 0 { revision + 1 } else { start_revision },
             phase: Phase::CatchingUp,
             serial: self.serial,
+            ordinal: entry.created,
         };
+        entry.created += 1;
         self.serial += 1;
         let ix = match self.free.pop() {
             Some(ix) => ix,
@@ -324,6 +331,15 @@ impl Hub {
         self.resume_progress(stream);
         let revision = self.store_revision;
         port.push(stream, Response { watch_id, revision, fragment: false, body: Body::Canceled });
+    }
+
+    /// Cancels a watcher like [`Hub::cancel`], if its stream has created `ordinal` watchers before
+    /// it. A later watcher with the same id stays.
+    pub fn revoke(&mut self, stream: StreamId, watch_id: i64, ordinal: u64, port: &mut dyn Port) {
+        let found = self.streams.get(&stream).and_then(|entry| entry.watchers.get(&watch_id));
+        if found.is_some_and(|&ix| self.watcher(ix).ordinal == ordinal) {
+            self.cancel(stream, watch_id, port);
+        }
     }
 
     /// Publishes the events of the next revision. A batch that was published before is ignored.

@@ -25,5 +25,5 @@ mod tail;
 pub use event::{Event, EventBatch, EventKind};
 pub use history::{HistoryError, HistoryRead, HistorySlice, ReadId};
 pub use hub::{Config, Create, Filters, Hub, Port, StreamId, WatchCounts};
-pub use response::{Body, Events, Header, Message, Response};
+pub use response::{Body, Events, Header, Message, NO_WATCHER, Response};
 pub use tail::Tail;

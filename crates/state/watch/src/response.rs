@@ -86,7 +86,7 @@ pub struct Header {
 }
 
 /// The watch id of a response that belongs to no single watcher (etcd, `InvalidWatchID`).
-pub(crate) const NO_WATCHER: i64 = -1;
+pub const NO_WATCHER: i64 = -1;
 
 impl Response {
     /// Creates the response for a refused watcher. Callers also use it for reasons that the hub

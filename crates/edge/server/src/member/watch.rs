@@ -17,7 +17,7 @@ use mainstay_grpc::{Status, errors};
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb::{self as pb, watch_create_request::FilterType};
 use mainstay_types::KeyRange;
-use mainstay_watch::{Body, Create, Filters, Header, Response, Tail};
+use mainstay_watch::{Body, Create, Filters, Header, NO_WATCHER, Response, Tail};
 use pb::watch_request::RequestUnion;
 
 use crate::api::{RequestMessages, ResponseSink};
@@ -94,7 +94,7 @@ pub(crate) async fn serve(
                     outcome?;
                     watched.recheck(&authorizer, &mut link);
                 }
-                if !watched.allow_response(&mut response) {
+                if !watched.allow_response(&mut response, &mut link) {
                     continue;
                 }
                 if watched.needs_recheck && response.body == Body::Created {
@@ -183,7 +183,10 @@ impl Writer {
 struct PermittedRanges {
     /// Ranges of requested watchers, in the order in which the hub will answer.
     requested: VecDeque<Option<Range>>,
-    watchers: BTreeMap<i64, Range>,
+    /// The ordinal and the range of each watcher. See [`WatchCommand::Revoke`].
+    watchers: BTreeMap<i64, (u64, Range)>,
+    /// Number of watchers that were ever created.
+    created: u64,
     /// Watchers that were cancelled for missing permissions, and the reason for the client.
     revoked: BTreeMap<i64, Cow<'static, str>>,
     /// Whether some requested watchers were authorized before the last change of permissions.
@@ -199,13 +202,11 @@ impl PermittedRanges {
     /// Checks the permission of every watcher, and cancels those that have lost it.
     fn recheck(&mut self, authorizer: &impl WatchAuthorizer, link: &mut impl WatchLink) {
         let revoked = &mut self.revoked;
-        self.watchers.retain(|id, range| match authorizer.recheck(&range.key, &range.end) {
-            Ok(()) => true,
-            Err(reason) => {
-                revoked.insert(*id, reason);
-                link.send(WatchCommand::Cancel(*id));
-                false
-            }
+        self.watchers.retain(|&watch_id, (ordinal, range)| {
+            let Err(reason) = authorizer.recheck(&range.key, &range.end) else { return true };
+            revoked.insert(watch_id, reason);
+            link.send(WatchCommand::Revoke { watch_id, ordinal: *ordinal });
+            false
         });
         // Requested watchers are checked once the hub has created them.
         self.needs_recheck = !self.requested.is_empty();
@@ -213,12 +214,13 @@ impl PermittedRanges {
 
     /// Updates the ranges after a response. Returns `false` if the client may no longer see the
     /// response.
-    fn allow_response(&mut self, response: &mut Response) -> bool {
+    fn allow_response(&mut self, response: &mut Response, link: &mut impl WatchLink) -> bool {
         match &response.body {
             Body::Created => {
                 if let Some(Some(range)) = self.requested.pop_front() {
-                    self.watchers.insert(response.watch_id, range);
+                    self.watchers.insert(response.watch_id, (self.created, range));
                 }
+                self.created += 1;
             }
             Body::Refused(_) => drop(self.requested.pop_front()),
             Body::Canceled | Body::Compacted(_) | Body::Failed(_) => {
@@ -226,6 +228,12 @@ impl PermittedRanges {
                 if let Some(reason) = self.revoked.remove(&response.watch_id) {
                     response.body = Body::Failed(reason);
                 }
+            }
+            // The notification would cover the withheld events of a revoked watcher. The hub
+            // handles the repeated request after it has removed that watcher.
+            Body::Progress if response.watch_id == NO_WATCHER && !self.revoked.is_empty() => {
+                link.send(WatchCommand::Progress);
+                return false;
             }
             Body::Events(_) | Body::Progress => {
                 return !self.revoked.contains_key(&response.watch_id);

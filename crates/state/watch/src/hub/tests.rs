@@ -312,6 +312,19 @@ fn rule_6_15_cancel() {
 }
 
 #[test]
+fn a_late_revocation_spares_the_next_watcher_with_the_id() {
+    let mut t = Test::new();
+    t.create(|c| c.watch_id = 5);
+    t.hub.cancel(S, 5, &mut t.port);
+    t.next();
+    t.create(|c| c.watch_id = 5);
+    t.hub.revoke(S, 5, 0, &mut t.port);
+    assert_eq!(t.next(), None);
+    t.hub.revoke(S, 5, 1, &mut t.port);
+    assert_eq!(t.next(), response(5, 10, Body::Canceled));
+}
+
+#[test]
 fn rule_6_19_an_installed_snapshot_leaves_future_watchers_alone() {
     let mut t = Test::new();
     t.create(|_| ());

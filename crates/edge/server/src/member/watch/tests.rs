@@ -178,3 +178,26 @@ fn a_refusal_does_not_overtake_the_hub() {
     assert_eq!(hub.sent, []);
     assert!(matches!(hub.asked[..], [WatchCommand::Create(_), WatchCommand::Refuse(_)]));
 }
+
+#[test]
+fn progress_does_not_cover_the_withheld_events_of_a_revoked_watcher() {
+    let end = FakeStream::default();
+    let response = |watch_id, body| Some(Response { watch_id, revision: 9, fragment: false, body });
+    let serving = serve(end.clone(), Header::default, 1, end.clone(), end.clone(), end.clone());
+    let mut serving = std::pin::pin!(serving);
+    let mut step = |change: &dyn Fn(&mut FakeHub)| {
+        change(&mut end.0.borrow_mut());
+        assert!(serving.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    };
+    step(&|hub| hub.capacity = 9);
+    step(&|hub| hub.requests.extend([create("a"), create("b")]));
+    step(&|hub| hub.responses.extend([response(0, Body::Created), response(1, Body::Created)]));
+    step(&|hub| (hub.denied, hub.change) = (vec!["b".into()], Some(Ok(()))));
+    step(&|hub| hub.responses.extend([response(-1, Body::Progress), response(1, Body::Canceled)]));
+    step(&|hub| hub.responses.push_back(response(-1, Body::Progress)));
+    let hub = end.0.borrow();
+    let sent: Vec<_> = hub.sent[2..].iter().map(|sent| (sent.watch_id, sent.canceled)).collect();
+    assert_eq!(sent, [(1, true), (-1, false)]);
+    let revoke = WatchCommand::Revoke { watch_id: 1, ordinal: 1 };
+    assert_eq!(format!("{:?}", &hub.asked[2..]), format!("{:?}", [revoke, WatchCommand::Progress]));
+}
