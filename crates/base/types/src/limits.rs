@@ -234,9 +234,14 @@ pub const WATCH_RECENT_BYTES_MAX: usize = 4 << 20;
 /// Requests of one watch stream that may wait for the hub before the stream stops reading (etcd,
 /// `ctrlStreamBufLen`).
 pub const WATCH_COMMANDS_WAITING_MAX: usize = 16;
-/// Batches of events that may wait for the hub. Beyond that, the hub reads the events from history
+/// Requests and new streams that may wait for the hub before all streams stop reading, in bytes
 /// (ours).
-pub const WATCH_BATCHES_WAITING_MAX: usize = 16_384;
+pub const WATCH_COMMANDS_BYTES_MAX: usize = 16 << 20;
+/// Estimated memory of a new stream or a request that waits for the hub, without its keys (ours).
+pub const WATCH_COMMAND_OVERHEAD_BYTES: usize = 512;
+/// Events that may wait for the hub, in bytes. Beyond that, the hub reads the events from history
+/// (ours).
+pub const WATCH_QUEUE_BYTES_MAX: usize = 32 << 20;
 
 /// Messages that may wait for one stream to a peer; more are dropped (etcd, `streamBufSize`).
 pub const PEER_STREAM_QUEUE_MAX: usize = 4_096;

@@ -47,6 +47,8 @@ pub enum Setting {
     RoundIntervalMicros,
     /// Most responses that wait for a watch stream.
     OutboxResponses,
+    /// Most bytes of events that wait for the watch thread. Read once, at the start.
+    WatchQueueBytes,
     /// Most revisions of one read for watchers.
     HistoryRevisions,
     /// Bytes that one commit moves while the db file shrinks.

@@ -4,8 +4,9 @@
 //! watch thread through one queue, in order. Responses go to one bounded outbox per
 //! stream, which the stream's task empties. A second thread reads old revisions, so that a disk
 //! never delays new events. Publishing never waits: events that do not fit into the queue are read
-//! from history later.
+//! from history later. Streams wait while the queue has too many commands.
 
+mod command_budget;
 pub(crate) mod history;
 mod outbox;
 #[cfg(test)]
@@ -13,15 +14,16 @@ mod tests;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_env::Clock;
+use mainstay_types::RangeEnd;
 use mainstay_types::limits::{
-    WATCH_BATCHES_WAITING_MAX, WATCH_EVENTS_PER_YIELD, WATCH_OUTBOX_RESPONSES_MAX,
+    WATCH_EVENTS_PER_YIELD, WATCH_OUTBOX_RESPONSES_MAX, WATCH_QUEUE_BYTES_MAX,
 };
 use mainstay_watch::{
     Config, Create, EventBatch, HistoryError, HistoryRead, HistorySlice, Hub, Port, ReadId,
@@ -34,6 +36,7 @@ use crate::replies::mailbox;
 use crate::stats::Stats;
 use crate::threads::part::{INLINE_TIME_MAX, NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
+use command_budget::{CommandBudget, Reservation};
 use history::HistorySource;
 use outbox::{Outbox, OutboxEnd};
 
@@ -64,6 +67,17 @@ pub enum WatchCommand {
     Progress,
 }
 
+impl WatchCommand {
+    /// Returns the length of the command's keys.
+    fn key_bytes(&self) -> usize {
+        let WatchCommand::Create(Create { range, .. }) = self else { return 0 };
+        match &range.end {
+            RangeEnd::Before(end) => range.start.len() + end.len(),
+            RangeEnd::Single | RangeEnd::Unbounded => range.start.len(),
+        }
+    }
+}
+
 /// Dependencies of the watch threads.
 pub(crate) struct WatchDeps {
     /// Reads the published store.
@@ -81,12 +95,13 @@ pub(crate) struct WatchDeps {
 
 enum Input {
     Batch(Arc<EventBatch>),
-    Compacted(i64),
-    /// Check for revisions that were not queued.
-    CheckSkipped,
-    Open(StreamId, OutboxEnd),
-    Command(StreamId, WatchCommand),
+    /// Check for a compaction, and for revisions that were not queued. Queued at most once.
+    Check,
+    Open(StreamId, OutboxEnd, Reservation),
+    Command(StreamId, WatchCommand, Reservation),
+    /// Queued at most once for each stream that the hub knows.
     Drained(StreamId),
+    /// Queued once for each `Open`.
     Close(StreamId),
     History(ReadId, Result<HistorySlice, HistoryError>),
     Stop,
@@ -101,6 +116,8 @@ pub(crate) struct WatchHandle {
 struct HandleInner {
     inputs: Sender<Input>,
     next_stream: AtomicU64,
+    /// Limit for [`HubState::batch_bytes`].
+    batch_bytes_max: usize,
     stats: Arc<Stats>,
     state: Arc<HubState>,
     /// Ends with the watch thread, which closes every stream.
@@ -113,8 +130,13 @@ struct HandleInner {
 struct HubState {
     /// Number of open streams. Without any, batches are not even queued.
     streams: AtomicUsize,
-    /// Number of batches in the queue.
-    batches: AtomicUsize,
+    /// Bytes of the batches in the queue.
+    batch_bytes: AtomicUsize,
+    commands: Arc<CommandBudget>,
+    /// Whether the queue has an [`Input::Check`].
+    is_check_queued: AtomicBool,
+    /// The revision of a compaction that the hub does not know yet, or 0.
+    compacted: AtomicI64,
     /// The newest revision whose batch was not queued.
     skipped_to: AtomicI64,
     /// Bytes of responses that wait in all streams.
@@ -143,7 +165,10 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
         shared: Arc::clone(&state),
     }));
     let (next_stream, weak) = (AtomicU64::new(0), Arc::downgrade(&worker));
-    let front = HandleInner { inputs, next_stream, stats, state, worker: weak, hooks };
+    let batch_bytes_max =
+        hooks.tune(Setting::WatchQueueBytes, WATCH_QUEUE_BYTES_MAX as u64) as usize;
+    let front =
+        HandleInner { inputs, next_stream, batch_bytes_max, stats, state, worker: weak, hooks };
     let handle = WatchHandle { front: Arc::new(front) };
     let reader = HistoryPart { history, reads: read_queue, hub: handle.clone() };
     (handle, WatchPart { worker, inputs: input_queue }, reader)
@@ -171,11 +196,19 @@ impl WatchHandle {
         if shared.streams.load(Ordering::SeqCst) == 0 {
             return self.skip_to(batch.revision);
         }
-        if shared.batches.fetch_add(1, Ordering::Relaxed) >= WATCH_BATCHES_WAITING_MAX {
-            shared.batches.fetch_sub(1, Ordering::Relaxed);
+        // Only the applier publishes, so the queue cannot grow between the check and the addition.
+        let bytes = batch.bytes();
+        if self.queued_bytes() + bytes > self.front.batch_bytes_max {
             return self.skip_to(batch.revision);
         }
+        shared.batch_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.send(Input::Batch(batch));
+    }
+
+    /// Returns the bytes of events that wait for the watch thread. They never exceed
+    /// [`Setting::WatchQueueBytes`].
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.front.state.batch_bytes.load(Ordering::Relaxed)
     }
 
     /// Reports that revisions up to this one are in the published view but were not offered,
@@ -186,14 +219,21 @@ impl WatchHandle {
         // The watch thread checks the value stored above after it has seen a new stream. So either
         // this load sees the stream, or the thread sees the value.
         if shared.streams.load(Ordering::SeqCst) > 0 {
-            self.send(Input::CheckSkipped);
+            self.request_check();
         }
     }
 
     /// Reports that revisions below this one are gone from the published view.
     pub(crate) fn compacted(&self, revision: i64) {
         if !self.front.hooks.skips(Step::ReportCompaction) {
-            self.send(Input::Compacted(revision));
+            self.front.state.compacted.fetch_max(revision, Ordering::SeqCst);
+            self.request_check();
+        }
+    }
+
+    fn request_check(&self) {
+        if !self.front.state.is_check_queued.swap(true, Ordering::SeqCst) {
+            self.send(Input::Check);
         }
     }
 
@@ -201,15 +241,16 @@ impl WatchHandle {
     /// it.
     pub(crate) fn open_stream(&self) -> WatchStream {
         let id = StreamId(self.front.next_stream.fetch_add(1, Ordering::Relaxed));
-        self.front.state.streams.fetch_add(1, Ordering::SeqCst);
         let waiting = Arc::clone(&self.front.state.waiting_bytes);
         let most =
             self.front.hooks.tune(Setting::OutboxResponses, WATCH_OUTBOX_RESPONSES_MAX as u64);
         let outbox = Arc::new(Outbox::new(waiting, most as usize, mailbox::current()));
-        // If the thread has ended, the outbox end is dropped with the message, which closes the
-        // stream.
-        self.send(Input::Open(id, OutboxEnd(outbox.clone())));
-        WatchStream { id, handle: self.clone(), outbox, taken: Default::default() }
+        let (handle, is_open) = (self.clone(), AtomicBool::new(false));
+        let stream = WatchStream { id, handle, outbox, is_open, taken: Default::default() };
+        if self.front.state.commands.has_capacity() {
+            stream.open();
+        }
+        stream
     }
 
     /// Ends the threads and every stream.
@@ -228,6 +269,8 @@ pub struct WatchStream {
     id: StreamId,
     handle: WatchHandle,
     outbox: Arc<Outbox>,
+    /// Whether the stream was reported to the hub. A new stream waits for space like a command.
+    is_open: AtomicBool,
     /// Responses that were taken from the outbox in one go.
     taken: std::collections::VecDeque<Response>,
 }
@@ -236,13 +279,35 @@ impl WatchStream {
     /// Passes a command to the hub. Wait for [`WatchStream::poll_ready`] first, which bounds a
     /// client that sends faster than it reads.
     pub fn send(&self, command: WatchCommand) {
+        self.open();
         self.outbox.command_sent();
-        self.handle.send(Input::Command(self.id, command));
+        let reservation = self.handle.front.state.commands.reserve(command.key_bytes());
+        self.handle.send(Input::Command(self.id, command, reservation));
     }
 
     /// Ready while the stream accepts another command.
     pub fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let commands = &self.handle.front.state.commands;
+        if !commands.has_capacity() {
+            self.outbox.store_waker(cx);
+            if !commands.has_capacity_or_wakes(self.id, &self.outbox) {
+                return Poll::Pending;
+            }
+        }
+        self.open();
         self.outbox.poll_ready(cx)
+    }
+
+    /// Reports the stream to the hub, once.
+    fn open(&self) {
+        if !self.is_open.swap(true, Ordering::Relaxed) {
+            let state = &self.handle.front.state;
+            state.streams.fetch_add(1, Ordering::SeqCst);
+            // If the thread has ended, the outbox end is dropped with the message, which closes the
+            // stream.
+            let end = OutboxEnd(Arc::clone(&self.outbox));
+            self.handle.send(Input::Open(self.id, end, state.commands.reserve(0)));
+        }
     }
 
     /// Returns the next response, or `None` when the member stops. No response is lost when the
@@ -280,8 +345,12 @@ impl WatchStream {
 impl Drop for WatchStream {
     fn drop(&mut self) {
         self.outbox.release_bytes(self.taken.iter());
-        self.handle.front.state.streams.fetch_sub(1, Ordering::SeqCst);
-        self.handle.send(Input::Close(self.id));
+        let state = &self.handle.front.state;
+        state.commands.remove(self.id);
+        if *self.is_open.get_mut() {
+            state.streams.fetch_sub(1, Ordering::SeqCst);
+            self.handle.send(Input::Close(self.id));
+        }
     }
 }
 
@@ -401,7 +470,8 @@ impl Part for WatchPart {
             }
         }
         let Worker { hub, port, shared, clock, .. } = worker;
-        if self.inputs.is_empty() {
+        // Queued batches come first, or they would be read from history. Commands may never end.
+        if shared.batch_bytes.load(Ordering::Relaxed) == 0 {
             hub.skip_to(shared.skipped_to.load(Ordering::SeqCst), port);
         }
         hub.tick(clock.now(), port);
@@ -447,16 +517,22 @@ impl Worker {
     fn handle(&mut self, input: Input) -> bool {
         match input {
             Input::Batch(batch) => {
-                self.shared.batches.fetch_sub(1, Ordering::Relaxed);
+                self.shared.batch_bytes.fetch_sub(batch.bytes(), Ordering::Relaxed);
                 self.hub.publish(batch, &mut self.port);
             }
-            Input::Compacted(revision) => self.hub.compacted(revision, &mut self.port),
-            Input::CheckSkipped => {}
-            Input::Open(stream, end) => {
+            Input::Check => {
+                // Cleared first, so that a later change queues another check.
+                self.shared.is_check_queued.store(false, Ordering::SeqCst);
+                let compacted = self.shared.compacted.swap(0, Ordering::SeqCst);
+                if compacted > 0 {
+                    self.hub.compacted(compacted, &mut self.port);
+                }
+            }
+            Input::Open(stream, end, _reservation) => {
                 self.port.outboxes.insert(stream, end);
                 self.hub.open_stream(stream, self.clock.now());
             }
-            Input::Command(stream, command) => self.command(stream, command),
+            Input::Command(stream, command, _reservation) => self.command(stream, command),
             Input::Drained(stream) => self.hub.outbox_drained(stream),
             Input::Close(stream) => {
                 self.hub.close_stream(stream);

@@ -37,16 +37,18 @@ pub struct EventBatch {
 }
 
 impl EventBatch {
-    /// Returns the size of the encoded `KeyValue`s in bytes.
+    /// Returns the memory of the batch in bytes: the encoded `KeyValue`s and their list.
     pub fn bytes(&self) -> usize {
-        self.events
-            .iter()
-            .map(|event| event.kv.len() + event.prev.as_ref().map_or(0, Bytes::len))
-            .sum()
+        size_of::<EventBatch>() + self.events.iter().map(Event::bytes).sum::<usize>()
     }
 }
 
 impl Event {
+    /// Returns the memory of the event in bytes.
+    pub fn bytes(&self) -> usize {
+        size_of::<Event>() + self.kv.len() + self.prev.as_ref().map_or(0, Bytes::len)
+    }
+
     /// Whether the event created the key: a put whose create and mod revision are equal.
     pub fn is_create(&self) -> bool {
         self.kind == EventKind::Put && is_creation(&self.kv).unwrap_or(false)

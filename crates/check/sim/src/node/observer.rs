@@ -144,6 +144,7 @@ impl Hooks for Observer {
             Setting::RoundIntervalMicros if rng.one_in(4) => 0,
             Setting::RoundIntervalMicros => rng.below(self.round_interval + 1),
             Setting::OutboxResponses => 1,
+            Setting::WatchQueueBytes => 2 << 10,
             Setting::HistoryRevisions => 3,
             Setting::DefragSliceBytes => [4 << 10, 16 << 10, 1 << 20][rng.below(3) as usize],
             Setting::DefragSlackBytes => 4 << 10,

@@ -82,6 +82,12 @@ impl Outbox {
         }
     }
 
+    /// Wakes the stream's task, if it waits.
+    pub(super) fn wake_task(&self) {
+        let waker = self.state.lock().waker.take();
+        self.wake(waker);
+    }
+
     /// Queues a response unless the outbox is full. Returns whether it was queued.
     pub(super) fn offer(&self, response: Response) -> bool {
         let mut state = self.state.lock();
@@ -137,6 +143,11 @@ impl Outbox {
         let waker = if was_full { state.waker.take() } else { None };
         drop(state);
         self.wake(waker);
+    }
+
+    /// Keeps the waker for [`Outbox::wake_task`].
+    pub(super) fn store_waker(&self, cx: &mut Context<'_>) {
+        self.state.lock().store_waker(cx);
     }
 
     /// Ready while another command may be sent, and when the outbox is closed.

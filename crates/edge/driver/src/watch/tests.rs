@@ -8,7 +8,8 @@ use mainstay_proto::Message as _;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
 use mainstay_types::KeyRange;
 use mainstay_types::limits::{
-    WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCH_OUTBOXES_BYTES_MAX,
+    WATCH_COMMANDS_BYTES_MAX, WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_RESPONSES_MAX,
+    WATCH_OUTBOXES_BYTES_MAX,
 };
 use mainstay_watch::{Body, Event, EventKind, Filters, Header};
 use parking_lot::Mutex;
@@ -24,6 +25,10 @@ struct Store {
 
 impl Store {
     fn write(&self) -> Arc<EventBatch> {
+        self.write_value(Bytes::new())
+    }
+
+    fn write_value(&self, value: Bytes) -> Arc<EventBatch> {
         let mut batches = self.batches.lock();
         let revision = batches.len() as i64 + 2;
         let key = Bytes::from(format!("k{}", revision % 10));
@@ -31,6 +36,7 @@ impl Store {
             key: key.clone(),
             create_revision: revision % 10 + 10,
             mod_revision: revision,
+            value,
             ..Default::default()
         };
         let kv = Bytes::from(kv.encode_to_vec());
@@ -111,7 +117,8 @@ fn wait_until(mut true_at_last: impl FnMut() -> bool) {
     }
 }
 
-fn start_threads() -> (Arc<Store>, Arc<Stats>, WatchHandle, Vec<JoinHandle<()>>) {
+/// Creates the parts, which stall until the test gives them a turn.
+fn stalled_parts() -> (Arc<Store>, Arc<Stats>, WatchHandle, WatchPart, HistoryPart) {
     let store = Arc::new(Store::default());
     let stats = Arc::new(Stats::default());
     let deps = WatchDeps {
@@ -122,8 +129,13 @@ fn start_threads() -> (Arc<Store>, Arc<Stats>, WatchHandle, Vec<JoinHandle<()>>)
         seed: 1,
         hooks: Arc::new(()),
     };
-    let clock = Arc::clone(&deps.clock);
     let (handle, hub, reader) = new(deps);
+    (store, stats, handle, hub, reader)
+}
+
+fn start_threads() -> (Arc<Store>, Arc<Stats>, WatchHandle, Vec<JoinHandle<()>>) {
+    let (store, stats, handle, hub, reader) = stalled_parts();
+    let clock: Arc<dyn Clock> = Arc::new(FrozenClock);
     let parts: [Box<dyn Part>; 2] = [Box::new(hub), Box::new(reader)];
     let joins = parts.map(|part| spawn("watch", part, &clock).unwrap()).into();
     (store, stats, handle, joins)
@@ -316,4 +328,87 @@ fn all_outboxes_share_a_bound_and_lose_nothing() {
     drop(streams);
     wait_until(|| stats.watch_streams.get() == 0);
     assert_eq!(waiting.load(Ordering::Relaxed), WATCH_OUTBOXES_BYTES_MAX);
+}
+
+fn queued_inputs(hub: &WatchPart) -> usize {
+    std::iter::from_fn(|| hub.inputs.try_recv()).count()
+}
+
+#[test]
+fn a_stalled_hub_queues_limited_bytes_and_loses_no_event() {
+    let (store, _, handle, mut hub, reader) = stalled_parts();
+    let mut stream = handle.open_stream();
+    stream.send(create("k", "l", 0));
+    hub.turn();
+    let value = Bytes::from(vec![0; 1 << 20]);
+    for _ in 0..(WATCH_QUEUE_BYTES_MAX >> 20) + 3 {
+        handle.publish(store.write_value(value.clone()));
+        assert!(handle.queued_bytes() <= WATCH_QUEUE_BYTES_MAX);
+    }
+    let clock: Arc<dyn Clock> = Arc::new(FrozenClock);
+    let parts: [Box<dyn Part>; 2] = [Box::new(hub), Box::new(reader)];
+    let _joins = parts.map(|part| spawn("watch", part, &clock).unwrap());
+    let last = store.revision();
+    assert_eq!(revisions(&mut stream, last), (2..=last).collect::<Vec<_>>());
+    assert_eq!(handle.queued_bytes(), 0);
+    handle.stop();
+}
+
+#[test]
+fn gaps_and_compactions_take_one_place_in_the_queue() {
+    let (_, _, handle, mut hub, _reader) = stalled_parts();
+    let _stream = handle.open_stream();
+    hub.turn();
+    for revision in 2..100 {
+        handle.skip_to(revision);
+        handle.compacted(revision);
+    }
+    assert_eq!(queued_inputs(&hub), 1);
+}
+
+#[test]
+fn commands_do_not_keep_the_hub_from_skipped_revisions() {
+    let (store, _, handle, mut hub, _reader) = stalled_parts();
+    let stream = handle.open_stream();
+    handle.skip_to(store.write().revision);
+    (0..2 * INPUTS_PER_TURN).for_each(|_| stream.send(WatchCommand::Progress));
+    hub.turn();
+    assert_eq!(hub.worker.lock().hub.revision(), 2);
+}
+
+#[derive(Default)]
+struct Woken(AtomicBool);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn streams_wait_while_commands_of_closed_streams_fill_the_queue() {
+    let (_, stats, handle, mut hub, _reader) = stalled_parts();
+    let woken = Arc::new(Woken::default());
+    let waker = Waker::from(Arc::clone(&woken));
+    let mut cx = Context::from_waker(&waker);
+    let key: &'static str = "k".repeat(1 << 20).leak();
+    let mut sent = 0;
+    for _ in 0..1_000 {
+        let stream = handle.open_stream();
+        if stream.poll_ready(&mut cx).is_ready() {
+            stream.send(create(key, "", 0));
+            sent += key.len();
+        }
+    }
+    assert_eq!(sent, WATCH_COMMANDS_BYTES_MAX);
+    let mut stream = handle.open_stream();
+    assert!(stream.poll_ready(&mut cx).is_pending());
+    assert!(!woken.0.load(Ordering::Relaxed));
+    hub.turn();
+    assert!(hub.inputs.is_empty(), "streams that never got their turn have left nothing");
+    assert!(woken.0.load(Ordering::Relaxed) && stream.poll_ready(&mut cx).is_ready());
+    stream.send(create("k", "l", 0));
+    hub.turn();
+    assert_eq!(next(&mut stream).unwrap().body, Body::Created);
+    assert_eq!(stats.watch_streams.get(), 1);
 }
