@@ -118,6 +118,8 @@ pub(crate) struct Shared {
     prev_is_final: bool,
     plain: Vec<Option<Bytes>>,
     with_prev: Vec<Option<Bytes>>,
+    /// Memory of the batch, and of the previous values that were read for it.
+    bytes: usize,
 }
 
 /// Reads the previous value of a key. Fails with a description of the problem.
@@ -126,7 +128,13 @@ pub(crate) type Previous<'p> = dyn FnMut(&[u8], i64) -> Result<Option<Bytes>, St
 impl Shared {
     /// Creates a published batch, whose previous values are read on demand.
     pub(crate) fn published(batch: std::sync::Arc<EventBatch>) -> Shared {
-        Shared { batch, prev_is_final: false, plain: Vec::new(), with_prev: Vec::new() }
+        let bytes = batch.bytes();
+        Shared { batch, prev_is_final: false, plain: Vec::new(), with_prev: Vec::new(), bytes }
+    }
+
+    /// Returns the memory in bytes, which grows with each previous value that is read.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Creates a batch from history, which contains all existing previous values.
@@ -154,7 +162,9 @@ impl Shared {
         } else if event.prev.is_some() || self.prev_is_final {
             event.prev.clone()
         } else {
-            previous(&event.key, self.batch.revision - 1)?
+            let prev = previous(&event.key, self.batch.revision - 1)?;
+            self.bytes += prev.as_ref().map_or(0, Bytes::len);
+            prev
         };
         let bytes = event.encode(prev.as_ref());
         slots[n] = Some(bytes.clone());

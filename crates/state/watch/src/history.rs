@@ -32,7 +32,7 @@ pub struct HistoryRead {
     pub from: i64,
     /// Maximum number of distinct revisions.
     pub revisions_max: usize,
-    /// Number of `KeyValue` bytes after which no further revision is added.
+    /// Number of `KeyValue` bytes, with previous values, after which no further revision is added.
     pub bytes_max: usize,
 }
 
@@ -77,12 +77,7 @@ impl Hub {
             return true;
         }
         if self.recent.oldest().is_some_and(|oldest| oldest <= anchor) {
-            let mut recent = std::mem::take(&mut self.recent);
-            let slice = recent.slice(anchor);
-            let next = anchor + slice.len() as i64;
-            self.serve(&members, slice, next, self.revision, port);
-            self.recent = recent;
-            self.trim_recent();
+            self.serve_recent(anchor, &members, port);
         } else {
             self.start_read(anchor, &members, port);
         }
@@ -152,6 +147,26 @@ impl Hub {
             }
         }
         members
+    }
+
+    /// Serves watchers with one slice of the recent batches.
+    fn serve_recent(&mut self, from: i64, members: &[u32], port: &mut dyn Port) {
+        let mut want_prev = WatcherIndex::default();
+        for &ix in members.iter().filter(|&&ix| self.watcher(ix).prev_kv) {
+            want_prev.add(&self.watcher(ix).range, ix);
+        }
+        let mut recent = std::mem::take(&mut self.recent);
+        recent.with_slice(
+            from,
+            port,
+            |shared, port| read_previous(shared, &mut want_prev, port),
+            |slice, port| {
+                let next = from + slice.len() as i64;
+                self.serve(members, slice, next, self.revision, port);
+            },
+        );
+        self.recent = recent;
+        self.trim_recent();
     }
 
     fn start_read(&mut self, from: i64, members: &[u32], port: &mut dyn Port) {
@@ -228,6 +243,19 @@ impl Hub {
                 watcher.next = watcher.next.max(next);
                 self.place_watcher(ix, port);
             }
+        }
+    }
+}
+
+/// Reads the previous values of the events that concern `watchers`.
+fn read_previous(shared: &mut Shared, watchers: &mut WatcherIndex, port: &mut dyn Port) {
+    for n in 0..shared.batch.events.len() {
+        let mut is_wanted = false;
+        watchers.matching_groups(&shared.batch.events[n].key, |_, _| is_wanted = true);
+        let mut previous = |key: &[u8], revision| port.previous(key, revision);
+        // `Hub::serve` meets the error again, and cancels the watchers.
+        if is_wanted && shared.event(n, true, &mut previous).is_err() {
+            return;
         }
     }
 }

@@ -30,12 +30,17 @@ impl Recent {
         if let Some(last) = self.batches.back() {
             assert_eq!(last.batch.revision + 1, shared.batch.revision, "revisions are consecutive");
         }
-        self.bytes += shared.batch.bytes();
+        self.bytes += shared.bytes();
         self.batches.push_back(shared);
+        self.trim();
+    }
+
+    /// Drops the oldest batches beyond the limits.
+    fn trim(&mut self) {
         while self.batches.len() > WATCH_RECENT_REVISIONS_MAX || self.bytes > WATCH_RECENT_BYTES_MAX
         {
             let Some(oldest) = self.batches.pop_front() else { break };
-            self.bytes -= oldest.batch.bytes();
+            self.bytes -= oldest.bytes();
         }
     }
 
@@ -46,18 +51,29 @@ impl Recent {
         }
     }
 
-    /// Returns one slice from revision `from` on, which must be available.
-    pub(crate) fn slice(&mut self, from: i64) -> &mut [Shared] {
+    /// Passes one slice from revision `from` on to `serve`. That revision must be available.
+    /// `prepare` reads the previous values of a batch, which count for the size of the slice.
+    pub(crate) fn with_slice<P: ?Sized>(
+        &mut self,
+        from: i64,
+        port: &mut P,
+        mut prepare: impl FnMut(&mut Shared, &mut P),
+        serve: impl FnOnce(&mut [Shared], &mut P),
+    ) {
         let oldest = self.oldest().expect("the caller has seen that it is at hand");
         let first = usize::try_from(from - oldest).expect("not before the oldest");
         let batches = &mut self.batches.make_contiguous()[first..];
-        let mut bytes = 0;
-        let fits = |shared: &&mut Shared| {
-            let has_capacity = bytes < WATCH_CATCHUP_BYTES_MAX;
-            bytes += shared.batch.bytes();
-            has_capacity
-        };
-        let count = batches.iter_mut().take(WATCH_CATCHUP_REVISIONS_MAX).take_while(fits).count();
-        &mut batches[..count]
+        let (mut count, mut bytes) = (0, 0);
+        for shared in batches.iter_mut().take(WATCH_CATCHUP_REVISIONS_MAX) {
+            self.bytes -= shared.bytes();
+            prepare(shared, port);
+            (count, bytes) = (count + 1, bytes + shared.bytes());
+            if bytes >= WATCH_CATCHUP_BYTES_MAX {
+                break;
+            }
+        }
+        serve(&mut batches[..count], port);
+        self.bytes += batches[..count].iter().map(Shared::bytes).sum::<usize>();
+        self.trim();
     }
 }

@@ -55,29 +55,40 @@ impl HistorySource for ViewHistory {
         let History { events, next } = view
             .history(&read.range, read.from, read.revisions_max, read.bytes_max)
             .map_err(failed)?;
-        let mut batches: Vec<EventBatch> = Vec::new();
-        for past in events {
-            let wants_prev = read.prev.as_ref().is_some_and(|range| range.contains(&past.key));
-            let revision = past.revision.main;
-            let event = event(&view, past, wants_prev).map_err(failed)?;
-            match batches.last_mut() {
-                Some(batch) if batch.revision == revision => batch.events.push(event),
-                _ => batches.push(EventBatch { revision, events: vec![event] }),
-            }
-        }
+        let previous = |key: &[u8], revision| view.previous(key, revision);
+        let (batches, cut) = batches_of(events, read, previous).map_err(failed)?;
         Ok(HistorySlice {
             batches: batches.into_iter().map(Arc::new).collect(),
-            next_revision: next,
+            next_revision: cut.unwrap_or(next),
             at_revision: view.revision(),
         })
     }
 }
 
-fn event(view: &View, past: PastEvent, wants_prev: bool) -> Result<Event, MvccError> {
-    let kind = if past.deleted { EventKind::Delete } else { EventKind::Put };
-    let mut event = Event { kind, key: past.key, kv: past.kv, prev: None };
-    if wants_prev && !event.is_create() {
-        event.prev = view.previous(&event.key, past.revision.main - 1)?;
+/// Groups events by revision, and adds the previous values. If those exceed the limit of `read`,
+/// also returns the first revision that was left out.
+pub(super) fn batches_of(
+    events: Vec<PastEvent>,
+    read: &HistoryRead,
+    previous: impl Fn(&[u8], i64) -> Result<Option<Bytes>, MvccError>,
+) -> Result<(Vec<EventBatch>, Option<i64>), MvccError> {
+    let (mut batches, mut bytes) = (Vec::<EventBatch>::new(), 0);
+    for past in events {
+        let revision = past.revision.main;
+        if bytes >= read.bytes_max && batches.last().is_some_and(|last| last.revision != revision) {
+            return Ok((batches, Some(revision)));
+        }
+        let kind = if past.deleted { EventKind::Delete } else { EventKind::Put };
+        let mut event = Event { kind, key: past.key, kv: past.kv, prev: None };
+        let wants_prev = read.prev.as_ref().is_some_and(|range| range.contains(&event.key));
+        if wants_prev && !event.is_create() {
+            event.prev = previous(&event.key, revision - 1)?;
+        }
+        bytes += event.bytes();
+        match batches.last_mut() {
+            Some(batch) if batch.revision == revision => batch.events.push(event),
+            _ => batches.push(EventBatch { revision, events: vec![event] }),
+        }
     }
-    Ok(event)
+    Ok((batches, None))
 }

@@ -412,3 +412,25 @@ fn streams_wait_while_commands_of_closed_streams_fill_the_queue() {
     assert_eq!(next(&mut stream).unwrap().body, Body::Created);
     assert_eq!(stats.watch_streams.get(), 1);
 }
+
+#[test]
+fn previous_values_count_for_the_size_of_a_history_read() {
+    let (store, _, handle, mut hub, reader) = stalled_parts();
+    handle.skip_to(store.write().revision);
+    let stream = handle.open_stream();
+    stream.send(create("k3", "", 1));
+    hub.turn();
+    let read = reader.reads.try_recv().expect("the watcher needs history");
+    let deletion = |revision| mainstay_mvcc::PastEvent {
+        deleted: true,
+        revision: mainstay_types::Revision::new(revision, 0),
+        key: "k3".into(),
+        kv: Bytes::new(),
+    };
+    let large = Bytes::from(vec![0; read.bytes_max / 2]);
+    let events = [2, 3, 3, 5, 6].map(deletion).into();
+    let (batches, cut) =
+        history::batches_of(events, &read, |_, _| Ok(Some(large.clone()))).unwrap();
+    let sizes: Vec<_> = batches.iter().map(|batch| batch.events.len()).collect();
+    assert_eq!((sizes, cut), (vec![1, 2], Some(5)), "a revision is never split");
+}

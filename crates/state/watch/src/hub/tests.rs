@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use mainstay_types::limits::WATCH_CATCHUP_REVISIONS_MAX;
+use mainstay_types::limits::{WATCH_CATCHUP_BYTES_MAX, WATCH_CATCHUP_REVISIONS_MAX};
 
 use super::*;
 use crate::{Event, HistoryError, HistorySlice};
@@ -14,6 +14,7 @@ struct TestPort {
     reads: Vec<HistoryRead>,
     lookups: usize,
     damaged: bool,
+    previous: Option<Bytes>,
 }
 
 impl Port for TestPort {
@@ -31,7 +32,7 @@ impl Port for TestPort {
         self.lookups += 1;
         match self.damaged {
             true => Err("page 7 is damaged".to_owned()),
-            false => Ok(None),
+            false => Ok(self.previous.clone()),
         }
     }
     fn read(&mut self, read: HistoryRead) {
@@ -56,7 +57,14 @@ impl Test {
         let (sent, reads) = (VecDeque::new(), Vec::new());
         Test {
             hub,
-            port: TestPort { capacity: usize::MAX, sent, reads, lookups: 0, damaged: false },
+            port: TestPort {
+                capacity: usize::MAX,
+                sent,
+                reads,
+                lookups: 0,
+                damaged: false,
+                previous: None,
+            },
         }
     }
 
@@ -360,6 +368,25 @@ fn a_slow_stream_gets_the_rest_in_bounded_slices_from_memory() {
     assert_eq!(t.hub.recent.oldest(), None, "kept only while somebody lags");
     t.put(1_501, &["a"]);
     assert_eq!(t.next().unwrap().revision, 1_501);
+}
+
+#[test]
+fn previous_values_count_for_slices_and_for_the_recent_batches() {
+    let mut t = Test::new();
+    t.create(|c| c.prev_kv = true);
+    t.port.capacity = 0;
+    t.put(11, &["a"]);
+    t.port.previous = Some(vec![0; WATCH_CATCHUP_BYTES_MAX].into());
+    for revision in 12..=20 {
+        t.put(revision, &["a"]);
+    }
+    t.port.capacity = usize::MAX;
+    t.hub.outbox_drained(S);
+    t.hub.work(&mut t.port);
+    assert_eq!(t.next().unwrap().events().len(), 2, "11 is small, and 12 fills the slice");
+    t.hub.work(&mut t.port);
+    assert_eq!(t.next().unwrap().events().len(), 1);
+    assert_eq!(t.hub.recent.oldest(), Some(13), "two previous values do not fit");
 }
 
 #[test]
