@@ -245,8 +245,13 @@ pub const WATCH_QUEUE_BYTES_MAX: usize = 32 << 20;
 
 /// Messages that may wait for one stream to a peer; more are dropped (etcd, `streamBufSize`).
 pub const PEER_STREAM_QUEUE_MAX: usize = 4_096;
+/// Entries in those messages, in bytes, give or take a message (ours). The connection may have taken
+/// as many. Messages without entries, such as heartbeats, pass a queue that is full of entries.
+pub const PEER_STREAM_QUEUE_BYTES_MAX: usize = 128 << 20;
 /// Messages that may wait for POSTs to a peer; more are dropped (etcd, `pipelineBufSize`).
 pub const PEER_PIPELINE_QUEUE_MAX: usize = 64;
+/// Entries in those messages and in running POSTs, in bytes, give or take a message (ours).
+pub const PEER_PIPELINE_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// POSTs of messages to one peer at the same time (etcd, `connPerPipeline`).
 pub const PEER_PIPELINE_POSTS: usize = 4;
 /// Bytes of one raft message from a peer (etcd, `readBytesLimit`).

@@ -22,6 +22,7 @@ mod options;
 mod paths;
 mod peer;
 mod peer_tasks;
+mod post_queue;
 mod requests;
 mod shared;
 mod status;

@@ -11,9 +11,9 @@ use mainstay_raft::{Message, MessageKind};
 use mainstay_types::url::Origin;
 use mainstay_types::{MemberId, ServerVersion};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
 
 use crate::headers::identify_sender;
+use crate::post_queue::PostQueue;
 use crate::requests::client::{ConnectionPool, RequestBody};
 use crate::shared::Shared;
 use crate::status::{ConnectionStatus, Direction};
@@ -32,7 +32,7 @@ pub(crate) struct Peer {
     apps: StreamQueue,
     plain: StreamQueue,
     /// Messages to send as POST requests.
-    posts: mpsc::Sender<Message>,
+    posts: PostQueue,
     tasks: Mutex<Vec<Task>>,
     /// When a dropped message was last logged.
     last_warned: Mutex<Option<Instant>>,
@@ -56,7 +56,7 @@ impl Peer {
         id: MemberId,
         urls: &[String],
         stats: Arc<PeerStats>,
-        posts: mpsc::Sender<Message>,
+        posts: PostQueue,
     ) -> Peer {
         Peer {
             id,
@@ -161,10 +161,7 @@ impl Peer {
                 }
             }
         }
-        match self.posts.try_send(message) {
-            Ok(()) => Sent::Queued(None),
-            Err(_) => self.dropped(kind),
-        }
+        if self.posts.push(message) { Sent::Queued(None) } else { self.dropped(kind) }
     }
 
     /// Returns whether the streams of both kinds to the peer are attached.

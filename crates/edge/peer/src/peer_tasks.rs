@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use mainstay_membership::Membership;
 use mainstay_types::MemberId;
-use mainstay_types::limits::{PEER_PIPELINE_POSTS, PEER_PIPELINE_QUEUE_MAX, PEER_REMOTES_MAX};
-use tokio::sync::mpsc;
+use mainstay_types::limits::{PEER_PIPELINE_POSTS, PEER_REMOTES_MAX};
 
 use crate::peer::Peer;
+use crate::post_queue::PostQueue;
 use crate::requests::{pipeline, prober};
 use crate::shared::{PeerTable, Shared};
 use crate::streams::{StreamKind, reader};
@@ -106,7 +106,7 @@ fn start(shared: &Arc<Shared>, id: MemberId, urls: &[String]) -> Arc<Peer> {
 /// Starts only the POST tasks, for a sender that is not known as a member yet.
 pub(crate) fn start_pipeline(shared: &Arc<Shared>, id: MemberId, urls: &[String]) -> Arc<Peer> {
     let stats = shared.stats.of(id);
-    let (posts, waiting) = mpsc::channel(PEER_PIPELINE_QUEUE_MAX);
+    let (posts, waiting) = PostQueue::new();
     let peer = Arc::new(Peer::new(id, urls, stats, posts));
     let waiting = Arc::new(tokio::sync::Mutex::new(waiting));
     for _ in 0..PEER_PIPELINE_POSTS {

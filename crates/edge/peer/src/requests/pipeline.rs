@@ -13,6 +13,7 @@ use tokio::sync::{Mutex, mpsc};
 use crate::codec::{encode_message, message_len};
 use crate::headers::{INCOMPATIBLE, OTHER_CLUSTER, REMOVED};
 use crate::peer::Peer;
+use crate::post_queue::Post;
 use crate::requests::client::{FullResponse, NoResponse, RequestBody};
 use crate::shared::Shared;
 
@@ -23,11 +24,12 @@ const POST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn run(
     shared: Arc<Shared>,
     peer: Arc<Peer>,
-    waiting: Arc<Mutex<mpsc::Receiver<Message>>>,
+    waiting: Arc<Mutex<mpsc::Receiver<Post>>>,
 ) {
     loop {
         // The other tasks wait for the lock meanwhile.
-        let Some(message) = waiting.lock().await.recv().await else { return };
+        let Some(next) = waiting.lock().await.recv().await else { return };
+        let Post { message, reservation: _reservation } = next;
         let posting = tokio::time::timeout(POST_TIMEOUT, post(&shared, &peer, &message));
         let late = io::Error::new(io::ErrorKind::TimedOut, "no answer");
         let result = posting.await.unwrap_or(Err(NoResponse::MaybeSent(late)));

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::task::Waker;
 
 use mainstay_raft::Message;
-use mainstay_types::limits::PEER_STREAM_QUEUE_MAX;
+use mainstay_types::limits::{PEER_STREAM_QUEUE_BYTES_MAX, PEER_STREAM_QUEUE_MAX};
 use parking_lot::Mutex;
 
 /// Message queue of a stream.
@@ -17,6 +17,8 @@ pub(crate) struct StreamQueue(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     waiting: VecDeque<Message>,
+    /// Bytes of the entries in `waiting`.
+    bytes: usize,
     /// Number of the attached stream.
     stream: Option<u64>,
     attached_before: u64,
@@ -25,6 +27,18 @@ struct State {
     /// Whether the queue is closed. No other stream can attach, and the attached one ends after the
     /// queued messages.
     closed: bool,
+}
+
+impl State {
+    fn take_waiting(&mut self) -> VecDeque<Message> {
+        self.bytes = 0;
+        std::mem::take(&mut self.waiting)
+    }
+}
+
+/// Returns the memory of a message's entries in bytes.
+pub(crate) fn entry_bytes(message: &Message) -> usize {
+    message.entries.iter().map(|entry| size_of_val(entry) + entry.data.len()).sum()
 }
 
 /// Result of adding a message.
@@ -51,13 +65,17 @@ pub(crate) enum Polled {
 impl StreamQueue {
     /// Adds a message.
     pub(crate) fn push(&self, message: Message) -> Pushed {
+        let bytes = entry_bytes(&message);
         let mut state = self.0.lock();
         if state.stream.is_none() || state.closed {
             return Pushed::Detached(message);
         }
-        if state.waiting.len() >= PEER_STREAM_QUEUE_MAX {
+        if state.waiting.len() >= PEER_STREAM_QUEUE_MAX
+            || bytes > 0 && state.bytes >= PEER_STREAM_QUEUE_BYTES_MAX
+        {
             return Pushed::Full;
         }
+        state.bytes += bytes;
         state.waiting.push_back(message);
         Pushed::Queued(state.waker.take())
     }
@@ -73,7 +91,7 @@ impl StreamQueue {
         if state.closed {
             return None;
         }
-        let (replaced, lost) = (state.stream.is_some(), std::mem::take(&mut state.waiting));
+        let (replaced, lost) = (state.stream.is_some(), state.take_waiting());
         state.attached_before += 1;
         state.stream = Some(state.attached_before);
         let attached = Attached { stream: state.attached_before, replaced, lost };
@@ -101,6 +119,7 @@ impl StreamQueue {
             return Polled::Empty;
         }
         std::mem::swap(&mut state.waiting, into);
+        state.bytes = 0;
         Polled::Messages
     }
 
@@ -113,7 +132,7 @@ impl StreamQueue {
         }
         state.stream = None;
         state.waker = None;
-        let waiting = std::mem::take(&mut state.waiting);
+        let waiting = state.take_waiting();
         (!state.closed).then_some(waiting)
     }
 
@@ -122,7 +141,7 @@ impl StreamQueue {
     pub(crate) fn disconnect(&self) -> bool {
         let mut state = self.0.lock();
         let was_there = state.stream.take().is_some();
-        state.waiting.clear();
+        state.take_waiting();
         let waker = state.waker.take();
         drop(state);
         waker.into_iter().for_each(Waker::wake);
@@ -200,6 +219,20 @@ mod tests {
             push(&queue);
         }
         assert!(matches!(queue.push(Message::default()), Pushed::Full));
+    }
+
+    #[test]
+    fn a_queue_full_of_bytes_takes_only_messages_without_entries() {
+        let queue = StreamQueue::default();
+        let stream = queue.attach().expect("open").stream;
+        let entry = mainstay_raft::Entry { data: vec![0; 1 << 20].into(), ..Default::default() };
+        let large = Message { entries: vec![entry], ..Message::default() };
+        let is_queued = |_: &usize| matches!(queue.push(large.clone()), Pushed::Queued(_));
+        for _ in 0..2 {
+            assert_eq!((0..1_000).filter(is_queued).count(), PEER_STREAM_QUEUE_BYTES_MAX >> 20);
+            push(&queue);
+            assert_eq!(queue.poll(stream, &mut VecDeque::new(), Waker::noop()), Polled::Messages);
+        }
     }
 
     #[test]
