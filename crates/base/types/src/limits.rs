@@ -379,6 +379,13 @@ pub const AUDIT_KEY_BYTES_MAX: usize = 1024;
 pub const AUDIT_KEYS_BYTES_MAX: usize = 8 * 1024;
 /// Records that may wait to be written to the audit log before calls have to wait (ours).
 pub const AUDIT_RECORDS_WAITING_MAX: usize = 4096;
+/// Memory of those records in bytes (ours).
+pub const AUDIT_QUEUE_BYTES_MAX: usize = 16 << 20;
+/// Memory that is reserved for a record before its size is known, in bytes (ours). No record is
+/// larger.
+pub const AUDIT_RECORD_BYTES_MAX: usize = 256 << 10;
+/// Length of a name, a detail or an error text in the audit log in bytes (ours).
+pub const AUDIT_TEXT_BYTES_MAX: usize = 1024;
 /// Refused TLS handshakes that are recorded at once (ours).
 pub const AUDIT_REFUSALS_BURST: u32 = 100;
 /// Time after which another refused handshake is recorded (ours). Limits the log to 9,000 such

@@ -8,8 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mainstay_log::{LogFile, Rotation, push_timestamp};
-use mainstay_types::limits::AUDIT_RECORDS_WAITING_MAX;
-use tokio::sync::{mpsc, oneshot};
+use mainstay_types::limits::{
+    AUDIT_QUEUE_BYTES_MAX, AUDIT_RECORD_BYTES_MAX, AUDIT_RECORDS_WAITING_MAX,
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::policy::{Detail, Policy};
 use crate::record::Record;
@@ -40,11 +42,13 @@ pub struct AuditLog {
     policy: Arc<Policy>,
     counters: Arc<Counters>,
     queue: mpsc::Sender<Command>,
+    /// One permit for each free byte of the queue.
+    free_bytes: Arc<Semaphore>,
 }
 
 /// Messages to the writer thread.
 enum Command {
-    Record(Box<Record>),
+    Record(Box<Record>, OwnedSemaphorePermit),
     /// Requests a notification once all earlier records are written.
     Flush(oneshot::Sender<()>),
 }
@@ -56,8 +60,13 @@ struct Counters {
 }
 
 /// A reserved place in the queue for one record.
-pub struct Slot(mpsc::OwnedPermit<Command>);
+pub struct Slot {
+    place: mpsc::OwnedPermit<Command>,
+    bytes: OwnedSemaphorePermit,
+}
 
+/// Permits that a slot takes.
+const SLOT_BYTES: u32 = AUDIT_RECORD_BYTES_MAX as u32;
 /// Mode of the file. Only its owner may read it.
 const MODE: u32 = 0o600;
 /// Maximum number of lines in one write.
@@ -86,7 +95,8 @@ impl AuditLog {
         };
         let thread = std::thread::Builder::new().name("audit".to_owned());
         thread.spawn(move || writer.run(commands))?;
-        Ok(AuditLog { policy: Arc::new(settings.policy), counters, queue })
+        let free_bytes = Arc::new(Semaphore::new(AUDIT_QUEUE_BYTES_MAX));
+        Ok(AuditLog { policy: Arc::new(settings.policy), counters, queue, free_bytes })
     }
 
     /// Returns whether calls of this name may be recorded.
@@ -97,21 +107,26 @@ impl AuditLog {
     /// Waits for a free slot. Returns `None` if the thread has died. The record then counts as
     /// lost.
     pub async fn reserve(&self) -> Option<Slot> {
-        let slot = self.queue.clone().reserve_owned().await.ok().map(Slot);
-        self.count_if_lost(slot)
+        let place = self.queue.clone().reserve_owned().await.ok();
+        let bytes = Arc::clone(&self.free_bytes).acquire_many_owned(SLOT_BYTES).await.ok();
+        self.count_if_lost(place.zip(bytes))
     }
 
     /// Returns a slot if one is free now. Otherwise the record counts as lost.
     pub fn try_reserve(&self) -> Option<Slot> {
-        let slot = self.queue.clone().try_reserve_owned().ok().map(Slot);
-        self.count_if_lost(slot)
+        let place = self.queue.clone().try_reserve_owned().ok();
+        let bytes = Arc::clone(&self.free_bytes).try_acquire_many_owned(SLOT_BYTES).ok();
+        self.count_if_lost(place.zip(bytes))
     }
 
-    fn count_if_lost(&self, slot: Option<Slot>) -> Option<Slot> {
+    fn count_if_lost(
+        &self,
+        slot: Option<(mpsc::OwnedPermit<Command>, OwnedSemaphorePermit)>,
+    ) -> Option<Slot> {
         if slot.is_none() {
             self.counters.lost.fetch_add(1, Ordering::Relaxed);
         }
-        slot
+        slot.map(|(place, bytes)| Slot { place, bytes })
     }
 
     /// Records a call, with the level of detail that the policy selects.
@@ -121,7 +136,9 @@ impl AuditLog {
             Detail::Call => record.request = None,
             Detail::Keys => {}
         }
-        slot.0.send(Command::Record(Box::new(record)));
+        let Slot { place, mut bytes } = slot;
+        drop(bytes.split(AUDIT_RECORD_BYTES_MAX.saturating_sub(record.shorten())));
+        place.send(Command::Record(Box::new(record), bytes));
     }
 
     /// Waits until all earlier records are written to the file.
@@ -159,7 +176,7 @@ impl Writer {
             let (mut lines, mut count, mut flushes) = (String::new(), 0, Vec::new());
             for command in batch.drain(..) {
                 match command {
-                    Command::Record(record) => {
+                    Command::Record(record, _bytes) => {
                         record.push_line(&mut lines);
                         count += 1;
                     }

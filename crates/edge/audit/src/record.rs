@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use mainstay_log::{json_string, push_timestamp};
-use mainstay_types::limits::{AUDIT_KEY_BYTES_MAX, AUDIT_KEYS_BYTES_MAX};
+use mainstay_types::limits::{AUDIT_KEY_BYTES_MAX, AUDIT_KEYS_BYTES_MAX, AUDIT_TEXT_BYTES_MAX};
 
 /// Kind of credentials of a caller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -167,6 +167,27 @@ pub struct Record {
 }
 
 impl Record {
+    /// Cuts long texts, which then end in `...`. Returns the memory of the record in bytes.
+    pub(crate) fn shorten(&mut self) -> usize {
+        let mut bytes = size_of::<Record>();
+        let mut shorten = |text: &mut String| {
+            if text.len() > AUDIT_TEXT_BYTES_MAX {
+                let fits = (0..=AUDIT_TEXT_BYTES_MAX).rfind(|&end| text.is_char_boundary(end));
+                *text = format!("{}...", &text[..fits.unwrap_or(0)]);
+            }
+            bytes += text.capacity();
+        };
+        [&mut self.remote, &mut self.user, &mut self.message].into_iter().for_each(&mut shorten);
+        self.certificate.iter_mut().for_each(&mut shorten);
+        let Some(asked) = &mut self.request else { return bytes };
+        [&mut asked.user, &mut asked.role, &mut asked.detail]
+            .into_iter()
+            .flatten()
+            .for_each(shorten);
+        let keys = asked.items.iter().map(|item| item.key.capacity() + item.range_end.capacity());
+        bytes + asked.items.capacity() * size_of::<Item>() + keys.sum::<usize>()
+    }
+
     /// Appends the JSON line with its newline.
     pub fn push_line(&self, out: &mut String) {
         out.push_str("{\"ts\":\"");

@@ -344,3 +344,30 @@ fn a_file_that_cannot_be_written_is_told_of_once_it_can() {
     assert!(lines[0]["lost"].as_u64().expect("a count") >= 1, "{}", lines[0]);
     assert_eq!(lines[1]["items"][0]["key"], "k");
 }
+
+#[test]
+fn long_names_are_cut() {
+    let folder = TempDir::new("names");
+    let trail = folder.start_log(None);
+    let mut long = put(b"k");
+    long.request.as_mut().expect("a put").user = Some("€".repeat(500_000));
+    trail.record(trail.try_reserve().expect("room"), long);
+    flush(&trail);
+    assert_eq!(folder.lines()[0]["about_user"], "€".repeat(341) + "...");
+}
+
+#[test]
+fn large_records_fill_the_queue_by_their_bytes() {
+    let folder = TempDir::new("bytes");
+    let made = std::process::Command::new("mkfifo").arg(folder.file()).status().expect("mkfifo");
+    assert!(made.success());
+    // The pipe is opened but not read, so the writer blocks once the pipe is full.
+    let pipe = fs::File::options().read(true).write(true).open(folder.file());
+    let (_pipe, trail) = (pipe.expect("opened"), folder.start_log(None));
+    let mut large = put(b"k");
+    (0..3_000).for_each(|_| large.request.as_mut().expect("a put").push_item("range", b"", b""));
+    assert!(large.shorten() <= mainstay_types::limits::AUDIT_RECORD_BYTES_MAX);
+    let slots = std::iter::from_fn(|| trail.try_reserve());
+    let queued = slots.map(|slot| trail.record(slot, large.clone())).count();
+    assert!(queued < 1_000, "{queued}");
+}
