@@ -5,6 +5,7 @@ use std::thread::JoinHandle;
 
 use mainstay_env::Disk;
 use mainstay_env_os::{lower_priority, yield_core};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::request::RequestError;
@@ -18,16 +19,25 @@ enum PoolCommand {
     Stop,
 }
 
-/// Returns the given work for the pool, and a receiver for its result.
+/// Returns the given work for the pool, and a future of its result. Dropping the future drops work
+/// that has not begun. Otherwise a stalled pool would keep the requests of callers that have left.
 pub(crate) fn with_reply<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> (Job, oneshot::Receiver<T>) {
+) -> (Job, impl Future<Output = Result<T, oneshot::error::RecvError>>) {
     let (slot, answer) = oneshot::channel();
-    let work = move || {
-        // A cancelled caller has dropped its receiver.
-        let _ = slot.send(work());
+    let work = Arc::new(Mutex::new(Some(work)));
+    let queued = Arc::downgrade(&work);
+    let job = move || {
+        if let Some(work) = queued.upgrade().and_then(|work| work.lock().take()) {
+            // A cancelled caller has dropped its receiver.
+            let _ = slot.send(work());
+        }
     };
-    (Box::new(work), answer)
+    let answer = async move {
+        let _work = work;
+        answer.await
+    };
+    (Box::new(job), answer)
 }
 
 /// Most queued work; more is refused. The number is not from etcd.
@@ -113,4 +123,19 @@ fn enqueue(queue: &Sender<PoolCommand>, work: Job) -> Result<(), RequestError> {
         TrySendError::Full => RequestError::TooManyRequests,
         TrySendError::Closed => RequestError::Stopped,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_of_a_caller_that_has_left_is_freed_and_not_done() {
+        let request = Arc::new(());
+        let held = Arc::clone(&request);
+        let (job, answer) = with_reply::<()>(move || panic!("{held:?} has no caller"));
+        drop(answer);
+        assert_eq!(Arc::strong_count(&request), 1);
+        job();
+    }
 }
