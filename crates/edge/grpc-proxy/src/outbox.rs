@@ -101,7 +101,12 @@ impl Outbox {
         self.inner.borrow().reader_dropped
     }
 
-    /// Waits until the queue is no longer full, or the reader is dropped.
+    /// Ends the current calls of [`Outbox::drained`].
+    pub(crate) fn wake_writers(&self) {
+        self.drained.notify_waiters();
+    }
+
+    /// Waits until the queue is no longer full, the reader is dropped, or the writers are woken.
     pub(crate) async fn drained(&self) {
         self.drained.notified().await;
     }

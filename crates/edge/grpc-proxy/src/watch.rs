@@ -310,6 +310,9 @@ impl Watches {
                             outbox.push(framed_before(&head, refusal.events.len()));
                             outbox.push(refusal.events);
                         }
+                        if refusal.head.created {
+                            outbox.wake_writers();
+                        }
                         if outbox.is_full() {
                             behind.push(client);
                         }
@@ -389,7 +392,9 @@ impl Subscriber {
             let is_resting = self.upstream_stream.detached.borrow().contains_key(&self.client);
             let asks = Rc::clone(&self.upstream_stream.requests.borrow());
             let is_busy = asks.is_full();
+            let is_creating = self.upstream_stream.coalescer.borrow().is_creating(self.client);
             if !is_resting
+                && !is_creating
                 && !is_busy
                 && let Some(request) = received.take()
             {

@@ -198,6 +198,28 @@ async fn watchers_share_a_watch_and_outlive_the_member_behind_it() {
 }
 
 #[tokio::test]
+async fn requests_that_are_sent_together_are_answered_in_their_order() {
+    let folder = Folder::new("grpc-proxy-order");
+    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let member = start.run().expect("ours is never missing");
+    let proxy = ours(&member.endpoint(), &[]);
+    let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
+    let mut watch = Watch::begin(&client, "k").await;
+    let create = pb::WatchCreateRequest { key: "a".into(), watch_id: 7, ..Default::default() };
+    let create = RequestUnion::CreateRequest(create);
+    let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 7 });
+    // Only the first request needs the cluster. The second one has an id that is in use.
+    for request in [create.clone(), create, cancel] {
+        watch.requests.send(pb::WatchRequest { request_union: Some(request) }).expect("it is open");
+    }
+    for expected in [(7, true, false), (-1, true, true), (7, false, true)] {
+        let answer = watch.next().await;
+        assert_eq!((answer.watch_id, answer.created, answer.canceled), expected);
+    }
+    member.stop();
+}
+
+#[tokio::test]
 async fn slow_watchers_miss_nothing_and_delay_no_others() {
     let folder = Folder::new("grpc-proxy-late");
     let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));

@@ -70,6 +70,8 @@ pub(super) struct Watchers {
     by_id: BTreeMap<i64, Watcher>,
     /// Lowest id that was never assigned automatically.
     unused: i64,
+    /// Id of the watcher that was requested last.
+    newest: i64,
 }
 
 impl Watchers {
@@ -157,8 +159,8 @@ impl WatchCoalescer {
 
     /// Adds a client, with the watchers from its previous stream.
     pub(super) fn add_client(&mut self, client: ClientId, watchers: Watchers) {
-        let Watchers { by_id, unused } = watchers;
-        self.clients.insert(client, Watchers { by_id: BTreeMap::new(), unused });
+        let Watchers { by_id, unused, newest } = watchers;
+        self.clients.insert(client, Watchers { by_id: BTreeMap::new(), unused, newest });
         for (id, watcher) in by_id {
             self.attach(client, id, watcher);
         }
@@ -180,6 +182,13 @@ impl WatchCoalescer {
         watchers
     }
 
+    /// Returns whether the client's last create request is not answered yet. Its next request must
+    /// wait, because only the order ties a response to a create request.
+    pub(super) fn is_creating(&self, client: ClientId) -> bool {
+        let newest = self.clients.get(&client).and_then(|it| it.by_id.get(&it.newest));
+        newest.is_some_and(|watcher| !watcher.created)
+    }
+
     /// Adds a watcher for a client's request.
     pub(super) fn create(&mut self, client: ClientId, request: pb::WatchCreateRequest) {
         let watchers = self.clients.entry(client).or_default();
@@ -194,6 +203,7 @@ impl WatchCoalescer {
             };
             return self.respond(client, refused);
         };
+        watchers.newest = id;
         // Copy the keys, because the buffer they arrived in may hold more.
         let copied = |key: Bytes| Bytes::copy_from_slice(&key);
         let mut filters = request.filters;
