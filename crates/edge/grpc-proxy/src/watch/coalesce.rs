@@ -411,6 +411,11 @@ impl WatchCoalescer {
                 self.respond(client, head);
             }
         }
+        // A member keeps an ended watch until it is canceled, and answers no progress request
+        // meanwhile. The cancel comes last, or progress could pass the watchers that have moved.
+        if !response.created {
+            self.request(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
+        }
     }
 
     /// Passes events on to the watchers that need them.

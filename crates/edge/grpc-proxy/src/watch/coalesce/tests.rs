@@ -362,3 +362,17 @@ fn only_who_asks_for_fragments_gets_them() {
     let all = pb::WatchResponse { events, ..Default::default() }.encode_to_vec();
     assert!(got[&1].1 == got[&2].1 && got[&1].1 == all);
 }
+
+#[test]
+fn a_compacted_watch_is_canceled_so_that_progress_requests_are_answered_again() {
+    let mut relay = WatchCoalescer::default();
+    relay.create(1, pb::WatchCreateRequest { start_revision: 2, ..create("a", 0) });
+    let head = pb::WatchResponse { watch_id: 1, ..Default::default() };
+    relay.handle_response(pb::WatchResponse { created: true, ..head.clone() });
+    relay.handle_response(pb::WatchResponse { canceled: true, compact_revision: 5, ..head });
+    let Some(Output::RequestUpstream(last)) = relay.take_output().pop() else {
+        panic!("the cluster gets no request");
+    };
+    let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 });
+    assert_eq!(last.request_union, Some(cancel));
+}
