@@ -51,6 +51,10 @@ pub(crate) trait AccessRule {
     /// newest state, because a member that lags does not know yet which permissions were granted.
     const PROPOSED: bool = false;
 
+    /// Whether a permission is confirmed with the newest state. Needed for entries whose check at
+    /// apply misses an outdated credential, which a member that lags still accepts.
+    const CONFIRMED: bool = false;
+
     /// Checks whether `auth_info` may make the request. Returns etcd's error if not. Only called
     /// while authentication is on.
     fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError>;
@@ -111,12 +115,22 @@ proposals! {
     pb::PutRequest: permission::put;
     pb::DeleteRangeRequest: permission::delete_range;
     pb::TxnRequest: permission::txn;
-    AuthRequest: permission::auth_request;
+}
+
+impl AccessRule for AuthRequest {
+    const PROPOSED: bool = true;
+    const CONFIRMED: bool = true;
+
+    fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
+        permission::auth_request(auth, auth_info, self)
+    }
 }
 
 macro_rules! only_root {
-    ($($request:ty),* $(,)?) => {
+    (confirmed: $confirmed:literal; $($request:ty),* $(,)?) => {
         $(impl AccessRule for $request {
+            const CONFIRMED: bool = $confirmed;
+
             fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
                 auth.check_admin(auth_info)
             }
@@ -125,13 +139,19 @@ macro_rules! only_root {
     };
 }
 
+// Maintenance must work on a member that lags or has no quorum.
 only_root! {
-    pb::CompactionRequest,
+    confirmed: false;
     pb::DefragmentRequest,
     pb::SnapshotRequest,
     pb::HashRequest,
     pb::HashKvRequest,
     pb::MoveLeaderRequest,
+}
+
+only_root! {
+    confirmed: true;
+    pb::CompactionRequest,
     pb::DowngradeRequest,
     pb::MemberAddRequest,
     pb::MemberRemoveRequest,
@@ -194,15 +214,16 @@ pub(crate) async fn authorize<M: MemberApi, T: AccessRule>(
     caller: &Caller,
     request: T,
 ) -> Result<Authorized<T>, Status> {
-    match authorize_now(member, caller, request) {
-        Ok(permitted) => Ok(permitted),
-        Err((_, request)) if T::PROPOSED && caller.identity().revision != 0 => {
-            member.linearizable().await?;
-            let caller = caller.refresh(member)?;
-            authorize_now(member, &caller, request).map_err(|(status, _)| status)
-        }
-        Err((status, _)) => Err(status),
-    }
+    let has_user = caller.identity().revision != 0;
+    let request = match authorize_now(member, caller, request) {
+        Ok(permitted) if T::CONFIRMED && has_user => permitted.into_parts().0,
+        Ok(permitted) => return Ok(permitted),
+        Err((_, request)) if T::PROPOSED && has_user => request,
+        Err((status, _)) => return Err(status),
+    };
+    member.linearizable().await?;
+    let caller = caller.refresh(member)?;
+    authorize_now(member, &caller, request).map_err(|(status, _)| status)
 }
 
 /// Like [`authorize`], but uses only the state that this member has applied. A refusal returns the

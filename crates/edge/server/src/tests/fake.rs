@@ -50,6 +50,8 @@ pub(super) struct State {
     pub(super) pool_jobs: AtomicUsize,
     pub(super) cluster: FakeCluster,
     pub(super) auth: Mutex<Arc<Auth>>,
+    /// Users and roles that the member applies only for a linearizable read.
+    pub(super) committed_auth: Mutex<Option<Arc<Auth>>>,
     /// Tokens and their users.
     pub(super) tokens: Mutex<BTreeMap<String, String>>,
     pub(super) auth_changes: watch::Sender<u64>,
@@ -89,6 +91,7 @@ impl Default for Fake {
             pool_jobs: AtomicUsize::new(0),
             cluster: FakeCluster::default(),
             auth: Mutex::default(),
+            committed_auth: Mutex::default(),
             tokens: Mutex::default(),
             auth_changes: watch::channel(0).0,
             hasty_settings: Settings { request_timeout: Duration::from_millis(120), ..settings },
@@ -275,6 +278,9 @@ impl MemberApi for Fake {
     }
 
     async fn linearizable(&self) -> Result<(), Status> {
+        if let Some(auth) = self.0.committed_auth.lock().take() {
+            *self.0.auth.lock() = auth;
+        }
         self.0.read_error.lock().clone().map_or(Ok(()), Err)
     }
 

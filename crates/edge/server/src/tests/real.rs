@@ -105,6 +105,11 @@ impl RealMember {
     pub(super) fn skip(&self, time: Duration) {
         *self.clock.skipped.lock() += time;
     }
+
+    /// Returns the current users and roles.
+    pub(super) fn auth(&self) -> Arc<mainstay_apply::Auth> {
+        self.driver.as_ref().expect("the member runs").handle().auth()
+    }
 }
 
 impl Drop for RealMember {

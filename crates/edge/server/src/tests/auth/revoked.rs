@@ -165,3 +165,24 @@ fn a_watcher_from_a_time_without_authentication_is_checked_when_it_goes_on() {
         assert!(ended.canceled && ended.watch_id == 1, "{ended:?}");
     });
 }
+
+#[test]
+fn a_member_that_lags_takes_no_changes_from_an_old_token_of_root() {
+    let (member, lagging) = (member("auth-revoked-lag"), super::super::fake::Running::plain());
+    run(async {
+        let client = Client::connect(&member.address).await;
+        let root = enable(&client).await;
+        let before = member.auth();
+        let (name, password) = ("root".into(), "new".into());
+        let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+        change(&client, &root, "UserChangePassword", &request).await;
+        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        state.tokens.lock().insert("old".into(), "root".into());
+        for method in ["Auth/UserChangePassword", "Cluster/MemberRemove", "KV/Compact"] {
+            *state.auth.lock() = before.clone();
+            *state.committed_auth.lock() = Some(member.auth());
+            let answer = send(&client, "old", &format!("/etcdserverpb.{method}"), Vec::new()).await;
+            assert_eq!(answer.text, INVALID_AUTH_TOKEN.text, "{method}");
+        }
+    });
+}
