@@ -19,6 +19,7 @@ mod peer_urls;
 mod range;
 mod upgrade;
 mod wait_queue;
+mod waiting_reads;
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -41,6 +42,7 @@ use crate::authz::{self, Authorized, Caller, StreamAuth};
 use crate::grpc::Service;
 use crate::member::MemberApi;
 use crate::metrics::{Registry, VersionCalls};
+use waiting_reads::WaitingReads;
 
 /// All services of one shard. Cheap to clone, and bound to its thread.
 pub(crate) struct Services<M>(Rc<Inner<M>>);
@@ -55,6 +57,7 @@ struct Inner<M> {
     audit_log: Option<AuditLog>,
     /// Memory budget for large responses.
     response_budget: ResponseBudget,
+    waiting_reads: WaitingReads,
     /// API version of the last caller, and its counters.
     last_client: RefCell<Option<(Option<HeaderValue>, Arc<VersionCalls>)>>,
 }
@@ -86,6 +89,7 @@ impl<M: MemberApi> Services<M> {
             slow_threshold: slow,
             audit_log,
             response_budget: answers,
+            waiting_reads: WaitingReads::default(),
             last_client,
         }))
     }

@@ -33,6 +33,7 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
         start: Instant,
     ) -> Result<(), Status> {
+        let _reservation = self.0.waiting_reads.reserve(request.len())?;
         let request: pb::RangeRequest = decode(request)?;
         if !request.serializable && self.member().raft_status().learner {
             return Err(errors::NOT_SUPPORTED_FOR_LEARNER.status());
@@ -113,6 +114,8 @@ impl<M: MemberApi> Services<M> {
         if fits_on_shard(self.member(), request, request) {
             return self.range_here(request);
         }
+        let _reservation =
+            self.0.waiting_reads.reserve(request.key.len() + request.range_end.len())?;
         let request = Arc::clone(request);
         let registry = Arc::clone(&self.0.registry);
         let work = move |member: &M| {
@@ -167,11 +170,13 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
         start: Instant,
     ) -> Result<(), Status> {
+        let bytes = request.len();
         let request = nested::decode_txn(request).map_err(undecodable)?;
         self.check_quota(caller, &request, quota::txn_cost(&request)).await?;
         check::txn(&request, self.member().settings().max_txn_ops)
             .map_err(IntoStatus::into_status)?;
         let (kind, reply) = if classify::is_read_only(&request) {
+            let _reservation = self.0.waiting_reads.reserve(bytes)?;
             (Kind::ReadonlyTxn, self.read_txn(caller, request).await)
         } else {
             let request = self.authorize(caller, request).await?;

@@ -43,6 +43,8 @@ pub(super) struct State {
     pub(super) disk_full: AtomicBool,
     /// Error for linearizable reads.
     pub(super) read_error: Mutex<Option<Status>>,
+    /// Whether linearizable reads wait forever.
+    pub(super) reads_hang: AtomicBool,
     /// Error for a log that makes no progress.
     pub(super) log_error: Mutex<Option<Status>>,
     /// Number of handlers that currently wait forever.
@@ -86,6 +88,7 @@ impl Default for Fake {
             db_size: Mutex::new(20_480),
             disk_full: AtomicBool::new(false),
             read_error: Mutex::new(None),
+            reads_hang: AtomicBool::new(false),
             log_error: Mutex::new(None),
             hung: AtomicUsize::new(0),
             pool_jobs: AtomicUsize::new(0),
@@ -278,6 +281,9 @@ impl MemberApi for Fake {
     }
 
     async fn linearizable(&self) -> Result<(), Status> {
+        if self.0.reads_hang.load(Ordering::SeqCst) {
+            self.hang().await;
+        }
         if let Some(auth) = self.0.committed_auth.lock().take() {
             *self.0.auth.lock() = auth;
         }

@@ -1,14 +1,17 @@
 //! Tests for the checks, headers and errors of the services.
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use mainstay_grpc::Code;
 use mainstay_grpc::errors::{self, EtcdError};
 use mainstay_grpc::method::{Kind, METHODS, Rpc};
 use mainstay_proto::{Message as _, etcdserverpb as pb, health};
 use mainstay_types::MemberId;
+use mainstay_types::limits::WAITING_READS_BYTES_MAX;
 use sha2::{Digest as _, Sha256};
 
-use super::client::{Answer, Client, frame, run};
+use super::client::{Answer, Client, eventually, frame, run};
 use super::fake::{MEMBER, Running};
 
 #[track_caller]
@@ -371,5 +374,31 @@ fn a_lone_member_cannot_hand_over_or_step_down() {
         assert_error(&answer, errors::WRONG_DOWNGRADE_VERSION_FORMAT);
         let answer = client.call(path, &ask("3.5")).await;
         assert_error(&answer, errors::INVALID_DOWNGRADE_TARGET_VERSION);
+    });
+}
+
+#[test]
+fn large_requests_of_waiting_reads_have_a_limit() {
+    const RANGE: &str = "/etcdserverpb.KV/Range";
+    let server = Running::plain();
+    let state = &server.member.0;
+    state.reads_hang.store(true, Ordering::SeqCst);
+    run(async {
+        let client = Client::connect(&server.address()).await;
+        let small = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+        let large = pb::RangeRequest { key: vec![1; 1 << 20].into(), ..small.clone() };
+        let _: pb::RangeResponse = client.call(RANGE, &large).await.ok();
+        let hanging = pb::RangeRequest { serializable: false, ..large.clone() };
+        let mut waiting = tokio::task::JoinSet::new();
+        for count in 1..=WAITING_READS_BYTES_MAX >> 20 {
+            let (client, hanging) = (client.clone(), hanging.clone());
+            waiting.spawn(async move { client.call(RANGE, &hanging).await.code });
+            eventually(|| state.hung.load(Ordering::SeqCst) == count).await;
+        }
+        assert_error(&client.call(RANGE, &large).await, errors::TOO_MANY_REQUESTS);
+        let _: pb::RangeResponse = client.call(RANGE, &small).await.ok();
+        waiting.shutdown().await;
+        eventually(|| state.hung.load(Ordering::SeqCst) == 0).await;
+        let _: pb::RangeResponse = client.call(RANGE, &large).await.ok();
     });
 }

@@ -1,0 +1,37 @@
+//! Memory limit for the requests of reads that wait for the applier or the read pool.
+
+use std::cell::Cell;
+
+use mainstay_grpc::{Status, errors};
+use mainstay_types::limits::{LARGE_READ_REQUEST_BYTES, WAITING_READS_BYTES_MAX};
+
+/// Counts the bytes of the large read requests of one shard.
+#[derive(Default)]
+pub(super) struct WaitingReads(Cell<usize>);
+
+/// The share of one request, returned on drop.
+pub(super) struct Reservation<'a> {
+    reads: &'a WaitingReads,
+    bytes: usize,
+}
+
+impl WaitingReads {
+    /// Counts a request of `bytes`. Small requests always pass.
+    ///
+    /// # Errors
+    /// `too many requests` while the limit is reached.
+    pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation<'_>, Status> {
+        let bytes = if bytes < LARGE_READ_REQUEST_BYTES { 0 } else { bytes };
+        if bytes > 0 && self.0.get() >= WAITING_READS_BYTES_MAX {
+            return Err(errors::TOO_MANY_REQUESTS.status());
+        }
+        self.0.set(self.0.get() + bytes);
+        Ok(Reservation { reads: self, bytes })
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.reads.0.set(self.reads.0.get() - self.bytes);
+    }
+}
