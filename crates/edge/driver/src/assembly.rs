@@ -150,6 +150,7 @@ impl Assembly {
             read_pool: pool,
             watch,
             stats,
+            watched_threads: Arc::default(),
             stop,
             space,
             request_ids: RequestIds::new(identity.member, clock.wall()),

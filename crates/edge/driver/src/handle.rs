@@ -29,6 +29,7 @@ use crate::request::{Identity, ProposalResult, RequestError, RequestField, to_re
 use crate::shared::Shared;
 use crate::threads::read_pool::with_reply;
 use crate::threads::stop::StopReason;
+use crate::threads::watchdog::SAMPLE_INTERVAL;
 use crate::watch::WatchStream;
 
 /// The field of `InternalRaftRequest` that names the requesting user.
@@ -318,6 +319,16 @@ impl Handle {
     /// that serves. The future never resolves.
     pub async fn run_mailbox(&self) {
         mailbox::run_mailbox(|| self.shared.consensus.run_pending(ThreadKind::Shard)).await;
+    }
+
+    /// Shows the watchdog that the calling thread runs its tasks. Run it as one task of a
+    /// single-threaded runtime. The future never resolves.
+    pub async fn report_progress(&self) {
+        let activity = self.shared.watched_threads.add_current(Arc::default(), false);
+        loop {
+            activity.begin_turn();
+            tokio::time::sleep(2 * SAMPLE_INTERVAL).await;
+        }
     }
 
     /// Returns the hash of the key space up to `revision`, where 0 means the newest. The hash of a

@@ -34,9 +34,10 @@ use leader::corruption::CorruptionChecker;
 use leader::version_monitor::VersionMonitor;
 use shared::Shared;
 use storage::scrub::Scrub;
-use threads::part;
-use threads::queue::{Receiver, Sender};
+use threads::part::{self, Part};
+use threads::queue::{Receiver, RecvError, Sender};
 use threads::read_pool::ReadPool;
+use threads::watchdog::{SAMPLE_INTERVAL, Watchdog};
 
 pub use handle::{Handle, RaftStatus};
 pub use options::{AutoCompaction, Bootstrap, ByteLimits, Options};
@@ -157,15 +158,51 @@ fn start_threads(options: Options, env: Environment, booted: Booted) -> std::io:
     let Assembly { shared, parts, ready, running, .. } = Assembly::new(options, env, booted, pool);
     let mut threads = Vec::new();
     for (name, part) in parts {
-        let thread = part::spawn(name.thread_name(), part, &shared.clock)?;
+        let thread = spawn_part(name, part, &shared)?;
         // Not joined at the end: the hash of a large store takes seconds.
         if name != PartName::CompactHash {
             threads.push((name, thread));
         }
     }
+    let (watched, until, is_ready) = (Arc::clone(&shared), running.1.clone(), ready.clone());
+    joins.push(spawn("watchdog", move || run_watchdog(&watched, &until, &is_ready))?);
     start_monitors(&shared, &running.1, &mut joins)?;
     let (handle, background) = (Handle { shared }, Some(running.0));
     Ok(Driver { handle, ready, background, parts: threads, joins, is_new })
+}
+
+/// Starts the thread of a part.
+fn spawn_part(
+    name: PartName,
+    mut part: Box<dyn Part>,
+    shared: &Shared,
+) -> std::io::Result<JoinHandle<()>> {
+    let (clock, watched) = (Arc::clone(&shared.clock), Arc::clone(&shared.watched_threads));
+    spawn(name.thread_name(), move || {
+        let writes_disk = matches!(name, PartName::Log | PartName::Committer);
+        let watch = || watched.add_current(part.inbox().wakeup_flag(), writes_disk);
+        // One turn hashes the whole store, which takes long, and no request waits for it.
+        let activity = (name != PartName::CompactHash).then(watch);
+        part::run(&mut *part, &*clock, activity.as_deref());
+    })
+}
+
+/// Publishes the stuck threads, until `running` closes.
+fn run_watchdog(
+    shared: &Shared,
+    running: &Receiver<()>,
+    ready: &tokio::sync::watch::Receiver<bool>,
+) {
+    let mut watchdog = Watchdog::default();
+    while running.recv_timeout(SAMPLE_INTERVAL) == Err(RecvError::Timeout) {
+        let mut threads = shared.watched_threads.all();
+        // During the start, the background thread may wait for the hashes of other members.
+        threads
+            .retain(|thread| *ready.borrow() || thread.name != PartName::Background.thread_name());
+        let is_log_writing = shared.log.progress().is_writing();
+        let stuck = watchdog.sample(&threads, shared.clock.now(), is_log_writing);
+        shared.stats.stuck.store(Arc::new(stuck));
+    }
 }
 
 /// Starts the threads that check versions, pages and hashes, until `running` closes.

@@ -38,6 +38,7 @@ use crate::storage::log_thread::LogHandle;
 use crate::storage::space_monitor::SpaceMonitor;
 use crate::threads::read_pool::ReadPool;
 use crate::threads::stop::StopSignal;
+use crate::threads::watchdog::WatchedThreads;
 use crate::watch::WatchHandle;
 
 /// Shared by all threads of one member.
@@ -67,6 +68,7 @@ pub(crate) struct Shared {
     pub(crate) read_pool: ReadPool,
     pub(crate) watch: WatchHandle,
     pub(crate) stats: Arc<Stats>,
+    pub(crate) watched_threads: Arc<WatchedThreads>,
     pub(crate) stop: StopSignal,
     pub(crate) space: SpaceMonitor,
     pub(crate) request_ids: RequestIds,

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use mainstay_apply::{ApplyError, LeaseChange, Op, Reply};
 use mainstay_mvcc::Counts;
 use mainstay_types::limits::METRIC_REASONS_MAX;
@@ -146,6 +147,15 @@ pub struct ApplyStats {
     pub failure: Histogram,
 }
 
+/// Threads that have had work and made no progress for seconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StuckThreads {
+    /// Their names, as in ARCHITECTURE.md.
+    pub names: Vec<String>,
+    /// Whether none of them has computed or waited for the disk for long. Only a restart helps then.
+    pub is_deadlock: bool,
+}
+
 /// Everything the member's threads record.
 #[derive(Debug)]
 pub struct Stats {
@@ -193,6 +203,8 @@ pub struct Stats {
     pub scrubbed_pages: Counter,
     /// `mainstay_raft_round_interval_seconds`: interval after the last round, in microseconds.
     pub round_interval_micros: Gauge,
+    /// `mainstay_stuck_threads`, and the health endpoints.
+    pub stuck: ArcSwap<StuckThreads>,
     /// `mainstay_raft_unapplied_bytes`: entries of the log that are not applied yet.
     pub unapplied_bytes: Gauge,
     /// `mainstay_db_scrubs_total`: complete passes of the scrub thread.
@@ -333,6 +345,7 @@ impl Default for Stats {
             damaged_pages: Counter::default(),
             scrubbed_pages: Counter::default(),
             round_interval_micros: Gauge::default(),
+            stuck: ArcSwap::default(),
             unapplied_bytes: Gauge::default(),
             scrub_passes: Counter::default(),
             scrub_ended: Gauge::default(),

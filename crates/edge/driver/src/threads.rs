@@ -4,3 +4,4 @@ pub(crate) mod part;
 pub(crate) mod queue;
 pub(crate) mod read_pool;
 pub(crate) mod stop;
+pub(crate) mod watchdog;

@@ -12,6 +12,7 @@ mod gradual_truncate;
 mod lock;
 mod rng;
 mod scheduling;
+mod thread_state;
 mod yield_to_io;
 
 pub use clock::OsClock;
@@ -19,6 +20,7 @@ pub use disk::{OsDisk, OsFile};
 pub use file_stamp::FileStamp;
 pub use rng::OsRng;
 pub use scheduling::{lower_priority, yield_core};
+pub use thread_state::{ThreadProbe, ThreadState};
 pub use yield_to_io::wake_after_io;
 
 #[cfg(test)]

@@ -73,6 +73,8 @@ pub(crate) fn run(
     let mut signals = Signals::listen()?;
     let handle = driver.handle();
     transport.attach(Arc::new(handle.clone()));
+    let watched = handle.clone();
+    transport.spawn_local(Box::new(|| Box::pin(async move { watched.report_progress().await })));
     let member = local_member(config, &handle, login.login);
     // Serve peers first: clients need a quorum.
     let peers = Server::new(peer_sockets, member.clone()).with_audit(audit_log.clone());

@@ -3,13 +3,12 @@
 //! A turn may wait for the disk, but never for input, for time, or for another part. So the
 //! simulator can run the same parts on one thread, under its own clock.
 
-use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mainstay_env::Clock;
 
 use crate::threads::queue::Inbox;
+use crate::threads::watchdog::Activity;
 
 /// Time after which a thread hands the rest of another part's work over to the thread of that part.
 /// A small request may still read large or cold rows, and the thread holds raft's lock meanwhile.
@@ -37,23 +36,16 @@ pub enum NextTurn {
     Never,
 }
 
-/// Starts a thread that runs `part`.
-pub(crate) fn spawn(
-    name: &str,
-    mut part: Box<dyn Part>,
-    clock: &Arc<dyn Clock>,
-) -> std::io::Result<JoinHandle<()>> {
-    let clock = Arc::clone(clock);
-    std::thread::Builder::new().name(name.into()).spawn(move || run(&mut *part, &*clock))
-}
-
-/// Runs `part` on the calling thread, until the part ends or its inbox has no sender.
-pub(crate) fn run(part: &mut dyn Part, clock: &dyn Clock) {
+/// Runs `part` on the calling thread, until the part ends or its inbox has no sender. The turns are
+/// recorded in `activity`.
+pub(crate) fn run(part: &mut dyn Part, clock: &dyn Clock, activity: Option<&Activity>) {
     let until = |time: Duration| time.saturating_sub(clock.now());
     loop {
+        activity.inspect(|activity| activity.begin_turn());
         match part.turn() {
             NextTurn::Now => {}
             NextTurn::OnInput(deadline) => {
+                activity.inspect(|activity| activity.rest_until(deadline));
                 if !part.inbox().wait(deadline.map(until)) {
                     return;
                 }

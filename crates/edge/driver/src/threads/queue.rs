@@ -36,7 +36,7 @@ struct Inner<T> {
     bound: usize,
     senders: AtomicUsize,
     /// See [`Inbox::take_wakeup`].
-    woken: AtomicBool,
+    woken: Arc<AtomicBool>,
 }
 
 struct State<T> {
@@ -63,7 +63,7 @@ pub(crate) fn bounded<T>(bound: usize) -> (Sender<T>, Receiver<T>) {
         emptied: Condvar::new(),
         bound,
         senders: AtomicUsize::new(1),
-        woken: AtomicBool::new(false),
+        woken: Arc::default(),
     });
     (Sender(Arc::clone(&inner)), Receiver(inner))
 }
@@ -244,6 +244,9 @@ pub trait Inbox {
 
     /// Returns whether a sender would have ended [`Inbox::wait`] since the last call.
     fn take_wakeup(&self) -> bool;
+
+    /// Returns a flag that each wake-up sets, and that [`Inbox::wait`] clears before it sleeps.
+    fn wakeup_flag(&self) -> Arc<AtomicBool>;
 }
 
 impl<T> Inbox for Receiver<T> {
@@ -251,6 +254,7 @@ impl<T> Inbox for Receiver<T> {
         let has_senders = || self.0.senders.load(Ordering::Acquire) > 0;
         let mut state = self.0.state.lock();
         if state.items.is_empty() && has_senders() {
+            self.0.woken.store(false, Ordering::Relaxed);
             state.asleep += 1;
             match timeout {
                 // In time or not, the caller checks everything.
@@ -268,6 +272,10 @@ impl<T> Inbox for Receiver<T> {
 
     fn take_wakeup(&self) -> bool {
         self.0.woken.load(Ordering::Relaxed) && self.0.woken.swap(false, Ordering::Relaxed)
+    }
+
+    fn wakeup_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.0.woken)
     }
 }
 

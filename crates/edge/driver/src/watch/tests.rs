@@ -15,7 +15,7 @@ use mainstay_watch::{Body, Event, EventKind, Filters, Header};
 use parking_lot::Mutex;
 
 use super::*;
-use crate::threads::part::spawn;
+use crate::threads::part;
 
 /// A store of one key per revision: `k0` to `k9` in turn.
 #[derive(Default)]
@@ -133,11 +133,14 @@ fn stalled_parts() -> (Arc<Store>, Arc<Stats>, WatchHandle, WatchPart, HistoryPa
     (store, stats, handle, hub, reader)
 }
 
+fn spawn(mut part: Box<dyn Part>) -> JoinHandle<()> {
+    std::thread::spawn(move || part::run(&mut *part, &FrozenClock, None))
+}
+
 fn start_threads() -> (Arc<Store>, Arc<Stats>, WatchHandle, Vec<JoinHandle<()>>) {
     let (store, stats, handle, hub, reader) = stalled_parts();
-    let clock: Arc<dyn Clock> = Arc::new(FrozenClock);
     let parts: [Box<dyn Part>; 2] = [Box::new(hub), Box::new(reader)];
-    let joins = parts.map(|part| spawn("watch", part, &clock).unwrap()).into();
+    let joins = parts.map(spawn).into();
     (store, stats, handle, joins)
 }
 
@@ -345,9 +348,8 @@ fn a_stalled_hub_queues_limited_bytes_and_loses_no_event() {
         handle.publish(store.write_value(value.clone()));
         assert!(handle.queued_bytes() <= WATCH_QUEUE_BYTES_MAX);
     }
-    let clock: Arc<dyn Clock> = Arc::new(FrozenClock);
     let parts: [Box<dyn Part>; 2] = [Box::new(hub), Box::new(reader)];
-    let _joins = parts.map(|part| spawn("watch", part, &clock).unwrap());
+    let _joins = parts.map(spawn);
     let last = store.revision();
     assert_eq!(revisions(&mut stream, last), (2..=last).collect::<Vec<_>>());
     assert_eq!(handle.queued_bytes(), 0);

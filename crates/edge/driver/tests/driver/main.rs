@@ -5,4 +5,5 @@ mod cluster;
 mod damaged;
 mod single_member;
 mod space;
+mod stalls;
 mod support;

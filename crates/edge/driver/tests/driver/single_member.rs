@@ -16,6 +16,7 @@ use mainstay_types::limits::PEER_INBOX_BYTES_MAX;
 use mainstay_types::{Index, MemberId};
 
 use crate::clock::SkippingClock;
+use crate::stalls::stall_applier;
 use crate::support::{Scratch, block_on, patient};
 
 fn start(scratch: &Scratch) -> Driver {
@@ -59,17 +60,6 @@ fn acknowledged_writes_survive_a_restart() {
         });
         driver.stop();
     }
-}
-
-/// Stalls the apply thread in an entry that is too large to be applied inline.
-pub(crate) fn stall_applier(handle: &Handle, clock: &SkippingClock) {
-    clock.stall(Some("apply"));
-    let value = vec![0; 300 << 10].into();
-    drop(handle.propose(
-        RequestField::Put,
-        &pb::PutRequest { key: "large".into(), value, ..Default::default() },
-    ));
-    until("the apply thread stalls", || clock.has_stalled());
 }
 
 /// The apply thread is late here, so the stop finds entries in its queue.

@@ -14,6 +14,9 @@ use crate::grpc::Body;
 use crate::member::MemberApi;
 use crate::metrics::health::{Check, ENDPOINTS};
 
+/// Name of the check for stuck threads. etcd has no such check, so it shows only when it fails.
+const PROGRESS: &str = "progress";
+
 /// Answers a health endpoint. Returns `None` for other paths.
 pub(super) async fn handle<M: MemberApi>(
     http: &Http<M>,
@@ -46,9 +49,24 @@ pub(super) async fn handle<M: MemberApi>(
         if let Some(refusal) = only_get(asked) {
             return Some(refusal);
         }
+        let is_checked = rest.is_empty() && !asked.query("exclude").any(|name| name == PROGRESS);
+        // Answered at once, because the other checks would wait for the stuck thread.
+        if is_checked && let Some(why) = stuck_threads(&http.member, *endpoint == "livez") {
+            let line = format!("[-]{PROGRESS} failed: {why}\n");
+            return Some(error(StatusCode::SERVICE_UNAVAILABLE, &line));
+        }
         return Some(run(http, asked, position, &chosen).await);
     }
     None
+}
+
+/// Names the stuck threads, if there are any. A liveness probe fails only for a deadlock, because a
+/// restart helps with nothing else.
+fn stuck_threads<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
+    let stuck = member.stats().stuck.load();
+    let fails = if is_liveness { stuck.is_deadlock } else { !stuck.names.is_empty() };
+    let what = if stuck.is_deadlock { "deadlocked" } else { "stuck" };
+    fails.then(|| format!("{what} threads: {}", stuck.names.join(", ")))
 }
 
 async fn run<M: MemberApi>(
@@ -172,6 +190,10 @@ async fn health_problem<M: MemberApi>(member: &M, asked: &HttpRequest) -> Option
     }
     if !serializable && member.raft_status().leader == MemberId::NONE {
         return Some("RAFT NO LEADER".to_owned());
+    }
+    // Older manifests use the serializable check as their liveness probe.
+    if let Some(why) = stuck_threads(member, serializable) {
+        return Some(format!("RANGE ERROR:{why}"));
     }
     let failed = read(member, serializable).await.err()?;
     Some(format!("RANGE ERROR:{failed}"))

@@ -119,6 +119,8 @@ macro_rules! proposal {
 
 impl MemberApi for LocalMember {
     async fn run_on_shard(&self) {
+        let handle = self.handle.clone();
+        tokio::task::spawn_local(async move { handle.report_progress().await });
         self.handle.run_mailbox().await;
     }
 

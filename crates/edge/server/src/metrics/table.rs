@@ -186,7 +186,7 @@ fn proposals<M: MemberApi>(t: &mut Table, member: &M) {
     );
 }
 
-/// Bytes in the queues between a client and the db file.
+/// Bytes in the queues between a client and the db file, and threads that do not empty theirs.
 fn queues<M: MemberApi>(t: &mut Table, member: &M) {
     let sizes = member.sizes();
     t.gauge(
@@ -203,6 +203,11 @@ fn queues<M: MemberApi>(t: &mut Table, member: &M) {
         "mainstay_db_pending_bytes",
         "Bytes of the rows that are applied but not in the db file.",
         sizes.db_pending as f64,
+    );
+    t.gauge(
+        "mainstay_stuck_threads",
+        "Threads that have had work and made no progress for five seconds.",
+        member.stats().stuck.load().names.len() as f64,
     );
 }
 

@@ -61,7 +61,7 @@ pub(super) struct State {
     /// Settings with a short request timeout, and whether they apply.
     hasty_settings: Settings,
     is_hasty: AtomicBool,
-    stats: Stats,
+    pub(crate) stats: Stats,
 }
 
 impl Default for Fake {

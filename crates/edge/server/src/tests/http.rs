@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mainstay_driver::stats::StuckThreads;
 use mainstay_grpc::errors;
 use mainstay_proto::etcdserverpb::AlarmMember;
 use mainstay_types::MemberId;
@@ -70,6 +71,36 @@ fn health_tells_alarms_leader_and_read_in_that_order() {
         server.member.0.alarms.lock().push(AlarmMember { member_id: 1, alarm: 1 });
         assert_eq!(health("?serializable=true").await, bad("ALARM NOSPACE"));
         assert_eq!(health("?serializable=true&exclude=NOSPACE").await, good);
+    });
+}
+
+#[test]
+fn a_stuck_thread_fails_readiness_and_a_deadlock_liveness() {
+    let server = Running::plain();
+    let stuck = |is_deadlock| {
+        let names = vec!["apply".to_owned(), "watch".to_owned()];
+        server.member.0.stats.stuck.store(StuckThreads { names, is_deadlock }.into());
+    };
+    run(async {
+        let at = async |path| {
+            let (status, _, body) = get(&server.address(), path).await;
+            (status, body.trim_end().to_owned())
+        };
+        stuck(false);
+        assert_eq!(
+            at("/readyz").await,
+            (503, "[-]progress failed: stuck threads: apply, watch".into())
+        );
+        assert_eq!(at("/health").await.0, 503);
+        for path in ["/livez", "/health?serializable=true", "/readyz?exclude=progress"] {
+            assert_eq!(at(path).await.0, 200, "{path}");
+        }
+        stuck(true);
+        assert_eq!(
+            at("/livez").await,
+            (503, "[-]progress failed: deadlocked threads: apply, watch".into())
+        );
+        assert_eq!(at("/health?serializable=true").await.0, 503);
     });
 }
 

@@ -109,7 +109,7 @@ fn with_counter(has_capacity: bool, test: impl FnOnce(&Combiner, &Tally)) -> Cou
     }));
     let mut own = ConsensusPart { combiner: Arc::clone(&combiner), commands };
     thread::scope(|scope| {
-        scope.spawn(|| part::run(&mut own, &OsClock::new()));
+        scope.spawn(|| part::run(&mut own, &OsClock::new(), None));
         let _stop = StopGuard(&combiner);
         test(&combiner, &tally);
     });

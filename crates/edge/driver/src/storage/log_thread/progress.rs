@@ -89,10 +89,15 @@ impl SyncProgress {
         Some((since, Duration::from_millis(took)))
     }
 
+    /// Returns whether a write is running.
+    pub(crate) fn is_writing(&self) -> bool {
+        self.since.load(Ordering::Relaxed) != 0
+    }
+
     /// Returns whether writes wait behind one that has taken too long.
     pub(crate) fn is_stuck(&self, now: impl FnOnce() -> Duration) -> bool {
         // Called for every read. Most calls find that no write is running.
-        self.since.load(Ordering::Relaxed) != 0
+        self.is_writing()
             && self.durable.load(Ordering::Acquire) < self.given.load(Ordering::Acquire)
             && self.current_write(now()).is_some_and(|(_, took)| took > SLOW_SYNC)
     }
