@@ -408,8 +408,7 @@ impl Applier {
         self.compacted = compacted;
         shared.hashes.clear();
         shared.void_changed_tokens(self.machine.auth());
-        shared.publish_auth(self.machine.auth());
-        shared.view.store(view);
+        shared.publish_auth_with_view(self.machine.auth(), view);
         shared.lease_table.store(Arc::new(self.machine.leases().clone()));
         shared.watch.skip_to(revision);
         if compacted > 0 {

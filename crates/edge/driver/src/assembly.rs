@@ -137,6 +137,7 @@ impl Assembly {
             membership: ArcSwap::new(Arc::clone(machine.membership())),
             alarms: ArcSwap::new(Arc::clone(machine.alarms())),
             auth: ArcSwap::new(Arc::clone(machine.auth())),
+            installing: Mutex::default(),
             tokens: options.simple_token_ttl.map(SimpleTokens::new),
             auth_changes: tokio::sync::watch::channel(0).0,
             backend,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -53,6 +53,8 @@ pub(crate) struct Shared {
     pub(crate) membership: ArcSwap<Membership>,
     pub(crate) alarms: ArcSwap<Alarms>,
     pub(crate) auth: ArcSwap<Auth>,
+    /// Held while the users and the view of a snapshot are published.
+    pub(crate) installing: Mutex<()>,
     /// The simple tokens that entries have made; `None` with another kind of tokens.
     pub(crate) tokens: Option<SimpleTokens>,
     /// Counts the changes of [`Shared::auth`], so that streams check their access again.
@@ -137,6 +139,28 @@ impl Shared {
         if switched {
             self.update_transport();
         }
+    }
+
+    /// Publishes the users and the view of a snapshot in one step. New users must not read the old
+    /// view, and old users must not read the new one. The caller updates the transport.
+    pub(crate) fn publish_auth_with_view(&self, auth: &Arc<Auth>, view: Arc<View>) {
+        let installing = self.installing.lock();
+        self.view.store(view);
+        self.auth.store(Arc::clone(auth));
+        self.status.auth_enabled.store(auth.is_enabled(), Ordering::Release);
+        drop(installing);
+        self.auth_changes.send_modify(|changes| *changes += 1);
+    }
+
+    /// Waits for the end of [`Shared::publish_auth_with_view`]. A read is checked again after it has
+    /// loaded its view, and then sees the users that belong to the view.
+    pub(crate) fn wait_for_installed_auth(&self) {
+        // Orders the load of the view before that of the lock.
+        fence(Ordering::Acquire);
+        if self.installing.is_locked() {
+            drop(self.installing.lock());
+        }
+        fence(Ordering::Acquire);
     }
 
     /// Applies a change from the log to the simple tokens known here.

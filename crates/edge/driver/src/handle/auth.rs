@@ -11,11 +11,13 @@ use super::Handle;
 impl Handle {
     /// Returns whether authentication is on, so that clients have to authenticate.
     pub fn auth_enabled(&self) -> bool {
+        self.shared.wait_for_installed_auth();
         self.shared.status.auth_enabled.load(Ordering::Acquire)
     }
 
     /// Returns users, roles, and whether authentication is on, as of the last applied entry.
     pub fn auth(&self) -> Arc<Auth> {
+        self.shared.wait_for_installed_auth();
         self.shared.auth.load_full()
     }
 
