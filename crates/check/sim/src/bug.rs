@@ -166,6 +166,9 @@ bugs! {
     /// docs/design/back-pressure.md.
     ApplyQueueFlooded = "apply-queue-flooded",
         "orders to publish the view pile up in the queue of a stalled applier";
+    /// docs/design/watches.md.
+    ProgressStarved = "progress-starved",
+        "each progress request replaces the one before, which waits for a watch thread that lags";
 }
 
 impl Bug {

@@ -28,6 +28,7 @@ mod plan;
 mod runner;
 mod schedule;
 mod stats;
+mod watchers;
 mod world;
 
 pub use bug::Bug;

@@ -6,12 +6,10 @@ use mainstay_driver::Bootstrap;
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimRng;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::{ClusterId, KeyRange, MemberId};
-use mainstay_watch::{Create, Filters, StreamId};
+use mainstay_types::{ClusterId, MemberId};
 
 use crate::auth::AuthSetup;
 use crate::bug::Bug;
-use crate::checkers::watch::{StreamState, WatchChecker};
 use crate::clients::{Clients, propose};
 use crate::ctx::{Ctx, end_of_faults};
 use crate::figure8::Figure8;
@@ -21,17 +19,11 @@ use crate::ops::{OpId, PendingOperation};
 use crate::plan::{MS, Plan, SECOND, Time, member};
 use crate::schedule::Event;
 use crate::stats::Stats;
+use crate::watchers::Watcher;
 
 /// Timeout for the recovery after the last fault. Elections, snapshots and the expiry of leases
 /// take most of the time.
 const RECOVERY_TIMEOUT: Time = 180 * SECOND;
-
-/// Client with a watch.
-pub(crate) struct Watcher {
-    checker: WatchChecker,
-    /// Node, life and stream of the current watch.
-    at: Option<(MemberId, u32, StreamId)>,
-}
 
 /// State of a run.
 pub(crate) struct World {
@@ -45,7 +37,7 @@ pub(crate) struct World {
     pub(crate) clients: Clients,
     pub(crate) auth_setup: AuthSetup,
     pub(crate) lease_holders: Vec<Option<LeaseHolder>>,
-    watchers: Vec<Watcher>,
+    pub(crate) watchers: Vec<Watcher>,
     pub(crate) joiners: u64,
     /// Running scenario of figure 8.
     pub(crate) figure8: Option<Figure8>,
@@ -311,89 +303,5 @@ impl World {
             text += &format!("\n  {id}: {description}");
         }
         text
-    }
-
-    fn start_watchers(&mut self) {
-        for n in 0..self.ctx.plan.watchers {
-            let range = match n {
-                0 => KeyRange::from_wire("\0".into(), "\0".into()),
-                1 => KeyRange::from_wire("k00".into(), "k04".into()),
-                _ => KeyRange::single("k01".into()),
-            };
-            let prev_kv = self.ctx.rng.one_in(2);
-            let checker = WatchChecker { range, prev_kv, next: 0, events: 0 };
-            self.watchers.push(Watcher { checker, at: None });
-            self.ctx.schedule.after(2 * SECOND, Event::Watcher(n));
-        }
-    }
-
-    fn run_watcher(&mut self, n: usize) {
-        let longest = if self.faults_ended { SECOND / 2 } else { 2 * SECOND };
-        let delay = 20 * MS + self.ctx.rng.below(longest);
-        self.ctx.schedule.after(delay, Event::Watcher(n));
-        let watcher = &mut self.watchers[n];
-        let Some((id, number, stream)) = watcher.at else { return self.watch_somewhere(n) };
-        let node = self.nodes.get_mut(&id);
-        let incarnation = node.and_then(|node| {
-            let paused = node.faults.paused;
-            node.running
-                .as_mut()
-                .filter(|incarnation| incarnation.number == number)
-                .map(|incarnation| (incarnation, paused))
-        });
-        let Some((incarnation, paused)) = incarnation else {
-            watcher.at = None;
-            return;
-        };
-        if paused {
-            // Some clients give up on a paused member.
-            if self.ctx.rng.one_in(10) {
-                watcher.at = None;
-            }
-            return;
-        }
-        for response in incarnation.watch_take(&mut self.ctx, stream) {
-            self.ctx.log(|| format!("watcher {n} gets {response:?}"));
-            let goes = watcher.checker.check_response(&self.ctx.checkers.kv, id, &response);
-            // Every revision that a client has seen is a floor for later linearizable reads.
-            self.ctx.checkers.acked = self.ctx.checkers.acked.max(response.revision);
-            if goes == StreamState::Ended {
-                self.ctx.stats.count("watchers overtaken by compactions");
-                incarnation.watch_close(stream);
-                watcher.at = None;
-                return;
-            }
-        }
-        match self.ctx.rng.below(40) {
-            0 | 1 => incarnation.watch_progress(&mut self.ctx, stream),
-            2 => {
-                incarnation.watch_close(stream);
-                watcher.at = None;
-            }
-            _ => {}
-        }
-    }
-
-    fn watch_somewhere(&mut self, n: usize) {
-        let id = self.any_node();
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
-        if node.faults.may_be_damaged {
-            return;
-        }
-        let Some(incarnation) = &mut node.running else { return };
-        let checker = &self.watchers[n].checker;
-        let create = Create {
-            range: checker.range.clone(),
-            start_revision: checker.next,
-            filters: Filters::default(),
-            prev_kv: checker.prev_kv,
-            progress_notify: n == 0,
-            fragment: false,
-            watch_id: 0,
-        };
-        self.ctx.stats.count("watches begun");
-        let number = incarnation.number;
-        let stream = incarnation.watch(&mut self.ctx, create);
-        self.watchers[n].at = Some((id, number, stream));
     }
 }

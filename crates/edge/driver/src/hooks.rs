@@ -49,6 +49,8 @@ pub enum Setting {
     OutboxResponses,
     /// Most bytes of events that wait for the watch thread. Read once, at the start.
     WatchQueueBytes,
+    /// Most inputs of one turn of the watch thread.
+    WatchInputs,
     /// Most revisions of one read for watchers.
     HistoryRevisions,
     /// Bytes that one commit moves while the db file shrinks.

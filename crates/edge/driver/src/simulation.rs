@@ -48,6 +48,8 @@ pub struct Queues {
     pub proposal_bytes: u64,
     /// Bytes that wait for the log thread.
     pub log_bytes: u64,
+    /// Bytes of the events that wait for the watch thread.
+    pub watch_bytes: u64,
     /// Orders for the apply thread that have neither entries nor a snapshot.
     pub other_apply_orders: usize,
 }
@@ -93,8 +95,14 @@ impl SimulatedMember {
         Queues {
             proposal_bytes: shared.consensus.proposal_bytes(),
             log_bytes: shared.log.queued_bytes(),
+            watch_bytes: shared.watch.queued_bytes() as u64,
             other_apply_orders: shared.apply.len().saturating_sub(shared.apply.queued()),
         }
+    }
+
+    /// Returns the revision that the watch hub has reached, if no watcher lags behind it.
+    pub fn watched_revision(&self) -> Option<i64> {
+        self.handle.shared.watch.synced_revision()
     }
 
     /// Returns the id of the newest proposal.

@@ -211,6 +211,13 @@ impl WatchHandle {
         self.front.state.batch_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the revision that the hub has reached, if no watcher lags behind it.
+    pub(crate) fn synced_revision(&self) -> Option<i64> {
+        let worker = self.front.worker.upgrade()?;
+        let hub = &worker.lock().hub;
+        (hub.counts().slow_watchers == 0).then(|| hub.revision())
+    }
+
     /// Reports that revisions up to this one are in the published view but were not offered,
     /// because a snapshot was installed or the queue is full. Watchers read them from history.
     pub(crate) fn skip_to(&self, revision: i64) {
@@ -459,12 +466,13 @@ pub(crate) struct WatchPart {
 }
 
 /// Inputs that are handled before everything else is checked.
-const INPUTS_PER_TURN: usize = 256;
+const INPUTS_PER_TURN: u64 = 256;
 
 impl Part for WatchPart {
     fn turn(&mut self) -> NextTurn {
         let worker = &mut *self.worker.lock();
-        for input in std::iter::from_fn(|| self.inputs.try_recv()).take(INPUTS_PER_TURN) {
+        let most = worker.port.hooks.tune(Setting::WatchInputs, INPUTS_PER_TURN) as usize;
+        for input in std::iter::from_fn(|| self.inputs.try_recv()).take(most) {
             if !worker.handle(input) {
                 return NextTurn::Never;
             }

@@ -4,6 +4,7 @@ pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod linear;
 pub(crate) mod members;
+pub(crate) mod progress;
 pub(crate) mod raft;
 pub(crate) mod watch;
 

@@ -3,6 +3,7 @@
 use mainstay_raft::{NodeStatus, Role};
 
 use super::RunningNode;
+use super::observer::WATCH_QUEUE_BYTES;
 use crate::ctx::Ctx;
 
 /// Most bytes of one entry or its rows, with a slice of a compaction. Limits hold give or take so
@@ -42,6 +43,7 @@ impl RunningNode {
         if status.applied > before.applied {
             check("applied entries", memory.applied, 4 * limits.catchup);
         }
+        assert!(queues.watch_bytes <= WATCH_QUEUE_BYTES, "{id} queues too many events");
         let orders = queues.other_apply_orders;
         assert!(orders <= OTHER_APPLY_ORDERS, "{id} has {orders} orders without entries queued");
         if status.last > before.last {

@@ -26,6 +26,9 @@ use crate::plan::Time;
 /// Number of applied entries between two checks of the whole state.
 const DIGEST_EVERY: u64 = 64;
 
+/// Limit of the events that wait for the watch thread, in bytes.
+pub(super) const WATCH_QUEUE_BYTES: u64 = 4 << 10;
+
 /// An action of the driver.
 pub(super) enum Observation {
     Sent(Vec<Message>),
@@ -138,13 +141,15 @@ impl Hooks for Observer {
         }
     }
 
-    fn tune(&self, setting: Setting, _usual: u64) -> u64 {
+    fn tune(&self, setting: Setting, usual: u64) -> u64 {
         let mut rng = self.rng.lock();
         match setting {
             Setting::RoundIntervalMicros if rng.one_in(4) => 0,
             Setting::RoundIntervalMicros => rng.below(self.round_interval + 1),
             Setting::OutboxResponses => 1,
-            Setting::WatchQueueBytes => 2 << 10,
+            Setting::WatchQueueBytes => WATCH_QUEUE_BYTES,
+            Setting::WatchInputs if self.locked_parts.lock().contains(&PartName::Watch) => 2,
+            Setting::WatchInputs => usual,
             Setting::HistoryRevisions => 3,
             Setting::DefragSliceBytes => [4 << 10, 16 << 10, 1 << 20][rng.below(3) as usize],
             Setting::DefragSlackBytes => 4 << 10,

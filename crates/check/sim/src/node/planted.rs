@@ -70,6 +70,7 @@ impl PlantedBug {
             | (Bug::ReadBesideLearner, Step::CountLearners)
             | (Bug::OverlayUnbounded, Step::WaitForDb)
             | (Bug::ApplyQueueFlooded, Step::MergePublishView)
+            | (Bug::ProgressStarved, Step::KeepOldestProgressRequest)
             | (Bug::RenewByDeposed, Step::ConfirmLeader)
             | (Bug::RenewAfterApplied, Step::RenewBeforeApplied)
             | (Bug::CheckRenewalAfterApplied, Step::CheckRenewalAtOnce)

@@ -190,10 +190,15 @@ impl RunningNode {
         id
     }
 
-    /// Requests progress for a stream.
-    pub(crate) fn watch_progress(&mut self, ctx: &mut Ctx, stream: StreamId) {
-        self.streams[&stream].send(WatchCommand::Progress);
-        self.schedule_threads(ctx);
+    /// Requests progress for a stream. Returns `false` if too many of its requests wait.
+    pub(crate) fn watch_progress(&mut self, ctx: &mut Ctx, stream: StreamId) -> bool {
+        let stream = &self.streams[&stream];
+        let has_room = stream.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();
+        if has_room {
+            stream.send(WatchCommand::Progress);
+            self.schedule_threads(ctx);
+        }
+        has_room
     }
 
     /// Returns the responses that wait for a client.

@@ -11,7 +11,7 @@ use mainstay_env::{Clock as _, Rng as _};
 
 use super::{NodeEvent, RunningNode};
 use crate::ctx::Ctx;
-use crate::plan::{MS, SECOND, Time};
+use crate::plan::{MS, SECOND, Time, pick};
 
 /// The simulated thread of a part.
 pub(super) struct Thread {
@@ -25,13 +25,15 @@ pub(super) struct Thread {
     /// Whether the thread gets no turn, and whether it has missed one.
     is_stalled: bool,
     has_missed_turn: bool,
+    /// Most additional time of each turn, while the thread is slow.
+    slowness: Time,
 }
 
 impl Thread {
     pub(super) fn new((name, part): (PartName, Box<dyn Part>)) -> Thread {
         let (is_runnable, is_stalled, has_missed_turn) = (false, false, false);
         let (next, timer) = (NextTurn::Now, None);
-        Thread { name, part, next, is_runnable, timer, is_stalled, has_missed_turn }
+        Thread { name, part, next, is_runnable, timer, is_stalled, has_missed_turn, slowness: 0 }
     }
 
     fn waits_for_input(&self) -> bool {
@@ -46,7 +48,7 @@ impl RunningNode {
             let thread = &self.threads[n];
             let is_woken = thread.waits_for_input() && thread.part.inbox().take_wakeup();
             if is_woken || !thread.is_runnable && matches!(thread.next, NextTurn::Now) {
-                let delay = self.latency(ctx, thread.name);
+                let delay = self.latency(ctx, thread.name) + ctx.jittered(thread.slowness);
                 self.threads[n].is_runnable = true;
                 self.after(ctx, delay, NodeEvent::Turn(n));
             }
@@ -69,16 +71,25 @@ impl RunningNode {
         }
     }
 
-    /// Gives the thread of a part no turn for `time`. In most cases the thread holds the lock
-    /// of its part, as in a slow entry or a sync. Other threads then cannot do its work inline.
+    /// Gives the thread of a part no turn for `time`, or only slow ones. In most cases the thread
+    /// holds the lock of its part, as in a slow entry or a sync. Other threads then cannot do its
+    /// work inline.
     pub(super) fn stall(&mut self, ctx: &mut Ctx, name: PartName, time: Time) {
         let n = self.threads.iter().position(|thread| thread.name == name).expect("a part");
-        if !ctx.faults || std::mem::replace(&mut self.threads[n].is_stalled, true) {
+        let thread = &mut self.threads[n];
+        if !ctx.faults || thread.is_stalled || thread.slowness > 0 {
             return;
         }
-        let holds_lock = !ctx.rng.one_in(3);
-        ctx.stats.count("fault: thread stalled");
-        ctx.log(|| format!("{name:?} of {} stalls for {} ms ({holds_lock})", self.id, time / MS));
+        thread.slowness = pick(&mut ctx.rng, &[0, 0, 0, 0, 400 * MS, 1_500 * MS]);
+        thread.is_stalled = thread.slowness == 0;
+        let holds_lock = !ctx.rng.one_in(4);
+        ctx.stats.count(if thread.is_stalled {
+            "fault: thread stalled"
+        } else {
+            "fault: thread slow"
+        });
+        let how = (thread.slowness / MS, holds_lock);
+        ctx.log(|| format!("{name:?} of {} stalls for {} ms {how:?}", self.id, time / MS));
         if holds_lock {
             self.observer.locked_parts.lock().push(name);
             if name == PartName::Consensus {
@@ -94,7 +105,7 @@ impl RunningNode {
 
     pub(super) fn end_stall(&mut self, ctx: &mut Ctx, n: usize) {
         let thread = &mut self.threads[n];
-        if !std::mem::take(&mut thread.is_stalled) {
+        if !std::mem::take(&mut thread.is_stalled) && std::mem::take(&mut thread.slowness) == 0 {
             return;
         }
         ctx.log(|| format!("{:?} of {} goes on", thread.name, self.id));
@@ -159,7 +170,7 @@ impl RunningNode {
         if self.clock.now() < deadline {
             // The machine was suspended, or its clock has slowed down.
             self.set_timer(ctx, n, deadline);
-        } else if thread.name == PartName::Consensus {
+        } else if thread.name == PartName::Consensus && thread.slowness == 0 {
             self.run_turn(ctx, n);
         } else {
             thread.next = NextTurn::Now;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mainstay_driver::{DbCopy, SnapshotReceiver};
+use mainstay_driver::{DbCopy, RequestError, SnapshotReceiver};
 use mainstay_env::Rng as _;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::MemberId;
@@ -103,12 +103,16 @@ impl RunningNode {
         // A write on the peer thread takes no simulated time. The other way leads through the
         // consensus thread and the log thread, as with a slow disk or a taken lock.
         let is_append = !message.entries.is_empty();
-        if self.slow_disk > 1 || ctx.rng.one_in(if is_append { 2 } else { 16 }) {
-            return self.handle().receive(message).map_err(NodeEnd::disk);
+        let received = if self.slow_disk > 1 || ctx.rng.one_in(if is_append { 2 } else { 16 }) {
+            self.handle().receive(message)
+        } else {
+            self.handle().enqueue_message(message).map(|()| self.handle().process_enqueued())
+        };
+        if received == Err(RequestError::TooManyRequests) {
+            ctx.stats.count("messages dropped at a full queue");
+            return Ok(());
         }
-        self.handle().enqueue_message(message).map_err(NodeEnd::disk)?;
-        self.handle().process_enqueued();
-        Ok(())
+        received.map_err(NodeEnd::disk)
     }
 
     /// Returns whether this message would add entries of its leader's own term to the log.
