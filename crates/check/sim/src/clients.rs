@@ -320,7 +320,7 @@ impl World {
             return self.draw_put(false);
         }
         self.clients.next_lease += 1;
-        let ttl = 2 + self.ctx.rng.below(30) as i64;
+        let ttl = 2 + self.ctx.rng.below(self.ctx.plan.lease_ttl_max - 1) as i64;
         let lease_grant = Some(pb::LeaseGrantRequest { id: self.clients.next_lease, ttl });
         propose(pb::InternalRaftRequest { lease_grant, ..Default::default() })
     }

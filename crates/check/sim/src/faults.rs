@@ -1,5 +1,6 @@
 //! Fault injection: kills, power failures, pauses, network and disk faults, and their repair.
 
+use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng as _;
 use mainstay_env_sim::FailingCall;
 use mainstay_types::MemberId;
@@ -70,10 +71,22 @@ impl World {
             let part = pick(&mut self.ctx.rng, &self.ctx.plan.stalling_parts);
             let longest = self.ctx.plan.stall_max / pick(&mut self.ctx.rng, &[1, 1, 5, 100]);
             let time = MS + self.ctx.rng.below(longest);
-            self.ctx.at_node(0, victim, 0, NodeEvent::Stall(part, time));
+            let is_slow = self.ctx.rng.one_in(4);
+            self.ctx.at_node(0, victim, 0, NodeEvent::Stall { part, time, is_slow });
             if !self.ctx.rng.one_in(3) {
                 return;
             }
+        }
+    }
+
+    /// Stalls the applier of a member, which is soon cut off as well. When the member hears the
+    /// leader again, a snapshot may overtake the entries that wait for its applier.
+    pub(crate) fn stall_and_isolate(&mut self) {
+        if self.ctx.plan.stalling_parts.contains(&PartName::Apply) {
+            let (victim, time) = (self.any_node(), self.ctx.jittered(60 * SECOND));
+            let stall = NodeEvent::Stall { part: PartName::Apply, time, is_slow: false };
+            self.ctx.at_node(0, victim, 0, stall);
+            self.ctx.schedule.after(SECOND, Event::Isolate(victim));
         }
     }
 

@@ -34,8 +34,10 @@ impl World {
         let (voters, learners) = (membership.voters(), membership.learners());
         let Some(change) = self.draw_change(&voters, &learners) else { return };
         self.ctx.stats.count("membership changes asked for");
-        if self.ctx.rng.one_in(4) {
-            self.stall_any_member();
+        match self.ctx.rng.below(8) {
+            0 | 1 => self.stall_any_member(),
+            2 => self.stall_and_isolate(),
+            _ => {}
         }
         let at = self.any_node();
         self.send_request(at, None, Operation::Change(change));
@@ -60,19 +62,20 @@ impl World {
                 }
             });
         }
+        let may_grow = voters.len() < self.ctx.plan.voters_max;
         if !learners.is_empty() && rng.one_in(2) {
             let learner = pick(rng, learners);
             if rng.one_in(4) {
                 return Some(Change::Remove(learner));
             }
-            return self.is_ready(learner).then_some(Change::Promote(learner));
+            return (may_grow && self.is_ready(learner)).then_some(Change::Promote(learner));
         }
         // Small clusters stay small, so that they often have a lone voter.
         let least = self.ctx.plan.voters_min;
         if voters.len() > least && (rng.one_in(2) || voters.len() > least + 1 && rng.one_in(2)) {
             return Some(Change::Remove(pick(rng, voters)));
         }
-        let is_learner = !rng.one_in(3);
+        let is_learner = !may_grow || !rng.one_in(3);
         let id = self.next_joiner();
         let few = voters.len() + learners.len() < least + EXTRA_MEMBERS_MAX;
         few.then(|| Change::Add(Member { is_learner, ..member(id) }))

@@ -78,6 +78,8 @@ pub(crate) struct Plan {
     pub(crate) client_pause_max: Time,
     pub(crate) keys: u64,
     pub(crate) watchers: usize,
+    /// Maximum time to live of a lease, in seconds.
+    pub(crate) lease_ttl_max: u64,
     /// Clients that keep a lease alive.
     pub(crate) lease_holders: usize,
     /// Whether leaders write checkpoints of leases.
@@ -102,6 +104,8 @@ pub(crate) struct Plan {
     pub(crate) change_every: Option<Time>,
     /// Number of voters below which the operator removes none.
     pub(crate) voters_min: usize,
+    /// Number of voters beyond which the operator only adds learners.
+    pub(crate) voters_max: usize,
     /// Time of the last fault.
     pub(crate) end: Time,
 }
@@ -141,6 +145,8 @@ impl Plan {
             message_bytes: pick(rng, &[1 << 20, 1 << 20, 16]),
             change_every: changes.then(|| pick(rng, &[4, 20]) * SECOND),
             voters_min: if is_small { 1 } else { 3 },
+            voters_max: if is_small { pick(rng, &[1, 2, 4]) } else { 6 },
+            lease_ttl_max: pick(rng, &[5, 30]),
             lease_holders: rng.below(3) as usize,
             checkpoints: rng.one_in(4),
             auth: rng.one_in(3),

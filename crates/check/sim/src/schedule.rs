@@ -33,6 +33,8 @@ pub(crate) enum Event {
     Watcher(usize),
     /// Injection of a fault.
     Fault,
+    /// Start of a member's isolation.
+    Isolate(MemberId),
     /// Stall of threads.
     Stall,
     /// Next action of a client that keeps a lease alive.

@@ -1,11 +1,13 @@
 //! Simulated clients that watch keys through any member, and request progress.
 
+use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng as _;
 use mainstay_types::{KeyRange, MemberId};
 use mainstay_watch::{Body, Create, Filters, StreamId};
 
 use crate::checkers::progress::ProgressChecker;
 use crate::checkers::watch::{StreamState, WatchChecker};
+use crate::node::NodeEvent;
 use crate::plan::{MS, SECOND};
 use crate::schedule::Event;
 use crate::world::World;
@@ -113,6 +115,10 @@ impl World {
         if let Some(progress) = progress {
             // A watcher that starts in the member's future would get no progress notification.
             (*progress, checker.next) = (ProgressChecker::default(), 0);
+            if self.ctx.plan.stalling_parts.contains(&PartName::Watch) && self.ctx.rng.one_in(2) {
+                let (part, time) = (PartName::Watch, self.ctx.jittered(60 * SECOND));
+                self.ctx.at_node(0, id, 0, NodeEvent::Stall { part, time, is_slow: true });
+            }
         }
         let create = Create {
             range: checker.range.clone(),

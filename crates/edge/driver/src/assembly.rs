@@ -21,7 +21,7 @@ use crate::consensus::Consensus;
 use crate::consensus::combiner::{Combiner, ConsensusPart};
 use crate::consensus::command::Command;
 use crate::consensus::events::EventQueue;
-use crate::hooks::{Hooks, Step};
+use crate::hooks::Hooks;
 use crate::leader::background::BackgroundTasks;
 use crate::leader::leases::LeaseTimers;
 use crate::options::Options;
@@ -238,10 +238,7 @@ fn new_committer(shared: &Arc<Shared>) -> Committer {
         awaits_disarm: Box::new(move || {
             alarmed.options.quota_auto_disarm_percent > 0 && alarmed.has_nospace_alarm()
         }),
-        publish_view: Arc::new(move || match hooks.skips(Step::MergePublishView) {
-            true => applier.publish_view_again(),
-            false => applier.publish_view(),
-        }),
+        publish_view: Arc::new(move || applier.publish_view(&*hooks)),
         online_defrag: OnlineDefrag::default(),
         quota: Quota::from_flag(shared.options.quota_bytes).limit(),
         disk: Arc::clone(&shared.disk),

@@ -97,6 +97,8 @@ pub enum Step {
     ClearProposedCheckpoint,
     /// Wait for the committer while too many rows are not in the db file.
     WaitForDb,
+    /// Drop the queued entries that a leader's snapshot covers.
+    DropCoveredEntries,
     /// Keep at most one order to publish the view in the applier's queue.
     MergePublishView,
     /// Keep the note of a NOSPACE for the disk while its proposal may still arrive.

@@ -33,6 +33,8 @@ pub(crate) struct Done {
     pub(crate) id: OpId,
     /// Lease that the entry has revoked.
     pub(crate) revoked: Option<i64>,
+    /// Checkpoints of leases in the entry.
+    pub(crate) checkpoints: Vec<pb::LeaseCheckpoint>,
 }
 
 type Outcome = Result<Reply, ApplyError>;
@@ -93,7 +95,7 @@ impl Model {
     pub(crate) fn apply(&mut self, entry: &Entry) -> Option<Done> {
         if entry.kind != EntryKind::Normal {
             let change = mainstay_raft::ConfChange::decode(&entry.data).expect("it was proposed");
-            return Some(Done { id: change.id, revoked: None });
+            return Some(Done { id: change.id, revoked: None, checkpoints: Vec::new() });
         }
         if entry.data.is_empty() {
             return None;
@@ -133,7 +135,8 @@ impl Model {
         }
         let outcome = outcome.map(|reply| with_header(reply, self.revision));
         self.outcomes.insert(id, outcome);
-        Some(Done { id, revoked })
+        let checkpoints = request.lease_checkpoint.unwrap_or_default().checkpoints;
+        Some(Done { id, revoked, checkpoints })
     }
 
     fn put(&mut self, txn: &mut Txn, put: &pb::PutRequest) -> Result<pb::PutResponse, ApplyError> {

@@ -70,6 +70,13 @@ impl LeaseChecker {
         }
     }
 
+    /// Checks an applied checkpoint. A leader that was elected now would count down from it.
+    pub(crate) fn checkpointed(&self, lease: i64, remaining: i64, now: Time) {
+        let Some(promise) = self.promises.get(&lease).filter(|_| remaining > 0) else { return };
+        let early = promise.until.saturating_sub(now + remaining as Time * SECOND);
+        assert!(early <= promise.margin(), "a checkpoint would end lease {lease} {early} us early");
+    }
+
     /// Returns the time to live of a lease whose grant was answered.
     pub(crate) fn ttl(&self, lease: i64) -> Option<Time> {
         self.promises.get(&lease).map(|promise| promise.ttl)

@@ -49,6 +49,9 @@ impl Checkers {
             assert!(self.proposed.insert(done.id), "request {} is applied twice", done.id);
             assert!(!self.refused.contains(&done.id), "request {} was refused", done.id);
         }
+        for checkpoint in done.checkpoints {
+            self.leases.checkpointed(checkpoint.id, checkpoint.remaining_ttl, now);
+        }
         if let Some(lease) = done.revoked {
             self.leases.revoked(lease, now);
         }

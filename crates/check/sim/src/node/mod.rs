@@ -49,8 +49,8 @@ pub(crate) enum NodeEvent {
     Turn(usize),
     /// Deadline of the thread with this number, by the node's clock.
     Timer(usize, Duration),
-    /// The thread of this part gets no turn for this time.
-    Stall(PartName, Time),
+    /// For `time`, the thread of `part` gets no turn, or only slow ones.
+    Stall { part: PartName, time: Time, is_slow: bool },
     /// End of the stall of the thread with this number.
     EndStall(usize),
     /// End of all stalls.
@@ -354,7 +354,7 @@ impl RunningNode {
         match what {
             NodeEvent::Turn(thread) => self.run_turn(ctx, thread),
             NodeEvent::Timer(thread, deadline) => self.timer_expired(ctx, thread, deadline),
-            NodeEvent::Stall(part, time) => self.stall(ctx, part, time),
+            NodeEvent::Stall { part, time, is_slow } => self.stall(ctx, part, time, is_slow),
             NodeEvent::EndStall(thread) => self.end_stall(ctx, thread),
             NodeEvent::EndStalls => (0..self.threads.len()).for_each(|n| self.end_stall(ctx, n)),
             NodeEvent::Defrag => self.poll_defrag(ctx)?,

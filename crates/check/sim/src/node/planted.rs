@@ -71,6 +71,7 @@ impl PlantedBug {
             | (Bug::OverlayUnbounded, Step::WaitForDb)
             | (Bug::ApplyQueueFlooded, Step::MergePublishView)
             | (Bug::ProgressStarved, Step::KeepOldestProgressRequest)
+            | (Bug::ChangeOverSnapshot, Step::DropCoveredEntries)
             | (Bug::RenewByDeposed, Step::ConfirmLeader)
             | (Bug::RenewAfterApplied, Step::RenewBeforeApplied)
             | (Bug::CheckRenewalAfterApplied, Step::CheckRenewalAtOnce)

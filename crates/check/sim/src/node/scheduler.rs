@@ -74,14 +74,14 @@ impl RunningNode {
     /// Gives the thread of a part no turn for `time`, or only slow ones. In most cases the thread
     /// holds the lock of its part, as in a slow entry or a sync. Other threads then cannot do its
     /// work inline.
-    pub(super) fn stall(&mut self, ctx: &mut Ctx, name: PartName, time: Time) {
+    pub(super) fn stall(&mut self, ctx: &mut Ctx, name: PartName, time: Time, is_slow: bool) {
         let n = self.threads.iter().position(|thread| thread.name == name).expect("a part");
         let thread = &mut self.threads[n];
         if !ctx.faults || thread.is_stalled || thread.slowness > 0 {
             return;
         }
-        thread.slowness = pick(&mut ctx.rng, &[0, 0, 0, 0, 400 * MS, 1_500 * MS]);
-        thread.is_stalled = thread.slowness == 0;
+        thread.slowness = if is_slow { pick(&mut ctx.rng, &[400, 1_500]) * MS } else { 0 };
+        thread.is_stalled = !is_slow;
         let holds_lock = !ctx.rng.one_in(4);
         ctx.stats.count(if thread.is_stalled {
             "fault: thread stalled"

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use mainstay_raft::{Entry, Snapshot};
 
+use crate::hooks::{Hooks, Step};
 use crate::threads::queue::{Receiver, Sender, bounded};
 
 /// Order for the apply thread.
@@ -61,10 +62,12 @@ impl ApplyHandle {
 
     /// Queues a snapshot in place of the entries and snapshots that it covers. Raft's backlog no
     /// longer counts them, so they would pile up behind an applier that is stuck.
-    pub(crate) fn install(&self, snapshot: Snapshot) {
+    pub(crate) fn install(&self, snapshot: Snapshot, hooks: &dyn Hooks) {
         use ApplyCommand::{Apply, InstallSnapshot};
         self.queued.fetch_add(1, Ordering::AcqRel);
-        let is_covered = |queued: &ApplyCommand| matches!(queued, Apply(_) | InstallSnapshot(_));
+        let drops = !hooks.skips(Step::DropCoveredEntries);
+        let is_covered =
+            |queued: &ApplyCommand| drops && matches!(queued, Apply(_) | InstallSnapshot(_));
         let covered = self.commands.send_replacing(InstallSnapshot(snapshot), is_covered);
         self.queued.fetch_sub(covered, Ordering::AcqRel);
     }
@@ -79,13 +82,11 @@ impl ApplyHandle {
     }
 
     /// Publishes a view of the newest commit, because older views hold pages of the file.
-    pub(crate) fn publish_view(&self) {
+    pub(crate) fn publish_view(&self, hooks: &dyn Hooks) {
+        if hooks.skips(Step::MergePublishView) {
+            return self.commands.force_send(ApplyCommand::PublishView);
+        }
         self.send_once(ApplyCommand::PublishView);
-    }
-
-    /// Like [`ApplyHandle::publish_view`] without the limit of one order, for the simulator.
-    pub(crate) fn publish_view_again(&self) {
-        self.commands.force_send(ApplyCommand::PublishView);
     }
 
     /// Queues a command, in place of one of the same kind.

@@ -107,7 +107,7 @@ impl Consensus {
             && let Some((_, snapshot)) = self.pending_install.take()
         {
             fail_point!("raftBeforeApplySnap");
-            self.shared.apply.install(*snapshot);
+            self.shared.apply.install(*snapshot, &*self.shared.hooks);
             fail_point!("raftAfterApplySnap");
         }
     }
