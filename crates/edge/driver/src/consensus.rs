@@ -86,6 +86,8 @@ pub(crate) struct Consensus {
     unconfirmed_reads: BTreeMap<u64, Vec<ReadReplySender>>,
     /// Confirmed reads that wait for their index to be applied.
     unapplied_reads: BTreeMap<Index, Vec<ReadReplySender>>,
+    /// Callers that wait for the commit of the entry with this index and term.
+    uncommitted: Vec<(Index, Term, ReadReplySender)>,
     /// A leader's snapshot on its way to the log, installed once it is durable.
     pending_install: Option<(Mark, Box<Snapshot>)>,
     /// Files of snapshots whose messages raft is about to send.
@@ -130,6 +132,7 @@ impl Consensus {
             new_reads: Vec::new(),
             unconfirmed_reads: BTreeMap::new(),
             unapplied_reads: BTreeMap::new(),
+            uncommitted: Vec::new(),
             pending_install: None,
             outgoing_snapshots: BTreeMap::new(),
             advance_due,
@@ -187,8 +190,12 @@ impl Consensus {
         self.shared.consensus.count_taken(command.proposal_bytes());
         match command {
             Command::Propose { id, data } => self.feed(Input::Propose { id, data }),
-            Command::ProposeAsLeader { id, term, data } => {
+            Command::ProposeAsLeader { id, term, data, on_commit } => {
+                let index = self.member.status().last.next();
                 self.feed(Input::ProposeAsLeader { id, term, data });
+                if let Some(slot) = on_commit {
+                    self.await_commit(index, term, slot);
+                }
             }
             Command::ProposeChange { id, change } => {
                 // The previous change may have been answered since this turn began. Raft drops a
@@ -224,6 +231,7 @@ impl Consensus {
             self.shared.hooks.effects(&mut self.member, &mut self.effects);
             // Published first: the applier checks who leads when it applies a term's first entry.
             self.publish_status();
+            self.complete_commit_waits();
             if self.effects.is_empty() {
                 return self.drop_unwanted_snapshots();
             }

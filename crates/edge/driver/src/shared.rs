@@ -195,7 +195,12 @@ impl Shared {
         request.id = self.next_request_id();
         let data = Bytes::from(request.encode_to_vec());
         // Callers retry on their next tick, so a dropped proposal is harmless.
-        let _ = self.consensus.try_send(Command::ProposeAsLeader { id: request.id, term, data });
+        let _ = self.consensus.try_send(Command::ProposeAsLeader {
+            id: request.id,
+            term,
+            data,
+            on_commit: None,
+        });
     }
 
     /// Returns whether the NOSPACE alarm of this member is raised.

@@ -166,7 +166,7 @@ impl Timer {
         self.schedule_checkpoint(now, id);
     }
 
-    /// Records that the entry is applied which was proposed for a [`Renewal::ClearCheckpoint`] with
+    /// Records that the entry is committed which was proposed for a [`Renewal::ClearCheckpoint`] with
     /// this number. The checkpoints that were proposed before that entry cannot follow it.
     pub fn cleared(&mut self, id: LeaseId, proposed: u32) {
         if let Some(clock) = self.leases.get_mut(&id) {
@@ -187,7 +187,7 @@ impl Timer {
         if clock.expiry <= now {
             return Renewal::Expired;
         }
-        // Extended before the clearing, which takes as long as the state machine lags.
+        // Extended before the clearing, so that later checkpoints contain the extension.
         clock.expiry = clock.expiry.max(now + seconds(clock.ttl));
         if clock.remaining > 0 || clock.settled < clock.proposed {
             // Also when checkpoints are disabled. etcd would renew the lease only for its remaining

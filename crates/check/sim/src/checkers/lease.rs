@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use mainstay_apply::{ApplyError, Reply};
+use mainstay_types::Index;
 
 use crate::ops::{Operation, PendingOperation};
 use crate::plan::{MS, SECOND, Time};
@@ -27,6 +28,8 @@ impl Promise {
 #[derive(Default)]
 pub(crate) struct LeaseChecker {
     promises: BTreeMap<i64, Promise>,
+    /// Leases whose checkpoint is shorter than their promise, with the commit index at that time.
+    short_checkpoints: BTreeMap<i64, Index>,
     /// Number of leases that have ended without a request.
     pub(crate) expired: u64,
 }
@@ -70,11 +73,22 @@ impl LeaseChecker {
         }
     }
 
-    /// Checks an applied checkpoint. A leader that was elected now would count down from it.
-    pub(crate) fn checkpointed(&self, lease: i64, remaining: i64, now: Time) {
+    /// Records an applied checkpoint, while the log is committed up to `commit`. A leader that was
+    /// elected now would apply that much, and count down from the last checkpoint.
+    pub(crate) fn checkpointed(&mut self, lease: i64, remaining: i64, now: Time, commit: Index) {
+        self.short_checkpoints.remove(&lease);
         let Some(promise) = self.promises.get(&lease).filter(|_| remaining > 0) else { return };
-        let early = promise.until.saturating_sub(now + remaining as Time * SECOND);
-        assert!(early <= promise.margin(), "a checkpoint would end lease {lease} {early} us early");
+        if promise.until > now + remaining as Time * SECOND + promise.margin() {
+            self.short_checkpoints.insert(lease, commit);
+        }
+    }
+
+    /// Checks that every checkpoint that breaks a promise was cleared by an entry which was
+    /// committed before the promise.
+    pub(crate) fn applied(&self, index: Index) {
+        for (lease, commit) in &self.short_checkpoints {
+            assert!(index < *commit, "a checkpoint would end lease {lease} before its time");
+        }
     }
 
     /// Returns the time to live of a lease whose grant was answered.

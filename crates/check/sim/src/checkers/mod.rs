@@ -11,7 +11,7 @@ pub(crate) mod watch;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_raft::Entry;
-use mainstay_types::MemberId;
+use mainstay_types::{Index, MemberId};
 
 use crate::ops::{OpId, Operation, PendingOperation, Reply};
 use crate::plan::Time;
@@ -39,8 +39,8 @@ impl Checkers {
         self.refused.insert(id);
     }
 
-    /// Checks an entry that a member applies.
-    pub(crate) fn check_applying(&mut self, by: MemberId, entry: &Entry, now: Time) {
+    /// Checks an entry that a member applies, whose commit index is `commit`.
+    pub(crate) fn check_applying(&mut self, by: MemberId, entry: &Entry, commit: Index, now: Time) {
         if !self.raft.check_applying(by, entry) {
             return;
         }
@@ -49,9 +49,11 @@ impl Checkers {
             assert!(self.proposed.insert(done.id), "request {} is applied twice", done.id);
             assert!(!self.refused.contains(&done.id), "request {} was refused", done.id);
         }
+        let commit = self.raft.commit_index().max(commit);
         for checkpoint in done.checkpoints {
-            self.leases.checkpointed(checkpoint.id, checkpoint.remaining_ttl, now);
+            self.leases.checkpointed(checkpoint.id, checkpoint.remaining_ttl, now, commit);
         }
+        self.leases.applied(entry.index);
         if let Some(lease) = done.revoked {
             self.leases.revoked(lease, now);
         }

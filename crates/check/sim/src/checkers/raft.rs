@@ -160,6 +160,11 @@ impl RaftChecker {
         self.leaders.last_key_value().is_none_or(|(newest, _)| *newest <= term)
     }
 
+    /// Returns the last index that any member knows to be committed.
+    pub(crate) fn commit_index(&self) -> Index {
+        Index(self.committed.len() as u64)
+    }
+
     /// Returns the last index that any member has applied.
     pub(crate) fn applied_index(&self) -> Index {
         Index(self.applied.len() as u64)

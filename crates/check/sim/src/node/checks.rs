@@ -41,7 +41,10 @@ impl RunningNode {
                     ctx.stats.count("entries written right behind a snapshot");
                 }
             }
-            Observation::Reconfigured => self.check_conf = true,
+            Observation::Reconfigured { is_late } => {
+                self.check_conf = true;
+                ctx.stats.add("changes applied behind a snapshot", is_late.into());
+            }
             Observation::ReceivedSnapshot(index) => {
                 self.check_conf = true;
                 self.received_snapshots.push(index);
@@ -55,7 +58,8 @@ impl RunningNode {
             Observation::Applied(entry, batch) => {
                 ctx.stats.events += 1;
                 ctx.log(|| format!("{} applies {} of term {}", self.id, entry.index, entry.term));
-                ctx.checkers.check_applying(self.id, &entry, ctx.schedule.now());
+                let commit = self.handle().raft_status().committed;
+                ctx.checkers.check_applying(self.id, &entry, commit, ctx.schedule.now());
                 if let Some(batch) = batch.filter(|_| !self.may_be_damaged) {
                     ctx.checkers.raft.check_batch(self.id, entry.index, &batch);
                 }

@@ -41,8 +41,11 @@ pub(super) enum Observation {
     Logged(Option<Term>, Vec<Entry>),
     /// A leader's snapshot went to the log.
     ReceivedSnapshot(Index),
-    /// Raft was told that a change of the configuration is applied.
-    Reconfigured,
+    /// Raft was told that a change of the configuration is applied. A late one is older than
+    /// raft's snapshot.
+    Reconfigured {
+        is_late: bool,
+    },
     SnapshotWanted,
     SnapshotTaken,
     Ignored(MemberId, StepError),
@@ -72,8 +75,8 @@ impl Observer {
 
 impl Hooks for Observer {
     fn input(&self, member: &mut MemberCore, input: Input) -> Option<Input> {
-        if matches!(input, Input::ConfChangeApplied { .. }) {
-            self.record(Observation::Reconfigured);
+        if let Input::ConfChangeApplied { index, .. } = input {
+            self.record(Observation::Reconfigured { is_late: index < member.status().first });
         }
         let input = match &self.planted {
             Some(planted) => planted.lock().input(member, input)?,

@@ -135,16 +135,14 @@ impl RunningNode {
             let before = (self.member.last_request_id(), self.handle().proposals_pending());
             let polled = task.future.as_mut().poll(&mut Context::from_waker(&waker));
             let id = self.member.last_request_id();
-            if id != before.0 {
+            // A renewal may clear a checkpoint, and be refused all the same.
+            if id != before.0 && !task.is_renewal {
                 task.proposal = Some(id);
             }
             // A proposal is queued at once, or when the window has room.
             let is_queued = polled.is_pending() && self.handle().proposals_pending() > before.1;
             if let (Some(op), Some(id)) = (task.op, task.proposal) {
-                // A refused renewal may have cleared a checkpoint.
-                if !task.is_renewal {
-                    ctx.checkers.request_ids.insert(op, id);
-                }
+                ctx.checkers.request_ids.insert(op, id);
                 if is_queued {
                     self.unproposed.insert(id);
                 } else if id != before.0 && polled.is_pending() {

@@ -14,8 +14,9 @@ use crate::request::RequestError;
 pub(crate) enum Command {
     /// Append an encoded InternalRaftRequest. The reply slot is in the waiters' table.
     Propose { id: u64, data: Bytes },
-    /// As `Propose`, but only while this member leads in `term`.
-    ProposeAsLeader { id: u64, term: Term, data: Bytes },
+    /// As `Propose`, but only while this member leads in `term`. `on_commit` gets a reply when the
+    /// entry is committed, however far the applier lags, or `NoLeader`.
+    ProposeAsLeader { id: u64, term: Term, data: Bytes, on_commit: Option<ReadReplySender> },
     /// Append a change of the configuration. The reply slot is in the waiters' table.
     ProposeChange { id: u64, change: ConfChange },
     /// Reply when this member's view reflects every write acknowledged before.
@@ -61,7 +62,7 @@ impl Command {
     }
 }
 
-/// Reply channel of a linearizable read, with the mailbox of the reading thread.
+/// Reply channel of a linearizable read or a wait for a commit, with the mailbox of the reading thread.
 pub(crate) struct ReadReplySender {
     sender: oneshot::Sender<Result<(), RequestError>>,
     mailbox: Option<Arc<Mailbox>>,

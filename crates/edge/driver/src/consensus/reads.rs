@@ -1,7 +1,9 @@
-//! The part of consensus that deals with linearizable reads (docs/design/reads.md).
+//! The part of consensus that deals with linearizable reads (docs/design/reads.md), and with
+//! callers that wait for a commit.
 
 use mainstay_member::Input;
-use mainstay_types::Index;
+use mainstay_raft::Role;
+use mainstay_types::{Index, Term};
 
 use super::Consensus;
 use crate::consensus::command::{ReadReplySender, reply_all};
@@ -34,6 +36,27 @@ impl Consensus {
         let later = self.unapplied_reads.split_off(&self.applied.next());
         let ready = std::mem::replace(&mut self.unapplied_reads, later);
         reply_all(ready.into_values().flatten(), &Ok(()));
+    }
+
+    /// Waits for the commit of a leader's proposal, if raft has appended it at `index`.
+    pub(super) fn await_commit(&mut self, index: Index, term: Term, slot: ReadReplySender) {
+        if self.member.entry_term(index) == Some(term) {
+            self.uncommitted.push((index, term, slot));
+        } else {
+            reply_all(std::iter::once(slot), &Err(RequestError::NoLeader));
+        }
+    }
+
+    pub(super) fn complete_commit_waits(&mut self) {
+        if self.uncommitted.is_empty() {
+            return;
+        }
+        let status = self.member.status();
+        let is_deposed = |term| status.role != Role::Leader || status.term != term;
+        let failed = self.uncommitted.extract_if(.., |(_, term, _)| is_deposed(*term));
+        reply_all(failed.map(|(.., slot)| slot), &Err(RequestError::NoLeader));
+        let committed = self.uncommitted.extract_if(.., |(index, ..)| *index <= status.commit);
+        reply_all(committed.map(|(.., slot)| slot), &Ok(()));
     }
 
     pub(super) fn refuse_all_reads(&mut self, error: &RequestError) {

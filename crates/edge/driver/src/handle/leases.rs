@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use mainstay_apply::AuthInfo;
 use mainstay_lease::{LeaseTable, Renewal};
-use mainstay_types::LeaseId;
 use mainstay_types::limits::LEASE_CHECKPOINTS_PER_ENTRY;
+use mainstay_types::{LeaseId, Term};
 
-use super::Handle;
+use super::{Handle, encode_request};
 use crate::consensus::command::{Command, ReadReplySender};
 use crate::hooks::Step;
 use crate::leader::lease_checkpoints::clear_request;
@@ -39,7 +39,7 @@ impl Handle {
     }
 
     /// Extends a lease; returns its TTL in seconds. Waits for the applier only if the lease is
-    /// unknown or has a checkpoint.
+    /// unknown.
     ///
     /// # Errors
     /// `LeaseNotFound` when there is no such lease or it has expired. `NoLeader` when this member
@@ -60,11 +60,11 @@ impl Handle {
                 timers.renew(lease);
                 Box::pin(self.confirm_leader()).await?;
             }
-            match timers.renew(lease).ok_or(RequestError::NoLeader)? {
+            let (renewal, term) = timers.renew(lease).ok_or(RequestError::NoLeader)?;
+            match renewal {
                 Renewal::Renewed(ttl) => return Ok(ttl),
-                // After clearing, no new checkpoint is made for a while, so the loop ends.
                 Renewal::ClearCheckpoint(proposed) => {
-                    Box::pin(self.clear_checkpoint(lease, proposed)).await?;
+                    return Box::pin(self.clear_checkpoint(lease, term, proposed)).await;
                 }
                 Renewal::Missing if has_caught_up => return Err(RequestError::LeaseNotFound),
                 // Another member may have answered the grant already (semantics 7.7).
@@ -132,22 +132,31 @@ impl Handle {
         }
     }
 
-    /// Clears the checkpoint of a lease, and waits until the change is applied. `proposed` is the
-    /// number of [`Renewal::ClearCheckpoint`].
-    async fn clear_checkpoint(&self, lease: LeaseId, proposed: u32) -> Result<(), RequestError> {
-        let timers = &self.shared.leases;
-        let term = timers.with_timer(|_, _, term| term);
+    /// Clears the checkpoint of a lease that was just extended in `term`, and returns its TTL once the entry
+    /// is committed. Later checkpoints contain the extension. `proposed` is the number of
+    /// [`Renewal::ClearCheckpoint`].
+    async fn clear_checkpoint(
+        &self,
+        lease: LeaseId,
+        term: Term,
+        proposed: u32,
+    ) -> Result<i64, RequestError> {
+        let Shared { leases: timers, hooks, clock, .. } = &*self.shared;
         let is_applied = || self.lease_table().lease(lease).is_none_or(|lease| lease.remaining > 0);
-        if !self.shared.hooks.skips(Step::ClearProposedCheckpoint) || is_applied() {
-            self.propose(RequestField::LeaseCheckpoint, &clear_request(&[lease])).await?;
+        if !hooks.skips(Step::ClearProposedCheckpoint) || is_applied() {
+            let (id, field) = (self.shared.next_request_id(), RequestField::LeaseCheckpoint);
+            let data = encode_request(id, &AuthInfo::default(), field, &clear_request(&[lease]));
+            let (slot, committed) = ReadReplySender::new();
+            self.send_batched(Command::ProposeAsLeader { id, term, data, on_commit: Some(slot) })?;
+            self.within_timeout(clock.now(), committed).await??;
         }
-        // The timer of a later term counts its own checkpoints.
-        timers.with_timer(|timer, _, now_leads| {
-            if term == Some(now_leads) {
-                timer.cleared(lease, proposed);
-            }
+        let granted = timers.with_timer(|timer, now, leads_in| {
+            // The timer of a later term has neither the extension nor these checkpoints.
+            let (granted, _) = timer.time_to_live(now, lease).filter(|_| leads_in == term)?;
+            timer.cleared(lease, proposed);
+            Some(granted)
         });
-        Ok(())
+        granted.flatten().ok_or(RequestError::NoLeader)
     }
 
     /// Clears all checkpoints. Called before a member may lead that does not support them.

@@ -103,10 +103,10 @@ impl LeaseTimers {
         }
     }
 
-    /// Renews a lease. Returns `None` when this member counts no leases down.
-    pub(crate) fn renew(&self, id: LeaseId) -> Option<Renewal> {
+    /// Renews a lease, in the returned term. Returns `None` when this member counts no leases down.
+    pub(crate) fn renew(&self, id: LeaseId) -> Option<(Renewal, Term)> {
         fail_point!("beforeCheckpointInLeaseRenew");
-        self.with_timer(|timer, now, _| timer.renew(now, id))
+        self.with_timer(|timer, now, term| (timer.renew(now, id), term))
     }
 
     pub(crate) fn times(&self, id: LeaseId) -> Option<LeaseTimes> {
@@ -143,7 +143,7 @@ mod tests {
         assert_eq!(promote(2), None, "a follower");
         timers.lead(Some(Term(4)));
         assert_eq!(promote(2), None, "the applier lags");
-        assert_eq!(promote(4), Some(Renewal::Renewed(1000)));
+        assert_eq!(promote(4), Some((Renewal::Renewed(1000), Term(4))));
         timers.lead(None);
         assert_eq!(promote(4), None, "deposed before the entry was applied");
     }
