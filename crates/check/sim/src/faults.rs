@@ -1,6 +1,5 @@
 //! Fault injection: kills, power failures, pauses, network and disk faults, and their repair.
 
-use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng as _;
 use mainstay_env_sim::FailingCall;
 use mainstay_types::MemberId;
@@ -76,17 +75,6 @@ impl World {
             if !self.ctx.rng.one_in(3) {
                 return;
             }
-        }
-    }
-
-    /// Stalls the applier of a member, which is soon cut off as well. When the member hears the
-    /// leader again, a snapshot may overtake the entries that wait for its applier.
-    pub(crate) fn stall_and_isolate(&mut self) {
-        if self.ctx.plan.stalling_parts.contains(&PartName::Apply) {
-            let (victim, time) = (self.any_node(), self.ctx.jittered(60 * SECOND));
-            let stall = NodeEvent::Stall { part: PartName::Apply, time, is_slow: false };
-            self.ctx.at_node(0, victim, 0, stall);
-            self.ctx.schedule.after(SECOND, Event::Isolate(victim));
         }
     }
 

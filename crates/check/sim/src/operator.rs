@@ -1,13 +1,14 @@
 //! Simulated operator, who adds, promotes and removes members.
 
 use mainstay_driver::Bootstrap;
+use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng as _;
 use mainstay_membership::{Change, Member, Membership};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::MemberId;
 
 use crate::clients::propose;
-use crate::node::Node;
+use crate::node::{Node, NodeEvent};
 use crate::ops::Operation;
 use crate::plan::{MS, SECOND, member, pick};
 use crate::schedule::Event;
@@ -34,15 +35,42 @@ impl World {
         let (voters, learners) = (membership.voters(), membership.learners());
         let Some(change) = self.draw_change(&voters, &learners) else { return };
         self.ctx.stats.count("membership changes asked for");
-        match self.ctx.rng.below(8) {
-            0 | 1 => self.stall_any_member(),
-            2 => self.stall_and_isolate(),
-            _ => {}
+        if let Change::Add(Member { id, is_learner: true, .. }) = change
+            && self.ctx.rng.one_in(3)
+        {
+            self.stall_applier_before_adding(id);
+        } else if self.ctx.rng.one_in(4) {
+            self.stall_any_member();
         }
-        let at = self.any_node();
+        let at =
+            self.leader().filter(|_| self.ctx.rng.one_in(2)).unwrap_or_else(|| self.any_node());
         self.send_request(at, None, Operation::Change(change));
         if let Some(leader) = self.leader() {
             self.ctx.maybe_kill(6, leader, "fault: killed during a membership change");
+        }
+    }
+
+    /// Stalls the applier of a member, so that the addition of `learner` waits in its queue.
+    fn stall_applier_before_adding(&mut self, learner: MemberId) {
+        if self.ctx.plan.stalling_parts.contains(&PartName::Apply) {
+            let (stalled, time) = (self.any_node(), self.ctx.jittered(90 * SECOND));
+            let stall = NodeEvent::Stall { part: PartName::Apply, time, is_slow: false };
+            self.ctx.at_node(0, stalled, 0, stall);
+            self.ctx.schedule.after(2 * SECOND, Event::LeaveBehind { stalled, learner });
+        }
+    }
+
+    /// Cuts a stalled member off, while the others change the learner again and write much. A
+    /// snapshot with the second change may then overtake the first one.
+    pub(crate) fn leave_behind(&mut self, stalled: MemberId, learner: MemberId) {
+        let Some(leader) = self.leader().filter(|_| !self.faults_ended) else { return };
+        self.isolate(stalled, 20 * SECOND);
+        let promotes = self.is_ready(learner) && self.ctx.plan.voters_max > 2;
+        let change = if promotes { Change::Promote(learner) } else { Change::Remove(learner) };
+        self.send_request(leader, None, Operation::Change(change));
+        for _ in 0..self.ctx.rng.below(120) {
+            let put = self.draw_put(false);
+            self.send_request(leader, None, put);
         }
     }
 

@@ -33,8 +33,8 @@ pub(crate) enum Event {
     Watcher(usize),
     /// Injection of a fault.
     Fault,
-    /// Start of a member's isolation.
-    Isolate(MemberId),
+    /// Isolation of a member whose applier is stalled, and a further change of a new learner.
+    LeaveBehind { stalled: MemberId, learner: MemberId },
     /// Stall of threads.
     Stall,
     /// Next action of a client that keeps a lease alive.

@@ -145,8 +145,7 @@ impl World {
             Event::Timeout(op) => self.handle_timeout(op),
             Event::Watcher(watcher) => self.run_watcher(watcher),
             Event::Fault => self.inject_fault(),
-            Event::Isolate(_) if self.faults_ended => {}
-            Event::Isolate(id) => self.isolate(id, 40 * SECOND),
+            Event::LeaveBehind { stalled, learner } => self.leave_behind(stalled, learner),
             Event::Stall => self.inject_stall(),
             Event::LeaseHolder(holder) => self.run_lease_holder(holder),
             Event::Repair(repair) => self.repair(repair),
