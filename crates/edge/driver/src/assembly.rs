@@ -162,6 +162,7 @@ impl Assembly {
             disk,
             hooks,
             incompatible_peers: Mutex::default(),
+            old_peers: Mutex::default(),
             warned_peers: Mutex::default(),
             initial_members: if is_new { options.bootstrap.members() } else { &[] }.to_vec(),
             options,

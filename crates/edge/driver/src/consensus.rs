@@ -32,6 +32,7 @@ use parking_lot::Mutex;
 
 use crate::apply::{Applier, inline};
 use crate::hooks::{Setting, Step};
+use crate::peers::auth_barrier::AuthBarrier;
 use crate::peers::transport::DbCopy;
 use crate::request::RequestError;
 use crate::shared::Shared;
@@ -66,6 +67,7 @@ pub(crate) struct Consensus {
     effects: Vec<Effect>,
     next_tick: Duration,
     pacer: RoundPacer,
+    auth_barrier: AuthBarrier,
     /// Time before which no round begins. The log thread runs a turn then.
     pub(crate) next_round: Option<Duration>,
     /// Proposals that wait for the next round. Raft has not seen them, so a change of leader
@@ -114,6 +116,7 @@ impl Consensus {
         let advance_due = shared.options.initial_election_tick_advance;
         Consensus {
             pacer: RoundPacer::new(shared.options.round_interval_max),
+            auth_barrier: AuthBarrier::default(),
             log: shared.log.clone(),
             shared,
             member,

@@ -81,6 +81,8 @@ pub(crate) struct Shared {
     pub(crate) hooks: Arc<dyn Hooks>,
     /// Members that this one refuses to talk to, with the reasons.
     pub(crate) incompatible_peers: Mutex<BTreeMap<MemberId, String>>,
+    /// Peers that this member would refuse if authentication were on.
+    pub(crate) old_peers: Mutex<BTreeSet<MemberId>>,
     /// Peers of whose version the log has warned.
     pub(crate) warned_peers: Mutex<BTreeSet<MemberId>>,
     /// Initial members of a new cluster. The transport connects to them until the log has added

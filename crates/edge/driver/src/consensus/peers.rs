@@ -22,7 +22,14 @@ impl Consensus {
         if std::mem::take(&mut self.advance_due) {
             self.advance_ticks();
         }
-        self.feed(Input::Peer(message));
+        let brings_state = matches!(message.kind, MessageKind::App | MessageKind::Snap);
+        let admitted = match brings_state && self.shared.old_peers.lock().contains(&message.from) {
+            true => self.auth_barrier.admit(message, self.applied),
+            false => Some(message),
+        };
+        if let Some(message) = admitted {
+            self.feed(Input::Peer(message));
+        }
     }
 
     /// Fast-forwards the first election timeout once a peer is connected (etcd,

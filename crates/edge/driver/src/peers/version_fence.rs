@@ -79,7 +79,15 @@ pub(crate) fn version_refusal(
     version: ServerVersion,
 ) -> Option<String> {
     let has_auth = shared.status.auth_enabled.load(Ordering::Acquire);
-    if !has_auth || shared.options.old_members_with_auth || applies_like_3_7_1(version) {
+    let is_old = !shared.options.old_members_with_auth && !applies_like_3_7_1(version);
+    // Any client of the peer port can name a member, so only those of the cluster are kept.
+    let is_known = shared.membership.load().member(member).is_some()
+        || shared.initial_members.iter().any(|initial| initial.id == member);
+    match is_old && is_known {
+        true => shared.old_peers.lock().insert(member),
+        false => shared.old_peers.lock().remove(&member),
+    };
+    if !has_auth || !is_old {
         shared.incompatible_peers.lock().remove(&member);
         let alarms = shared.alarms.load().list(AlarmType::None as i32);
         if let Some(risk) = risk_under(&alarms, has_auth, version) {
