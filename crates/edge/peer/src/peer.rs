@@ -29,6 +29,8 @@ pub(crate) struct Peer {
     pub(crate) status: ConnectionStatus,
     pub(crate) stats: Arc<PeerStats>,
     pub(crate) pool: ConnectionPool,
+    /// Connections for queries, which run on a thread of their own.
+    pub(crate) query_pool: ConnectionPool,
     apps: StreamQueue,
     plain: StreamQueue,
     /// Messages to send as POST requests.
@@ -64,6 +66,7 @@ impl Peer {
             status: ConnectionStatus::new(id, Arc::clone(&stats)),
             stats,
             pool: ConnectionPool::default(),
+            query_pool: ConnectionPool::default(),
             apps: StreamQueue::default(),
             plain: StreamQueue::default(),
             posts,

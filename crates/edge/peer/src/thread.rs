@@ -30,11 +30,11 @@ pub(crate) struct ThreadHandle {
 }
 
 impl TransportThread {
-    pub(crate) fn start() -> io::Result<(TransportThread, ThreadHandle)> {
+    pub(crate) fn start(name: &str) -> io::Result<(TransportThread, ThreadHandle)> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (local_tasks, mut waiting) = mpsc::unbounded_channel::<LocalTask>();
         let (stop, mut stopped) = oneshot::channel();
-        let join = std::thread::Builder::new().name("peer".to_owned()).spawn(move || {
+        let join = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             let local = LocalSet::new();
             local.block_on(&runtime, async {
                 loop {

@@ -53,11 +53,14 @@ pub struct PeerTransport {
     shared: Arc<Shared>,
     /// The membership to follow once the member is attached.
     pending_membership: Mutex<Option<Arc<Membership>>>,
-    running: Mutex<Option<ThreadHandle>>,
+    /// Runs the queries. A follower syncs its log on the other thread, and a disk that hangs must
+    /// not stop the renewals that its clients send to the leader.
+    query_thread: TransportThread,
+    running: Mutex<Option<[ThreadHandle; 2]>>,
 }
 
 impl PeerTransport {
-    /// Starts the transport's thread. `tls` holds the certificates for `https` URLs.
+    /// Starts the transport's threads. `tls` holds the certificates for `https` URLs.
     ///
     /// # Errors
     /// When the certificates cannot be used, or the system refuses a thread.
@@ -66,7 +69,8 @@ impl PeerTransport {
         tls: Option<ClientTls>,
     ) -> Result<Arc<PeerTransport>, StartError> {
         options.peer_urls.retain(|url| parse_peer_url(url).is_some());
-        let (thread, running) = TransportThread::start()?;
+        let (thread, running) = TransportThread::start("peer")?;
+        let (query_thread, querying) = TransportThread::start("peer-query")?;
         let shared = Arc::new(Shared {
             dialer: Dialer::new(tls, &options),
             options,
@@ -88,7 +92,8 @@ impl PeerTransport {
         Ok(Arc::new(PeerTransport {
             shared,
             pending_membership: Mutex::default(),
-            running: Mutex::new(Some(running)),
+            query_thread,
+            running: Mutex::new(Some([running, querying])),
         }))
     }
 
@@ -137,7 +142,7 @@ impl PeerTransport {
         for peer in table.peers.values().chain(table.remotes.values()) {
             peer.stop();
         }
-        running.stop();
+        running.into_iter().for_each(ThreadHandle::stop);
     }
 }
 
@@ -213,7 +218,7 @@ impl Transport for PeerTransport {
             drop(permit);
             let _ = slot.send(result);
         };
-        self.shared.thread.spawn_local(Box::new(|| Box::pin(asking)));
+        self.query_thread.spawn_local(Box::new(|| Box::pin(asking)));
         answer
     }
 

@@ -31,7 +31,7 @@ pub(crate) async fn query(
     let mut problem = "the peer has no URL".to_owned();
     for origin in peer.picker.all() {
         let request = || request(shared, &origin, call);
-        let asking = peer.pool.request(&shared.dialer, &origin, request);
+        let asking = peer.query_pool.request(&shared.dialer, &origin, request);
         match tokio::time::timeout(URL_TIMEOUT, asking).await {
             Ok(Ok(answer)) => return parse_response(call, &answer),
             Ok(Err(error)) => problem = io::Error::from(error).to_string(),
