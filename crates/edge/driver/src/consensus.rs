@@ -400,6 +400,7 @@ impl Consensus {
         self.only_member_since = only.then(|| self.only_member_since.unwrap_or(status.commit));
         let shown = self.only_member_since.is_some_and(|since| self.applied >= since);
         atomics.only_member.store(shown, Ordering::Release);
+        atomics.lone_leader.store(lone, Ordering::Release);
         self.shared.consensus.restrict_to_own_thread(lone || self.stopping);
     }
 }

@@ -240,6 +240,8 @@ pub(crate) struct AtomicStatus {
     /// Whether this member leads without any other member, learners included. Its view is then
     /// linearizable at once. Cleared before the first message to a new member leaves.
     pub(crate) only_member: AtomicBool,
+    /// Whether this member leads as the only voter, so that no other member can depose it.
+    pub(crate) lone_leader: AtomicBool,
     pub(crate) leader_changes: AtomicU64,
     /// Whether this member leads and every other member supports lease checkpoints.
     pub(crate) checkpoints: AtomicBool,

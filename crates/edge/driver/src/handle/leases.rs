@@ -107,7 +107,7 @@ impl Handle {
     /// after a quorum has confirmed this leader. Half of the time is a margin for inexact clocks.
     fn may_be_deposed(&self) -> bool {
         let shared = &self.shared;
-        !shared.status.only_member.load(Ordering::Acquire)
+        !shared.status.lone_leader.load(Ordering::Acquire)
             && !shared.leases.is_confirmed_within(shared.options.election_timeout / 2)
             && !shared.hooks.skips(Step::ConfirmLeader)
     }

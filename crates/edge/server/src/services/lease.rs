@@ -1,16 +1,18 @@
 //! The Lease service.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
-use std::task::Poll;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::LocalBoxFuture;
+use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use mainstay_apply::quota;
 use mainstay_audit::RequestSummary;
 use mainstay_grpc::Status;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
-use mainstay_types::limits::STREAM_LEASES_MAX;
+use mainstay_types::limits::{STREAM_LEASES_MAX, STREAM_RENEWALS_WAITING_MAX};
 
 use super::Services;
 use super::codec::{decode, encode};
@@ -19,6 +21,10 @@ use crate::authz::{self, Authorized, Caller, LeaseAccess, StreamAuth};
 use crate::member::MemberApi;
 use crate::metrics::Kind;
 use crate::services::forward_to_leader;
+
+/// How long a stream waits for one renewal before it begins the next. A lease that is unknown to a
+/// lagging applier must not let the other leases of its stream expire.
+const RENEWAL_PATIENCE: Duration = Duration::from_millis(100);
 
 impl<M: MemberApi> Services<M> {
     pub(super) async fn lease_grant(
@@ -96,49 +102,73 @@ impl<M: MemberApi> Services<M> {
         mut requests: impl RequestMessages,
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
-        let mut session = session;
-        let mut renewed_here = BTreeSet::new();
+        let (session, renewed_here) = (RefCell::new(session), RefCell::new(BTreeSet::new()));
+        // Renewals that take long, and the answers behind them, in the order of their requests.
+        let mut overdue: FuturesOrdered<LocalBoxFuture<'_, _>> = FuturesOrdered::new();
         loop {
-            let next = poll_fn(|cx| match session.poll_changed(cx) {
-                Poll::Ready(()) => Poll::Ready(None),
-                Poll::Pending => requests.poll_next(cx).map(Some),
-            });
-            let Some(request) = next.await else {
-                let caller = session.refresh_caller()?;
-                for lease in &renewed_here {
-                    let asked = (*lease, LeaseAccess::Renew);
-                    authz::authorize_lease(self.member(), &caller, asked, ()).await?;
+            let has_room = overdue.len() < STREAM_RENEWALS_WAITING_MAX;
+            let request = tokio::select! {
+                biased;
+                () = poll_fn(|cx| session.borrow_mut().poll_changed(cx)) => {
+                    let (caller, leases) = (session.borrow().refresh_caller()?, renewed_here.borrow().clone());
+                    for lease in leases {
+                        let asked = (lease, LeaseAccess::Renew);
+                        authz::authorize_lease(self.member(), &caller, asked, ()).await?;
+                    }
+                    continue;
                 }
-                continue;
+                Some(reply) = overdue.next() => {
+                    responses.send(reply?).await;
+                    continue;
+                }
+                request = poll_fn(|cx| requests.poll_next(cx)), if has_room => request,
             };
-            let Some(request) = request else { return Ok(()) };
-            let request: pb::LeaseKeepAliveRequest = decode(request?)?;
-            let request = self.authorize_renewal(&session, request).await?;
-            if renewed_here.len() < STREAM_LEASES_MAX {
-                renewed_here.insert(request.id);
+            let Some(request) = request else { break };
+            let mut renewal = Box::pin(self.renew(&session, &renewed_here, decode(request?)?));
+            match tokio::time::timeout(RENEWAL_PATIENCE, &mut renewal).await {
+                Ok(reply) if overdue.is_empty() => responses.send(reply?).await,
+                Ok(reply) => overdue.push_back(Box::pin(std::future::ready(reply))),
+                Err(_) => overdue.push_back(renewal),
             }
-            // The header is made before the renewal, so that its revision promises no newer state.
-            let header = Some(self.header());
-            let renewed = forward_to_leader::renew_lease(self.member(), &request).await?;
-            if renewed.is_some() {
-                self.member().stats().leases_renewed.inc();
-            }
-            let ttl = renewed.unwrap_or(0);
-            let reply = pb::LeaseKeepAliveResponse { header, id: request.id, ttl };
-            responses.send(Bytes::from(reply.encode_to_vec())).await;
         }
+        while let Some(reply) = overdue.next().await {
+            responses.send(reply?).await;
+        }
+        Ok(())
+    }
+
+    /// Executes one request of a stream of renewals, and returns the encoded response.
+    async fn renew(
+        &self,
+        session: &RefCell<StreamAuth<M>>,
+        renewed_here: &RefCell<BTreeSet<i64>>,
+        request: pb::LeaseKeepAliveRequest,
+    ) -> Result<Bytes, Status> {
+        let request = self.authorize_renewal(session, request).await?;
+        if renewed_here.borrow().len() < STREAM_LEASES_MAX {
+            renewed_here.borrow_mut().insert(request.id);
+        }
+        // The header is made before the renewal, so that its revision promises no newer state.
+        let header = Some(self.header());
+        let renewed = forward_to_leader::renew_lease(self.member(), &request).await?;
+        if renewed.is_some() {
+            self.member().stats().leases_renewed.inc();
+        }
+        let reply =
+            pb::LeaseKeepAliveResponse { header, id: request.id, ttl: renewed.unwrap_or(0) };
+        Ok(Bytes::from(reply.encode_to_vec()))
     }
 
     /// Authorizes one request of a stream of renewals.
     async fn authorize_renewal(
         &self,
-        session: &StreamAuth<M>,
+        session: &RefCell<StreamAuth<M>>,
         request: pb::LeaseKeepAliveRequest,
     ) -> Result<Authorized<pb::LeaseKeepAliveRequest>, Status> {
         let id = request.id;
         let asked = || RequestSummary::of_lease(id);
-        let caller = session.caller().inspect_err(|status| {
-            session.record(None, asked, Err(status));
+        let caller = session.borrow().caller().inspect_err(|status| {
+            session.borrow().record(None, asked, Err(status));
         })?;
         let leaders_keys = async {
             let question = Authorized::from_member(pb::LeaseTimeToLiveRequest { id, keys: true });
@@ -146,7 +176,7 @@ impl<M: MemberApi> Services<M> {
         };
         let permitted =
             authz::authorize_renewal(self.member(), &caller, request, leaders_keys).await;
-        session.record(Some(&caller), asked, permitted.as_ref().map(drop));
+        session.borrow().record(Some(&caller), asked, permitted.as_ref().map(drop));
         permitted
     }
 }
