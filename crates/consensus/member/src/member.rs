@@ -6,7 +6,7 @@ use mainstay_raft::{
 };
 use mainstay_types::{Index, MemberId, Term, limits};
 
-use crate::handover::Handover;
+use crate::handover::DiskHandover;
 use crate::policy::SnapshotPolicy;
 use crate::proposals::{Forwarded, Proposal, WaitQueue};
 use crate::{Effect, Input, MemberConfig, RefuseReason};
@@ -45,7 +45,7 @@ pub struct MemberCore {
     refusing_peer: Option<(MemberId, u64, u64)>,
     pending_read: Option<PendingRead>,
     newest_read: u64,
-    handover: Handover,
+    handover: DiskHandover,
     /// Leader and term that were reported last.
     last_reported_leader: Option<(MemberId, Term)>,
     /// Refusals and other effects for the next flush.
@@ -93,7 +93,7 @@ impl MemberCore {
             refusing_peer: None,
             pending_read: None,
             newest_read: 0,
-            handover: Handover::default(),
+            handover: DiskHandover::default(),
             last_reported_leader: None,
             pending_effects: Vec::new(),
         };

@@ -256,19 +256,6 @@ fn a_quorum_whose_appliers_lag_makes_proposals_wait_and_loses_none() {
 }
 
 #[test]
-fn a_leader_whose_applier_is_stuck_hands_over() {
-    let mut net = TestCluster::new(3);
-    net.run(40);
-    let leader = net.leader();
-    net.lagging.insert(leader, Vec::new());
-    net.feed(leader, Input::Propose { id: 5, data: data("slow") });
-    net.run(45);
-    assert_eq!(net.leader(), leader, "an entry may take a while");
-    net.run(10);
-    assert_ne!(net.leader(), leader);
-}
-
-#[test]
 fn large_entries_leave_memory_before_their_number_says_so() {
     let mut member = new_leader(|config| config.catchup_bytes = 10_000);
     for id in 0..20 {

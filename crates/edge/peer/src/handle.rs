@@ -20,7 +20,8 @@ impl LocalRaft for Handle {
     }
 
     fn features(&self) -> PeerFeatures {
-        PeerFeatures { lease_checkpoints: self.options().lease_checkpoint_every.is_some() }
+        let lease_checkpoints = self.options().lease_checkpoint_every.is_some();
+        PeerFeatures { lease_checkpoints, applied: Handle::raft_status(self).applied }
     }
 
     fn leader_and_applied(&self) -> (MemberId, Index) {

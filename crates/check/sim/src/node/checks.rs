@@ -120,6 +120,10 @@ impl RunningNode {
             ctx.checkers.raft.check_elected(&core, &status);
         }
         drop(core);
+        if status.transferee.is_some() && before.transferee.is_none() {
+            let lags = status.applied < status.commit.min(status.durable);
+            ctx.stats.add("transfers by leaders whose appliers lag", lags.into());
+        }
         let is_deposed = before.role == Role::Leader && status.role != Role::Leader;
         if is_deposed && self.member.next_round().1 > 0 {
             ctx.stats.count("leaders deposed with kept proposals");
@@ -129,7 +133,10 @@ impl RunningNode {
 
     /// Checks the replicated state, and counts the effects of a full disk.
     pub(super) fn check_state(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
-        self.applied = self.handle().raft_status().applied;
+        let applied = self.handle().raft_status().applied;
+        if std::mem::replace(&mut self.applied, applied) != applied {
+            ctx.applied_by.lock().insert(self.id, applied);
+        }
         let installed = self.received_snapshots.extract_if(.., |index| *index <= self.applied);
         if let Some(index) = installed.last() {
             ctx.log(|| format!("{} installs the snapshot at {index}", self.id));

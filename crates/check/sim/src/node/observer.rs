@@ -1,6 +1,7 @@
 //! Hooks and transport of a simulated member. Both record what the driver does during an event,
 //! and the node handles the records afterwards.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,6 +62,8 @@ pub(super) struct Observer {
     pub(super) observations: Mutex<Vec<Observation>>,
     pub(super) planted: Option<Mutex<PlantedBug>>,
     pub(super) rng: Mutex<SimRng>,
+    /// The applied index of every member.
+    pub(super) applied_by: Arc<Mutex<BTreeMap<MemberId, Index>>>,
     /// Parts whose stalled threads hold their locks.
     pub(super) locked_parts: Mutex<Vec<PartName>>,
     /// Longest interval between two rounds.
@@ -192,9 +195,11 @@ impl Transport for Observer {
         if !matches!(call, PeerCall::Features) {
             return NoPeers.call(to, call);
         }
-        // Only a leader that makes checkpoints asks, and all members have the same options.
+        // Only a leader that makes checkpoints cares about them, and all members have its options.
+        let applied = self.applied_by.lock().get(&to).copied().unwrap_or_default();
         let (slot, answer) = tokio::sync::oneshot::channel();
-        let _ = slot.send(Ok(PeerAnswer::Features(PeerFeatures { lease_checkpoints: true })));
+        let _ =
+            slot.send(Ok(PeerAnswer::Features(PeerFeatures { lease_checkpoints: true, applied })));
         answer
     }
 }

@@ -14,6 +14,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::consensus::command::{Command, ReadReplySender};
 use crate::hooks::Step;
+use crate::leader::applier_handover::ApplierHandover;
 use crate::leader::auto_compaction::AutoCompactor;
 use crate::leader::corruption::CorruptionChecker;
 use crate::leader::lease_checkpoints::LeaseCheckpoints;
@@ -53,6 +54,7 @@ pub(crate) struct BackgroundTasks {
     /// When NOSPACE was last raised for the disk. An alarm of an earlier run counts from the start.
     nospace_raised_at: Option<Duration>,
     checkpoints: LeaseCheckpoints,
+    handover: ApplierHandover,
     expired: Option<ExpiredLeases>,
     next_tasks: Duration,
 }
@@ -94,6 +96,7 @@ impl BackgroundTasks {
             compactor: shared.options.auto_compaction.map(AutoCompactor::new),
             nospace_raised_at: shared.space.has_raised_nospace().then_some(now),
             checkpoints: LeaseCheckpoints::default(),
+            handover: ApplierHandover::default(),
             expired: None,
             next_tasks: now,
             shared,
@@ -124,7 +127,9 @@ impl BackgroundTasks {
         if leads {
             self.expired = self.expired.take().or_else(|| ExpiredLeases::find(&self.shared));
             self.checkpoints.run(&self.shared);
+            self.handover.run(&self.shared);
         } else {
+            self.handover = ApplierHandover::default();
             self.checkpoints.reset(&self.shared);
         }
     }

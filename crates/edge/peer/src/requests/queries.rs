@@ -10,7 +10,7 @@ use mainstay_driver::{CallError, PeerAnswer, PeerCall, PeerFeatures, PeerHash};
 use mainstay_membership::Member;
 use mainstay_proto::{etcdserverpb as pb, leasepb};
 use mainstay_types::url::Origin;
-use mainstay_types::{LeaseId, Version};
+use mainstay_types::{Index, LeaseId, Version};
 use prost::Message as _;
 use serde_json::Value;
 
@@ -81,7 +81,7 @@ fn request(shared: &Shared, origin: &Origin, call: &PeerCall) -> Request<Request
 
 /// Encodes the answer to [`PeerCall::Features`].
 pub(crate) fn features_json(about: PeerFeatures) -> String {
-    format!(r#"{{"lease_checkpoints":{}}}"#, about.lease_checkpoints)
+    format!(r#"{{"lease_checkpoints":{},"applied":{}}}"#, about.lease_checkpoints, about.applied.0)
 }
 
 const NO_LEASE: &str = "lease not found";
@@ -136,7 +136,11 @@ fn parse_body(call: &PeerCall, body: &Bytes) -> Result<PeerAnswer, String> {
             if !json.is_object() {
                 return Err("not an object".to_owned());
             }
-            Ok(PeerAnswer::Features(PeerFeatures { lease_checkpoints: on("lease_checkpoints") }))
+            let applied = Index(json.get("applied").and_then(Value::as_u64).unwrap_or_default());
+            Ok(PeerAnswer::Features(PeerFeatures {
+                lease_checkpoints: on("lease_checkpoints"),
+                applied,
+            }))
         }
     }
 }
@@ -233,7 +237,7 @@ mod tests {
     fn members_of_ours_say_what_they_are() {
         let ask = |status, body: &str| parsed(&PeerCall::Features, status, body.as_bytes());
         for lease_checkpoints in [true, false] {
-            let about = PeerFeatures { lease_checkpoints };
+            let about = PeerFeatures { lease_checkpoints, applied: Index(7) };
             assert_eq!(ask(200, &features_json(about)), Ok(PeerAnswer::Features(about)));
         }
         assert_eq!(ask(200, "{}"), Ok(PeerAnswer::Features(PeerFeatures::default())));

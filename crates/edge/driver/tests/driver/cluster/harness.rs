@@ -107,7 +107,8 @@ impl Transport for TestTransport {
             }
             PeerCall::Features => {
                 let gate = handle.options().lease_checkpoint_every.is_some();
-                Ok(PeerAnswer::Features(PeerFeatures { lease_checkpoints: gate }))
+                let applied = handle.raft_status().applied;
+                Ok(PeerAnswer::Features(PeerFeatures { lease_checkpoints: gate, applied }))
             }
             other => Err(CallError::Malformed(format!("{other:?} is not played here"))),
         });
