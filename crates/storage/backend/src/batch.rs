@@ -85,6 +85,11 @@ impl Batch {
         bytes.map(|bytes| bytes as u64 + ITEM_OVERHEAD_BYTES).sum()
     }
 
+    /// Returns the bytes of the new rows of the `key` bucket.
+    pub(crate) fn new_bytes(&self) -> u64 {
+        self.rows.iter().map(|row| row.value.len() as u64).sum()
+    }
+
     /// Whether only the applied index changes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0

@@ -121,6 +121,8 @@ struct Inner {
     sizes: Sizes,
     /// See [`Backend::pending_bytes`]. Changed under the lock `shared`.
     pending_bytes: AtomicU64,
+    /// The part of these that will make the file grow. Deletions and overhead do not.
+    new_bytes: AtomicU64,
     /// The writer, which must be locked before `front`. `None` once another file has replaced the
     /// db and could not be opened.
     writer: Mutex<Option<Bolt>>,
@@ -192,6 +194,7 @@ impl Backend {
             on_damage,
             sizes,
             pending_bytes: AtomicU64::new(0),
+            new_bytes: AtomicU64::new(0),
             writer,
         })))
     }
@@ -199,9 +202,10 @@ impl Backend {
     /// Appends the rows of the next entry, without waiting for the disk.
     pub fn append(&self, batch: Batch) {
         fail_point!("beforeWritebackBuf");
-        let bytes = batch.memory_bytes();
+        let (bytes, new_bytes) = (batch.memory_bytes(), batch.new_bytes());
         let mut front = self.0.shared.lock();
         self.0.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.0.new_bytes.fetch_add(new_bytes, Ordering::Relaxed);
         assert!(batch.applied.0 >= front.applied.0, "entries are applied in order");
         front.applied = batch.applied;
         // An entry without rows counts as one operation, so that the applied index is committed
@@ -281,13 +285,14 @@ impl Backend {
     /// pages.
     fn commit_locked(&self, bolt: &mut Bolt, moving: u64) -> Result<CommitStats, BackendError> {
         fail_point!("beforeStartDBTxn");
-        let (chunks, others, applied, ops, pending_bytes) = {
+        let (chunks, others, applied, ops, (pending_bytes, new_bytes)) = {
             let mut front = self.0.shared.lock();
             front.open = false;
             let ops = std::mem::take(&mut front.ops);
             let others = std::mem::take(&mut front.others);
             let chunks = front.overlay.oldest(front.overlay.len()).to_vec();
-            (chunks, others, front.applied, ops, self.pending_bytes())
+            let bytes = (self.pending_bytes(), self.0.new_bytes.load(Ordering::Relaxed));
+            (chunks, others, front.applied, ops, bytes)
         };
         if ops == 0 && moving == 0 {
             return Ok(CommitStats { ops, bytes_written: 0, applied: applied.0 });
@@ -320,11 +325,13 @@ impl Backend {
                 return Err(error);
             }
         };
+        // Subtracted before the file's size grows, so that the quota never counts a row twice.
+        self.0.new_bytes.fetch_sub(new_bytes, Ordering::SeqCst);
+        self.0.pending_bytes.fetch_sub(pending_bytes, Ordering::Relaxed);
         self.0.sizes.set(&reader);
         let before = std::mem::replace(&mut front.reader, reader);
         front.overlay.drop_oldest(taken);
         front.committed = applied.0;
-        self.0.pending_bytes.fetch_sub(pending_bytes, Ordering::Relaxed);
         drop(front);
         // Freeing many rows takes time, so the lock is released first.
         drop((before, chunks));
@@ -359,6 +366,7 @@ impl Backend {
         let before = std::mem::replace(&mut *inner.shared.lock(), fresh);
         // Only the caller appends rows.
         inner.pending_bytes.store(0, Ordering::Relaxed);
+        inner.new_bytes.store(0, Ordering::Relaxed);
         *writer = Some(bolt);
         drop(before);
         Ok(())
@@ -371,7 +379,7 @@ impl Backend {
 
     /// Returns the size that the quota sees: about that of the file once the pending rows are in it.
     pub fn size_with_pending(&self) -> u64 {
-        self.size().max(self.size_in_use() + self.pending_bytes())
+        self.size().max(self.size_in_use() + self.0.new_bytes.load(Ordering::SeqCst))
     }
 
     /// Returns the size of the pages in use, in bytes (etcd's `DbSizeInUse`).

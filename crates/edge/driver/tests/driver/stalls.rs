@@ -66,7 +66,7 @@ fn a_stalled_committer_makes_writers_wait_and_refuses_none() {
             tokio::task::yield_now().await;
         }
         assert!(pending() < LIMIT + 2 * PUT_BYTES as u64);
-        assert!(handle.backend().size_with_pending() >= LIMIT, "the quota sees the rows");
+        assert!(handle.backend().size_with_pending() >= LIMIT * 9 / 10, "the quota sees the rows");
         clock.stall(None);
         assert!(writes.await.iter().all(Result::is_ok));
     });
