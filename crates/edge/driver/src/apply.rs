@@ -79,6 +79,8 @@ impl Part for ApplyPart {
     fn turn(&mut self) -> NextTurn {
         let ApplyPart { shared, applier, commands, entries } = self;
         if waits_for_db(shared) {
+            // An older view would hold pages that the commit may need on a full disk.
+            applier.lock().publish_view();
             return NextTurn::At(shared.clock.now() + DB_RETRY);
         }
         match (entries.len() == 0).then(|| commands.try_recv()).flatten() {

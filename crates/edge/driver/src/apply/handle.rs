@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use mainstay_raft::{Entry, Snapshot};
+use mainstay_types::Index;
 
 use crate::hooks::{Hooks, Step};
 use crate::threads::queue::{Receiver, Sender, bounded};
@@ -60,16 +61,22 @@ impl ApplyHandle {
         self.queued.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// Queues a snapshot in place of the entries and snapshots that it covers. Raft's backlog no
-    /// longer counts them, so they would pile up behind an applier that is stuck.
-    pub(crate) fn install(&self, snapshot: Snapshot, hooks: &dyn Hooks) {
+    /// Queues a snapshot in place of the entries and snapshots that it covers, and returns the
+    /// indexes of those snapshots. Raft's backlog no longer counts the entries, so they would pile up
+    /// behind an applier that is stuck.
+    pub(crate) fn install(&self, snapshot: Snapshot, hooks: &dyn Hooks) -> Vec<Index> {
         use ApplyCommand::{Apply, InstallSnapshot};
         self.queued.fetch_add(1, Ordering::AcqRel);
         let drops = !hooks.skips(Step::DropCoveredEntries);
         let is_covered =
             |queued: &ApplyCommand| drops && matches!(queued, Apply(_) | InstallSnapshot(_));
         let covered = self.commands.send_replacing(InstallSnapshot(snapshot), is_covered);
-        self.queued.fetch_sub(covered, Ordering::AcqRel);
+        self.queued.fetch_sub(covered.len(), Ordering::AcqRel);
+        let index_of = |command| match command {
+            InstallSnapshot(snapshot) => Some(snapshot.index),
+            _ => None,
+        };
+        covered.into_iter().filter_map(index_of).collect()
     }
 
     /// Makes the apply thread check whether a slice of a compaction is due.

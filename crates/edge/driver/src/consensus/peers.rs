@@ -11,6 +11,7 @@ use mainstay_types::{MemberId, Term};
 use super::Consensus;
 use crate::consensus::events::MemberEvent;
 use crate::hooks::Step;
+use crate::storage::snapshot_receiver::received_db_path;
 
 /// Least time between two warnings of late heartbeats. An overloaded machine has ten late
 /// heartbeats each second.
@@ -114,7 +115,12 @@ impl Consensus {
             && let Some((_, snapshot)) = self.pending_install.take()
         {
             fail_point!("raftBeforeApplySnap");
-            self.shared.apply.install(*snapshot, &*self.shared.hooks);
+            for replaced in self.shared.apply.install(*snapshot, &*self.shared.hooks) {
+                // Such files would fill the disk while the applier is stuck. If one stays, a later
+                // snapshot or a start removes it.
+                let path = received_db_path(&self.shared.options.snap_path(), replaced);
+                let _ = self.shared.disk.remove_in_background(&path);
+            }
             fail_point!("raftAfterApplySnap");
         }
     }

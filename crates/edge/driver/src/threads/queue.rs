@@ -109,13 +109,16 @@ impl<T> Sender<T> {
         self.push(self.0.state.lock(), item);
     }
 
-    /// Like [`Sender::force_send`], but first removes the items that `item` makes obsolete. Returns
-    /// their number.
-    pub(crate) fn send_replacing(&self, item: T, is_obsolete: impl Fn(&T) -> bool) -> usize {
+    /// Like [`Sender::force_send`], but first removes the items that `item` makes obsolete, and
+    /// returns them.
+    pub(crate) fn send_replacing(&self, item: T, is_obsolete: impl Fn(&T) -> bool) -> Vec<T> {
         let mut state = self.0.state.lock();
-        let before = state.items.len();
-        state.items.retain(|queued| !is_obsolete(queued));
-        let removed = before - state.items.len();
+        let mut removed = Vec::new();
+        if state.items.iter().any(&is_obsolete) {
+            let kept: Vec<T>;
+            (removed, kept) = state.items.drain(..).partition(is_obsolete);
+            state.items.extend(kept);
+        }
         self.push(state, item);
         removed
     }
