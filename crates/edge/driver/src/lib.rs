@@ -37,7 +37,7 @@ use storage::scrub::Scrub;
 use threads::part::{self, Part};
 use threads::queue::{Receiver, RecvError, Sender};
 use threads::read_pool::ReadPool;
-use threads::watchdog::{SAMPLE_INTERVAL, Watchdog};
+use threads::watchdog::{REPORTS_WAITING_MAX, Report, SAMPLE_INTERVAL, Watchdog};
 
 pub use handle::{Handle, RaftStatus};
 pub use options::{AutoCompaction, Bootstrap, ByteLimits, Options};
@@ -164,8 +164,7 @@ fn start_threads(options: Options, env: Environment, booted: Booted) -> std::io:
             threads.push((name, thread));
         }
     }
-    let (watched, until, is_ready) = (Arc::clone(&shared), running.1.clone(), ready.clone());
-    joins.push(spawn("watchdog", move || run_watchdog(&watched, &until, &is_ready))?);
+    joins.push(start_watchdog(&shared, &running.1, &ready)?);
     start_monitors(&shared, &running.1, &mut joins)?;
     let (handle, background) = (Handle { shared }, Some(running.0));
     Ok(Driver { handle, ready, background, parts: threads, joins, is_new })
@@ -187,22 +186,30 @@ fn spawn_part(
     })
 }
 
-/// Publishes the stuck threads, until `running` closes.
-fn run_watchdog(
-    shared: &Shared,
+/// Starts the thread that publishes the stuck threads, until `running` closes.
+fn start_watchdog(
+    shared: &Arc<Shared>,
     running: &Receiver<()>,
     ready: &tokio::sync::watch::Receiver<bool>,
-) {
-    let mut watchdog = Watchdog::default();
-    while running.recv_timeout(SAMPLE_INTERVAL) == Err(RecvError::Timeout) {
-        let mut threads = shared.watched_threads.all();
-        // During the start, the background thread may wait for the hashes of other members.
-        threads
-            .retain(|thread| *ready.borrow() || thread.name != PartName::Background.thread_name());
-        let is_log_writing = shared.log.progress().is_writing();
-        let stuck = watchdog.sample(&threads, shared.clock.now(), is_log_writing);
-        shared.stats.stuck.store(Arc::new(stuck));
-    }
+) -> std::io::Result<JoinHandle<()>> {
+    let (shared, running, ready) = (Arc::clone(shared), running.clone(), ready.clone());
+    let (reports, to_log) = std::sync::mpsc::sync_channel::<Report>(REPORTS_WAITING_MAX);
+    // Not joined at the end: the logger may hang.
+    drop(spawn("watchdog-log", move || to_log.iter().for_each(|report| report.log()))?);
+    spawn("watchdog", move || {
+        let mut watchdog = Watchdog::default();
+        while running.recv_timeout(SAMPLE_INTERVAL) == Err(RecvError::Timeout) {
+            let mut threads = shared.watched_threads.all();
+            // During the start, the background thread may wait for the hashes of other members.
+            let background = PartName::Background.thread_name();
+            threads.retain(|thread| *ready.borrow() || thread.name != background);
+            let is_log_writing = shared.log.progress().is_writing();
+            let stuck = watchdog.sample(&threads, shared.clock.now(), is_log_writing);
+            shared.stats.stuck.store(Arc::new(stuck));
+            // A logger that hangs loses lines.
+            watchdog.reports.drain(..).for_each(|report| _ = reports.try_send(report));
+        }
+    })
 }
 
 /// Starts the threads that check versions, pages and hashes, until `running` closes.

@@ -1,7 +1,7 @@
 //! Finds threads that have work and make no progress (docs/design/stuck-threads.md).
 //!
-//! The watchdog reads only atomics of the other threads, so no lock of theirs can stall it. Time is
-//! counted in samples, so a pause of the whole process makes no thread look stuck.
+//! The watchdog reads only atomics of the other threads, so no lock of theirs can stall it. The
+//! logger has such a lock, so another thread logs the reports. Time is counted in samples, so a pause of the whole process makes no thread look stuck.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,6 +21,8 @@ const STUCK_SAMPLES: u64 = 5;
 const DEADLOCK_SAMPLES: u64 = 25;
 /// Samples between two warnings about one thread.
 const WARN_SAMPLES: u64 = 30;
+/// Most reports that wait for the logger.
+pub(crate) const REPORTS_WAITING_MAX: usize = 256;
 
 /// Progress of one thread, which the thread records and the watchdog reads.
 pub(crate) struct Activity {
@@ -90,6 +92,31 @@ impl WatchedThreads {
     }
 }
 
+/// A line for the log.
+#[derive(Debug)]
+pub(crate) enum Report {
+    Stuck { thread: String, took: Duration },
+    Recovered { thread: String, took: Duration },
+    Deadlock { threads: String },
+}
+
+impl Report {
+    pub(crate) fn log(&self) {
+        match self {
+            Report::Stuck { thread, took } => {
+                tracing::warn!(thread, ?took, "a thread has work and makes no progress")
+            }
+            Report::Recovered { thread, took } => {
+                tracing::info!(thread, ?took, "a stuck thread makes progress again")
+            }
+            Report::Deadlock { threads } => tracing::error!(
+                threads,
+                "stuck threads neither compute nor wait for the disk; restart the member"
+            ),
+        }
+    }
+}
+
 /// Results of the earlier samples.
 #[derive(Default)]
 pub(crate) struct Watchdog {
@@ -97,10 +124,12 @@ pub(crate) struct Watchdog {
     seen: BTreeMap<String, (u64, u64)>,
     /// Samples in a row in which threads were stuck, and none of them might go on.
     sleeping_for: u64,
+    /// Lines for the log, which the caller takes.
+    pub(crate) reports: Vec<Report>,
 }
 
 impl Watchdog {
-    /// Takes a sample, and logs changes. `is_log_writing` tells that some thread writes the log,
+    /// Takes a sample. `is_log_writing` tells that some thread writes the log,
     /// perhaps under raft's lock.
     pub(crate) fn sample(
         &mut self,
@@ -113,28 +142,25 @@ impl Watchdog {
         self.sleeping_for = if all_sleep && !is_log_writing { self.sleeping_for + 1 } else { 0 };
         let names: Vec<String> = stuck.iter().map(|thread| thread.name.clone()).collect();
         if self.sleeping_for == DEADLOCK_SAMPLES {
-            tracing::error!(
-                threads = names.join(", "),
-                "stuck threads neither compute nor wait for the disk; restart the member"
-            );
+            self.reports.push(Report::Deadlock { threads: names.join(", ") });
         }
         StuckThreads { names, is_deadlock: self.sleeping_for >= DEADLOCK_SAMPLES }
     }
 
     fn is_stuck(&mut self, activity: &Activity, now: Duration) -> bool {
-        let (turns, thread) = (activity.turns.load(Ordering::Relaxed), activity.name.as_str());
+        let (turns, thread) = (activity.turns.load(Ordering::Relaxed), activity.name.clone());
         let (seen_turns, samples) = self.seen.entry(activity.name.clone()).or_default();
         let has_moved = std::mem::replace(seen_turns, turns) != turns;
         let took = SAMPLE_INTERVAL * u32::try_from(*samples + 1).unwrap_or(u32::MAX);
         if has_moved || !activity.has_work(now) {
             if std::mem::take(samples) >= STUCK_SAMPLES {
-                tracing::info!(thread, ?took, "a stuck thread makes progress again");
+                self.reports.push(Report::Recovered { thread, took });
             }
             return false;
         }
         *samples += 1;
         if *samples % WARN_SAMPLES == STUCK_SAMPLES {
-            tracing::warn!(thread, ?took, "a thread has work and makes no progress");
+            self.reports.push(Report::Stuck { thread, took });
         }
         *samples >= STUCK_SAMPLES
     }
