@@ -52,7 +52,8 @@ pub(crate) trait AccessRule {
     const PROPOSED: bool = false;
 
     /// Whether a permission is confirmed with the newest state. Needed for entries whose check at
-    /// apply misses an outdated credential, which a member that lags still accepts.
+    /// apply misses an outdated credential, which a member that lags still accepts. Such a member may
+    /// not even know that authentication is on.
     const CONFIRMED: bool = false;
 
     /// Checks whether `auth_info` may make the request. Returns etcd's error if not. Only called
@@ -91,10 +92,17 @@ rules! {
     pb::MemberListRequest: |_list, _auth, auth_info| require_user(auth_info);
     pb::StatusRequest: |_status, _auth, auth_info| require_user(auth_info);
     mainstaypb::StatusRequest: |_status, _auth, auth_info| require_user(auth_info);
-    pb::AlarmRequest: |alarm, auth, auth_info| match alarm.action() {
-        AlarmAction::Get => require_user(auth_info),
-        AlarmAction::Activate | AlarmAction::Deactivate => auth.check_admin(auth_info),
-    };
+}
+
+impl AccessRule for pb::AlarmRequest {
+    const CONFIRMED: bool = true;
+
+    fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
+        match self.action() {
+            AlarmAction::Get => require_user(auth_info),
+            AlarmAction::Activate | AlarmAction::Deactivate => auth.check_admin(auth_info),
+        }
+    }
 }
 
 /// Implements [`AccessRule`] for requests whose keys or names every member checks again when it
@@ -216,7 +224,7 @@ pub(crate) async fn authorize<M: MemberApi, T: AccessRule>(
 ) -> Result<Authorized<T>, Status> {
     let has_user = caller.identity().revision != 0;
     let request = match authorize_now(member, caller, request) {
-        Ok(permitted) if T::CONFIRMED && has_user => permitted.into_parts().0,
+        Ok(permitted) if T::CONFIRMED => permitted.into_parts().0,
         Ok(permitted) => return Ok(permitted),
         Err((_, request)) if T::PROPOSED && has_user => request,
         Err((status, _)) => return Err(status),

@@ -12,7 +12,7 @@ use mainstay_types::MemberId;
 use super::Services;
 use super::codec::{decode, encode};
 use crate::api::IntoStatus;
-use crate::authz::Caller;
+use crate::authz::{AccessRule, Authorized, Caller};
 use crate::member::MemberApi;
 use crate::services::forward_to_leader;
 use crate::services::peer_urls::peer_urls;
@@ -40,7 +40,6 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: pb::MemberAddRequest = decode(request)?;
-        let request = self.authorize(caller, request).await?;
         let urls = peer_urls(&request.peer_ur_ls);
         let peer_urls = urls.ok_or_else(|| errors::MEMBER_BAD_URLS.status())?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -50,9 +49,11 @@ impl<M: MemberApi> Services<M> {
             is_learner: request.is_learner,
             ..membership::Member::default()
         };
-        self.check("member add", added.id, |cluster, connections| {
+        let may_add = |cluster: &Membership, connections: Connections<'_>| {
             reconfigure::may_add(cluster, &added, connections)
-        })?;
+        };
+        let request =
+            self.authorize_change(caller, request, ("member add", added.id), may_add).await?;
         let members =
             self.member().change_membership(request.map(Change::Add(added.clone()))).await?;
         let reply = pb::MemberAddResponse {
@@ -70,12 +71,12 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: pb::MemberRemoveRequest = decode(request)?;
-        let request = self.authorize(caller, request).await?;
         let id = MemberId(request.id);
         let may_remove = |cluster: &Membership, connections: Connections<'_>| {
             reconfigure::may_remove(cluster, id, connections)
         };
-        self.check("member remove", id, may_remove)?;
+        let request =
+            self.authorize_change(caller, request, ("member remove", id), may_remove).await?;
         let change = request.map(Change::Remove(id));
         let members = self.member().change_membership(change).await?;
         let members = members.iter().map(to_proto).collect();
@@ -114,6 +115,22 @@ impl<M: MemberApi> Services<M> {
     /// Returns a header with revision 0, as etcd does for this service.
     fn bare_header(&self) -> Option<pb::ResponseHeader> {
         Some(self.header_at(0))
+    }
+
+    /// Authorizes a change of the members, which must pass `rule`.
+    async fn authorize_change<T: AccessRule>(
+        &self,
+        caller: &Caller,
+        request: T,
+        (what, id): (&str, MemberId),
+        rule: impl Fn(&Membership, Connections<'_>) -> Result<(), Refusal>,
+    ) -> Result<Authorized<T>, Status> {
+        // Without a quorum the rule names the reason, where the authorization would time out.
+        self.check(what, id, &rule)?;
+        let request = self.authorize(caller, request).await?;
+        // The authorization has waited for the newest list of members.
+        self.check(what, id, &rule)?;
+        Ok(request)
     }
 
     /// Checks the change against `rule`, if strict reconfiguration checks are on.
