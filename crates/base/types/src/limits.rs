@@ -196,7 +196,7 @@ pub const EMPTY_FRAMES_PER_SECOND: u32 = 500;
 pub const SHARD_RANGE_BYTES_MAX: usize = 1 << 20;
 /// Large requests of reads that may wait on one shard, for the applier or the read pool, in bytes
 /// (ours). Further large ones are refused, because waiting would keep them in memory.
-pub const WAITING_READS_BYTES_MAX: usize = 32 << 20;
+pub const WAITING_READS_BYTES_MAX: usize = 256 << 20;
 /// Size in bytes from which the request of a read counts as large (ours).
 pub const LARGE_READ_REQUEST_BYTES: usize = 16 << 10;
 /// Size in bytes from which a response counts as large and needs a memory reservation (ours).

@@ -24,7 +24,7 @@ use crate::Options;
 use crate::apply::compaction_hashes::CompactionHashes;
 use crate::apply::handle::ApplyHandle;
 use crate::consensus::combiner::Combiner;
-use crate::consensus::command::Command;
+use crate::consensus::command::{Command, ReadReplySender};
 use crate::consensus::events::{EventQueue, MemberEvent};
 use crate::hooks::Hooks;
 use crate::leader::leases::LeaseTimers;
@@ -120,6 +120,19 @@ impl Shared {
     /// Whether this member leads, as far as it knows.
     pub(crate) fn leads(&self) -> bool {
         self.status.leader.load(Ordering::Acquire) == self.identity.member.0
+    }
+
+    /// Blocks until this member has applied everything that is committed now. The error says why
+    /// it could not.
+    pub(crate) fn catch_up(&self) -> Result<(), String> {
+        let (slot, answer) = ReadReplySender::new();
+        let sent = self.consensus.try_send(Command::Read { slot });
+        sent.map_err(|_| "the member is too busy".to_owned())?;
+        match answer.blocking_recv() {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err("the member stops".to_owned()),
+        }
     }
 
     /// Proposes without waiting for the outcome. If the queue is full, the proposal is dropped.

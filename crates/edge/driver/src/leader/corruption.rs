@@ -11,7 +11,6 @@ use std::time::Duration;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::MemberId;
 
-use crate::consensus::command::{Command, ReadReplySender};
 use crate::peers::transport::{PeerAnswer, PeerCall, PeerHash};
 use crate::shared::Shared;
 use crate::threads::queue::{Receiver, RecvError};
@@ -107,7 +106,7 @@ impl CorruptionChecker {
         let hash = || shared.view.load_full().hash_kv(0).map_err(|error| error.to_string());
         let before = hash()?;
         let peers = query_hashes(shared, before.revision);
-        self.linearizable()?;
+        self.shared.catch_up()?;
         let after = hash()?;
         let me = shared.identity.member;
         let check = PeriodicCheck { me, before, after };
@@ -156,17 +155,6 @@ impl CorruptionChecker {
             }
         }
         tracing::info!("number-of-hashes-checked" = checked, "finished compaction hash check");
-    }
-
-    fn linearizable(&self) -> Result<(), String> {
-        let (slot, answer) = ReadReplySender::new();
-        let sent = self.shared.consensus.try_send(Command::Read { slot });
-        sent.map_err(|_| "the member is too busy".to_owned())?;
-        match answer.blocking_recv() {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("the member stops".to_owned()),
-        }
     }
 
     /// Raises the CORRUPT alarm. [`MemberId::NONE`] means that one member is damaged, but not

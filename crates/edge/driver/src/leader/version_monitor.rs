@@ -88,7 +88,10 @@ impl VersionMonitor {
         };
         let version = rule.next(membership.version(), lowest);
         let early = version == Some(UNKNOWN_VERSION) && !timed_out;
-        if let Some(version) = version.filter(|_| !early) {
+        // An applier that lags may not know a version or a member yet. The next check then decides.
+        let is_current =
+            || self.shared.catch_up().is_ok() && *self.shared.membership.load_full() == *membership;
+        if let Some(version) = version.filter(|_| !early && is_current()) {
             self.propose_version(term, membership.version(), version);
         }
     }
