@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 pub use implementation::{Implementation, RealVersion};
 pub use load::{Load, Report};
 use mainstay_bench::{Hosts, HostsError};
+use mainstay_client::Login;
 use mainstay_testing::TIMEOUT;
 pub use node::Node;
 pub use relays::Relays;
@@ -114,6 +115,7 @@ impl Plan {
             nodes: Vec::new(),
             failed_go_transfers: Vec::new(),
             relays: wire,
+            login: None,
             hosts,
             runtime,
             plan: self,
@@ -159,6 +161,8 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// Relays between the members.
     pub relays: Option<Arc<Relays>>,
+    /// Credentials for the requests of [`Cluster::query`].
+    pub login: Option<Login>,
     /// Times of leadership transfers that etcd gave up. Its leader drops all proposals meanwhile.
     failed_go_transfers: Vec<std::ops::Range<Instant>>,
     hosts: Option<Arc<Hosts>>,

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use mainstay_client::Client;
+use mainstay_client::{Client, Options};
 use mainstay_proto::etcdserverpb as pb;
 
 use super::{Cluster, Node};
@@ -29,11 +29,14 @@ pub struct NodeStatus {
 }
 
 /// Sends one request over a new connection.
-async fn query<T, F>(endpoint: String, question: impl FnOnce(Client) -> F) -> Result<T, String>
+async fn query<T, F>(
+    endpoint: String,
+    options: Options,
+    question: impl FnOnce(Client) -> F,
+) -> Result<T, String>
 where
     F: Future<Output = Result<T, tonic::Status>>,
 {
-    let options = crate::patient::options();
     let asked = async {
         let client = Client::connect(&endpoint, &options).await.map_err(|e| e.to_string())?;
         question(client).await.map_err(|e| e.message().to_owned())
@@ -54,7 +57,8 @@ impl Cluster {
     where
         F: Future<Output = Result<T, tonic::Status>>,
     {
-        self.runtime.block_on(query(self.nodes[n].endpoint(), question))
+        let options = Options { login: self.login.clone(), ..crate::patient::options() };
+        self.runtime.block_on(query(self.nodes[n].endpoint(), options, question))
     }
 
     /// Reads linearizably through member `n`, and returns the revision.

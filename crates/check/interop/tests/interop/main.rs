@@ -42,6 +42,7 @@ mod restore;
 mod runbooks;
 mod rust_client;
 mod secrets;
+mod stalls;
 mod swap;
 mod third_party;
 mod tls;
