@@ -154,6 +154,9 @@ bugs! {
     /// docs/design/departures.md, renewals.
     CheckRenewalAfterApplied = "check-renewal-after-applied",
         "the permission for a renewal waits for the applier, while the countdown runs on";
+    /// semantics.md 7.7.
+    UnknownLeaseGone = "unknown-lease-gone",
+        "a leader whose applier lags says that a lease which was just granted does not exist";
     /// docs/design/lease-checkpoints.md.
     LateCheckpoint = "late-checkpoint",
         "a lease is renewed while its checkpoint is on its way, and the next leader counts from that";

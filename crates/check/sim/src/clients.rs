@@ -109,7 +109,7 @@ impl World {
         }
         let Some(op) = self.ops.remove(&id) else { return };
         self.ctx.log(|| format!("op {id} answered by {from}: {reply:?}"));
-        self.ctx.checkers.check_reply(id, &op, from, reply);
+        self.ctx.checkers.check_reply(id, &op, from, reply, self.ctx.schedule.now());
         let kind = match reply {
             Reply::Refused => "operations refused",
             Reply::Applied(Err(_)) | Reply::Range(Err(_)) | Reply::LeaseNotFound => {

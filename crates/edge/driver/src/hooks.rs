@@ -91,6 +91,8 @@ pub enum Step {
     RestartCountdown,
     /// Renew a known lease without waiting for the applier.
     RenewBeforeApplied,
+    /// Wait for the applier before answering that a lease does not exist.
+    CatchUpForUnknownLease,
     /// Check the keys of a lease without waiting for the applier.
     CheckRenewalAtOnce,
     /// Clear a checkpoint that is proposed but not applied, before renewing its lease.

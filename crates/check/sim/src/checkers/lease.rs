@@ -12,6 +12,8 @@ use crate::plan::{MS, SECOND, Time};
 #[derive(Debug)]
 struct Promise {
     ttl: Time,
+    /// Time at which the client got the answer to its grant.
+    granted_at: Time,
     until: Time,
     /// Whether a client has requested the revocation.
     revoked: bool,
@@ -37,7 +39,7 @@ pub(crate) struct LeaseChecker {
 impl LeaseChecker {
     /// Records the request for a revocation. From now on the lease may end at any time.
     pub(crate) fn revocation_requested(&mut self, lease: i64) {
-        let gone = Promise { ttl: 0, until: 0, revoked: true };
+        let gone = Promise { ttl: 0, granted_at: 0, until: 0, revoked: true };
         self.promises.entry(lease).or_insert(gone).revoked = true;
     }
 
@@ -45,12 +47,18 @@ impl LeaseChecker {
         &mut self,
         op: &PendingOperation,
         outcome: &Result<Reply, ApplyError>,
+        now: Time,
     ) {
         let Operation::Propose(request) = &op.operation else { return };
         if let (Some(grant), Ok(Reply::LeaseGrant(response))) = (&request.lease_grant, outcome) {
             let ttl = response.ttl as Time * SECOND;
             let until = op.invoked + ttl;
-            self.promises.entry(grant.id).or_insert(Promise { ttl, until, revoked: false });
+            self.promises.entry(grant.id).or_insert(Promise {
+                ttl,
+                granted_at: now,
+                until,
+                revoked: false,
+            });
         }
     }
 
@@ -89,6 +97,13 @@ impl LeaseChecker {
         for (lease, commit) in &self.short_checkpoints {
             assert!(index < *commit, "a checkpoint would end lease {lease} before its time");
         }
+    }
+
+    /// Checks the answer that a lease does not exist, to a renewal that began at `invoked`.
+    pub(crate) fn not_found(&self, lease: i64, invoked: Time, now: Time) {
+        let Some(promise) = self.promises.get(&lease) else { return };
+        let lives = promise.granted_at <= invoked && now + promise.margin() < promise.until;
+        assert!(!lives || promise.revoked, "lease {lease} is not found before its time");
     }
 
     /// Returns the time to live of a lease whose grant was answered.

@@ -66,11 +66,12 @@ impl Checkers {
         op: &PendingOperation,
         from: MemberId,
         reply: &Reply,
+        now: Time,
     ) {
         let revision = match (reply, &op.operation) {
             (Reply::Applied(outcome), Operation::Propose(request)) if kv::knows_reply(request) => {
                 let revision = self.kv.check_outcome(self.request_ids[&id], op, outcome);
-                self.leases.handle_reply(op, outcome);
+                self.leases.handle_reply(op, outcome, now);
                 revision
             }
             (Reply::Range(found), Operation::Range { request, serializable }) => {
@@ -78,6 +79,10 @@ impl Checkers {
             }
             (Reply::Alive(ttl), Operation::KeepAlive(lease)) => {
                 self.leases.renewed(*lease, *ttl, op.invoked);
+                None
+            }
+            (Reply::LeaseNotFound, Operation::KeepAlive(lease)) => {
+                self.leases.not_found(*lease, op.invoked, now);
                 None
             }
             _ => None,

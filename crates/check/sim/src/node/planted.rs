@@ -72,6 +72,7 @@ impl PlantedBug {
             | (Bug::ApplyQueueFlooded, Step::MergePublishView)
             | (Bug::ProgressStarved, Step::KeepOldestProgressRequest)
             | (Bug::ChangeOverSnapshot, Step::DropCoveredEntries)
+            | (Bug::UnknownLeaseGone, Step::CatchUpForUnknownLease)
             | (Bug::RenewByDeposed, Step::ConfirmLeader)
             | (Bug::RenewAfterApplied, Step::RenewBeforeApplied)
             | (Bug::CheckRenewalAfterApplied, Step::CheckRenewalAtOnce)

@@ -12,7 +12,14 @@ const SEEDS: std::ops::Range<u64> = 300..340;
 const MORE_SEEDS_MAX: u64 = 260;
 
 /// Events that must occur, because a run without them proves nothing.
-const REQUIRED_EVENTS: [&str; 22] = [
+const REQUIRED_EVENTS: [&str; 29] = [
+    "fault: thread stalled",
+    "fault: thread slow",
+    "full backlogs",
+    "full overlays",
+    "proposals that waited for the window",
+    "renewals by a user who is not root",
+    "transfers by leaders whose appliers lag",
     "elections",
     "leaders deposed with kept proposals",
     "snapshots installed",

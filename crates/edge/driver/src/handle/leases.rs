@@ -46,8 +46,8 @@ impl Handle {
     /// counts no leases down.
     pub async fn lease_renew(&self, lease: LeaseId) -> Result<i64, RequestError> {
         let Shared { leases: timers, hooks, .. } = &*self.shared;
-        let mut has_caught_up = hooks.skips(Step::RenewBeforeApplied);
-        if has_caught_up {
+        let mut has_caught_up = hooks.skips(Step::CatchUpForUnknownLease);
+        if hooks.skips(Step::RenewBeforeApplied) {
             Box::pin(self.linearizable()).await?;
         }
         // The rare futures are boxed, because the future of every renewal would have their size.
