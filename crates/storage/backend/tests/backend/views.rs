@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mainstay_backend::bolt::Goal;
-use mainstay_backend::{Backend, BackendView, Rows};
+use mainstay_backend::{Backend, BackendView, Batch, KeyRow, Rows};
 use mainstay_env::Rng;
 use mainstay_env_sim::SimDisk;
 use mainstay_testing::gate_or_soak;
-use mainstay_types::Revision;
+use mainstay_types::{Index, Revision, Term};
 
 use crate::support::{Generator, try_open};
 
@@ -45,7 +45,7 @@ impl Pinned {
         assert_eq!(self.view.values(&some).unwrap(), expected);
     }
 
-    fn compare(&self, mut next: impl FnMut() -> Option<mainstay_backend::KeyRow>, from: Revision) {
+    fn compare(&self, mut next: impl FnMut() -> Option<KeyRow>, from: Revision) {
         let mut must = self.must.range(from..).peekable();
         let mut last = None;
         while let Some(row) = next() {
@@ -89,7 +89,7 @@ impl ExpectedState {
 struct InterleavedWalk {
     rows: Rows,
     from: Revision,
-    seen: Vec<mainstay_backend::KeyRow>,
+    seen: Vec<KeyRow>,
     of: Pinned,
 }
 
@@ -217,4 +217,23 @@ fn a_walk_crosses_chunks() {
     }
     let missing: Vec<_> = truth.rows.keys().filter(|revision| !seen.contains(revision)).collect();
     assert!(missing.is_empty(), "{} of {}: {missing:?}", missing.len(), truth.rows.len());
+}
+
+#[test]
+fn the_quota_counts_pending_rows_and_no_pending_deletions() {
+    let backend = try_open(&SimDisk::new(1), false).unwrap();
+    let revisions = (2..1_000).map(|main| Revision::new(main, 0));
+    let mut puts = Batch::new((Index(1), Term(1)));
+    for revision in revisions.clone() {
+        puts.put_revision(KeyRow { revision, tombstone: false, value: vec![0; 1_000].into() });
+    }
+    backend.append(puts);
+    assert!(backend.size_with_pending() > 998_000 && backend.size() < 998_000);
+    backend.commit().unwrap();
+    let mut deletions = Batch::new((Index(2), Term(1)));
+    revisions.for_each(|revision| deletions.delete_revision(revision, false));
+    let size = backend.size_with_pending();
+    backend.append(deletions);
+    assert!(backend.pending_bytes() > 0);
+    assert_eq!(backend.size_with_pending(), size);
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,8 @@ pub(crate) struct Network {
     connected_since: Mutex<BTreeMap<MemberId, Instant>>,
     /// Members that answer as a Go member does.
     pub(crate) go_members: Mutex<BTreeSet<MemberId>>,
+    /// How often a member has told its features and its applied index.
+    pub(crate) reports: AtomicUsize,
     disconnected: Mutex<BTreeSet<MemberId>>,
     /// The members that refused their vote, by term.
     refusals: Mutex<BTreeMap<Term, BTreeSet<MemberId>>>,
@@ -108,6 +111,7 @@ impl Transport for TestTransport {
             PeerCall::Features => {
                 let gate = handle.options().lease_checkpoint_every.is_some();
                 let applied = handle.raft_status().applied;
+                self.network.reports.fetch_add(1, Ordering::Relaxed);
                 Ok(PeerAnswer::Features(PeerFeatures { lease_checkpoints: gate, applied }))
             }
             other => Err(CallError::Malformed(format!("{other:?} is not played here"))),

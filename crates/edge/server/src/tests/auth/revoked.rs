@@ -186,3 +186,20 @@ fn a_member_that_lags_takes_no_changes_from_an_old_token_of_root() {
         }
     });
 }
+
+#[test]
+fn a_member_that_has_not_applied_auth_enable_takes_no_changes_without_a_token() {
+    let (member, lagging) = (member("auth-enable-lag"), super::super::fake::Running::plain());
+    run(async {
+        let before = member.auth();
+        enable(&Client::connect(&member.address).await).await;
+        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        for method in ["Cluster/MemberRemove", "Maintenance/Alarm", "KV/Compact"] {
+            *state.auth.lock() = before.clone();
+            *state.committed_auth.lock() = Some(member.auth());
+            let path = format!("/etcdserverpb.{method}");
+            let answer = client.call(&path, &pb::AlarmRequest::default()).await;
+            assert_eq!(answer.text, mainstay_grpc::errors::USER_EMPTY.text, "{method}");
+        }
+    });
+}
