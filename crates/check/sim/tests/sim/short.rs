@@ -1,4 +1,4 @@
-//! Runs of a fixed set of seeds, and tests that most reintroduced bugs are caught.
+//! Runs of a fixed set of seeds, and tests that all reintroduced bugs are caught.
 
 use std::collections::BTreeMap;
 
@@ -82,9 +82,6 @@ fn the_same_seed_is_the_same_run() {
 /// changes the runs of all seeds. So a bug that took a dozen seeds may then take hundreds.
 const SEEDS_OF_A_BUG_MAX: u64 = 1000;
 
-/// Bugs that need more seeds than a normal test run has; see BUGS.md.
-const RARE: &[Bug] = &[Bug::StateWithEntries];
-
 /// Returns the seed at which the search for a bug begins. An outdated number only costs time.
 fn first_seed(bug: Bug) -> u64 {
     let list = include_str!("../../BUGS.md");
@@ -96,7 +93,7 @@ fn first_seed(bug: Bug) -> u64 {
 #[test]
 fn bugs_that_are_put_back_are_caught() {
     let mut needed = BTreeMap::new();
-    for bug in Bug::ALL.iter().copied().filter(|bug| !RARE.contains(bug)) {
+    for bug in Bug::ALL.iter().copied() {
         let caught = (first_seed(bug)..first_seed(bug) + SEEDS_OF_A_BUG_MAX)
             .find(|seed| run(Options { bug: Some(bug), ..options(*seed) }).is_err());
         needed.insert(bug.name(), caught);
