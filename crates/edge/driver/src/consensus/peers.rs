@@ -18,19 +18,16 @@ use crate::storage::snapshot_receiver::received_db_path;
 const LATE_HEARTBEAT_WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Consensus {
-    pub(super) fn receive_message(&mut self, message: Message, bytes: usize) {
+    pub(super) fn receive_message(&mut self, mut message: Message, bytes: usize) {
         self.shared.status.inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
         if std::mem::take(&mut self.advance_due) {
             self.advance_ticks();
         }
         let brings_state = matches!(message.kind, MessageKind::App | MessageKind::Snap);
-        let admitted = match brings_state && self.shared.old_peers.lock().contains(&message.from) {
-            true => self.auth_barrier.admit(message, self.applied),
-            false => Some(message),
-        };
-        if let Some(message) = admitted {
-            self.feed(Input::Peer(message));
+        if brings_state && self.shared.old_peers.lock().contains(&message.from) {
+            self.auth_barrier.admit(&mut message, self.applied);
         }
+        self.feed(Input::Peer(message));
     }
 
     /// Fast-forwards the first election timeout once a peer is connected (etcd,

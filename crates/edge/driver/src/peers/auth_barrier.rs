@@ -3,31 +3,32 @@
 //! The version fence closes when this member has applied `AuthEnable`. A member that lags would
 //! have taken later entries by then, and would apply some of them differently from the others.
 
+use std::collections::BTreeSet;
+
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_raft::{Entry, EntryKind, Message};
 use mainstay_types::Index;
 
-/// The entry or snapshot that has to be applied before later entries are taken.
-#[derive(Default)]
-pub(crate) struct AuthBarrier(Index);
+/// The entries and snapshots that have to be applied before later entries are taken.
+pub(crate) struct AuthBarrier(BTreeSet<Index>);
 
 impl AuthBarrier {
-    /// Cuts the entries behind the barrier off a message of an old leader. Returns `None` if none is
-    /// left. The leader sends them again, and its heartbeats bring the commit index.
-    pub(crate) fn admit(&mut self, mut message: Message, applied: Index) -> Option<Message> {
-        if let Some(snapshot) = &message.snapshot {
-            self.0 = snapshot.index;
-        } else if self.0 <= applied {
-            let mut unapplied = message.entries.iter().filter(|entry| entry.index > applied);
-            self.0 =
-                unapplied.find(|entry| enables_auth(entry)).map_or(self.0, |entry| entry.index);
-        }
+    /// Creates the barrier of a log that ends at `last`, which may hold an unapplied `AuthEnable`.
+    pub(crate) fn new(last: Index) -> AuthBarrier {
+        AuthBarrier(BTreeSet::from([last]))
+    }
+
+    /// Cuts the entries behind the barrier off a message of an old leader, who sends them again.
+    /// Raft needs the message even without entries: its commit index lifts the barrier.
+    pub(crate) fn admit(&mut self, message: &mut Message, applied: Index) {
+        let enabling = message.entries.iter().filter(|entry| enables_auth(entry));
+        self.0.extend(enabling.map(|entry| entry.index));
+        self.0.extend(message.snapshot.as_ref().map(|snapshot| snapshot.index));
+        self.0.retain(|index| *index > applied);
         // An entry that is not committed may need the acknowledgment of later ones.
-        if self.0 <= applied || message.commit < self.0 || message.entries.is_empty() {
-            return Some(message);
+        if let Some(&barrier) = self.0.first().filter(|barrier| **barrier <= message.commit) {
+            message.entries.retain(|entry| entry.index <= barrier);
         }
-        message.entries.retain(|entry| entry.index <= self.0);
-        (!message.entries.is_empty()).then_some(message)
     }
 }
 
@@ -55,17 +56,28 @@ mod tests {
             Entry { index: Index(*index), data: data.into(), ..Entry::default() }
         };
         let (entries, commit) = (indexes.iter().map(entry).collect(), Index(commit));
-        let message = Message { kind: MessageKind::App, entries, commit, ..Message::default() };
-        let entries = barrier.admit(message, Index(applied)).map(|message| message.entries);
-        entries.unwrap_or_default().iter().map(|entry| entry.index.0).collect()
+        let mut message = Message { kind: MessageKind::App, entries, commit, ..Message::default() };
+        barrier.admit(&mut message, Index(applied));
+        message.entries.iter().map(|entry| entry.index.0).collect()
     }
 
     #[test]
     fn entries_behind_a_committed_auth_enable_wait_until_it_is_applied() {
-        let barrier = &mut AuthBarrier::default();
+        let barrier = &mut AuthBarrier::new(Index(3));
         assert_eq!(admitted(barrier, &[4, 5, 6], 6, 3), [4, 5]);
         assert_eq!(admitted(barrier, &[6, 7], 6, 4), [0; 0]);
         assert_eq!(admitted(barrier, &[6, 7], 6, 5), [6, 7], "the fence decides now");
-        assert_eq!(admitted(&mut AuthBarrier::default(), &[5, 6], 4, 3), [5, 6], "not committed");
+        assert_eq!(
+            admitted(&mut AuthBarrier::new(Index(3)), &[5, 6], 4, 3),
+            [5, 6],
+            "not committed"
+        );
+    }
+
+    #[test]
+    fn after_a_start_new_entries_wait_until_the_log_is_applied() {
+        let barrier = &mut AuthBarrier::new(Index(6));
+        assert_eq!(admitted(barrier, &[7], 7, 4), [0; 0]);
+        assert_eq!(admitted(barrier, &[7], 7, 6), [7]);
     }
 }
