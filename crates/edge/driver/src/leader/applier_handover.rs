@@ -27,8 +27,12 @@ pub(crate) struct ApplierHandover {
 }
 
 impl ApplierHandover {
-    /// Checks the lag, and transfers leadership if it is time. Called twice a second on a leader.
+    /// Checks the lag, and transfers leadership if it is time. Called twice a second.
     pub(crate) fn run(&mut self, shared: &Shared) {
+        if !shared.leads() {
+            *self = ApplierHandover::default();
+            return;
+        }
         let now = shared.clock.now();
         let applied = Index(shared.status.applied.load(Ordering::Acquire));
         let Some((goal, since)) = self.goal.filter(|(goal, _)| *goal > applied) else {
@@ -40,14 +44,15 @@ impl ApplierHandover {
             return;
         }
         if let Some(to) = self.successor(shared, goal) {
+            // With a full queue, the next attempt follows after the same time.
+            let _ = shared.consensus.try_send(Command::TransferLeader(to));
+            // Logged afterwards, because the applier may be stuck in the logger.
             tracing::warn!(
                 "transferee-member-id" = %to,
                 "applied-index" = applied.0,
                 lag = ?now.saturating_sub(since),
                 "this leader is slow to apply entries: transferring leadership"
             );
-            // With a full queue, the next attempt follows after the same time.
-            let _ = shared.consensus.try_send(Command::TransferLeader(to));
             *self = ApplierHandover::default();
             return;
         }

@@ -71,7 +71,11 @@ impl Part for BackgroundTasks {
             return NextTurn::Never;
         }
         let now = self.shared.clock.now();
-        self.next_tasks = now + TASK_INTERVAL;
+        // A member can win an election while its start waits for its applier.
+        if now >= self.next_tasks {
+            self.handover.run(&self.shared);
+            self.next_tasks = now + TASK_INTERVAL;
+        }
         NextTurn::OnInput(Some(now + START_CHECK_INTERVAL))
     }
 
@@ -116,6 +120,7 @@ impl BackgroundTasks {
     }
 
     fn run_tasks(&mut self) {
+        self.handover.run(&self.shared);
         self.shared.space.refresh();
         self.update_nospace_alarm();
         self.warn_of_slow_log();
@@ -127,9 +132,7 @@ impl BackgroundTasks {
         if leads {
             self.expired = self.expired.take().or_else(|| ExpiredLeases::find(&self.shared));
             self.checkpoints.run(&self.shared);
-            self.handover.run(&self.shared);
         } else {
-            self.handover = ApplierHandover::default();
             self.checkpoints.reset(&self.shared);
         }
     }
