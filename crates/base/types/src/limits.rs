@@ -377,8 +377,7 @@ pub const JWTS_CACHED_MAX: usize = 4_096;
 /// Leases of one keepalive stream whose permissions are checked again when users or roles change
 /// (ours). Further ones are checked at their next renewal.
 pub const STREAM_LEASES_MAX: usize = 1_024;
-/// Requests of one keepalive stream whose answers wait for a slow renewal (ours). Beyond that, the
-/// stream reads no further request.
+/// Slow renewals of one keepalive stream (ours). Beyond that, the stream reads no further request.
 pub const STREAM_RENEWALS_WAITING_MAX: usize = 4_096;
 
 /// Length of one key in the audit log in bytes (ours).

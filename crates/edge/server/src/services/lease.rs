@@ -6,8 +6,7 @@ use std::future::poll_fn;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::LocalBoxFuture;
-use futures_util::stream::{FuturesOrdered, StreamExt as _};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use mainstay_apply::quota;
 use mainstay_audit::RequestSummary;
 use mainstay_grpc::Status;
@@ -22,8 +21,8 @@ use crate::member::MemberApi;
 use crate::metrics::Kind;
 use crate::services::forward_to_leader;
 
-/// How long a stream waits for one renewal before it begins the next. A lease that is unknown to a
-/// lagging applier must not let the other leases of its stream expire.
+/// How long a stream waits for one renewal, to answer in order. A lease that is unknown to a lagging
+/// applier must not let the other leases of its stream expire.
 const RENEWAL_PATIENCE: Duration = Duration::from_millis(100);
 
 impl<M: MemberApi> Services<M> {
@@ -103,18 +102,14 @@ impl<M: MemberApi> Services<M> {
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let (session, renewed_here) = (RefCell::new(session), RefCell::new(BTreeSet::new()));
-        // Renewals that take long, and the answers behind them, in the order of their requests.
-        let mut overdue: FuturesOrdered<LocalBoxFuture<'_, _>> = FuturesOrdered::new();
+        // Slow renewals. No answer waits for them, because a client counts a TTL from its receipt.
+        let mut overdue = FuturesUnordered::new();
         loop {
             let has_room = overdue.len() < STREAM_RENEWALS_WAITING_MAX;
             let request = tokio::select! {
                 biased;
                 () = poll_fn(|cx| session.borrow_mut().poll_changed(cx)) => {
-                    let (caller, leases) = (session.borrow().refresh_caller()?, renewed_here.borrow().clone());
-                    for lease in leases {
-                        let asked = (lease, LeaseAccess::Renew);
-                        authz::authorize_lease(self.member(), &caller, asked, ()).await?;
-                    }
+                    self.recheck_renewals(&session, &renewed_here).await?;
                     continue;
                 }
                 Some(reply) = overdue.next() => {
@@ -125,14 +120,33 @@ impl<M: MemberApi> Services<M> {
             };
             let Some(request) = request else { break };
             let mut renewal = Box::pin(self.renew(&session, &renewed_here, decode(request?)?));
-            match tokio::time::timeout(RENEWAL_PATIENCE, &mut renewal).await {
-                Ok(reply) if overdue.is_empty() => responses.send(reply?).await,
-                Ok(reply) => overdue.push_back(Box::pin(std::future::ready(reply))),
-                Err(_) => overdue.push_back(renewal),
+            if overdue.is_empty()
+                && let Ok(reply) = tokio::time::timeout(RENEWAL_PATIENCE, &mut renewal).await
+            {
+                responses.send(reply?).await;
+            } else {
+                overdue.push(renewal);
             }
         }
         while let Some(reply) = overdue.next().await {
             responses.send(reply?).await;
+        }
+        Ok(())
+    }
+
+    /// Checks the leases of a stream again, after users or roles have changed.
+    async fn recheck_renewals(
+        &self,
+        session: &RefCell<StreamAuth<M>>,
+        renewed_here: &RefCell<BTreeSet<i64>>,
+    ) -> Result<(), Status> {
+        let caller = session.borrow().refresh_caller()?;
+        // The check of a lease that is gone would wait for the applier, and hold up the stream.
+        let exists = |lease: &i64| self.member().may_renew(caller.identity(), *lease).is_some();
+        renewed_here.borrow_mut().retain(exists);
+        let leases = renewed_here.borrow().clone();
+        for lease in leases {
+            authz::authorize_lease(self.member(), &caller, (lease, LeaseAccess::Renew), ()).await?;
         }
         Ok(())
     }

@@ -227,12 +227,12 @@ fn auth_is_off_and_says_so() {
 }
 
 #[test]
-fn keepalive_answers_in_order_and_a_slow_renewal_delays_no_other() {
+fn keepalive_answers_for_known_and_unknown_leases_and_a_slow_renewal_delays_no_other() {
     let server = Running::plain();
     run(async {
         let client = Client::connect(&server.address()).await;
         let mut body = Vec::new();
-        for id in [3, 1, 2] {
+        for id in [2, 3, 1] {
             body.extend_from_slice(&frame(&pb::LeaseKeepAliveRequest { id }.encode_to_vec()));
         }
         let request = client.request("/etcdserverpb.Lease/LeaseKeepAlive");
@@ -244,7 +244,7 @@ fn keepalive_answers_in_order_and_a_slow_renewal_delays_no_other() {
             .map(|message| pb::LeaseKeepAliveResponse::decode(message.clone()).expect("a reply"))
             .map(|reply| (reply.id, reply.ttl))
             .collect();
-        assert_eq!(replies, [(3, 0), (1, 60), (2, 0)]);
+        assert_eq!(replies, [(2, 0), (1, 60), (3, 0)]);
     });
 }
 
