@@ -125,6 +125,11 @@ impl PeerTransport {
         self.shared.thread.spawn_local(task);
     }
 
+    /// Runs a task on the thread that asks other members, until the transport ends.
+    pub fn spawn_on_query_thread(&self, task: LocalTask) {
+        self.query_thread.spawn_local(task);
+    }
+
     /// Returns whether both streams to a member are attached. Until then, messages may be reordered
     /// or overflow the short queue of single requests.
     pub fn has_both_streams(&self, member: MemberId) -> bool {

@@ -72,9 +72,7 @@ pub(crate) fn run(
     // Until here a signal ends the process at once, as in etcd: a long boot can be interrupted.
     let mut signals = Signals::listen()?;
     let handle = driver.handle();
-    transport.attach(Arc::new(handle.clone()));
-    let watched = handle.clone();
-    transport.spawn_local(Box::new(|| Box::pin(async move { watched.report_progress().await })));
+    attach(&transport, handle.clone());
     let member = local_member(config, &handle, login.login);
     // Serve peers first: clients need a quorum.
     let peers = Server::new(peer_sockets, member.clone()).with_audit(audit_log.clone());
@@ -111,6 +109,15 @@ pub(crate) fn run(
     peers.shutdown(Duration::ZERO);
     runtime.block_on(audit::finish(audit_log, DRAIN_TIMEOUT));
     end_process(config, end)
+}
+
+/// Connects the transport to the member, whose watchdog then watches the threads of the transport.
+fn attach(transport: &PeerTransport, handle: Handle) {
+    transport.attach(Arc::new(handle.clone()));
+    let report = |handle: Handle| async move { handle.report_progress().await };
+    let (first, second) = (handle.clone(), handle);
+    transport.spawn_local(Box::new(move || Box::pin(report(first))));
+    transport.spawn_on_query_thread(Box::new(move || Box::pin(report(second))));
 }
 
 /// Receivers of the signals that end a member.
