@@ -5,7 +5,6 @@ use mainstay_apply::AuthInfo;
 use mainstay_proto::{authpb, etcdserverpb as pb};
 
 use crate::clients::propose;
-use crate::ops::OpId;
 use crate::world::World;
 
 /// Name of the user who renews leases, and of that user's role.
@@ -16,21 +15,6 @@ pub(crate) const ROOT: &str = "root";
 /// Returns the identity of a user, whose revision is never older than that of users and roles.
 pub(crate) fn user(name: &str) -> AuthInfo {
     AuthInfo { user: name.to_owned(), revision: u64::MAX }
-}
-
-/// Progress of the requests that turn authentication on.
-#[derive(Default)]
-pub(crate) struct AuthSetup {
-    /// Number of requests that are applied.
-    done: usize,
-    pending: Option<OpId>,
-}
-
-impl AuthSetup {
-    /// Records that a request was applied.
-    pub(crate) fn applied(&mut self, op: OpId) {
-        self.done += usize::from(self.pending == Some(op));
-    }
 }
 
 /// Returns the requests, in their order.

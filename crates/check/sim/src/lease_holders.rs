@@ -2,17 +2,11 @@
 
 use mainstay_types::MemberId;
 
+use crate::client_state::LeaseHolder;
 use crate::ops::Operation;
 use crate::plan::SECOND;
 use crate::schedule::Event;
 use crate::world::World;
-
-/// A client that holds a lease.
-#[derive(Clone, Copy)]
-pub(crate) struct LeaseHolder {
-    lease: i64,
-    connected_to: MemberId,
-}
 
 impl World {
     /// Renews the lease of a holder. A holder without a lease takes the newest one.

@@ -14,6 +14,7 @@ mod auth;
 mod bit_flips;
 mod bug;
 mod checkers;
+mod client_state;
 mod clients;
 mod ctx;
 mod faults;

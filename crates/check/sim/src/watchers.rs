@@ -2,25 +2,16 @@
 
 use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng as _;
-use mainstay_types::{KeyRange, MemberId};
-use mainstay_watch::{Body, Create, Filters, StreamId};
+use mainstay_types::KeyRange;
+use mainstay_watch::{Body, Create, Filters};
 
 use crate::checkers::progress::ProgressChecker;
 use crate::checkers::watch::{StreamState, WatchChecker};
+use crate::client_state::Watcher;
 use crate::node::NodeEvent;
 use crate::plan::{MS, SECOND};
 use crate::schedule::Event;
 use crate::world::World;
-
-/// Client with a watch.
-pub(crate) struct Watcher {
-    pub(crate) checker: WatchChecker,
-    /// Node, life and stream of the current watch.
-    pub(crate) at: Option<(MemberId, u32, StreamId)>,
-    /// Present for a watcher of a key that no client writes. That watcher requests progress all the
-    /// time, as Kubernetes does while a consistent read waits for its cache.
-    progress: Option<ProgressChecker>,
-}
 
 impl World {
     pub(crate) fn start_watchers(&mut self) {

@@ -8,18 +8,16 @@ use mainstay_env_sim::SimRng;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{ClusterId, MemberId};
 
-use crate::auth::AuthSetup;
 use crate::bug::Bug;
+use crate::client_state::{AuthSetup, LeaseHolder, Watcher};
 use crate::clients::{Clients, propose};
 use crate::ctx::{Ctx, end_of_faults};
 use crate::figure8::Figure8;
-use crate::lease_holders::LeaseHolder;
 use crate::node::{Node, NodeEvent};
 use crate::ops::{OpId, PendingOperation};
 use crate::plan::{MS, Plan, SECOND, Time, member};
 use crate::schedule::Event;
 use crate::stats::Stats;
-use crate::watchers::Watcher;
 
 /// Timeout for the recovery after the last fault. Elections, snapshots and the expiry of leases
 /// take most of the time.

@@ -18,7 +18,7 @@ pub struct Memory {
     pub applied: u64,
     /// Entries that are not applied yet.
     pub unapplied: u64,
-    /// This member's proposals that wait for a leader, or for room among the unapplied entries.
+    /// Own proposals that wait for a leader, or for room among the unapplied entries.
     pub proposals: u64,
 }
 

@@ -10,6 +10,7 @@ use mainstay_credentials::SimpleTokens;
 use mainstay_env::{Clock, Disk};
 use mainstay_lease::TimerOptions;
 use mainstay_member::MemberCore;
+use mainstay_mvcc::View;
 use mainstay_types::Index;
 use mainstay_types::limits::PROPOSALS_WAITING_MAX;
 use parking_lot::Mutex;
@@ -118,14 +119,8 @@ impl Assembly {
         let (committer, commit_queue) = CommitterHandle::new(batch_limit(&options));
         let (hashes, hash_part) = CompactionHashes::new(Arc::clone(&disk));
         let view = Arc::new(ArcSwap::new(machine.view()));
-        let (watch, watch_part, history_part) = watch::new(WatchDeps {
-            history: Arc::new(ViewHistory(Arc::clone(&view))),
-            clock: Arc::clone(&clock),
-            stats: Arc::clone(&stats),
-            progress_interval: options.watch_progress_interval,
-            seed,
-            hooks: Arc::clone(&hooks),
-        });
+        let watch_deps = watch_deps(&options, &view, (&clock, &stats, &hooks), seed);
+        let (watch, watch_part, history_part) = watch::new(watch_deps);
         let files = (space.clone(), options.snap_path(), options.max_wals);
         let writer = LogWriter::new(wal, files, disk.clone(), &clock, &stats, hooks.clone());
         let (log, logger) = LogPart::new(writer, stop.clone(), combiner.clone(), transport.clone());
@@ -219,6 +214,22 @@ fn new_space_monitor(options: &Options, disk: &Arc<dyn Disk>, identity: Identity
     let folder = options.snap_path();
     let log_folder = options.wal_dir.is_some().then(|| options.wal_path());
     SpaceMonitor::new(MemberDirs { disk: Arc::clone(disk), reserve, folder, log_folder })
+}
+
+fn watch_deps(
+    options: &Options,
+    view: &Arc<ArcSwap<View>>,
+    (clock, stats, hooks): (&Arc<dyn Clock>, &Arc<Stats>, &Arc<dyn Hooks>),
+    seed: u64,
+) -> WatchDeps {
+    WatchDeps {
+        history: Arc::new(ViewHistory(Arc::clone(view))),
+        clock: Arc::clone(clock),
+        stats: Arc::clone(stats),
+        progress_interval: options.watch_progress_interval,
+        seed,
+        hooks: Arc::clone(hooks),
+    }
 }
 
 fn new_lease_timers(options: &Options, clock: &Arc<dyn Clock>) -> LeaseTimers {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-/// What a thread is doing.
+/// State of a thread, as the kernel reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThreadState {
     /// The thread computes, waits for a processor, or waits for a disk.

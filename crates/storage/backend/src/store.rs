@@ -244,8 +244,8 @@ impl Backend {
         self.0.shared.lock().ops
     }
 
-    /// Returns the memory of the rows and deletions that are not in the file, in bytes. Those of a
-    /// running commit count until it ends.
+    /// Returns the memory of the rows and deletions that are not in the file, in bytes. The rows of
+    /// a running commit count until it ends.
     pub fn pending_bytes(&self) -> u64 {
         self.0.pending_bytes.load(Ordering::Relaxed)
     }
