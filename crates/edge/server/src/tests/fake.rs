@@ -270,9 +270,9 @@ impl MemberApi for Fake {
             .map_err(IntoStatus::into_status)
     }
 
-    fn may_renew(&self, _: &AuthInfo, _: i64) -> Option<bool> {
-        // Leaves the decision to `check_leases`.
-        Some(false)
+    fn may_renew(&self, _: &AuthInfo, lease: i64) -> Option<bool> {
+        // Lease 2 is unknown, and anybody may renew lease 4. `check_leases` decides about the rest.
+        (lease != 2).then_some(lease == 4)
     }
 
     fn cluster_version(&self) -> Option<Version> {

@@ -203,3 +203,21 @@ fn a_member_that_has_not_applied_auth_enable_takes_no_changes_without_a_token() 
         }
     });
 }
+
+#[test]
+fn a_lease_that_is_gone_does_not_hold_up_its_stream_after_a_change_of_users() {
+    let (member, lagging) = (member("auth-gone-lease"), super::super::fake::Running::plain());
+    run(async {
+        bob(&Client::connect(&member.address).await).await;
+        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        *state.auth.lock() = member.auth();
+        state.tokens.lock().insert("token".into(), "bob".into());
+        let mut alive = Stream::open(&client, "token", KEEP_ALIVE).await;
+        alive.send(&pb::LeaseKeepAliveRequest { id: 2 }.encode_to_vec());
+        soon(alive.next()).await.expect("an answer");
+        state.reads_hang.store(true, std::sync::atomic::Ordering::SeqCst);
+        state.auth_changes.send_modify(|changes| *changes += 1);
+        alive.send(&pb::LeaseKeepAliveRequest { id: 4 }.encode_to_vec());
+        soon(alive.next()).await.expect("an answer while the applier stalls");
+    });
+}
