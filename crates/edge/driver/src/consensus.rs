@@ -116,7 +116,7 @@ impl Consensus {
         let advance_due = shared.options.initial_election_tick_advance;
         Consensus {
             pacer: RoundPacer::new(shared.options.round_interval_max),
-            auth_barrier: AuthBarrier::new(member.status().last),
+            auth_barrier: AuthBarrier::default(),
             log: shared.log.clone(),
             shared,
             member,

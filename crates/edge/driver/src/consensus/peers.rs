@@ -25,7 +25,7 @@ impl Consensus {
         }
         let brings_state = matches!(message.kind, MessageKind::App | MessageKind::Snap);
         if brings_state && self.shared.old_peers.lock().contains(&message.from) {
-            self.auth_barrier.admit(&mut message, self.applied);
+            self.auth_barrier.admit(&mut message, self.applied, self.member.status().last);
         }
         self.feed(Input::Peer(message));
     }
