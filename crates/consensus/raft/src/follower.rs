@@ -16,11 +16,12 @@ impl Raft {
             self.acknowledge(message.from, self.log.committed());
             return Ok(());
         }
-        if !message.entries.is_empty() && self.waits_for_backlog() {
-            // The leader sends the entries again. Heartbeats bring the commit index meanwhile.
+        let before = EntryId { term: message.log_term, index: message.index };
+        if self.waits_for_backlog() && (!message.entries.is_empty() || !self.log.matches(before)) {
+            // Heartbeats bring the commit index meanwhile. The rejection comes when there is room,
+            // because a leader repeats its probe after every heartbeat, also after that of a read.
             return Ok(());
         }
-        let before = EntryId { term: message.log_term, index: message.index };
         if !self.log.matches(before) {
             self.reject_append(&message);
             return Ok(());
