@@ -21,15 +21,17 @@ impl DiskHandover {
     /// Returns the voter that has synced most, if this leader's disk is stuck. Call at every tick.
     pub(crate) fn successor(&mut self, raft: &Raft, now: u64, election: u64) -> Option<MemberId> {
         let status = raft.status();
-        let waits = status.role == Role::Leader && status.durable < status.last;
+        let waits = status.role == Role::Leader
+            && (status.durable < status.last || raft.has_unsynced_change());
         if !waits || status.durable != self.durable {
             *self = DiskHandover { durable: status.durable, since: now };
         }
         if now < self.since + STUCK_DISK_ELECTIONS * election {
             return None;
         }
+        let needed = status.durable.next().min(status.last);
         let is_fit = |peer: &PeerStatus| {
-            !peer.is_learner && peer.recent_active && peer.matched > status.durable
+            peer.id != status.id && !peer.is_learner && peer.recent_active && peer.matched >= needed
         };
         let next = raft.peers().into_iter().filter(is_fit).max_by_key(|peer| peer.matched)?;
         // One transfer is attempted in that time.

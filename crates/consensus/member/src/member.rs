@@ -271,7 +271,14 @@ impl MemberCore {
 
     /// Returns whether raft can take a proposal now.
     fn may_propose(&self) -> bool {
-        self.raft.leader().is_some() && !self.raft.is_transferring() && !self.raft.is_backlog_full()
+        self.may_take_forwarded() && !self.raft.is_backlog_full()
+    }
+
+    /// Returns whether raft can take a follower's proposal now. A former leader only passes that on,
+    /// so its backlog does not matter.
+    fn may_take_forwarded(&self) -> bool {
+        let is_full = |leader| leader == self.config.raft.id && self.raft.is_backlog_full();
+        self.raft.leader().is_some_and(|leader| !is_full(leader)) && !self.raft.is_transferring()
     }
 
     /// Returns whether a new proposal has to wait, so that it does not overtake waiting ones either.
@@ -319,9 +326,11 @@ impl MemberCore {
 
     /// Gives raft the waiting proposals that it can take, the oldest first.
     fn propose_queued(&mut self) {
-        while self.may_propose() {
+        while self.may_take_forwarded() {
             let forwarded_until = self.next_forwarded();
-            if let Some((id, proposal)) = self.queued.pop_until(forwarded_until.unwrap_or(u64::MAX))
+            let until = forwarded_until.unwrap_or(u64::MAX);
+            if self.may_propose()
+                && let Some((id, proposal)) = self.queued.pop_until(until)
             {
                 self.propose_now(id, proposal);
             } else if let Some(held) = forwarded_until.and_then(|at| self.forwarded.pop_until(at)) {

@@ -317,6 +317,38 @@ fn proposals_during_a_transfer_are_kept_for_the_next_leader() {
 /// A leader whose disk hangs would delay every write, even if the others have stored it. A member
 /// applies only entries that are in its own log.
 #[test]
+fn a_leader_whose_disk_hangs_at_the_commit_of_a_change_hands_over() {
+    let mut net = TestCluster::new(3);
+    net.run(40);
+    let (leader, kind) = (net.leader(), ConfChangeKind::AddLearnerNode);
+    let change = ConfChange { kind, node: MemberId(9), ..ConfChange::default() };
+    net.down.push(MemberId(9));
+    net.feed(leader, Input::ProposeConfChange { id: 5, change });
+    net.stuck = Some(leader);
+    net.run(40);
+    assert_ne!(net.leader(), leader);
+    assert_eq!(net.members[&net.leader()].conf_state().learners, [MemberId(9)]);
+}
+
+#[test]
+fn a_former_leader_passes_on_what_waited_for_its_full_backlog() {
+    let mut net = TestCluster::new(3);
+    net.run(40);
+    let leader = net.leader();
+    let next = MemberId(leader.0 % 3 + 1);
+    net.lagging.insert(leader, Vec::new());
+    net.feed(leader, Input::Propose { id: 1, data: vec![7; BACKLOG_BYTES as usize].into() });
+    net.run(2);
+    net.feed(next, Input::Propose { id: 2, data: data("held") });
+    net.run(2);
+    let is_applied = |net: &TestCluster| net.applied[&next].iter().any(|e| e.data == data("held"));
+    assert!(!is_applied(&net));
+    net.feed(leader, Input::TransferLeader(next));
+    net.run(5);
+    assert!(is_applied(&net));
+}
+
+#[test]
 fn a_leader_whose_disk_does_not_answer_hands_over() {
     let mut net = TestCluster::new(3);
     net.run(40);

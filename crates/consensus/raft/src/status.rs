@@ -117,6 +117,11 @@ impl Raft {
         self.role == Role::Leader && self.transferee != MemberId::NONE
     }
 
+    /// Whether a committed configuration change waits until the disk holds its commit.
+    pub fn has_unsynced_change(&self) -> bool {
+        self.log.effective_commit() < self.log.committed()
+    }
+
     /// Whether the unapplied entries exceed [`Config::max_unapplied_bytes`](crate::Config).
     pub fn is_backlog_full(&self) -> bool {
         self.log.unapplied_bytes() > self.config.max_unapplied_bytes
