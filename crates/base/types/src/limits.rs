@@ -67,8 +67,7 @@ pub const RAFT_BACKLOG_BYTES_MAX: u64 = 64 << 20;
 /// are kept for the receiver of a snapshot.
 pub const CATCHUP_BYTES_MAX: u64 = 256 << 20;
 /// Rows that are applied but not in the db file, in bytes, give or take an entry (ours). Beyond
-/// that, the applier waits. Twice as many may wait for a full disk, so that alarms and deletions
-/// are applied.
+/// that, the applier waits. More may wait for a full disk, so that alarms and deletions are applied.
 pub const OVERLAY_BYTES_MAX: u64 = 64 << 20;
 
 /// Responses that may wait in one watch stream before its watchers switch to reading history (ours;

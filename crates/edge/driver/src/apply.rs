@@ -115,15 +115,18 @@ impl Part for ApplyPart {
     fn inbox(&self) -> &dyn Inbox {
         &self.commands
     }
+
+    fn is_blocked(&self) -> bool {
+        waits_for_db(&self.shared)
+    }
 }
 
 /// Returns whether so many rows are not in the db file that the applier has to wait. Raft's backlog
 /// then fills up, which slows the writers.
 fn waits_for_db(shared: &Shared) -> bool {
-    let (pending, limit) = (shared.backend.pending_bytes(), shared.options.limits.overlay);
-    // On a full disk, the alarm and the deletions that free space have to be applied.
-    pending >= limit
-        && (pending >= 2 * limit || !shared.space.is_db_full())
+    let (pending, limits) = (shared.backend.pending_bytes(), shared.options.limits);
+    pending >= limits.overlay
+        && (pending >= limits.overlay_on_full_disk() || !shared.space.is_db_full())
         && !shared.apply.is_stopping()
         && !shared.hooks.skips(Step::WaitForDb)
 }

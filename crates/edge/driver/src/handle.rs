@@ -326,7 +326,7 @@ impl Handle {
     pub async fn report_progress(&self) {
         let activity = self.shared.watched_threads.add_current(Arc::default(), false);
         loop {
-            activity.begin_turn();
+            activity.begin_turn(false);
             tokio::time::sleep(2 * SAMPLE_INTERVAL).await;
         }
     }

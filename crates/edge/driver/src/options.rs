@@ -130,6 +130,15 @@ pub struct ByteLimits {
     pub overlay: u64,
 }
 
+impl ByteLimits {
+    /// Returns the limit of the overlay while the disk of the db is full. The overlay has to take
+    /// every write that is ahead of the alarm, or neither the alarm nor a deletion is ever applied.
+    pub fn overlay_on_full_disk(&self) -> u64 {
+        // Two windows each in raft's queue and in the member's own, and four from followers.
+        2 * self.overlay + self.backlog + 8 * self.proposals
+    }
+}
+
 impl Default for ByteLimits {
     fn default() -> ByteLimits {
         ByteLimits {

@@ -233,6 +233,7 @@ impl Node {
             check_conf: true,
             unapplied_bytes,
             log_bytes: 0,
+            overlay: (0, false),
             seen_commit: Index(0),
             seen_lead: Default::default(),
             member,

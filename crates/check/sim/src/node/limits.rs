@@ -39,7 +39,13 @@ impl RunningNode {
         };
         check("proposals for raft", queues.proposal_bytes, 2 * limits.proposals);
         check("waiting proposals", memory.proposals, 2 * limits.proposals);
-        check("rows for the db", overlay, 2 * limits.overlay);
+        let is_db_full = self.member.space().db_full;
+        let (old_overlay, was_db_full) =
+            std::mem::replace(&mut self.overlay, (overlay, is_db_full));
+        if overlay > old_overlay && !was_db_full && !is_db_full {
+            check("rows for the db", overlay, 2 * limits.overlay);
+        }
+        check("rows for a full disk", overlay, limits.overlay_on_full_disk());
         if status.applied > before.applied {
             check("applied entries", memory.applied, 4 * limits.catchup);
         }

@@ -166,6 +166,8 @@ pub(crate) struct RunningNode {
     /// Bytes of raft's unapplied entries, and of the log's queue, at the last check.
     unapplied_bytes: u64,
     log_bytes: u64,
+    /// Bytes of the overlay after the last event, and whether the db's disk was full.
+    overlay: (u64, bool),
     /// Commit index and leader's term at the last check.
     seen_commit: Index,
     seen_lead: Term,

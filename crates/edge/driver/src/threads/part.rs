@@ -21,6 +21,11 @@ pub trait Part: Send {
 
     /// Returns the queue whose items need a turn.
     fn inbox(&self) -> &dyn Inbox;
+
+    /// Returns whether the part waits for another one, so that its turns are no progress.
+    fn is_blocked(&self) -> bool {
+        false
+    }
 }
 
 /// When a part needs its next turn. Times are those of the member's clock.
@@ -41,7 +46,7 @@ pub enum NextTurn {
 pub(crate) fn run(part: &mut dyn Part, clock: &dyn Clock, activity: Option<&Activity>) {
     let until = |time: Duration| time.saturating_sub(clock.now());
     loop {
-        activity.inspect(|activity| activity.begin_turn());
+        activity.inspect(|activity| activity.begin_turn(part.is_blocked()));
         match part.turn() {
             NextTurn::Now => {}
             NextTurn::OnInput(deadline) => {

@@ -31,6 +31,8 @@ pub(crate) struct Activity {
     writes_disk: bool,
     probe: ThreadProbe,
     turns: AtomicU64,
+    /// Whether the last turn only waited for another part.
+    is_blocked: AtomicBool,
     /// Time from which the thread has work, in milliseconds of the member's clock.
     due_ms: AtomicU64,
     /// Whether the thread was woken for input, and has not gone to sleep since.
@@ -38,10 +40,11 @@ pub(crate) struct Activity {
 }
 
 impl Activity {
-    /// Records the start of a turn.
-    pub(crate) fn begin_turn(&self) {
+    /// Records the start of a turn. The turn of a blocked part does not count.
+    pub(crate) fn begin_turn(&self, is_blocked: bool) {
         self.due_ms.store(0, Ordering::Relaxed);
-        self.turns.fetch_add(1, Ordering::Relaxed);
+        self.is_blocked.store(is_blocked, Ordering::Relaxed);
+        self.turns.fetch_add(u64::from(!is_blocked), Ordering::Relaxed);
     }
 
     /// Records that the thread has no work until input comes, or until `deadline`.
@@ -79,6 +82,7 @@ impl WatchedThreads {
             writes_disk,
             probe: ThreadProbe::of_current(),
             turns: AtomicU64::new(0),
+            is_blocked: AtomicBool::new(false),
             due_ms: AtomicU64::new(0),
             woken,
         });
@@ -138,7 +142,10 @@ impl Watchdog {
         is_log_writing: bool,
     ) -> StuckThreads {
         let stuck: Vec<_> = threads.iter().filter(|thread| self.is_stuck(thread, now)).collect();
-        let all_sleep = !stuck.is_empty() && !stuck.iter().any(|thread| thread.may_go_on());
+        // A blocked part may wait for a full disk, so only the other threads tell of a deadlock.
+        let causes: Vec<_> =
+            stuck.iter().filter(|thread| !thread.is_blocked.load(Ordering::Relaxed)).collect();
+        let all_sleep = !causes.is_empty() && !causes.iter().any(|thread| thread.may_go_on());
         self.sleeping_for = if all_sleep && !is_log_writing { self.sleeping_for + 1 } else { 0 };
         let names: Vec<String> = stuck.iter().map(|thread| thread.name.clone()).collect();
         if self.sleeping_for == DEADLOCK_SAMPLES {
@@ -207,6 +214,17 @@ mod tests {
         apply.rest_until(None);
         apply.woken.store(true, Ordering::Relaxed);
         assert_eq!(names(10), ["apply"], "it was woken for input");
+    }
+
+    #[test]
+    fn a_blocked_part_is_stuck_and_neither_makes_nor_hides_a_deadlock() {
+        let ((apply, _first), (committer, _second)) = (sleeping("apply"), sleeping("committer"));
+        apply.begin_turn(true);
+        assert_eq!(apply.turns.load(Ordering::Relaxed), 0);
+        let threads = [apply, committer];
+        let alone = after(100, &threads[..1], false);
+        assert!(alone.names == ["apply"] && !alone.is_deadlock);
+        assert!(after(100, &threads, false).is_deadlock);
     }
 
     /// A restart would begin a slow entry again, and does not mend a disk.
