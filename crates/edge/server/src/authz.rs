@@ -230,7 +230,8 @@ pub(crate) async fn authorize<M: MemberApi, T: AccessRule>(
         Err((status, _)) => return Err(status),
     };
     member.linearizable().await?;
-    let caller = caller.refresh(member)?;
+    // The rule decides about a caller without a user, who may ask whether authentication is on.
+    let caller = if has_user { caller.refresh(member)? } else { caller.clone() };
     authorize_now(member, &caller, request).map_err(|(status, _)| status)
 }
 
