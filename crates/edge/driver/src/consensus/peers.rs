@@ -25,6 +25,10 @@ impl Consensus {
         }
         let brings_state = matches!(message.kind, MessageKind::App | MessageKind::Snap);
         if brings_state && self.shared.old_peers.lock().contains(&message.from) {
+            // The message may have passed the fence just before it closed.
+            if self.shared.status.auth_enabled.load(Ordering::Acquire) {
+                return;
+            }
             self.auth_barrier.admit(&mut message, self.applied, self.member.status().last);
         }
         self.feed(Input::Peer(message));
