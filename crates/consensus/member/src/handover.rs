@@ -3,7 +3,7 @@
 //! Raft does not wait for the disk, so such a leader would keep sending heartbeats and stay in
 //! office. A leader without a disk applies and answers nothing.
 
-use mainstay_raft::{PeerStatus, Raft, Role};
+use mainstay_raft::{Raft, Role};
 use mainstay_types::{Index, MemberId};
 
 /// Election timeouts for which a leader waits for its own disk.
@@ -29,11 +29,15 @@ impl DiskHandover {
         if now < self.since + STUCK_DISK_ELECTIONS * election {
             return None;
         }
+        let mut others = raft.peers();
+        others.retain(|peer| peer.id != status.id && !peer.is_learner);
+        // One other voter needs this disk for its election, and might never hear of a removal.
+        if others.len() < 2 {
+            return None;
+        }
         let needed = status.durable.next().min(status.last);
-        let is_fit = |peer: &PeerStatus| {
-            peer.id != status.id && !peer.is_learner && peer.recent_active && peer.matched >= needed
-        };
-        let next = raft.peers().into_iter().filter(is_fit).max_by_key(|peer| peer.matched)?;
+        let fit = others.iter().filter(|peer| peer.recent_active && peer.matched >= needed);
+        let next = fit.max_by_key(|peer| peer.matched)?;
         // One transfer is attempted in that time.
         self.since = now;
         Some(next.id)

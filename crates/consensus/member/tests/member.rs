@@ -331,6 +331,17 @@ fn a_leader_whose_disk_hangs_at_the_commit_of_a_change_hands_over() {
 }
 
 #[test]
+fn one_of_two_voters_keeps_leading_while_its_disk_hangs() {
+    let mut net = TestCluster::new(2);
+    net.run(40);
+    let leader = net.leader();
+    net.feed(leader, Input::ProposeConfChange { id: 5, change: removal(leader) });
+    net.stuck = Some(leader);
+    net.run(60);
+    assert_eq!(net.leader(), leader, "only a leader tells the other voter of the removal");
+}
+
+#[test]
 fn a_former_leader_passes_on_what_waited_for_its_full_backlog() {
     let mut net = TestCluster::new(3);
     net.run(40);
