@@ -24,14 +24,14 @@ use crate::Options;
 use crate::apply::compaction_hashes::CompactionHashes;
 use crate::apply::handle::ApplyHandle;
 use crate::consensus::combiner::Combiner;
-use crate::consensus::command::{Command, ReadReplySender};
+use crate::consensus::command::{Command, PendingRead, ReadReplySender};
 use crate::consensus::events::{EventQueue, MemberEvent};
 use crate::hooks::Hooks;
 use crate::leader::leases::LeaseTimers;
 use crate::peers::transport::Transport;
 use crate::proposal_window::ProposalWindow;
 use crate::replies::pending_proposals::PendingProposals;
-use crate::request::Identity;
+use crate::request::{Identity, RequestError, to_request_error};
 use crate::stats::Stats;
 use crate::storage::committer_handle::CommitterHandle;
 use crate::storage::log_thread::LogHandle;
@@ -122,17 +122,23 @@ impl Shared {
         self.status.leader.load(Ordering::Acquire) == self.identity.member.0
     }
 
-    /// Blocks until this member has applied everything that is committed now. The error says why
-    /// it could not.
-    pub(crate) fn catch_up(&self) -> Result<(), String> {
+    /// Blocks until this member has applied everything that is committed now.
+    ///
+    /// # Errors
+    /// `TooManyRequests` or `Stopped`.
+    pub(crate) fn catch_up(&self) -> Result<(), RequestError> {
+        self.begin_read()?.blocking_recv().unwrap_or(Err(RequestError::Stopped))
+    }
+
+    /// Begins a linearizable read. The answer comes when this member has applied everything that is
+    /// committed now.
+    ///
+    /// # Errors
+    /// `TooManyRequests` or `Stopped`.
+    pub(crate) fn begin_read(&self) -> Result<PendingRead, RequestError> {
         let (slot, answer) = ReadReplySender::new();
-        let sent = self.consensus.try_send(Command::Read { slot });
-        sent.map_err(|_| "the member is too busy".to_owned())?;
-        match answer.blocking_recv() {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("the member stops".to_owned()),
-        }
+        self.consensus.try_send(Command::Read { slot }).map_err(to_request_error)?;
+        Ok(answer)
     }
 
     /// Proposes without waiting for the outcome. If the queue is full, the proposal is dropped.

@@ -62,6 +62,9 @@ impl Command {
     }
 }
 
+/// Receives the reply of a [`ReadReplySender`].
+pub(crate) type PendingRead = oneshot::Receiver<Result<(), RequestError>>;
+
 /// Reply channel of a linearizable read or a wait for a commit, with the mailbox of the reading thread.
 pub(crate) struct ReadReplySender {
     sender: oneshot::Sender<Result<(), RequestError>>,
@@ -72,7 +75,7 @@ pub(crate) struct ReadReplySender {
 
 impl ReadReplySender {
     /// Creates a slot whose reply goes through the calling thread's mailbox, if the thread has one.
-    pub(crate) fn new() -> (ReadReplySender, oneshot::Receiver<Result<(), RequestError>>) {
+    pub(crate) fn new() -> (ReadReplySender, PendingRead) {
         let (sender, answer) = oneshot::channel();
         (ReadReplySender { sender, mailbox: mailbox::current(), needs_view: true }, answer)
     }

@@ -12,14 +12,13 @@ use mainstay_failpoints::fail_point;
 use mainstay_proto::{etcdserverpb as pb, membershippb};
 use tokio::sync::{oneshot, watch};
 
-use crate::consensus::command::{Command, ReadReplySender};
+use crate::consensus::command::PendingRead;
 use crate::hooks::Step;
 use crate::leader::applier_handover::ApplierHandover;
 use crate::leader::auto_compaction::AutoCompactor;
 use crate::leader::corruption::CorruptionChecker;
 use crate::leader::lease_checkpoints::LeaseCheckpoints;
 use crate::leader::lease_expiry::ExpiredLeases;
-use crate::request::RequestError;
 use crate::shared::Shared;
 use crate::storage::log_thread::warn_of_slow_sync;
 use crate::threads::part::{NextTurn, Part};
@@ -49,7 +48,7 @@ pub(crate) struct BackgroundTasks {
     /// When this member last proposed its attributes.
     published_at: Option<Duration>,
     /// Answer to the read that ends the start.
-    first_read: Option<oneshot::Receiver<Result<(), RequestError>>>,
+    first_read: Option<PendingRead>,
     compactor: Option<AutoCompactor>,
     /// When NOSPACE was last raised for the disk. An alarm of an earlier run counts from the start.
     nospace_raised_at: Option<Duration>,
@@ -195,11 +194,7 @@ impl BackgroundTasks {
             Some(Err(oneshot::error::TryRecvError::Empty)) => {}
             Some(_) => self.first_read = None,
             None if shared.status.leader.load(Ordering::Acquire) == 0 => {}
-            None => {
-                let (slot, answer) = ReadReplySender::new();
-                let sent = shared.consensus.try_send(Command::Read { slot });
-                self.first_read = sent.is_ok().then_some(answer);
-            }
+            None => self.first_read = shared.begin_read().ok(),
         }
         false
     }

@@ -106,7 +106,7 @@ impl CorruptionChecker {
         let hash = || shared.view.load_full().hash_kv(0).map_err(|error| error.to_string());
         let before = hash()?;
         let peers = query_hashes(shared, before.revision);
-        self.shared.catch_up()?;
+        self.shared.catch_up().map_err(|error| error.to_string())?;
         let after = hash()?;
         let me = shared.identity.member;
         let check = PeriodicCheck { me, before, after };
