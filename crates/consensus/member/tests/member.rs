@@ -255,6 +255,30 @@ fn a_quorum_whose_appliers_lag_makes_proposals_wait_and_loses_none() {
     assert_eq!(net.applied[&leader].iter().filter(|entry| entry.data == large).count(), 40);
 }
 
+/// A rejection would make the leader send the dropped entries again after every heartbeat.
+#[test]
+fn a_follower_with_a_full_backlog_rejects_nothing_until_it_has_room() {
+    let mut member = member(3, |config| config.raft.max_unapplied_bytes = 100);
+    let (kind, from, term) = (MessageKind::App, MemberId(2), Term(1));
+    let append = Message { kind, from, to: ME, term, ..Message::default() };
+    let large = Entry { term, index: Index(1), data: vec![7; 200].into(), ..Entry::default() };
+    member.feed(Input::Peer(Message { entries: vec![large], commit: Index(1), ..append.clone() }));
+    let rejections = |member: &mut MemberCore| {
+        member.feed(Input::Peer(Message { index: Index(5), log_term: term, ..append.clone() }));
+        let mut effects = Vec::new();
+        member.flush(&mut effects);
+        let messages = effects.into_iter().flat_map(|effect| match effect {
+            Effect::Send(messages) | Effect::Persist { then_send: messages, .. } => messages,
+            _ => Vec::new(),
+        });
+        messages.filter(|message| message.reject).count()
+    };
+    assert_eq!(rejections(&mut member), 0);
+    member.feed(Input::Persisted(Mark(1)));
+    complete_storage(&mut member);
+    assert_eq!(rejections(&mut member), 1);
+}
+
 #[test]
 fn large_entries_leave_memory_before_their_number_says_so() {
     let mut member = new_leader(|config| config.catchup_bytes = 10_000);

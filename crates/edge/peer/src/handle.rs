@@ -20,8 +20,7 @@ impl LocalRaft for Handle {
     }
 
     fn features(&self) -> PeerFeatures {
-        let lease_checkpoints = self.options().lease_checkpoint_every.is_some();
-        PeerFeatures { lease_checkpoints, applied: Handle::raft_status(self).applied }
+        Handle::features(self)
     }
 
     fn leader_and_applied(&self) -> (MemberId, Index) {

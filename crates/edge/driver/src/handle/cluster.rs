@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use super::Handle;
 use crate::consensus::command::{Command, ThreadKind};
 use crate::consensus::events::MemberEvent;
-use crate::peers::transport::{DbExport, Transport};
+use crate::peers::transport::{DbExport, PeerFeatures, Transport};
 use crate::peers::version_fence;
 use crate::replies::pending_proposals::PendingGuard;
 use crate::request::{RequestError, to_request_error};
@@ -141,6 +141,14 @@ impl Handle {
     /// member that cannot serve without that peer stops with the returned reason.
     pub fn version_refusal(&self, member: MemberId, version: ServerVersion) -> Option<String> {
         version_fence::version_refusal(&self.shared, member, version)
+    }
+
+    /// Returns what this member tells other Mainstay members about itself.
+    pub fn features(&self) -> PeerFeatures {
+        PeerFeatures {
+            lease_checkpoints: self.options().lease_checkpoint_every.is_some(),
+            applied: self.raft_status().applied,
+        }
     }
 
     /// Returns whether this id belonged to a removed member. Such an id may never join again.

@@ -6,4 +6,5 @@ mod damaged;
 mod single_member;
 mod space;
 mod stalls;
+mod stepped;
 mod support;

@@ -23,6 +23,7 @@ use mainstay_client::Login;
 use mainstay_interop::cluster::{Cluster, Implementation, Plan};
 use mainstay_interop::{Folder, missing};
 use mainstay_proto::{authpb, etcdserverpb as pb};
+use mainstay_testing::{TIMEOUT, until};
 
 use clients::{Clients, prefix_end};
 use hold::Hold;
@@ -50,6 +51,32 @@ fn long_holds_break_no_promise_beside_go_members() {
     if Implementation::Go.binary().is_some() {
         check(&long_schedule(true), seed_from_the_clock());
     }
+}
+
+#[test]
+fn readiness_names_the_threads_of_the_transport_while_they_are_held() {
+    let Some(mut cluster) = Plan::new("stalls-named", &[Implementation::Ours]).start() else {
+        return;
+    };
+    cluster.wait_all_healthy();
+    if !may_trace(&cluster) {
+        return;
+    }
+    let node = &cluster.nodes[0];
+    let threads = hold::threads(node.pid().expect("the member runs"));
+    let hold = |wanted: &str| {
+        let (_, thread) = threads.iter().find(|(name, _)| name == wanted).expect("such a thread");
+        Hold::start(*thread, TIMEOUT).expect("the thread runs")
+    };
+    let readiness = || cluster.http_get(0, "/readyz").expect("the member answers");
+    let holds = ["peer", "peer-query"].map(hold);
+    until("both threads are named", || {
+        let text = readiness();
+        let names: Vec<&str> = text.split([' ', ',', '\n']).collect();
+        names.contains(&"peer") && names.contains(&"peer-query")
+    });
+    drop(holds);
+    until("the member is ready again", || !readiness().contains("failed"));
 }
 
 fn long_schedule(is_mixed: bool) -> Schedule {

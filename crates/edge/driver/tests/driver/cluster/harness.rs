@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mainstay_driver::{
-    Bootstrap, CallError, DbCopy, Driver, Handle, Options, PeerAnswer, PeerCall, PeerFeatures,
-    PeerHash, PendingAnswer, RequestError, RequestField, Transport,
+    Bootstrap, CallError, DbCopy, Driver, Handle, Options, PeerAnswer, PeerCall, PeerHash,
+    PendingAnswer, RequestError, RequestField, Transport,
 };
 use mainstay_env_os::{OsDisk, OsRng};
 use mainstay_membership::{self as membership, Member, Membership};
@@ -109,10 +109,8 @@ impl Transport for TestTransport {
                 Err(CallError::Refused { status: 404, body: "404 page not found".to_owned() })
             }
             PeerCall::Features => {
-                let gate = handle.options().lease_checkpoint_every.is_some();
-                let applied = handle.raft_status().applied;
                 self.network.reports.fetch_add(1, Ordering::Relaxed);
-                Ok(PeerAnswer::Features(PeerFeatures { lease_checkpoints: gate, applied }))
+                Ok(PeerAnswer::Features(handle.features()))
             }
             other => Err(CallError::Malformed(format!("{other:?} is not played here"))),
         });

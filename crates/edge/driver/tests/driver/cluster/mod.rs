@@ -4,7 +4,7 @@ mod checkpoints;
 mod corruption;
 mod damaged;
 mod handover;
-mod harness;
+pub(crate) mod harness;
 
 use std::time::Duration;
 

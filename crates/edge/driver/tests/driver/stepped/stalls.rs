@@ -1,0 +1,106 @@
+//! Parts that stall at a chosen moment.
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::time::Duration;
+
+use mainstay_driver::simulation::PartName;
+use mainstay_driver::{ByteLimits, Options, RequestField};
+use mainstay_proto::{authpb, etcdserverpb as pb};
+use tracing::span::{Attributes, Id, Record};
+use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
+
+use super::cluster::Cluster;
+
+/// Bytes of an entry that is too large to be applied inline.
+const LARGE: usize = 300 << 10;
+
+/// A cluster without a version never ends its start.
+#[test]
+fn a_leader_whose_applier_stalls_during_its_start_hands_over() {
+    let mut cluster = Cluster::new(3, &Options::default());
+    let leader = cluster.leader();
+    cluster.nodes[leader].stalled.push(PartName::Apply);
+    drop(cluster.send_put(leader, LARGE));
+    cluster.run_until("another member leads", |cluster| cluster.leader() != leader);
+}
+
+/// A logger whose first warning never returns. The caller sees that as unwinding.
+struct HangingLogger;
+
+impl Subscriber for HangingLogger {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        *metadata.level() == Level::WARN
+    }
+
+    fn event(&self, _: &Event<'_>) {
+        resume_unwind(Box::new(()));
+    }
+
+    fn new_span(&self, _: &Attributes<'_>) -> Id {
+        Id::from_u64(1)
+    }
+
+    fn record(&self, _: &Id, _: &Record<'_>) {}
+
+    fn record_follows_from(&self, _: &Id, _: &Id) {}
+
+    fn enter(&self, _: &Id) {}
+
+    fn exit(&self, _: &Id) {}
+}
+
+#[test]
+fn a_leader_whose_applier_hangs_in_the_logger_hands_over() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    cluster.nodes[leader].stalled = vec![PartName::Apply, PartName::Background];
+    drop(cluster.send_put(leader, LARGE));
+    // With only one logger, `tracing` disables a warning that another test's thread reaches first.
+    let [logger, _second] = [(); 2].map(|()| Dispatch::new(HangingLogger));
+    cluster.run_until("the background thread hangs too", |cluster| {
+        let turn = AssertUnwindSafe(|| cluster.part(leader, PartName::Background).turn());
+        tracing::dispatcher::with_default(&logger, || catch_unwind(turn)).is_err()
+    });
+    cluster.run_until("another member leads", |cluster| cluster.leader() != leader);
+}
+
+/// The transport closes the fence some time after the applier has turned authentication on.
+#[test]
+fn entries_of_an_old_etcd_that_have_passed_the_fence_are_dropped() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    let (handle, follower) = (cluster.handle(leader), cluster.handle((leader + 1) % 3));
+    let old = "3.5.16".parse().expect("a version");
+    assert_eq!(follower.version_refusal(cluster.nodes[leader].id, old), None);
+    let (root, options) = ("root".to_owned(), Some(authpb::UserAddOptions { no_password: true }));
+    let user = pb::AuthUserAddRequest { name: root.clone(), options, ..Default::default() };
+    cluster.block_on(handle.propose(RequestField::AuthUserAdd, &user)).expect("added");
+    let grant = pb::AuthUserGrantRoleRequest { user: root.clone(), role: root };
+    cluster.block_on(handle.propose(RequestField::AuthUserGrantRole, &grant)).expect("granted");
+    let enable = handle.propose(RequestField::AuthEnable, &pb::AuthEnableRequest {});
+    cluster.block_on(enable).expect("enabled");
+    cluster.run_until("the follower knows", |_| follower.auth_enabled());
+    let applied = follower.raft_status().applied;
+    cluster.put(leader, 1).expect_err("the entry is committed, but has no user");
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(follower.raft_status().applied, applied);
+}
+
+#[test]
+fn a_deletion_is_applied_behind_the_rows_that_found_the_disk_full() {
+    const LIMIT: u64 = 100_000;
+    let limits = ByteLimits { proposals: LIMIT, backlog: LIMIT, catchup: LIMIT, overlay: LIMIT };
+    let options = Options { limits, disk_reserve_mib: 0, ..Options::default() };
+    let (mut cluster, _) = Cluster::serving(1, &options);
+    cluster.nodes[0].stalled.push(PartName::Committer);
+    // The log has these entries when the disk fills up, and the db has none of them.
+    for _ in 0..18 {
+        drop(cluster.send_put(0, 10_000));
+        cluster.run_for(Duration::from_millis(50));
+    }
+    let (handle, disk) = (cluster.handle(0), cluster.nodes[0].disk.clone());
+    assert!(handle.raft_status().applied < handle.raft_status().committed);
+    disk.set_capacity(Some(disk.used()));
+    cluster.nodes[0].stalled.clear();
+    let delete = pb::DeleteRangeRequest { key: "key".into(), ..Default::default() };
+    cluster.block_on(handle.propose(RequestField::DeleteRange, &delete)).expect("deleted");
+    assert!(handle.backend().pending_bytes() > LIMIT);
+}
