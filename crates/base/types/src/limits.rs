@@ -41,6 +41,8 @@ pub const QUOTA_BYTES_DEFAULT: i64 = 2 * 1024 * 1024 * 1024;
 
 /// Applied entries between raft snapshots (etcd 3.6).
 pub const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;
+/// Applied entries between raft snapshots, in bytes (ours). A start holds them in memory.
+pub const SNAPSHOT_BYTES: u64 = 256 << 20;
 /// Entries that are kept in memory after a snapshot, for slow followers (etcd).
 pub const SNAPSHOT_CATCHUP_ENTRIES_DEFAULT: u64 = 5_000;
 
@@ -69,6 +71,13 @@ pub const CATCHUP_BYTES_MAX: u64 = 256 << 20;
 /// Rows that are applied but not in the db file, in bytes, give or take an entry (ours). Beyond
 /// that, the applier waits. More may wait for a full disk, so that alarms and deletions are applied.
 pub const OVERLAY_BYTES_MAX: u64 = 64 << 20;
+
+/// Memory of a member from which [`SNAPSHOT_BYTES`], [`PROPOSAL_WINDOW_BYTES`],
+/// [`RAFT_BACKLOG_BYTES_MAX`], [`CATCHUP_BYTES_MAX`] and [`OVERLAY_BYTES_MAX`] apply in full (ours).
+/// With less memory they shrink in proportion.
+pub const MEMORY_FOR_FULL_LIMITS_BYTES: u64 = 4 << 30;
+/// Smallest value of these limits, in bytes (ours). Two requests of the default size fit.
+pub const SHRUNK_LIMIT_BYTES_MIN: u64 = 4 << 20;
 
 /// Responses that may wait in one watch stream before its watchers switch to reading history (ours;
 /// etcd 128).
@@ -205,13 +214,13 @@ pub const LARGE_RESPONSES_BYTES_MAX: usize = 512 << 20;
 /// Number of keys in a range up to which a shard reads it on its own thread (ours).
 pub const SHARD_RANGE_KEYS_MAX: i64 = 1_000;
 
-/// Space in the last log segment that is kept free while the disk is too full for another segment.
-/// Writes are refused below that, so that deletions, compactions and alarms still fit (ours).
+/// Space in the last log segment that is left to deletions, compactions and alarms, if the log can
+/// neither grow nor use the reserve (ours).
 pub const LOG_RESERVE_BYTES: u64 = 16 << 20;
-/// Free space that a full disk must have again before writes are accepted (ours).
+/// Size of an allocation whose failure makes a disk count as full, in bytes (ours).
+pub const DISK_FULL_BYTES: u64 = 1 << 20;
+/// Size of an allocation that has to succeed before a full disk has room again, in bytes (ours).
 pub const DISK_FULL_RECOVERY_BYTES: u64 = 16 << 20;
-/// Length of the header in the file that reserves disk space, in bytes (ours).
-pub const RESERVE_HEADER_BYTES: u64 = 4096;
 /// Largest part of the file system that the reserve may use: one divided by this number (ours).
 pub const RESERVE_DISK_DIVISOR: u64 = 16;
 /// Disk space that a member reserves, in MiB (ours). Enough for a log segment, or for a few commits

@@ -165,6 +165,11 @@ impl SimDisk {
         self.lock().capacity = bytes;
     }
 
+    /// Makes the statistics show no free space, as those of ext4 do when only root may still write.
+    pub fn hide_free_space(&self) {
+        self.lock().hides_free_space = true;
+    }
+
     /// Returns the total length of all files. Not counted as a step, and works without power.
     pub fn used(&self) -> u64 {
         self.lock().used()

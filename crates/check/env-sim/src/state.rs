@@ -50,6 +50,7 @@ pub(crate) struct State {
     pub(crate) powered: bool,
     /// Maximum total length of all files.
     pub(crate) capacity: Option<u64>,
+    pub(crate) hides_free_space: bool,
     /// Calls that will fail, each with the number of calls that succeed before.
     pub(crate) failing: Vec<(FailingCall, u64)>,
     pub(crate) slow: Option<SlowDisk>,
@@ -88,6 +89,7 @@ impl State {
             cut_at: None,
             powered: true,
             capacity: None,
+            hides_free_space: false,
             failing: Vec::new(),
             slow: None,
         }
@@ -176,7 +178,8 @@ impl State {
 
     pub(crate) fn disk_space(&self) -> FsStats {
         let total = self.capacity.unwrap_or(u64::MAX);
-        FsStats { total, free: total.saturating_sub(self.used()) }
+        let free = if self.hides_free_space { 0 } else { total.saturating_sub(self.used()) };
+        FsStats { total, free }
     }
 
     pub(crate) fn node(&self, inode: Inode) -> &Node {

@@ -137,8 +137,8 @@ bugs! {
     KeptProposedTwice = "kept-proposed-twice",
         "a deposed leader forwards a kept proposal twice";
     /// docs/design/full-disk.md.
-    LateAlarmStays = "late-alarm-stays",
-        "a member with free space forgets at once that it has proposed NOSPACE";
+    DiskAlarmStays = "disk-alarm-stays",
+        "only a member whose disk was full since its start disarms the alarm for full disks";
     /// docs/design/departures.md, apply beside raft.
     ChangeOverSnapshot = "change-over-snapshot",
         "raft applies an old configuration change on top of the configuration of a newer snapshot";

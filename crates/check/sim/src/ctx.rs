@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mainstay_driver::TermReport;
+use mainstay_driver::{PeerFeatures, TermReport};
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimRng;
 use mainstay_membership::Member;
-use mainstay_types::{Index, MemberId};
+use mainstay_types::MemberId;
 use parking_lot::Mutex;
 
 use crate::bug::Bug;
@@ -36,8 +36,8 @@ pub(crate) struct Ctx {
     pub(crate) ended: Vec<(MemberId, NodeEnd)>,
     /// Replies of all peers to a member that starts after it has lost the end of its log.
     pub(crate) term_reports: BTreeMap<MemberId, TermReport>,
-    /// The applied index that each member reports to a leader that asks.
-    pub(crate) applied_by: Arc<Mutex<BTreeMap<MemberId, Index>>>,
+    /// What each running member answers about itself.
+    pub(crate) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
     /// Whether faults are injected.
     pub(crate) faults: bool,
     /// Whether events are logged.
@@ -59,7 +59,7 @@ impl Ctx {
             new_leaders: Vec::new(),
             ended: Vec::new(),
             term_reports: BTreeMap::new(),
-            applied_by: Arc::default(),
+            features: Arc::default(),
             faults: true,
             trace,
             ids: 0,

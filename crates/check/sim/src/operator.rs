@@ -4,10 +4,8 @@ use mainstay_driver::Bootstrap;
 use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng as _;
 use mainstay_membership::{Change, Member, Membership};
-use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::MemberId;
 
-use crate::clients::propose;
 use crate::node::{Node, NodeEvent};
 use crate::ops::Operation;
 use crate::plan::{MS, SECOND, member, pick};
@@ -120,24 +118,6 @@ impl World {
         let running = self.nodes.get(&voter).and_then(|node| node.running.as_ref());
         self.removed_members.contains(&removed)
             && running.is_some_and(|running| running.status.commit < index)
-    }
-
-    /// Disarms the NOSPACE alarm of a removed member. Every other member must disarm its own.
-    pub(crate) fn disarm_for_removed(&mut self) {
-        let is_removed =
-            |id: &u64| self.newest_membership().is_some_and(|m| m.is_removed(MemberId(*id)));
-        let Some(member_id) = self.ctx.checkers.kv.alarmed_members().find(is_removed) else {
-            return;
-        };
-        let action = pb::alarm_request::AlarmAction::Deactivate as i32;
-        let alarm =
-            Some(pb::AlarmRequest { action, member_id, alarm: pb::AlarmType::Nospace as i32 });
-        let at = self.any_node();
-        self.send_request(
-            at,
-            None,
-            propose(pb::InternalRaftRequest { alarm, ..Default::default() }),
-        );
     }
 
     /// Returns an id that no member has had.

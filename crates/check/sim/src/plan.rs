@@ -172,6 +172,7 @@ fn draw_limits(rng: &mut SimRng) -> ByteLimits {
         backlog: pick(rng, &[1_000, 6_000, real.backlog]),
         catchup: pick(rng, &[1_000, 6_000, real.catchup]),
         overlay: pick(rng, &[1_000, 6_000, real.overlay]),
+        snapshot: pick(rng, &[6_000, real.snapshot, real.snapshot]),
     }
 }
 

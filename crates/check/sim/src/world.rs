@@ -172,7 +172,6 @@ impl World {
         let now = self.ctx.now();
         self.next_check = now + SECOND;
         self.check_lost_log_end();
-        self.disarm_for_removed();
         if !self.faults_ended {
             self.continue_auth_setup();
             if now >= self.ctx.plan.end {

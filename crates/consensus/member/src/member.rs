@@ -9,6 +9,7 @@ use mainstay_types::{Index, MemberId, Term, limits};
 use crate::handover::DiskHandover;
 use crate::policy::SnapshotPolicy;
 use crate::proposals::{Forwarded, Proposal, WaitQueue};
+use crate::snapshot_backoff::SnapshotBackoff;
 use crate::{Effect, Input, MemberConfig, RefuseReason};
 
 /// Memory of a member's entries and proposals, in bytes.
@@ -46,6 +47,7 @@ pub struct MemberCore {
     pending_read: Option<PendingRead>,
     newest_read: u64,
     handover: DiskHandover,
+    snapshot_backoff: SnapshotBackoff,
     /// Leader and term that were reported last.
     last_reported_leader: Option<(MemberId, Term)>,
     /// Refusals and other effects for the next flush.
@@ -83,7 +85,7 @@ impl MemberCore {
     fn with_raft(config: MemberConfig, raft: Raft) -> MemberCore {
         let applied = raft.status().applied;
         let mut member = MemberCore {
-            policy: SnapshotPolicy::new(&config, applied),
+            policy: SnapshotPolicy::new(&config, applied, raft.log_bytes().0),
             queued: WaitQueue::new(config.proposals_waiting_bytes),
             forwarded: WaitQueue::new(limits::PROPOSALS_HELD_BYTES_MAX),
             raft,
@@ -94,6 +96,7 @@ impl MemberCore {
             pending_read: None,
             newest_read: 0,
             handover: DiskHandover::default(),
+            snapshot_backoff: SnapshotBackoff::default(),
             last_reported_leader: None,
             pending_effects: Vec::new(),
         };
@@ -136,7 +139,10 @@ impl MemberCore {
             }
             Input::SnapshotSent { to, ok } => {
                 self.policy.sent(to, ok, self.now);
-                self.raft.report_snapshot(to, ok);
+                let election = u64::from(self.config.raft.election_tick);
+                if self.snapshot_backoff.record(to, ok, self.now, election) {
+                    self.raft.report_snapshot(to, ok);
+                }
             }
             Input::ReturnUnsent(message) => self.retry_unsent(message),
             Input::Unreachable(peer) => self.raft.report_unreachable(peer),
@@ -197,6 +203,7 @@ impl MemberCore {
             return;
         }
         self.last_reported_leader = leader;
+        self.snapshot_backoff.clear();
         let SoftState { leader, term, role } = state;
         effects.push(Effect::LeaderChanged { leader, term, role });
     }
@@ -205,6 +212,9 @@ impl MemberCore {
         self.now += 1;
         self.raft.tick();
         self.policy.tick(self.now);
+        for to in self.snapshot_backoff.take_due(self.now) {
+            self.raft.report_snapshot(to, false);
+        }
         let election = u64::from(self.config.raft.election_tick);
         if let Some(next) = self.handover.successor(&self.raft, self.now, election) {
             self.raft.transfer_leader(next);
@@ -390,8 +400,9 @@ impl MemberCore {
             return;
         }
         self.applied = index;
+        let (bytes_before, _) = self.raft.log_bytes();
         self.raft.applied(index);
-        if self.policy.wants_snapshot(index) {
+        if self.policy.wants_snapshot(index, self.raft.log_bytes().0 - bytes_before) {
             self.pending_effects.push(Effect::TakeSnapshot { index });
         }
         if let Some(to) = self.policy.wants_compaction(index) {

@@ -17,6 +17,8 @@ pub struct MemberConfig {
     pub last_snapshot: Index,
     /// Applied entries between snapshots.
     pub snapshot_count: u64,
+    /// Bytes of applied entries between snapshots. A start has to hold these entries in memory.
+    pub snapshot_bytes: u64,
     /// Applied entries that are kept in memory for slow followers.
     pub catchup_entries: u64,
     /// Most bytes of these entries. Four times as many are kept for the receiver of a snapshot.
@@ -51,6 +53,7 @@ impl MemberConfig {
                 ..Config::new(id)
             },
             last_snapshot: Index(0),
+            snapshot_bytes: limits::SNAPSHOT_BYTES,
             snapshot_count: limits::SNAPSHOT_COUNT_DEFAULT,
             catchup_entries: limits::SNAPSHOT_CATCHUP_ENTRIES_DEFAULT,
             apply_backlog_max: limits::APPLY_BACKLOG_ENTRIES_MAX,
@@ -68,6 +71,9 @@ impl MemberConfig {
 #[derive(Debug)]
 pub(crate) struct SnapshotPolicy {
     snapshot_count: u64,
+    snapshot_bytes: u64,
+    /// Bytes of the entries that were applied since the last snapshot was requested.
+    bytes_since_snapshot: u64,
     catchup_entries: u64,
     catchup_bytes: u64,
     hold_ticks: u64,
@@ -82,8 +88,10 @@ pub(crate) struct SnapshotPolicy {
 }
 
 impl SnapshotPolicy {
-    pub(crate) fn new(config: &MemberConfig, applied: Index) -> SnapshotPolicy {
+    pub(crate) fn new(config: &MemberConfig, applied: Index, applied_bytes: u64) -> SnapshotPolicy {
         SnapshotPolicy {
+            snapshot_bytes: config.snapshot_bytes,
+            bytes_since_snapshot: applied_bytes,
             snapshot_count: config.snapshot_count,
             catchup_entries: config.catchup_entries,
             catchup_bytes: config.catchup_bytes,
@@ -95,11 +103,15 @@ impl SnapshotPolicy {
         }
     }
 
-    /// Returns whether to take a snapshot now.
-    pub(crate) fn wants_snapshot(&mut self, applied: Index) -> bool {
-        let due = applied.0.saturating_sub(self.last_snapshot.0) > self.snapshot_count;
+    /// Returns whether to take a snapshot now, after further entries of `bytes` were applied.
+    pub(crate) fn wants_snapshot(&mut self, applied: Index, bytes: u64) -> bool {
+        self.bytes_since_snapshot += bytes;
+        let due = applied.0.saturating_sub(self.last_snapshot.0) > self.snapshot_count
+            || self.bytes_since_snapshot > self.snapshot_bytes;
         let wants = due && !self.taking;
-        self.taking |= wants;
+        if wants {
+            (self.taking, self.bytes_since_snapshot) = (true, 0);
+        }
         wants
     }
 
@@ -112,6 +124,7 @@ impl SnapshotPolicy {
     pub(crate) fn snapshot_installed(&mut self, index: Index) {
         self.last_snapshot = self.last_snapshot.max(index);
         self.last_compaction = self.last_compaction.max(index);
+        self.bytes_since_snapshot = 0;
     }
 
     /// Returns the index up to which the log in memory is to be compacted now.

@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_apply::{Applied, ConfEffect, Effects, Machine, MemberChange};
 use mainstay_failpoints::fail_point;
+use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_raft::{Entry, EntryKind, Snapshot};
 use mainstay_types::{Index, Term};
 use mainstay_watch::{Event, EventBatch, EventKind};
@@ -26,7 +27,7 @@ use crate::consensus::command::ThreadKind;
 use crate::consensus::events::MemberEvent;
 use crate::hooks::Step;
 use crate::replies::mailbox;
-use crate::request::{ProposalResult, RequestError};
+use crate::request::{DiskState, ProposalResult, RequestError};
 use crate::shared::Shared;
 use crate::stats::Stats;
 use crate::storage::committer_handle::SnapshotRequest;
@@ -125,8 +126,9 @@ impl Part for ApplyPart {
 /// then fills up, which slows the writers.
 fn waits_for_db(shared: &Shared) -> bool {
     let (pending, limits) = (shared.backend.pending_bytes(), shared.options.limits);
+    let awaits_deletions = || shared.space.is_db_full() && shared.disk_state() == DiskState::Needed;
     pending >= limits.overlay
-        && (pending >= limits.overlay_on_full_disk() || !shared.space.is_db_full())
+        && (pending >= limits.overlay_on_full_disk() || !awaits_deletions())
         && !shared.apply.is_stopping()
         && !shared.hooks.skips(Step::WaitForDb)
 }
@@ -255,7 +257,7 @@ impl Applier {
             shared.update_transport();
         }
         if effects.raise_nospace {
-            shared.raise_nospace();
+            shared.propose_alarm(AlarmAction::Activate, shared.quota_alarm());
         }
         if let Some(change) = effects.tokens {
             shared.change_tokens(&change);

@@ -29,7 +29,6 @@ use crate::options::Options;
 use crate::peers::transport::Transport;
 use crate::proposal_window::ProposalWindow;
 use crate::replies::pending_proposals::PendingProposals;
-use crate::request::Identity;
 use crate::shared::{AtomicStatus, RequestIds, Shared};
 use crate::startup::boot::Booted;
 use crate::stats::Stats;
@@ -112,7 +111,7 @@ impl Assembly {
         let Environment { disk, clock, transport, hooks, seed } = env;
         let Booted { identity, wal, backend, machine, member, applied, is_new } = booted;
         let stats = Arc::new(Stats::default());
-        let (stop, space) = (StopSignal::default(), new_space_monitor(&options, &disk, identity));
+        let (stop, space) = (StopSignal::default(), new_space_monitor(&options, &disk));
         let (sender, commands) = bounded(PROPOSALS_WAITING_MAX);
         let combiner = Arc::new(Combiner::new(sender));
         let (apply, apply_queue) = ApplyHandle::new();
@@ -149,6 +148,7 @@ impl Assembly {
             watched_threads: Arc::default(),
             stop,
             space,
+            out_of_service: tokio::sync::watch::channel(false).0,
             request_ids: RequestIds::new(identity.member, clock.wall()),
             clock,
             events: EventQueue::default(),
@@ -208,9 +208,9 @@ fn init_shared(shared: &Arc<Shared>, applied: Index) {
 }
 
 /// Creates the monitor of free disk space, with the reserve file.
-fn new_space_monitor(options: &Options, disk: &Arc<dyn Disk>, identity: Identity) -> SpaceMonitor {
+fn new_space_monitor(options: &Options, disk: &Arc<dyn Disk>) -> SpaceMonitor {
     let bytes = options.disk_reserve_mib.saturating_mul(1 << 20);
-    let reserve = reserve::Reserve::open(disk, &options.member_dir(), identity, bytes);
+    let reserve = reserve::Reserve::open(disk, &options.member_dir(), bytes);
     let folder = options.snap_path();
     let log_folder = options.wal_dir.is_some().then(|| options.wal_path());
     SpaceMonitor::new(MemberDirs { disk: Arc::clone(disk), reserve, folder, log_folder })
@@ -248,7 +248,7 @@ fn new_committer(shared: &Arc<Shared>) -> Committer {
     let alarmed = Arc::clone(shared);
     Committer {
         awaits_disarm: Box::new(move || {
-            alarmed.options.quota_auto_disarm_percent > 0 && alarmed.has_nospace_alarm()
+            alarmed.options.quota_auto_disarm_percent > 0 && alarmed.has_quota_alarm()
         }),
         publish_view: Arc::new(move || applier.publish_view(&*hooks)),
         online_defrag: OnlineDefrag::default(),

@@ -20,12 +20,14 @@ use mainstay_mvcc::{HashKv, MvccError, View};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{Index, MemberId, Term};
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
 use crate::consensus::command::{Command, ReadReplySender, ThreadKind};
 use crate::replies::mailbox;
 use crate::replies::pending_proposals::PendingGuard;
-use crate::request::{Identity, ProposalResult, RequestError, RequestField, to_request_error};
+use crate::request::{
+    DiskState, Identity, ProposalResult, RequestError, RequestField, to_request_error,
+};
 use crate::shared::Shared;
 use crate::threads::read_pool::with_reply;
 use crate::threads::stop::StopReason;
@@ -118,10 +120,15 @@ impl Handle {
         }
     }
 
-    /// Returns whether the disk is short of space, so that writes which make the store grow are
-    /// refused.
-    pub fn is_disk_full(&self) -> bool {
-        self.shared.space.is_full()
+    /// Returns whether the disk is full, and what follows from that.
+    pub fn disk_state(&self) -> DiskState {
+        self.shared.disk_state()
+    }
+
+    /// Returns a channel that is true while a full disk has left this member behind the others.
+    /// Its clients would wait in vain, so they have to be sent to other members.
+    pub fn out_of_service(&self) -> watch::Receiver<bool> {
+        self.shared.out_of_service.subscribe()
     }
 
     /// Returns the free bytes of the disk, half a second old at most, and the bytes that this
@@ -384,14 +391,25 @@ impl Handle {
         self.shared.committer.commit_now().await
     }
 
-    /// Returns the free space of the db file to the file system. Completes when that is done, or
-    /// when the rest waits for a snapshot that is still read. Other requests continue meanwhile.
+    /// Returns the free space of the db file to the file system, with that of all compactions that
+    /// were acknowledged before. Completes when that is done, or when the rest waits for a snapshot
+    /// that is still read. Other requests continue meanwhile.
     ///
     /// # Errors
     /// `Storage` when a page could not be read, or when the disk failed. After a disk failure the
     /// member stops.
     pub async fn defragment(&self) -> Result<(), RequestError> {
-        self.shared.committer.defragment().await
+        // etcd defragments without a quorum too, and a full disk may need that to catch up.
+        let is_current = self.raft_status().leader != MemberId::NONE
+            && !self.shared.space.is_log_waiting()
+            && !*self.shared.out_of_service.borrow()
+            && self.linearizable().await.is_ok();
+        if !is_current {
+            tracing::warn!("defragmenting without the newest entries: a compaction may be missing");
+        }
+        // A view that lived on would hold the very pages that are to be freed.
+        let compacted = self.view().compact_revision();
+        self.shared.committer.defragment(compacted).await
     }
 
     /// Returns how long a request may take before it fails with a timeout: 5 s + 2 election

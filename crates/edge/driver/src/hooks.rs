@@ -103,8 +103,8 @@ pub enum Step {
     DropCoveredEntries,
     /// Keep at most one order to publish the view in the applier's queue.
     MergePublishView,
-    /// Keep the note of a NOSPACE for the disk while its proposal may still arrive.
-    AwaitLateAlarm,
+    /// Disarm the alarm for full disks once a quorum has room.
+    DisarmFullDisk,
     /// Keep a waiting progress request when its stream makes another one.
     KeepOldestProgressRequest,
 }

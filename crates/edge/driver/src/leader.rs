@@ -4,6 +4,7 @@ mod applier_handover;
 mod auto_compaction;
 pub(crate) mod background;
 pub(crate) mod corruption;
+pub(crate) mod full_disk;
 pub(crate) mod lease_checkpoints;
 mod lease_expiry;
 pub(crate) mod leases;

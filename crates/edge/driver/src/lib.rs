@@ -45,12 +45,11 @@ pub use peers::transport::{
     CallError, DbCopy, DbExport, DbRequest, FetchError, FetchedDb, NoPeers, PeerAnswer, PeerCall,
     PeerFeatures, PeerHash, PendingAnswer, TermQuery, TermReport, Transport,
 };
-pub use request::{Identity, LeaseTimes, RequestError, RequestField};
+pub use request::{DiskState, Identity, LeaseTimes, RequestError, RequestField};
 pub use startup::boot::{BootHooks, Booted, boot, refuse_without_log};
 pub use startup::damage_marker;
 pub use startup::error::BootError;
 pub use startup::repair::{RepairCounts, boot_with_repair};
-pub use storage::reserve;
 pub use storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
 pub use threads::stop::StopReason;
 pub use watch::{WatchCommand, WatchStream};

@@ -88,8 +88,7 @@ pub struct Options {
     /// `--quota-auto-disarm-percent`: this member clears its NOSPACE alarm once its db has at most
     /// this percentage of the quota; 0 never.
     pub quota_auto_disarm_percent: u64,
-    /// `--disk-reserve-megabytes`: MiB kept in reserve for a full disk. As much is left free by
-    /// refusing writes; 0 none.
+    /// `--disk-reserve-megabytes`: MiB kept in reserve for a full disk; 0 none.
     pub disk_reserve_mib: u64,
     /// `--bootstrap-defrag-threshold-megabytes`: a start rewrites the db when that frees at least
     /// this many MiB; 0 never.
@@ -112,7 +111,7 @@ pub struct Options {
     pub initial_cluster: Vec<Member>,
     /// `--unsafe-no-fsync`.
     pub no_fsync: bool,
-    /// Limits of memory. Only tests change them.
+    /// Limits of memory, see [`ByteLimits::for_memory`].
     pub limits: ByteLimits,
 }
 
@@ -128,11 +127,27 @@ pub struct ByteLimits {
     pub catchup: u64,
     /// [`limits::OVERLAY_BYTES_MAX`].
     pub overlay: u64,
+    /// [`limits::SNAPSHOT_BYTES`].
+    pub snapshot: u64,
 }
 
 impl ByteLimits {
-    /// Returns the limit of the overlay while the disk of the db is full. The overlay has to take
-    /// every write that is ahead of the alarm, or neither the alarm nor a deletion is ever applied.
+    /// Returns the limits for a member that may use `memory` bytes.
+    pub fn for_memory(memory: u64) -> ByteLimits {
+        let full = limits::MEMORY_FOR_FULL_LIMITS_BYTES;
+        let shrink =
+            |limit: u64| (limit * memory.min(full) / full).max(limits::SHRUNK_LIMIT_BYTES_MIN);
+        ByteLimits {
+            proposals: shrink(limits::PROPOSAL_WINDOW_BYTES),
+            backlog: shrink(limits::RAFT_BACKLOG_BYTES_MAX),
+            catchup: shrink(limits::CATCHUP_BYTES_MAX),
+            overlay: shrink(limits::OVERLAY_BYTES_MAX),
+            snapshot: shrink(limits::SNAPSHOT_BYTES),
+        }
+    }
+
+    /// Returns the limit of the overlay while the cluster needs a member whose db cannot grow. The
+    /// overlay has to take every write ahead of the alarm, or no deletion is ever applied.
     pub fn overlay_on_full_disk(&self) -> u64 {
         // Two windows each in raft's queue and in the member's own, and four from followers.
         2 * self.overlay + self.backlog + 8 * self.proposals
@@ -141,12 +156,7 @@ impl ByteLimits {
 
 impl Default for ByteLimits {
     fn default() -> ByteLimits {
-        ByteLimits {
-            proposals: limits::PROPOSAL_WINDOW_BYTES,
-            backlog: limits::RAFT_BACKLOG_BYTES_MAX,
-            catchup: limits::CATCHUP_BYTES_MAX,
-            overlay: limits::OVERLAY_BYTES_MAX,
-        }
+        ByteLimits::for_memory(u64::MAX)
     }
 }
 

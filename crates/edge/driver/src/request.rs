@@ -14,6 +14,18 @@ pub struct Identity {
     pub member: MemberId,
 }
 
+/// The role of a member whose disk may be full (docs/design/full-disk.md).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DiskState {
+    /// The disk is not full.
+    #[default]
+    HasRoom,
+    /// The disk is full, and the other members go on. This one is not ready and does not lead.
+    SteppedAside,
+    /// The disk is full, and no quorum has room. Writes that need space are refused.
+    Needed,
+}
+
 /// Why a request was not answered. The texts are etcd's; codes belong to the server.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum RequestError {

@@ -15,6 +15,7 @@ use mainstay_lease::LeaseTable;
 use mainstay_membership::{Member, Membership};
 use mainstay_mvcc::View;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_proto::prost::Message as _;
 use mainstay_types::{MemberId, Term};
 use parking_lot::Mutex;
@@ -31,7 +32,7 @@ use crate::leader::leases::LeaseTimers;
 use crate::peers::transport::Transport;
 use crate::proposal_window::ProposalWindow;
 use crate::replies::pending_proposals::PendingProposals;
-use crate::request::{Identity, RequestError, to_request_error};
+use crate::request::{DiskState, Identity, RequestError, to_request_error};
 use crate::stats::Stats;
 use crate::storage::committer_handle::CommitterHandle;
 use crate::storage::log_thread::LogHandle;
@@ -73,6 +74,8 @@ pub(crate) struct Shared {
     pub(crate) watched_threads: Arc<WatchedThreads>,
     pub(crate) stop: StopSignal,
     pub(crate) space: SpaceMonitor,
+    /// Whether a full disk has left this member behind, so that its clients have to go elsewhere.
+    pub(crate) out_of_service: watch::Sender<bool>,
     pub(crate) request_ids: RequestIds,
     pub(crate) events: EventQueue,
     pub(crate) hashes: CompactionHashes,
@@ -224,27 +227,30 @@ impl Shared {
         });
     }
 
-    /// Returns whether the NOSPACE alarm of this member is raised.
-    pub(crate) fn has_nospace_alarm(&self) -> bool {
-        let alarms = self.alarms.load().list(pb::AlarmType::Nospace as i32);
-        alarms.iter().any(|alarm| alarm.member_id == self.identity.member.0)
+    /// Returns the alarm that says that this member has exceeded its quota.
+    pub(crate) fn quota_alarm(&self) -> pb::AlarmMember {
+        pb::AlarmMember { member_id: self.identity.member.0, alarm: pb::AlarmType::Nospace as i32 }
     }
 
-    /// Raises the NOSPACE alarm for this member.
-    pub(crate) fn raise_nospace(&self) {
-        self.propose_nospace(pb::alarm_request::AlarmAction::Activate);
+    pub(crate) fn has_quota_alarm(&self) -> bool {
+        self.alarms.load().contains(self.quota_alarm())
     }
 
-    /// Raises or clears the NOSPACE alarm for this member.
-    pub(crate) fn propose_nospace(&self, action: pb::alarm_request::AlarmAction) {
+    /// Proposes to raise or disarm an alarm, like [`Shared::propose_unacknowledged`].
+    pub(crate) fn propose_alarm(&self, action: AlarmAction, alarm: pb::AlarmMember) {
+        let pb::AlarmMember { member_id, alarm } = alarm;
         self.propose_unacknowledged(pb::InternalRaftRequest {
-            alarm: Some(pb::AlarmRequest {
-                action: action as i32,
-                member_id: self.identity.member.0,
-                alarm: pb::AlarmType::Nospace as i32,
-            }),
+            alarm: Some(pb::AlarmRequest { action: action as i32, member_id, alarm }),
             ..Default::default()
         });
+    }
+
+    pub(crate) fn disk_state(&self) -> DiskState {
+        match self.space.is_full() {
+            false => DiskState::HasRoom,
+            true if self.status.disk_is_needed.load(Ordering::Acquire) => DiskState::Needed,
+            true => DiskState::SteppedAside,
+        }
     }
 }
 
@@ -264,6 +270,8 @@ pub(crate) struct AtomicStatus {
     pub(crate) leader_changes: AtomicU64,
     /// Whether this member leads and every other member supports lease checkpoints.
     pub(crate) checkpoints: AtomicBool,
+    /// Whether the other voters with room on their disks are no quorum.
+    pub(crate) disk_is_needed: AtomicBool,
     /// Whether authentication is on.
     pub(crate) auth_enabled: AtomicBool,
     /// When the leader was elected, in milliseconds of the member's clock.

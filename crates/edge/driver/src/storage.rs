@@ -4,7 +4,7 @@ pub(crate) mod committer;
 pub(crate) mod committer_handle;
 pub(crate) mod log_thread;
 pub(crate) mod page_damage;
-pub mod reserve;
+pub(crate) mod reserve;
 pub(crate) mod scrub;
 pub(crate) mod snapshot_receiver;
 pub(crate) mod space_monitor;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply};
 use mainstay_credentials::ClientOrigin;
-use mainstay_driver::{DbCopy, Identity};
+use mainstay_driver::{DbCopy, DiskState, Identity};
 use mainstay_grpc::Status;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{Index, MemberId, Term, Version};
@@ -26,6 +26,9 @@ use crate::authz::authorized::Authorized;
 
 pub use cluster::{Cluster, IfLeader};
 pub use local::{LocalMember, Login};
+
+/// The reason that status, probes and refused requests give on a member with a full disk.
+pub(crate) const DISK_IS_FULL: &str = "etcdserver: the disk of this member is full";
 
 /// Raft state of the member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -174,8 +177,11 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     /// Returns the allocated bytes of the db. Called for every write.
     fn db_size(&self) -> u64;
 
-    /// Returns whether the disk is too full for a growing store. Called for every write.
-    fn is_disk_full(&self) -> bool;
+    /// Returns whether the disk is full, and what follows from that. Called for every write.
+    fn disk_state(&self) -> DiskState;
+
+    /// Returns a channel that is true while clients have to use other members.
+    fn out_of_service(&self) -> tokio::sync::watch::Receiver<bool>;
 
     /// Returns sizes and counts of the store.
     fn sizes(&self) -> StoreSizes;

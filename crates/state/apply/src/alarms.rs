@@ -6,6 +6,11 @@ use bytes::Bytes;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
 
+/// The alarm that Mainstay raises while no quorum has room on its disks. Its id belongs to no
+/// member, so every member can tell it from the alarm of a quota, and disarm it. etcd stores any id.
+pub const FULL_DISK_ALARM: AlarmMember =
+    AlarmMember { member_id: 0xd15c, alarm: AlarmType::Nospace as i32 };
+
 /// The active alarms, sorted by type, then by member. The type is stored as its protocol number,
 /// because etcd stores unknown types, too.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,6 +40,16 @@ impl Alarms {
     pub fn has(&self, kind: AlarmType) -> bool {
         let kind = kind as i32;
         self.raised.range((kind, 0)..=(kind, u64::MAX)).next().is_some()
+    }
+
+    /// Returns whether this alarm is active.
+    pub fn contains(&self, alarm: AlarmMember) -> bool {
+        self.raised.contains(&(alarm.alarm, alarm.member_id))
+    }
+
+    /// Returns whether [`FULL_DISK_ALARM`] is active.
+    pub fn has_full_disk(&self) -> bool {
+        self.contains(FULL_DISK_ALARM)
     }
 
     /// Returns the alarms of one type, or all alarms for `NONE`, as the Alarm call does.

@@ -29,6 +29,9 @@ pub enum ApplyError {
     /// The NOSPACE alarm is active, or this member has exceeded its quota.
     #[error("etcdserver: mvcc: database space exceeded")]
     NoSpace,
+    /// No quorum has room on its disks. etcd has no such error, because a full disk ends it.
+    #[error("etcdserver: no space left on device: the disk of a member is full")]
+    DiskFull,
     /// The CORRUPT alarm is active.
     #[error("etcdserver: corrupt cluster")]
     Corrupt,

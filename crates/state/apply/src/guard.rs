@@ -74,7 +74,11 @@ fn no_corruption(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
 /// 9.5).
 fn enough_space(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
     if cost(request) > 0 && alarms.has(AlarmType::Nospace) {
-        return Err(ApplyError::NoSpace);
+        return Err(if alarms.has_full_disk() {
+            ApplyError::DiskFull
+        } else {
+            ApplyError::NoSpace
+        });
     }
     Ok(())
 }

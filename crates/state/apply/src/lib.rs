@@ -25,7 +25,7 @@ mod reply;
 mod txn;
 mod v2;
 
-pub use alarms::Alarms;
+pub use alarms::{Alarms, FULL_DISK_ALARM};
 pub use auth::{AuthRequest, permission};
 pub use committed::{CommittedState, committed_state};
 pub use error::{ApplyError, EntryFault, StopError};

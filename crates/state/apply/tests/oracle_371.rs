@@ -304,7 +304,7 @@ fn raw(error: &ApplyError) -> String {
         ApplyError::FutureRevision => "mvcc: required revision is a future revision",
         ApplyError::LeaseNotFound => "lease not found",
         ApplyError::LeaseExists => "lease already exists",
-        ApplyError::NoSpace => "etcdserver: no space",
+        ApplyError::NoSpace | ApplyError::DiskFull => "etcdserver: no space",
         other => return other.to_string(),
     };
     text.to_owned()

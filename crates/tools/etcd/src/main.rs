@@ -7,6 +7,7 @@ mod commands;
 mod failpoints;
 mod gateway;
 mod grpc_proxy;
+mod memory;
 mod options;
 mod preflight;
 mod run;

@@ -96,7 +96,7 @@ pub(crate) fn options(config: &Config) -> Options {
         scrub_bytes_per_second: config.scrub.rate_megabytes.saturating_mul(1_000_000),
         initial_cluster: other_initial_members(config),
         no_fsync: config.system.no_fsync,
-        limits: Default::default(),
+        limits: crate::memory::byte_limits(),
     }
 }
 

@@ -1,9 +1,9 @@
 //! Tests of a full disk that holds all files of a member: db, log and snapshots.
 //!
-//! The member serves reads, and refuses writes that would grow the store with etcd's error.
-//! Deletions and compactions still succeed. The member keeps its vote, can restart on the full
-//! disk, and accepts writes again by itself when there is space. All acknowledged data is there
-//! afterwards. The real etcd ends, and does not start until there is space.
+//! A lone member serves reads, and refuses writes that would grow the store. Deletions and
+//! compactions still succeed. A member of three steps aside. Both can restart on the full disk, and
+//! go on by themselves when there is space. All acknowledged data is there afterwards. The real
+//! etcd ends, and does not start until there is space.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use crate::fault::Tmpfs;
 use crate::patient;
 use mainstay_client::Client;
-use mainstay_interop::cluster::{Implementation, Load as Loads, Plan};
+use mainstay_interop::cluster::{Cluster, Implementation, Load as Loads, Plan};
 use mainstay_interop::{Folder, Kind, Load, Member, Start};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{TIMEOUT, until};
@@ -22,10 +22,9 @@ use mainstay_testing::{TIMEOUT, until};
 /// Log line of a member whose entries wait for space.
 const LOG_WAITS: &str = "no space on the disk for the log";
 
-/// etcd's error for a member with a full disk.
-const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
-/// Size of the disk: two segments of the log, a sixteenth as reserve, another sixteenth free, and a
-/// db.
+/// The error of a cluster that cannot go on.
+const NO_SPACE: &str = "etcdserver: no space left on device: the disk of a member is full";
+/// Size of the disk: two segments of the log, a sixteenth as reserve, and a db.
 const MEGABYTES: u64 = 256;
 
 struct LoadOnMember {
@@ -202,15 +201,12 @@ fn a_lone_member_whose_log_has_no_room_waits_and_loses_nothing() {
     world.verify(&member, "in its next life");
 }
 
-#[test]
-fn a_member_of_three_keeps_its_vote() {
-    let Some(mut cluster) = Plan::new("disk-full-3", &[Implementation::Ours; 3]).start() else {
-        return;
-    };
+/// Starts a cluster whose third member is ours and leads, with its files on a small disk. The disk
+/// has to be dropped last.
+fn start_with_small_disk(others: Implementation, folder: &Folder) -> Option<(Tmpfs, Cluster)> {
+    let mut cluster = Plan::new("disk-full-3", &[others, others, Implementation::Ours]).start()?;
     cluster.wait_all_healthy();
-    let folder = Folder::new("disk-full-of-3");
-    let Some(disk) = Tmpfs::new(folder.path(), MEGABYTES) else { return };
-    // Move the third member to a small disk.
+    let disk = Tmpfs::new(folder.path(), MEGABYTES)?;
     cluster.stop(2);
     let dir = cluster.folder().join("m3.etcd");
     let there = disk.path().join("m3.etcd");
@@ -220,34 +216,76 @@ fn a_member_of_three_keeps_its_vote() {
     symlink(&there, &dir).expect("a link");
     cluster.restart(2);
     cluster.wait_all_healthy();
+    cluster.move_leader(2);
+    Some((disk, cluster))
+}
 
-    let refused = |cluster: &mainstay_interop::cluster::Cluster, n| {
-        let put = pb::PutRequest { key: "probe".into(), ..Default::default() };
-        let told = cluster.query(n, |client| async move { client.kv().put(put).await });
-        told.is_err_and(|why| why.contains(NO_SPACE))
+fn put(cluster: &Cluster, n: usize) -> Result<(), String> {
+    let put = pb::PutRequest { key: "probe".into(), ..Default::default() };
+    cluster.query(n, |client| async move { client.kv().put(put).await }).map(drop)
+}
+
+fn page(cluster: &Cluster, path: &str) -> String {
+    cluster.http_get(2, path).expect("the member answers")
+}
+
+/// Fills the disk of the third member, and waits until that member has stepped aside.
+fn fill_and_step_aside(disk: &Tmpfs, cluster: &mut Cluster) {
+    disk.fill();
+    cluster.eventually("another member leads", |c| c.leader_now().filter(|leader| *leader != 2));
+    let reason = "[-]disk_space failed: etcdserver: the disk of this member is full";
+    until("the member is not ready", || page(cluster, "/readyz").contains(reason));
+    assert_eq!(page(cluster, "/livez"), "ok\n");
+}
+
+#[test]
+fn a_member_of_three_steps_aside_and_raises_the_alarm_only_while_it_is_needed() {
+    let folder = Folder::new("disk-full-of-3");
+    let Some((disk, mut cluster)) = start_with_small_disk(Implementation::Ours, &folder) else {
+        return;
     };
     let load = Loads::start(5, &mut cluster, false);
-    load.wait_for(&mut cluster, 300);
     (0..3).for_each(|n| load.allow_failures(n));
-    disk.fill();
-    until("writes are refused everywhere", || (0..3).all(|n| refused(&cluster, n)));
+    fill_and_step_aside(&disk, &mut cluster);
+    load.wait_for(&mut cluster, 300);
     let report = load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
     eprintln!("{report:?}");
-    // Stop the leader, or another member if the full one leads. The quorum then needs the full
-    // member.
-    let leader = cluster.leader();
-    let gone = if leader == 2 { 0 } else { leader };
-    cluster.stop(gone);
-    let other = 1 - gone;
+    let is_refused =
+        |cluster: &Cluster, n| put(cluster, n).is_err_and(|why| why.contains(NO_SPACE));
+    cluster.stop(0);
+    until("writes are refused everywhere", || (1..3).all(|n| is_refused(&cluster, n)));
     cluster.eventually("two of three, one full, read", |cluster| {
-        (cluster.linearizable(other).is_ok() && cluster.linearizable(2).is_ok()).then_some(())
+        (cluster.linearizable(1).is_ok() && cluster.linearizable(2).is_ok()).then_some(())
     });
-    cluster.restart(gone);
+    until("the sound member says why", || cluster.nodes[1].log().contains("disks are full"));
+    cluster.restart(0);
+    until("writes are taken again", || (0..3).all(|n| put(&cluster, n).is_ok()));
     disk.free_space();
-    cluster.eventually("writes are taken again", |cluster| {
-        (0..3).all(|n| !refused(cluster, n)).then_some(())
-    });
-    cluster.wait_all_healthy();
+    until("the member is ready", || page(&cluster, "/readyz") == "ok\n");
+    cluster.check_equal_hashes();
+}
+
+#[test]
+fn a_member_whose_log_has_no_room_sends_its_clients_to_go_members_and_comes_back() {
+    let folder = Folder::new("disk-full-beside-go");
+    let Some((disk, mut cluster)) = start_with_small_disk(Implementation::Go, &folder) else {
+        return;
+    };
+    fill_and_step_aside(&disk, &mut cluster);
+    // A deletion of a missing key takes room in the log only.
+    let delete = pb::DeleteRangeRequest { key: vec![b'z'; 1 << 20].into(), ..Default::default() };
+    while !cluster.nodes[2].log().contains(LOG_WAITS) {
+        let delete = delete.clone();
+        let deleted =
+            cluster.query(0, |client| async move { client.kv().delete_range(delete).await });
+        assert!(!deleted.is_err_and(|why| why.contains("space")));
+    }
+    until("a write passes", || put(&cluster, 0).is_ok());
+    until("gRPC is refused", || cluster.status(2).is_err());
+    assert!(page(&cluster, "/v3/kv/range").contains("the disk of this member is full"));
+    assert!(page(&cluster, "/metrics").contains("\nmainstay_disk_full 1"));
+    disk.free_space();
+    until("the member serves again", || put(&cluster, 2).is_ok());
     cluster.check_equal_hashes();
 }
 

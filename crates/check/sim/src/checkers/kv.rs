@@ -105,7 +105,8 @@ impl Model {
         let mut txn = Txn { changes: Vec::new(), main: self.revision + 1 };
         let mut revoked = None;
         let outcome = if !self.alarms.is_empty() && needs_space(&request) {
-            Err(ApplyError::NoSpace)
+            // Simulated dbs never reach their quota.
+            Err(ApplyError::DiskFull)
         } else if let Some(alarm) = request.alarm {
             match alarm.action() {
                 pb::alarm_request::AlarmAction::Activate => self.alarms.insert(alarm.member_id),

@@ -186,7 +186,7 @@ impl Node {
             observations: Mutex::default(),
             planted: PlantedBug::new(ctx, &self.disk).map(Mutex::new),
             rng: Mutex::new(ctx.rng.fork()),
-            applied_by: Arc::clone(&ctx.applied_by),
+            features: Arc::clone(&ctx.features),
             locked_parts: Mutex::default(),
             round_interval: ctx.plan.round_interval,
         });

@@ -133,10 +133,9 @@ impl RunningNode {
 
     /// Checks the replicated state, and counts the effects of a full disk.
     pub(super) fn check_state(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
-        let applied = self.handle().raft_status().applied;
-        if std::mem::replace(&mut self.applied, applied) != applied {
-            ctx.applied_by.lock().insert(self.id, applied);
-        }
+        let features = self.handle().features();
+        self.applied = features.applied;
+        ctx.features.lock().insert(self.id, features);
         let installed = self.received_snapshots.extract_if(.., |index| *index <= self.applied);
         if let Some(index) = installed.last() {
             ctx.log(|| format!("{} installs the snapshot at {index}", self.id));

@@ -238,6 +238,7 @@ impl Node {
     /// Ends the process.
     pub(crate) fn stop(&mut self, ctx: &mut Ctx) {
         self.running = None;
+        ctx.features.lock().remove(&self.id);
         self.faults.paused = false;
         self.faults.asleep_since = None;
         for what in std::mem::take(&mut self.paused_events) {

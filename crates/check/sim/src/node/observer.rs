@@ -62,8 +62,8 @@ pub(super) struct Observer {
     pub(super) observations: Mutex<Vec<Observation>>,
     pub(super) planted: Option<Mutex<PlantedBug>>,
     pub(super) rng: Mutex<SimRng>,
-    /// The applied index of every member.
-    pub(super) applied_by: Arc<Mutex<BTreeMap<MemberId, Index>>>,
+    /// What each running member answers about itself.
+    pub(super) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
     /// Parts whose stalled threads hold their locks.
     pub(super) locked_parts: Mutex<Vec<PartName>>,
     /// Longest interval between two rounds.
@@ -192,14 +192,12 @@ impl Transport for Observer {
     }
 
     fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {
-        if !matches!(call, PeerCall::Features) {
+        let features = self.features.lock().get(&to).copied();
+        let Some(features) = features.filter(|_| call == PeerCall::Features) else {
             return NoPeers.call(to, call);
-        }
-        // Only a leader that makes checkpoints cares about them, and all members have its options.
-        let applied = self.applied_by.lock().get(&to).copied().unwrap_or_default();
+        };
         let (slot, answer) = tokio::sync::oneshot::channel();
-        let _ =
-            slot.send(Ok(PeerAnswer::Features(PeerFeatures { lease_checkpoints: true, applied })));
+        let _ = slot.send(Ok(PeerAnswer::Features(features)));
         answer
     }
 }

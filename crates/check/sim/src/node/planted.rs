@@ -42,6 +42,7 @@ struct Seen {
     delayed: Vec<(u64, Input)>,
     last_mark: Mark,
     log_waits: bool,
+    was_full: bool,
     has_led: bool,
     has_snapshot: bool,
     was_deposed_with_proposals: bool,
@@ -66,7 +67,6 @@ impl PlantedBug {
             | (Bug::SnapshotAhead, Step::CommitBeforeSnapshot)
             | (Bug::WatchLostAtCompaction, Step::ReportCompaction)
             | (Bug::WatchLostWhenFull, Step::ReportFullOutbox)
-            | (Bug::LateAlarmStays, Step::AwaitLateAlarm)
             | (Bug::ReadBesideLearner, Step::CountLearners)
             | (Bug::OverlayUnbounded, Step::WaitForDb)
             | (Bug::ApplyQueueFlooded, Step::MergePublishView)
@@ -77,6 +77,7 @@ impl PlantedBug {
             | (Bug::RenewAfterApplied, Step::RenewBeforeApplied)
             | (Bug::CheckRenewalAfterApplied, Step::CheckRenewalAtOnce)
             | (Bug::LateCheckpoint, Step::ClearProposedCheckpoint) => true,
+            (Bug::DiskAlarmStays, Step::DisarmFullDisk) => !self.seen.was_full,
             (Bug::LeaseNotExtended, Step::RestartCountdown) => self.seen.has_led,
             (Bug::RecordBeforeSnap, Step::SaveSnapFile) => self.rng.one_in(2),
             _ => false,
@@ -230,7 +231,8 @@ impl RunningNode {
 
     pub(super) fn planted_at_full_disk(&self) {
         if let Some(planted) = &self.observer.planted {
-            planted.lock().seen.log_waits = self.space.log_waits;
+            let seen = &mut planted.lock().seen;
+            (seen.log_waits, seen.was_full) = (self.space.log_waits, true);
         }
     }
 

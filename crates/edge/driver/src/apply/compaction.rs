@@ -96,6 +96,9 @@ impl Applier {
         }
         if slice.finished {
             self.end_compaction(slice.revision);
+        } else if self.shared.committer.has_waiting_defrag() {
+            // The client has a timeout. Entries still get half of the time.
+            self.slice_due = Some(now + 2 * took);
         } else {
             let pause = pause_after(slice.deleted, limit, self.shared.options.compaction_pause);
             self.slice_due = Some(now + pause);

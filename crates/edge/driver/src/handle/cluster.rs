@@ -148,6 +148,7 @@ impl Handle {
         PeerFeatures {
             lease_checkpoints: self.options().lease_checkpoint_every.is_some(),
             applied: self.raft_status().applied,
+            is_disk_full: self.shared.space.is_full(),
         }
     }
 

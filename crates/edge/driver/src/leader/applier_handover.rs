@@ -70,7 +70,7 @@ impl ApplierHandover {
         self.queries.retain(|id, answer| {
             let applied = match answer.try_recv() {
                 Err(TryRecvError::Empty) => return true,
-                Ok(Ok(PeerAnswer::Features(about))) => about.applied,
+                Ok(Ok(PeerAnswer::Features(about))) if !about.is_disk_full => about.applied,
                 // A Go member does not tell, but cannot be worse than a leader that takes no write.
                 Ok(Err(CallError::Refused { .. })) if stops_writes => goal,
                 _ => return false,

@@ -13,10 +13,10 @@ use mainstay_proto::{etcdserverpb as pb, membershippb};
 use tokio::sync::{oneshot, watch};
 
 use crate::consensus::command::PendingRead;
-use crate::hooks::Step;
 use crate::leader::applier_handover::ApplierHandover;
 use crate::leader::auto_compaction::AutoCompactor;
 use crate::leader::corruption::CorruptionChecker;
+use crate::leader::full_disk::FullDisk;
 use crate::leader::lease_checkpoints::LeaseCheckpoints;
 use crate::leader::lease_expiry::ExpiredLeases;
 use crate::shared::Shared;
@@ -28,9 +28,6 @@ use crate::threads::queue::{Inbox, Receiver};
 const TASK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a member waits for its own attributes before it proposes them again.
 const PUBLISH_RETRY: Duration = Duration::from_secs(2);
-/// How long a proposal to raise an alarm may take. A paused leader forwards proposals when it
-/// resumes, long after the disk has space again, and this member has to clear that alarm too.
-const ALARM_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time between two checks whether the start is complete.
 const START_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a start waits for the cluster while this member refuses to talk to some members. After
@@ -50,8 +47,7 @@ pub(crate) struct BackgroundTasks {
     /// Answer to the read that ends the start.
     first_read: Option<PendingRead>,
     compactor: Option<AutoCompactor>,
-    /// When NOSPACE was last raised for the disk. An alarm of an earlier run counts from the start.
-    nospace_raised_at: Option<Duration>,
+    full_disk: FullDisk,
     checkpoints: LeaseCheckpoints,
     handover: ApplierHandover,
     expired: Option<ExpiredLeases>,
@@ -73,6 +69,7 @@ impl Part for BackgroundTasks {
         // A member can win an election while its start waits for its applier.
         if now >= self.next_tasks {
             self.handover.run(&self.shared);
+            self.full_disk.run(&self.shared);
             self.next_tasks = now + TASK_INTERVAL;
         }
         NextTurn::OnInput(Some(now + START_CHECK_INTERVAL))
@@ -97,7 +94,7 @@ impl BackgroundTasks {
             published_at: None,
             first_read: None,
             compactor: shared.options.auto_compaction.map(AutoCompactor::new),
-            nospace_raised_at: shared.space.has_raised_nospace().then_some(now),
+            full_disk: FullDisk::default(),
             checkpoints: LeaseCheckpoints::default(),
             handover: ApplierHandover::default(),
             expired: None,
@@ -120,8 +117,8 @@ impl BackgroundTasks {
 
     fn run_tasks(&mut self) {
         self.handover.run(&self.shared);
-        self.shared.space.refresh();
-        self.update_nospace_alarm();
+        self.full_disk.run(&self.shared);
+        self.disarm_quota_alarm();
         self.warn_of_slow_log();
         if let Some(tokens) = &self.shared.tokens {
             tokens.remove_expired(self.shared.clock.now());
@@ -230,48 +227,16 @@ impl BackgroundTasks {
         });
     }
 
-    /// Raises NOSPACE while the disk is full, and clears the alarm in two cases. Either the alarm
-    /// was raised for the disk, which has space again, and the quota allows it. Or the db has
-    /// become as small as `--quota-auto-disarm-percent` says.
-    fn update_nospace_alarm(&mut self) {
-        let (shared, raised_at) = (&self.shared, self.nospace_raised_at);
-        let now = shared.clock.now();
-        let alarmed = shared.has_nospace_alarm();
-        if shared.space.is_full() {
-            // An alarm that exists already has another cause, and is not this thread's to clear.
-            if !alarmed {
-                self.nospace_raised_at = Some(now);
-                shared.space.set_nospace_raised(true);
-                tracing::warn!(
-                    path = %shared.options.data_dir.display(),
-                    "free-bytes" = shared.space.free(),
-                    "the disk is full: raising NOSPACE"
-                );
-                shared.raise_nospace();
-            }
-        } else if raised_at.is_some() && alarmed {
-            let quota = Quota::from_flag(shared.options.quota_bytes);
-            if quota.allows(shared.backend.size(), 0) {
-                tracing::info!(
-                    "free-bytes" = shared.space.free(),
-                    "the disk has free space again: disarming NOSPACE"
-                );
-                shared.propose_nospace(pb::alarm_request::AlarmAction::Deactivate);
-            }
-        } else if alarmed && self.is_far_below_quota() {
+    /// Disarms this member's NOSPACE once the db is as small as `--quota-auto-disarm-percent` says.
+    fn disarm_quota_alarm(&self) {
+        let shared = &self.shared;
+        if shared.has_quota_alarm() && self.is_far_below_quota() {
             tracing::info!(
                 "current-db-size-bytes" = shared.backend.size(),
                 "the db is far below its quota again: disarming NOSPACE"
             );
-            shared.propose_nospace(pb::alarm_request::AlarmAction::Deactivate);
-        } else if !alarmed && raised_at.is_some_and(|at| !self.may_alarm_arrive(at, now)) {
-            self.nospace_raised_at = None;
-            shared.space.set_nospace_raised(false);
+            shared.propose_alarm(pb::alarm_request::AlarmAction::Deactivate, shared.quota_alarm());
         }
-    }
-
-    fn may_alarm_arrive(&self, raised_at: Duration, now: Duration) -> bool {
-        now < raised_at + ALARM_TIMEOUT && !self.shared.hooks.skips(Step::AwaitLateAlarm)
     }
 
     /// Warns of a log write that hangs, while it hangs. etcd warns only after the write has ended.

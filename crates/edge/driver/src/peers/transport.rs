@@ -235,6 +235,8 @@ pub struct PeerFeatures {
     pub lease_checkpoints: bool,
     /// The applied index, for a leader that looks for a successor; 0 from older members.
     pub applied: Index,
+    /// Whether the disk of the db or that of the log is full.
+    pub is_disk_full: bool,
 }
 
 /// Answer to `/members/hashkv`.

@@ -332,10 +332,14 @@ impl Start<'_> {
         config.raft.seed = self.seed;
         config.read_epoch = self.seed << 32;
         config.snapshot_count = options.snapshot_count;
+        config.snapshot_bytes = options.limits.snapshot;
         config.catchup_entries = options.snapshot_catchup_entries;
         config.catchup_bytes = options.limits.catchup;
         config.proposals_waiting_bytes = 2 * options.limits.proposals;
         config.raft.max_unapplied_bytes = options.limits.backlog;
+        // A follower with the same memory would drop what exceeds its backlog.
+        config.raft.max_inflight_bytes =
+            options.limits.backlog.max(config.raft.max_size_per_message);
         self.hooks.member_config(&mut config);
         config
     }

@@ -11,11 +11,10 @@ use std::time::Duration;
 
 use mainstay_apply::CommittedState;
 use mainstay_backend::{Backend, BackendError};
-use mainstay_env::{Clock, Disk, OpenMode};
+use mainstay_env::{Clock, Disk};
 use mainstay_env_os::yield_core;
 use mainstay_raft::Snapshot;
 use mainstay_types::MemberId;
-use mainstay_types::limits::DISK_FULL_RECOVERY_BYTES;
 use mainstay_wal::{SnapshotMark, WalError, snap};
 
 use crate::consensus::events::MemberEvent;
@@ -43,8 +42,6 @@ pub(crate) type Notify = Arc<dyn Fn(MemberEvent) + Send + Sync>;
 
 /// Time between two attempts to write to a full disk.
 const RETRY: Duration = Duration::from_secs(1);
-/// File that tests whether the disk has space. If a crash leaves it, the next start removes it.
-const SPACE_PROBE: &str = "tmp.room";
 
 /// State of the committer thread.
 pub(crate) struct Committer {
@@ -76,7 +73,7 @@ pub(crate) struct Committer {
 pub(crate) struct CommitPart {
     committer: Committer,
     commands: CommitQueue,
-    /// When pending rows are committed, or a full disk is checked.
+    /// When pending rows are committed.
     due: Option<Duration>,
 }
 
@@ -96,7 +93,8 @@ impl Part for CommitPart {
             StepOutcome::NothingCommitted => {}
             StepOutcome::Committed(Ok(())) => {
                 committer.schedule_defrag();
-                *due = committer.check_full_disk();
+                committer.space.set_db_full(false);
+                *due = None;
             }
             StepOutcome::Committed(Err(Failure::DiskFull(error))) => {
                 if committer.space.set_db_full(true) {
@@ -112,7 +110,8 @@ impl Part for CommitPart {
                 return NextTurn::Never;
             }
         }
-        NextTurn::OnInput(earliest(*due, committer.online_defrag.due))
+        let defrag = &committer.online_defrag;
+        NextTurn::OnInput(earliest(*due, earliest(defrag.due, defrag.check_at)))
     }
 
     fn inbox(&self) -> &dyn Inbox {
@@ -140,23 +139,29 @@ impl Committer {
                 due.get_or_insert(now + self.interval);
                 // A commit may have taken the rows since. The applier must report the next ones,
                 // because it waits for their commit.
-                commands.notified_full.store(false, Ordering::SeqCst);
+                commands.flags.notified_full.store(false, Ordering::SeqCst);
                 if !self.limit.is_reached(&self.backend) || self.space.is_db_full() {
                     return StepOutcome::NothingCommitted;
                 }
                 self.commit(commands)
             }
             Some(CommitCommand::Commit(slot)) => reply(slot, self.commit(commands)),
-            Some(CommitCommand::Defragment(slot)) => match self.defragment(commands, slot) {
-                Ok(()) => return StepOutcome::NothingCommitted,
-                failed => failed,
-            },
+            Some(CommitCommand::Defragment(compacted, slot)) => {
+                self.online_defrag.queue(compacted, slot, now);
+                return StepOutcome::NothingCommitted;
+            }
             Some(CommitCommand::Snapshot(state)) => {
                 self.requested_snapshot = Some(state);
                 Ok(())
             }
             Some(CommitCommand::SnapshotFor(to)) => self.snapshot_for(commands, to),
             Some(CommitCommand::ExportDb(slot)) => self.export_db(commands, slot),
+            None if self.online_defrag.check_at.is_some_and(|due| due <= now) => {
+                match self.begin_requested_defrag(commands) {
+                    Ok(()) => return StepOutcome::NothingCommitted,
+                    failed => failed,
+                }
+            }
             None if self.is_defrag_due(commands) => match self.defrag_step(commands) {
                 StepOutcome::Committed(done) => done,
                 nothing => return nothing,
@@ -176,25 +181,6 @@ impl Committer {
         }
     }
 
-    /// Checks whether a full disk has space again, for more than the pending rows. If not, returns
-    /// the time of the next check.
-    fn check_full_disk(&self) -> Option<Duration> {
-        if !self.space.is_db_full() {
-            return None;
-        }
-        let path = self.snap_dir.join(SPACE_PROBE);
-        let probe = self.disk.open(&path, OpenMode::CreateNew);
-        let probed = probe.and_then(|file| file.allocate(DISK_FULL_RECOVERY_BYTES));
-        // The file may not exist. If it stays, the next start removes it.
-        let _ = self.disk.remove_file(&path);
-        if probed.is_err() {
-            return Some(self.clock.now() + RETRY);
-        }
-        self.space.set_db_full(false);
-        tracing::info!("there is space on the disk again");
-        None
-    }
-
     fn commit(&self, commands: &CommitQueue) -> Result<(), Failure> {
         self.commit_moving(commands, 0).map(drop)
     }
@@ -203,8 +189,8 @@ impl Committer {
     /// number of committed operations.
     fn commit_moving(&self, commands: &CommitQueue, bytes: u64) -> Result<usize, Failure> {
         // Cleared before the check, so that rows appended later notify the committer again.
-        commands.notified.store(false, Ordering::Release);
-        commands.notified_full.store(false, Ordering::Release);
+        commands.flags.notified.store(false, Ordering::Release);
+        commands.flags.notified_full.store(false, Ordering::Release);
         if self.backend.pending_ops() == 0 && bytes == 0 {
             return Ok(0);
         }

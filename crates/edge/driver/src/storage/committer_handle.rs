@@ -39,7 +39,8 @@ pub(super) enum CommitCommand {
     /// Rows are pending for the first time since the last commit, or more of them than the limit.
     RowsPending,
     Commit(ReplySender),
-    Defragment(ReplySender),
+    /// Defragment once the rows of the compaction at this revision are deleted.
+    Defragment(i64, ReplySender),
     Snapshot(SnapshotRequest),
     /// Make a snapshot for this follower.
     SnapshotFor(MemberId),
@@ -58,65 +59,53 @@ pub(crate) struct SnapshotRequest {
     pub(crate) data: Bytes,
 }
 
+/// State that the committer shares with the threads that send it commands.
+#[derive(Default)]
+pub(super) struct CommitFlags {
+    pub(super) notified: AtomicBool,
+    /// Whether the committer was notified that the limit is reached. One order is enough, however
+    /// long the committer is busy.
+    pub(super) notified_full: AtomicBool,
+    /// Number of queued commands of clients.
+    client_commands: AtomicUsize,
+    compacting: AtomicBool,
+    /// Whether a requested defragmentation waits for its turn.
+    pub(super) defrag_waits: AtomicBool,
+}
+
 /// Sends commands to the committer.
 #[derive(Clone)]
 pub(crate) struct CommitterHandle {
     commands: Sender<CommitCommand>,
-    notified: Arc<AtomicBool>,
-    /// Whether the committer was notified that the limit is reached. One order is enough, however
-    /// long the committer is busy.
-    notified_full: Arc<AtomicBool>,
-    /// Number of queued commands of clients.
-    client_commands: Arc<AtomicUsize>,
-    compacting: Arc<AtomicBool>,
+    flags: Arc<CommitFlags>,
     limit: BatchLimit,
 }
 
 impl CommitterHandle {
     pub(crate) fn new(limit: BatchLimit) -> (CommitterHandle, CommitQueue) {
-        let (commands, queue) = bounded(usize::MAX);
-        let gathering = Arc::new(AtomicBool::new(false));
-        let full = Arc::new(AtomicBool::new(false));
-        let asked = Arc::new(AtomicUsize::new(0));
-        let compacting = Arc::new(AtomicBool::new(false));
-        let handle = CommitterHandle {
-            commands,
-            notified: gathering,
-            notified_full: full,
-            client_commands: asked,
-            compacting,
-            limit,
-        };
-        let CommitterHandle {
-            notified: gathering,
-            notified_full: full,
-            client_commands: asked,
-            compacting,
-            ..
-        } = handle.clone();
+        let ((commands, queue), flags) = (bounded(usize::MAX), Arc::<CommitFlags>::default());
         (
-            handle,
-            CommitQueue {
-                queue,
-                notified: gathering,
-                notified_full: full,
-                client_commands: asked,
-                compacting,
-            },
+            CommitterHandle { commands, flags: Arc::clone(&flags), limit },
+            CommitQueue { queue, flags },
         )
     }
 
-    /// Sets whether a compaction is deleting rows. Meanwhile the file is shrunk only if a client
-    /// asks for it.
+    /// Sets whether a compaction is deleting rows. Meanwhile the file is not shrunk in the
+    /// background.
     pub(crate) fn set_compacting(&self, is: bool) {
-        self.compacting.store(is, Ordering::Release);
+        self.flags.compacting.store(is, Ordering::Release);
+    }
+
+    /// Returns whether a client's defragmentation waits, for a compaction or for another client's.
+    pub(crate) fn has_waiting_defrag(&self) -> bool {
+        self.flags.defrag_waits.load(Ordering::Acquire)
     }
 
     /// Reports that rows are pending. Called by the applier after each turn; never blocks.
     pub(crate) fn report_pending(&self, backend: &Backend) {
-        let first = !self.notified.swap(true, Ordering::AcqRel);
-        let full =
-            self.limit.is_reached(backend) && !self.notified_full.swap(true, Ordering::AcqRel);
+        let first = !self.flags.notified.swap(true, Ordering::AcqRel);
+        let full = self.limit.is_reached(backend)
+            && !self.flags.notified_full.swap(true, Ordering::AcqRel);
         if first || full {
             let is_same = |queued: &CommitCommand| matches!(queued, CommitCommand::RowsPending);
             self.commands.send_replacing(CommitCommand::RowsPending, is_same);
@@ -127,8 +116,8 @@ impl CommitterHandle {
         self.request(CommitCommand::Commit).await
     }
 
-    pub(crate) async fn defragment(&self) -> Result<(), RequestError> {
-        self.request(CommitCommand::Defragment).await
+    pub(crate) async fn defragment(&self, compacted: i64) -> Result<(), RequestError> {
+        self.request(|slot| CommitCommand::Defragment(compacted, slot)).await
     }
 
     /// Queues a snapshot, in place of an older one that still waits.
@@ -156,16 +145,17 @@ impl CommitterHandle {
 
     async fn request<T>(
         &self,
-        command: fn(oneshot::Sender<Result<T, RequestError>>) -> CommitCommand,
+        command: impl FnOnce(oneshot::Sender<Result<T, RequestError>>) -> CommitCommand,
     ) -> Result<T, RequestError> {
         let (slot, answer) = oneshot::channel();
-        let asked = if self.client_commands.fetch_add(1, Ordering::AcqRel) < CLIENT_COMMANDS_MAX {
-            self.commands.try_send(command(slot))
-        } else {
-            Err(TrySendError::Full)
-        };
+        let asked =
+            if self.flags.client_commands.fetch_add(1, Ordering::AcqRel) < CLIENT_COMMANDS_MAX {
+                self.commands.try_send(command(slot))
+            } else {
+                Err(TrySendError::Full)
+            };
         asked.map_err(|error| {
-            self.client_commands.fetch_sub(1, Ordering::AcqRel);
+            self.flags.client_commands.fetch_sub(1, Ordering::AcqRel);
             to_request_error(error)
         })?;
         answer.await.map_err(|_| RequestError::Stopped)?
@@ -175,10 +165,7 @@ impl CommitterHandle {
 /// Receiving end of a [`CommitterHandle`].
 pub(crate) struct CommitQueue {
     pub(super) queue: Receiver<CommitCommand>,
-    pub(super) notified: Arc<AtomicBool>,
-    pub(super) notified_full: Arc<AtomicBool>,
-    pub(super) client_commands: Arc<AtomicUsize>,
-    pub(super) compacting: Arc<AtomicBool>,
+    pub(super) flags: Arc<CommitFlags>,
 }
 
 impl CommitQueue {
@@ -186,13 +173,13 @@ impl CommitQueue {
     pub(super) fn try_recv(&self) -> Option<CommitCommand> {
         use CommitCommand::{Commit, Defragment, ExportDb};
         let command = self.queue.try_recv()?;
-        if matches!(command, Commit(_) | Defragment(_) | ExportDb(_)) {
-            self.client_commands.fetch_sub(1, Ordering::AcqRel);
+        if matches!(command, Commit(_) | Defragment(..) | ExportDb(_)) {
+            self.flags.client_commands.fetch_sub(1, Ordering::AcqRel);
         }
         Some(command)
     }
 
     pub(super) fn is_compacting(&self) -> bool {
-        self.compacting.load(Ordering::Acquire)
+        self.flags.compacting.load(Ordering::Acquire)
     }
 }

@@ -1,24 +1,32 @@
-//! Free disk space, as the writers and periodic checks find it.
+//! Tells whether the disk is full, as the writers and periodic checks find it.
 //!
-//! A full disk is not a broken one. A writer that finds the disk full reports it here, gives up the
-//! [reserve](crate::storage::reserve), and tries again. Meanwhile the `background` thread raises
-//! NOSPACE, so that clients get a clear error and promised writes still fit. The thread clears the
-//! alarm when there is space again. Free space below the low-water mark has the effect of a full
-//! disk.
+//! A disk is full once an allocation has failed, and until a larger one succeeds. The statistics of
+//! the file system only say when to try: they count neither a quota nor the blocks kept for root.
+//! A writer that finds no space reports it here, gives up the [reserve](crate::storage::reserve),
+//! and tries again. The `background` thread [draws the consequences](crate::leader::full_disk).
 
 #[cfg(test)]
 mod tests;
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use mainstay_env::{Disk, FsStats};
+use mainstay_env::{Disk, FsStats, OpenMode};
+use mainstay_types::limits::{DISK_FULL_BYTES, DISK_FULL_RECOVERY_BYTES};
+use parking_lot::Mutex;
 
 use crate::storage::reserve::Reserve;
 
-/// State shared by the writers and the thread that raises the alarm. The default has no disk to
-/// check, and only stores what writers report.
+/// File whose allocation tests whether a folder has room.
+const PROBE_FILE: &str = "tmp.room";
+/// Checks after which an allocation is tried although the statistics show no room for it. A failed
+/// allocation takes the last blocks for a moment, so it must be rare.
+const DISTRUST_EVERY: u64 = 10;
+
+/// State shared by the writers and the `background` thread. The default has no disk to check, and
+/// only stores what writers report.
 #[derive(Clone, Default)]
 pub(crate) struct SpaceMonitor(Arc<SpaceState>);
 
@@ -26,12 +34,14 @@ pub(crate) struct SpaceMonitor(Arc<SpaceState>);
 struct SpaceState {
     dirs: Option<MemberDirs>,
     db_full: AtomicBool,
-    log_full: AtomicBool,
     log_waits: AtomicBool,
-    below_low_mark: AtomicBool,
-    reserve_used_up: AtomicBool,
+    /// Whether an allocation has failed, and no check has found room since.
+    is_short: AtomicBool,
     /// Free bytes at the last check.
     free: AtomicU64,
+    checks: AtomicU64,
+    /// Held while the probe file exists.
+    probing: Mutex<()>,
 }
 
 /// The folders of the member's files, with their disk.
@@ -54,38 +64,29 @@ pub(crate) enum DiskUser {
 impl SpaceMonitor {
     /// Creates the state for a member that has just started, and checks the disk.
     pub(crate) fn new(dirs: MemberDirs) -> SpaceMonitor {
-        // The reserve was used up before a restart, which does not make the disk any larger.
-        let spent = dirs.reserve.is_used_up() && dirs.reserve.has_raised_nospace();
-        let state = SpaceState {
-            reserve_used_up: AtomicBool::new(spent),
-            dirs: Some(dirs),
-            ..SpaceState::default()
-        };
+        for folder in dirs.folders() {
+            // The file exists only after a crash during a probe.
+            let _ = dirs.disk.remove_file(&folder.join(PROBE_FILE));
+        }
+        let state = SpaceState { dirs: Some(dirs), ..SpaceState::default() };
         let space = SpaceMonitor(Arc::new(state));
         space.refresh();
         space
     }
 
-    /// Records whether the db cannot grow. Returns whether the value has changed.
+    /// Records whether the last commit found no space. Returns whether the value has changed.
     pub(crate) fn set_db_full(&self, full: bool) -> bool {
-        self.0.db_full.swap(full, Ordering::AcqRel) != full
+        self.set_writer(&self.0.db_full, full)
     }
 
-    /// Returns whether the db could not grow.
+    /// Returns whether the last commit found no space.
     pub(crate) fn is_db_full(&self) -> bool {
         self.0.db_full.load(Ordering::Acquire)
     }
 
-    /// Records whether the log will soon lack space. Returns whether the value has changed.
-    pub(crate) fn set_log_full(&self, full: bool) -> bool {
-        self.0.log_full.swap(full, Ordering::AcqRel) != full
-    }
-
     /// Records whether records of the log wait for space. Returns whether the value has changed.
     pub(crate) fn set_log_waiting(&self, waits: bool) -> bool {
-        // Called for every write, and a load is cheaper than a swap.
-        self.0.log_waits.load(Ordering::Acquire) != waits
-            && self.0.log_waits.swap(waits, Ordering::AcqRel) != waits
+        self.set_writer(&self.0.log_waits, waits)
     }
 
     /// Returns whether records of the log wait for space.
@@ -93,23 +94,26 @@ impl SpaceMonitor {
         self.0.log_waits.load(Ordering::Acquire)
     }
 
-    /// Returns whether the reserve is used up.
-    pub(crate) fn is_reserve_used_up(&self) -> bool {
-        self.0.reserve_used_up.load(Ordering::Acquire)
+    fn set_writer(&self, flag: &AtomicBool, waits: bool) -> bool {
+        if waits {
+            self.0.is_short.store(true, Ordering::Release);
+        }
+        // Called for every write, and a load is cheaper than a swap.
+        flag.load(Ordering::Acquire) != waits && flag.swap(waits, Ordering::AcqRel) != waits
     }
 
-    /// Returns whether writes that make the store grow have to be refused.
+    /// Returns whether the reserve is used up.
+    pub(crate) fn is_reserve_used_up(&self) -> bool {
+        self.0.dirs.as_ref().is_some_and(|dirs| dirs.reserve.is_used_up())
+    }
+
+    /// Returns whether the disk of the db or that of the log is full.
     pub(crate) fn is_full(&self) -> bool {
-        let state = &*self.0;
-        [
-            &state.db_full,
-            &state.log_full,
-            &state.log_waits,
-            &state.below_low_mark,
-            &state.reserve_used_up,
-        ]
-        .iter()
-        .any(|cell| cell.load(Ordering::Acquire))
+        self.0.is_short.load(Ordering::Acquire) || self.is_reserve_used_up() || self.writer_waits()
+    }
+
+    fn writer_waits(&self) -> bool {
+        self.is_db_full() || self.is_log_waiting()
     }
 
     /// Returns how many bytes were free at the last check.
@@ -131,7 +135,6 @@ impl SpaceMonitor {
         }
         let freed = dirs.reserve.release();
         if freed > 0 {
-            self.0.reserve_used_up.store(true, Ordering::Release);
             tracing::warn!(
                 path = %dirs.reserve.path().display(),
                 "freed-bytes" = freed,
@@ -141,16 +144,50 @@ impl SpaceMonitor {
         freed > 0
     }
 
-    /// Checks the free space, and refills the reserve when there is enough.
+    /// Checks the room of a log whose last segment will soon end. Without a reserve, the disk has to
+    /// count as full while the alarm and deletions still fit into that segment.
+    pub(crate) fn check_room_of_log(&self) {
+        let Some(dirs) = &self.0.dirs else { return };
+        let has_reserve = dirs.log_folder.is_none() && dirs.reserve.reserved_bytes() > 0;
+        if !has_reserve && !self.is_full() {
+            let folder = dirs.log_folder.as_ref().unwrap_or(&dirs.folder);
+            self.check_room(dirs, folder, DISK_FULL_RECOVERY_BYTES);
+        }
+    }
+
+    /// Checks whether the disk has become full or has room again, and fills the reserve.
     pub(crate) fn refresh(&self) {
         let Some(dirs) = &self.0.dirs else { return };
-        let Some(fs_stats) = dirs.fs_stats(&dirs.folder) else { return };
+        let distrusts =
+            self.0.checks.fetch_add(1, Ordering::Relaxed).is_multiple_of(DISTRUST_EVERY);
+        let fs_stats = dirs.fs_stats(&dirs.folder);
         self.0.free.store(fs_stats.free, Ordering::Relaxed);
-        self.check_watermarks(dirs, fs_stats);
-        // A writer that stalls may set the flag after the reserve was filled again.
-        let was_flagged = self.is_reserve_used_up();
-        let is_filled = !dirs.reserve.is_used_up() || dirs.reserve.refill(fs_stats);
-        if was_flagged && is_filled && self.0.reserve_used_up.swap(false, Ordering::AcqRel) {
+        if self.writer_waits() {
+            return;
+        }
+        let free = |folder: &Path| dirs.fs_stats(folder).free;
+        if self.0.is_short.load(Ordering::Acquire) {
+            let has_room = |folder: &Path| {
+                (distrusts || free(folder) >= DISK_FULL_RECOVERY_BYTES)
+                    && !self.lacks_room(dirs, folder, DISK_FULL_RECOVERY_BYTES)
+            };
+            if !dirs.folders().all(has_room) {
+                return;
+            }
+            self.0.is_short.store(false, Ordering::Release);
+        } else {
+            for folder in dirs.folders().filter(|folder| free(folder) < DISK_FULL_BYTES) {
+                self.check_room(dirs, folder, DISK_FULL_BYTES);
+            }
+        }
+        let was_used_up = dirs.reserve.is_used_up();
+        let is_due =
+            distrusts || was_used_up && fs_stats.free >= dirs.reserve.needed_bytes(fs_stats);
+        if is_due
+            && dirs.reserve.fill(fs_stats).is_ok()
+            && was_used_up
+            && !self.is_reserve_used_up()
+        {
             tracing::info!(
                 path = %dirs.reserve.path().display(),
                 bytes = dirs.reserve.reserved_bytes(),
@@ -159,53 +196,34 @@ impl SpaceMonitor {
         }
     }
 
-    fn check_watermarks(&self, dirs: &MemberDirs, fs_stats: FsStats) {
-        let Some(marks) = dirs.reserve.watermarks(fs_stats) else { return };
-        let mut found = vec![(&dirs.folder, fs_stats, marks)];
-        if let Some(folder) = &dirs.log_folder
-            && let Some(fs_stats) = dirs.fs_stats(folder)
-            && let Some(marks) = dirs.reserve.watermarks(fs_stats)
-        {
-            found.push((folder, fs_stats, marks));
-        }
-        let low = &self.0.below_low_mark;
-        if let Some((folder, fs_stats, marks)) = found.iter().find(|(_, r, m)| r.free < m.low) {
-            if !low.swap(true, Ordering::AcqRel) {
-                tracing::warn!(
-                    path = %folder.display(),
-                    "free-bytes" = fs_stats.free,
-                    "low-water-bytes" = marks.low,
-                    "the disk is nearly full: refusing writes that make the store grow"
-                );
-            }
-        } else if found.iter().all(|(_, fs_stats, marks)| fs_stats.free >= marks.high)
-            && low.swap(false, Ordering::AcqRel)
-        {
-            tracing::info!(
-                path = %dirs.folder.display(),
-                "free-bytes" = fs_stats.free,
-                "the disk is no longer nearly full"
-            );
+    fn check_room(&self, dirs: &MemberDirs, folder: &Path, bytes: u64) {
+        if self.lacks_room(dirs, folder, bytes) {
+            self.0.is_short.store(true, Ordering::Release);
+            tracing::warn!(path = %folder.display(), "wanted-bytes" = bytes, "no space on the disk");
         }
     }
 
-    /// Returns whether this member has raised NOSPACE for its disk.
-    pub(crate) fn has_raised_nospace(&self) -> bool {
-        self.0.dirs.as_ref().is_some_and(|dirs| dirs.reserve.has_raised_nospace())
-    }
-
-    /// Records whether this member has raised NOSPACE for its disk.
-    pub(crate) fn set_nospace_raised(&self, raised: bool) {
-        if let Some(dirs) = &self.0.dirs {
-            dirs.reserve.set_nospace_raised(raised);
-        }
+    /// Returns whether a file of `bytes` does not fit into `folder`. Other errors, such as a lack of
+    /// file descriptors, say nothing about the disk.
+    fn lacks_room(&self, dirs: &MemberDirs, folder: &Path, bytes: u64) -> bool {
+        let (_probing, path) = (self.0.probing.lock(), folder.join(PROBE_FILE));
+        let probe = dirs.disk.open(&path, OpenMode::CreateNew);
+        let allocated = probe.and_then(|file| file.allocate(bytes));
+        // The file may not exist. If it stays, the next probe or start removes it.
+        let _ = dirs.disk.remove_file(&path);
+        allocated.is_err_and(|error| {
+            matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+        })
     }
 }
 
 impl MemberDirs {
-    fn fs_stats(&self, folder: &Path) -> Option<FsStats> {
-        // Without an answer from the file system there are no watermarks, but writers still find a
-        // full disk.
-        self.disk.fs_stats(folder).ok()
+    fn folders(&self) -> impl Iterator<Item = &Path> {
+        [Some(&self.folder), self.log_folder.as_ref()].into_iter().flatten().map(PathBuf::as_path)
+    }
+
+    /// Returns the statistics of a file system. One without any is probed at each check.
+    fn fs_stats(&self, folder: &Path) -> FsStats {
+        self.disk.fs_stats(folder).unwrap_or(FsStats { total: 0, free: 0 })
     }
 }

@@ -54,7 +54,8 @@ fn a_stalled_committer_makes_writers_wait_and_refuses_none() {
     const LIMIT: u64 = 100_000;
     const PUT_BYTES: usize = 10_000;
     let scratch = Scratch::new("stalled-committer");
-    let limits = ByteLimits { proposals: LIMIT, backlog: LIMIT, catchup: LIMIT, overlay: LIMIT };
+    let limits =
+        ByteLimits { proposals: LIMIT, backlog: LIMIT, overlay: LIMIT, ..Default::default() };
     let (driver, handle, clock) = start(&scratch, limits);
     clock.stall(Some("committer"));
     block_on(async {

@@ -81,7 +81,10 @@ fn request(shared: &Shared, origin: &Origin, call: &PeerCall) -> Request<Request
 
 /// Encodes the answer to [`PeerCall::Features`].
 pub(crate) fn features_json(about: PeerFeatures) -> String {
-    format!(r#"{{"lease_checkpoints":{},"applied":{}}}"#, about.lease_checkpoints, about.applied.0)
+    let PeerFeatures { lease_checkpoints, applied: Index(applied), is_disk_full } = about;
+    format!(
+        r#"{{"lease_checkpoints":{lease_checkpoints},"applied":{applied},"disk_full":{is_disk_full}}}"#
+    )
 }
 
 const NO_LEASE: &str = "lease not found";
@@ -140,6 +143,7 @@ fn parse_body(call: &PeerCall, body: &Bytes) -> Result<PeerAnswer, String> {
             Ok(PeerAnswer::Features(PeerFeatures {
                 lease_checkpoints: on("lease_checkpoints"),
                 applied,
+                is_disk_full: on("disk_full"),
             }))
         }
     }
@@ -237,7 +241,8 @@ mod tests {
     fn members_of_ours_say_what_they_are() {
         let ask = |status, body: &str| parsed(&PeerCall::Features, status, body.as_bytes());
         for lease_checkpoints in [true, false] {
-            let about = PeerFeatures { lease_checkpoints, applied: Index(7) };
+            let is_disk_full = !lease_checkpoints;
+            let about = PeerFeatures { lease_checkpoints, applied: Index(7), is_disk_full };
             assert_eq!(ask(200, &features_json(about)), Ok(PeerAnswer::Features(about)));
         }
         assert_eq!(ask(200, "{}"), Ok(PeerAnswer::Features(PeerFeatures::default())));

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use mainstay_driver::DiskState;
 use mainstay_grpc::{Status, errors};
 use mainstay_proto::etcdserverpb::{AlarmType, RangeRequest};
 use mainstay_types::MemberId;
@@ -11,11 +12,13 @@ use super::request::HttpRequest;
 use super::response::{SNIFF, TEXT, error, only_get, with_type};
 use crate::authz::Authorized;
 use crate::grpc::Body;
-use crate::member::MemberApi;
+use crate::member::{DISK_IS_FULL, MemberApi};
 use crate::metrics::health::{Check, ENDPOINTS};
 
 /// Name of the check for stuck threads. etcd has no such check, so it shows only when it fails.
 const PROGRESS: &str = "progress";
+/// Name of the check for a full disk, which also shows only when it fails.
+const DISK_SPACE: &str = "disk_space";
 
 /// Answers a health endpoint. Returns `None` for other paths.
 pub(super) async fn handle<M: MemberApi>(
@@ -49,15 +52,30 @@ pub(super) async fn handle<M: MemberApi>(
         if let Some(refusal) = only_get(asked) {
             return Some(refusal);
         }
-        let is_checked = rest.is_empty() && !asked.query("exclude").any(|name| name == PROGRESS);
-        // Answered at once, because the other checks would wait for the stuck thread.
-        if is_checked && let Some(why) = stuck_threads(&http.member, *endpoint == "livez") {
-            let line = format!("[-]{PROGRESS} failed: {why}\n");
-            return Some(error(StatusCode::SERVICE_UNAVAILABLE, &line));
+        let is_checked = |name| rest.is_empty() && !asked.query("exclude").any(|out| out == name);
+        let is_liveness = *endpoint == "livez";
+        let problems = [
+            (DISK_SPACE, full_disk(&http.member, is_liveness)),
+            (PROGRESS, stuck_threads(&http.member, is_liveness)),
+        ];
+        // Answered at once, because the other checks would wait for the disk or the stuck thread.
+        for (name, why) in problems {
+            if let Some(why) = why.filter(|_| is_checked(name)) {
+                let line = format!("[-]{name} failed: {why}\n");
+                return Some(error(StatusCode::SERVICE_UNAVAILABLE, &line));
+            }
         }
         return Some(run(http, asked, position, &chosen).await);
     }
     None
+}
+
+/// Says why a member that has stepped aside is not ready. A member that the cluster needs stays
+/// ready, as under the alarm of a quota, so that deletions reach it.
+fn full_disk<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
+    let is_aside = member.disk_state() == DiskState::SteppedAside;
+    let fails = !is_liveness && (is_aside || *member.out_of_service().borrow());
+    fails.then(|| DISK_IS_FULL.to_owned())
 }
 
 /// Names the stuck threads, if there are any. A liveness probe fails only for a deadlock, because a
@@ -192,6 +210,9 @@ async fn health_problem<M: MemberApi>(member: &M, asked: &HttpRequest) -> Option
         return Some("RAFT NO LEADER".to_owned());
     }
     // Older manifests use the serializable check as their liveness probe.
+    if let Some(why) = full_disk(member, serializable) {
+        return Some(why);
+    }
     if let Some(why) = stuck_threads(member, serializable) {
         return Some(format!("RANGE ERROR:{why}"));
     }

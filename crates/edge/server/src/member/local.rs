@@ -14,7 +14,7 @@ use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply, classify};
 use mainstay_backend::bolt::{self, FileImage};
 use mainstay_credentials::ClientOrigin;
 use mainstay_driver::{
-    DbCopy, Handle, Identity, RequestError, RequestField, WatchCommand, WatchStream,
+    DbCopy, DiskState, Handle, Identity, RequestError, RequestField, WatchCommand, WatchStream,
 };
 use mainstay_grpc::{Code, Status};
 use mainstay_proto::etcdserverpb as pb;
@@ -156,8 +156,12 @@ impl MemberApi for LocalMember {
         self.handle.backend().size_with_pending()
     }
 
-    fn is_disk_full(&self) -> bool {
-        self.handle.is_disk_full()
+    fn disk_state(&self) -> DiskState {
+        self.handle.disk_state()
+    }
+
+    fn out_of_service(&self) -> tokio::sync::watch::Receiver<bool> {
+        self.handle.out_of_service()
     }
 
     fn sizes(&self) -> StoreSizes {

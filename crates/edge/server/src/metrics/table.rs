@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use mainstay_apply::Op;
 use mainstay_audit::AuditLog;
+use mainstay_driver::DiskState;
 use mainstay_driver::stats::{Histogram, Stats};
 use mainstay_grpc::Code;
 use mainstay_grpc::method::{METHODS, Method};
@@ -181,8 +182,8 @@ fn proposals<M: MemberApi>(t: &mut Table, member: &M) {
     );
     t.gauge(
         "mainstay_disk_full",
-        "1 while this member refuses writes because its disk lacks room.",
-        f64::from(u8::from(member.is_disk_full())),
+        "1 while the disk of this member's db or log is full.",
+        f64::from(u8::from(member.disk_state() != DiskState::HasRoom)),
     );
 }
 

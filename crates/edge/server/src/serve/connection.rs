@@ -73,7 +73,9 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
         in_flight: Cell::new(0),
         calls: InFlightCount::default(),
     });
-    let serving = run_protocol(context, protocol, io);
+    let service = context.shard.service.clone();
+    // Boxed, because each of the futures around this one would store it again.
+    let serving = service.run(listener, protocol, Box::pin(run_protocol(context, protocol, io)));
     admission
         .cancel_token()
         .run_until_cancelled(run_until_revoked(revocation_guard.as_ref(), serving))

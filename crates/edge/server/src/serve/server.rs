@@ -433,6 +433,7 @@ impl<M: MemberApi> Server<M> {
                 header_timeout: config.header_timeout,
                 drain_timeout: config.drain_timeout,
                 shutdown,
+                service: Default::default(),
                 raft,
                 raft_responses: InFlightCount::default(),
                 untrusted_reads: FairQueue::new(1),

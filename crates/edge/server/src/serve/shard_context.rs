@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mainstay_net::{FairQueue, InFlightCount, Keepalive, RaftHttpHandler, Shutdown};
 
+use super::out_of_service::ServicePeriod;
 use crate::grpc::Limits;
 use crate::http::Http;
 use crate::metrics::grpc::GrpcCounters;
@@ -22,6 +23,7 @@ pub(crate) struct ShardContext<M> {
     pub(crate) header_timeout: Duration,
     pub(crate) drain_timeout: Duration,
     pub(crate) shutdown: Shutdown,
+    pub(crate) service: ServicePeriod,
     /// Handler for raft's paths. `None` in a server without peers.
     pub(crate) raft: Option<Arc<dyn RaftHttpHandler>>,
     pub(crate) raft_responses: InFlightCount,

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use mainstay_apply::{check, classify, nested, quota};
+use mainstay_apply::{ApplyError, check, classify, nested, quota};
+use mainstay_driver::DiskState;
 use mainstay_grpc::{Code, Status, errors};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::{GRPC_OVERHEAD_BYTES, RESPONSE_BYTES_MAX};
@@ -270,8 +271,8 @@ impl<M: MemberApi> Services<M> {
         cost: u64,
     ) -> Result<(), Status> {
         // The thread that detected the full disk raises the alarm.
-        if cost > 0 && self.member().is_disk_full() {
-            return Err(errors::NO_SPACE.status());
+        if cost > 0 && self.member().disk_state() == DiskState::Needed {
+            return Err(ApplyError::DiskFull.into_status());
         }
         let Some(quota) = self.member().settings().quota_bytes else { return Ok(()) };
         // Requests without a cost always pass, because deletions are needed to free space.

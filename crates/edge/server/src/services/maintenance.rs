@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
-use mainstay_driver::DbCopy;
+use mainstay_driver::{DbCopy, DiskState};
 use mainstay_grpc::{Code, Status, errors};
 use mainstay_membership::{Downgrade, versions};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
@@ -17,7 +17,7 @@ use super::Services;
 use super::codec::{decode, encode};
 use crate::api::{IntoStatus, ResponseSink};
 use crate::authz::{Authorized, Caller};
-use crate::member::MemberApi;
+use crate::member::{DISK_IS_FULL, MemberApi};
 use crate::metrics::Kind;
 
 /// Number of snapshot blobs that are read and hashed in one go.
@@ -47,6 +47,9 @@ impl<M: MemberApi> Services<M> {
         let mut errors = Vec::new();
         if raft_status.leader == MemberId::NONE {
             errors.push(errors::NO_LEADER.text.to_owned());
+        }
+        if member.disk_state() != DiskState::HasRoom {
+            errors.push(DISK_IS_FULL.to_owned());
         }
         for alarm in member.alarms().await? {
             let name = alarm.alarm().as_str_name();

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply};
 use mainstay_credentials::ClientOrigin;
 use mainstay_driver::stats::Stats;
-use mainstay_driver::{DbCopy, Identity};
+use mainstay_driver::{DbCopy, DiskState, Identity};
 use mainstay_grpc::{Status, errors};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
@@ -40,7 +40,8 @@ pub(super) struct State {
     pub(super) alarms: Mutex<Vec<pb::AlarmMember>>,
     pub(super) raft_status: Mutex<RaftStatus>,
     pub(super) db_size: Mutex<u64>,
-    pub(super) disk_full: AtomicBool,
+    pub(super) disk_state: Mutex<DiskState>,
+    pub(super) out_of_service: tokio::sync::watch::Sender<bool>,
     /// Error for linearizable reads.
     pub(super) read_error: Mutex<Option<Status>>,
     /// Whether linearizable reads wait forever.
@@ -88,7 +89,8 @@ impl Default for Fake {
             alarms: Mutex::default(),
             raft_status: Mutex::new(standing),
             db_size: Mutex::new(20_480),
-            disk_full: AtomicBool::new(false),
+            disk_state: Mutex::default(),
+            out_of_service: tokio::sync::watch::channel(false).0,
             read_error: Mutex::new(None),
             reads_hang: AtomicBool::new(false),
             log_error: Mutex::new(None),
@@ -197,8 +199,12 @@ impl MemberApi for Fake {
         *self.0.db_size.lock()
     }
 
-    fn is_disk_full(&self) -> bool {
-        self.0.disk_full.load(Ordering::SeqCst)
+    fn disk_state(&self) -> DiskState {
+        *self.0.disk_state.lock()
+    }
+
+    fn out_of_service(&self) -> tokio::sync::watch::Receiver<bool> {
+        self.0.out_of_service.subscribe()
     }
 
     fn sizes(&self) -> StoreSizes {

@@ -106,18 +106,20 @@ fn a_full_store_refuses_puts_and_raises_the_alarm() {
 
 /// The thread that detected the full disk raises the alarm, not the service.
 #[test]
-fn a_disk_without_room_refuses_what_makes_the_store_grow() {
+fn a_full_disk_refuses_what_makes_the_store_grow_only_if_the_cluster_needs_it() {
+    use mainstay_driver::DiskState;
     let server = Running::plain();
-    server.member.0.disk_full.store(true, std::sync::atomic::Ordering::SeqCst);
     run(async {
         let client = Client::connect(&server.address()).await;
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-        assert_error(&client.call("/etcdserverpb.KV/Put", &put).await, errors::NO_SPACE);
+        *server.member.0.disk_state.lock() = DiskState::SteppedAside;
+        let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &put).await.ok();
+        *server.member.0.disk_state.lock() = DiskState::Needed;
+        let text = "etcdserver: no space left on device: the disk of a member is full";
+        let disk_full = errors::EtcdError { text, ..errors::NO_SPACE };
+        assert_error(&client.call("/etcdserverpb.KV/Put", &put).await, disk_full);
         let grant = pb::LeaseGrantRequest { ttl: 60, ..Default::default() };
-        assert_error(
-            &client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await,
-            errors::NO_SPACE,
-        );
+        assert_error(&client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await, disk_full);
         assert!(server.member.0.alarms.lock().is_empty());
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
         let answer = client.call("/etcdserverpb.KV/DeleteRange", &delete).await;

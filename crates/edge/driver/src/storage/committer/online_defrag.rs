@@ -5,6 +5,7 @@
 //! because they are answered from the log and from views. A commit with a slice takes a few
 //! milliseconds longer.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_backend::bolt::{Goal, ShrinkProgress};
@@ -13,7 +14,7 @@ use mainstay_types::format_bytes;
 use mainstay_types::limits::DEFRAGMENTS_WAITING_MAX;
 
 use super::defrag_schedule::{LASTING_FREE_PERCENT, STEADY_TIME, Schedule, Usage};
-use super::{Committer, Failure, reply};
+use super::{Committer, Failure};
 use crate::hooks::Setting;
 use crate::request::RequestError;
 use crate::storage::committer_handle::{CommitQueue, ReplySender};
@@ -42,6 +43,9 @@ const REQUESTED_PASSES_MAX: u32 = 4;
 const READER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a client waits while such a snapshot is read. The rest of the file is shrunk later.
 const REQUESTED_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Time between two checks whether a requested defragmentation can begin.
+const REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Outcome of a turn.
 pub(super) enum StepOutcome {
@@ -80,6 +84,24 @@ pub(crate) struct OnlineDefrag {
     /// When the next turn is due.
     pub(super) due: Option<Duration>,
     schedule: Schedule,
+    /// Clients whose defragmentation has not begun, each with the compaction that it waits for.
+    waiting: Vec<(i64, ReplySender)>,
+    /// When these clients are checked next.
+    pub(super) check_at: Option<Duration>,
+}
+
+impl OnlineDefrag {
+    /// Queues a client's request. A running defragmentation does not serve it, because that one may
+    /// have begun before the compaction.
+    pub(super) fn queue(&mut self, compacted: i64, slot: ReplySender, now: Duration) {
+        if self.waiting.len() < DEFRAGMENTS_WAITING_MAX {
+            self.waiting.push((compacted, slot));
+            self.check_at = Some(now);
+        } else {
+            // The client may have gone.
+            let _ = slot.send(Err(RequestError::TooManyRequests));
+        }
+    }
 }
 
 impl Committer {
@@ -163,31 +185,23 @@ impl Committer {
         }
     }
 
-    /// Defragments for a client. While another defragmentation runs, the client waits for its
-    /// result.
-    pub(super) fn defragment(
-        &mut self,
-        commands: &CommitQueue,
-        slot: ReplySender,
-    ) -> Result<(), Failure> {
-        if let Some(asked) =
-            self.online_defrag.running.as_mut().and_then(|work| work.request.as_mut())
-        {
-            if asked.clients.len() < DEFRAGMENTS_WAITING_MAX {
-                asked.clients.push(slot);
-            } else {
+    /// Begins one defragmentation for all waiting clients whose compactions have ended.
+    pub(super) fn begin_requested_defrag(&mut self, commands: &CommitQueue) -> Result<(), Failure> {
+        let clients = self.take_ready_clients(commands);
+        let waits = !self.online_defrag.waiting.is_empty();
+        self.online_defrag.check_at = waits.then(|| self.clock.now() + REQUEST_CHECK_INTERVAL);
+        commands.flags.defrag_waits.store(waits, Ordering::Release);
+        if clients.is_empty() {
+            return Ok(());
+        }
+        let committed = self.commit(commands);
+        let failure = committed.as_ref().err().map(Failure::to_string);
+        if let Some(text) = failure.or_else(|| fail_value!("defragOpenFileError")) {
+            for slot in clients {
                 // The client may have gone.
-                let _ = slot.send(Err(RequestError::TooManyRequests));
+                let _ = slot.send(Err(RequestError::Storage(text.clone())));
             }
-            return Ok(());
-        }
-        if let Err(failure) = self.commit(commands) {
-            return reply(slot, Err(failure));
-        }
-        if let Some(text) = fail_value!("defragOpenFileError") {
-            // The client may have gone.
-            let _ = slot.send(Err(RequestError::Storage(text)));
-            return Ok(());
+            return committed;
         }
         let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
         tracing::info!(
@@ -200,13 +214,27 @@ impl Committer {
         );
         fail_point!("defragBeforeCopy");
         self.stats.defrag_inflight.set(1);
-        self.begin_pass(Some(DefragRequest { clients: vec![slot], passes: 1 }))
+        self.begin_pass(Some(DefragRequest { clients, passes: 1 }))
+    }
+
+    fn take_ready_clients(&mut self, commands: &CommitQueue) -> Vec<ReplySender> {
+        if self.online_defrag.running.as_ref().is_some_and(|work| work.request.is_some()) {
+            return Vec::new();
+        }
+        // A compaction may wait for a db that cannot grow. The commit then tells the client so.
+        let finished = match commands.is_compacting() && !self.space.is_db_full() {
+            true => self.backend.meta().ok().and_then(|meta| meta.finished_compaction).unwrap_or(0),
+            false => i64::MAX,
+        };
+        let ready =
+            self.online_defrag.waiting.extract_if(.., |(compacted, _)| *compacted <= finished);
+        ready.map(|(_, slot)| slot).collect()
     }
 
     /// Ends shrinking when the thread ends. Waiting clients get `Stopped`, because their channels
     /// are dropped.
     pub(super) fn stop_defrag(&mut self) {
-        self.online_defrag.running = None;
+        self.online_defrag = OnlineDefrag::default();
         self.stats.defrag_inflight.set(0);
     }
 

@@ -258,7 +258,6 @@ impl LogWriter {
     }
 
     fn report_full_disk(&self, error: &WalError) {
-        self.space.refresh();
         if self.space.set_log_waiting(true) {
             tracing::warn!(
                 %error,
@@ -318,28 +317,17 @@ impl LogWriter {
     }
 
     pub(super) fn prepare_next(&mut self) {
-        let grows = self.space.is_reserve_used_up();
-        self.wal.grow_only(grows);
-        if grows {
-            // No further attempt would clear the flag. The disk counts as full until the reserve is
-            // filled again.
-            self.space.set_log_full(false);
-        }
+        self.wal.grow_only(self.space.is_reserve_used_up());
         if !self.wants_segment() {
             return;
         }
-        let Err(error) = self.timed(|writer| writer.wal.prepare_next()) else {
-            if self.space.set_log_full(false) {
-                tracing::info!("there is space for the next WAL segment again");
-            }
-            return;
-        };
+        let Err(error) = self.timed(|writer| writer.wal.prepare_next()) else { return };
         // Not fatal: the switch to the next segment tries again, and reports a failure.
         self.retry_at = self.clock.now() + SEGMENT_RETRY;
         if !error.is_full() {
             tracing::warn!(error = %error, "failed to prepare the next WAL segment");
-        } else if self.wal.spare_bytes() < LOG_RESERVE_BYTES && self.space.set_log_full(true) {
-            tracing::warn!(error = %error, "no space on the disk for the next WAL segment");
+        } else if self.wal.spare_bytes() < LOG_RESERVE_BYTES {
+            self.space.check_room_of_log();
         }
     }
 }

@@ -1,112 +1,91 @@
 //! When a member treats its disk as full, and when no longer.
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-
-use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
-use mainstay_types::limits::RESERVE_HEADER_BYTES;
-use mainstay_types::{ClusterId, MemberId};
 
-use super::{DiskUser, MemberDirs, SpaceMonitor};
-use crate::request::Identity;
-use crate::storage::reserve::Reserve;
+use super::*;
 
-const SIZE: u64 = 64 << 10;
-const HELD: u64 = SIZE + RESERVE_HEADER_BYTES;
+const MIB: u64 = 1 << 20;
+const RESERVE: u64 = MIB;
 
-fn space(disk: &SimDisk, log_folder: Option<&str>) -> SpaceMonitor {
+fn space_on(disk: &SimDisk, log_folder: Option<&str>) -> SpaceMonitor {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    let identity = Identity { cluster: ClusterId(7), member: MemberId(1) };
-    let reserve = Reserve::open(&disk, Path::new("/m"), identity, SIZE);
+    ["/m", "/log"].iter().for_each(|dir| disk.create_dir_all(dir.as_ref()).expect("made"));
+    let reserve = Reserve::open(&disk, Path::new("/m"), RESERVE);
     let log_folder = log_folder.map(PathBuf::from);
     SpaceMonitor::new(MemberDirs { disk, reserve, folder: "/m".into(), log_folder })
 }
 
-/// Leaves `free` bytes on a large disk, whose other files take the rest.
+/// Leaves `free` bytes on a disk, whose other files take the rest.
 fn leave(disk: &SimDisk, free: u64) {
     disk.set_capacity(None);
     disk.install("/ballast", &[]);
-    let ballast = disk.open("/ballast".as_ref(), mainstay_env::OpenMode::ReadWrite).expect("there");
-    let rest = 100 * SIZE - (disk.used() - ballast.len().expect("open"));
-    ballast.set_len(rest - free).expect("grows");
-    disk.set_capacity(Some(100 * SIZE));
+    let ballast = disk.open("/ballast".as_ref(), OpenMode::ReadWrite).expect("there");
+    ballast.set_len(20 * MIB - disk.used() - free).expect("grows");
+    disk.set_capacity(Some(20 * MIB));
+}
+
+fn is_full_with(disk: &SimDisk, space: &SpaceMonitor, free: u64) -> bool {
+    leave(disk, free);
+    (0..DISTRUST_EVERY).for_each(|_| space.refresh());
+    space.is_full()
 }
 
 #[test]
-fn between_the_marks_nothing_changes() {
+fn a_disk_is_full_when_next_to_nothing_fits_and_until_much_more_does() {
     let disk = SimDisk::new(1);
-    let space = space(&disk, None);
-    let full_with = |free| {
-        leave(&disk, free);
-        space.refresh();
-        space.is_full()
-    };
-    assert!(!full_with(SIZE));
-    assert!(full_with(SIZE - 1));
-    assert_eq!(space.free(), SIZE - 1);
-    assert!(full_with(SIZE) && full_with(2 * SIZE - 1));
-    assert!(!full_with(2 * SIZE) && !full_with(SIZE));
-    // The reserve stays untouched.
-    assert_eq!(space.reserved_bytes(), SIZE);
+    let space = space_on(&disk, None);
+    let full_with = |free| is_full_with(&disk, &space, free);
+    assert!(!full_with(DISK_FULL_BYTES));
+    assert!(full_with(DISK_FULL_BYTES - 1) && full_with(DISK_FULL_RECOVERY_BYTES - 1));
+    assert_eq!(space.free(), DISK_FULL_RECOVERY_BYTES - 1);
+    assert!(!full_with(DISK_FULL_RECOVERY_BYTES) && !full_with(DISK_FULL_BYTES));
+    assert_eq!(space.reserved_bytes(), RESERVE, "only a writer gives the reserve up");
+}
+
+/// Only the blocks for root are left, and the member runs as root.
+#[test]
+fn a_disk_whose_statistics_show_no_room_is_not_full_while_writes_fit() {
+    let disk = SimDisk::new(1);
+    let space = space_on(&disk, None);
+    disk.hide_free_space();
+    assert!(!is_full_with(&disk, &space, DISK_FULL_BYTES));
+    assert!(is_full_with(&disk, &space, 0) && space.release_reserve(DiskUser::Db));
+    assert!(!is_full_with(&disk, &space, DISK_FULL_RECOVERY_BYTES));
 }
 
 #[test]
-fn a_used_up_reserve_stays_so_until_there_is_room_for_it_and_more() {
+fn a_used_up_reserve_keeps_the_disk_full_also_after_a_restart() {
     let disk = SimDisk::new(1);
-    let space = space(&disk, None);
+    let before = space_on(&disk, None);
     leave(&disk, 0);
-    assert!(space.release_reserve(DiskUser::Log) && !space.release_reserve(DiskUser::Db));
-    space.refresh();
-    assert!(space.is_reserve_used_up() && space.is_full() && space.free() == SIZE);
-    leave(&disk, 3 * SIZE - 1);
-    space.refresh();
-    assert!(space.is_reserve_used_up() && space.is_full());
-    leave(&disk, 3 * SIZE);
-    space.refresh();
-    // The refilled reserve takes a part of the free space, and the rest reaches the high-water
-    // mark.
-    assert!(!space.is_reserve_used_up() && !space.is_full() && space.reserved_bytes() == SIZE);
+    assert!(before.release_reserve(DiskUser::Log) && !before.release_reserve(DiskUser::Db));
+    assert!(is_full_with(&disk, &before, RESERVE));
+    let after = space_on(&disk, None);
+    assert!(is_full_with(&disk, &after, 2 * RESERVE - 1));
+    assert!(!is_full_with(&disk, &after, 2 * RESERVE) && after.reserved_bytes() == RESERVE);
 }
 
 #[test]
-fn a_restart_does_not_forget_that_the_reserve_is_used_up() {
+fn a_writer_that_waits_keeps_the_disk_full_whatever_a_probe_finds() {
     let disk = SimDisk::new(1);
-    let before = space(&disk, None);
-    leave(&disk, 0);
-    before.set_nospace_raised(true);
-    before.release_reserve(DiskUser::Db);
-    let after = space(&disk, None);
-    assert!(after.is_reserve_used_up() && after.is_full() && after.has_raised_nospace());
-    leave(&disk, 4 * SIZE);
-    after.refresh();
-    assert!(!after.is_full());
-    // A new member whose disk has no space for a reserve yet does not count as full.
-    let other = SimDisk::new(1);
-    other.set_capacity(Some(100 * SIZE));
-    leave(&other, SIZE + HELD);
-    let young = space(&other, None);
-    assert!(!young.is_reserve_used_up() && !young.is_full() && young.reserved_bytes() == 0);
+    let space = space_on(&disk, None);
+    assert!(space.set_db_full(true) && !space.set_db_full(true));
+    assert!(is_full_with(&disk, &space, DISK_FULL_RECOVERY_BYTES));
+    assert!(space.set_db_full(false) && is_full_with(&disk, &space, DISK_FULL_BYTES));
+    assert!(!is_full_with(&disk, &space, DISK_FULL_RECOVERY_BYTES));
 }
 
 #[test]
-fn a_log_on_another_disk_has_no_part_in_the_reserve() {
-    let disk = SimDisk::new(1);
-    let space = space(&disk, Some("/elsewhere"));
-    assert!(!space.release_reserve(DiskUser::Log) && !space.is_full());
-    assert!(space.set_log_waiting(true) && !space.set_log_waiting(true) && space.is_full());
-    assert!(space.set_log_waiting(false) && !space.is_full());
-}
-
-/// A writer gives up the reserve and stalls. The reserve is filled again before that writer has
-/// recorded its step.
-#[test]
-fn a_late_report_of_a_used_up_reserve_does_not_last() {
-    let space = space(&SimDisk::new(1), None);
-    space.0.dirs.as_ref().expect("it has folders").reserve.release();
-    space.refresh();
-    space.0.reserve_used_up.store(true, Ordering::Release);
-    space.refresh();
-    assert!(!space.is_full() && space.reserved_bytes() == SIZE);
+fn only_a_log_without_a_reserve_keeps_the_end_of_its_segment_free() {
+    for log_folder in [None, Some("/log")] {
+        let disk = SimDisk::new(1);
+        let space = space_on(&disk, log_folder);
+        leave(&disk, DISK_FULL_RECOVERY_BYTES);
+        space.check_room_of_log();
+        assert!(!space.is_full(), "the log can grow");
+        leave(&disk, DISK_FULL_RECOVERY_BYTES - 1);
+        space.check_room_of_log();
+        assert_eq!(space.is_full(), log_folder.is_some());
+        assert_eq!(space.release_reserve(DiskUser::Log), log_folder.is_none());
+    }
 }

@@ -82,6 +82,8 @@ pub(super) struct Node {
     pub(super) disk: SimDisk,
     /// Parts that get no turn.
     pub(super) stalled: Vec<PartName>,
+    /// Number of snapshots that were sent to this member.
+    pub(super) snapshots: usize,
     options: Options,
     running: Option<(SimulatedMember, Parts)>,
 }
@@ -103,6 +105,7 @@ impl Cluster {
             id: me.id,
             disk: SimDisk::new(1),
             stalled: Vec::new(),
+            snapshots: 0,
             options: Options {
                 name: me.name.clone(),
                 data_dir: "/m".into(),
@@ -145,6 +148,14 @@ impl Cluster {
         let (member, parts) = SimulatedMember::new(node.options.clone(), env, booted);
         self.wires.lock().handles.insert(node.id, member.handle.clone());
         node.running = Some((member, parts));
+    }
+
+    /// Cuts the power of a member's machine.
+    pub(super) fn crash(&mut self, n: usize) {
+        let node = &mut self.nodes[n];
+        self.wires.lock().handles.remove(&node.id);
+        node.disk = node.disk.crash();
+        node.running = None;
     }
 
     pub(super) fn member(&self, n: usize) -> &SimulatedMember {
@@ -225,7 +236,9 @@ impl Cluster {
         }
     }
 
-    fn deliver(&self, message: Message, db: Option<Arc<dyn DbCopy>>) {
+    fn deliver(&mut self, message: Message, db: Option<Arc<dyn DbCopy>>) {
+        let receiver = self.nodes.iter_mut().find(|node| node.id == message.to);
+        receiver.expect("a member").snapshots += usize::from(db.is_some());
         let handle = |id| self.wires.lock().handles.get(&id).cloned();
         let (from, to) = (message.from, message.to);
         let arrives = handle(to).is_some_and(|receiver| {

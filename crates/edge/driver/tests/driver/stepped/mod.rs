@@ -2,4 +2,7 @@
 //! passes.
 
 mod cluster;
+mod defrag;
+mod full_disk;
+mod memory;
 mod stalls;

@@ -87,7 +87,8 @@ fn entries_of_an_old_etcd_that_have_passed_the_fence_are_dropped() {
 #[test]
 fn a_deletion_is_applied_behind_the_rows_that_found_the_disk_full() {
     const LIMIT: u64 = 100_000;
-    let limits = ByteLimits { proposals: LIMIT, backlog: LIMIT, catchup: LIMIT, overlay: LIMIT };
+    let limits =
+        ByteLimits { proposals: LIMIT, backlog: LIMIT, overlay: LIMIT, ..Default::default() };
     let options = Options { limits, disk_reserve_mib: 0, ..Options::default() };
     let (mut cluster, _) = Cluster::serving(1, &options);
     cluster.nodes[0].stalled.push(PartName::Committer);

@@ -1,4 +1,4 @@
-//! The writer beside a late committer, and on a full disk.
+//! The writer beside a late committer.
 
 use mainstay_env_sim::{SimClock, SimDisk};
 use mainstay_raft::ConfState;
@@ -6,9 +6,6 @@ use mainstay_types::{ClusterId, MemberId, Term};
 use mainstay_wal::{Metadata, WalOptions};
 
 use super::*;
-use crate::Identity;
-use crate::storage::reserve::Reserve;
-use crate::storage::space_monitor::MemberDirs;
 
 fn writer(disk: &SimDisk, space: &SpaceMonitor) -> LogWriter {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -34,22 +31,4 @@ fn an_own_snapshot_is_not_recorded_after_a_newer_one_of_the_leader() {
     writer.save(&mut PersistBatch { record: Some(own), ..PersistBatch::default() }).expect("saves");
     let marks = mainstay_wal::valid_snapshots(&disk, Path::new("/m/wal")).expect("a log");
     assert_eq!(marks.iter().map(|mark| mark.index.0).collect::<Vec<_>>(), [0, 971]);
-}
-
-/// Refused writes do not wake the log thread, so nothing else would end the refusal.
-#[test]
-fn a_disk_with_space_does_not_stay_full_while_the_log_is_idle() {
-    let disk = SimDisk::new(1);
-    let (shared, folder): (Arc<dyn Disk>, _) = (Arc::new(disk.clone()), PathBuf::from("/m"));
-    let identity = Identity { cluster: ClusterId(7), member: MemberId(1) };
-    let reserve = Reserve::open(&shared, &folder, identity, 1024);
-    let space = SpaceMonitor::new(MemberDirs { disk: shared, reserve, folder, log_folder: None });
-    let mut writer = writer(&disk, &space);
-    disk.set_capacity(Some(disk.used()));
-    writer.prepare_next();
-    assert!(space.is_full() && space.release_reserve(DiskUser::Db));
-    writer.prepare_next();
-    disk.set_capacity(None);
-    space.refresh();
-    assert!(!space.is_full() || writer.segment_due().is_some());
 }

@@ -1,0 +1,119 @@
+//! Another program fills the disks of members (docs/design/full-disk.md).
+
+use std::time::Duration;
+
+use mainstay_apply::ApplyError;
+use mainstay_driver::{DiskState, Options, RequestError, RequestField};
+use mainstay_proto::etcdserverpb as pb;
+
+use super::cluster::Cluster;
+
+const DISK_FULL: RequestError = RequestError::Apply(ApplyError::DiskFull);
+/// Longer than any delay of a member's decisions.
+const SETTLING: Duration = Duration::from_secs(15);
+
+fn fill(cluster: &mut Cluster, n: usize) {
+    let disk = &cluster.nodes[n].disk;
+    disk.set_capacity(Some(disk.used()));
+    cluster.run_until("it notices", |c| c.handle(n).disk_state() != DiskState::HasRoom);
+}
+
+fn has_alarm(cluster: &Cluster, n: usize) -> bool {
+    !cluster.handle(n).alarms().list(0).is_empty()
+}
+
+fn is_out_of_service(cluster: &Cluster, n: usize) -> bool {
+    *cluster.handle(n).out_of_service().borrow()
+}
+
+#[test]
+fn a_leader_steps_aside_and_comes_back() {
+    let options = Options { snapshot_catchup_entries: 10, ..Options::default() };
+    let (mut cluster, full) = Cluster::serving(3, &options);
+    let other = (full + 1) % 3;
+    fill(&mut cluster, full);
+    cluster.run_until("another member leads", |cluster| cluster.leader() != full);
+    cluster.run_for(SETTLING);
+    assert_eq!(cluster.handle(full).disk_state(), DiskState::SteppedAside);
+    cluster.put(full, 100).expect("the member serves while its log has room");
+    assert!(!is_out_of_service(&cluster, full));
+
+    for _ in 0..150 {
+        cluster.put(other, 20_000).expect("the others go on");
+    }
+    cluster.run_for(SETTLING);
+    assert!(is_out_of_service(&cluster, full) && !has_alarm(&cluster, other));
+
+    cluster.nodes[full].disk.set_capacity(None);
+    cluster.run_until("it serves again", |cluster| !is_out_of_service(cluster, full));
+    assert_eq!(cluster.handle(full).view().revision(), cluster.handle(other).view().revision());
+    cluster.run_until("it has room", |c| c.handle(full).disk_state() == DiskState::HasRoom);
+}
+
+#[test]
+fn the_alarm_lasts_while_no_quorum_has_room_even_if_the_full_member_is_gone() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    let (full, away) = ((leader + 1) % 3, (leader + 2) % 3);
+    fill(&mut cluster, full);
+    cluster.crash(away);
+    cluster.run_for(Duration::from_secs(3));
+    cluster.put(leader, 100).expect("a restart stops no writes");
+    cluster.run_until("the alarm is raised", |cluster| has_alarm(cluster, leader));
+    cluster.run_for(SETTLING);
+    assert_eq!(cluster.put(leader, 100), Err(DISK_FULL));
+    assert_eq!(cluster.handle(full).disk_state(), DiskState::Needed);
+    let delete = pb::DeleteRangeRequest { key: "key".into(), ..Default::default() };
+    let deleted = cluster.handle(full).propose(RequestField::DeleteRange, &delete);
+    cluster.block_on(deleted).expect("deletions pass");
+
+    cluster.crash(full);
+    cluster.start(away);
+    cluster.run_until("the alarm is disarmed", |cluster| !has_alarm(cluster, leader));
+    cluster.put(away, 100).expect("writes go on");
+}
+
+#[test]
+fn of_five_members_the_third_full_disk_raises_the_alarm() {
+    let (mut cluster, _) = Cluster::serving(5, &Options::default());
+    (0..2).for_each(|n| fill(&mut cluster, n));
+    cluster.run_for(SETTLING);
+    assert!(cluster.leader() >= 2 && !has_alarm(&cluster, 4));
+    fill(&mut cluster, 2);
+    cluster.run_until("the alarm is raised", |cluster| has_alarm(cluster, 4));
+    cluster.nodes[0].disk.set_capacity(None);
+    cluster.run_until("the alarm is disarmed", |cluster| !has_alarm(cluster, 4));
+}
+
+#[test]
+fn the_alarm_of_a_quota_stays_when_a_disk_has_room_again() {
+    let (mut cluster, _) = Cluster::serving(1, &Options::default());
+    let handle = cluster.handle(0);
+    let (action, member_id) =
+        (pb::alarm_request::AlarmAction::Activate, handle.identity().member.0);
+    let alarm = pb::AlarmType::Nospace as i32;
+    let raise = pb::AlarmRequest { action: action as i32, member_id, alarm };
+    cluster.block_on(handle.propose(RequestField::Alarm, &raise)).expect("raised");
+    fill(&mut cluster, 0);
+    cluster.run_for(SETTLING);
+    assert_eq!(cluster.put(0, 100), Err(DISK_FULL));
+    cluster.nodes[0].disk.set_capacity(None);
+    cluster.run_for(SETTLING);
+    assert_eq!(cluster.put(0, 100), Err(RequestError::Apply(ApplyError::NoSpace)));
+}
+
+#[test]
+fn a_member_without_room_for_a_snapshot_gets_few_of_them() {
+    let options =
+        Options { snapshot_catchup_entries: 10, disk_reserve_mib: 0, ..Options::default() };
+    let (mut cluster, leader) = Cluster::serving(3, &options);
+    let full = (leader + 1) % 3;
+    cluster.crash(full);
+    (0..200).for_each(|_| drop(cluster.put(leader, 100).expect("two are a quorum")));
+    cluster.start(full);
+    fill(&mut cluster, full);
+    cluster.run_for(Duration::from_secs(60));
+    assert!((3..20).contains(&cluster.nodes[full].snapshots), "{}", cluster.nodes[full].snapshots);
+    assert!(is_out_of_service(&cluster, full));
+    cluster.nodes[full].disk.set_capacity(None);
+    cluster.run_until("it serves again", |cluster| !is_out_of_service(cluster, full));
+}
