@@ -59,14 +59,24 @@ struct TimedLease {
     checkpoint_at: Option<Duration>,
     /// Number of checkpoints that were proposed.
     proposed: u32,
-    /// Number of those that cannot be applied any more, because they are applied or lost.
-    settled: u32,
+    /// Number of checkpoints that were applied. Lost ones keep it below `proposed`.
+    applied: u32,
+    /// Number of proposed checkpoints that a committed entry has cleared, applied or not.
+    cleared: u32,
 }
 
 impl TimedLease {
     fn new(lease: &Lease, expiry: Duration) -> TimedLease {
         let Lease { ttl, remaining, .. } = *lease;
-        TimedLease { ttl, remaining, expiry, checkpoint_at: None, proposed: 0, settled: 0 }
+        TimedLease {
+            ttl,
+            remaining,
+            expiry,
+            checkpoint_at: None,
+            proposed: 0,
+            applied: 0,
+            cleared: 0,
+        }
     }
 
     fn countdown(&self) -> i64 {
@@ -158,7 +168,7 @@ impl Timer {
         let Some(clock) = self.leases.get_mut(&id) else { return };
         clock.remaining = remaining;
         if remaining > 0 {
-            clock.settled = clock.proposed.min(clock.settled + 1);
+            clock.applied = clock.proposed.min(clock.applied + 1);
             self.checkpointed_leases.insert(id);
         } else {
             self.checkpointed_leases.remove(&id);
@@ -170,7 +180,7 @@ impl Timer {
     /// this number. The checkpoints that were proposed before that entry cannot follow it.
     pub fn cleared(&mut self, id: LeaseId, proposed: u32) {
         if let Some(clock) = self.leases.get_mut(&id) {
-            clock.settled = clock.settled.max(proposed).min(clock.proposed);
+            clock.cleared = clock.cleared.max(proposed).min(clock.proposed);
         }
     }
 
@@ -189,7 +199,7 @@ impl Timer {
         }
         // Extended before the clearing, so that later checkpoints contain the extension.
         clock.expiry = clock.expiry.max(now + seconds(clock.ttl));
-        if clock.remaining > 0 || clock.settled < clock.proposed {
+        if clock.remaining > 0 || clock.applied.max(clock.cleared) < clock.proposed {
             // Also when checkpoints are disabled. etcd would renew the lease only for its remaining
             // time. The lease would then expire before a client that relies on the reported time
             // renews it.

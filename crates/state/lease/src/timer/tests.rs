@@ -126,6 +126,20 @@ fn a_checkpoint_on_its_way_is_cleared_before_a_renewal() {
 }
 
 #[test]
+fn a_checkpoint_that_is_applied_after_its_clearing_was_committed_does_not_settle_the_next() {
+    let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
+    let (mut timer, id) =
+        (Timer::promote(options, at(0), Duration::ZERO, [lease(1, 325)]), LeaseId(1));
+    assert_eq!(timer.due_checkpoints(at(300), 10).len(), 1);
+    assert_eq!(timer.renew(at(301), id), Renewal::ClearCheckpoint(1));
+    timer.cleared(id, 1);
+    assert_eq!(timer.due_checkpoints(at(600), 10).len(), 1);
+    timer.checkpointed(at(601), id, 25);
+    timer.checkpointed(at(601), id, 0);
+    assert_eq!(timer.renew(at(602), id), Renewal::ClearCheckpoint(2));
+}
+
+#[test]
 fn a_checkpoint_that_got_lost_is_due_again() {
     let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
     let mut timer = Timer::promote(options, at(0), Duration::ZERO, [lease(1, 1000)]);
