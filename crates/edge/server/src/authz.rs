@@ -56,6 +56,9 @@ pub(crate) trait AccessRule {
     /// not even know that authentication is on.
     const CONFIRMED: bool = false;
 
+    /// Like `CONFIRMED`, for callers with a user only. The check at apply refuses all others.
+    const CONFIRMED_FOR_USERS: bool = false;
+
     /// Checks whether `auth_info` may make the request. Returns etcd's error if not. Only called
     /// while authentication is on.
     fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError>;
@@ -87,11 +90,19 @@ rules! {
         auth.check_read(auth_info, key, &watch.range_end)
     };
     pb::LeaseGrantRequest: |_grant, _auth, auth_info| require_user(auth_info);
-    // The permission for the attached keys is checked when the entry is applied.
-    pb::LeaseRevokeRequest: |_revoke, _auth, auth_info| require_user(auth_info);
     pb::MemberListRequest: |_list, _auth, auth_info| require_user(auth_info);
     pb::StatusRequest: |_status, _auth, auth_info| require_user(auth_info);
     mainstaypb::StatusRequest: |_status, _auth, auth_info| require_user(auth_info);
+}
+
+/// The permission for the attached keys is checked when the entry is applied. As in etcd, that check
+/// accepts root with an outdated credential.
+impl AccessRule for pb::LeaseRevokeRequest {
+    const CONFIRMED_FOR_USERS: bool = true;
+
+    fn check(&self, _: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
+        require_user(auth_info)
+    }
 }
 
 impl AccessRule for pb::AlarmRequest {
@@ -224,7 +235,9 @@ pub(crate) async fn authorize<M: MemberApi, T: AccessRule>(
 ) -> Result<Authorized<T>, Status> {
     let has_user = caller.identity().revision != 0;
     let request = match authorize_now(member, caller, request) {
-        Ok(permitted) if T::CONFIRMED => permitted.into_parts().0,
+        Ok(permitted) if T::CONFIRMED || T::CONFIRMED_FOR_USERS && has_user => {
+            permitted.into_parts().0
+        }
         Ok(permitted) => return Ok(permitted),
         Err((_, request)) if T::PROPOSED && has_user => request,
         Err((status, _)) => return Err(status),

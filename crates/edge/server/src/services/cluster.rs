@@ -25,9 +25,11 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: pb::MemberListRequest = decode(request)?;
-        let request = self.authorize(caller, request).await?;
+        let mut request = self.authorize(caller, request).await?;
         if request.linearizable {
             self.member().linearizable().await?;
+            // The member may have learned meanwhile that authentication is on.
+            request = self.authorize(caller, *request).await?;
         }
         let members = self.member().members(&request).await?;
         encode(out, &pb::MemberListResponse { header: self.bare_header(), members })

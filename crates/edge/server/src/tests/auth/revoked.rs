@@ -178,7 +178,9 @@ fn a_member_that_lags_takes_no_changes_from_an_old_token_of_root() {
         change(&client, &root, "UserChangePassword", &request).await;
         let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
         state.tokens.lock().insert("old".into(), "root".into());
-        for method in ["Auth/UserChangePassword", "Cluster/MemberRemove", "KV/Compact"] {
+        let methods =
+            ["Auth/UserChangePassword", "Cluster/MemberRemove", "KV/Compact", "Lease/LeaseRevoke"];
+        for method in methods {
             *state.auth.lock() = before.clone();
             *state.committed_auth.lock() = Some(member.auth());
             let answer = send(&client, "old", &format!("/etcdserverpb.{method}"), Vec::new()).await;
@@ -201,6 +203,28 @@ fn a_member_that_has_not_applied_auth_enable_takes_no_changes_without_a_token() 
             let answer = client.call(&path, &pb::AlarmRequest::default()).await;
             assert_eq!(answer.text, mainstay_grpc::errors::USER_EMPTY.text, "{method}");
         }
+    });
+}
+
+#[test]
+fn a_member_that_has_not_applied_auth_enable_shows_nothing_newer_without_a_token() {
+    let (member, lagging) = (member("auth-enable-reads"), super::super::fake::Running::plain());
+    run(async {
+        let before = member.auth();
+        enable(&Client::connect(&member.address).await).await;
+        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        let lag = || {
+            *state.auth.lock() = before.clone();
+            *state.committed_auth.lock() = Some(member.auth());
+        };
+        lag();
+        let keys = pb::LeaseTimeToLiveRequest { id: 1, keys: true };
+        let answer = client.call("/etcdserverpb.Lease/LeaseTimeToLive", &keys).await;
+        assert_eq!(answer.text, mainstay_grpc::errors::USER_EMPTY.text);
+        lag();
+        let members = pb::MemberListRequest { linearizable: true };
+        let answer = client.call("/etcdserverpb.Cluster/MemberList", &members).await;
+        assert_eq!(answer.text, mainstay_grpc::errors::USER_EMPTY.text);
     });
 }
 
