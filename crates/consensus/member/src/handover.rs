@@ -31,8 +31,8 @@ impl DiskHandover {
         }
         let mut others = raft.peers();
         others.retain(|peer| peer.id != status.id && !peer.is_learner);
-        // One other voter needs this disk for its election, and might never hear of a removal.
-        if others.len() < 2 {
+        // A successor would need this disk for its election.
+        if others.iter().filter(|peer| peer.recent_active).count() <= others.len().div_ceil(2) {
             return None;
         }
         let needed = status.durable.next().min(status.last);
@@ -42,4 +42,10 @@ impl DiskHandover {
         self.since = now;
         Some(next.id)
     }
+}
+
+/// Returns whether a leadership transfer could leave the only other voter without a quorum. The
+/// pending change may remove this leader, and only a leader tells that voter of its commit.
+pub(crate) fn strands_last_voter(raft: &Raft) -> bool {
+    raft.peers().iter().filter(|peer| !peer.is_learner).count() == 2 && raft.has_pending_change()
 }

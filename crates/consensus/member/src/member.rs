@@ -6,7 +6,7 @@ use mainstay_raft::{
 };
 use mainstay_types::{Index, MemberId, Term, limits};
 
-use crate::handover::DiskHandover;
+use crate::handover::{DiskHandover, strands_last_voter};
 use crate::policy::SnapshotPolicy;
 use crate::proposals::{Forwarded, Proposal, WaitQueue};
 use crate::snapshot_backoff::SnapshotBackoff;
@@ -147,6 +147,7 @@ impl MemberCore {
             Input::ReturnUnsent(message) => self.retry_unsent(message),
             Input::Unreachable(peer) => self.raft.report_unreachable(peer),
             Input::PeerExited(peer) => self.raft.report_peer_exited(peer),
+            Input::TransferLeader(_) if strands_last_voter(&self.raft) => {}
             Input::TransferLeader(to) => self.raft.transfer_leader(to),
             Input::Campaign => self.raft.campaign(),
         }

@@ -355,6 +355,30 @@ fn a_leader_whose_disk_hangs_at_the_commit_of_a_change_hands_over() {
 }
 
 #[test]
+fn one_of_two_voters_keeps_leading_until_its_own_removal_is_applied() {
+    let mut net = TestCluster::new(2);
+    net.run(40);
+    let leader = net.leader();
+    net.lagging.insert(leader, Vec::new());
+    net.feed(leader, Input::ProposeConfChange { id: 5, change: removal(leader) });
+    net.feed(leader, Input::TransferLeader(MemberId(3 - leader.0)));
+    net.run(5);
+    assert_eq!(net.members[&leader].status().role, Role::Leader);
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_keeps_leading_while_the_others_are_no_quorum() {
+    let mut net = TestCluster::new(3);
+    net.run(40);
+    let leader = net.leader();
+    net.down.push(MemberId(leader.0 % 3 + 1));
+    net.stuck = Some(leader);
+    net.feed(leader, Input::Propose { id: 5, data: data("slow") });
+    net.run(60);
+    assert_eq!(net.members[&leader].status().role, Role::Leader, "reads and renewals go on");
+}
+
+#[test]
 fn one_of_two_voters_keeps_leading_while_its_disk_hangs() {
     let mut net = TestCluster::new(2);
     net.run(40);

@@ -3,7 +3,7 @@
 use mainstay_types::{Index, MemberId, Term};
 
 use crate::raft::Raft;
-use crate::{ProgressState, Role};
+use crate::{EntryKind, ProgressState, Role};
 
 /// The status of a member. Cheap to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,6 +120,12 @@ impl Raft {
     /// Whether a committed configuration change waits until the disk holds its commit.
     pub fn has_unsynced_change(&self) -> bool {
         self.log.effective_commit() < self.log.committed()
+    }
+
+    /// Whether the log has a configuration change that is not applied, committed or not.
+    pub fn has_pending_change(&self) -> bool {
+        let mut unapplied = self.log.between(self.log.applied(), self.log.last());
+        unapplied.any(|entry| entry.kind != EntryKind::Normal)
     }
 
     /// Whether the unapplied entries exceed [`Config::max_unapplied_bytes`](crate::Config).
