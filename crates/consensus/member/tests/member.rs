@@ -361,9 +361,11 @@ fn one_of_two_voters_keeps_leading_until_its_own_removal_is_applied() {
     let leader = net.leader();
     net.lagging.insert(leader, Vec::new());
     net.feed(leader, Input::ProposeConfChange { id: 5, change: removal(leader) });
-    net.feed(leader, Input::TransferLeader(MemberId(3 - leader.0)));
+    let other = MemberId(3 - leader.0);
+    net.feed(leader, Input::TransferLeader(other));
+    assert_eq!(net.members[&leader].status().transferee, None);
     net.run(5);
-    assert_eq!(net.members[&leader].status().role, Role::Leader);
+    assert!(net.members[&other].is_lone_leader());
 }
 
 #[test]

@@ -8,6 +8,9 @@ use std::collections::BTreeSet;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_raft::{Entry, EntryKind, Message};
 use mainstay_types::{Index, Term};
+use prost::encoding::{self, DecodeContext};
+
+use crate::request::RequestField;
 
 /// The entries that have to be applied before later entries are taken.
 #[derive(Default)]
@@ -22,8 +25,10 @@ pub(crate) struct AuthBarrier {
 }
 
 impl AuthBarrier {
-    /// Cuts the entries behind the barrier off a message of an old leader, who sends them again.
-    /// Raft needs the message even without entries: its commit index lifts the barrier. `last` is the
+    /// Cuts a message of an old leader at the first entry behind the barrier that it may apply
+    /// differently. Other entries pass, because they may turn authentication off again.
+    ///
+    /// The leader sends the rest again. Raft needs the message even without entries: its commit index lifts the barrier. `last` is the
     /// end of this member's log.
     pub(crate) fn admit(&mut self, message: &mut Message, applied: Index, last: Index) {
         if message.term > self.term {
@@ -39,18 +44,41 @@ impl AuthBarrier {
         let known = self.enabling.first().copied().filter(|index| *index <= message.commit);
         let unknown = Some(self.unsearched.min(message.commit)).filter(|index| *index > applied);
         if let Some(barrier) = known.into_iter().chain(unknown).min() {
-            message.entries.retain(|entry| entry.index <= barrier);
+            let is_risky = |entry: &Entry| entry.index > barrier && may_differ(entry);
+            let cut = message.entries.iter().position(is_risky);
+            message.entries.truncate(cut.unwrap_or(usize::MAX));
         }
     }
 }
 
 fn enables_auth(entry: &Entry) -> bool {
-    // The request has no content, so its entry is short. Longer ones are not worth decoding.
-    const BYTES_MAX: usize = 512;
-    let decode = || pb::InternalRaftRequest::decode(entry.data.clone());
-    entry.kind == EntryKind::Normal
-        && entry.data.len() <= BYTES_MAX
-        && decode().is_ok_and(|request| request.auth_enable.is_some())
+    // Every entry of an old leader is searched, so its fields are skipped instead of decoded.
+    let mut rest = &entry.data[..];
+    while let Ok((field, kind)) = encoding::decode_key(&mut rest) {
+        if field == RequestField::AuthEnable as u32 {
+            return entry.kind == EntryKind::Normal;
+        }
+        if encoding::skip_field(kind, field, &mut rest, DecodeContext::default()).is_err() {
+            break;
+        }
+    }
+    false
+}
+
+/// Returns whether an old etcd may decide otherwise about the permission for an entry. The versions
+/// differ in transactions, and in the rights that ranges, previous values and leases need.
+fn may_differ(entry: &Entry) -> bool {
+    if entry.kind != EntryKind::Normal {
+        return false;
+    }
+    let Ok(request) = pb::InternalRaftRequest::decode(entry.data.clone()) else { return false };
+    let needs_more_rights = request.put.is_some_and(|put| put.prev_kv || put.lease != 0)
+        || request.range.is_some()
+        || request.delete_range.is_some()
+        || request.lease_revoke.is_some();
+    let is_root = request.header.is_some_and(|header| header.username == "root");
+    // Under an alarm, some versions check no permissions at all.
+    request.txn.is_some() || request.alarm.is_some() || needs_more_rights && !is_root
 }
 
 #[cfg(test)]
@@ -59,12 +87,17 @@ mod tests {
 
     use super::*;
 
-    /// Returns the indexes that pass of an append, in which entry 5 enables authentication.
+    /// Returns the indexes that pass of an append. Entry 5 enables authentication, entries from 10
+    /// on disable it, and all others are transactions.
     fn admitted(barrier: &mut AuthBarrier, indexes: &[u64], commit: u64, applied: u64) -> Vec<u64> {
         let entry = |index: &u64| {
-            let auth_enable = (*index == 5).then_some(pb::AuthEnableRequest {});
-            let data =
-                pb::InternalRaftRequest { auth_enable, ..Default::default() }.encode_to_vec();
+            let mut request = pb::InternalRaftRequest { id: 1, ..Default::default() };
+            match index {
+                5 => request.auth_enable = Some(pb::AuthEnableRequest {}),
+                10.. => request.auth_disable = Some(pb::AuthDisableRequest {}),
+                _ => request.txn = Some(pb::TxnRequest::default()),
+            }
+            let data = request.encode_to_vec();
             Entry { index: Index(*index), data: data.into(), ..Entry::default() }
         };
         let (entries, commit) = (indexes.iter().map(entry).collect(), Index(commit));
@@ -81,6 +114,12 @@ mod tests {
         assert_eq!(admitted(barrier, &[6, 7], 6, 4), [0; 0]);
         assert_eq!(admitted(barrier, &[6, 7], 6, 5), [6, 7], "the fence decides now");
         assert_eq!(admitted(&mut AuthBarrier::default(), &[5, 6], 4, 4), [5, 6], "not committed");
+    }
+
+    #[test]
+    fn entries_that_all_versions_apply_alike_pass_up_to_the_first_other_one() {
+        assert_eq!(admitted(&mut AuthBarrier::default(), &[5, 10, 11], 11, 4), [5, 10, 11]);
+        assert_eq!(admitted(&mut AuthBarrier::default(), &[5, 10, 6, 11], 11, 4), [5, 10]);
     }
 
     #[test]

@@ -19,6 +19,7 @@
 use std::sync::atomic::Ordering;
 
 use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
+use mainstay_types::limits::PEER_REMOTES_MAX;
 use mainstay_types::{MemberId, ServerVersion, Version};
 
 use crate::shared::Shared;
@@ -80,13 +81,16 @@ pub(crate) fn version_refusal(
 ) -> Option<String> {
     let has_auth = shared.status.auth_enabled.load(Ordering::Acquire);
     let is_old = !shared.options.old_members_with_auth && !applies_like_3_7_1(version);
-    // Any client of the peer port can name a member, so only those of the cluster are kept.
+    // A leader may have joined since this member last applied an entry. But any client of the peer
+    // port can name a member, so few unknown ones are kept.
     let is_known = shared.membership.load().member(member).is_some()
         || shared.initial_members.iter().any(|initial| initial.id == member);
-    match is_old && is_known {
-        true => shared.old_peers.lock().insert(member),
-        false => shared.old_peers.lock().remove(&member),
-    };
+    let is_kept = is_old && (is_known || shared.old_peers.lock().len() < PEER_REMOTES_MAX);
+    if is_kept {
+        shared.old_peers.lock().insert(member);
+    } else if !is_old {
+        shared.old_peers.lock().remove(&member);
+    }
     if !has_auth || !is_old {
         shared.incompatible_peers.lock().remove(&member);
         let alarms = shared.alarms.load().list(AlarmType::None as i32);
@@ -101,9 +105,12 @@ pub(crate) fn version_refusal(
         "authentication is enabled in this cluster, and member {name} ({member}) runs etcd \
          {version}, which applies some requests differently from {new}: it must run at least \
          {old}, {middle} or {new}. Upgrade it first, or take the risk with \
-         --unsafe-old-members-with-auth (ETCD_UNSAFE_OLD_MEMBERS_WITH_AUTH=true)"
+         --unsafe-old-members-with-auth (ETCD_UNSAFE_OLD_MEMBERS_WITH_AUTH=true). That also holds \
+         if a later entry, which this member has not applied, turns authentication off"
     );
-    shared.incompatible_peers.lock().insert(member, why.clone());
+    if is_kept {
+        shared.incompatible_peers.lock().insert(member, why.clone());
+    }
     Some(why)
 }
 

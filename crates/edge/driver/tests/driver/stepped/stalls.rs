@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use mainstay_driver::simulation::PartName;
 use mainstay_driver::{ByteLimits, Options, RequestField};
-use mainstay_proto::{authpb, etcdserverpb as pb};
+use mainstay_proto::{Message as _, authpb, etcdserverpb as pb};
+use mainstay_raft::{Entry, Message, MessageKind};
+use mainstay_types::{Index, MemberId, Term};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
 
@@ -82,6 +84,33 @@ fn entries_of_an_old_etcd_that_have_passed_the_fence_are_dropped() {
     cluster.put(leader, 1).expect_err("the entry is committed, but has no user");
     cluster.run_for(Duration::from_secs(1));
     assert_eq!(follower.raft_status().applied, applied);
+}
+
+#[test]
+fn an_old_leader_that_has_joined_unnoticed_meets_the_barrier_too() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    let n = (leader + 1) % 3;
+    let (follower, status) = (cluster.handle(n), cluster.member(n).core().status());
+    let (from, term) = (MemberId(77), Term(status.term.0 + 1));
+    assert_eq!(follower.version_refusal(from, "3.5.16".parse().expect("a version")), None);
+    let entry = |offset, request: pb::InternalRaftRequest| {
+        let (index, data) = (Index(status.last.0 + offset), request.encode_to_vec().into());
+        Entry { term, index, data, ..Entry::default() }
+    };
+    let entries = vec![
+        entry(
+            1,
+            pb::InternalRaftRequest { auth_enable: Some(Default::default()), ..Default::default() },
+        ),
+        entry(2, pb::InternalRaftRequest { txn: Some(Default::default()), ..Default::default() }),
+    ];
+    let (kind, to, index, log_term) = (MessageKind::App, status.id, status.last, status.term);
+    let commit = entries[1].index;
+    let append =
+        Message { kind, from, to, term, index, log_term, commit, entries, ..Default::default() };
+    follower.receive(append).expect("queued");
+    cluster.part(n, PartName::Consensus).turn();
+    assert_eq!(cluster.member(n).core().status().last, status.last.next());
 }
 
 #[test]
