@@ -33,6 +33,8 @@ pub struct Start {
     pub ports: (u16, u16),
     /// Additional flags.
     pub flags: Vec<String>,
+    /// Additional environment variables.
+    pub variables: Vec<(String, String)>,
 }
 
 impl Start {
@@ -43,6 +45,7 @@ impl Start {
             data_dir: data_dir.to_owned(),
             ports: mainstay_bench::free_ports(),
             flags: Vec::new(),
+            variables: Vec::new(),
         }
     }
 
@@ -50,6 +53,13 @@ impl Start {
     #[must_use]
     pub fn flag(mut self, flag: &str) -> Start {
         self.flags.push(flag.to_owned());
+        self
+    }
+
+    /// Adds an environment variable.
+    #[must_use]
+    pub fn variable(mut self, name: &str, value: &str) -> Start {
+        self.variables.push((name.to_owned(), value.to_owned()));
         self
     }
 
@@ -79,6 +89,7 @@ impl Start {
             .arg(format!("--initial-cluster=m1={peer}"))
             .args(&self.flags)
             .envs(mainstay_testing::go_variables())
+            .envs(self.variables.iter().cloned())
             .stdin(Stdio::null());
         Some(command)
     }

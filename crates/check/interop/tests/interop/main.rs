@@ -28,6 +28,7 @@ mod jwt;
 mod kill;
 mod kubeadm;
 mod member_state;
+mod memory;
 mod metrics;
 mod mixed;
 mod node_client;

@@ -60,7 +60,7 @@ pub(super) const OURS: &[Flag] = &[
         Uint,
         "64",
         "=",
-        "MiB held in reserve for when the disk is full (at most 1/16 of it); with less than that free besides, writes get NOSPACE. 0 turns both off.",
+        "MiB held in reserve for when the disk is full (at most 1/16 of it), so that deletions still fit. 0 holds none.",
     ),
     row(
         Works,
