@@ -175,8 +175,8 @@ fn a_damaged_page_is_data_loss_and_the_rest_is_served() {
     assert!(asked.stdout.is_empty(), "something was served");
 }
 
-/// etcd's error for a member with a full disk.
-const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+/// The error of a cluster that cannot go on.
+const NO_SPACE: &str = "etcdserver: no space left on device: the disk of a member is full";
 
 /// Fills the disk on which `place` puts some files, and expects refused writes but no exit. Then
 /// frees space, and expects accepted writes.
