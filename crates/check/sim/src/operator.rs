@@ -76,6 +76,8 @@ impl World {
         if voters.is_empty() {
             return None;
         }
+        // No snapshot of a damaged db is sent, so the sound voters must stay until it is replaced.
+        let may_shrink = self.possibly_damaged().is_none();
         let rng = &mut self.ctx.rng;
         if rng.one_in(8) {
             // An invalid change, which must be refused when it is applied.
@@ -99,7 +101,7 @@ impl World {
         // Small clusters stay small, so that they often have a lone voter.
         let least = self.ctx.plan.voters_min;
         if voters.len() > least && (rng.one_in(2) || voters.len() > least + 1 && rng.one_in(2)) {
-            return Some(Change::Remove(pick(rng, voters)));
+            return may_shrink.then(|| Change::Remove(pick(rng, voters)));
         }
         let is_learner = !may_grow || !rng.one_in(3);
         let id = self.next_joiner();
