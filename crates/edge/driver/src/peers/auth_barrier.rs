@@ -65,20 +65,26 @@ fn enables_auth(entry: &Entry) -> bool {
     false
 }
 
-/// Returns whether an old etcd may decide otherwise about the permission for an entry. The versions
-/// differ in transactions, and in the rights that ranges, previous values and leases need.
+/// Returns whether an old etcd may decide otherwise about the permission for an entry. Under an
+/// alarm some versions check nothing, so only entries that need no check are known to be alike.
 fn may_differ(entry: &Entry) -> bool {
     if entry.kind != EntryKind::Normal {
         return false;
     }
     let Ok(request) = pb::InternalRaftRequest::decode(entry.data.clone()) else { return false };
-    let needs_more_rights = request.put.is_some_and(|put| put.prev_kv || put.lease != 0)
-        || request.range.is_some()
-        || request.delete_range.is_some()
-        || request.lease_revoke.is_some();
-    let is_root = request.header.is_some_and(|header| header.username == "root");
-    // Under an alarm, some versions check no permissions at all.
-    request.txn.is_some() || request.alarm.is_some() || needs_more_rights && !is_root
+    if request.header.as_ref().is_some_and(|header| header.username == "root") {
+        // Even root is refused these with an outdated token.
+        return request.txn.is_some() || request.put.is_some() || request.delete_range.is_some();
+    }
+    let checked = pb::InternalRaftRequest {
+        id: 0,
+        header: None,
+        authenticate: None,
+        cluster_member_attr_set: None,
+        cluster_version_set: None,
+        ..request
+    };
+    checked != pb::InternalRaftRequest::default()
 }
 
 #[cfg(test)]
@@ -88,14 +94,18 @@ mod tests {
     use super::*;
 
     /// Returns the indexes that pass of an append. Entry 5 enables authentication, entries from 10
-    /// on disable it, and all others are transactions.
+    /// on disable it as root, and all others add a role without a user.
     fn admitted(barrier: &mut AuthBarrier, indexes: &[u64], commit: u64, applied: u64) -> Vec<u64> {
         let entry = |index: &u64| {
             let mut request = pb::InternalRaftRequest { id: 1, ..Default::default() };
             match index {
                 5 => request.auth_enable = Some(pb::AuthEnableRequest {}),
-                10.. => request.auth_disable = Some(pb::AuthDisableRequest {}),
-                _ => request.txn = Some(pb::TxnRequest::default()),
+                10.. => {
+                    let username = "root".to_owned();
+                    request.header = Some(pb::RequestHeader { username, ..Default::default() });
+                    request.auth_disable = Some(pb::AuthDisableRequest {});
+                }
+                _ => request.auth_role_add = Some(pb::AuthRoleAddRequest::default()),
             }
             let data = request.encode_to_vec();
             Entry { index: Index(*index), data: data.into(), ..Entry::default() }
