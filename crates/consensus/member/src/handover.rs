@@ -44,8 +44,8 @@ impl DiskHandover {
     }
 }
 
-/// Returns whether a leadership transfer could leave the only other voter without a quorum. The
-/// pending change may remove this leader, and only a leader tells that voter of its commit.
+/// Returns whether a leadership transfer could leave the only other voter without a quorum. This
+/// leader is being removed, and only a leader tells that voter of the commit.
 pub(crate) fn strands_last_voter(raft: &Raft) -> bool {
-    raft.peers().iter().filter(|peer| !peer.is_learner).count() == 2 && raft.has_pending_change()
+    raft.peers().iter().filter(|peer| !peer.is_learner).count() == 2 && raft.has_pending_removal()
 }

@@ -369,6 +369,21 @@ fn one_of_two_voters_keeps_leading_until_its_own_removal_is_applied() {
 }
 
 #[test]
+fn one_of_two_voters_hands_over_while_another_change_waits_for_its_applier() {
+    let mut net = TestCluster::new(2);
+    net.run(40);
+    let (leader, kind) = (net.leader(), ConfChangeKind::AddLearnerNode);
+    net.lagging.insert(leader, Vec::new());
+    net.down.push(MemberId(9));
+    let change = ConfChange { kind, node: MemberId(9), ..ConfChange::default() };
+    net.feed(leader, Input::ProposeConfChange { id: 5, change });
+    net.run(5);
+    net.feed(leader, Input::TransferLeader(MemberId(3 - leader.0)));
+    net.run(5);
+    assert_ne!(net.leader(), leader);
+}
+
+#[test]
 fn a_leader_whose_disk_hangs_keeps_leading_while_the_others_are_no_quorum() {
     let mut net = TestCluster::new(3);
     net.run(40);

@@ -3,7 +3,7 @@
 use mainstay_types::{Index, MemberId, Term};
 
 use crate::raft::Raft;
-use crate::{EntryKind, ProgressState, Role};
+use crate::{ConfChangeKind, ConfChangeV2, ProgressState, Role};
 
 /// The status of a member. Cheap to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,10 +122,12 @@ impl Raft {
         self.log.effective_commit() < self.log.committed()
     }
 
-    /// Whether the log has a configuration change that is not applied, committed or not.
-    pub fn has_pending_change(&self) -> bool {
-        let mut unapplied = self.log.between(self.log.applied(), self.log.last());
-        unapplied.any(|entry| entry.kind != EntryKind::Normal)
+    /// Whether an unapplied entry, committed or not, removes this member.
+    pub fn has_pending_removal(&self) -> bool {
+        let unapplied = self.log.between(self.log.applied(), self.log.last());
+        let changes = unapplied.filter_map(|entry| ConfChangeV2::of_entry(entry).ok().flatten());
+        let mut singles = changes.flat_map(|change| change.changes);
+        singles.any(|one| one.kind == ConfChangeKind::RemoveNode && one.node == self.config.id)
     }
 
     /// Whether the unapplied entries exceed [`Config::max_unapplied_bytes`](crate::Config).
