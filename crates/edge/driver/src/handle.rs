@@ -402,7 +402,6 @@ impl Handle {
         // etcd defragments without a quorum too, and a full disk may need that to catch up.
         let is_current = self.raft_status().leader != MemberId::NONE
             && !self.shared.space.is_log_waiting()
-            && !*self.shared.out_of_service.borrow()
             && self.linearizable().await.is_ok();
         if !is_current {
             tracing::warn!("defragmenting without the newest entries: a compaction may be missing");

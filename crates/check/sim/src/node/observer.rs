@@ -187,8 +187,8 @@ impl Transport for Observer {
         self.record(Observation::Connected(Arc::clone(membership)));
     }
 
-    fn connected_for(&self, _: MemberId) -> Option<Duration> {
-        Some(Duration::MAX)
+    fn connected_for(&self, member: MemberId) -> Option<Duration> {
+        self.features.lock().contains_key(&member).then_some(Duration::MAX)
     }
 
     fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {

@@ -69,7 +69,7 @@ impl Part for BackgroundTasks {
         // A member can win an election while its start waits for its applier.
         if now >= self.next_tasks {
             self.handover.run(&self.shared);
-            self.full_disk.run(&self.shared);
+            self.full_disk.run(&self.shared, false);
             self.next_tasks = now + TASK_INTERVAL;
         }
         NextTurn::OnInput(Some(now + START_CHECK_INTERVAL))
@@ -117,7 +117,7 @@ impl BackgroundTasks {
 
     fn run_tasks(&mut self) {
         self.handover.run(&self.shared);
-        self.full_disk.run(&self.shared);
+        self.full_disk.run(&self.shared, true);
         self.disarm_quota_alarm();
         self.warn_of_slow_log();
         if let Some(tokens) = &self.shared.tokens {

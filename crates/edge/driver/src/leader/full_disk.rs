@@ -19,21 +19,46 @@ use crate::peers::transport::{CallError, PeerAnswer, PeerCall, PeerFeatures, Pen
 use crate::request::DiskState;
 use crate::shared::Shared;
 
-/// Election timeouts for which a silent voter still counts as one with room. A restart of that
-/// voter must not stop the writes of the cluster.
-const SILENCE_ELECTIONS: u32 = 5;
+/// Election timeouts for which a voter without a connection still counts as one with room. A restart
+/// of that voter must not stop the writes of the cluster.
+const AWAY_ELECTIONS: u32 = 5;
 /// Election timeouts between two attempts to transfer leadership. Writes wait during an attempt.
 const TRANSFER_ELECTIONS: u32 = 5;
 /// Election timeouts for which a read may wait before the member counts as left behind.
 const BEHIND_ELECTIONS: u32 = 2;
 
 /// What a member knows of another voter.
+#[derive(Default)]
 struct Voter {
-    query: PendingAnswer,
-    /// The last answer; `None` before the first one.
+    /// Time since which there is no connection to the voter.
+    away_since: Option<Duration>,
+    query: Option<PendingAnswer>,
+    /// The last answer, while this member asks.
     features: Option<PeerFeatures>,
-    /// Time of the last answer, or of the first query.
-    heard_at: Duration,
+}
+
+impl Voter {
+    /// Takes the answer if it has arrived, and keeps one query on its way.
+    fn ask(&mut self, shared: &Shared, id: MemberId) {
+        match self.query.as_mut().map(PendingAnswer::try_recv) {
+            Some(Err(TryRecvError::Empty)) => return,
+            Some(Ok(Ok(PeerAnswer::Features(features)))) => self.features = Some(features),
+            // A Go member that answers has room, because a full disk ends it.
+            Some(Ok(Err(CallError::Refused { status: 404, .. }))) => {
+                self.features = Some(PeerFeatures::default());
+            }
+            _ => {}
+        }
+        self.query = Some(shared.transport.call(id, PeerCall::Features));
+    }
+
+    /// Returns whether the voter is known to be full or gone. A missing answer proves neither,
+    /// because this member's own thread for queries may stall.
+    fn lacks_room(&self, shared: &Shared) -> bool {
+        let patience = AWAY_ELECTIONS * shared.options.election_timeout;
+        self.features.is_some_and(|features| features.is_disk_full)
+            || self.away_since.is_some_and(|since| shared.clock.now() > since + patience)
+    }
 }
 
 /// A member's view of the disks. Other members are asked only while a disk is known to be full.
@@ -52,75 +77,67 @@ pub(crate) struct FullDisk {
 }
 
 impl FullDisk {
-    /// Checks the disk and acts. Called twice a second.
-    pub(crate) fn run(&mut self, shared: &Shared) {
+    /// Checks the disk and acts. Called twice a second. `has_started` tells that the member has
+    /// caught up since its start.
+    pub(crate) fn run(&mut self, shared: &Shared, has_started: bool) {
         shared.space.refresh();
-        let (me, voters) = (shared.identity.member, shared.membership.load().voters());
+        let voters = shared.membership.load().voters();
         let (is_full, has_alarm) = (shared.space.is_full(), shared.alarms.load().has_full_disk());
         let was_behind = *shared.out_of_service.borrow();
-        let others: Vec<MemberId> = voters.iter().copied().filter(|id| *id != me).collect();
-        self.ask(shared, if is_full || has_alarm || was_behind { &others } else { &[] });
-        let (quorum, is_voter) = (voters.len() / 2 + 1, voters.contains(&me));
-        let is_needed = is_voter && others.len() - self.count_without_room(shared) < quorum;
+        self.observe(shared, &voters, is_full || has_alarm);
+        let (quorum, is_voter) = (voters.len() / 2 + 1, voters.contains(&shared.identity.member));
+        let may_have_room = self.others.values().filter(|voter| !voter.lacks_room(shared)).count();
+        let is_needed = is_voter && may_have_room < quorum;
         shared.status.disk_is_needed.store(is_needed, Ordering::Release);
-        let with_room = self.with_room(shared).count() + usize::from(is_voter && !is_full);
         let has_leader = shared.status.leader.load(Ordering::Acquire) != 0;
-        if is_full && is_needed && !has_alarm && has_leader {
+        // If the whole cluster stands still, clients are best served by its errors.
+        let is_behind =
+            self.is_behind(shared, (is_full || was_behind) && (has_leader || !is_needed));
+        if is_behind != was_behind {
+            shared.out_of_service.send_replace(is_behind);
+            log_service(is_behind);
+        }
+        // A member that is behind may count voters that were replaced long ago.
+        if is_full && is_needed && !has_alarm && has_leader && has_started && !is_behind {
             shared.propose_alarm(AlarmAction::Activate, FULL_DISK_ALARM);
         }
+        let with_room = self.with_room().count() + usize::from(is_voter && !is_full);
         if has_alarm && with_room >= quorum && !shared.hooks.skips(Step::DisarmFullDisk) {
             shared.propose_alarm(AlarmAction::Deactivate, FULL_DISK_ALARM);
         }
         if is_full && with_room >= quorum && shared.leads() {
             self.hand_over(shared);
         }
-        let is_behind = self.is_behind(shared, (is_full || was_behind) && !is_needed);
-        if is_behind != was_behind {
-            shared.out_of_service.send_replace(is_behind);
-            log_service(is_behind);
-        }
         self.log_state(shared);
         self.log_alarm(has_alarm);
     }
 
-    /// Takes the answers that have arrived, and keeps one query to each of `voters` on its way.
-    fn ask(&mut self, shared: &Shared, voters: &[MemberId]) {
+    /// Records which other voters are connected. With `asks`, asks them about their disks.
+    fn observe(&mut self, shared: &Shared, voters: &[MemberId], asks: bool) {
         let now = shared.clock.now();
         self.others.retain(|id, _| voters.contains(id));
-        for &id in voters {
-            let ask = || shared.transport.call(id, PeerCall::Features);
-            let first = || Voter { query: ask(), features: None, heard_at: now };
-            let voter = self.others.entry(id).or_insert_with(first);
-            let features = match voter.query.try_recv() {
-                Err(TryRecvError::Empty) => continue,
-                Ok(Ok(PeerAnswer::Features(features))) => Some(features),
-                // A Go member that answers has room, because a full disk ends it.
-                Ok(Err(CallError::Refused { status: 404, .. })) => Some(PeerFeatures::default()),
-                _ => None,
-            };
-            if features.is_some() {
-                (voter.features, voter.heard_at) = (features, now);
+        for &id in voters.iter().filter(|id| **id != shared.identity.member) {
+            let voter = self.others.entry(id).or_default();
+            let is_away = shared.transport.connected_for(id).is_none();
+            voter.away_since = is_away.then(|| voter.away_since.unwrap_or(now));
+            if asks {
+                voter.ask(shared, id);
+            } else {
+                (voter.query, voter.features) = (None, None);
             }
-            voter.query = ask();
         }
     }
 
-    /// Returns the other voters that have recently said that they have room.
-    fn with_room(&self, shared: &Shared) -> impl Iterator<Item = (MemberId, PeerFeatures)> {
-        let heard = self.others.iter().filter(|(_, voter)| !is_silent(shared, voter));
-        let features = heard.filter_map(|(id, voter)| Some((*id, voter.features?)));
+    /// Returns the other voters that are connected, and have said that they have room.
+    fn with_room(&self) -> impl Iterator<Item = (MemberId, PeerFeatures)> {
+        let connected = self.others.iter().filter(|(_, voter)| voter.away_since.is_none());
+        let features = connected.filter_map(|(id, voter)| Some((*id, voter.features?)));
         features.filter(|(_, features)| !features.is_disk_full)
-    }
-
-    fn count_without_room(&self, shared: &Shared) -> usize {
-        self.others.values().filter(|voter| is_silent(shared, voter) || is_full(voter)).count()
     }
 
     fn hand_over(&mut self, shared: &Shared) {
         let now = shared.clock.now();
-        // The applied index alone would choose a voter that has just stopped answering.
-        let recency = |id: &MemberId| self.others.get(id).map(|voter| voter.heard_at);
-        let best = self.with_room(shared).max_by_key(|(id, about)| (recency(id), about.applied));
+        let best = self.with_room().max_by_key(|(_, about)| about.applied);
         let Some((to, _)) = best.filter(|_| now >= self.next_transfer) else { return };
         self.next_transfer = now + TRANSFER_ELECTIONS * shared.options.election_timeout;
         // With a full queue, the next attempt follows after the same time.
@@ -164,7 +181,7 @@ impl FullDisk {
             DiskState::Needed => tracing::warn!(
                 %path,
                 "free-bytes" = free,
-                "the disk is full, and no quorum of other members has room: raising NOSPACE"
+                "the disk is full, and no quorum of other members has room: refusing writes"
             ),
         }
     }
@@ -182,14 +199,6 @@ impl FullDisk {
             tracing::info!("the NOSPACE alarm for full disks is disarmed");
         }
     }
-}
-
-fn is_silent(shared: &Shared, voter: &Voter) -> bool {
-    shared.clock.now() > voter.heard_at + SILENCE_ELECTIONS * shared.options.election_timeout
-}
-
-fn is_full(voter: &Voter) -> bool {
-    voter.features.is_some_and(|features| features.is_disk_full)
 }
 
 fn log_service(is_behind: bool) {

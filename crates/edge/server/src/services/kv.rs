@@ -270,9 +270,13 @@ impl<M: MemberApi> Services<M> {
         request: &T,
         cost: u64,
     ) -> Result<(), Status> {
-        // The thread that detected the full disk raises the alarm.
-        if cost > 0 && self.member().disk_state() == DiskState::Needed {
-            return Err(ApplyError::DiskFull.into_status());
+        match self.member().disk_state() {
+            DiskState::HasRoom => {}
+            // This db cannot shrink or commit its rows, so its size says nothing about the others.
+            DiskState::SteppedAside => return Ok(()),
+            // The thread that detected the full disk raises the alarm.
+            DiskState::Needed if cost > 0 => return Err(ApplyError::DiskFull.into_status()),
+            DiskState::Needed => {}
         }
         let Some(quota) = self.member().settings().quota_bytes else { return Ok(()) };
         // Requests without a cost always pass, because deletions are needed to free space.

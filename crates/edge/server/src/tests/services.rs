@@ -113,6 +113,8 @@ fn a_full_disk_refuses_what_makes_the_store_grow_only_if_the_cluster_needs_it() 
         let client = Client::connect(&server.address()).await;
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
         *server.member.0.disk_state.lock() = DiskState::SteppedAside;
+        // Rows that cannot be committed make the db look larger than its quota.
+        *server.member.0.db_size.lock() = u64::MAX / 2;
         let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &put).await.ok();
         *server.member.0.disk_state.lock() = DiskState::Needed;
         let text = "etcdserver: no space left on device: the disk of a member is full";

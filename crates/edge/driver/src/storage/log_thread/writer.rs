@@ -205,8 +205,9 @@ impl LogWriter {
     }
 
     fn save_snap_file(&self, snapshot: &Snapshot) -> Result<(), WalError> {
+        // The file lies beside the db.
         while let Err(error) = snap::save(&*self.disk, &self.snap_dir, snapshot) {
-            if !error.is_full() || !self.space.release_reserve(DiskUser::Log) {
+            if !error.is_full() || !self.space.release_reserve(DiskUser::Db) {
                 return Err(error);
             }
         }

@@ -10,7 +10,7 @@ use mainstay_apply::Reply;
 use mainstay_driver::simulation::{Environment, NextTurn, Part, PartName, Parts, SimulatedMember};
 use mainstay_driver::{
     BootHooks, Bootstrap, CallError, DbCopy, Handle, Options, PeerAnswer, PeerCall, PendingAnswer,
-    RequestError, RequestField, Transport, boot,
+    RequestError, RequestField, StopReason, Transport, boot,
 };
 use mainstay_env::Disk;
 use mainstay_env_sim::{SimClock, SimDisk};
@@ -32,6 +32,8 @@ const PATIENCE: Duration = Duration::from_secs(120);
 struct Network {
     handles: BTreeMap<MemberId, Handle>,
     messages: Vec<(Message, Option<Arc<dyn DbCopy>>)>,
+    /// Whether queries get no answer.
+    drops_queries: bool,
 }
 
 #[derive(Default)]
@@ -60,7 +62,9 @@ impl Transport for Wires {
 
     fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {
         assert_eq!(call, PeerCall::Features, "members without threads ask nothing else");
-        let features = self.lock().handles.get(&to).map(Handle::features);
+        let network = self.lock();
+        let features =
+            network.handles.get(&to).filter(|_| !network.drops_queries).map(Handle::features);
         let (slot, answer) = tokio::sync::oneshot::channel();
         let _ = slot.send(features.map(PeerAnswer::Features).ok_or(CallError::Unknown(to)));
         answer
@@ -158,6 +162,11 @@ impl Cluster {
         node.running = None;
     }
 
+    /// Leaves all queries between members unanswered from now on.
+    pub(super) fn drop_queries(&self) {
+        self.wires.lock().drops_queries = true;
+    }
+
     pub(super) fn member(&self, n: usize) -> &SimulatedMember {
         &self.nodes[n].running.as_ref().expect("the member runs").0
     }
@@ -232,7 +241,8 @@ impl Cluster {
         for Node { running, stalled, .. } in &mut self.nodes {
             let Some((member, parts)) = running else { continue };
             parts.retain_mut(|(name, part)| stalled.contains(name) || run_part(&mut **part));
-            assert!(member.stop_reason().is_none(), "{:?}", member.stop_reason());
+            let reason = member.stop_reason();
+            assert!(matches!(reason, None | Some(StopReason::Removed)), "{reason:?}");
         }
     }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mainstay_apply::ApplyError;
 use mainstay_driver::{DiskState, Options, RequestError, RequestField};
+use mainstay_membership::Change;
 use mainstay_proto::etcdserverpb as pb;
 
 use super::cluster::Cluster;
@@ -70,6 +71,42 @@ fn the_alarm_lasts_while_no_quorum_has_room_even_if_the_full_member_is_gone() {
     cluster.start(away);
     cluster.run_until("the alarm is disarmed", |cluster| !has_alarm(cluster, leader));
     cluster.put(away, 100).expect("writes go on");
+}
+
+#[test]
+fn a_full_member_without_answers_to_its_queries_raises_no_alarm() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    cluster.drop_queries();
+    fill(&mut cluster, (leader + 1) % 3);
+    cluster.run_for(SETTLING);
+    cluster.put(leader, 100).expect("the others go on");
+}
+
+#[test]
+fn a_member_that_is_left_behind_does_not_count_voters_that_were_removed() {
+    let (mut cluster, leader) = Cluster::serving(4, &Options::default());
+    let (full, removed) = ((leader + 1) % 4, (leader + 2) % 4);
+    fill(&mut cluster, full);
+    (0..100).for_each(|_| drop(cluster.put(leader, 20_000).expect("three are a quorum")));
+    cluster.run_for(SETTLING);
+    let (handle, removal) = (cluster.handle(leader), Change::Remove(cluster.nodes[removed].id));
+    cluster.block_on(handle.change_membership(&removal)).expect("removed");
+    cluster.crash(removed);
+    for _ in 0..150 {
+        cluster.put(leader, 100).expect("two of three go on");
+        cluster.run_for(Duration::from_millis(100));
+    }
+    assert!(is_out_of_service(&cluster, full));
+}
+
+#[test]
+fn a_member_whose_peer_has_long_been_down_is_needed_at_once() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    cluster.crash((leader + 1) % 3);
+    cluster.run_for(SETTLING);
+    fill(&mut cluster, (leader + 2) % 3);
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(cluster.put(leader, 100), Err(DISK_FULL));
 }
 
 #[test]
