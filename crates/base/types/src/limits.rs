@@ -275,8 +275,6 @@ pub const PEER_MESSAGE_ENTRIES_MAX: usize = 1 << 20;
 pub const PEER_SNAPSHOT_MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Snapshots that are received at the same time; more are refused (ours).
 pub const PEER_SNAPSHOTS_RECEIVED_MAX: usize = 4;
-/// Disk space that must remain free after a snapshot was received, in bytes (ours).
-pub const PEER_SNAPSHOT_DISK_FREE_BYTES_MIN: u64 = 256 << 20;
 /// Minimum average rate of a received snapshot in bytes per second, after
 /// [`PEER_SNAPSHOT_GRACE_SECONDS`] (ours). A slower sender would block others.
 pub const PEER_SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 16 << 10;

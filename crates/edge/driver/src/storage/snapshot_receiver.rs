@@ -14,12 +14,8 @@ use std::time::Duration;
 use mainstay_backend::{Bucket, meta};
 use mainstay_env::{Clock, Disk, File, OpenMode};
 use mainstay_types::Index;
-use mainstay_types::limits::{PEER_SNAPSHOT_DISK_FREE_BYTES_MIN, RESERVE_DISK_DIVISOR};
 
 use crate::stats::Stats;
-
-/// Bytes that are written between two checks of the free disk space.
-const SPACE_CHECK_BYTES: u64 = 1 << 20;
 
 /// Returns the path at which the db of the snapshot at `index` waits to be installed.
 pub fn received_db_path(snap_dir: &Path, index: Index) -> PathBuf {
@@ -44,8 +40,6 @@ pub struct SnapshotReceiver {
     target: PathBuf,
     file: Option<Box<dyn File>>,
     written: u64,
-    /// Value of `written` when the free disk space was last checked.
-    space_checked_at: Option<u64>,
     /// The raft index that the db must contain. `None` skips the check.
     expected_index: Option<Index>,
     timer: Option<TransferTimer>,
@@ -74,18 +68,16 @@ impl SnapshotReceiver {
         let temporary = snap_dir.join(format!("tmp.{:016x}.{serial}", index.0));
         let target = received_db_path(&snap_dir, index);
         let file = disk.open(&temporary, OpenMode::CreateNew)?;
-        let file = Some(file);
-        let (written, checked_at, of, counting) = (0, None, None, None);
+        let (file, expected_index, timer) = (Some(file), None, None);
         Ok(SnapshotReceiver {
             disk,
             snap_dir,
             temporary,
             target,
             file,
-            written,
-            space_checked_at: checked_at,
-            expected_index: of,
-            timer: counting,
+            written: 0,
+            expected_index,
+            timer,
         })
     }
 
@@ -106,30 +98,11 @@ impl SnapshotReceiver {
     /// Appends bytes. Blocks while the disk writes.
     ///
     /// # Errors
-    /// When the disk fails, is full, or would be nearly full.
+    /// When the disk fails or is full. The log has the reserve until the file is removed.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self
-            .space_checked_at
-            .is_none_or(|checked_at| self.written - checked_at >= SPACE_CHECK_BYTES)
-        {
-            self.space_checked_at = Some(self.written);
-            self.check_disk_space()?;
-        }
         let file = self.file.as_ref().ok_or(io::ErrorKind::NotFound)?;
         file.write_at(self.written, bytes)?;
         self.written += bytes.len() as u64;
-        Ok(())
-    }
-
-    /// Checks the free disk space. The length of the file is unknown, and must not use up the space
-    /// of the log.
-    fn check_disk_space(&self) -> io::Result<()> {
-        let fs_stats = self.disk.fs_stats(&self.snap_dir)?;
-        let left = PEER_SNAPSHOT_DISK_FREE_BYTES_MIN.min(fs_stats.total / RESERVE_DISK_DIVISOR);
-        if fs_stats.free < left + SPACE_CHECK_BYTES {
-            let text = format!("the snapshot would leave less than {left} bytes on the disk");
-            return Err(io::Error::new(io::ErrorKind::StorageFull, text));
-        }
         Ok(())
     }
 

@@ -43,10 +43,11 @@ fn a_sound_db_of_another_entry_gets_no_name() {
 }
 
 #[test]
-fn a_body_without_end_leaves_room_for_the_log() {
+fn a_body_is_taken_while_it_fits_and_leaves_nothing_behind() {
     let disk = SimDisk::new(1);
     let total = 64 << 20;
     disk.set_capacity(Some(total));
+    disk.hide_free_space();
     let mut db = receiving(&disk);
     let piece = vec![7; 256 << 10];
     let refused = loop {
@@ -55,11 +56,9 @@ fn a_body_without_end_leaves_room_for_the_log() {
         }
     };
     assert_eq!(refused.kind(), io::ErrorKind::StorageFull, "{refused}");
-    let left = disk.fs_stats(Path::new("/snap")).expect("a sound disk").free;
-    assert!(left >= total / RESERVE_DISK_DIVISOR, "{left} bytes are left");
-    assert!(db.len() > total / 2, "it was not hasty");
+    assert_eq!(db.len(), total);
     drop(db);
-    assert_eq!(disk.fs_stats(Path::new("/snap")).expect("a sound disk").free, total);
+    assert_eq!(disk.used(), 0);
 }
 
 /// Returns a db at `index`, whose only member has that number as its id.
