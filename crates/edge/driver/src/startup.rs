@@ -5,6 +5,7 @@ pub mod damage_marker;
 pub(crate) mod error;
 mod force_new_cluster;
 pub(crate) mod log;
+mod log_trimmer;
 mod lost_log_marker;
 pub(crate) mod repair;
 #[cfg(test)]

@@ -341,11 +341,17 @@ pub(crate) fn open(
     disk: &Arc<dyn Disk>,
     dir: &Path,
     from: &SnapshotMark,
+    trim: &mut dyn FnMut(&mut Entry),
 ) -> Result<OpenedLog, WalError> {
     let names = segments_from(&**disk, dir, from.index)?;
     let segments = open_segments(&**disk, dir, &names, OpenMode::ReadWrite)?;
     let mut collector = Collector::new(from);
-    let end = read_all(&segments, &mut |position: &RecordPosition<'_>, content| {
+    let end = read_all(&segments, &mut |position: &RecordPosition<'_>, mut content| {
+        if let Content::Entry(entry) = &mut content
+            && entry.index > from.index
+        {
+            trim(entry);
+        }
         collector.add_content(position, content)
     })?;
     let last_index = collector.last_index;

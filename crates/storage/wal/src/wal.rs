@@ -178,7 +178,23 @@ impl Wal {
         from: &SnapshotMark,
         options: WalOptions,
     ) -> Result<(Wal, Replay), WalError> {
-        let OpenedLog { segments, mut replay, end, last_index } = replay::open(&disk, dir, from)?;
+        Wal::open_trimming(disk, dir, from, options, &mut |_| {})
+    }
+
+    /// Opens a log like [`Wal::open_with`]. `trim` gets each entry after `from` as it is read, and
+    /// may drop its data from memory.
+    ///
+    /// # Errors
+    /// As [`Wal::open`].
+    pub fn open_trimming(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        from: &SnapshotMark,
+        options: WalOptions,
+        trim: &mut dyn FnMut(&mut Entry),
+    ) -> Result<(Wal, Replay), WalError> {
+        let OpenedLog { segments, mut replay, end, last_index } =
+            replay::open(&disk, dir, from, trim)?;
         let tail = segments.last().expect("a log has at least one segment");
         let copy = clean_tail(&*disk, dir, tail, &end)?;
         if let Some(torn) = &mut replay.torn_tail {

@@ -25,6 +25,7 @@ use crate::apply::membership::complete_membership;
 use crate::request::Identity;
 use crate::startup::error::{BootError, disk_error, is_damage};
 use crate::startup::log::OpenedLog;
+use crate::startup::log_trimmer::LogTrimmer;
 use crate::startup::{force_new_cluster, lost_log_marker};
 use crate::storage::snapshot_receiver::{list_received_dbs, received_db_path};
 use crate::{Bootstrap, Options};
@@ -381,7 +382,8 @@ impl Start<'_> {
         if disk.metadata(&db).map_err(disk_error("look at", &db))?.is_none() {
             return Err(BootError::DbMissing(db));
         }
-        let OpenedLog { snapshot, mut wal, mut replay, .. } = self.read_log()?;
+        let mut trimmer = LogTrimmer::new(&**disk, options);
+        let OpenedLog { snapshot, mut wal, mut replay, .. } = self.read_log(&mut trimmer)?;
         let identity =
             Identity { cluster: replay.metadata.cluster, member: replay.metadata.member };
         let mut machine = open_machine(disk, options, identity)?;
@@ -390,6 +392,10 @@ impl Start<'_> {
         let backend = machine.backend().clone();
         let applied =
             check_applied_index(machine.applied().0, snapshot.as_ref(), &replay.entries, &db)?;
+        if applied < trimmer.trimmed {
+            let text = format!("{} was replaced during this start: start again", db.display());
+            return Err(BootError::Directory(text));
+        }
         remove_unused_received(&**disk, &options.snap_path(), applied)?;
         // The db is rewritten only after these checks. A db whose newest meta page is damaged opens
         // with an older state, and the newer data can be saved only while the file is not
@@ -426,28 +432,16 @@ impl Start<'_> {
         config.raft.lost_promises_until = forgotten;
         config.raft.applied = applied;
         config.last_snapshot = snapshot_index;
-        let is_empty = snapshot.is_none() && replay.entries.is_empty() && hard_state.is_empty();
-        let member = match interrupted_bootstrap_peers(options, identity).filter(|_| is_empty) {
-            Some(peers) => MemberCore::bootstrap(config, peers)?,
-            None => {
-                if is_empty {
-                    tracing::warn!(
-                        "wal-dir" = %options.wal_path().display(),
-                        "the log is empty: waiting for a leader to fill it. If this is a first member of \
-                         a new cluster, its first start was cut short: remove the directory and start \
-                         it again"
-                    );
-                }
-                let start = LogStart { snapshot_index, snapshot_term, entries: replay.entries };
-                MemberCore::new(config, hard_state, conf_state, start)?
-            }
-        };
+        let log =
+            trimmer.compact(LogStart { snapshot_index, snapshot_term, entries: replay.entries });
+        let member = restart_member(options, identity, config, (hard_state, conf_state, log))?;
         Ok(Booted { identity, wal, backend, machine, member, applied, is_new: false })
     }
 
-    fn read_log(&mut self) -> Result<OpenedLog, BootError> {
+    fn read_log(&mut self, trimmer: &mut LogTrimmer) -> Result<OpenedLog, BootError> {
         let file = self.wal_options();
-        let mut log = OpenedLog::open(self.disk, self.options, file)?;
+        let mut log =
+            OpenedLog::open(self.disk, self.options, file, &mut |entry| trimmer.trim(entry))?;
         for one in &log.broken {
             tracing::warn!(path = %one.path.display(), why = %one.why, "renamed a damaged snapshot file");
         }
@@ -458,6 +452,26 @@ impl Start<'_> {
         self.hooks.log_read(from, log.broken.len(), &mut log.replay);
         Ok(log)
     }
+}
+
+/// Creates the member state machine from the stored state of raft.
+fn restart_member(
+    options: &Options,
+    identity: Identity,
+    config: MemberConfig,
+    (hard_state, conf_state, log): (HardState, ConfState, LogStart),
+) -> Result<MemberCore, BootError> {
+    if log.snapshot_index == Index(0) && log.entries.is_empty() && hard_state.is_empty() {
+        if let Some(peers) = interrupted_bootstrap_peers(options, identity) {
+            return Ok(MemberCore::bootstrap(config, peers)?);
+        }
+        tracing::warn!(
+            "wal-dir" = %options.wal_path().display(),
+            "the log is empty: waiting for a leader to fill it. If this is a first member of a new \
+             cluster, its first start was cut short: remove the directory and start it again"
+        );
+    }
+    Ok(MemberCore::new(config, hard_state, conf_state, log)?)
 }
 
 /// Returns the initial members in the form of etcd's first entries: sorted by id, with names, but

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_env::Disk;
-use mainstay_raft::Snapshot;
+use mainstay_raft::{Entry, Snapshot};
 use mainstay_wal::snap::{self, Broken};
 use mainstay_wal::{Replay, SnapshotMark, Wal, WalError, WalOptions};
 
@@ -25,7 +25,7 @@ pub(crate) struct OpenedLog {
 }
 
 impl OpenedLog {
-    /// Opens the log of a member's directory.
+    /// Opens the log of a member's directory. For `trim` see [`Wal::open_trimming`].
     ///
     /// # Errors
     /// The log is damaged, or continues from no known snapshot.
@@ -33,12 +33,13 @@ impl OpenedLog {
         disk: &Arc<dyn Disk>,
         options: &Options,
         file: WalOptions,
+        trim: &mut dyn FnMut(&mut Entry),
     ) -> Result<OpenedLog, WalError> {
         let path = options.wal_path();
         let marks = mainstay_wal::valid_snapshots(&**disk, &path)?;
         let (mut snapshot, broken) = snap::load_newest(&**disk, &options.snap_path(), &marks)?;
         let from = snapshot.as_ref().map(mark_of).unwrap_or_default();
-        let opened = Wal::open_with(Arc::clone(disk), &path, &from, file);
+        let opened = Wal::open_trimming(Arc::clone(disk), &path, &from, file, trim);
         let newest = marks.last().filter(|mark| mark.index > from.index);
         let (wal, replay) = match (opened, newest) {
             (Err(WalError::BeginsLate { .. } | WalError::Replaced { .. }), Some(newest)) => {
@@ -48,7 +49,7 @@ impl OpenedLog {
                     "no .snap file of the newest snapshot in the log: starting from its record"
                 );
                 snapshot = Some(of_record(newest));
-                Wal::open_with(Arc::clone(disk), &path, newest, file)?
+                Wal::open_trimming(Arc::clone(disk), &path, newest, file, trim)?
             }
             (opened, _) => opened?,
         };

@@ -124,7 +124,8 @@ fn a_received_snapshot_without_its_file_is_started_from() {
     wal.save_snapshot(&SnapshotMark { index: Index(2), ..mark }).expect("saves");
     drop(wal);
     disk.create_dir_all(&options.snap_path()).expect("makes it");
-    let log = OpenedLog::open(&shared, &options, WalOptions::default()).expect("opens");
+    let log =
+        OpenedLog::open(&shared, &options, WalOptions::default(), &mut |_| {}).expect("opens");
     let snapshot = log.snapshot.expect("the one of the record");
     assert_eq!((snapshot.index, snapshot.term, snapshot.conf_state), (Index(9), Term(1), voters));
     assert_eq!(log.replay.entries, [entry(10)]);

@@ -78,7 +78,8 @@ impl SurvivingLog {
     fn open_intact(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
         let (disk, options) = (repair.disk, repair.options);
         let file = WalOptions { sync: !options.no_fsync, ..WalOptions::default() };
-        let OpenedLog { snapshot, wal, replay, .. } = OpenedLog::open(disk, options, file)?;
+        let OpenedLog { snapshot, wal, replay, .. } =
+            OpenedLog::open(disk, options, file, &mut |_| {})?;
         Ok(SurvivingLog {
             identity: identity_of(replay.metadata),
             log: LogState::Intact(Box::new(wal)),

@@ -88,7 +88,8 @@ pub(super) struct Node {
     pub(super) stalled: Vec<PartName>,
     /// Number of snapshots that were sent to this member.
     pub(super) snapshots: usize,
-    options: Options,
+    /// Options of the next start.
+    pub(super) options: Options,
     running: Option<(SimulatedMember, Parts)>,
 }
 

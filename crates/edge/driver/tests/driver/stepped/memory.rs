@@ -1,5 +1,7 @@
 //! The entries in memory are bounded in bytes, also after a start.
 
+use std::time::Duration;
+
 use mainstay_driver::{ByteLimits, Options};
 
 use super::cluster::Cluster;
@@ -18,6 +20,27 @@ fn a_start_reads_no_more_than_the_bytes_between_two_snapshots() {
         let memory = cluster.member(0).core().memory();
         assert!(memory.applied + memory.unapplied < 2 * LIMIT, "{memory:?}");
     }
+}
+
+#[test]
+fn a_log_without_snapshots_is_not_held_in_memory_and_a_follower_still_catches_up() {
+    const LIMIT: u64 = 100_000;
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    let late = (leader + 1) % 3;
+    cluster.crash(late);
+    (0..50).for_each(|_| drop(cluster.put(leader, 20_000).expect("put")));
+    cluster.run_for(Duration::from_secs(1));
+    let written = cluster.handle(leader).view().hash_kv(0).expect("reads").hash;
+    for n in (0..3).filter(|n| *n != late) {
+        cluster.crash(n);
+        cluster.nodes[n].options.limits.snapshot = LIMIT;
+        cluster.start(n);
+        assert!(cluster.member(n).core().memory().applied < LIMIT);
+    }
+    cluster.start(late);
+    let handle = cluster.handle(late);
+    cluster.block_on(handle.linearizable()).expect("it catches up");
+    assert_eq!(handle.view().hash_kv(0).expect("reads").hash, written);
 }
 
 #[test]
