@@ -29,6 +29,7 @@ pub(crate) mod authorized;
 pub(crate) mod caller;
 mod stream_auth;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, permission};
@@ -309,7 +310,33 @@ pub(crate) async fn authorize_lease<M: MemberApi, T>(
     Ok(permitted)
 }
 
-/// Like [`authorize_lease`] for a renewal. If this member lags so far that it does not know the
+/// Like [`authorize_lease`] for a renewal. If users or roles change during the check, the check is
+/// repeated, because an error would end the stream and with it the lease.
+///
+/// # Errors
+/// As [`authorize`].
+pub(crate) async fn authorize_lease_renewal<M: MemberApi>(
+    member: &M,
+    caller: &Caller,
+    lease: i64,
+) -> Result<Authorized<pb::LeaseKeepAliveRequest>, Status> {
+    let mut caller = Cow::Borrowed(caller);
+    loop {
+        let request = pb::LeaseKeepAliveRequest { id: lease };
+        match authorize_lease(member, &caller, (lease, LeaseAccess::Renew), request).await {
+            Err(status) if status == AuthError::OldRevision.into_status() => {
+                let newer = caller.refresh(member)?;
+                if newer.identity().revision == caller.identity().revision {
+                    return Err(status);
+                }
+                caller = Cow::Owned(newer);
+            }
+            checked => return checked,
+        }
+    }
+}
+
+/// Like [`authorize_lease_renewal`]. If this member lags so far that it does not know the
 /// lease, the keys that `leaders_keys` returns are checked.
 ///
 /// # Errors
@@ -332,7 +359,7 @@ pub(crate) async fn authorize_renewal<M: MemberApi>(
             return Ok(Authorized::new(request, user.clone(), true));
         }
     }
-    authorize_lease(member, caller, (lease, LeaseAccess::Renew), request).await
+    authorize_lease_renewal(member, caller, lease).await
 }
 
 /// Checks access to every key that is attached to these leases on this member.

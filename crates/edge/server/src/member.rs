@@ -144,6 +144,8 @@ pub struct TokenOwner {
     /// Auth revision at which the token was made. `None` if the token does not contain it. Such a
     /// token is valid at every revision.
     pub revision: Option<u64>,
+    /// Whether the token is known to end when its user gets another password. A JWT of etcd is not.
+    pub ends_with_password: bool,
 }
 
 /// Returns the first key at or after a given key in a sorted set.

@@ -6,9 +6,16 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::Instant;
 
+use mainstay_client::{Client, Login, Options};
 use mainstay_interop::{Folder, Kind, Member, Start};
+use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+
+use crate::disk_slow::event_loop;
+use crate::patient;
 
 /// Sends a POST, with a token unless it is empty. Returns status and body.
 fn post(member: &Member, token: &str, path: &str, body: &Value) -> (u16, Value) {
@@ -321,4 +328,92 @@ fn guessing_gets_nobody_in_and_locks_nobody_out() {
     let reused = post(&member, &alice, "auth/user/get", &json!({"name": "alice"})).0;
     assert_eq!(reused, 401, "even if the password is the same again");
     member.stop();
+}
+
+/// Opens a keepalive stream for lease 7. Each call of the result renews the lease once, and returns
+/// the error of the stream, or an empty text.
+fn renewals(member: &Member, token: &str) -> impl FnMut() -> String + use<> {
+    let options = Options { login: Some(Login::Token(token.to_owned())), ..patient::options() };
+    let runtime = event_loop();
+    let client =
+        runtime.block_on(Client::connect(&member.endpoint(), &options)).expect("it serves");
+    let (requests, receiver) = mpsc::unbounded_channel();
+    let (mut receiver, mut responses) = (Some(UnboundedReceiverStream::new(receiver)), None);
+    move || {
+        // A stream that has ended takes no request, and still has its error.
+        let _ = requests.send(pb::LeaseKeepAliveRequest { id: 7 });
+        let renewed = runtime.block_on(async {
+            if let Some(receiver) = receiver.take() {
+                responses = Some(client.lease().lease_keep_alive(receiver).await?.into_inner());
+            }
+            responses.as_mut().expect("the stream was opened").message().await
+        });
+        let ttl = renewed.map(|response| assert_eq!(response.expect("a response").ttl, 600));
+        ttl.err().map(|status| status.message().to_owned()).unwrap_or_default()
+    }
+}
+
+/// Returns a token as etcd signs it, which says nothing about the password.
+fn without_mark(token: &str, key: &str) -> String {
+    use mainstay_types::base64::{decode_url, encode_url};
+    let parts: Vec<&str> = token.split('.').collect();
+    let claims = decode_url(parts[1]).expect("base64");
+    let mut claims: serde_json::Map<String, Value> = serde_json::from_slice(&claims).expect("JSON");
+    claims.retain(|name, _| ["username", "revision", "exp"].contains(&name.as_str()));
+    let text = format!("{}.{}", parts[0], encode_url(json!(claims).to_string().as_bytes()));
+    let key = std::fs::read(key).expect("the key");
+    let key = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, &key);
+    format!("{text}.{}", encode_url(aws_lc_rs::hmac::sign(&key, text.as_bytes()).as_ref()))
+}
+
+#[test]
+fn a_lease_outlives_changes_of_users_but_not_the_rights_of_its_own() {
+    const DENIED: &str = "etcdserver: permission denied";
+    const INVALID: &str = "etcdserver: invalid auth token";
+    const OLD: &str = "etcdserver: revision of auth store is old";
+    let folder = Folder::new("jwt-lease");
+    let [key, _] = key_pair(folder.path(), "HS256");
+    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd")).flag("--bcrypt-cost=4");
+    let member = start.flag(&flag("HS256", &format!("priv-key={key}"))).run().expect("ours");
+    set_up(&member);
+    let as_root = |path: &str, body: Value| {
+        post_ok(&member, &token_of(&member, "root", "canary-of-root"), path, &body);
+    };
+    let role = || json!({"user": "alice", "name": "alice", "role": "a"});
+    let account = || json!({"name": "alice", "password": "canary-of-alice"});
+    as_root("auth/role/add", json!({"name": "a"}));
+    as_root("auth/role/grant", json!({"name": "a", "perm": {"permType": "WRITE", "key": "YQ=="}}));
+    as_root("lease/grant", json!({"ID": 7, "TTL": 600}));
+    as_root("kv/put", json!({"key": "YQ==", "lease": 7}));
+    // Each row has changes, and the errors of new streams with our token and with etcd's.
+    for (round, (changes, of_stream, of_new_streams)) in [
+        (vec![("auth/user/revoke", role())], DENIED, [DENIED, OLD]),
+        (vec![("auth/user/changepw", account())], INVALID, [INVALID, OLD]),
+        (
+            vec![
+                ("auth/user/delete", account()),
+                ("auth/user/add", account()),
+                ("auth/user/grant", role()),
+            ],
+            INVALID,
+            [INVALID, OLD],
+        ),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        as_root("auth/user/grant", role());
+        let token = token_of(&member, "alice", "canary-of-alice");
+        let tokens = [token.clone(), without_mark(&token, &key)];
+        let mut streams = tokens.each_ref().map(|token| renewals(&member, token));
+        let mut renew = || streams.each_mut().map(|renew| renew());
+        let renew_anew = || tokens.each_ref().map(|token| renewals(&member, token)());
+        assert_eq!(renew(), ["", ""]);
+        as_root("auth/user/add", json!({"name": format!("other{round}"), "password": "p"}));
+        assert_eq!(renew(), ["", ""]);
+        assert_eq!(renew_anew(), ["", OLD], "etcd's token may be of another password by now");
+        changes.into_iter().for_each(|(path, body)| as_root(path, body));
+        assert_eq!(renew(), [of_stream; 2], "round {round}");
+        assert_eq!(renew_anew(), of_new_streams, "round {round}");
+    }
 }

@@ -29,7 +29,13 @@ enum Credential {
     None,
     /// A token, which becomes invalid as soon as the user's password changes. A token without a
     /// revision of its own (a simple one) gets the newest auth revision.
-    Token { password: Password, own_revision: bool },
+    Token {
+        password: Password,
+        own_revision: bool,
+        /// Whether the token was certainly issued for `password`. Otherwise only its revision keeps
+        /// the token from outliving a change of the password, or of the user behind the name.
+        is_for_password: bool,
+    },
     /// A client certificate.
     Certificate,
 }
@@ -69,7 +75,7 @@ impl Caller {
         let mut caller = self.clone();
         match &self.credential {
             Credential::None => return Err(AuthError::UserEmpty.into_status()),
-            Credential::Token { password, own_revision } => {
+            Credential::Token { password, own_revision, .. } => {
                 if auth.password_of(&self.identity.user) != *password {
                     return Err(errors::INVALID_AUTH_TOKEN.status());
                 }
@@ -85,11 +91,20 @@ impl Caller {
     /// Like [`Caller::refresh`], but for a stream that continues. A token with a revision of its
     /// own also gets the newest revision.
     pub(super) fn refresh_for_stream<M: MemberApi>(&self, member: &M) -> Result<Caller, Status> {
-        let mut caller = self.refresh(member)?;
-        if caller.identity.revision != 0 {
-            caller.identity.revision = member.auth().revision();
+        let mut caller = self.clone();
+        if let Credential::Token { own_revision, .. } = &mut caller.credential {
+            *own_revision = false;
         }
-        Ok(caller)
+        caller.refresh(member)
+    }
+
+    /// Returns whether the caller has a token with a revision of its own, and has shown that it knew
+    /// its user's password. A stream may then go on for as long as the user has that password.
+    pub(super) fn may_outlive_revision(&self) -> bool {
+        matches!(
+            self.credential,
+            Credential::Token { own_revision: true, is_for_password: true, .. }
+        )
     }
 }
 
@@ -134,8 +149,10 @@ fn identify_by_token<M: MemberApi>(member: &M, token: &str) -> Result<Caller, St
         tracing::warn!("token-fingerprint" = fingerprint(token), "invalid auth token");
         errors::INVALID_AUTH_TOKEN.status()
     };
-    let owner = member.token_owner(token).ok_or_else(invalid)?;
+    // Users are read first. A password that changes after the token's check must not count as the
+    // token's.
     let auth = member.auth();
+    let owner = member.token_owner(token).ok_or_else(invalid)?;
     let password = auth.password_of(&owner.user);
     // A signed token may name a user that was deleted.
     if password == Password::NoUser {
@@ -143,6 +160,8 @@ fn identify_by_token<M: MemberApi>(member: &M, token: &str) -> Result<Caller, St
     }
     let own_revision = owner.revision.is_some();
     let revision = owner.revision.unwrap_or_else(|| auth.revision());
-    let auth_info = AuthInfo { user: owner.user, revision };
-    Ok(Caller { identity: auth_info, credential: Credential::Token { password, own_revision } })
+    let is_for_password = matches!(password, Password::Hash(_))
+        && (owner.ends_with_password || revision == auth.revision());
+    let credential = Credential::Token { password, own_revision, is_for_password };
+    Ok(Caller { identity: AuthInfo { user: owner.user, revision }, credential })
 }

@@ -61,6 +61,16 @@ impl<M: MemberApi> StreamAuth<M> {
         caller::identify_now(&self.member, &self.call)
     }
 
+    /// Authenticates the next renewal like [`StreamAuth::caller`]. A JWT from before a change of users
+    /// or roles gets the current rights of its user, so that its lease outlives the change.
+    ///
+    /// # Errors
+    /// The token is no longer valid, or its user has another password than when the stream began.
+    pub(crate) fn renewing_caller(&self) -> Result<Caller, Status> {
+        let caller = self.caller()?;
+        if self.caller.may_outlive_revision() { self.refresh_caller() } else { Ok(caller) }
+    }
+
     /// Returns the caller as of the current users and roles, for a request that is already being
     /// served.
     ///

@@ -148,7 +148,7 @@ impl<M: MemberApi> Services<M> {
         renewed_here.borrow_mut().retain(exists);
         let leases = renewed_here.borrow().clone();
         for lease in leases {
-            authz::authorize_lease(self.member(), &caller, (lease, LeaseAccess::Renew), ()).await?;
+            authz::authorize_lease_renewal(self.member(), &caller, lease).await?;
         }
         Ok(())
     }
@@ -183,7 +183,7 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<Authorized<pb::LeaseKeepAliveRequest>, Status> {
         let id = request.id;
         let asked = || RequestSummary::of_lease(id);
-        let caller = session.borrow().caller().inspect_err(|status| {
+        let caller = session.borrow().renewing_caller().inspect_err(|status| {
             session.borrow().record(None, asked, Err(status));
         })?;
         let leaders_keys = async {

@@ -55,6 +55,8 @@ pub(super) struct State {
     pub(super) auth: Mutex<Arc<Auth>>,
     /// Users and roles that the member applies only for a linearizable read.
     pub(super) committed_auth: Mutex<Option<Arc<Auth>>>,
+    /// Users and roles that are applied during the next check of the keys of a lease.
+    pub(super) auth_after_lease_check: Mutex<Option<Arc<Auth>>>,
     /// Notified by a renewal of lease 1, for which a renewal of lease 3 waits.
     renewed: tokio::sync::Notify,
     /// Tokens and their users.
@@ -99,6 +101,7 @@ impl Default for Fake {
             cluster: FakeCluster::default(),
             auth: Mutex::default(),
             committed_auth: Mutex::default(),
+            auth_after_lease_check: Mutex::default(),
             renewed: tokio::sync::Notify::new(),
             tokens: Mutex::default(),
             auth_changes: watch::channel(0).0,
@@ -237,7 +240,7 @@ impl MemberApi for Fake {
 
     fn token_owner(&self, token: &str) -> Option<TokenOwner> {
         let user = self.0.tokens.lock().get(token)?.clone();
-        Some(TokenOwner { user, revision: None })
+        Some(TokenOwner { user, revision: None, ends_with_password: true })
     }
 
     fn has_simple_tokens(&self) -> bool {
@@ -271,6 +274,9 @@ impl MemberApi for Fake {
         leases: Vec<i64>,
         check: impl Fn(&NextKey<'_>) -> Result<(), AuthError> + Send + 'static,
     ) -> Result<(), Status> {
+        if let Some(auth) = self.0.auth_after_lease_check.lock().take() {
+            *self.0.auth.lock() = auth;
+        }
         let key = leases.contains(&1).then_some(Bytes::from_static(b"k"));
         check(&|from: &Bytes| key.as_ref().filter(|key| from <= *key))
             .map_err(IntoStatus::into_status)

@@ -70,7 +70,7 @@ impl Login {
         match &self.tokens {
             Tokens::Simple => {
                 let user = handle.user_of_token(token)?.as_ref().to_owned();
-                Some(TokenOwner { user, revision: None })
+                Some(TokenOwner { user, revision: None, ends_with_password: true })
             }
             Tokens::Signed(jwt) => jwt_owner(jwt, handle, token),
             Tokens::None => None,
@@ -111,7 +111,8 @@ fn jwt_owner(jwt: &Jwt, handle: &Handle, token: &str) -> Option<TokenOwner> {
             return None;
         }
     }
-    Some(TokenOwner { user: claims.user, revision: Some(claims.revision) })
+    let ends_with_password = claims.password.is_some();
+    Some(TokenOwner { user: claims.user, revision: Some(claims.revision), ends_with_password })
 }
 
 fn password_status(error: PasswordError) -> Status {

@@ -245,3 +245,22 @@ fn a_lease_that_is_gone_does_not_hold_up_its_stream_after_a_change_of_users() {
         soon(alive.next()).await.expect("an answer while the applier stalls");
     });
 }
+
+#[test]
+fn a_change_of_users_during_the_check_of_a_renewal_does_not_end_its_stream() {
+    let (member, fake) = (member("auth-raced-renewal"), super::super::fake::Running::plain());
+    run(async {
+        let client = Client::connect(&member.address).await;
+        let (root, _) = bob(&client).await;
+        let state = &fake.member.0;
+        *state.auth.lock() = member.auth();
+        add_user(&client, &root, "other").await;
+        *state.auth_after_lease_check.lock() = Some(member.auth());
+        state.tokens.lock().insert("token".into(), "bob".into());
+        let client = Client::connect(&fake.address()).await;
+        let mut alive = Stream::open(&client, "token", KEEP_ALIVE).await;
+        alive.send(&pb::LeaseKeepAliveRequest { id: 5 }.encode_to_vec());
+        soon(alive.next()).await.expect("an answer");
+        assert!(state.auth_after_lease_check.lock().is_none(), "the users have changed");
+    });
+}
