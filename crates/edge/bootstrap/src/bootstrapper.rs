@@ -32,6 +32,7 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
             // As in etcd: 1 s for the queue, and an election timeout.
             dial_timeout: Duration::from_secs(1) + config.election_timeout,
             proxy: None,
+            uses_proxy_variables: true,
         };
         Ok(Bootstrapper { config, resolver: names, http, timeouts: waits })
     }

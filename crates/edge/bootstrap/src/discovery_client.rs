@@ -189,6 +189,7 @@ fn options(settings: &DiscoveryConfig) -> Options {
         identity: settings.cert.clone().zip(settings.key.clone()),
         skip_verify: settings.insecure_skip_verify,
         receive_bytes_max: BOOTSTRAP_RESPONSE_BYTES_MAX,
+        uses_proxy_variables: true,
         ..Options::default()
     }
 }

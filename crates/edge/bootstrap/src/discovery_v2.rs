@@ -52,7 +52,12 @@ pub(crate) async fn join(
     let (target, path) =
         split(url).filter(|(_, path)| !path.contains('?')).ok_or_else(|| INVALID_URL.to_owned())?;
     let folder = clean(&path);
-    let http = Http { tls: tls::discovery_tls(), dial_timeout: waits.discovery_dial, proxy };
+    let http = Http {
+        tls: tls::discovery_tls(),
+        dial_timeout: waits.discovery_dial,
+        proxy,
+        uses_proxy_variables: false,
+    };
     let mut discovery = Discovery { http, target, folder, me, url, timeouts: waits, failures: 0 };
     discovery.join(own).await
 }

@@ -12,12 +12,13 @@ use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use mainstay_certificates::with_reason;
 use mainstay_config::Url;
+use mainstay_dial::{TcpDialer, deadline_after};
 use mainstay_types::limits::BOOTSTRAP_RESPONSE_BYTES_MAX;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
-use tokio::time::timeout;
+use tokio::net::UnixStream;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::proxy::Proxy;
 
@@ -154,6 +155,8 @@ pub(crate) struct Http {
     pub(crate) dial_timeout: Duration,
     /// Proxy for targets that are not unix sockets.
     pub(crate) proxy: Option<Proxy>,
+    /// Whether the environment names the proxy instead.
+    pub(crate) uses_proxy_variables: bool,
 }
 
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -175,10 +178,12 @@ impl Http {
 
     async fn exchange(&self, target: &Target, ask: HttpRequest) -> Result<HttpResponse, HttpError> {
         let late = |_| HttpError::DialTimeout(target.authority.clone());
-        let stream = timeout(self.dial_timeout, self.connect(target)).await.map_err(late)??;
+        let (proxy, deadline) = (self.proxy_for(target), deadline_after(self.dial_timeout));
+        let connecting = self.connect(target, proxy.as_ref(), deadline);
+        let stream = timeout_at(deadline, connecting).await.map_err(late)??;
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        let by_proxy = self.proxy_for(target).filter(|_| !target.tls);
+        let by_proxy = proxy.as_ref().filter(|_| !target.tls);
         let uri = match by_proxy {
             Some(_) => format!("http://{}{}", target.authority, ask.path),
             None => ask.path,
@@ -211,13 +216,22 @@ impl Http {
         }
     }
 
-    fn proxy_for(&self, target: &Target) -> Option<&Proxy> {
-        self.proxy.as_ref().filter(|_| matches!(target.address, Address::Tcp(..)))
+    fn proxy_for(&self, target: &Target) -> Option<Proxy> {
+        let Address::Tcp(host, port) = &target.address else { return None };
+        if self.uses_proxy_variables {
+            return Proxy::from_environment(host, *port, target.tls);
+        }
+        self.proxy.clone()
     }
 
-    async fn connect(&self, target: &Target) -> Result<Box<dyn Stream>, HttpError> {
-        let Some(proxy) = self.proxy_for(target) else { return self.open_socket(target).await };
-        let mut stream = self.open_socket(&proxy.target).await?;
+    async fn connect(
+        &self,
+        target: &Target,
+        proxy: Option<&Proxy>,
+        deadline: Instant,
+    ) -> Result<Box<dyn Stream>, HttpError> {
+        let Some(proxy) = proxy else { return self.open_socket(target, deadline).await };
+        let mut stream = self.open_socket(&proxy.target, deadline).await?;
         if !target.tls {
             return Ok(stream);
         }
@@ -225,11 +239,14 @@ impl Http {
         self.tls_handshake(stream, target).await
     }
 
-    async fn open_socket(&self, target: &Target) -> Result<Box<dyn Stream>, HttpError> {
+    async fn open_socket(
+        &self,
+        target: &Target,
+        deadline: Instant,
+    ) -> Result<Box<dyn Stream>, HttpError> {
         match &target.address {
             Address::Tcp(host, port) => {
-                let socket = TcpStream::connect((host.as_str(), *port)).await?;
-                socket.set_nodelay(true)?;
+                let socket = TcpDialer::default().dial(host, *port, deadline).await?;
                 self.tls_handshake(socket, target).await
             }
             Address::Unix(path) => {

@@ -1,9 +1,9 @@
-//! `--discovery-proxy`: an HTTP proxy between this member and the old discovery service.
+//! An HTTP proxy before other members, or before the old discovery service (`--discovery-proxy`).
 //!
 //! As in Go's client, a plain request goes to the proxy with its whole URL. For a request over TLS,
 //! the proxy opens a tunnel.
 
-use mainstay_client::{basic_authorization, open_tunnel};
+use mainstay_dial::{basic_authorization, open_tunnel};
 use mainstay_types::url::split_authority;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -36,6 +36,13 @@ impl Proxy {
         let target = target.ok_or_else(|| format!("invalid proxy address {text:?}"))?;
         let authorization = user.map(basic_authorization);
         Ok(Some(Proxy { target, authorization }))
+    }
+
+    /// Returns the proxy that the environment names for a server.
+    pub(crate) fn from_environment(host: &str, port: u16, tls: bool) -> Option<Proxy> {
+        let named = mainstay_dial::Proxy::from_environment(host, port, tls)?;
+        let target = Target::tcp(false, &named.host, named.port);
+        Some(Proxy { target, authorization: named.authorization })
     }
 
     /// Requests a tunnel to `authority` on a connection to the proxy.

@@ -31,7 +31,7 @@ pub fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
 }
 
 fn read_blocks(file: &Path) -> Result<Vec<Block>, String> {
-    let bytes = std::fs::read(file).map_err(|error| error.to_string())?;
+    let bytes = mainstay_env_os::read_file(file).map_err(|error| error.to_string())?;
     let (blocks, damaged) = parse(&String::from_utf8_lossy(&bytes));
     if damaged > 0 && !blocks.is_empty() {
         tracing::warn!(path = %file.display(), count = damaged, "skipped damaged PEM blocks");

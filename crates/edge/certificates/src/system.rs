@@ -32,7 +32,7 @@ impl Authorities {
             .map(|folders: OsString| std::env::split_paths(&folders).collect());
         let folders: Vec<PathBuf> = folders.unwrap_or_else(|| FOLDERS.map(PathBuf::from).to_vec());
         let mut all = Authorities::default();
-        if let Some(bytes) = bundles.iter().find_map(|file| std::fs::read(file).ok()) {
+        if let Some(bytes) = bundles.iter().find_map(|file| mainstay_env_os::read_file(file).ok()) {
             add(&mut all, &bytes);
         }
         for folder in folders {

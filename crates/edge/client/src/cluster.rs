@@ -163,15 +163,19 @@ impl Cluster {
         loop {
             if let Some(at) = waiting.next() {
                 let (endpoint, options) = (self.0.endpoints[at].clone(), self.0.options.clone());
-                dialled.spawn(async move { (at, connect_ready(&endpoint, &options).await) });
+                dialled.spawn(async move { (at, connect_ready(&endpoint, &options, end).await) });
             }
             let left = end.saturating_duration_since(Instant::now());
-            let wait =
-                if waiting.len() > 0 { self.0.options.attempt_delay.min(left) } else { left };
+            // Every attempt is over at `end`, and then names the addresses that were silent.
+            let wait = if waiting.len() > 0 {
+                self.0.options.attempt_delay.min(left)
+            } else {
+                Duration::MAX
+            };
             match timeout(wait, dialled.join_next()).await {
                 Ok(Some(Ok((at, Ok(channel))))) => return Ok((at, channel)),
                 Ok(Some(Ok((at, Err(error))))) => {
-                    failed.record_error(&self.0.endpoints[at], &error);
+                    failed.record_error(&self.0.endpoints[at], &error, Instant::now() >= end);
                     is_passing |= error.is_transient();
                     last = Some(error);
                 }
@@ -180,11 +184,7 @@ impl Cluster {
                 // All endpoints have failed. An invalid file or endpoint fails again, so only other
                 // errors are worth a retry.
                 Ok(None) => return Err(last.filter(|_| !is_passing)),
-                Err(_) if waiting.len() > 0 => {}
-                Err(_) => {
-                    failed.record_timeouts(&self.0.endpoints);
-                    return Err(None);
-                }
+                Err(_) => {}
             }
         }
     }
@@ -321,17 +321,13 @@ impl EndpointErrors {
         }
     }
 
-    /// Records an error. A timeout does not replace an earlier, more precise error.
-    fn record_error(&mut self, endpoint: &str, error: &ConnectError) {
+    /// Records an error. A timeout, or an attempt that `is_cut_short`, does not replace an earlier,
+    /// more precise error.
+    fn record_error(&mut self, endpoint: &str, error: &ConnectError, is_cut_short: bool) {
         let is_known = self.0.iter().any(|(known, _)| known == endpoint);
-        if !is_known || !matches!(error, ConnectError::NoReply) {
+        if !is_known || !(is_cut_short || matches!(error, ConnectError::NoReply)) {
             self.record(endpoint, error.to_string());
         }
-    }
-
-    /// Records a timeout for all endpoints without an error.
-    fn record_timeouts(&mut self, endpoints: &[String]) {
-        endpoints.iter().for_each(|endpoint| self.record_error(endpoint, &ConnectError::NoReply));
     }
 }
 

@@ -1,10 +1,11 @@
 //! Connects to endpoints: parses their URLs, opens sockets, and completes TLS and HTTP/2
 //! handshakes.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -13,30 +14,26 @@ use mainstay_certificates::{
     AcceptAnyServer, Authorities, ServerVerifier, certified_key, read_certificates,
     read_private_key,
 };
+use mainstay_dial::{Proxy, TcpDialer, deadline_after};
 use mainstay_types::url::split_authority;
-use rustix::net::sockopt;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::Options;
 use crate::cluster::CallError;
 use crate::encrypted::{Encrypted, explain};
 use crate::first_frame::{FirstFrame, SettingsResult, causes};
-use crate::proxy::{Proxy, open_tunnel};
 
 /// Minimum interval of HTTP/2 pings, as in Go's client. etcd closes connections that ping too often
 /// (`--grpc-keepalive-min-time`, 5 s by default).
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
-
-/// Idle time after which TCP probes the other end, and the interval of further probes (Go's
-/// `net.Dialer`).
-const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// Beginning of the error text that lists the errors of all endpoints.
 pub const UNREACHABLE: &str = "no endpoint can be used";
@@ -133,30 +130,32 @@ fn unix_socket(endpoint: &str) -> Option<Target> {
 
 pub(crate) async fn channel(endpoint: &str, options: &Options) -> Result<Channel, ConnectError> {
     let connector = Connector::new(endpoint, options, b"h2")?;
-    let settings =
-        endpoint_settings(&connector, endpoint, options)?.connect_timeout(options.dial_timeout);
+    let settings = endpoint_settings(&connector, endpoint, options)?;
     Ok(settings.connect_with_connector(connector).await?)
 }
 
 /// Connects a channel, and returns once the server's HTTP/2 SETTINGS have arrived. The channel does
-/// not reconnect: after the connection is lost, calls fail with [`Closed`].
+/// not reconnect: after the connection is lost, calls fail with [`Closed`]. The attempt ends after
+/// the dial timeout, or at `end`.
 pub(crate) async fn connect_ready(
     endpoint: &str,
     options: &Options,
+    end: Instant,
 ) -> Result<Channel, ConnectError> {
     let connector = Connector::new(endpoint, options, b"h2")?;
     let settings = endpoint_settings(&connector, endpoint, options)?;
+    let deadline = deadline_after(options.dial_timeout).min(end);
     let is_plain = connector.tls.is_none();
     let (result_sender, answer) = oneshot::channel();
     let reaching = async {
         let channel = settings
-            .connect_with_connector(SingleConnector(Some((connector, result_sender))))
+            .connect_with_connector(SingleConnector(Some((connector, deadline, result_sender))))
             .await?;
         let answer = answer.await.map_err(|_| ConnectError::NoReply)?;
         answer.map_err(|error| if is_plain { explain_missing_tls(error) } else { error })?;
         Ok(channel)
     };
-    tokio::time::timeout(options.dial_timeout, reaching).await.unwrap_or(Err(ConnectError::NoReply))
+    timeout_at(deadline, reaching).await.unwrap_or(Err(ConnectError::NoReply))
 }
 
 fn endpoint_settings(
@@ -192,7 +191,7 @@ fn explain_missing_tls(error: std::io::Error) -> std::io::Error {
 pub(crate) struct Closed;
 
 /// Connector that opens a single connection, and reports when the server has replied.
-struct SingleConnector(Option<(Connector, oneshot::Sender<SettingsResult>)>);
+struct SingleConnector(Option<(Connector, Instant, oneshot::Sender<SettingsResult>)>);
 
 type SingleConnectFuture =
     Pin<Box<dyn Future<Output = Result<TokioIo<FirstFrame<Box<dyn Socket>>>, CallError>> + Send>>;
@@ -209,8 +208,8 @@ impl tower_service::Service<Uri> for SingleConnector {
     fn call(&mut self, _uri: Uri) -> SingleConnectFuture {
         let connection = self.0.take();
         Box::pin(async move {
-            let (connector, result_sender) = connection.ok_or(Closed)?;
-            Ok(TokioIo::new(FirstFrame::new(connector.open().await?, result_sender)))
+            let (connector, deadline, result_sender) = connection.ok_or(Closed)?;
+            Ok(TokioIo::new(FirstFrame::new(connector.open(deadline).await?, result_sender)))
         })
     }
 }
@@ -222,7 +221,8 @@ impl tower_service::Service<Uri> for SingleConnector {
 /// The connection fails, or the response is not 200.
 pub async fn http_get(endpoint: &str, options: &Options, path: &str) -> std::io::Result<String> {
     let other = std::io::Error::other::<ConnectError>;
-    let mut socket = Connector::new(endpoint, options, b"http/1.1").map_err(other)?.open().await?;
+    let connector = Connector::new(endpoint, options, b"http/1.1").map_err(other)?;
+    let mut socket = connector.open(deadline_after(options.dial_timeout)).await?;
     // A response in HTTP/1.0 ends with the connection and has no chunks.
     let request = format!("GET {path} HTTP/1.0\r\nHost: etcd\r\n\r\n");
     socket.write_all(request.as_bytes()).await?;
@@ -241,9 +241,8 @@ pub async fn http_get(endpoint: &str, options: &Options, path: &str) -> std::io:
 /// The connection fails, or the server's certificate is not valid under `options`.
 pub async fn probe(endpoint: &str, options: &Options) -> std::io::Result<()> {
     let connector = Connector::new(endpoint, options, b"h2");
-    let open = connector.map_err(std::io::Error::other::<ConnectError>)?.open();
-    tokio::time::timeout(options.dial_timeout, open).await??;
-    Ok(())
+    let connector = connector.map_err(std::io::Error::other::<ConnectError>)?;
+    connector.open(deadline_after(options.dial_timeout)).await.map(drop)
 }
 
 /// Opens connections to one endpoint, for callers that speak HTTP/2 without a
@@ -266,12 +265,12 @@ impl Dialer {
         (scheme, self.0.target.authority())
     }
 
-    /// Connects and completes the endpoint's TLS handshake. The caller sets a timeout.
+    /// Connects and completes the endpoint's TLS handshake, by `deadline`.
     ///
     /// # Errors
     /// The connection fails, or the server's certificate is not valid under the options.
-    pub async fn dial(&self) -> std::io::Result<Box<dyn Socket>> {
-        self.0.clone().open().await
+    pub async fn dial(&self, deadline: Instant) -> std::io::Result<Box<dyn Socket>> {
+        self.0.clone().open(deadline).await
     }
 }
 
@@ -303,7 +302,7 @@ fn tls_config(options: &Options, protocol: &[u8]) -> Result<ClientConfig, Connec
         _ if options.skip_verify => Arc::new(AcceptAnyServer),
         None => ServerVerifier::of_system(),
         Some(path) => {
-            let trusted = Authorities::new(path, &certificates(path)?);
+            let trusted = Authorities::new(path, &authorities(path)?);
             ServerVerifier::new(trusted.map_err(|why| file_error(path, &why))?)
         }
     };
@@ -323,6 +322,22 @@ fn tls_config(options: &Options, protocol: &[u8]) -> Result<ClientConfig, Connec
     // Each connection verifies the server again, as in Go's client.
     config.resumption = Resumption::disabled();
     Ok(config)
+}
+
+/// Reads the file of the trusted authorities. If that fails, its last content counts: Go reads the
+/// file once, so scripts remove a temporary one while a watch or a lock may still reconnect.
+fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
+    static LAST: Mutex<BTreeMap<PathBuf, Vec<CertificateDer<'static>>>> =
+        Mutex::new(BTreeMap::new());
+    let read = certificates(path);
+    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    match read {
+        Ok(all) => {
+            last.insert(path.to_owned(), all.clone());
+            Ok(all)
+        }
+        Err(error) => last.get(path).cloned().ok_or(error),
+    }
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
@@ -347,6 +362,7 @@ struct Connector {
     tls: Option<Tls>,
     server_name: String,
     proxy: Option<Proxy>,
+    dial_timeout: Duration,
 }
 
 /// A connected socket, with or without TLS.
@@ -367,7 +383,8 @@ impl tower_service::Service<Uri> for Connector {
 
     fn call(&mut self, _uri: Uri) -> ConnectFuture {
         let this = self.clone();
-        Box::pin(async move { this.open().await.map(TokioIo::new) })
+        let deadline = deadline_after(self.dial_timeout);
+        Box::pin(async move { this.open(deadline).await.map(TokioIo::new) })
     }
 }
 
@@ -385,44 +402,29 @@ impl Connector {
         let server_name = options.server_name.clone().unwrap_or_else(|| target.host());
         let proxy = match &target.address {
             Address::Tcp { port, .. } if options.uses_proxy_variables => {
-                Proxy::from_environment(&target.host(), *port, |name| std::env::var(name).ok())
+                Proxy::from_environment(&target.host(), *port, true)
             }
             _ => None,
         };
-        Ok(Connector { target, tls, server_name, proxy })
+        Ok(Connector { target, tls, server_name, proxy, dial_timeout: options.dial_timeout })
     }
 
-    /// A TCP connection to the server, or through a proxy.
-    async fn dial(&self, host: &str, port: u16) -> std::io::Result<TcpStream> {
-        let Some(proxy) = &self.proxy else { return TcpStream::connect((host, port)).await };
-        let through = |error: std::io::Error| {
-            let (host, port) = (&proxy.host, proxy.port);
-            std::io::Error::new(error.kind(), format!("through the proxy {host}:{port}: {error}"))
+    /// Connects and completes the TLS handshake.
+    async fn open(self, deadline: Instant) -> std::io::Result<Box<dyn Socket>> {
+        let (name, dialer) = (&self.server_name, TcpDialer::default());
+        let socket = match (&self.target.address, &self.proxy) {
+            (Address::Unix(path), _) => {
+                let socket = UnixStream::connect(path).await?;
+                return timeout_at(deadline, tls_handshake(socket, name, self.tls)).await?;
+            }
+            (Address::Tcp { .. }, Some(proxy)) => {
+                proxy.dial(dialer, Some(&self.target.authority()), deadline).await?
+            }
+            (Address::Tcp { port, .. }, None) => {
+                dialer.dial(&self.target.host(), *port, deadline).await?
+            }
         };
-        let socket = TcpStream::connect((proxy.host.as_str(), proxy.port)).await;
-        let mut socket = socket.map_err(through)?;
-        let authorization = proxy.authorization.as_deref();
-        let opened = open_tunnel(&mut socket, &self.target.authority(), authorization).await;
-        opened.map_err(through)?;
-        Ok(socket)
-    }
-
-    async fn open(self) -> std::io::Result<Box<dyn Socket>> {
-        match &self.target.address {
-            Address::Tcp { port, .. } => {
-                let socket = self.dial(&self.target.host(), *port).await?;
-                socket.set_nodelay(true)?;
-                // Keepalive probes detect a dead host even without HTTP/2 pings. Go sets the same
-                // options.
-                sockopt::set_socket_keepalive(&socket, true)?;
-                sockopt::set_tcp_keepidle(&socket, TCP_KEEPALIVE)?;
-                sockopt::set_tcp_keepintvl(&socket, TCP_KEEPALIVE)?;
-                tls_handshake(socket, &self.server_name, self.tls).await
-            }
-            Address::Unix(path) => {
-                tls_handshake(UnixStream::connect(path).await?, &self.server_name, self.tls).await
-            }
-        }
+        timeout_at(deadline, tls_handshake(socket, name, self.tls)).await?
     }
 }
 
@@ -432,6 +434,8 @@ async fn tls_handshake<S: Socket + 'static>(
     tls: Option<Tls>,
 ) -> std::io::Result<Box<dyn Socket>> {
     let Some(Tls { config, cert_file: shown }) = tls else { return Ok(Box::new(socket)) };
+    // A certificate names an IPv6 address without its zone.
+    let host = host.split_once('%').map_or(host, |(address, _)| address);
     let name = ServerName::try_from(host.to_owned()).map_err(std::io::Error::other)?;
     let connecting = tokio_rustls::TlsConnector::from(config).connect(name, socket);
     let stream = connecting.await.map_err(|error| explain(&error, shown.as_ref()))?;

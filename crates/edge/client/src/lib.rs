@@ -7,11 +7,9 @@
 mod client_transport;
 mod cluster;
 mod connect;
-pub mod dns;
 mod encrypted;
 mod first_frame;
 mod login;
-mod proxy;
 
 /// Generated stubs.
 pub mod stubs {
@@ -50,7 +48,6 @@ pub use client_transport::ClientTransport;
 pub use cluster::is_transient;
 pub use connect::{ConnectError, Dialer, Socket, UNREACHABLE, http_get, probe};
 pub use login::Login;
-pub use proxy::{basic_authorization, open_tunnel};
 
 use client_transport::TransportKind;
 use cluster::Cluster;

@@ -17,6 +17,9 @@ impl FileStamp {
     pub fn of(path: &Path) -> Option<FileStamp> {
         let data = std::fs::metadata(path).ok()?;
         let (inode, bytes) = (data.ino(), data.size());
-        Some(FileStamp { inode, bytes, seconds: data.mtime(), nanos: data.mtime_nsec() })
+        // A pipe is read once, so a write to it is no change.
+        let (seconds, nanos) =
+            if data.is_file() { (data.mtime(), data.mtime_nsec()) } else { (0, 0) };
+        Some(FileStamp { inode, bytes, seconds, nanos })
     }
 }

@@ -4,26 +4,41 @@
 //! durable, but not the times. Files are created with mode 0600 and directories with 0700, as in
 //! etcd. The crate contains no unsafe code.
 
+mod blocking;
 mod clock;
+mod descriptors;
 mod direct_append;
 mod disk;
 mod file_stamp;
 mod gradual_truncate;
 mod lock;
 mod memory;
+mod read_file;
 mod rng;
 mod scheduling;
+mod signals;
 mod thread_state;
 mod yield_to_io;
 
+pub use blocking::Blocking;
 pub use clock::OsClock;
+pub use descriptors::{descriptor_limit, open_descriptors, spawn_child};
 pub use disk::{OsDisk, OsFile};
 pub use file_stamp::FileStamp;
 pub use memory::memory_limit;
+pub use read_file::read_file;
 pub use rng::OsRng;
 pub use scheduling::{lower_priority, yield_core};
+pub use signals::StopSignals;
 pub use thread_state::{ThreadProbe, ThreadState};
 pub use yield_to_io::wake_after_io;
+
+/// Sets the process up as Go's runtime does (docs/design/go-runtime.md). Every program calls this
+/// first, before it starts a thread.
+pub fn prepare_process() {
+    descriptors::raise_limit();
+    signals::set_default_actions();
+}
 
 #[cfg(test)]
 mod tests;

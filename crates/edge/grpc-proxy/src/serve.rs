@@ -14,11 +14,12 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use mainstay_net::{Http1, Keepalive, Protocol, Rewind, drain_body, serve_http1};
+use mainstay_dial::{TCP_KEEPALIVE, set_tcp_options};
+use mainstay_net::{
+    Http1, Keepalive, Protocol, Rewind, connection_permit, drain_body, serve_http1,
+};
 use mainstay_tls::{ServerTls, run_until_revoked};
 use mainstay_types::limits::{HEADER_BYTES_MAX, RESERVED_FDS, STREAMS_PER_CONNECTION_MAX};
-use rustix::net::sockopt;
-use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -37,8 +38,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const REFUSED_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum concurrent calls of one client. All clients share the connections to the members.
 const STREAMS_MAX: u32 = STREAMS_PER_CONNECTION_MAX / 8;
-/// Idle time after which TCP probes the client.
-const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 /// Interval at which the certificate files are checked for changes.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -118,7 +117,7 @@ impl Proxy {
 /// Returns the maximum number of connections. Each one takes a descriptor, and calls to the cluster
 /// take few.
 fn connections_max() -> usize {
-    let all = getrlimit(Resource::Nofile).current.unwrap_or(u64::from(u32::MAX));
+    let all = mainstay_env_os::descriptor_limit();
     let free = all.saturating_sub(RESERVED_FDS.min(all / 2));
     usize::try_from(free).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS)
 }
@@ -131,7 +130,7 @@ async fn accept(
 ) {
     loop {
         // At the limit, connections wait in the system's queue. (The semaphore is never closed.)
-        let permit = Arc::clone(&permits).acquire_owned().await.ok();
+        let permit = connection_permit(&permits).await.ok();
         match listener.socket.accept().await {
             Ok((socket, remote)) => {
                 let (proxy, listener) = (Rc::clone(&proxy), Rc::clone(&listener));
@@ -155,10 +154,7 @@ async fn handshake(
     socket: TcpStream,
     remote: SocketAddr,
 ) {
-    // Go's default socket options. A connection works without them, so errors are ignored.
-    let _ = socket.set_nodelay(true);
-    let _ = sockopt::set_socket_keepalive(&socket, true)
-        .and_then(|()| sockopt::set_tcp_keepidle(&socket, TCP_KEEPALIVE));
+    set_tcp_options(&socket, TCP_KEEPALIVE);
     let metrics_only = listener.metrics_only;
     let Some(tls) = &listener.tls else {
         return serve_connection(proxy, metrics_only, serving, socket, remote).await;

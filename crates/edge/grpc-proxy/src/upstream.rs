@@ -418,8 +418,9 @@ async fn connect(
     options: &Options,
     pings: Option<bool>,
 ) -> Result<Connected, String> {
+    let deadline = Instant::now() + DIAL_TIMEOUT;
     let connecting = async {
-        let socket = dialer.dial().await.map_err(|e| e.to_string())?;
+        let socket = dialer.dial(deadline).await.map_err(|e| e.to_string())?;
         let mut builder = http2::Builder::new(LocalExecutor);
         builder
             .timer(TokioTimer::new())
@@ -446,7 +447,7 @@ async fn connect(
         };
         Ok((sender, connection as Running))
     };
-    let connected = tokio::time::timeout(DIAL_TIMEOUT, connecting).await;
+    let connected = tokio::time::timeout_at(deadline, connecting).await;
     connected.unwrap_or_else(|_| Err("the member does not answer".to_owned()))
 }
 

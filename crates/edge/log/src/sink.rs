@@ -5,6 +5,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use mainstay_env_os::Blocking;
+
 use crate::Output;
 use crate::backups::{Backups, Compressor};
 
@@ -32,9 +34,9 @@ pub(crate) enum Sink {
 impl Sink {
     pub(crate) fn open(output: &Output, rotation: Option<Rotation>) -> io::Result<Sink> {
         Ok(match output {
-            Output::Stderr => Sink::Writer(Box::new(io::stderr())),
+            Output::Stderr => Sink::Writer(Box::new(Blocking(io::stderr()))),
             // Rust buffers standard output by line, and each write is a whole line.
-            Output::Stdout => Sink::Writer(Box::new(io::stdout())),
+            Output::Stdout => Sink::Writer(Box::new(Blocking(io::stdout()))),
             Output::File(path) => {
                 // With rotation etcd makes the folder. After a failure here, `open` names the path.
                 if let Some(folder) = path.parent().filter(|_| rotation.is_some()) {

@@ -18,6 +18,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::admission::{Admission, AdmissionControl, TLS_BYTES};
 use super::client_stream::ClientStream;
+use super::connection_permit::connection_permit;
 use super::listener::{Acceptor, Listener, ListenerKind};
 use super::rewind::{Protocol, Rewind};
 use super::shutdown::Shutdown;
@@ -173,7 +174,7 @@ async fn accept(
     let mut turn = 0;
     loop {
         accept_loop.admission.wait_for_capacity().await;
-        let Ok(permit) = Arc::clone(&accept_loop.connection_permits).acquire_owned().await else {
+        let Ok(permit) = connection_permit(&accept_loop.connection_permits).await else {
             return;
         };
         let (socket, remote) = match tokio_listener.accept().await {

@@ -17,6 +17,7 @@ mod authority;
 mod cancel;
 mod client_stream;
 mod coalesce;
+mod connection_permit;
 mod fair_queue;
 mod flood_guard;
 mod http1;
@@ -39,11 +40,12 @@ pub use authority::AuthorityFilter;
 pub use cancel::CancelToken;
 pub use client_stream::ClientStream;
 pub use coalesce::CoalescedWrites;
+pub use connection_permit::connection_permit;
 pub use fair_queue::{FairQueue, Flow};
 pub use flood_guard::{FloodGuard, PollTick};
 pub use http1::{Http1, serve_http1};
 pub use keepalive::Keepalive;
-pub use listener::{Acceptor, Listener, ListenerKind, bind_tcp, set_accept_queue};
+pub use listener::{Acceptor, Listener, ListenerKind, bind_tcp};
 pub use ping_policy::{GoAway, PingPolicy};
 pub use raft_handler::{
     InFlightCount, InFlightGuard, RaftBody, RaftHttpHandler, RaftResponse, is_raft,

@@ -4,11 +4,12 @@
 mod tests;
 
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs as _};
+use std::net::{Ipv6Addr, SocketAddr, TcpListener};
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mainstay_dial::{host_and_port, resolve_blocking};
 use mainstay_tls::ServerTls;
 use mainstay_types::url::{Address, Origin};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
@@ -130,8 +131,8 @@ impl Listener {
 /// # Errors
 /// The host is unknown, or the operating system refuses the address.
 pub fn bind_tcp(host: &str, reuse_port: bool) -> io::Result<TcpListener> {
-    let host = if host.starts_with(':') { format!("0.0.0.0{host}") } else { host.to_owned() };
-    let found: Vec<SocketAddr> = host.to_socket_addrs()?.collect();
+    let (host, port) = host_and_port(host)?;
+    let found = resolve_blocking(host, port)?;
     let Some(address) = found.iter().find(|address| address.is_ipv4()).or(found.first()) else {
         return Err(io::Error::new(io::ErrorKind::NotFound, "no such host"));
     };
@@ -147,16 +148,17 @@ pub fn bind_tcp(host: &str, reuse_port: bool) -> io::Result<TcpListener> {
 }
 
 fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
-    if !reuse_port {
-        let socket = TcpListener::bind(address)?;
-        set_accept_queue(&socket)?;
-        return Ok(socket);
-    }
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    // The standard library sets this option too.
+    // Connections of an earlier run must not keep the port.
     sockopt::set_socket_reuseaddr(&socket, true)?;
-    sockopt::set_socket_reuseport(&socket, true)?;
+    if reuse_port {
+        sockopt::set_socket_reuseport(&socket, true)?;
+    }
+    if address.is_ipv6() {
+        // The default is `net.ipv6.bindv6only`, with which 0.0.0.0 would serve no IPv4 client.
+        sockopt::set_ipv6_v6only(&socket, false)?;
+    }
     net::bind(&socket, &address)?;
     set_accept_queue(&socket)?;
     Ok(socket.into())
@@ -169,7 +171,7 @@ fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
 ///
 /// # Errors
 /// The error of the operating system.
-pub fn set_accept_queue(socket: impl AsFd) -> io::Result<()> {
+fn set_accept_queue(socket: impl AsFd) -> io::Result<()> {
     // The kernel uses the smaller of this value and `net.core.somaxconn`.
     Ok(net::listen(socket, i32::MAX)?)
 }

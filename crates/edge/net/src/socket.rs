@@ -43,9 +43,7 @@ impl Socket {
     pub(crate) fn register(&mut self) -> io::Result<()> {
         *self = match std::mem::replace(self, Socket::Lost) {
             Socket::Detached(DetachedSocket::Tcp(stream)) => {
-                // Errors are ignored: a socket that is already closed fails when it is read.
-                let _ = stream.set_nodelay(true);
-                let _ = keep_alive(&stream);
+                mainstay_dial::set_tcp_options(&stream, TCP_KEEPALIVE);
                 Socket::Tcp(TcpStream::from_std(stream)?)
             }
             Socket::Detached(DetachedSocket::Unix(stream)) => {
@@ -81,13 +79,6 @@ impl Socket {
 
 fn not_registered<T>() -> Poll<io::Result<T>> {
     Poll::Ready(Err(io::ErrorKind::NotConnected.into()))
-}
-
-fn keep_alive(stream: &std::net::TcpStream) -> rustix::io::Result<()> {
-    use rustix::net::sockopt;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, TCP_KEEPALIVE)?;
-    sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE)
 }
 
 impl AsyncRead for Socket {

@@ -225,7 +225,7 @@ struct CrlFile {
 impl CrlFile {
     /// Reads one list in DER, or any number of lists in PEM.
     fn read(path: &Path) -> Result<CrlFile, String> {
-        let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
+        let bytes = mainstay_env_os::read_file(path).map_err(|error| error.to_string())?;
         let mut lists = CrlFile { serials: BTreeSet::new(), validity: None };
         if !bytes.trim_ascii_start().starts_with(b"-----BEGIN") {
             lists.add(&bytes)?;

@@ -4,29 +4,28 @@
 use std::net::IpAddr;
 
 use mainstay_certificates::Certificate;
+use mainstay_dial::dns::Dns;
+use mainstay_dial::resolve;
 
 /// Checks a verified certificate against the address of its client. A certificate without addresses
-/// and hosts is valid everywhere. etcd also finds hosts by reverse lookups. Here, only the hosts of
-/// the certificate are looked up, so a certificate with a wildcard is valid everywhere too.
+/// and hosts is valid everywhere.
 ///
 /// # Errors
 /// The error text of Go.
 pub(crate) async fn check(cert: &Certificate, remote: IpAddr) -> Result<(), String> {
     let (addresses, hosts) = (cert.addresses(), cert.dns_names());
-    let is_anywhere = addresses.is_empty() && hosts.is_empty();
-    if is_anywhere || hosts.iter().any(|host| host.starts_with("*.")) {
+    if addresses.is_empty() && hosts.is_empty() {
         return Ok(());
     }
-    if contains_address(cert, remote).await {
-        return Ok(());
-    }
+    let Err(lookup_error) = find_address(cert, remote).await else { return Ok(()) };
     if hosts.is_empty() {
         let named: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         return Err(format!("x509: certificate is valid for {}, not {remote}", named.join(", ")));
     }
     let named: Vec<String> = hosts.iter().map(|host| format!("{host:?}")).collect();
     let named = named.join(" ");
-    Err(format!("tls: \"{remote}\" does not match any of DNSNames [{named}]"))
+    let why = lookup_error.map(|error| format!(" ({error})")).unwrap_or_default();
+    Err(format!("tls: \"{remote}\" does not match any of DNSNames [{named}]{why}"))
 }
 
 /// Checks a certificate that is valid for clients only. A member's certificate contains the address
@@ -40,7 +39,7 @@ pub(crate) async fn check_contained(
     remote: Option<IpAddr>,
 ) -> Result<(), String> {
     if let Some(remote) = remote
-        && contains_address(cert, remote).await
+        && find_address(cert, remote).await.is_ok()
     {
         return Ok(());
     }
@@ -52,21 +51,61 @@ pub(crate) async fn check_contained(
     ))
 }
 
-/// Returns whether a certificate contains an address, directly or as the address of one of its
-/// hosts.
-async fn contains_address(cert: &Certificate, remote: IpAddr) -> bool {
-    let remote = remote.to_canonical();
+/// Result of a search for an address. The error holds the last lookup that failed, if any did.
+type Search = Result<(), Option<String>>;
+
+/// Searches a certificate for an address: directly, by one of the address's names, or among the
+/// addresses of the certificate's hosts.
+async fn find_address(cert: &Certificate, remote: IpAddr) -> Search {
+    let (remote, hosts) = (remote.to_canonical(), cert.dns_names());
     if cert.addresses().contains(&remote) {
-        return true;
+        return Ok(());
     }
-    for host in cert.dns_names().iter().filter(|host| !host.contains('*')) {
-        // A host without an address does not match.
-        let Ok(mut found) = tokio::net::lookup_host((host.as_str(), 0)).await else { continue };
-        if found.any(|address| address.ip().to_canonical() == remote) {
-            return true;
+    if hosts.is_empty() {
+        return Err(None);
+    }
+    // Both run at once, because many networks have no server that answers reverse lookups.
+    let mut backwards = std::pin::pin!(search_backwards(hosts, remote));
+    let mut forwards = std::pin::pin!(search_forwards(hosts, remote));
+    let (backwards, forwards) = tokio::select! {
+        found = &mut backwards => match found {
+            Ok(()) => return Ok(()),
+            Err(error) => (Err(error), forwards.await),
+        },
+        found = &mut forwards => match found {
+            Ok(()) => return Ok(()),
+            Err(error) => (backwards.await, Err(error)),
+        },
+    };
+    backwards.or_else(|first| forwards.map_err(|last| last.or(first)))
+}
+
+async fn search_backwards(hosts: &[String], remote: IpAddr) -> Search {
+    let names = Dns::from_machine().lookup_names(remote).await?;
+    let is_found = names.iter().any(|name| hosts.iter().any(|host| covers(host, name)));
+    if is_found { Ok(()) } else { Err(None) }
+}
+
+/// Returns whether a host of a certificate stands for `name`. As in etcd, and unlike in the check
+/// of a server's name, a wildcard stands for any number of labels.
+fn covers(host: &str, name: &str) -> bool {
+    match host.strip_prefix('*').filter(|domain| domain.starts_with('.')) {
+        Some(domain) => name.ends_with(domain),
+        None => name == host,
+    }
+}
+
+async fn search_forwards(hosts: &[String], remote: IpAddr) -> Search {
+    let mut last_error = None;
+    // `resolve` takes the empty host for this machine.
+    for host in hosts.iter().filter(|host| !host.is_empty() && !host.starts_with("*.")) {
+        match resolve(host, 0).await {
+            Ok(found) if found.iter().any(|one| one.ip().to_canonical() == remote) => return Ok(()),
+            Ok(_) => {}
+            Err(error) => last_error = Some(error.to_string()),
         }
     }
-    false
+    Err(last_error)
 }
 
 #[cfg(test)]
@@ -95,10 +134,24 @@ mod tests {
         assert_eq!(checked(&["10.0.0.1", "127.0.0.1"], here), Ok(()));
         assert_eq!(checked(&["localhost"], here), Ok(()));
         assert_eq!(checked(&["10.0.0.1", "localhost"], here), Ok(()));
-        assert_eq!(checked(&["m1.invalid", "*.etcd.example"], here), Ok(()));
         let text = "x509: certificate is valid for 10.0.0.1, ::1, not 127.0.0.1";
         assert_eq!(checked(&["10.0.0.1", "::1"], here), Err(text.to_owned()));
-        let text = r#"tls: "10.9.8.7" does not match any of DNSNames ["localhost" "m1.invalid"]"#;
-        assert_eq!(checked(&["localhost", "m1.invalid"], [10, 9, 8, 7]), Err(text.to_owned()));
+        let text = r#"tls: "127.0.0.1" does not match any of DNSNames ["*.etcd.example"]"#;
+        assert_eq!(checked(&["*.etcd.example"], here), Err(text.to_owned()));
+    }
+
+    #[test]
+    fn a_wildcard_covers_the_names_below_its_domain() {
+        for (host, name, is_covered) in [
+            ("m1.example", "m1.example", true),
+            ("m1.example", "a.m1.example", false),
+            ("*.example", "m1.example", true),
+            ("*.example", "m1.etcd.example", true),
+            ("*.example", "example", false),
+            ("*.example", "m1.badexample", false),
+            ("*example", "m1.example", false),
+        ] {
+            assert_eq!(covers(host, name), is_covered, "{host} {name}");
+        }
     }
 }

@@ -145,7 +145,8 @@ impl Server {
         // Certificates are read again, because kubeadm renews them.
         let dialer = Dialer::new(&self.url, &self.options);
         let dialer = dialer.map_err(|e| ApiError::Silent(e.to_string()))?;
-        let socket = dialer.dial().await.map_err(|e| ApiError::Silent(e.to_string()))?;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        let socket = dialer.dial(deadline).await.map_err(|e| ApiError::Silent(e.to_string()))?;
         let shaken = handshake(TokioExecutor::new(), TokioIo::new(socket)).await;
         let (sender, connection) = shaken.map_err(|e| ApiError::Silent(e.to_string()))?;
         // The next call notices that the connection has ended.

@@ -26,7 +26,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use tokio::signal::unix::{SignalKind, signal};
+use mainstay_env_os::StopSignals;
 
 use context::{AGENT_ERROR, BACKUP_ERROR, Context};
 use flags::{Flags, USAGE};
@@ -47,6 +47,7 @@ pub(crate) fn say(text: &str) {
 }
 
 fn main() -> ExitCode {
+    mainstay_env_os::prepare_process();
     let args: Vec<String> = std::env::args().skip(1).collect();
     if args == ["crds"] {
         let definitions: Vec<_> = kinds::KINDS.iter().map(kinds::Kind::definition).collect();
@@ -95,18 +96,16 @@ async fn run(context: Context) {
     let agent = tokio::spawn(rounds(Arc::clone(&context), Role::Agent));
     let controller = tokio::spawn(rounds(Arc::clone(&context), Role::Controller));
     let backups = tokio::spawn(rounds(context, Role::Backups));
-    let (term, int) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()));
-    match (term, int) {
-        (Ok(mut term), Ok(mut int)) => {
+    match StopSignals::listen() {
+        Ok(mut signals) => {
             tokio::select! {
-                _ = term.recv() => {}
-                _ = int.recv() => {}
+                _ = signals.recv() => {}
                 _ = agent => say("the agent has ended"),
                 _ = controller => say("the controller has ended"),
                 _ = backups => say("the backups have ended"),
             }
         }
-        _ => say("signals cannot be received"),
+        Err(_) => say("signals cannot be received"),
     }
 }
 

@@ -66,6 +66,7 @@ whether the time of a wrong login tells which users there are. `leases` grants a
 each with a key, that run out in the same second, and tells what others wait while they go.";
 
 fn main() -> ExitCode {
+    mainstay_env_os::prepare_process();
     let args: Vec<String> = std::env::args().skip(1).collect();
     let result = Options::read(&args).and_then(|(command, options)| {
         let runtime = tokio::runtime::Builder::new_current_thread()

@@ -16,16 +16,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use mainstay_cli::args::Line;
-use mainstay_client::dns::{Dns, SrvRecord};
+use mainstay_dial::dns::{Dns, SrvRecord};
+use mainstay_dial::{host_and_port, resolve};
+use mainstay_env_os::StopSignals;
 use mainstay_log::json_strings;
-use mainstay_net::set_accept_queue;
-use signal_hook::consts::{SIGINT, SIGTERM};
-use tokio::net::{TcpListener, lookup_host};
-use tokio::signal::unix::{SignalKind, signal};
+use mainstay_net::bind_tcp;
+use tokio::net::TcpListener;
 
 use crate::commands::GATEWAY;
 use crate::run::end_by;
-use crate::{print_texts, startup_log};
+use crate::{descriptors, print_texts, startup_log};
 use targets::Target;
 
 /// Pause between two dials of an unreachable member, when `--retry-delay` is 0.
@@ -66,11 +66,9 @@ async fn start(line: &Line) -> Result<i32, Box<dyn Error>> {
     let targets = targets(line).await?;
     let address = line.text("listen-addr");
     check_no_loop(address, &targets).await?;
-    let listener = TcpListener::bind(address).await;
-    let listener = listener.map_err(|e| format!("--listen-addr: {address}: {e}"))?;
-    set_accept_queue(&listener)?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let listener = listen(address).map_err(|e| format!("--listen-addr: {address}: {e}"))?;
+    descriptors::monitor()?;
+    let mut signals = StopSignals::listen()?;
     let retry_delay = match line.duration("retry-delay") {
         Duration::ZERO => RETRY_DELAY,
         delay => delay,
@@ -85,9 +83,15 @@ async fn start(line: &Line) -> Result<i32, Box<dyn Error>> {
     }
     tokio::select! {
         never = proxy::run(listener, targets, retry_delay) => match never {},
-        _ = terminate.recv() => Ok(SIGTERM),
-        _ = interrupt.recv() => Ok(SIGINT),
+        signal = signals.recv() => Ok(signal),
     }
+}
+
+/// Opens a listener of the gateway or the gRPC proxy.
+pub(crate) fn listen(address: &str) -> std::io::Result<TcpListener> {
+    let socket = bind_tcp(address, false)?;
+    socket.set_nonblocking(true)?;
+    TcpListener::from_std(socket)
 }
 
 /// Returns the members that `--discovery-srv` finds, or `--endpoints` if it is empty or finds no
@@ -207,7 +211,8 @@ async fn check_no_loop(listens_on: &str, targets: &[Target]) -> Result<(), Strin
 }
 
 async fn addresses(host_port: &str) -> std::io::Result<BTreeSet<IpAddr>> {
-    Ok(lookup_host(host_port).await?.map(|address| address.ip()).collect())
+    let (host, port) = host_and_port(host_port)?;
+    Ok(resolve(host, port).await?.iter().map(|address| address.ip()).collect())
 }
 
 #[cfg(test)]

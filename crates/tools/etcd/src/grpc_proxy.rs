@@ -12,20 +12,19 @@ use std::time::Duration;
 use mainstay_cli::args::Line;
 use mainstay_client::Options;
 use mainstay_config::{Invalid, tls12_suites};
+use mainstay_env_os::StopSignals;
 use mainstay_grpc_proxy::{ConnectionSettings, Listener, Proxy, Resolver, Settings};
 use mainstay_log::{json_strings, level_named};
-use mainstay_net::{Keepalive, bind_tcp};
+use mainstay_net::Keepalive;
 use mainstay_tls::{ServerTls, TlsSettings, TlsVersion};
-use signal_hook::consts::{SIGINT, SIGTERM};
-use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
+use signal_hook::consts::SIGTERM;
 use tokio::task::LocalSet;
 
 use crate::auto_tls::{YEAR, find_or_make};
 use crate::commands::GRPC_PROXY;
-use crate::gateway::{discovered, shown};
+use crate::gateway::{discovered, listen, shown};
 use crate::run::end_by;
-use crate::{print_texts, startup_log};
+use crate::{descriptors, print_texts, startup_log};
 
 /// Runs the proxy until a signal ends it.
 pub(crate) fn run(args: &[OsString]) -> ExitCode {
@@ -126,27 +125,16 @@ async fn start(line: &Line) -> Result<i32, Box<dyn Error>> {
         tracing::warn!("--enable-pprof has no effect: there are no profiles");
     }
 
-    let (mut terminate, mut interrupt) =
-        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    descriptors::monitor()?;
+    let mut signals = StopSignals::listen()?;
     let ended = std::cell::Cell::new(SIGTERM);
-    let stop = async {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => ended.set(SIGINT),
-        }
-    };
+    let stop = async { ended.set(signals.recv().await) };
     tracing::info!(%address, "endpoints.json" = %endpoints, "started gRPC proxy");
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!(%error, "failed to notify systemd for readiness");
     }
     proxy.serve(listeners, serving, stop).await;
     Ok(ended.get())
-}
-
-fn listen(address: &str) -> std::io::Result<TcpListener> {
-    let socket = bind_tcp(address, false)?;
-    socket.set_nonblocking(true)?;
-    TcpListener::from_std(socket)
 }
 
 /// Returns the supported suites of `--listen-cipher-suites`, by the rules of a member's list.

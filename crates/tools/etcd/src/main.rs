@@ -3,6 +3,7 @@
 mod audit;
 mod auto_tls;
 mod commands;
+mod descriptors;
 #[cfg(feature = "failpoints")]
 mod failpoints;
 mod gateway;
@@ -18,10 +19,8 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::net::{IpAddr, UdpSocket};
 use std::process::ExitCode;
-use std::sync::Arc;
 
 use mainstay_config::{Config, Input, Loaded, LogFormat, greeting, load, to_path, to_text};
-use signal_hook::consts::{SIGALRM, SIGIO, SIGUSR1, SIGUSR2, SIGVTALRM, SIGXCPU, SIGXFSZ};
 
 #[global_allocator]
 static ALLOCATOR: mainstay_heap::MiMalloc = mainstay_heap::MiMalloc;
@@ -29,7 +28,7 @@ static ALLOCATOR: mainstay_heap::MiMalloc = mainstay_heap::MiMalloc;
 fn main() -> ExitCode {
     end_on_panic();
     disable_huge_pages();
-    ignore_signals();
+    mainstay_env_os::prepare_process();
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
     match args.first().and_then(|first| first.to_str()) {
         Some("gateway") => return gateway::run(&args),
@@ -59,16 +58,6 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
         Loaded::Run { config, notices } => start(*config, &args, &notices),
-    }
-}
-
-/// Ignores signals that Go programs ignore but that would end this process. Scripts send `USR1`
-/// after a rotation of logs. `XFSZ` reports a file that is too large, and the write fails anyway.
-fn ignore_signals() {
-    for signal in [SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM, SIGIO, SIGXCPU, SIGXFSZ] {
-        // A registered flag replaces the default action. A system without the signal never sends
-        // it.
-        let _ = signal_hook::flag::register(signal, Arc::default());
     }
 }
 

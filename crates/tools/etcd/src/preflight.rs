@@ -11,9 +11,10 @@ use mainstay_config::Config;
 use mainstay_driver::{Bootstrap, Options};
 use mainstay_env::{Disk, File, LockKind, OpenMode};
 use mainstay_env_os::OsDisk;
-use mainstay_types::limits::RESERVED_FDS;
 use mainstay_wal::WalError;
 use tracing::{info, warn};
+
+use crate::descriptors;
 
 /// Checks the process's limits, and pins its memory if `--memory-mlock` is set.
 ///
@@ -21,25 +22,9 @@ use tracing::{info, warn};
 ///
 /// A limit is too low to run a member, or the memory cannot be pinned.
 pub(crate) fn machine(config: &Config) -> Result<(), Box<dyn Error>> {
-    descriptors()?;
+    descriptors::check_limit()?;
+    descriptors::monitor()?;
     if config.system.memory_mlock { pin_memory() } else { Ok(()) }
-}
-
-/// Refuses a process whose limit of open files is hardly above the member's own need.
-///
-/// # Errors
-///
-/// The limit is too low, in etcd's words.
-fn descriptors() -> Result<(), Box<dyn Error>> {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    match limit {
-        Some(limit) if limit <= RESERVED_FDS => Err(format!(
-            "file descriptor limit of etcd process is too low; please set higher (limit {limit}, \
-             recommended more than {RESERVED_FDS})"
-        )
-        .into()),
-        _ => Ok(()),
-    }
 }
 
 /// Pins the member's memory (`--memory-mlock`), so that no page is ever swapped out.

@@ -1,19 +1,17 @@
 //! Boots the member, serves clients and peers, and shuts down.
 
 use std::error::Error;
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mainstay_config::Config;
 use mainstay_driver::{Driver, Handle, StopReason};
-use mainstay_env_os::{OsClock, OsDisk, OsRng};
+use mainstay_env_os::{OsClock, OsDisk, OsRng, StopSignals};
 use mainstay_log::json_strings;
 use mainstay_peer::PeerTransport;
 use mainstay_server::{BoundListeners, LocalMember, Login, RunningServer, Server};
 use mainstay_tls::Expiry;
-use signal_hook::consts::{SIGINT, SIGTERM};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use signal_hook::consts::SIGINT;
 use tokio::sync::watch;
 
 use crate::options::{
@@ -70,7 +68,7 @@ pub(crate) fn run(
         Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), transport.clone())?;
     data_dir_lock.lock_new_folder();
     // Until here a signal ends the process at once, as in etcd: a long boot can be interrupted.
-    let mut signals = Signals::listen()?;
+    let mut signals = StopSignals::listen()?;
     let handle = driver.handle();
     attach(&transport, handle.clone());
     let member = local_member(config, &handle, login.login);
@@ -89,7 +87,7 @@ pub(crate) fn run(
     let serving = server.serve()?;
     announce_listeners(config, &driver, &bound);
     let end = runtime.block_on(async {
-        let end = signals.end(&handle);
+        let end = stop_cause(&mut signals, &handle);
         tokio::pin!(end);
         tokio::select! {
             end = &mut end => return end,
@@ -120,27 +118,11 @@ fn attach(transport: &PeerTransport, handle: Handle) {
     transport.spawn_on_query_thread(Box::new(move || Box::pin(report(second))));
 }
 
-/// Receivers of the signals that end a member.
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl Signals {
-    /// Starts to catch both signals, which then no longer end the process at once.
-    fn listen() -> io::Result<Signals> {
-        let terminate = signal(SignalKind::terminate())?;
-        let interrupt = signal(SignalKind::interrupt())?;
-        Ok(Signals { terminate, interrupt })
-    }
-
-    /// Waits for one of the signals, or until the member ends by itself.
-    async fn end(&mut self, handle: &Handle) -> StopCause {
-        tokio::select! {
-            _ = self.terminate.recv() => StopCause::Signal(SIGTERM),
-            _ = self.interrupt.recv() => StopCause::Signal(SIGINT),
-            reason = handle.stopped() => StopCause::Member(reason),
-        }
+/// Waits for a signal, or until the member ends by itself.
+async fn stop_cause(signals: &mut StopSignals, handle: &Handle) -> StopCause {
+    tokio::select! {
+        signal = signals.recv() => StopCause::Signal(signal),
+        reason = handle.stopped() => StopCause::Member(reason),
     }
 }
 
@@ -229,9 +211,15 @@ impl BoundUrls {
     }
 }
 
-/// Logs where the member listens. Clients are accepted later.
+/// Logs who the member is, and where it listens. Clients are accepted later.
 fn announce_listeners(config: &Config, driver: &Driver, bound: &BoundUrls) {
     let identity = driver.handle().identity();
+    tracing::info!(
+        "cluster-id" = %identity.cluster,
+        "local-member-id" = %identity.member,
+        "{} local member",
+        if driver.is_new() { "starting" } else { "restarting" }
+    );
     tracing::info!(
         "local-member-id" = %identity.member,
         "initial-advertise-peer-urls.json" = %json_strings(texts(&config.initial_advertise_peer_urls)),

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_cli::quote::quote;
 use mainstay_client::{Client, http_get};
+use mainstay_env_os::StopSignals;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -18,7 +19,6 @@ use crate::error::{BAD_FEATURE, Failure, INVALID_INPUT, status_text};
 use crate::kv::prefix_end;
 use crate::output::{print_line, write};
 use crate::session::Session;
-use crate::signals::StopSignals;
 
 /// Load of a check, with etcd's sizes.
 struct Load {
@@ -229,7 +229,7 @@ async fn puts(
     [key, value]: [usize; 2],
     schedule: PutSchedule,
 ) -> Result<Figures, Failure> {
-    let mut stop = StopSignals::listen()?;
+    let mut stop = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
     let (begun, schedule) = (schedule.begun, Arc::new(Mutex::new(schedule)));
     let value = Bytes::from(vec![0; value]);
     let mut putting: JoinSet<Figures> = clients
@@ -251,7 +251,7 @@ async fn puts(
                     *all.errors.entry(error).or_default() += count;
                 }
             }
-            () = stop.recv() => lock().puts_max = 0,
+            _ = stop.recv() => lock().puts_max = 0,
             _ = progress_ticks.tick() => {
                 let percent = lock().percent();
                 if stdout().is_terminal() {

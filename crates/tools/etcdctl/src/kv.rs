@@ -5,6 +5,7 @@ use std::io::Read as _;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
 use bytes::Bytes;
+use mainstay_env_os::Blocking;
 use mainstay_proto::etcdserverpb as pb;
 use pb::range_request::{SortOrder, SortTarget};
 
@@ -170,7 +171,9 @@ pub(crate) fn prefix_end(prefix: &[u8]) -> Bytes {
 pub(crate) async fn put(session: &Session) -> Result<(), Failure> {
     let request = put_request(&session.line, &mut || {
         let mut value = Vec::new();
-        std::io::stdin().read_to_end(&mut value).map_err(|e| Failure::error(e.to_string()))?;
+        Blocking(std::io::stdin())
+            .read_to_end(&mut value)
+            .map_err(|e| Failure::error(e.to_string()))?;
         Ok(value)
     })?;
     let client = session.client().await?;

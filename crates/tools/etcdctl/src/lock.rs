@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_cli::quote::quote;
 use mainstay_client::Client;
+use mainstay_env_os::{StopSignals, spawn_child};
 use mainstay_proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use mainstay_proto::v3lockpb::{LockRequest, LockResponse};
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
@@ -20,7 +21,6 @@ use crate::error::Failure;
 use crate::lease;
 use crate::output::print_error;
 use crate::session::Session;
-use crate::signals::StopSignals;
 
 /// Outcome of one attempt to get the lock.
 enum Attempt {
@@ -40,7 +40,7 @@ pub(crate) async fn lock(session: &Session) -> Result<(), Failure> {
             "lock takes a lock name argument and an optional command to execute",
         ));
     };
-    let mut stop = StopSignals::listen()?;
+    let mut stop = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
     let ttl = Some(session.line.int("ttl")).filter(|ttl| *ttl > 0).unwrap_or(TTL);
     let runs = Cell::new(false);
     with_lease(session, ttl, "session expired", &runs, async |client, lease| {
@@ -48,7 +48,7 @@ pub(crate) async fn lock(session: &Session) -> Result<(), Failure> {
         let mut service = client.lock();
         let held = tokio::select! {
             held = service.lock(request) => held,
-            () = stop.recv() => return Err(Failure::error("context canceled")),
+            _ = stop.recv() => return Err(Failure::error("context canceled")),
         };
         let Some(held) = retryable_reply(session, client, held).await? else {
             return Ok(Attempt::Disconnected);
@@ -154,7 +154,7 @@ async fn run(program: &OsStr, args: &[OsString], held: LockResponse) -> Result<(
         .env("ETCD_LOCK_KEY", OsStr::from_bytes(&held.key))
         .env("ETCD_LOCK_REV", held.header.map_or(0, |header| header.revision).to_string())
         .stdin(Stdio::null());
-    let running = tokio::task::spawn_blocking(move || command.status()).await;
+    let running = tokio::task::spawn_blocking(move || spawn_child(&mut command)?.wait()).await;
     let status = running.map_err(io::Error::other).flatten().map_err(|error| {
         Failure::error(match error.kind() {
             io::ErrorKind::NotFound if !program.as_bytes().contains(&b'/') => {
@@ -194,14 +194,14 @@ pub(crate) async fn elect(session: &Session) -> Result<(), Failure> {
 }
 
 async fn campaign(session: &Session, name: &OsStr, proposal: &OsStr) -> Result<(), Failure> {
-    let mut stop = StopSignals::listen()?;
+    let mut stop = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
     with_lease(session, TTL, "elect: session expired", &Cell::new(false), async |client, lease| {
         let [name, value] = [name, proposal].map(|text| Bytes::copy_from_slice(text.as_bytes()));
         let request = CampaignRequest { name, lease, value };
         let mut service = client.election();
         let elected = tokio::select! {
             elected = service.campaign(request) => elected,
-            () = stop.recv() => return Err(Failure::error("context canceled")),
+            _ = stop.recv() => return Err(Failure::error("context canceled")),
         };
         let elected = retryable_reply(session, client, elected).await?;
         let Some(elected) = elected else { return Ok(Attempt::Disconnected) };
@@ -214,7 +214,7 @@ async fn campaign(session: &Session, name: &OsStr, proposal: &OsStr) -> Result<(
 
 /// Shows the leader of an election, and every later one.
 async fn observe(session: &Session, name: &OsStr) -> Result<(), Failure> {
-    let mut stop = StopSignals::listen()?;
+    let mut stop = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
     let name = Bytes::copy_from_slice(name.as_bytes());
     let listening = async {
         let client = session.client().await?;
@@ -229,7 +229,7 @@ async fn observe(session: &Session, name: &OsStr) -> Result<(), Failure> {
     };
     tokio::select! {
         lost = listening => lost,
-        () = stop.recv() => Ok(()),
+        _ = stop.recv() => Ok(()),
     }
 }
 

@@ -15,7 +15,6 @@ mod mirror;
 mod output;
 mod password;
 mod session;
-mod signals;
 mod snapshot;
 mod txn;
 mod urls;
@@ -35,6 +34,7 @@ use output::print_line;
 use session::Session;
 
 fn main() -> ExitCode {
+    mainstay_env_os::prepare_process();
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
     match run(&args) {
         Ok(()) => ExitCode::SUCCESS,

@@ -6,6 +6,7 @@ mod members;
 use std::io::Write as _;
 use std::time::Duration;
 
+use mainstay_env_os::Blocking;
 use mainstay_proto::prost::Message;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
 use mainstay_types::format_bytes;
@@ -532,7 +533,7 @@ const BROKEN_PIPE: i32 = 128 + 13;
 /// Writes bytes to standard output. If the reader has closed the pipe, the program ends, as etcd's
 /// does. Any other error, such as a full disk, is ignored, also as in etcd.
 pub(crate) fn write(bytes: &[u8]) {
-    let mut out = std::io::stdout().lock();
+    let mut out = Blocking(std::io::stdout().lock());
     let written = out.write_all(bytes).and_then(|()| out.flush());
     if written.is_err_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe) {
         std::process::exit(BROKEN_PIPE);

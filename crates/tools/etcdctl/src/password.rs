@@ -3,6 +3,7 @@
 use std::io::{BufRead as _, Read as _, Write as _};
 use std::os::fd::AsFd;
 
+use mainstay_env_os::Blocking;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use crate::error::Failure;
@@ -66,7 +67,7 @@ pub(crate) fn read_new_password(user: &str) -> Result<String, Failure> {
 /// Returns the first word of standard input (`--interactive=false`).
 pub(crate) fn first_word() -> String {
     let mut word = Vec::new();
-    for byte in std::io::stdin().lock().bytes() {
+    for byte in Blocking(std::io::stdin().lock()).bytes() {
         match byte {
             Ok(b' ' | b'\t' | b'\r') if word.is_empty() => {}
             Ok(byte) if !byte.is_ascii_whitespace() => word.push(byte),

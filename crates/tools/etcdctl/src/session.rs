@@ -4,8 +4,8 @@ use std::future::Future;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mainstay_client::dns::Dns;
 use mainstay_client::{Client, ConnectError, Login, Options, UNREACHABLE};
+use mainstay_dial::dns::Dns;
 
 use crate::error::{BAD_ARGS, BAD_CONNECTION, Failure};
 use crate::flags::{ETCDCTL, GLOBAL};

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::io::BufRead;
 use std::os::unix::ffi::OsStringExt as _;
 
+use mainstay_env_os::Blocking;
 use mainstay_proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
@@ -21,7 +22,7 @@ pub(crate) async fn run(session: &Session) -> Result<(), Failure> {
     if !session.line.args.is_empty() {
         return Err(Failure::bad_args("txn command does not accept argument"));
     }
-    let request = read(&mut std::io::stdin().lock(), session.line.is("interactive"))?;
+    let request = read(&mut Blocking(std::io::stdin().lock()), session.line.is("interactive"))?;
     let client = session.client().await?;
     let answer = client.kv().txn(request).await?.into_inner();
     session.printer.txn(&answer)

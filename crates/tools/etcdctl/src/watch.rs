@@ -7,6 +7,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::pin::pin;
 
 use mainstay_client::Client;
+use mainstay_env_os::{Blocking, spawn_child};
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
 use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc;
@@ -283,7 +284,7 @@ fn create_request(
 
 /// Reads the lines of `watch -i`: `watch [flags] key [end] [-- command]`, or `progress`.
 fn read_lines(commands: &mpsc::Sender<InteractiveCommand>, env: &Environment) {
-    for line in std::io::stdin().lock().split(b'\n') {
+    for line in Blocking(std::io::stdin().lock()).split(b'\n') {
         let Ok(line) = line else { break };
         match interactive(&line, env) {
             Ok(Ok(command)) => {
@@ -348,7 +349,8 @@ async fn run_command(
         print_error(&format!("command [{}] error ({why})", shown.join(" ")));
         Failure::error("")
     };
-    let status = run.status().map_err(|e| failed(e.to_string()))?;
+    let status = spawn_child(&mut run).and_then(|mut child| child.wait());
+    let status = status.map_err(|e| failed(e.to_string()))?;
     match status.code() {
         Some(0) => Ok(()),
         Some(code) => Err(failed(format!("exit status {code}"))),

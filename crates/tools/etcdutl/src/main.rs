@@ -6,15 +6,16 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use mainstay_env_os::OsDisk;
+use mainstay_env_os::{Blocking, OsDisk};
 use mainstay_etcdutl::Context;
 
 fn main() -> ExitCode {
+    mainstay_env_os::prepare_process();
     let mut args = std::env::args_os();
     let called = args.next().unwrap_or_default();
     let args: Vec<OsString> = args.collect();
-    let mut out = std::io::BufWriter::with_capacity(1 << 16, std::io::stdout().lock());
-    let mut log = std::io::stderr();
+    let mut out = std::io::BufWriter::with_capacity(1 << 16, Blocking(std::io::stdout().lock()));
+    let mut log = Blocking(std::io::stderr());
     let mut run = Context::new(Arc::new(OsDisk::new()), &mut out, &mut log);
     let result = mainstay_etcdutl::run(&called, &args, &mut run);
     // A closed standard output does not turn a success into an error.

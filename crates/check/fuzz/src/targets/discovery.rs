@@ -2,7 +2,7 @@
 //! lists.
 
 use mainstay_bootstrap::MemberList;
-use mainstay_client::dns::parse_reply;
+use mainstay_dial::dns::parse_reply;
 
 use crate::Target;
 use crate::pieces::Kind;

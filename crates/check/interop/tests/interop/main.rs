@@ -22,6 +22,7 @@ mod failpoints;
 mod fault;
 mod gateway;
 mod go_clients;
+mod go_runtime;
 mod grpc_proxy;
 mod holes;
 mod jwt;

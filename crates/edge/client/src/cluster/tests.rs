@@ -226,11 +226,12 @@ async fn each_endpoint_has_its_reason() {
         let error = Client::connect_to_any(&endpoints, &options, patience).await.expect_err("none");
         let ConnectError::Unreachable(failed) = error else { panic!("{error}") };
         patience *= 2;
-        if failed[0].1 != ConnectError::NoReply.to_string() || patience > HANG_TIMEOUT {
+        if failed[0].1.contains("refused") || patience > HANG_TIMEOUT {
             break failed;
         }
     };
-    assert_eq!(failed, [(endpoints[0].clone(), "connection refused".to_owned())]);
+    let refused = format!("dial tcp {}: connect: connection refused", endpoints[0]);
+    assert_eq!(failed, [(endpoints[0].clone(), refused)]);
     let wrong = Client::connect_to_any(&["nowhere".to_owned()], &options, HANG_TIMEOUT).await;
     assert!(matches!(wrong, Err(ConnectError::Endpoint(_))), "told at once");
 }

@@ -134,7 +134,7 @@ impl Key {
     pub(super) fn load(options: &JwtOptions) -> Result<Key, TokenOptionError> {
         let read = |path: &Option<std::path::PathBuf>| match path {
             None => Ok(Vec::new()),
-            Some(path) => std::fs::read(path).map_err(|error| {
+            Some(path) => mainstay_env_os::read_file(path).map_err(|error| {
                 TokenOptionError::Options(format!("open {}: {error}", path.display()))
             }),
         };

@@ -1,25 +1,27 @@
 //! Requests to other members: HTTP/1 over TCP or unix sockets, with TLS or without.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::header::PROXY_AUTHORIZATION;
 use http::{Method, Request, Response};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use mainstay_dial::{Proxy, TcpDialer, deadline_after, host_and_port};
 use mainstay_tls::{ClientTls, RevocationGuard, run_until_revoked};
 use mainstay_types::limits::{PEER_IDLE_CONNECTIONS_MAX, PEER_RESPONSE_BYTES_MAX};
 use mainstay_types::url::{Address, Origin};
 use parking_lot::Mutex;
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpSocket, TcpStream, UnixStream};
+use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -108,7 +110,8 @@ impl Dialer {
     /// # Errors
     /// When the peer cannot be reached or is not trusted. The text names the address.
     pub(crate) async fn connect(&self, origin: &Origin) -> io::Result<Connection> {
-        let (io, let_in) = self.open(origin).await?;
+        let proxy = proxy_for(origin);
+        let (io, let_in) = self.open(origin, proxy.as_ref()).await?;
         let (sender, connection) =
             http1::handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
         let task = tokio::task::spawn_local(async move {
@@ -116,30 +119,37 @@ impl Dialer {
                 tracing::debug!(error = %error, "connection to a peer ended");
             }
         });
-        Ok(Connection { sender, task: AbortOnDrop(task) })
+        let forwarder = proxy.filter(|_| !origin.tls).map(|proxy| (proxy, origin.clone()));
+        Ok(Connection { sender, forwarder, task: AbortOnDrop(task) })
     }
 
-    async fn connect_tcp(&self, host_port: &str) -> io::Result<TcpStream> {
-        match self.local_addr {
-            Some(from) => connect_from(from, host_port).await,
-            None => TcpStream::connect(host_port).await,
-        }
+    async fn connect_tcp(&self, origin: &Origin, proxy: Option<&Proxy>) -> io::Result<TcpStream> {
+        let dialer = TcpDialer { local: self.local_addr, keepalive: TCP_KEEPALIVE };
+        let deadline = deadline_after(self.timeout);
+        let (host, port) = host_and_port(origin.host())?;
+        let socket = match proxy {
+            Some(proxy) => proxy.dial(dialer, origin.tls.then(|| origin.host()), deadline).await?,
+            None => dialer.dial(host, port, deadline).await?,
+        };
+        // Errors are ignored: a socket that is closed already fails when it is used.
+        let millis = u32::try_from(self.write_timeout.as_millis()).unwrap_or(u32::MAX);
+        let _ = sockopt::set_tcp_user_timeout(&socket, millis);
+        Ok(socket)
     }
 
     /// Opens a connection. The second value is set if the connection must end when a certificate is
     /// revoked.
-    async fn open(&self, origin: &Origin) -> io::Result<(Box<dyn Io>, Option<RevocationGuard>)> {
+    async fn open(
+        &self,
+        origin: &Origin,
+        proxy: Option<&Proxy>,
+    ) -> io::Result<(Box<dyn Io>, Option<RevocationGuard>)> {
         let named = |error: io::Error| {
             let host = origin.host();
             io::Error::new(error.kind(), format!("dial {host}: {error}"))
         };
         let socket: Box<dyn Io> = match &origin.addr {
-            Address::Tcp(host_port) => {
-                let connecting = tokio::time::timeout(self.timeout, self.connect_tcp(host_port));
-                let socket = connecting.await.map_err(|_| named(timed_out()))?.map_err(named)?;
-                set_socket_options(&socket, self.write_timeout);
-                Box::new(socket)
-            }
+            Address::Tcp(_) => Box::new(self.connect_tcp(origin, proxy).await?),
             Address::Unix(path) => Box::new(UnixStream::connect(path).await.map_err(named)?),
         };
         if !origin.tls {
@@ -167,38 +177,22 @@ impl Dialer {
     }
 }
 
-/// Connects from the address `from`. Peer addresses of another family are skipped.
-async fn connect_from(from: IpAddr, host_port: &str) -> io::Result<TcpStream> {
-    let mut last = io::Error::other("the peer has no address in the family of the local address");
-    for to in tokio::net::lookup_host(host_port).await?.filter(|to| to.is_ipv4() == from.is_ipv4())
-    {
-        let socket = if from.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        socket.bind(SocketAddr::new(from, 0))?;
-        match socket.connect(to).await {
-            Ok(socket) => return Ok(socket),
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
+/// Returns the proxy that the environment names for a peer, as etcd's transport does.
+fn proxy_for(origin: &Origin) -> Option<Proxy> {
+    let Address::Tcp(address) = &origin.addr else { return None };
+    let (host, port) = host_and_port(address).ok()?;
+    Proxy::from_environment(host, port, origin.tls)
 }
 
 fn timed_out() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "i/o timeout")
 }
 
-/// Sets the socket's options. Best effort: a socket that is closed already fails when it is used.
-fn set_socket_options(socket: &TcpStream, write_timeout: Duration) {
-    let lies = u32::try_from(write_timeout.as_millis()).unwrap_or(u32::MAX);
-    let _ = sockopt::set_tcp_user_timeout(socket, lies);
-    let _ = socket.set_nodelay(true);
-    let _ = sockopt::set_socket_keepalive(socket, true)
-        .and_then(|()| sockopt::set_tcp_keepidle(socket, TCP_KEEPALIVE))
-        .and_then(|()| sockopt::set_tcp_keepintvl(socket, TCP_KEEPALIVE));
-}
-
 /// An open connection to a peer.
 pub(crate) struct Connection {
     sender: SendRequest<RequestBody>,
+    /// The proxy that forwards each request, and the peer behind it. `None` in a tunnel.
+    forwarder: Option<(Proxy, Origin)>,
     #[expect(dead_code, reason = "ends the connection with this")]
     task: AbortOnDrop,
 }
@@ -212,6 +206,19 @@ impl Drop for AbortOnDrop {
 }
 
 impl Connection {
+    /// Adds the peer's whole URL and the credentials, if a proxy forwards the request.
+    fn address(&self, mut request: Request<RequestBody>) -> Request<RequestBody> {
+        let Some((proxy, origin)) = &self.forwarder else { return request };
+        // The proxy refuses a request for which one of the two is invalid.
+        if let Ok(url) = format!("{origin}{}", request.uri()).parse() {
+            *request.uri_mut() = url;
+        }
+        if let Some(Ok(value)) = proxy.authorization.as_deref().map(str::parse) {
+            request.headers_mut().insert(PROXY_AUTHORIZATION, value);
+        }
+        request
+    }
+
     /// Sends a request and waits for the head of its response. The body ends with the connection.
     ///
     /// # Errors
@@ -221,7 +228,7 @@ impl Connection {
         request: Request<RequestBody>,
     ) -> hyper::Result<Response<Incoming>> {
         self.sender.ready().await?;
-        self.sender.send_request(request).await
+        self.sender.send_request(self.address(request)).await
     }
 
     /// Sends a request like [`Connection::send`]. The error tells whether the request may have
@@ -231,9 +238,11 @@ impl Connection {
         request: Request<RequestBody>,
     ) -> Result<Response<Incoming>, NoResponse> {
         self.sender.ready().await.map_err(|error| NoResponse::Unsent(to_io_error(error)))?;
-        self.sender.try_send_request(request).await.map_err(|error| match error.message() {
-            Some(_) => NoResponse::Unsent(to_io_error(error.into_error())),
-            None => NoResponse::MaybeSent(to_io_error(error.into_error())),
+        self.sender.try_send_request(self.address(request)).await.map_err(|error| {
+            match error.message() {
+                Some(_) => NoResponse::Unsent(to_io_error(error.into_error())),
+                None => NoResponse::MaybeSent(to_io_error(error.into_error())),
+            }
         })
     }
 }

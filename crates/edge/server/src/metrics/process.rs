@@ -2,6 +2,7 @@
 
 use std::fs;
 
+pub(crate) use mainstay_env_os::descriptor_limit as fd_limit;
 use rustix::process::{Resource, getrlimit};
 
 /// Values from `/proc/self`.
@@ -34,16 +35,11 @@ pub(crate) fn read() -> Option<Process> {
         virtual_bytes,
         // Go shows an unlimited address space as 2^64-1.
         virtual_bytes_max: address_space.unwrap_or(u64::MAX) as f64,
-        open_fds: fs::read_dir("/proc/self/fd").map_or(0, |dir| dir.count() as u64),
+        open_fds: mainstay_env_os::open_descriptors().unwrap_or(0),
         start_seconds: boot_seconds()? + start as f64 / ticks,
         received_bytes,
         transmitted_bytes,
     })
-}
-
-/// Returns the maximum number of open file descriptors.
-pub(crate) fn fd_limit() -> u64 {
-    getrlimit(Resource::Nofile).current.unwrap_or(u64::from(u32::MAX))
 }
 
 fn boot_seconds() -> Option<f64> {

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_cli::duration;
-use mainstay_env_os::OsRng;
+use mainstay_dial::{TCP_KEEPALIVE, TcpDialer, deadline_after, host_and_port, set_tcp_options};
+use mainstay_env_os::{OsRng, descriptor_limit};
+use mainstay_net::connection_permit;
 use mainstay_types::limits::RESERVED_FDS;
-use rustix::net::sockopt;
-use rustix::process::{Resource, getrlimit};
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -25,8 +25,6 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const COPY_BUFFER_BYTES: usize = 16 << 10;
 /// Pause after the system refused to accept a connection.
 const REFUSED_PAUSE: Duration = Duration::from_millis(100);
-/// Idle time after which TCP probes the other end.
-const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
 struct Gateway {
     targets: RefCell<Targets>,
@@ -48,7 +46,7 @@ pub(super) async fn run(
         loop {
             // At the limit, connections wait in the system's queue. (The semaphore is never
             // closed.)
-            let permit = Arc::clone(&permits).acquire_owned().await.ok();
+            let permit = connection_permit(&permits).await.ok();
             match listener.accept().await {
                 Ok((client, _)) => {
                     let gateway = Rc::clone(&gateway);
@@ -69,29 +67,21 @@ pub(super) async fn run(
 
 /// Maximum number of connections. Each one takes two descriptors.
 fn connections_max() -> usize {
-    let all = getrlimit(Resource::Nofile).current.unwrap_or(u64::from(u32::MAX));
+    let all = descriptor_limit();
     let half = all.saturating_sub(RESERVED_FDS.min(all / 2)) / 2;
     usize::try_from(half).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS)
 }
 
 /// Connects to a member.
 pub(super) async fn dial(address: &str) -> io::Result<TcpStream> {
-    let socket = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await??;
-    prepare(&socket);
-    Ok(socket)
-}
-
-/// Sets Go's default socket options. A connection works without them, so errors are ignored.
-fn prepare(socket: &TcpStream) {
-    let _ = socket.set_nodelay(true);
-    let _ = sockopt::set_socket_keepalive(socket, true)
-        .and_then(|()| sockopt::set_tcp_keepidle(socket, TCP_KEEPALIVE));
+    let (host, port) = host_and_port(address)?;
+    TcpDialer::default().dial(host, port, deadline_after(DIAL_TIMEOUT)).await
 }
 
 impl Gateway {
     /// Copies bytes until both ends have closed. Closes the connection when no member is reachable.
     async fn forward(&self, mut client: TcpStream) {
-        prepare(&client);
+        set_tcp_options(&client, TCP_KEEPALIVE);
         let Some(mut member) = self.dial_member().await else { return };
         // The client and the member see any error themselves.
         let _ = copy_bidirectional_with_sizes(

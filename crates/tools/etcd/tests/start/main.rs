@@ -7,6 +7,7 @@
 mod auto_tls;
 mod directory;
 mod gateway;
+mod go_runtime;
 mod grpc_proxy;
 mod http;
 mod kubeadm;

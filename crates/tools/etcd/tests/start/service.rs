@@ -111,7 +111,9 @@ fn signals_without_a_meaning_do_not_end_a_member() {
     command.args(member_flags(&folder));
     let member = Program::start(command);
     let url = member.client_url();
-    for signal in [Signal::USR1, Signal::USR2, Signal::ALARM, Signal::XFSZ] {
+    for signal in
+        [Signal::USR1, Signal::USR2, Signal::ALARM, Signal::XFSZ, Signal::PROF, Signal::POWER]
+    {
         member.signal(signal);
     }
     assert_eq!(get(&url, "/readyz").0, 200);

@@ -7,7 +7,7 @@ use super::program::{Folder, Program, ours};
 
 /// Flags of a single member that encrypts all connections and requires certificates, with a plain
 /// listener for metrics.
-fn flags(folder: &Folder, pki: &Pki) -> Vec<String> {
+pub(crate) fn flags(folder: &Folder, pki: &Pki) -> Vec<String> {
     let at = |name: &str| pki.at(name);
     vec![
         "--name=m1".to_owned(),

@@ -21,12 +21,9 @@ impl Decoder {
     /// Starts the program, whose arguments are separated by spaces.
     pub(super) fn start(command: &OsStr) -> Result<Decoder, Failure> {
         let mut words = command.as_bytes().split(|byte| *byte == b' ').map(OsStr::from_bytes);
-        let mut child = Command::new(words.next().unwrap_or_default())
-            .args(words)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
+        let mut decoder = Command::new(words.next().unwrap_or_default());
+        decoder.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = mainstay_env_os::spawn_child(&mut decoder)
             .map_err(|e| to_failure(format!("stream-decoder {}: {e}", command.display())))?;
         let (to, from) = (child.stdin.take(), child.stdout.take());
         let to = to.expect("it was asked for");

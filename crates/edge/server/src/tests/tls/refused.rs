@@ -146,7 +146,7 @@ fn a_certificate_for_clients_alone_is_a_members_where_it_names_its_place() {
         usage(&[ClientAuth], &["127.0.0.1"]),
         usage(&[ClientAuth], &["m1.invalid", "localhost"]),
     ];
-    let clients = [usage(&[ClientAuth], &[]), usage(&[ClientAuth], &["*.example"])];
+    let (client, elsewhere) = (usage(&[ClientAuth], &[]), usage(&[ClientAuth], &["*.example"]));
     for (servers_only, check_place) in [(true, true), (true, false), (false, true)] {
         let server = start(servers_only, check_place);
         let address = host(&server.peer[0]);
@@ -155,9 +155,8 @@ fn a_certificate_for_clients_alone_is_a_members_where_it_names_its_place() {
             for member in &members {
                 assert!(!is_refused_now(&address, config(member)).await);
             }
-            for client in &clients {
-                assert_eq!(is_refused_now(&address, config(client)).await, servers_only);
-            }
+            assert_eq!(is_refused_now(&address, config(&client)).await, servers_only);
+            assert!(is_refused_now(&address, config(&elsewhere)).await);
         });
     }
     std::fs::remove_dir_all(&dir).expect("removed");

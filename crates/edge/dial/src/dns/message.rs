@@ -1,4 +1,4 @@
-//! DNS messages: encodes a query for SRV records, and parses the reply.
+//! DNS messages: encodes a query for SRV or PTR records, and parses the reply.
 
 use super::SrvRecord;
 
@@ -11,6 +11,8 @@ pub(super) struct DnsReply {
     pub(super) truncated: bool,
     /// SRV records in the reply.
     pub(super) records: Vec<SrvRecord>,
+    /// Names in the PTR records of the reply, each with a final dot.
+    pub(super) names: Vec<String>,
 }
 
 /// The bytes are not a valid message, or the name cannot be queried.
@@ -21,15 +23,17 @@ pub(super) struct Malformed;
 /// Response code for a name that does not exist.
 pub(super) const NAME_ERROR: u8 = 3;
 
-const SRV: u16 = 33;
+/// Kinds of records: the name of an address, and a service.
+pub(super) const PTR: u16 = 12;
+pub(super) const SRV: u16 = 33;
 const INTERNET: u16 = 1;
 /// Length of a message's header.
 const HEADER: usize = 12;
 /// Longest name on the wire (RFC 1035, 2.3.4).
 const NAME_BYTES_MAX: usize = 255;
 
-/// Encodes a recursive query for the SRV records of `name`, which ends with a dot.
-pub(super) fn encode_query(id: u16, name: &str) -> Result<Vec<u8>, Malformed> {
+/// Encodes a recursive query for the records of `name`, which ends with a dot.
+pub(super) fn encode_query(id: u16, name: &str, kind: u16) -> Result<Vec<u8>, Malformed> {
     let mut out = Vec::with_capacity(HEADER + name.len() + 6);
     out.extend(id.to_be_bytes());
     out.extend([1, 0]);
@@ -45,7 +49,7 @@ pub(super) fn encode_query(id: u16, name: &str) -> Result<Vec<u8>, Malformed> {
     if out.len() - HEADER > NAME_BYTES_MAX {
         return Err(Malformed);
     }
-    out.extend(SRV.to_be_bytes());
+    out.extend(kind.to_be_bytes());
     out.extend(INTERNET.to_be_bytes());
     Ok(out)
 }
@@ -71,17 +75,17 @@ pub(super) fn read(message: &[u8]) -> Result<DnsReply, Malformed> {
         reader.skip(4)?;
     }
     let truncated = header[2] & 0x02 != 0;
-    let mut services = Vec::new();
+    let code = header[3] & 0x0f;
+    let mut reply = DnsReply { code, truncated, records: Vec::new(), names: Vec::new() };
     for _ in 0..count(6) {
-        match reader.record() {
-            Ok(Some(service)) => services.push(service),
-            Ok(None) => {}
+        match reader.record(&mut reply) {
+            Ok(()) => {}
             // The rest was cut off, and the query is repeated over TCP.
             Err(Malformed) if truncated => break,
             Err(Malformed) => return Err(Malformed),
         }
     }
-    Ok(DnsReply { code: header[3] & 0x0f, truncated, records: services })
+    Ok(reply)
 }
 
 struct Reader<'a> {
@@ -102,23 +106,22 @@ impl Reader<'_> {
         Ok(u16::from_be_bytes([bytes[0], bytes[1]]))
     }
 
-    /// Parses one record. Returns `None` for other kinds than SRV.
-    fn record(&mut self) -> Result<Option<SrvRecord>, Malformed> {
+    /// Parses one record, and adds it to `reply` if its kind is SRV or PTR.
+    fn record(&mut self, reply: &mut DnsReply) -> Result<(), Malformed> {
         self.name()?;
         let kind = (self.number()?, self.number()?);
         self.skip(4)?;
         let len = usize::from(self.number()?);
         let end = self.at + len;
-        if kind != (SRV, INTERNET) {
-            self.skip(len)?;
-            return Ok(None);
+        match kind {
+            (SRV, INTERNET) => {
+                let (priority, weight, port) = (self.number()?, self.number()?, self.number()?);
+                reply.records.push(SrvRecord { priority, weight, port, target: self.name()? });
+            }
+            (PTR, INTERNET) => reply.names.push(self.name()?),
+            _ => return self.skip(len).map(drop),
         }
-        let (priority, weight, port) = (self.number()?, self.number()?, self.number()?);
-        let target = self.name()?;
-        if self.at != end {
-            return Err(Malformed);
-        }
-        Ok(Some(SrvRecord { priority, weight, port, target }))
+        if self.at == end { Ok(()) } else { Err(Malformed) }
     }
 
     /// Parses a name, and ends it with a dot. Pointers must lead backwards, which excludes endless

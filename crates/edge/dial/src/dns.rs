@@ -1,8 +1,8 @@
-//! DNS client for SRV records (RFC 1035, RFC 2782).
+//! DNS client for SRV and PTR records (RFC 1035, RFC 2782).
 //!
-//! The system's resolver offers no SRV lookup without unsafe code, and a resolver library would add
-//! dozens of crates for two queries. Any host that can reach the port may send a reply, so all data
-//! in it is bounded and checked.
+//! The system's resolver offers no SRV lookup without unsafe code, and returns only one name of an
+//! address. A resolver library would add dozens of crates for two queries. Any host that can reach
+//! the port may send a reply, so all data in it is bounded and checked.
 
 mod conf;
 mod message;
@@ -10,13 +10,14 @@ mod message;
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher as _, Hasher as _};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use mainstay_types::limits::DNS_UDP_ANSWER_BYTES_MAX;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
+use crate::hosts::Hosts;
 use conf::Conf;
 use message::{DnsReply, Malformed};
 
@@ -81,8 +82,8 @@ impl Dns {
     pub async fn lookup_srv(&self, name: &str) -> Result<Vec<SrvRecord>, String> {
         let mut last = (Failure::NoSuchHost, None);
         for full in self.conf.full_names(name) {
-            match self.query_all(&full).await {
-                Ok(mut found) => {
+            match self.query_all(&full, message::SRV).await {
+                Ok(DnsReply { records: mut found, .. }) => {
                     found.sort_by_key(|one| (one.priority, u16::MAX - one.weight));
                     return if found.iter().all(|one| is_host(&one.target)) {
                         Ok(found)
@@ -94,10 +95,23 @@ impl Dns {
                 Err(failure) => last = failure,
             }
         }
-        Err(match last {
-            (why, Some(server)) => format!("lookup {name} on {server}: {why}"),
-            (why, None) => format!("lookup {name}: {why}"),
-        })
+        Err(describe(name, last))
+    }
+
+    /// Returns all names of an address, without final dots: those in `/etc/hosts`, or else those in
+    /// its PTR records.
+    ///
+    /// # Errors
+    /// The address has no name, or no server replies. The texts are those of Go's resolver.
+    pub async fn lookup_names(&self, address: IpAddr) -> Result<Vec<String>, String> {
+        let mut names = Hosts::from_machine().names(address);
+        if names.is_empty() {
+            let full = reverse_name(address);
+            let reply = self.query_all(&full, message::PTR).await;
+            names = reply.map_err(|failure| describe(&full, failure))?.names;
+            names.retain(|name| is_host(name));
+        }
+        Ok(names.iter().map(|name| name.strip_suffix('.').unwrap_or(name).to_owned()).collect())
     }
 
     /// Returns the client endpoints in the records of `domain`, those with TLS first. `suffix` is
@@ -138,11 +152,15 @@ impl Dns {
     }
 
     /// Queries all servers in turn, in several rounds, until one gives a definite result.
-    async fn query_all(&self, full: &str) -> Result<Vec<SrvRecord>, (Failure, Option<SocketAddr>)> {
+    async fn query_all(
+        &self,
+        full: &str,
+        kind: u16,
+    ) -> Result<DnsReply, (Failure, Option<SocketAddr>)> {
         let mut last = (Failure::NoSuchHost, None);
         for _ in 0..self.conf.attempts {
             for &server in &self.conf.servers {
-                match self.query_server(server, full).await {
+                match self.query_server(server, full, kind).await {
                     Ok(found) => return Ok(found),
                     // A server that knows that the name does not exist ends the search.
                     Err(Failure::NoSuchHost) => return Err((Failure::NoSuchHost, Some(server))),
@@ -157,21 +175,44 @@ impl Dns {
         &self,
         server: SocketAddr,
         full: &str,
-    ) -> Result<Vec<SrvRecord>, Failure> {
+        kind: u16,
+    ) -> Result<DnsReply, Failure> {
         // A forged reply must guess this random id and the port that the system chose.
         let id = (RandomState::new().build_hasher().finish() & 0xffff) as u16;
-        let question = message::encode_query(id, full)?;
+        let question = message::encode_query(id, full, kind)?;
         let answer = timeout(self.conf.timeout, query_udp(server, id, &question)).await;
         let mut answer = answer.map_err(|_| Failure::Timeout)??;
         if answer.truncated {
             let whole = timeout(self.conf.timeout, query_tcp(server, id, &question)).await;
             answer = whole.map_err(|_| Failure::Timeout)??;
         }
+        let count = if kind == message::SRV { answer.records.len() } else { answer.names.len() };
         match answer.code {
-            0 if answer.records.is_empty() => Err(Failure::NoSuchHost),
-            0 => Ok(answer.records),
+            0 if count == 0 => Err(Failure::NoSuchHost),
+            0 => Ok(answer),
             message::NAME_ERROR => Err(Failure::NoSuchHost),
             _ => Err(Failure::Misbehaving),
+        }
+    }
+}
+
+fn describe(name: &str, failure: (Failure, Option<SocketAddr>)) -> String {
+    match failure {
+        (why, Some(server)) => format!("lookup {name} on {server}: {why}"),
+        (why, None) => format!("lookup {name}: {why}"),
+    }
+}
+
+/// Returns the name under which the PTR records of an address are kept (RFC 3596, 2.5).
+fn reverse_name(address: IpAddr) -> String {
+    match address {
+        IpAddr::V4(address) => {
+            let [a, b, c, d] = address.octets();
+            format!("{d}.{c}.{b}.{a}.in-addr.arpa.")
+        }
+        IpAddr::V6(address) => {
+            let digits = format!("{:032x}", address.to_bits());
+            digits.chars().rev().flat_map(|digit| [digit, '.']).collect::<String>() + "ip6.arpa."
         }
     }
 }

@@ -1,5 +1,5 @@
-//! HTTP proxies between a client and its server: reads `HTTPS_PROXY` and `NO_PROXY` as Go's gRPC
-//! does, and opens tunnels.
+//! HTTP proxies between a client and its server: reads `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`
+//! as Go does, and opens tunnels.
 
 use std::io;
 use std::net::IpAddr;
@@ -7,6 +7,10 @@ use std::net::IpAddr;
 use mainstay_types::base64;
 use mainstay_types::url::split_authority;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
+
+use crate::dialer::TcpDialer;
 
 /// Maximum length of the response head to `CONNECT`.
 const HEAD_BYTES_MAX: usize = 16 << 10;
@@ -14,34 +18,70 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 /// Address of a proxy, and the credentials for it.
 #[derive(Clone, PartialEq, Eq)]
 #[cfg_attr(test, derive(Debug))]
-pub(crate) struct Proxy {
-    pub(crate) host: String,
-    pub(crate) port: u16,
+pub struct Proxy {
+    /// Host without brackets.
+    pub host: String,
+    /// Port of the proxy.
+    pub port: u16,
     /// Value of `Proxy-Authorization`.
-    pub(crate) authorization: Option<String>,
+    pub authorization: Option<String>,
 }
 
 impl Proxy {
-    /// Returns the proxy for a server from the environment, which `variable` reads.
+    /// Returns the proxy for a server: that of `HTTPS_PROXY` for a `tunnel`, else of `HTTP_PROXY`.
     ///
-    /// Go's gRPC always uses a tunnel. So `HTTPS_PROXY` applies to all servers, with and without
-    /// TLS, and `HTTP_PROXY` to none.
-    pub(crate) fn from_environment(
-        host: &str,
-        port: u16,
+    /// Go's gRPC always uses a tunnel. Go's HTTP client uses one for servers with TLS.
+    pub fn from_environment(host: &str, port: u16, tunnel: bool) -> Option<Proxy> {
+        Proxy::from_variables((host, port), tunnel, |name| std::env::var(name).ok())
+    }
+
+    /// Connects to the proxy, and requests a tunnel to the server `tunnel_to`, if that is set.
+    ///
+    /// # Errors
+    /// The proxy cannot be reached, or refuses the tunnel. The kind is `Other`, because the error
+    /// says nothing about the server.
+    pub async fn dial(
+        &self,
+        dialer: TcpDialer,
+        tunnel_to: Option<&str>,
+        deadline: Instant,
+    ) -> io::Result<TcpStream> {
+        let Proxy { host, port, authorization } = self;
+        let opening = async {
+            let mut socket = dialer.dial(host, *port, deadline).await?;
+            if let Some(server) = tunnel_to {
+                let tunnel = open_tunnel(&mut socket, server, authorization.as_deref());
+                timeout_at(deadline, tunnel).await??;
+            }
+            Ok(socket)
+        };
+        opening.await.map_err(|error: io::Error| {
+            io::Error::other(format!("through the proxy {host}:{port}: {error}"))
+        })
+    }
+
+    fn from_variables(
+        (host, port): (&str, u16),
+        tunnel: bool,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Option<Proxy> {
         let any = |names: [&str; 2]| {
             names.iter().find_map(|name| variable(name).filter(|value| !value.is_empty()))
         };
-        let proxy = Proxy::parse(&any(["HTTPS_PROXY", "https_proxy"])?)?;
+        let names =
+            if tunnel { ["HTTPS_PROXY", "https_proxy"] } else { ["HTTP_PROXY", "http_proxy"] };
+        let proxy = Proxy::parse(&any(names)?)?;
         let excluded = any(["NO_PROXY", "no_proxy"]).unwrap_or_default();
         Some(proxy).filter(|_| !is_excluded(host, port, &excluded))
     }
 
-    /// Parses a URL, which may lack `http://`.
+    /// Parses a URL, which may lack `http://`. A proxy for SOCKS is not used, so that servers that
+    /// can be reached without it still are.
     fn parse(text: &str) -> Option<Proxy> {
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
+        if scheme.starts_with("socks") {
+            return None;
+        }
         let (user, host_port, _) = split_authority(rest);
         let usual = if scheme == "https" { 443 } else { 80 };
         let (host, port) = host_and_port(host_port);
@@ -188,7 +228,7 @@ mod tests {
     #[test]
     fn the_environment_names_the_proxy() {
         let of = |https: &str, lower: &str, host: &str| {
-            Proxy::from_environment(host, 2379, |name| match name {
+            Proxy::from_variables((host, 2379), true, |name| match name {
                 "HTTPS_PROXY" => Some(https.to_owned()),
                 "https_proxy" => Some(lower.to_owned()),
                 "NO_PROXY" => Some("10.0.0.0/8".to_owned()),
@@ -204,6 +244,7 @@ mod tests {
         assert_eq!(of("http://me:se%63ret@[::1]/x", "", "a"), {
             proxy("::1", 80, Some("Basic bWU6c2VjcmV0"))
         });
+        assert_eq!(of("socks5://p:1080", "", "a.b"), None);
         assert_eq!(of("https://p", "", "a.b"), proxy("p", 443, None));
         for (https, host) in [("", "a"), ("p:x", "a"), ("http://", "a"), ("p:1", "10.1.2.3")] {
             assert_eq!(of(https, "", host), None, "{https:?} {host}");
