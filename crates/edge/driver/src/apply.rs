@@ -4,6 +4,7 @@
 //! the view, and passes the events to the watchers. Only then the reply slots are filled. So a
 //! client that has its reply finds the change in every view loaded afterwards.
 
+mod changes;
 mod compaction;
 pub(crate) mod compaction_hashes;
 pub(crate) mod handle;
@@ -246,17 +247,20 @@ impl Applier {
             shared.leases.promote(term, self.machine.leases().leases(), extend);
         }
         if effects.membership_changed {
-            shared.membership.store(Arc::clone(self.machine.membership()));
+            let before = shared.membership.swap(Arc::clone(self.machine.membership()));
+            changes::log_version(before.version(), self.machine.membership().version());
         }
         if let Some(change) = effects.conf_change {
             self.membership_changed(*change);
         }
         if effects.alarms_changed {
-            shared.alarms.store(Arc::clone(self.machine.alarms()));
+            let before = shared.alarms.swap(Arc::clone(self.machine.alarms()));
+            changes::log_alarms(&before, self.machine.alarms());
             // An alarm is a risk beside some versions of etcd.
             shared.update_transport();
         }
         if effects.raise_nospace {
+            tracing::warn!("message exceeded backend quota; raising alarm");
             shared.propose_alarm(AlarmAction::Activate, shared.quota_alarm());
         }
         if let Some(change) = effects.tokens {

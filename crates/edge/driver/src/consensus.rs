@@ -82,6 +82,8 @@ pub(crate) struct Consensus {
     /// Newest mark sent to the log, and newest mark reported as persisted.
     marks: (Mark, Mark),
     read_ctx: u64,
+    /// Tick since which reads have waited without a confirmation or a warning.
+    reads_waiting_since: Option<Duration>,
     /// Reads of the current turn.
     new_reads: Vec<ReadReplySender>,
     /// Reads that wait for raft to confirm the leader, by context.
@@ -98,6 +100,7 @@ pub(crate) struct Consensus {
     advance_due: bool,
     /// Leader and term last logged.
     last_logged_leader: (MemberId, Term),
+    last_logged_role: Option<(Role, Term)>,
     /// Whether the last turn was left out, see `is_backlogged`.
     was_backlogged: bool,
     /// Whether the member is stopping.
@@ -132,6 +135,7 @@ impl Consensus {
             only_member_since: None,
             marks: (Mark(0), Mark(0)),
             read_ctx: 0,
+            reads_waiting_since: None,
             new_reads: Vec::new(),
             unconfirmed_reads: BTreeMap::new(),
             unapplied_reads: BTreeMap::new(),
@@ -140,6 +144,7 @@ impl Consensus {
             outgoing_snapshots: BTreeMap::new(),
             advance_due,
             last_logged_leader: (MemberId::NONE, Term(0)),
+            last_logged_role: None,
             was_backlogged: false,
             stopping: false,
         }
@@ -372,6 +377,7 @@ impl Consensus {
         self.count_late_heartbeats(now);
         self.feed(Input::Tick);
         self.drop_cancelled_reads();
+        self.warn_of_slow_reads(now);
         self.shared.stats.unapplied_bytes.set(self.member.memory().unapplied as i64);
         // After a pause (SIGSTOP, a stalled machine) missed ticks are not made up for, because they
         // would only trigger elections.
@@ -386,6 +392,7 @@ impl Consensus {
 
     fn publish_status(&mut self) {
         let status = self.member.status();
+        self.log_role(status.role, status.term);
         let atomics = &self.shared.status;
         let leader = status.leader.unwrap_or(MemberId::NONE);
         atomics.term.store(status.term.0, Ordering::Release);

@@ -167,6 +167,10 @@ impl Handle {
         let answer = self.within_timeout(started, answer).await;
         if answer == Err(RequestError::Timeout) {
             self.shared.stats.slow_read_indexes.inc();
+            tracing::warn!(
+                timeout = ?self.request_timeout(),
+                "timed out waiting for read index response (local node might have slow network)"
+            );
         }
         answer?
     }

@@ -28,6 +28,7 @@ mod holes;
 mod jwt;
 mod kill;
 mod kubeadm;
+mod log_texts;
 mod member_state;
 mod memory;
 mod metrics;

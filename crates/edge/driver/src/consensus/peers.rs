@@ -126,7 +126,35 @@ impl Consensus {
         }
     }
 
+    /// Logs a new role or term, in the words of etcd's raft.
+    pub(super) fn log_role(&mut self, role: Role, term: Term) {
+        let before = self.last_logged_role.replace((role, term));
+        if before == Some((role, term)) {
+            return;
+        }
+        let me = self.shared.identity.member;
+        let name = match role {
+            Role::Follower => "follower",
+            Role::PreCandidate => "pre-candidate",
+            Role::Candidate => "candidate",
+            Role::Leader => "leader",
+        };
+        if let Some((Role::Follower, earlier)) = before
+            && role != Role::Follower
+        {
+            tracing::info!("{me} is starting a new election at term {earlier}");
+        }
+        // Within its term, a leader gives up only without a quorum, or after its own removal.
+        if before == Some((Role::Leader, term))
+            && self.shared.membership.load().voters().contains(&me)
+        {
+            tracing::warn!("{me} stepped down to follower since quorum is not active");
+        }
+        tracing::info!("{me} became {name} at term {term}");
+    }
+
     pub(super) fn leader_changed(&mut self, role: Role, leader: MemberId, term: Term) {
+        self.log_role(role, term);
         let (before, before_term) = std::mem::replace(&mut self.last_logged_leader, (leader, term));
         let me = self.shared.identity.member;
         let atomics = &self.shared.status;

@@ -1,6 +1,8 @@
 //! The part of consensus that deals with linearizable reads (docs/design/reads.md), and with
 //! callers that wait for a commit.
 
+use std::time::Duration;
+
 use mainstay_member::Input;
 use mainstay_raft::Role;
 use mainstay_types::{Index, Term};
@@ -8,6 +10,9 @@ use mainstay_types::{Index, Term};
 use super::Consensus;
 use crate::consensus::command::{ReadReplySender, reply_all};
 use crate::request::RequestError;
+
+/// Time without a confirmation after which waiting reads are logged (etcd's `readIndexRetryTime`).
+const SLOW_READ: Duration = Duration::from_millis(500);
 
 impl Consensus {
     /// Asks raft to confirm the leader, once for all reads of this turn.
@@ -21,6 +26,7 @@ impl Consensus {
 
     /// Confirms the reads of `ctx` and of all earlier contexts, because raft confirms in order.
     pub(super) fn read_confirmed(&mut self, ctx: u64, index: Index) {
+        self.reads_waiting_since = None;
         let later = self.unconfirmed_reads.split_off(&(ctx + 1));
         for (_, mut slots) in std::mem::replace(&mut self.unconfirmed_reads, later) {
             reply_all(slots.extract_if(.., |slot| !slot.needs_view), &Ok(()));
@@ -63,6 +69,23 @@ impl Consensus {
         let asking = std::mem::take(&mut self.unconfirmed_reads).into_values();
         let waiting = std::mem::take(&mut self.unapplied_reads).into_values();
         reply_all(asking.chain(waiting).flatten(), &Err(error.clone()));
+    }
+
+    /// Warns in etcd's words while the leader confirms no read. The member repeats the request.
+    pub(super) fn warn_of_slow_reads(&mut self, now: Duration) {
+        let Some(&oldest) = self.unconfirmed_reads.keys().next() else {
+            self.reads_waiting_since = None;
+            return;
+        };
+        let since = self.reads_waiting_since.get_or_insert(now);
+        if now >= *since + SLOW_READ {
+            *since = now;
+            tracing::warn!(
+                "sent-request-id" = oldest,
+                "retry-timeout" = ?SLOW_READ,
+                "waiting for ReadIndex response took too long, retrying"
+            );
+        }
     }
 
     /// Drops reads whose callers gave up. Without a leader no reply would ever remove them.

@@ -203,10 +203,12 @@ async fn health_problem<M: MemberApi>(member: &M, asked: &HttpRequest) -> Option
             AlarmType::None => "UNKNOWN",
         };
         if !excluded.iter().any(|excluded| excluded == name) {
+            tracing::warn!(alarm = name, "serving /health false due to an alarm");
             return Some(format!("ALARM {name}"));
         }
     }
     if !serializable && member.raft_status().leader == MemberId::NONE {
+        tracing::warn!("serving /health false; no leader");
         return Some("RAFT NO LEADER".to_owned());
     }
     // Older manifests use the serializable check as their liveness probe.
@@ -217,5 +219,6 @@ async fn health_problem<M: MemberApi>(member: &M, asked: &HttpRequest) -> Option
         return Some(format!("RANGE ERROR:{why}"));
     }
     let failed = read(member, serializable).await.err()?;
+    tracing::warn!(error = failed, "serving /health false; Range fails");
     Some(format!("RANGE ERROR:{failed}"))
 }

@@ -286,6 +286,7 @@ impl<M: MemberApi> Services<M> {
         // The alarm blocks all writes, so only callers with permission for the request may raise
         // it.
         self.authorize(caller, request.clone()).await?;
+        tracing::warn!("quota-size-bytes" = quota, "message exceeded backend quota; raising alarm");
         let alarm = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Activate.into(),
             member_id: self.member().identity().member.0,
