@@ -167,12 +167,20 @@ impl Handle {
         let answer = self.within_timeout(started, answer).await;
         if answer == Err(RequestError::Timeout) {
             self.shared.stats.slow_read_indexes.inc();
+            self.warn_of_read_timeout();
+        }
+        answer?
+    }
+
+    /// Logs etcd's warning, at most once a second. Thousands of reads may time out together.
+    fn warn_of_read_timeout(&self) {
+        let second = self.shared.clock.now().as_secs();
+        if self.shared.status.read_timeout_logged_at.swap(second, Ordering::Relaxed) != second {
             tracing::warn!(
                 timeout = ?self.request_timeout(),
                 "timed out waiting for read index response (local node might have slow network)"
             );
         }
-        answer?
     }
 
     /// Returns once the log has persisted everything that raft gave it before this call. Health

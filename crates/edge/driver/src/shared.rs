@@ -282,6 +282,8 @@ pub(crate) struct AtomicStatus {
     /// Bytes of peers' messages that wait for the consensus thread.
     pub(crate) inbox_bytes: AtomicUsize,
     pub(crate) proposals_failed: AtomicU64,
+    /// Second of the member's clock in which the timeout of a read was last logged.
+    pub(crate) read_timeout_logged_at: AtomicU64,
 }
 
 /// Request ids (semantics 10.13): 2 bytes of the member id, 5 bytes of the start

@@ -31,6 +31,14 @@ impl AutoCompactor {
         AutoCompactor { mode, due, earliest, samples: VecDeque::new(), last: 0 }
     }
 
+    /// Returns the mode as etcd's log names it.
+    pub(crate) fn mode_name(&self) -> &'static str {
+        match self.mode {
+            AutoCompaction::Periodic(_) => "periodic",
+            AutoCompaction::Revision(_) => "revision",
+        }
+    }
+
     /// Returns the revision to compact to, if a compaction is due and this member `leads`.
     pub(crate) fn run(&mut self, now: Duration, revision: i64, leads: bool) -> Option<i64> {
         if self.due.is_some_and(|due| now < due) {

@@ -139,7 +139,7 @@ impl BackgroundTasks {
         let Some(compactor) = &mut self.compactor else { return };
         let (now, revision) = (self.shared.clock.now(), self.shared.view.load().revision());
         let Some(revision) = compactor.run(now, revision, leads) else { return };
-        tracing::info!(revision, "starting auto compaction");
+        tracing::info!(revision, "starting auto {} compaction", compactor.mode_name());
         self.shared.propose_unacknowledged(pb::InternalRaftRequest {
             compaction: Some(pb::CompactionRequest { revision, physical: false }),
             ..Default::default()
