@@ -96,8 +96,6 @@ pub const WATCH_WAKES_PER_BATCH: usize = 16;
 pub const WATCH_EVENTS_PER_YIELD: usize = 256;
 /// Distinct revisions in one catch-up response (etcd, `watchBatchMaxRevs`).
 pub const WATCH_CATCHUP_REVISIONS_MAX: usize = 1_000;
-/// Watchers of one stream (ours).
-pub const WATCHERS_PER_STREAM_MAX: usize = 1 << 20;
 
 /// Bytes of one blob of a snapshot stream (etcd, `snapshotSendBufferSize`).
 pub const SNAPSHOT_BLOB_BYTES: usize = 32 * 1024;
@@ -134,14 +132,35 @@ pub const STREAM_COALESCED_FRAME_BYTES_MAX: usize = 14 * 1024;
 pub const UNRESERVED_EXPANSION_MAX: usize = 16;
 /// Output that a connection buffers within one poll before it writes to the socket (ours).
 pub const CONNECTION_WRITE_BUFFER_BYTES_MAX: usize = 128 * 1024;
-/// JSON of incomplete gateway requests that all shards together keep in memory, in bytes (ours;
-/// etcd has no limit).
-pub const GATEWAY_JSON_BYTES_MAX: usize = 32 << 20;
 /// Maximum length of a response in bytes (etcd, `maxSendBytes`).
 pub const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
-/// Incomplete gRPC messages that all shards together keep in memory, in bytes (ours; etcd has no
-/// limit).
+/// Large messages that trusted connections send at the same time, in bytes (ours; etcd has no
+/// limit). Only the first message of a connection counts. Further connections wait.
 pub const MESSAGES_UNFINISHED_BYTES_MAX: usize = 256 << 20;
+/// Large messages that arrive beside another one of their connection, in bytes (ours). They cannot
+/// wait, because the frames of all messages of a connection are mixed.
+pub const MESSAGES_INTERLEAVED_BYTES_MAX: u64 = 2 << 30;
+/// Length in bytes up to which a message is read without a reservation (ours).
+pub const SMALL_MESSAGE_BYTES_MAX: usize = 32 << 10;
+/// Time for which a client may hold memory without progress while others wait for it (ours).
+pub const STALL_SECONDS_MAX: u64 = 5;
+/// Received bytes that count as progress (ours): one frame of HTTP/2.
+pub const PROGRESS_BYTES: usize = 16 << 10;
+/// Time limit for a TLS handshake in seconds (etcd 3.7.1, CVE-2026-73500).
+pub const HANDSHAKE_SECONDS_MAX: u64 = 10;
+/// Time limit for the first bytes of a client and for the head of an HTTP/1 request (etcd).
+pub const HEADER_SECONDS_MAX: u64 = 300;
+/// Fields in the head of an HTTP/1 request (ours; Go limits only the bytes).
+pub const HEADER_FIELDS_MAX: usize = 1_024;
+/// Unread bytes of all calls of an HTTP/2 connection (ours; grpc-go has no limit). h2 ends a
+/// connection whose small unread frames would fill half of this at 256 bytes each. So the window
+/// has room for one stream's window, 1 MiB, of the smallest messages.
+pub const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
+/// Connections that a listener accepts beyond its limit (ours). Probes among them are answered, and
+/// the others wait.
+pub const SPARE_CONNECTIONS: usize = 16;
+/// Connections of the metrics listeners if there are few file descriptors (ours).
+pub const METRICS_CONNECTIONS_MIN: u64 = 16;
 /// Largest header block of a request in bytes (ours; Go: 1 MiB for HTTP, 16 MiB for gRPC).
 pub const HEADER_BYTES_MAX: usize = 64 * 1024;
 /// Unread part of a request body that is read after the response, so that the connection can stay
@@ -165,16 +184,14 @@ pub const PEER_CONNECTIONS_MIN: u64 = 64;
 /// Connections from other members if there are many file descriptors (ours).
 pub const PEER_CONNECTIONS_MAX: u64 = 1_024;
 
-/// Untrusted client connections, which have not made a successful call yet (ours; etcd has no
-/// limit). Peer connections have a separate limit of the same size.
-pub const UNTRUSTED_CONNECTIONS_MAX: usize = 2_048;
-/// Memory that all untrusted connections may use together, in bytes (ours).
+/// Untrusted client connections, most of which are idle (ours; etcd has no limit). Peer connections
+/// have a separate limit of the same size.
+pub const UNTRUSTED_CONNECTIONS_MAX: usize = 65_536;
+/// Memory for the handshakes and requests of all untrusted connections, in bytes (ours). Their large
+/// messages have as much again.
 pub const UNTRUSTED_BYTES_MAX: usize = 32 << 20;
-/// Estimated memory of a new untrusted connection, in bytes (ours): its socket, and half a
-/// handshake.
-pub const UNTRUSTED_CONNECTION_BYTES: usize = 8 << 10;
-/// Data of an untrusted connection that is still read when little memory is left, in bytes (ours).
-/// Enough for a few calls.
+/// Memory that an untrusted connection reserves before a request is read, in bytes (ours). Enough
+/// for a call with a small message.
 pub const UNTRUSTED_GUARANTEED_BYTES: usize = 64 << 10;
 /// Size of one read from an untrusted connection, in bytes (ours).
 pub const UNTRUSTED_READ_BYTES: usize = 2 << 10;
@@ -184,8 +201,8 @@ pub const UNTRUSTED_STREAM_BYTES: usize = 8 << 10;
 /// Estimated memory for each byte of compressed headers (ours). One byte can refer to a table
 /// entry, which takes a hundred bytes in a map of headers.
 pub const UNTRUSTED_HEADERS_FACTOR: usize = 64;
-/// Open calls on one connection (ours), unless `--max-concurrent-streams` is lower. etcd's default
-/// is 2^32-1.
+/// Open calls on one connection (ours), unless `--max-concurrent-streams` has another value than
+/// etcd's default of 2^32-1. Further calls wait in the client.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 32_768;
 /// Calls that a connection may begin in one poll before other connections are served (ours).
 pub const NEW_CALLS_PER_POLL_MAX: usize = 64;
@@ -211,6 +228,13 @@ pub const LARGE_READ_REQUEST_BYTES: usize = 16 << 10;
 pub const LARGE_RESPONSE_BYTES: usize = 1 << 20;
 /// Memory for all large responses together, in bytes (ours; etcd has no limit).
 pub const LARGE_RESPONSES_BYTES_MAX: usize = 512 << 20;
+/// Bytes that a client must read in [`SLOW_READER_SECONDS`] while others wait for the memory of its
+/// large response (ours).
+pub const SLOW_READER_BYTES_MIN: u64 = 256 << 10;
+/// Time in which a client must read [`SLOW_READER_BYTES_MIN`], in seconds (ours).
+pub const SLOW_READER_SECONDS: u64 = 30;
+/// Requests, and responses, that `grpc-proxy` holds for all clients, in bytes (ours).
+pub const PROXY_BYTES_MAX: u64 = 2 << 30;
 /// Number of keys in a range up to which a shard reads it on its own thread (ours).
 pub const SHARD_RANGE_KEYS_MAX: i64 = 1_000;
 
@@ -227,8 +251,7 @@ pub const RESERVE_DISK_DIVISOR: u64 = 16;
 /// of the db.
 pub const DISK_RESERVE_MIB_DEFAULT: u64 = 64;
 
-const _: () =
-    assert!(UNTRUSTED_CONNECTIONS_MAX * UNTRUSTED_CONNECTION_BYTES <= UNTRUSTED_BYTES_MAX / 2);
+const _: () = assert!(SMALL_MESSAGE_BYTES_MAX <= UNTRUSTED_GUARANTEED_BYTES / 2);
 const _: () = assert!(PEER_CONNECTIONS_MIN < RESERVED_FDS / 2);
 const _: () = assert!(LOG_RESERVE_BYTES < WAL_SEGMENT_BYTES / 2);
 const _: () = assert!(WAL_RECORD_BYTES_MAX > REQUEST_BYTES_DEFAULT);
@@ -293,7 +316,7 @@ pub const PEER_STREAM_WRITE_BYTES: usize = 256 << 10;
 pub const PEER_REMOTES_MAX: usize = 64;
 /// Length of a response from a peer in bytes (etcd's limit for `/leases`).
 pub const PEER_RESPONSE_BYTES_MAX: usize = 100 << 20;
-/// Requests to peers without a response (ours).
+/// Requests to peers without a response (ours). Further ones wait.
 pub const PEER_CALLS_WAITING_MAX: usize = 1_024;
 /// Idle connections that are kept open to one peer (ours): as many as there are POSTs, and two for
 /// requests.
@@ -343,28 +366,19 @@ pub const PEER_DB_TRANSFERS_MAX: usize = 2;
 pub const SIMPLE_TOKENS_MAX: usize = 100_000;
 
 /// Logins that may wait for a check. Beyond that, a login of the origin with the most waiting
-/// logins is refused (ours).
-pub const PASSWORDS_WAITING_MAX: usize = 256;
-/// Passwords and tokens that may wait to be hashed or signed. Further requests are refused (ours).
-pub const PRIORITY_JOBS_WAITING_MAX: usize = 1_024;
-/// Equal logins that may wait for one result. Further ones are refused (ours).
-pub const LOGINS_JOINED_MAX: usize = 4_096;
+/// logins is refused (ours). As many passwords and tokens may wait to be hashed or signed.
+pub const PASSWORDS_WAITING_MAX: usize = 65_536;
 /// Maximum number of threads that compare passwords. At most half of the cores are used (ours).
 pub const PASSWORD_THREADS_MAX: usize = 4;
 /// Highest bcrypt cost to which the time of a failed login is padded (ours).
 pub const BCRYPT_PADDED_COST_MAX: u32 = 14;
 
-/// Wrong passwords of one user that an origin may try at once before it has to wait (ours).
+/// Different wrong passwords of one user that an origin may try at once (ours).
 pub const GUESSES_BURST: u32 = 30;
 /// Time after which the origin may try another password of the user (ours).
 pub const GUESSES_INTERVAL: Duration = Duration::from_secs(1);
-/// Wrong passwords of all users together that an origin may try at once before it has to wait
-/// (ours).
-pub const GUESSES_OF_ORIGIN_BURST: u32 = 300;
-/// Time after which the origin may try another password of any user (ours).
-pub const GUESSES_OF_ORIGIN_INTERVAL: Duration = Duration::from_millis(100);
-/// Origins, and users of origins, whose wrong passwords are counted. Beyond that, the half with the
-/// fewest wrong passwords is removed (ours).
+/// Users of origins whose wrong passwords are counted. Beyond that, the half with the fewest wrong
+/// passwords is removed (ours). As many wrong passwords are recognized when they are repeated.
 pub const GUESSES_REMEMBERED_MAX: usize = 20_000;
 
 /// Users whose last correct login is cached. Beyond that, the least recently used ones are removed
@@ -375,8 +389,6 @@ pub const LOGIN_CACHED_FOR: Duration = Duration::from_secs(3_600);
 /// Time after which an unused entry is removed from the cache (ours).
 pub const LOGIN_IDLE_MAX: Duration = Duration::from_secs(600);
 
-/// Length of a signed token in bytes. Longer ones are refused (ours).
-pub const JWT_BYTES_MAX: usize = 8 << 10;
 /// Verified tokens that are cached. Beyond that, the cache is cleared (ours).
 pub const JWTS_CACHED_MAX: usize = 4_096;
 

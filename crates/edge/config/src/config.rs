@@ -244,8 +244,10 @@ pub struct BackendConfig {
 }
 
 /// Settings that concern the operating system.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SystemConfig {
+    /// Other values for the limits that can turn a client away (not in etcd).
+    pub limits: mainstay_protection::Overrides,
     /// Locks the process's memory, so that it is not swapped out.
     pub memory_mlock: bool,
     /// Lets other processes listen on the same ports.

@@ -76,7 +76,7 @@ fn settings(s: &Source, notices: &mut Vec<Notice>) -> Result<Config, Invalid> {
         max_request_bytes: s.uint("max-request-bytes"),
         max_concurrent_streams: streams_max(s.uint32("max-concurrent-streams")),
         keepalive: keepalive(s)?,
-        system: system(s),
+        system: system(s)?,
         enable_grpc_gateway: s.on("enable-grpc-gateway"),
         enable_v2: s.on("enable-v2"),
         gates: s.gates(),
@@ -232,12 +232,13 @@ fn keepalive(source: &Source) -> Result<KeepaliveConfig, Invalid> {
     })
 }
 
-fn system(source: &Source) -> SystemConfig {
-    SystemConfig {
+fn system(source: &Source) -> Result<SystemConfig, Invalid> {
+    Ok(SystemConfig {
+        limits: source.text("limits").parse().map_err(|e| Invalid(format!("--limits: {e}")))?,
         memory_mlock: source.on("memory-mlock"),
         reuse_port: source.on("socket-reuse-port"),
         no_fsync: source.on("unsafe-no-fsync"),
-    }
+    })
 }
 
 fn compaction(source: &Source, notices: &mut Vec<Notice>) -> Result<CompactionConfig, Invalid> {

@@ -21,7 +21,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use arc_swap::ArcSwap;
 use mainstay_env_os::FileStamp;
 use mainstay_types::base64;
-use mainstay_types::limits::{JWT_BYTES_MAX, JWTS_CACHED_MAX};
+use mainstay_types::limits::JWTS_CACHED_MAX;
 use parking_lot::{Mutex, RwLock};
 use serde_json::{Map, Value, json};
 
@@ -252,9 +252,6 @@ impl Jwt {
         keys: &Keys,
         now: u64,
     ) -> Result<VerifiedToken, JwtError> {
-        if token.len() > JWT_BYTES_MAX {
-            return Err(JwtError::Malformed);
-        }
         let (text, signature) = token.rsplit_once('.').ok_or(JwtError::Malformed)?;
         let (header, claims) = text.split_once('.').ok_or(JwtError::Malformed)?;
         let header = object(header)?;

@@ -29,6 +29,19 @@ impl ClientOrigin {
     }
 }
 
+impl std::fmt::Display for ClientOrigin {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match *self {
+            ClientOrigin::Local => Ok(()),
+            ClientOrigin::V4(octets) => IpAddr::from(octets).fmt(f),
+            ClientOrigin::V6(network) => {
+                let address = u128::from(u64::from_be_bytes(network)) << 64;
+                write!(f, "{}/64", IpAddr::from(address.to_be_bytes()))
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

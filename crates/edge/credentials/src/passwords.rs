@@ -6,14 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bcrypt::Version;
-use mainstay_types::limits::{
-    BCRYPT_PADDED_COST_MAX, LOGINS_JOINED_MAX, PASSWORD_BYTES_MAX, PASSWORD_THREADS_MAX,
-};
+use mainstay_protection::Limit;
+use mainstay_types::limits::{BCRYPT_PADDED_COST_MAX, PASSWORD_BYTES_MAX, PASSWORD_THREADS_MAX};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::login_cache::{LoginCache, LoginHash, LoginHasher};
-use crate::login_rate_limit::LoginRateLimit;
+use crate::login_rate_limit::{Guesser, LoginRateLimit};
 use crate::origin::ClientOrigin;
 use crate::queue::{JobOutcome, Queue};
 
@@ -124,33 +123,39 @@ impl PasswordHasher {
             // once.
             let mut joined = inner.waiting_callers.lock();
             if let Some(others) = joined.get_mut(&sum) {
-                if others.len() >= LOGINS_JOINED_MAX {
-                    return Err(PasswordError::TooMany);
+                // Callers that gave up are dropped before the list grows.
+                if others.len() == others.capacity() {
+                    others.retain(|slot| !slot.is_closed());
+                    others.reserve(others.len());
                 }
                 others.push(slot);
             } else {
-                if !inner.rate_limit.lock().allows(from, user, now) {
+                let guesser = inner.rate_limit.lock().guesser(from, user);
+                // The limit comes before the cache, or guesses against the cache would be free.
+                if !inner.rate_limit.lock().allows(guesser, &sum, now) {
+                    drop(joined);
+                    Limit::PasswordGuesses.refuse(&from.to_string());
                     return Err(PasswordError::TooManyGuesses);
                 }
                 if attempt.stored.is_some() && inner.login_cache.lock().contains(user, &sum, now) {
                     return Ok(true);
                 }
-                if !inner.rate_limit.lock().try_record(from, user, now) {
-                    return Err(PasswordError::TooManyGuesses);
-                }
+                inner.rate_limit.lock().record(guesser, sum, now);
                 joined.insert(sum, vec![slot]);
                 drop(joined);
-                self.enqueue_check(attempt, sum);
+                self.enqueue_check(attempt, guesser, sum);
             }
         }
         answer.await.map_err(|_| PasswordError::Unavailable)?
     }
 
     /// Checks the password, and sends the result to all callers that wait for it.
-    fn enqueue_check(&self, attempt: Attempt<'_>, sum: LoginHash) {
+    fn enqueue_check(&self, attempt: Attempt<'_>, guesser: Guesser, sum: LoginHash) {
         let inner = Arc::clone(&self.inner);
         let Attempt { from, highest_cost, now, .. } = attempt;
-        let (user, password) = (attempt.user.to_owned(), attempt.password.to_owned());
+        // The queue keeps no long text of a client. bcrypt ignores the rest of a password.
+        let user = attempt.stored.map_or("", |_| attempt.user).to_owned();
+        let password: Vec<u8> = attempt.password.bytes().take(PASSWORD_BYTES_MAX).collect();
         let stored = attempt.stored.map(<[u8]>::to_vec);
         self.inner.queue.add(
             from,
@@ -165,9 +170,7 @@ impl PasswordHasher {
                 };
                 if answer == Ok(true) {
                     inner.login_cache.lock().add(&user, sum, now);
-                }
-                if answer != Ok(false) {
-                    inner.rate_limit.lock().refund(from, &user, now);
+                    inner.rate_limit.lock().refund(guesser, &sum, now);
                 }
                 let joined = inner.waiting_callers.lock().remove(&sum);
                 for slot in joined.into_iter().flatten() {
@@ -268,7 +271,7 @@ impl Inner {
     }
 
     /// Compares a password. A wrong one takes as many rounds as the highest cost, up to a limit.
-    fn compare(&self, password: &str, stored: Option<&[u8]>, highest_cost: u32) -> bool {
+    fn compare(&self, password: &[u8], stored: Option<&[u8]>, highest_cost: u32) -> bool {
         let highest = highest_cost.clamp(4, BCRYPT_PADDED_COST_MAX);
         let stored = stored.and_then(|stored| std::str::from_utf8(stored).ok());
         let stored = stored.and_then(|stored| Some((stored, cost_of(stored.as_bytes())?)));
@@ -293,7 +296,7 @@ impl Inner {
     }
 
     /// Hashes a password only to spend the time.
-    fn hash_for_timing(&self, password: &str, cost: u32) {
+    fn hash_for_timing(&self, password: &[u8], cost: u32) {
         self.count(cost);
         let _ = std::hint::black_box(bcrypt::hash_with_salt(password, cost, [0; 16]));
     }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use mainstay_types::limits::{PASSWORDS_WAITING_MAX, PRIORITY_JOBS_WAITING_MAX};
+use mainstay_protection::Limit;
 use parking_lot::{Condvar, Mutex};
 
 use crate::origin::ClientOrigin;
@@ -69,6 +69,11 @@ impl State {
     }
 }
 
+fn refuse(job: Job) {
+    Limit::WaitingLogins.refuse("");
+    job(JobOutcome::Refused);
+}
+
 impl Queue {
     /// Adds a job to the list of its origin. If the queue is full, refuses this job or one of a
     /// longer list.
@@ -76,12 +81,12 @@ impl Queue {
         let mut state = self.state.lock();
         let length = state.by_origin.get(&from).map_or(0, VecDeque::len);
         let mut refused = None;
-        if state.waiting >= PASSWORDS_WAITING_MAX {
+        if state.waiting >= Limit::WaitingLogins.size() {
             match state.pop_from_longest(length + 1) {
                 Some(other) => refused = Some(other),
                 None => {
                     drop(state);
-                    return job(JobOutcome::Refused);
+                    return refuse(job);
                 }
             }
         }
@@ -94,16 +99,16 @@ impl Queue {
         drop(state);
         self.arrived.notify_one();
         if let Some(refused) = refused {
-            refused(JobOutcome::Refused);
+            refuse(refused);
         }
     }
 
     /// Adds a job of an authenticated caller, which runs before all logins.
     pub(crate) fn add_priority(&self, job: Job) {
         let mut state = self.state.lock();
-        if state.priority.len() >= PRIORITY_JOBS_WAITING_MAX {
+        if state.priority.len() >= Limit::WaitingLogins.size() {
             drop(state);
-            return job(JobOutcome::Refused);
+            return refuse(job);
         }
         state.priority.push_back(job);
         drop(state);
@@ -136,6 +141,8 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+
+    use mainstay_types::limits::PASSWORDS_WAITING_MAX;
 
     use super::*;
 
@@ -196,11 +203,11 @@ mod tests {
     fn own_jobs_come_first_and_are_bounded() {
         let (queue, log) = (Queue::default(), Log::default());
         add(&queue, &log, 1, 0);
-        for n in 0..PRIORITY_JOBS_WAITING_MAX + 1 {
+        for n in 0..PASSWORDS_WAITING_MAX + 1 {
             let log = Arc::clone(&log);
             queue.add_priority(Box::new(move |outcome| log.lock().push((0, n, outcome))));
         }
-        assert_eq!(*log.lock(), [(0, PRIORITY_JOBS_WAITING_MAX, JobOutcome::Refused)]);
+        assert_eq!(*log.lock(), [(0, PASSWORDS_WAITING_MAX, JobOutcome::Refused)]);
         queue.close();
         queue.run_jobs();
         let log = log.lock();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mainstay_types::limits::SIMPLE_TOKENS_MAX;
+use mainstay_protection::Limit;
 use parking_lot::RwLock;
 
 /// The simple tokens that a member knows. The current time is an argument: the member's clock, from
@@ -54,7 +54,7 @@ impl SimpleTokens {
     pub fn issue(&self, user: &str, token: &str, now: Duration) {
         let until = AtomicU64::new(millis(now.saturating_add(self.ttl)));
         let mut known = self.table.write();
-        if known.tokens.len() >= SIMPLE_TOKENS_MAX {
+        if known.tokens.len() >= Limit::SimpleTokens.size() {
             known.evict(millis(now));
         }
         let held = known.counts_by_user.get_key_value(user).map(|(user, _)| Arc::clone(user));
@@ -140,11 +140,12 @@ impl TokenTable {
     /// - Otherwise removes the least recently used eighth of all tokens.
     fn evict(&mut self, now: u64) {
         self.retain(|entry| entry.until.load(Ordering::Relaxed) >= now);
-        if self.tokens.len() < SIMPLE_TOKENS_MAX {
+        if self.tokens.len() < Limit::SimpleTokens.size() {
             return;
         }
+        Limit::SimpleTokens.refuse("");
         let most = self.counts_by_user.iter().max_by_key(|(_, count)| **count);
-        let most = most.filter(|(_, count)| **count >= SIMPLE_TOKENS_MAX / 8);
+        let most = most.filter(|(_, count)| **count >= Limit::SimpleTokens.size() / 8);
         let most = most.map(|(user, _)| Arc::clone(user));
         let counts = |entry: &Entry| most.as_ref().is_none_or(|user| entry.user == *user);
         let counted = self.tokens.values().filter(|entry| counts(entry));
@@ -168,6 +169,8 @@ pub fn token_index(token: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::limits::SIMPLE_TOKENS_MAX;
+
     use super::*;
 
     fn at(seconds: u64) -> Duration {

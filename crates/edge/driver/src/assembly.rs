@@ -137,6 +137,7 @@ impl Assembly {
             backend,
             pending_proposals: PendingProposals::new(),
             proposal_window: ProposalWindow::new(options.limits.proposals),
+            read_permits: tokio::sync::Semaphore::new(PROPOSALS_WAITING_MAX / 4),
             consensus: combiner,
             log,
             apply,

@@ -17,6 +17,7 @@ use mainstay_apply::{Alarms, AuthInfo, Reply};
 use mainstay_backend::Backend;
 use mainstay_membership::Membership;
 use mainstay_mvcc::{HashKv, MvccError, View};
+use mainstay_protection::Limit;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{Index, MemberId, Term};
 use prost::Message;
@@ -162,6 +163,15 @@ impl Handle {
             return if self.is_log_stuck() { self.log_synced().await } else { Ok(()) };
         }
         let started = self.shared.clock.now();
+        let permits = &self.shared.read_permits;
+        let _permit = match permits.try_acquire() {
+            Ok(permit) => permit,
+            // Boxed, because the future of every read would have this size.
+            Err(_) => Box::pin(tokio::time::timeout(self.request_timeout(), permits.acquire()))
+                .await
+                .map_err(|_| self.timeout_since(started))?
+                .expect("the semaphore is never closed"),
+        };
         let (slot, answer) = ReadReplySender::new();
         self.send_batched(Command::Read { slot })?;
         let answer = self.within_timeout(started, answer).await;
@@ -322,6 +332,7 @@ impl Handle {
     ) -> Result<QueuedProposal, RequestError> {
         // Beyond the window, the queue holds proposals of callers that gave up while raft stalled.
         if self.shared.consensus.proposal_bytes() > 2 * self.shared.options.limits.proposals {
+            Limit::WaitingWrites.refuse("");
             self.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
             return Err(RequestError::TooManyRequests);
         }
@@ -371,13 +382,13 @@ impl Handle {
     /// Runs `work` on the read pool: disk reads and long scans, away from the shards.
     ///
     /// # Errors
-    /// `TooManyRequests` when the pool's queue is full, `Stopped` when it is gone.
+    /// `Stopped` when the pool is gone.
     pub async fn on_read_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
         let (job, answer) = with_reply(work);
-        self.shared.read_pool.run(job)?;
+        self.shared.read_pool.run(job).await?;
         answer.await.map_err(|_| RequestError::Stopped)
     }
 
@@ -390,7 +401,7 @@ impl Handle {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
         let (job, answer) = with_reply(work);
-        self.shared.read_pool.run_low_priority(job)?;
+        self.shared.read_pool.run_low_priority(job).await?;
         answer.await.map_err(|_| RequestError::Stopped)
     }
 
@@ -482,7 +493,12 @@ impl Handle {
     /// thread.
     fn send_batched(&self, command: Command) -> Result<(), RequestError> {
         let is_proposal = matches!(command, Command::Propose { .. });
-        self.shared.consensus.try_send_unannounced(command).map_err(to_request_error)?;
+        let queued = self.shared.consensus.try_send_unannounced(command).map_err(to_request_error);
+        // Only the commands of callers that gave up while raft stalled can fill the queue.
+        if queued == Err(RequestError::TooManyRequests) {
+            if is_proposal { Limit::WaitingWrites } else { Limit::WaitingReads }.refuse("");
+        }
+        queued?;
         // Loaded after queuing, while a round clears the flag before it empties the queue.
         let has_timer = is_proposal && self.shared.status.awaits_round.load(Ordering::SeqCst);
         if !has_timer && !mailbox::defer_wakeup() {

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mainstay_types::limits::{ITEM_OVERHEAD_BYTES, PROPOSALS_BLOCKED_BYTES_MAX};
+use mainstay_protection::Limit;
+use mainstay_types::limits::{ITEM_OVERHEAD_BYTES, PROPOSALS_WAITING_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::request::RequestError;
@@ -46,7 +47,8 @@ impl ProposalWindow {
     pub(crate) async fn enter(&self, bytes: usize) -> Result<OwnedSemaphorePermit, RequestError> {
         let before = self.blocked_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let _blocked = Blocked(&self.blocked_bytes, bytes as u64);
-        if before > PROPOSALS_BLOCKED_BYTES_MAX {
+        if before > Limit::WaitingWrites.get() {
+            Limit::WaitingWrites.refuse("");
             return Err(RequestError::TooManyRequests);
         }
         let room = Arc::clone(&self.permits).acquire_many_owned(self.cost(bytes)).await;
@@ -58,9 +60,24 @@ impl ProposalWindow {
         self.blocked_bytes.load(Ordering::Relaxed)
     }
 
-    /// A proposal that is larger than the window takes all of it.
+    /// A proposal that is larger than the window takes all of it. A small one takes so much that
+    /// the proposals in the window fill at most half of the queue of the consensus thread.
     fn cost(&self, bytes: usize) -> u32 {
         let bytes = u32::try_from(bytes as u64 + ITEM_OVERHEAD_BYTES).unwrap_or(u32::MAX);
-        bytes.min(self.size)
+        bytes.clamp(self.size / (PROPOSALS_WAITING_MAX as u32 / 2), self.size)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_types::limits::PROPOSAL_WINDOW_BYTES;
+
+    use super::*;
+
+    #[test]
+    fn small_writes_wait_before_the_queue_of_raft_is_full() {
+        let window = ProposalWindow::new(PROPOSAL_WINDOW_BYTES);
+        let entered: Vec<_> = std::iter::from_fn(|| window.try_enter(20)).collect();
+        assert_eq!(entered.len(), PROPOSALS_WAITING_MAX / 2);
     }
 }

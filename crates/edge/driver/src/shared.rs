@@ -63,6 +63,8 @@ pub(crate) struct Shared {
     pub(crate) backend: Backend,
     pub(crate) pending_proposals: PendingProposals,
     pub(crate) proposal_window: ProposalWindow,
+    /// Keeps linearizable reads from filling the queue of the consensus thread. Further reads wait.
+    pub(crate) read_permits: tokio::sync::Semaphore,
     pub(crate) consensus: Arc<Combiner>,
     pub(crate) log: LogHandle,
     pub(crate) apply: ApplyHandle,

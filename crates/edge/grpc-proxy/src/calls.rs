@@ -9,6 +9,7 @@ use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
 use mainstay_grpc::method::{Kind, Method, Rpc, route};
 use mainstay_grpc::{Code, Encoding, Status};
+use mainstay_protection::Limit;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::GRPC_OVERHEAD_BYTES;
 use tokio::task::spawn_local;
@@ -25,6 +26,9 @@ const RENEWAL_BYTES_MAX: usize = 1 << 10;
 /// Time after which a call goes on without the end of its request. A client could otherwise hold
 /// the budget for ever.
 const REQUEST_END_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
+/// Time for which a call waits while the proxy has too many calls at the cluster. Such calls may be
+/// locks and streams that last for days.
+const PERMIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 impl Proxy {
     /// Handles a call.
@@ -63,9 +67,11 @@ impl Proxy {
         };
         // Count the call only now, so that clients that begin calls and never finish the request
         // cannot use up the limit.
-        match Arc::clone(&self.call_permits).try_acquire_owned() {
-            Ok(permit) => call_metrics.hold_permit(permit),
-            Err(_) => {
+        let permit = Arc::clone(&self.call_permits).acquire_owned();
+        match tokio::time::timeout(PERMIT_TIMEOUT, permit).await {
+            Ok(Ok(permit)) => call_metrics.hold_permit(permit),
+            Ok(Err(_)) | Err(_) => {
+                Limit::ProxyCalls.refuse("");
                 let text = "the cluster is busy with too many calls of this proxy";
                 let status = Status::new(Code::ResourceExhausted, text);
                 return refuse(&status.into(), Some(call_metrics));

@@ -12,8 +12,8 @@ use http::{HeaderMap, HeaderValue, Response};
 use http_body::{Body as _, Frame};
 use hyper::body::Incoming;
 use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, first_message, message, trailers};
+use mainstay_protection::Limit;
 use mainstay_proto::Message;
-use mainstay_types::limits::UNRESERVED_EXPANSION_MAX;
 
 use crate::metrics::CallMetrics;
 use crate::outbox::{Outbox, Reader};
@@ -218,6 +218,7 @@ impl Reservation {
     pub(crate) fn resize(&mut self, bytes: usize) -> Result<(), Status> {
         let all = self.budget.used.get() - self.bytes + bytes;
         if all > self.budget.max && bytes > self.bytes.max(GUARANTEED_BYTES) {
+            Limit::ProxyBytes.refuse("");
             let text = "the proxy holds too much for its clients; try again later";
             return Err(Status::new(Code::ResourceExhausted, text));
         }
@@ -307,7 +308,7 @@ impl Messages {
 }
 
 /// Removes the first message from `waiting` if it is complete. A compressed message may grow by
-/// [`UNRESERVED_EXPANSION_MAX`], or to `free_bytes`.
+/// [`Limit::CompressionRatio`], or to `free_bytes`.
 fn split_message(
     waiting: &mut BytesMut,
     encoding: Encoding,
@@ -315,8 +316,13 @@ fn split_message(
     free_bytes: usize,
 ) -> Result<Option<Bytes>, Status> {
     let Some(len) = first_message(waiting, encoding, bytes_max)? else { return Ok(None) };
-    let expanded_max = len.saturating_mul(UNRESERVED_EXPANSION_MAX).max(free_bytes);
-    message(waiting.split_to(len).freeze(), expanded_max.min(bytes_max)).map(Some)
+    let expanded_max = len.saturating_mul(Limit::CompressionRatio.size()).max(free_bytes);
+    let message = message(waiting.split_to(len).freeze(), expanded_max.min(bytes_max));
+    message.map(Some).inspect_err(|status| {
+        if status.code == Code::ResourceExhausted && expanded_max < bytes_max {
+            Limit::CompressionRatio.refuse("");
+        }
+    })
 }
 
 /// Returns the headers of the proxy's own calls.

@@ -30,8 +30,8 @@ use std::time::Duration;
 
 use mainstay_client::{ConnectError, Options};
 use mainstay_grpc::method::Rpc;
+use mainstay_protection::Limit;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::limits::STREAMS_PER_CONNECTION_MAX;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_local;
 
@@ -45,12 +45,6 @@ use watch::Watches;
 
 pub use registry::Resolver;
 pub use serve::{ConnectionSettings, Listener};
-
-/// Maximum bytes of requests in progress, of all clients together.
-const REQUESTS_BYTES_MAX: usize = 256 << 20;
-/// Maximum number of calls in progress at the cluster: half of the streams that a member accepts on
-/// one connection.
-const CALLS_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize / 2;
 
 /// Settings of a proxy.
 pub struct Settings {
@@ -109,8 +103,10 @@ impl Proxy {
         let kv =
             Kv::new(Rc::clone(&upstream), namespace.clone(), Rc::clone(&counts), settings.in_order);
         let kv = Rc::new(kv);
-        let (budget, permits) =
-            (ByteBudget::new(REQUESTS_BYTES_MAX), Arc::new(Semaphore::new(CALLS_MAX)));
+        let (budget, permits) = (
+            ByteBudget::new(Limit::ProxyBytes.size()),
+            Arc::new(Semaphore::new(Limit::ProxyCalls.size())),
+        );
         let watches = Watches::new(
             Rc::clone(&upstream),
             namespace.clone(),

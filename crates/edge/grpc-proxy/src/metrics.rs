@@ -8,6 +8,7 @@ use std::rc::Rc;
 use http::HeaderMap;
 use mainstay_grpc::Code;
 use mainstay_grpc::method::Method;
+use mainstay_protection::{Limit, METRIC, METRIC_HELP};
 use tokio::sync::OwnedSemaphorePermit;
 
 /// Values for `/proxy/metrics`.
@@ -74,6 +75,10 @@ impl Metrics {
         );
         family(name, "gauge", help, self.watchers_coalescing.get() as u64);
         self.calls_text(&mut out);
+        let _ = writeln!(out, "# HELP {METRIC} {METRIC_HELP}\n# TYPE {METRIC} counter");
+        for limit in Limit::ALL {
+            let _ = writeln!(out, "{METRIC}{{reason=\"{}\"}} {}", limit.name(), limit.refusals());
+        }
         out
     }
 

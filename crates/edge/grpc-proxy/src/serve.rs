@@ -1,6 +1,5 @@
 //! Listeners and client connections.
 
-use std::cell::Cell;
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
@@ -18,8 +17,9 @@ use mainstay_dial::{TCP_KEEPALIVE, set_tcp_options};
 use mainstay_net::{
     Http1, Keepalive, Protocol, Rewind, connection_permit, drain_body, serve_http1,
 };
+use mainstay_protection::Limit;
 use mainstay_tls::{ServerTls, run_until_revoked};
-use mainstay_types::limits::{HEADER_BYTES_MAX, RESERVED_FDS, STREAMS_PER_CONNECTION_MAX};
+use mainstay_types::limits::{CONNECTION_WINDOW_BYTES, RESERVED_FDS, STREAMS_PER_CONNECTION_MAX};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -29,15 +29,10 @@ use crate::Proxy;
 use crate::grpc::Body;
 use crate::upstream::LocalExecutor;
 
-/// Timeouts for a TLS handshake, and for the first request after it.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for closing an encrypted connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after the system refused to accept a connection.
 const REFUSED_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum concurrent calls of one client. All clients share the connections to the members.
-const STREAMS_MAX: u32 = STREAMS_PER_CONNECTION_MAX / 8;
 /// Interval at which the certificate files are checked for changes.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -79,7 +74,12 @@ impl Proxy {
                     }
                 });
             }
-            let (proxy, permits) = (Rc::clone(&self), Arc::clone(&permits));
+            // Probes have connections of their own, out of the reserved descriptors.
+            let permits = match listener.metrics_only {
+                true => Arc::new(Semaphore::new(RESERVED_FDS as usize / 2)),
+                false => Arc::clone(&permits),
+            };
+            let proxy = Rc::clone(&self);
             spawn_local(accept(proxy, Rc::new(listener), serving, permits));
         }
         self.registry.keep_registered(stop).await;
@@ -159,7 +159,8 @@ async fn handshake(
     let Some(tls) = &listener.tls else {
         return serve_connection(proxy, metrics_only, serving, socket, remote).await;
     };
-    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(socket)).await;
+    let handshake = tokio::time::timeout(Limit::HandshakeSeconds.time(), tls.accept(socket)).await;
+    let handshake = handshake.inspect_err(|_| Limit::HandshakeSeconds.refuse(&remote.to_string()));
     match handshake.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
         Ok((socket, let_in)) => {
             let speaking = serve_connection(proxy, metrics_only, serving, socket, remote);
@@ -178,44 +179,40 @@ async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
     io: IO,
     remote: SocketAddr,
 ) {
-    let has_asked = Rc::new(Cell::new(false));
-    let asked = Rc::clone(&has_asked);
     let service = service_fn(move |request| {
-        asked.set(true);
         let proxy = Rc::clone(&proxy);
         // Boxed, because hyper moves the future of a call several times before it first runs.
         Box::pin(
             async move { Ok::<_, Infallible>(proxy.handle(request, remote, metrics_only).await) },
         )
     });
-    let peeking = tokio::time::timeout(HEADER_TIMEOUT, Rewind::peek_protocol(io));
-    let Ok(Ok((opening, io))) = peeking.await else { return };
+    let header_timeout = Limit::HeaderSeconds.time();
+    let peeked = tokio::time::timeout(header_timeout, Rewind::peek_protocol(io)).await;
+    let peeked = peeked.inspect_err(|_| Limit::HeaderSeconds.refuse(&remote.to_string()));
+    let Ok(Ok((opening, io))) = peeked else { return };
     let ended = match opening {
         Protocol::Closed => return,
         Protocol::Http2 => {
             let mut builder = http2::Builder::new(LocalExecutor);
             builder
                 .timer(TokioTimer::new())
-                .max_concurrent_streams(serving.max_concurrent_streams.min(STREAMS_MAX))
-                .max_header_list_size(HEADER_BYTES_MAX as u32)
+                .max_concurrent_streams(match serving.max_concurrent_streams {
+                    u32::MAX => STREAMS_PER_CONNECTION_MAX,
+                    chosen => chosen,
+                })
+                // After a pause of the proxy, many calls of an honest client have timed out.
+                .max_pending_accept_reset_streams(STREAMS_PER_CONNECTION_MAX as usize)
+                .max_header_list_size(u32::try_from(Limit::HeaderBytes.get()).unwrap_or(u32::MAX))
+                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
                 .keep_alive_interval(serving.keepalive.interval)
                 .keep_alive_timeout(serving.keepalive.timeout);
-            let idle_timeout = async {
-                tokio::time::sleep(HEADER_TIMEOUT).await;
-                if has_asked.get() {
-                    std::future::pending().await
-                }
-            };
-            tokio::select! {
-                ended = builder.serve_connection(TokioIo::new(io), service) => ended,
-                () = idle_timeout => return,
-            }
+            builder.serve_connection(TokioIo::new(io), service).await
         }
         Protocol::Http1 | Protocol::Tls => {
             let run = async |mut connection: Pin<&mut Http1<_, _>>| {
                 poll_fn(|cx| connection.poll_without_shutdown(cx)).await
             };
-            let (ended, mut io, _) = serve_http1(io, service, HEADER_TIMEOUT, true, run).await;
+            let (ended, mut io, _) = serve_http1(io, service, header_timeout, true, run).await;
             // The client may have closed the connection already.
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, io.shutdown()).await;
             ended

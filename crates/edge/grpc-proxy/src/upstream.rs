@@ -18,12 +18,13 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_client::{ConnectError, Dialer, Options};
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
+use mainstay_protection::Limit;
 use mainstay_proto::Message;
+use mainstay_types::limits::STREAMS_PER_CONNECTION_MAX;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::Instant;
 
-use crate::CALLS_MAX;
 use crate::grpc::{Body, ByteBudget, Messages, Refusal, framed, lost, own_headers, read};
 
 /// Timeout for connecting to a member, and for a call that waits for a connection (as for Go's
@@ -35,10 +36,7 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 /// has no effective limit, or a client that does not read its response would block all others.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = i32::MAX as u32;
-/// Maximum bytes of complete replies that are not sent to their clients yet (as in Mainstay's
-/// members).
-const REPLIES_BYTES_MAX: usize = 512 << 20;
-/// Time for which a call continues after its client has canceled it. Members close untrusted
+/// Time for which a call continues after its client has canceled it. Members slow down untrusted
 /// connections that reset many unprocessed calls, and all clients share the connection. The time is
 /// short, because a canceled lock request must not get the lock.
 const CANCEL_DELAY: Duration = Duration::from_millis(100);
@@ -48,7 +46,7 @@ const KV_CANCEL_DELAY: Duration = Duration::from_secs(10);
 /// Maximum length of a request that gets [`KV_CANCEL_DELAY`]. No budget counts it any more.
 const CANCELED_KV_BYTES_MAX: usize = 8 << 10;
 /// Permits of the canceled calls that get [`KV_CANCEL_DELAY`].
-static CANCELED_KV_CALLS: Semaphore = Semaphore::const_new(CALLS_MAX / 4);
+static CANCELED_KV_CALLS: Semaphore = Semaphore::const_new(STREAMS_PER_CONNECTION_MAX as usize / 8);
 /// Timeout for the proxy's own calls (as for a sync in clientv3).
 const OWN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -100,7 +98,7 @@ impl Upstream {
         pings: Option<bool>,
     ) -> Result<Upstream, ConnectError> {
         let (members, turn) = (RefCell::default(), Cell::new(0));
-        let answers = ByteBudget::new(REPLIES_BYTES_MAX);
+        let answers = ByteBudget::new(Limit::ProxyBytes.size());
         let upstream = Upstream { options, pings, members, next: turn, reply_budget: answers };
         upstream.set_endpoints(endpoints)?;
         Ok(upstream)
@@ -426,7 +424,7 @@ async fn connect(
             .timer(TokioTimer::new())
             // Clients that cancel calls must not end the connection for others.
             .max_local_error_reset_streams(None)
-            .max_concurrent_reset_streams(CALLS_MAX)
+            .max_concurrent_reset_streams(Limit::ProxyCalls.size())
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .keep_alive_interval(pings.map(|_| options.keepalive_time))

@@ -20,6 +20,7 @@ use http::HeaderMap;
 use hyper::body::Incoming;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Encoding, Status, errors};
+use mainstay_protection::Limit;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::BOLT_KEY_BYTES_MAX;
 use pb::watch_request::RequestUnion;
@@ -27,7 +28,6 @@ use tokio::sync::Notify;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
 
-use crate::CALLS_MAX;
 use crate::grpc::{Body, ByteBudget, Messages, Refusal, framed, framed_before, read};
 use crate::metrics::Metrics;
 use crate::namespace::Namespace;
@@ -47,9 +47,6 @@ const SHARED_BYTES: usize = 4 << 10;
 /// Maximum bytes of a client's request: two keys of maximum length, and a margin. If a member
 /// refused a longer one, all watches of the shared stream would end.
 const REQUEST_BYTES_MAX: usize = 4 * BOLT_KEY_BYTES_MAX;
-/// Maximum number of upstream streams. Together with the calls they stay below a member's limit for
-/// one connection.
-const UPSTREAM_STREAMS_MAX: usize = CALLS_MAX / 2;
 /// Headers of a client's call that are passed on to the cluster.
 const FORWARDED_HEADERS: [&str; 3] = ["token", "authorization", "hasleader"];
 
@@ -170,7 +167,8 @@ impl Watches {
         if let Some(upstream_stream) = self.upstream_streams.borrow().get(&key) {
             return Ok(Rc::clone(upstream_stream));
         }
-        if self.upstream_streams.borrow().len() >= UPSTREAM_STREAMS_MAX {
+        if self.upstream_streams.borrow().len() >= Limit::ProxyWatchStreams.size() {
+            Limit::ProxyWatchStreams.refuse("");
             let text = "the proxy has too many streams of watches";
             return Err(Status::new(Code::ResourceExhausted, text));
         }

@@ -5,20 +5,22 @@
 //! threads also have a lower priority than all other threads.
 
 use std::io;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_certificates::{is_refusal, reason};
 use mainstay_env_os::yield_core;
+use mainstay_protection::Limit;
 use mainstay_tls::{RevocationGuard, ServerTls, run_until_revoked};
+use mainstay_types::limits::SPARE_CONNECTIONS;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::{JoinSet, LocalSet};
 use tokio_rustls::TlsAcceptor;
 
-use super::admission::{Admission, AdmissionControl, TLS_BYTES};
+use super::admission::{Admission, AdmissionControl, FIRST_REQUEST_BYTES, TLS_BYTES};
 use super::client_stream::ClientStream;
-use super::connection_permit::connection_permit;
 use super::listener::{Acceptor, Listener, ListenerKind};
 use super::rewind::{Protocol, Rewind};
 use super::shutdown::Shutdown;
@@ -36,8 +38,6 @@ pub struct Accepted {
     pub io: ClientStream,
     /// Protocol that the client speaks.
     pub protocol: Protocol,
-    /// Remote address. Empty on a unix socket.
-    pub remote: String,
     /// Kind of the listener that accepted the connection.
     pub listener: ListenerKind,
     /// Common name of the client certificate, if it is a user name.
@@ -46,6 +46,8 @@ pub struct Accepted {
     pub revocation_guard: Option<RevocationGuard>,
     /// Counts against the limit for all connections.
     pub permit: OwnedSemaphorePermit,
+    /// Whether the connection is a probe beyond that limit, and must end after one request.
+    pub is_spare: bool,
     /// Limits for the connection while its client is untrusted.
     pub admission: Admission,
 }
@@ -56,8 +58,8 @@ pub struct NewConnection {
     remote: String,
     /// Index of the listener that accepted it.
     listener: usize,
-    permit: OwnedSemaphorePermit,
-    admission: Admission,
+    /// One of the listener's spare places, until the connection has a regular one.
+    spare: OwnedSemaphorePermit,
 }
 
 /// Function that is called when a client's certificate is refused, with the remote address and the
@@ -69,13 +71,12 @@ pub type RefusalHook = Arc<dyn Fn(ListenerKind, &str, &str) + Send + Sync>;
 pub struct AcceptLoop {
     /// All listeners of the server.
     pub listeners: Arc<[Listener]>,
-    /// Limits for all connections of untrusted clients.
+    /// Limits for the connections of clients or peers.
     pub admission: Arc<AdmissionControl>,
-    /// Limit for the number of connections.
-    pub connection_permits: Arc<Semaphore>,
+    /// Limits for the connections of the metrics listeners, which clients cannot use up.
+    pub metrics_admission: Arc<AdmissionControl>,
     /// Channels to the shards, used in turn. These channels and those of [`NewConnection`]s are
-    /// unbounded. Their content is bounded, because each connection holds one of
-    /// `connection_permits`, and is either counted by `admission` or has a verified certificate.
+    /// unbounded. Their content is bounded, because each connection holds a permit.
     pub shards: Vec<mpsc::UnboundedSender<Accepted>>,
     /// Ends the accept threads.
     pub shutdown: Shutdown,
@@ -149,8 +150,8 @@ impl AcceptLoop {
     }
 }
 
-/// Accepts connections until the server stops. At the connection limit it pauses, and clients wait
-/// in the kernel's queue.
+/// Accepts connections until the server stops. At the connection limit it accepts a few more, so
+/// that probes are answered. Further clients wait in the kernel's queue.
 async fn accept(
     accept_loop: Rc<AcceptLoop>,
     listener: usize,
@@ -172,11 +173,9 @@ async fn accept(
         }
     }
     let mut turn = 0;
+    let spares = Arc::new(Semaphore::new(SPARE_CONNECTIONS));
     loop {
-        accept_loop.admission.wait_for_capacity().await;
-        let Ok(permit) = connection_permit(&accept_loop.connection_permits).await else {
-            return;
-        };
+        let Ok(spare) = Arc::clone(&spares).acquire_owned().await else { return };
         let (socket, remote) = match tokio_listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -186,8 +185,7 @@ async fn accept(
                 continue;
             }
         };
-        let admission = accept_loop.admission.admit();
-        let connection = NewConnection { socket, remote, listener, permit, admission };
+        let connection = NewConnection { socket, remote, listener, spare };
         if negotiators[turn % negotiators.len()].send(connection).is_err() {
             return;
         }
@@ -200,10 +198,17 @@ async fn accept(
 /// request.
 async fn negotiate(accept_loop: Rc<AcceptLoop>, connection: NewConnection, turn: usize) {
     yield_core();
-    let NewConnection { socket, remote, listener, permit, admission } = connection;
+    let NewConnection { socket, remote, listener, spare } = connection;
     let listener = &accept_loop.listeners[listener];
-    let detecting = detect_protocol(&accept_loop, listener, socket, &remote, &admission);
-    let opened = admission.cancel_token().run_until_cancelled(detecting).await;
+    let admission = match listener.kind {
+        ListenerKind::Metrics => Admission::new(&accept_loop.metrics_admission, &remote),
+        _ => Admission::new(&accept_loop.admission, &remote),
+    };
+    let mut permit = (spare, true);
+    let opened = {
+        let opening = pin!(open(&accept_loop, listener, socket, &admission, &mut permit));
+        admission.run(opening).await
+    };
     let Negotiated { mut io, protocol, revocation_guard } = match opened {
         Some(Ok(Some(opened))) => opened,
         Some(Ok(None)) | None => return,
@@ -218,29 +223,62 @@ async fn negotiate(accept_loop: Rc<AcceptLoop>, connection: NewConnection, turn:
     };
     let mut common_name = None;
     if let (ClientStream::Tls(stream), Some(tls)) = (&mut io, &listener.tls) {
-        let certificates = stream.inner().get_ref().1.peer_certificates();
-        common_name = tls.user_of(certificates);
-        // The server has verified every certificate that it requested.
-        if certificates.is_some() {
-            admission.mark_trusted();
-        }
+        common_name = tls.user_of(stream.inner().get_ref().1.peer_certificates());
     }
     if io.deregister().is_err() {
         return;
     }
-    let kind = listener.kind;
+    let (kind, (permit, is_spare)) = (listener.kind, permit);
     let accepted = Accepted {
         io,
         protocol,
-        remote,
         listener: kind,
         common_name,
         revocation_guard,
         permit,
+        is_spare,
         admission,
     };
     // If the shard is gone, the connection is dropped.
     let _ = accept_loop.shards[turn % accept_loop.shards.len()].send(accepted);
+}
+
+/// Detects the protocol, and waits for a place and for the memory of the first request. `permit`
+/// has the connection's place, and whether that is a spare one. Only a probe keeps a spare place.
+async fn open(
+    accept_loop: &AcceptLoop,
+    listener: &Listener,
+    socket: DetachedSocket,
+    admission: &Admission,
+    permit: &mut (OwnedSemaphorePermit, bool),
+) -> io::Result<Option<Negotiated>> {
+    let detecting = async {
+        let detected = detect_protocol(accept_loop, listener, socket, admission).await;
+        let Ok(Some(opened)) = &detected else { return (detected, false) };
+        let is_probe = listener.kind == ListenerKind::Metrics || opened.io.is_probe();
+        (detected, !is_probe)
+    };
+    let mut detecting = pin!(detecting);
+    // Boxed, because thousands of silent connections have their places and keep this future.
+    let mut placing = Box::pin(admission.take_place());
+    let (detected, is_client) = tokio::select! {
+        biased;
+        place = &mut placing => {
+            *permit = (place, false);
+            drop(placing);
+            detecting.await
+        }
+        (detected, is_client) = &mut detecting => {
+            if is_client {
+                *permit = (placing.await, false);
+            }
+            (detected, is_client)
+        }
+    };
+    if matches!(detected, Ok(Some(_))) {
+        admission.reserve(FIRST_REQUEST_BYTES, !is_client).await;
+    }
+    detected
 }
 
 /// Logs a refused connection with the messages of etcd, which operators' scripts look for.
@@ -274,7 +312,6 @@ async fn detect_protocol(
     accept_loop: &AcceptLoop,
     listener: &Listener,
     socket: DetachedSocket,
-    remote: &str,
     admission: &Admission,
 ) -> io::Result<Option<Negotiated>> {
     let mut socket = Socket::from(socket);
@@ -283,17 +320,21 @@ async fn detect_protocol(
         socket.set_write_timeout(accept_loop.peer_write_timeout);
     }
     let plain = listener.plain;
-    let timeout = if plain { accept_loop.header_timeout } else { accept_loop.handshake_timeout };
+    let (timeout, limit) = match plain {
+        true => (accept_loop.header_timeout, Limit::HeaderSeconds),
+        false => (accept_loop.handshake_timeout, Limit::HandshakeSeconds),
+    };
+    let peeked = tokio::time::timeout(timeout, Rewind::peek_protocol(socket)).await;
     // A client that resets the connection before it sends a byte is a port probe.
-    let Ok(Ok((protocol, io))) = tokio::time::timeout(timeout, Rewind::peek_protocol(socket)).await
-    else {
+    let Ok(Ok((protocol, io))) = peeked.inspect_err(|_| limit.refuse(admission.remote())) else {
         return Ok(None);
     };
     match (protocol, &listener.tls) {
         (Protocol::Closed, _) => Ok(None),
         (Protocol::Tls, Some(tls)) => {
-            admission.add_fixed_bytes(TLS_BYTES);
-            tls_handshake(accept_loop, tls, io, remote).await
+            admission.reserve(TLS_BYTES, false).await;
+            // Boxed, so that a silent connection takes little memory.
+            Box::pin(tls_handshake(accept_loop, tls, io, admission)).await
         }
         (Protocol::Tls, None) => {
             Err(io::Error::new(io::ErrorKind::InvalidData, "a TLS handshake on a plain listener"))
@@ -318,9 +359,13 @@ async fn tls_handshake(
     accept_loop: &AcceptLoop,
     tls: &Arc<ServerTls>,
     io: Rewind<Socket>,
-    remote: &str,
+    admission: &Admission,
 ) -> io::Result<Option<Negotiated>> {
-    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out");
+    let remote = admission.remote();
+    let timed_out = |_| {
+        Limit::HandshakeSeconds.refuse(remote);
+        io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out")
+    };
     let acceptor = TlsAcceptor::from(tls.current());
     let accepted = tokio::time::timeout(accept_loop.handshake_timeout, acceptor.accept(io)).await;
     let stream = accepted.map_err(timed_out)?.map_err(|error| {
@@ -336,8 +381,17 @@ async fn tls_handshake(
     // The check looks host names up, and the resolver may be slow.
     let checked = tokio::time::timeout(accept_loop.handshake_timeout, checking).await;
     checked.map_err(timed_out)?.map_err(permission_denied)?;
+    // The server has verified every certificate that it requested.
+    if certificates.is_some() {
+        admission.mark_trusted();
+    }
+    admission.mark_request();
+    admission.mark_idle();
     let peeking = tokio::time::timeout(accept_loop.header_timeout, Rewind::peek_protocol(stream));
     let peeked = run_until_revoked(revocation_guard.as_ref(), peeking).await;
+    if matches!(peeked, Some(Err(_))) {
+        Limit::HeaderSeconds.refuse(remote);
+    }
     let Some(Ok(Ok((protocol, io)))) = peeked else { return Ok(None) };
     if protocol == Protocol::Closed {
         return Ok(None);

@@ -20,7 +20,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use mainstay_types::limits::HEADER_BYTES_MAX;
+use mainstay_protection::Limit;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use hpack::Table;
@@ -208,7 +208,7 @@ impl Headers {
             out.append(&mut std::mem::take(&mut self.held));
             return Ok(());
         }
-        if !is_held(header) || self.held.len() > HEADER_BYTES_MAX {
+        if !is_held(header) || self.held.len() > Limit::HeaderBytes.size() {
             return Err(Malformed);
         }
         self.block.extend_from_slice(if goes_on { payload } else { fragment(payload, flags)? });

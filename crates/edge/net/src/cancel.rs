@@ -3,7 +3,7 @@
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
@@ -15,6 +15,8 @@ pub struct CancelToken(Arc<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     cancelled: AtomicBool,
+    /// Bytes that were written to the client.
+    written: AtomicU64,
     /// Waker of the task that serves the connection now.
     task: Mutex<Option<Waker>>,
 }
@@ -28,6 +30,21 @@ impl CancelToken {
         }
     }
 
+    /// Returns whether the connection was closed.
+    pub fn is_cancelled(&self) -> bool {
+        self.0.cancelled.load(Ordering::Acquire)
+    }
+
+    /// Counts bytes that were written to the client.
+    pub fn count_written(&self, bytes: usize) {
+        self.0.written.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Returns the bytes that were written to the client, which show whether the client reads.
+    pub fn written(&self) -> u64 {
+        self.0.written.load(Ordering::Relaxed)
+    }
+
     /// Runs `work` until it is done, or returns `None` once the connection is closed. Each poll
     /// costs one read of a flag.
     pub async fn run_until_cancelled<T>(&self, work: impl Future<Output = T>) -> Option<T> {
@@ -38,7 +55,7 @@ impl CancelToken {
                 armed = true;
                 self.store_waker(cx);
             }
-            if self.0.cancelled.load(Ordering::Acquire) {
+            if self.is_cancelled() {
                 return Poll::Ready(None);
             }
             work.as_mut().poll(cx).map(Some)

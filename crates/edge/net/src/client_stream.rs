@@ -25,6 +25,14 @@ impl ClientStream {
         }
     }
 
+    /// Returns whether the first request asks for the health or the metrics of the server.
+    pub(crate) fn is_probe(&self) -> bool {
+        match self {
+            ClientStream::Plain(io) => io.is_probe(),
+            ClientStream::Tls(io) => io.is_probe(),
+        }
+    }
+
     /// Deregisters the socket from the runtime of the current thread.
     pub(crate) fn deregister(&mut self) -> io::Result<()> {
         self.socket().deregister()

@@ -1,6 +1,6 @@
 //! Flood protection for one connection.
 //!
-//! Counts all received bytes until the client is trusted. Untrusted connections are read in turn,
+//! Counts the bytes of requests until the client is trusted. Untrusted connections are read in turn,
 //! and in small portions. For the connection's whole life, limits the HTTP/2 frames without a
 //! payload.
 //!
@@ -11,9 +11,9 @@
 //! each stream and each data frame allows some empty frames. A few more are allowed at the start
 //! and in each second.
 //!
-//! An untrusted client may reset only a few calls that the server has not accepted yet. A trusted
-//! client may reset any number, as it does when its calls time out during a pause of the server.
-//! Such calls do not pile up, because reading stops after [`NEW_CALLS_PER_POLL_MAX`] new calls.
+//! A client may reset any number of calls, as it does when they time out during a pause of the
+//! server. Such calls do not pile up, because reading stops after [`NEW_CALLS_PER_POLL_MAX`] new
+//! calls. An untrusted client that resets calls before they were accepted is read more slowly.
 //!
 //! h2 itself refuses the other known floods: endless CONTINUATION frames, and data in tiny pieces.
 
@@ -23,17 +23,18 @@ use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mainstay_env_os::wake_after_io;
+use mainstay_protection::Limit;
 use mainstay_types::limits::{
-    EMPTY_FRAMES_BURST, EMPTY_FRAMES_EARNED_MAX, EMPTY_FRAMES_PER_SECOND, NEW_CALLS_PER_POLL_MAX,
-    UNTRUSTED_HEADERS_FACTOR, UNTRUSTED_READ_BYTES,
+    EMPTY_FRAMES_BURST, EMPTY_FRAMES_EARNED_MAX, NEW_CALLS_PER_POLL_MAX, PROGRESS_BYTES,
+    UNTRUSTED_READ_BYTES,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-use super::admission::{Admission, EVICTION_AGE_MIN, HTTP1_BYTES, HTTP2_BYTES};
+use super::admission::Admission;
 use super::fair_queue::{Flow, Waiter};
 use super::ping_policy::PingPolicy;
 
@@ -55,8 +56,10 @@ pub struct FloodGuard<IO> {
     admission: Rc<Admission>,
     flow: Flow,
     waiter: Rc<Waiter>,
-    /// Timer for the next check while the memory limit is reached.
-    recheck_timer: Option<Pin<Box<Sleep>>>,
+    /// Runs while a large message waits for memory.
+    unread_timer: Option<Pin<Box<Sleep>>>,
+    /// Pause after calls that were reset at once.
+    pause: Option<Pin<Box<Sleep>>>,
     /// Queue for the connection's streaming calls.
     streams: Option<Rc<Flow>>,
     /// Whether streaming calls had to wait since the last read. If so, the next read is small, as
@@ -69,7 +72,6 @@ pub struct FloodGuard<IO> {
 impl<IO> FloodGuard<IO> {
     /// Wraps an HTTP/1 connection.
     pub fn http1(io: IO, admission: Rc<Admission>, flow: Flow) -> FloodGuard<IO> {
-        admission.add_fixed_bytes(HTTP1_BYTES);
         FloodGuard::new(io, admission, flow, None, PollTick::default(), None)
     }
 
@@ -83,7 +85,6 @@ impl<IO> FloodGuard<IO> {
         turn: PollTick,
         pings: Option<PingPolicy>,
     ) -> FloodGuard<IO> {
-        admission.add_fixed_bytes(HTTP2_BYTES);
         let frames = Some(FrameBudget::new(pings));
         FloodGuard::new(io, admission, flow, Some(streams), turn, frames)
     }
@@ -96,13 +97,14 @@ impl<IO> FloodGuard<IO> {
         turn: PollTick,
         frames: Option<FrameBudget>,
     ) -> FloodGuard<IO> {
-        let (waiter, again, reads_small) = (Rc::default(), None, false);
+        let (waiter, reads_small) = (Rc::default(), false);
         FloodGuard {
             io,
             admission,
             flow,
             waiter,
-            recheck_timer: again,
+            unread_timer: None,
+            pause: None,
             streams,
             reads_small,
             tick: turn,
@@ -122,18 +124,70 @@ impl<IO> FloodGuard<IO> {
         has_waiters || frames.started_calls >= NEW_CALLS_PER_POLL_MAX
     }
 
+    /// Pending while the connection is not read, because a large message waits for memory.
+    /// [`Admission::run`] polls the connection again once the memory is reserved.
+    fn poll_message_memory(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.admission.awaits_message_memory() {
+            self.unread_timer = None;
+            return Poll::Ready(());
+        }
+        if self.frames.is_none() || !self.admission.is_trusted() {
+            return Poll::Pending;
+        }
+        self.unread_timer.get_or_insert_with(|| Box::pin(sleep(UNREAD_MAX))).as_mut().poll(cx)
+    }
+
     /// Ready when an untrusted connection, or one with waiting streams, may be read.
     fn poll_may_read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let resets =
+            self.frames.as_mut().map_or(0, |frames| std::mem::take(&mut frames.early_resets));
+        if resets > 0 {
+            self.pause = Some(Box::pin(sleep(EARLY_RESET_PAUSE * resets)));
+        }
+        if let Some(pause) = self.pause.as_mut().filter(|_| !self.admission.is_trusted()) {
+            // The client is to blame for this wait.
+            self.admission.set_held_back(false);
+            ready!(pause.as_mut().poll(cx));
+            self.admission.set_held_back(true);
+        }
+        self.pause = None;
         // The queue comes first. When memory becomes free, all waiting readers wake at once, and
         // must not delay trusted connections.
         ready!(self.flow.poll_acquire(&self.waiter, cx));
-        while self.admission.poll_read(cx).is_pending() {
-            let again = self.recheck_timer.get_or_insert_with(|| Box::pin(sleep(EVICTION_AGE_MIN)));
-            ready!(again.as_mut().poll(cx));
-            self.recheck_timer = None;
+        self.admission.poll_read(cx)
+    }
+}
+
+impl<IO: AsyncRead + Unpin> FloodGuard<IO> {
+    /// Reads a small portion.
+    fn poll_read_small(
+        &mut self,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        // The rest of a message that has its memory begins no calls.
+        let reserved = match &self.frames {
+            _ if !self.admission.holds_message_memory() => 0,
+            Some(frames) => frames.skip.min(PROGRESS_BYTES),
+            None => PROGRESS_BYTES,
+        };
+        let capacity = buf.remaining().min(UNTRUSTED_READ_BYTES + reserved);
+        let mut part = ReadBuf::new(buf.initialize_unfilled_to(capacity));
+        if Pin::new(&mut self.io).poll_read(cx, &mut part)?.is_pending() {
+            let is_between_frames = self.frames.as_ref().map(FrameBudget::is_between_frames);
+            // A client may open a stream long before it has a message.
+            if is_between_frames != Some(false)
+                && !self.admission.mark_silent()
+                && self.frames.is_some()
+            {
+                self.admission.park();
+            }
+            return Poll::Pending;
         }
-        self.recheck_timer = None;
-        Poll::Ready(())
+        let count = part.filled().len();
+        buf.advance(count);
+        self.reads_small = false;
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -145,26 +199,30 @@ impl<IO: AsyncRead + Unpin> AsyncRead for FloodGuard<IO> {
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         let before = buf.filled().len();
+        this.admission.set_held_back(true);
+        ready!(this.poll_message_memory(cx));
         if this.has_started_enough() {
             wake_after_io(cx);
             return Poll::Pending;
         }
-        if !this.admission.is_counted() && !this.reads_small {
-            ready!(Pin::new(&mut this.io).poll_read(cx, buf))?;
+        let outcome = if !this.admission.is_counted() && !this.reads_small {
+            this.admission.set_held_back(false);
+            Pin::new(&mut this.io).poll_read(cx, buf)
         } else {
             ready!(this.poll_may_read(cx));
-            let mut small_buffer = [0; UNTRUSTED_READ_BYTES];
-            let capacity = buf.remaining().min(UNTRUSTED_READ_BYTES);
-            let mut part = ReadBuf::new(&mut small_buffer[..capacity]);
-            ready!(Pin::new(&mut this.io).poll_read(cx, &mut part))?;
-            buf.put_slice(part.filled());
-            this.reads_small = false;
-            this.admission.count_received(part.filled().len());
-        }
+            this.admission.set_held_back(false);
+            this.poll_read_small(cx, buf)
+        };
         let read = &buf.filled()[before..];
+        this.admission.count_progress(read.len());
+        ready!(outcome)?;
         match &mut this.frames {
             Some(frames) => Poll::Ready(frames.count_frames(read, &this.admission)),
-            None => Poll::Ready(Ok(())),
+            None => {
+                this.admission.mark_request();
+                this.admission.count_received(read.len());
+                Poll::Ready(Ok(()))
+            }
         }
     }
 }
@@ -176,6 +234,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for FloodGuard<IO> {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.io).poll_write(cx, buf))?;
+        self.admission.cancel_token().count_written(written);
         if let Some(frames) = &mut self.frames {
             frames.count_written(written);
         }
@@ -210,8 +269,11 @@ const PONG_BYTES: usize = 17;
 const SETTINGS_ACK_BYTES: usize = 9;
 /// Minimum length of a response frame: its header, gRPC's prefix, and a small message.
 const ANSWER_BYTES: usize = 32;
-/// Calls that an untrusted client may both begin and reset within one poll (h2's default).
-const UNTRUSTED_EARLY_RESETS_MAX: usize = 20;
+/// Longest time for which a trusted HTTP/2 connection is not read while a message waits. Then only
+/// the window of the stream holds the client back, because pings and other calls need answers.
+const UNREAD_MAX: Duration = Duration::from_secs(2);
+/// Pause in reading for each call that an untrusted client both begins and resets within one poll.
+const EARLY_RESET_PAUSE: Duration = Duration::from_millis(5);
 
 /// Parser for the frames of a client, which may arrive in pieces of any size.
 pub(super) struct FrameBudget {
@@ -233,8 +295,12 @@ pub(super) struct FrameBudget {
     last_stream: u32,
     /// Highest stream id before this poll.
     accepted_stream: u32,
-    /// Number of calls that began in this poll and were reset.
-    early_resets: usize,
+    /// Number of calls that were reset in the poll in which they began, since the last pause.
+    early_resets: u32,
+    /// Length of the current frame if it has headers, which count once they have arrived.
+    headers_frame: usize,
+    /// Length of the current block of compressed headers.
+    headers_block: usize,
     pings: Option<PingPolicy>,
 }
 
@@ -245,6 +311,8 @@ impl FrameBudget {
             last_stream: 0,
             accepted_stream: 0,
             early_resets: 0,
+            headers_frame: 0,
+            headers_block: 0,
             skip: PREFACE_BYTES,
             header: [0; HEADER_BYTES],
             seen: 0,
@@ -259,7 +327,10 @@ impl FrameBudget {
     fn begin_poll(&mut self) {
         self.started_calls = 0;
         self.accepted_stream = self.last_stream;
-        self.early_resets = 0;
+    }
+
+    fn is_between_frames(&self) -> bool {
+        self.skip == 0 && self.seen == 0
     }
 
     /// Returns how many empty frames the client may send now.
@@ -270,7 +341,7 @@ impl FrameBudget {
     /// Counts the frames in `bytes`.
     ///
     /// # Errors
-    /// Too many empty frames, pings or early resets.
+    /// Too many empty frames or pings.
     pub(super) fn count_frames(
         &mut self,
         mut bytes: &[u8],
@@ -281,6 +352,9 @@ impl FrameBudget {
                 let skipped = self.skip.min(bytes.len());
                 self.skip -= skipped;
                 bytes = &bytes[skipped..];
+                if self.skip == 0 && self.headers_frame > 0 {
+                    admission.count_headers(std::mem::take(&mut self.headers_frame));
+                }
                 continue;
             }
             let count = bytes.len().min(HEADER_BYTES - self.seen);
@@ -307,7 +381,9 @@ impl FrameBudget {
                 if stream % 2 == 1 {
                     self.last_stream = self.last_stream.max(stream);
                 }
-                admission.count_call(length);
+                admission.count_call();
+                self.headers_block = 0;
+                self.add_headers(length, admission);
                 if let Some(pings) = &mut self.pings {
                     pings.on_headers(stream);
                 }
@@ -316,19 +392,18 @@ impl FrameBudget {
                 return Ok(());
             }
             CONTINUATION => {
-                admission.count_received(UNTRUSTED_HEADERS_FACTOR * length);
+                self.add_headers(length, admission);
                 return Ok(());
             }
             DATA if length > 0 => {
+                admission.mark_request();
+                admission.count_received(HEADER_BYTES + length);
                 self.add_allowance(1);
                 return Ok(());
             }
             DATA if flags & END_STREAM != 0 => return Ok(()),
             RST_STREAM if stream > self.accepted_stream && !admission.is_trusted() => {
                 self.early_resets += 1;
-                if self.early_resets > UNTRUSTED_EARLY_RESETS_MAX {
-                    return Err(io::Error::other("a flood of calls that are reset at once"));
-                }
             }
             PING if flags & ACK == 0 => {
                 self.automatic_bytes += PONG_BYTES;
@@ -339,7 +414,20 @@ impl FrameBudget {
             SETTINGS if flags & ACK == 0 => self.automatic_bytes += SETTINGS_ACK_BYTES,
             _ => {}
         }
-        self.use_allowance()
+        self.use_allowance().inspect_err(|_| Limit::EmptyFrames.refuse(admission.remote()))
+    }
+
+    fn add_headers(&mut self, length: usize, admission: &Admission) {
+        admission.mark_request();
+        admission.count_received(length);
+        self.headers_frame = length;
+        let (before, max) = (self.headers_block, Limit::HeaderBytes.size());
+        self.headers_block += length;
+        // h2 refuses the request without a sign to the server. Compressed headers are shorter than
+        // those that h2 measures, so some of its refusals are missed here.
+        if before <= max && self.headers_block > max {
+            Limit::HeaderBytes.refuse(admission.remote());
+        }
     }
 
     fn add_allowance(&mut self, frames: u32) {
@@ -349,10 +437,9 @@ impl FrameBudget {
     fn use_allowance(&mut self) -> io::Result<()> {
         if self.allowed == 0 {
             let seconds = self.refilled_at.elapsed().as_secs();
-            let filled = u32::try_from(seconds).unwrap_or(u32::MAX);
-            self.add_allowance(
-                filled.saturating_mul(EMPTY_FRAMES_PER_SECOND).min(EMPTY_FRAMES_BURST),
-            );
+            let rate = Limit::EmptyFrames.get();
+            let filled = seconds.saturating_mul(rate).min(rate.max(EMPTY_FRAMES_BURST.into()));
+            self.add_allowance(u32::try_from(filled).unwrap_or(u32::MAX));
             if self.allowed == 0 {
                 return Err(io::Error::other("a flood of frames that carry nothing"));
             }

@@ -14,7 +14,8 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1::{Builder, Connection, Parts};
 use hyper::service::HttpService;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use mainstay_types::limits::HEADER_BYTES_MAX;
+use mainstay_protection::Limit;
+use mainstay_types::limits::HEADER_FIELDS_MAX;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::rewind::Rewind;
@@ -43,7 +44,8 @@ where
     builder
         .timer(TokioTimer::new())
         .header_read_timeout(deadline)
-        .max_buf_size(HEADER_BYTES_MAX)
+        .max_buf_size(Limit::HeaderBytes.size())
+        .max_headers(HEADER_FIELDS_MAX)
         // As etcd writes them. Scripts search responses for `X-Etcd-Index`.
         .title_case_headers(true);
     let mut io = TokioIo::new(Rewind::new(io));
@@ -57,6 +59,11 @@ where
         let is_late = outcome.as_ref().is_err_and(hyper::Error::is_timeout);
         let same_head = !begun.is_empty() && parts.read_buf.starts_with(&begun);
         if !is_late || !idles || same_head {
+            if is_late && same_head {
+                Limit::HeaderSeconds.refuse("");
+            } else if outcome.as_ref().is_err_and(hyper::Error::is_parse_too_large) {
+                Limit::HeaderBytes.refuse("");
+            }
             let (io, unread) = io.into_inner().into_parts();
             debug_assert!(unread.is_empty(), "hyper reads all that there is of a head");
             return (outcome, io, parts.read_buf);

@@ -4,12 +4,13 @@
 //! these parts in order:
 //!
 //! 1. [`Listener`] binds a socket, and an [`AcceptLoop`] accepts from it.
-//! 2. [`AdmissionControl`] limits the number and the memory of untrusted connections.
+//! 2. [`AdmissionControl`] limits the number of connections, and the memory for their requests.
 //! 3. [`Rewind`] detects the [`Protocol`], and `mainstay-tls` does the handshake.
 //! 4. [`FloodGuard`] counts bytes, frames and pings. [`FairQueue`] divides the time of a thread
 //!    among its connections.
 //! 5. [`AuthorityFilter`] corrects invalid `:authority` headers for hyper, and [`CoalescedWrites`]
 //!    sends the output of one poll in one write.
+//! 6. [`WindowGate`] makes a new HTTP/2 client wait by flow control.
 
 mod accept;
 mod admission;
@@ -30,12 +31,14 @@ mod rewind;
 mod shared_stream;
 mod shutdown;
 mod socket;
+mod window_gate;
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use accept::{AcceptLoop, Accepted, NewConnection, RefusalHook};
-pub use admission::{Admission, AdmissionControl, EVICTION_AGE_MIN};
+pub use admission::{Admission, AdmissionControl, MessageReservation, TooManyMessages};
 pub use authority::AuthorityFilter;
 pub use cancel::CancelToken;
 pub use client_stream::ClientStream;
@@ -55,6 +58,7 @@ pub use rewind::{Protocol, Rewind};
 pub use shared_stream::{BodyWriter, SharedStream};
 pub use shutdown::{Shutdown, ShutdownTrigger};
 pub use socket::Socket;
+pub use window_gate::WindowGate;
 
 /// A task of a server for an existing thread. The thread calls the function, and runs the future
 /// in its `LocalSet` until it ends.
@@ -65,7 +69,7 @@ pub type LocalTask = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Sen
 /// refused).
 #[doc(hidden)]
 pub fn filter_http2(bytes: &[u8], piece: usize) -> (Vec<u8>, u32) {
-    let admission = Arc::new(AdmissionControl::for_server(2, 0)).admit();
+    let admission = Admission::new(&Arc::new(AdmissionControl::new(1, Duration::ZERO)), "");
     let (mut frames, mut headers) =
         (flood_guard::FrameBudget::new(None), Some(authority::Headers::new()));
     let mut seen = Vec::with_capacity(bytes.len());

@@ -55,6 +55,12 @@ impl<IO: AsyncRead + Unpin> Rewind<IO> {
 }
 
 impl<IO> Rewind<IO> {
+    /// Returns whether the first bytes ask for the health or the metrics of the server.
+    pub(crate) fn is_probe(&self) -> bool {
+        let Some(path) = self.prefix.strip_prefix(b"GET /") else { return false };
+        ["livez", "readyz", "health", "metrics"].iter().any(|one| path.starts_with(one.as_bytes()))
+    }
+
     /// Wraps a stream that has not been read yet.
     pub(crate) fn new(io: IO) -> Rewind<IO> {
         Rewind { prefix: Vec::new(), returned: 0, io }

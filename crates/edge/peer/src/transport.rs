@@ -210,17 +210,17 @@ impl Transport for PeerTransport {
             let _ = slot.send(Err(CallError::Unknown(to)));
             return answer;
         };
-        let Ok(permit) = Arc::clone(&self.shared.query_permits).try_acquire_owned() else {
-            let _ = slot.send(Err(CallError::Unreachable("too many questions wait".to_owned())));
-            return answer;
-        };
         let shared = Arc::clone(&self.shared);
         let asking = async move {
+            let query = async {
+                // The semaphore is never closed.
+                let _permit = shared.query_permits.acquire().await;
+                queries::query(&shared, &peer, &call).await
+            };
             let result = tokio::select! {
-                result = queries::query(&shared, &peer, &call) => result,
+                result = query => result,
                 () = slot.closed() => return,
             };
-            drop(permit);
             let _ = slot.send(result);
         };
         self.query_thread.spawn_local(Box::new(|| Box::pin(asking)));

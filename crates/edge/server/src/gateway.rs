@@ -29,6 +29,7 @@ use requests::{BodyLimits, JsonRequests};
 use routes::Route;
 
 pub(crate) use metadata::{gateway_metadata, metadata as metadata_of_json};
+pub(crate) use requests::unknown_length;
 #[cfg(test)]
 pub(crate) use routes::PATHS;
 pub(crate) use routes::gateway_path;
@@ -57,16 +58,9 @@ enum StartedCall {
 }
 
 impl<S: Service> Gateway<S> {
-    /// Makes a gateway to `services` for messages of up to `message` bytes. Up to `budget_bytes`
-    /// bytes of JSON may be buffered at the same time.
-    pub(crate) fn new(
-        services: S,
-        counters: &Rc<GrpcCounters>,
-        message: usize,
-        budget_bytes: usize,
-    ) -> Gateway<S> {
-        let bounds = BodyLimits::new(message, budget_bytes);
-        Gateway { services, counters: Rc::clone(counters), limits: bounds }
+    /// Makes a gateway to `services` for messages of up to `message` bytes.
+    pub(crate) fn new(services: S, counters: &Rc<GrpcCounters>, message: usize) -> Gateway<S> {
+        Gateway { services, counters: Rc::clone(counters), limits: BodyLimits::new(message) }
     }
 
     /// Answers a request whose path is [below](routes::gateway_path) the gateway.
@@ -115,14 +109,16 @@ impl<S: Service> Gateway<S> {
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
         let (method, shapes) = (route.method, route.call);
+        let held = call.client.reservation();
         if method.kind == Kind::BidiStream {
             let call_metrics = CallMetrics::start(&self.counters, method);
             let requests =
-                JsonRequests::new(&self.limits, method, shapes.request, &self.counters, body);
+                JsonRequests::new(&self.limits, method, shapes.request, &self.counters, body, held);
             let streaming = grpc::streaming(self.services.clone(), call, requests, call_metrics);
             return Ok(StartedCall::Stream(JsonStream::new(streaming, shapes.response)));
         }
-        let message = requests::read_single(&self.limits, shapes.request, body, whole).await?;
+        let message =
+            requests::read_single(&self.limits, shapes.request, body, whole, held).await?;
         let mut call_metrics = CallMetrics::start(&self.counters, method);
         call_metrics.received(message.len());
         if method.kind == Kind::ServerStream {

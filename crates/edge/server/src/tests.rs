@@ -3,6 +3,7 @@
 mod auth;
 mod client;
 mod cluster;
+mod crowds;
 mod fake;
 mod fake_cluster;
 mod framing;

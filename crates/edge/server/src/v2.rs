@@ -23,11 +23,12 @@ use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 use http_body::Body as _;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Status, errors};
+use mainstay_protection::Limit;
 use mainstay_proto::etcdserverpb as pb;
 use pb::response_op::Response as Answered;
 
-use crate::api::ByteBudget;
 use crate::gateway::gateway_metadata;
+use crate::gateway::unknown_length;
 use crate::grpc::{Body, Frame, Service};
 use crate::http::request::HttpRequest;
 use crate::http::response::{error, with_cluster_id};
@@ -40,8 +41,6 @@ use response::{Code, Event, V2Error};
 use tree::View;
 use watch::EventFilter;
 
-/// Longest wait for the next part of a request body.
-const BODY_READ_TIMEOUT: Duration = Duration::from_secs(30);
 const FORM: &str = "application/x-www-form-urlencoded";
 
 /// The v2 API of one shard.
@@ -49,15 +48,13 @@ pub(crate) struct V2<S> {
     services: S,
     /// Maximum length of a request body in bytes.
     body_max: usize,
-    /// Memory for incomplete bodies.
-    budget: ByteBudget,
 }
 
 impl<S: Service> V2<S> {
     /// Makes the API for values of up to `message` bytes. An escaped byte in a form takes three
     /// bytes.
-    pub(crate) fn new(services: S, message: usize, budget: ByteBudget) -> V2<S> {
-        V2 { services, body_max: message.saturating_mul(3), budget }
+    pub(crate) fn new(services: S, message: usize) -> V2<S> {
+        V2 { services, body_max: message.saturating_mul(3) }
     }
 
     /// Answers a request below `/v2/`.
@@ -165,20 +162,22 @@ impl<S: Service> V2<S> {
     /// Reads a complete body, within the limits for its length and for all incomplete bodies.
     async fn read(&self, asked: &mut HttpRequest) -> Result<Vec<u8>, String> {
         let Some(mut body) = asked.body.take() else { return Ok(Vec::new()) };
-        let (mut text, mut held) = (Vec::new(), self.budget.reservation());
+        let (mut text, mut held) = (Vec::new(), asked.client.reservation());
+        let announced = body.size_hint().exact().and_then(|len| usize::try_from(len).ok());
         loop {
+            let length = announced.unwrap_or_else(|| unknown_length(text.len(), self.body_max));
+            held.reserve(length.min(self.body_max)).await.map_err(|error| error.to_string())?;
             let next = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx));
-            let frame = tokio::select! {
-                biased;
-                frame = tokio::time::timeout(BODY_READ_TIMEOUT, next) => frame,
-                lost = held.revoked() => return Err(lost.message.into_owned()),
+            let frame = tokio::time::timeout(Limit::HeaderSeconds.time(), next).await;
+            let frame = frame.inspect_err(|_| Limit::HeaderSeconds.refuse(""));
+            let Some(frame) = frame.map_err(|_| "the body does not come")? else {
+                held.finish(text.len());
+                return Ok(text);
             };
-            let Some(frame) = frame.map_err(|_| "the body does not come")? else { return Ok(text) };
             let piece = frame.map_err(|error| error.to_string())?.into_data().unwrap_or_default();
             if text.len() + piece.len() > self.body_max {
                 return Err("http: request body too large".to_owned());
             }
-            held.resize(text.len() + piece.len()).map_err(|status| status.message.into_owned())?;
             text.extend_from_slice(&piece);
         }
     }

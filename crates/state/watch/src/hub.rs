@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_types::KeyRange;
-use mainstay_types::limits::WATCHERS_PER_STREAM_MAX;
 
 use crate::event::{EventBatch, EventKind, Shared};
 use crate::history::{HistoryRead, ReadId, Reader};
@@ -619,9 +618,6 @@ impl Stream {
         }
         if create.range.is_empty() {
             return Err("mvcc: watcher range is empty");
-        }
-        if self.watchers.len() >= WATCHERS_PER_STREAM_MAX {
-            return Err("etcdserver: too many watchers on the stream");
         }
         if create.watch_id != 0 {
             let taken = self.watchers.contains_key(&create.watch_id);

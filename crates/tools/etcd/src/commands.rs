@@ -105,6 +105,7 @@ const GRPC_PROXY_FLAGS: &[Flag] = &[
     Flag::time("grpc-keepalive-interval", "2h0m0s", "how often clients are pinged; 0 never"),
     Flag::time("grpc-keepalive-timeout", "20s", "timeout of a ping to a client"),
     Flag::uint("max-concurrent-streams", "4294967295", "calls at a time over one connection"),
+    Flag::text("limits", "", "other values for the limits in docs/limits.md, as NAME=NUMBER,..."),
     // The rest.
     Flag::bool(
         "experimental-serializable-ordering",

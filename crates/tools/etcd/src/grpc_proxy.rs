@@ -101,6 +101,8 @@ fn tls_version(line: &Line, flag: &str) -> Result<Option<TlsVersion>, String> {
 
 /// Serves until a signal arrives, and returns its number.
 async fn start(line: &Line) -> Result<i32, Box<dyn Error>> {
+    let limits = line.text("limits").parse::<mainstay_protection::Overrides>();
+    limits.map_err(|e| format!("--limits: {e}"))?.apply();
     let address = line.text("listen-addr");
     let files = listener_files(line)?;
     let tls = files.clone().map(ServerTls::load).transpose()?.map(Rc::new);

@@ -86,6 +86,7 @@ fn start(mut config: Config, args: &[String], notices: &[mainstay_config::Notice
         return print_texts(1, "", &format!("etcd: failure points: {e}\n"));
     }
     startup_log::started(&config, args, notices);
+    config.system.limits.apply();
     let greet = |config: &Config, is_new: bool| {
         if greets {
             print_texts(0, "", &greeting(config, is_new));

@@ -16,6 +16,8 @@ use mainstay_tls::{AllowList, ClientTls, Expiry, TlsError, TlsSettings};
 /// Timeout of a repair from peers, for a member whose db or log is damaged. The peers may be
 /// starting, too.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which a peer connection without a request is closed. Peers have few connections.
+const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(|url| url.as_str().to_owned()).collect()
@@ -136,6 +138,7 @@ pub(crate) fn peer_server_config(config: &Config, expiry: &Arc<Expiry>) -> Serve
         peer_write_timeout: config.peer_write_timeout,
         reuse_port: config.system.reuse_port,
         shards: 1,
+        header_timeout: PEER_IDLE_TIMEOUT,
         ..ServerConfig::default()
     }
 }

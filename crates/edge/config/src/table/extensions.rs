@@ -88,6 +88,14 @@ pub(super) const OURS: &[Flag] = &[
     ),
     row(
         Works,
+        "limits",
+        Text,
+        "",
+        "=",
+        "Other values for the limits that can turn a client away (docs/limits.md), as NAME=NUMBER with commas between.",
+    ),
+    row(
+        Works,
         "audit-log-path",
         Text,
         "",

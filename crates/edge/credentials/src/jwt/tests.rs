@@ -331,13 +331,13 @@ fn headers_and_claims_count_as_in_etcd() {
 }
 
 #[test]
-fn huge_and_deep_ones_are_malformed() {
+fn long_tokens_are_accepted_and_deep_ones_are_malformed() {
     let folder = TempDir::new();
     let secret = folder.put("secret", "s");
     let jwt = load(&format!("jwt,sign-method=HS256,priv-key={secret}")).expect("a key");
-    let name = "a".repeat(JWT_BYTES_MAX);
-    let huge = hs_token(&format!(r#"{{"username":"{name}","revision":1}}"#));
-    assert_eq!(jwt.verify(&huge, NOW), Err(JwtError::Malformed));
+    let groups = "a".repeat(30_000);
+    let long = hs_token(&format!(r#"{{"username":"a","revision":1,"groups":"{groups}"}}"#));
+    assert_eq!(jwt.verify(&long, NOW).expect("valid").user, "a");
     let deep = format!(r#"{{"username":"a","revision":1,"x":{}}}"#, "[".repeat(2000));
     assert_eq!(jwt.verify(&hs_token(&deep), NOW), Err(JwtError::Malformed));
     for text in ["", ".", "..", "...", "a.b.c", "e30.e30.", "\u{0}.\u{0}.\u{0}"] {

@@ -113,19 +113,50 @@ fn logins_that_come_together_are_looked_at_once() {
         let before = passwords.bcrypt_rounds();
         let (stop, stopped) = std::sync::mpsc::channel::<()>();
         let _blocked = Blocked::new(&passwords, stopped);
-        let mut all: Vec<_> = (0..LOGINS_JOINED_MAX)
+        let mut all: Vec<_> = (0..10_000)
             .map(|_| Box::pin(passwords.check(attempt("alice", "secret", Some(hash.as_bytes())))))
             .collect();
         for one in &mut all {
             assert!(poll(one).await.is_none(), "none is refused");
         }
-        let more = passwords.check(attempt("alice", "secret", Some(hash.as_bytes()))).await;
-        assert_eq!(more, Err(PasswordError::TooMany), "this queue is bounded, too");
         drop(stop);
         for one in all {
             assert_eq!(one.await, Ok(true));
         }
         assert_eq!(passwords.bcrypt_rounds() - before, 1 << 4);
+    });
+}
+
+#[test]
+fn a_fleet_of_users_behind_one_address_waits() {
+    let passwords = PasswordHasher::new(4);
+    block_on(async {
+        let hash = passwords.hash("secret".into()).await.expect("hashed");
+        let (stop, stopped) = std::sync::mpsc::channel::<()>();
+        let _blocked = Blocked::new(&passwords, stopped);
+        let names: Vec<String> = (0..400).map(|n| format!("node{n}")).collect();
+        let login = |name| passwords.check(attempt(name, "secret", Some(hash.as_bytes())));
+        let mut all: Vec<_> = names.iter().map(|name| Box::pin(login(name))).collect();
+        for one in &mut all {
+            assert!(poll(one).await.is_none(), "none is refused");
+        }
+        drop(stop);
+        for one in all {
+            assert_eq!(one.await, Ok(true));
+        }
+    });
+}
+
+#[test]
+fn a_client_with_an_old_password_locks_out_no_neighbour() {
+    let passwords = PasswordHasher::new(4);
+    block_on(async {
+        let hash = passwords.hash("secret".into()).await.expect("hashed");
+        let right = attempt("alice", "secret", Some(hash.as_bytes()));
+        for _ in 0..2 * mainstay_types::limits::GUESSES_BURST {
+            assert_eq!(passwords.check(Attempt { password: "old", ..right }).await, Ok(false));
+        }
+        assert_eq!(passwords.check(right).await, Ok(true));
     });
 }
 
@@ -181,41 +212,5 @@ fn wrong_passwords_are_limited_per_origin() {
         assert_eq!(passwords.check(right).await, Err(PasswordError::TooManyGuesses));
         let later = Duration::from_secs(60);
         assert_eq!(passwords.check(Attempt { now: later, ..right }).await, Ok(true));
-    });
-}
-
-#[test]
-fn more_than_the_bound_are_refused_and_none_is_lost() {
-    use mainstay_types::limits::PASSWORDS_WAITING_MAX;
-    let passwords = PasswordHasher::new(4);
-    block_on(async {
-        let (stop, stopped) = std::sync::mpsc::channel::<()>();
-        let _blocked = Blocked::new(&passwords, stopped);
-        let names: Vec<String> = (0..PASSWORDS_WAITING_MAX + 40).map(|n| n.to_string()).collect();
-        let mut waiting: Vec<_> =
-            names.iter().map(|name| Box::pin(passwords.check(attempt(name, "p", None)))).collect();
-        let mut refused = 0;
-        let mut pending = Vec::new();
-        for mut one in waiting.drain(..) {
-            match poll(&mut one).await {
-                Some(Err(PasswordError::TooMany)) => refused += 1,
-                Some(answer) => panic!("{answer:?}"),
-                None => pending.push(one),
-            }
-        }
-        assert_eq!(refused, 40, "the queue is bounded");
-        // A login from another origin is accepted, at the expense of the origin with the most
-        // waiting logins.
-        let other = Attempt { from: THERE, ..attempt("alice", "p", None) };
-        let mut other = Box::pin(passwords.check(other));
-        assert!(poll(&mut other).await.is_none());
-        drop(stop);
-        assert_eq!(other.await, Ok(false));
-        let mut answers = Vec::new();
-        for one in pending {
-            answers.push(one.await);
-        }
-        assert_eq!(answers.iter().filter(|one| **one == Err(PasswordError::TooMany)).count(), 1);
-        assert!(answers.iter().all(|one| matches!(one, Ok(false) | Err(PasswordError::TooMany))));
     });
 }

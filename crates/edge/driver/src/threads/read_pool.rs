@@ -6,10 +6,10 @@ use std::thread::JoinHandle;
 use mainstay_env::Disk;
 use mainstay_env_os::{lower_priority, yield_core};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::request::RequestError;
-use crate::threads::queue::{Receiver, Sender, TrySendError, bounded};
+use crate::threads::queue::{Receiver, Sender, bounded};
 
 /// Work for the pool.
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
@@ -40,15 +40,38 @@ pub(crate) fn with_reply<T: Send + 'static>(
     (Box::new(job), answer)
 }
 
-/// Most queued work; more is refused. The number is not from etcd.
+/// Most queued work; further callers wait. The number is not from etcd.
 const QUEUE_MAX: usize = 4096;
 
 /// Threads for reads, with their queues.
 pub(crate) struct ReadPool {
-    queue: Sender<PoolCommand>,
+    queue: Queue,
     threads: usize,
     /// Queue of one more thread, which has a low priority.
-    low_priority: Sender<PoolCommand>,
+    low_priority: Queue,
+}
+
+/// A queue, and a permit for each of its free places.
+struct Queue {
+    sender: Sender<PoolCommand>,
+    places: Arc<Semaphore>,
+}
+
+impl Queue {
+    fn new() -> (Queue, Receiver<PoolCommand>) {
+        let (sender, receiver) = bounded(QUEUE_MAX);
+        (Queue { sender, places: Arc::new(Semaphore::new(QUEUE_MAX)) }, receiver)
+    }
+
+    async fn push(&self, work: Job) -> Result<(), RequestError> {
+        let place = Arc::clone(&self.places).acquire_owned().await;
+        let job = move || {
+            drop(place);
+            work();
+        };
+        // With a permit the queue has room, unless the threads are told to stop.
+        self.sender.try_send(PoolCommand::Run(Box::new(job))).map_err(|_| RequestError::Stopped)
+    }
 }
 
 /// The threads of a [`ReadPool`], before they start.
@@ -73,8 +96,8 @@ impl ReadWorkers {
 impl ReadPool {
     /// Creates a pool for `threads` threads and one of low priority.
     pub(crate) fn new(threads: usize) -> (ReadPool, ReadWorkers) {
-        let (queue, work) = bounded(QUEUE_MAX);
-        let (low_priority, low_priority_work) = bounded(QUEUE_MAX);
+        let (queue, work) = Queue::new();
+        let (low_priority, low_priority_work) = Queue::new();
         (
             ReadPool { queue, threads, low_priority },
             ReadWorkers { threads, work, low_priority_work },
@@ -82,23 +105,23 @@ impl ReadPool {
     }
 
     /// Queues work.
-    pub(crate) fn run(&self, work: Job) -> Result<(), RequestError> {
-        enqueue(&self.queue, work)
+    pub(crate) async fn run(&self, work: Job) -> Result<(), RequestError> {
+        self.queue.push(work).await
     }
 
     /// Queues work for the thread of low priority. Other threads go first where all processors are
     /// busy.
-    pub(crate) fn run_low_priority(&self, work: Job) -> Result<(), RequestError> {
-        enqueue(&self.low_priority, work)
+    pub(crate) async fn run_low_priority(&self, work: Job) -> Result<(), RequestError> {
+        self.low_priority.push(work).await
     }
 
     /// Ends the threads after all queued work.
     pub(crate) fn stop(&self) {
         for _ in 0..self.threads {
             // A closed queue means that the threads have ended.
-            let _ = self.queue.send(PoolCommand::Stop);
+            let _ = self.queue.sender.send(PoolCommand::Stop);
         }
-        let _ = self.low_priority.send(PoolCommand::Stop);
+        let _ = self.low_priority.sender.send(PoolCommand::Stop);
     }
 }
 
@@ -118,16 +141,22 @@ fn spawn_worker(
     })
 }
 
-fn enqueue(queue: &Sender<PoolCommand>, work: Job) -> Result<(), RequestError> {
-    queue.try_send(PoolCommand::Run(work)).map_err(|error| match error {
-        TrySendError::Full => RequestError::TooManyRequests,
-        TrySendError::Closed => RequestError::Stopped,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn work_waits_for_a_full_queue() {
+        let (pool, workers) = ReadPool::new(0);
+        for _ in 0..QUEUE_MAX {
+            pool.run(Box::new(|| ())).await.expect("there is room");
+        }
+        let (queued, ()) = tokio::join!(biased; pool.run(Box::new(|| ())), async {
+            let Ok(PoolCommand::Run(job)) = workers.work.recv() else { panic!("work is queued") };
+            job();
+        });
+        assert_eq!(queued, Ok(()));
+    }
 
     #[test]
     fn work_of_a_caller_that_has_left_is_freed_and_not_done() {

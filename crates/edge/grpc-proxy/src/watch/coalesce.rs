@@ -17,7 +17,7 @@ use bytes::{Bytes, BytesMut};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::Event;
 use mainstay_proto::prost::encoding;
-use mainstay_types::limits::{GRPC_OVERHEAD_BYTES, REQUEST_BYTES_DEFAULT, WATCHERS_PER_STREAM_MAX};
+use mainstay_types::limits::{GRPC_OVERHEAD_BYTES, REQUEST_BYTES_DEFAULT};
 use pb::watch_request::RequestUnion;
 
 /// Id of a client's stream.
@@ -35,9 +35,6 @@ const EVENTS_FIELD: u32 = 11;
 /// Maximum number of equal upstream watches that are checked for a new watcher. There are few,
 /// unless clients watch the same keys from very many revisions.
 const CANDIDATES_MAX: usize = 16;
-/// Maximum number of watchers of one client.
-const WATCHERS_MAX: usize = WATCHERS_PER_STREAM_MAX / 8;
-const TOO_MANY: &str = "the client has too many watchers";
 /// etcd's error for a watch id in use.
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
@@ -192,13 +189,12 @@ impl WatchCoalescer {
     /// Adds a watcher for a client's request.
     pub(super) fn create(&mut self, client: ClientId, request: pb::WatchCreateRequest) {
         let watchers = self.clients.entry(client).or_default();
-        let has_capacity = watchers.by_id.len() < WATCHERS_MAX;
-        let Some(id) = watchers.name(request.watch_id).filter(|_| has_capacity) else {
+        let Some(id) = watchers.name(request.watch_id) else {
             let refused = pb::WatchResponse {
                 watch_id: NO_WATCH,
                 created: true,
                 canceled: true,
-                cancel_reason: if has_capacity { DUPLICATE_ID } else { TOO_MANY }.to_owned(),
+                cancel_reason: DUPLICATE_ID.to_owned(),
                 ..self.head()
             };
             return self.respond(client, refused);

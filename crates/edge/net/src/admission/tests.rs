@@ -1,131 +1,153 @@
-//! Tests for the order in which untrusted connections are paused and closed.
+//! Tests for the order in which connections wait, and for which of them are closed.
 
-use std::future::poll_fn;
-use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use mainstay_protection::Limit;
 
 use super::*;
 
-fn is_ended(ticket: &Admission) -> bool {
-    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-    let once = poll_fn(|_| Poll::Ready(()));
-    runtime.block_on(ticket.cancel_token().run_until_cancelled(once)).is_none()
+const MEMORY: usize = 1 << 20;
+const STALL_TIMEOUT: Duration = Duration::from_millis(20);
+/// Each fills the memory for new requests, or for large messages, alone.
+const LARGE: usize = 700 << 10;
+
+fn connections<const N: usize>() -> [Rc<Admission>; N] {
+    let control = Arc::new(AdmissionControl::with_memory(N, STALL_TIMEOUT, MEMORY));
+    std::array::from_fn(|_| Rc::new(Admission::new(&control, "")))
 }
 
-fn age(lobby: &AdmissionControl, by: Duration) {
-    for guest in lobby.state.lock().connections.values_mut() {
-        guest.since = Instant::now().checked_sub(by).expect("the machine runs for longer");
-    }
+fn cx() -> Context<'static> {
+    Context::from_waker(Waker::noop())
 }
 
-#[test]
-fn the_oldest_makes_room_but_not_at_once() {
-    let lobby = Arc::new(AdmissionControl::new(2, usize::MAX / 2));
-    let (first, second) = (lobby.admit(), lobby.admit());
-    // A time in the future keeps the age at zero while the test stalls.
-    for guest in lobby.state.lock().connections.values_mut() {
-        guest.since += Duration::from_secs(3_600);
-    }
-    assert!(lobby.check_capacity().is_err(), "nobody has stood there for long");
-    assert!(!is_ended(&first));
-    age(&lobby, EVICTION_AGE_MIN);
-    assert!(lobby.check_capacity().is_err(), "it is not gone yet");
-    assert!(is_ended(&first));
-    assert!(lobby.check_capacity().is_err());
-    assert!(!is_ended(&second), "one closed connection is enough, however late it is dropped");
-    drop(first);
-    assert_eq!(lobby.check_capacity(), Ok(()));
-    let third = lobby.admit();
-    age(&lobby, EVICTION_AGE_MIN);
-    third.mark_trusted();
-    assert_eq!(lobby.check_capacity(), Ok(()), "who is known stands elsewhere");
-    assert!(!is_ended(&second));
-    assert!(!is_ended(&third));
+fn has_request_memory(admission: &Admission) -> bool {
+    admission.poll_reserve(LARGE, &cx()).is_ready()
 }
 
-fn may_be_read(ticket: &Admission) -> bool {
-    ticket.poll_read(&Context::from_waker(Waker::noop())).is_ready()
+/// Polls a call, then the task of its connection, and then the call again.
+fn has_message_memory(admission: &Admission, message: &mut MessageReservation) -> bool {
+    let _ = message.poll_reserve(LARGE, &cx());
+    admission.poll_first_message(&cx());
+    message.poll_reserve(LARGE, &cx()) == Poll::Ready(Ok(()))
 }
 
-/// Simulates that all connections have waited longer.
-fn wait(lobby: &AdmissionControl, by: Duration) {
-    for guest in lobby.state.lock().connections.values_mut() {
-        let waits = guest.waiting_since.and_then(|waits| waits.checked_sub(by));
-        guest.waiting_since = waits.or(guest.waiting_since);
-    }
+fn message_of(admission: &Rc<Admission>) -> MessageReservation {
+    MessageReservation::new(Rc::clone(admission))
 }
 
-const LARGE_BYTES: usize = UNTRUSTED_GUARANTEED_BYTES + 1;
-
-#[test]
-fn connection_with_most_data_is_paused_and_then_closed() {
-    let lobby = Arc::new(AdmissionControl::new(10, 8 * LARGE_BYTES));
-    let (first, second, third) = (lobby.admit(), lobby.admit(), lobby.admit());
-    second.count_received(6 * LARGE_BYTES);
-    assert!(may_be_read(&first));
-    first.count_received(LARGE_BYTES + 1);
-    third.count_received(LARGE_BYTES);
-    assert!(!may_be_read(&first), "it has much itself, and waits");
-    assert!(!is_ended(&second));
-    wait(&lobby, EVICTION_AGE_MIN);
-    assert!(!may_be_read(&first), "what was held is not free yet");
-    assert!(is_ended(&second));
-    assert!(!is_ended(&first) && !is_ended(&third));
-    drop(second);
-    assert!(may_be_read(&first));
-    first.count_received(4 * LARGE_BYTES);
-    first.reset_received();
-    first.count_received(4 * LARGE_BYTES);
-    assert!(may_be_read(&first), "what it had sent was gone");
-    third.add_fixed_bytes(1);
-    third.mark_trusted();
-    third.count_received(usize::MAX / 2);
-    assert!(may_be_read(&third) && !is_ended(&third));
-    drop((first, third));
-    let state = lobby.state.lock();
-    assert_eq!((state.connections.len(), state.bytes, state.closing_bytes), (0, 0, 0));
-}
-
-/// Simulates a controller that begins with thousands of calls, whose responses take a moment.
-#[test]
-fn eager_connection_stays_open_while_no_other_needs_memory() {
-    let lobby = Arc::new(AdmissionControl::new(10, 16 * LARGE_BYTES));
-    let eager = lobby.admit();
-    while may_be_read(&eager) {
-        eager.count_received(LARGE_BYTES / 2);
-    }
-    wait(&lobby, 5 * EVICTION_AGE_MIN);
-    assert!(!may_be_read(&eager) && !is_ended(&eager), "it waits for its answers");
-    // There is still memory for connections with little data.
-    let other = lobby.admit();
-    other.count_received(UNTRUSTED_GUARANTEED_BYTES);
-    assert!(may_be_read(&other) && !is_ended(&eager));
-    eager.mark_trusted();
-    assert!(may_be_read(&eager));
-    // A connection without a response is closed when another one needs the memory, or after the
-    // time limit.
-    for needed in [true, false] {
-        let silent = lobby.admit();
-        silent.count_received(16 * LARGE_BYTES);
-        assert!(!may_be_read(&silent) && !is_ended(&silent));
-        if needed {
-            assert!(!may_be_read(&other));
-        } else {
-            wait(&lobby, LARGEST_WAIT_MAX);
-            assert!(!may_be_read(&silent));
+/// Returns whether the connection is closed within many stall timeouts. `each` runs more often than
+/// the connection's ticks, however busy the machine is.
+async fn is_closed(admission: &Admission, each: impl Fn()) -> bool {
+    let work = pin!(async {
+        for _ in 0..200 {
+            each();
+            tokio::time::sleep(STALL_TIMEOUT / 20).await;
         }
-        assert!(is_ended(&silent) && !is_ended(&other), "{needed}");
+    });
+    admission.run(work).await.is_none()
+}
+
+#[test]
+fn the_oldest_and_the_newest_take_turns() {
+    let all: [_; 5] = connections();
+    assert_eq!(
+        all.each_ref().map(|one| has_request_memory(one)),
+        [true, false, false, false, false]
+    );
+    let mut last = &all[0];
+    for next in [1, 4, 2, 3].map(|at| &all[at]) {
+        assert!(!has_request_memory(next));
+        last.mark_trusted();
+        assert!(has_request_memory(next));
+        last = next;
     }
+    let control = Arc::clone(&last.control);
+    drop(all);
+    assert_eq!(control.requests.lock().line.taken, 0);
+}
+
+#[test]
+fn idle_connections_and_waiting_logins_hold_no_memory() {
+    let [idle, login, next] = connections();
+    assert!(has_request_memory(&idle));
+    idle.mark_silent();
+    assert!(has_request_memory(&login));
+    login.mark_request();
+    login.mark_silent();
+    assert!(!has_request_memory(&next), "a part of a request keeps its reservation");
+    message_of(&login).finish(100);
+    assert!(has_request_memory(&next) && !login.is_trusted());
+    login.count_received(100);
+    assert_eq!(login.excess.get(), 0, "its credit covers a second login");
+}
+
+#[test]
+fn a_probe_passes_the_line() {
+    let [holder, waiter, probe] = connections();
+    assert!(has_request_memory(&holder) && !has_request_memory(&waiter));
+    assert!(pin!(probe.reserve(FIRST_REQUEST_BYTES, true)).poll(&mut cx()).is_ready());
+}
+
+#[test]
+fn messages_of_one_connection_do_not_wait_for_each_other() {
+    let [one, other] = connections();
+    let (mut held, mut first, mut second) =
+        (message_of(&one), message_of(&other), message_of(&other));
+    assert!(has_message_memory(&one, &mut held));
+    assert!(!has_message_memory(&other, &mut first) && !has_message_memory(&other, &mut second));
+    assert!(other.awaits_message_memory());
+    held.finish(LARGE);
+    other.set_access(true);
+    assert!(has_message_memory(&other, &mut first) && has_message_memory(&other, &mut second));
+    assert!(other.is_trusted() && !one.is_trusted());
+    let before = Limit::InterleavedBytes.refusals();
+    let refused = message_of(&other).poll_reserve(Limit::InterleavedBytes.size(), &cx());
+    assert_eq!(refused, Poll::Ready(Err(TooManyMessages)));
+    assert!(Limit::InterleavedBytes.refusals() > before);
+    drop((first, second));
+    assert_eq!(other.control.interleaved_bytes.load(Ordering::Relaxed), 0);
+    assert_eq!(other.control.messages[0].lock().taken, 0);
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn only_a_stall_that_keeps_others_waiting_closes_a_connection() {
+    for is_message in [false, true] {
+        let [holder, waiter] = connections();
+        let (mut held, mut wanted) = (message_of(&holder), message_of(&waiter));
+        let has_memory = |admission, message| match is_message {
+            true => has_message_memory(admission, message),
+            false => has_request_memory(admission),
+        };
+        assert!(has_memory(&holder, &mut held));
+        assert!(!is_closed(&holder, || ()).await, "nobody waits");
+        assert!(!has_memory(&waiter, &mut wanted));
+        assert!(!is_closed(&waiter, || ()).await, "waiting is no stall");
+        assert!(!is_closed(&holder, || holder.mark_progress()).await, "a slow link");
+        assert!(!is_closed(&holder, || holder.set_held_back(true)).await, "a busy server");
+        assert!(is_closed(&holder, || holder.count_progress(0)).await, "its turns find nothing");
+    }
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_connection_beyond_its_reservation_is_paused_and_then_closed() {
+    let [greedy, waiter] = connections();
+    assert!(greedy.poll_read(&cx()).is_ready());
+    greedy.count_received(MEMORY);
+    assert!(greedy.poll_read(&cx()).is_pending() && waiter.poll_read(&cx()).is_pending());
+    assert!(is_closed(&greedy, || greedy.mark_progress()).await);
+    drop(greedy);
+    assert!(waiter.poll_read(&cx()).is_ready());
 }
 
 #[test]
 fn data_limited_elsewhere_is_not_counted() {
-    let lobby = Arc::new(AdmissionControl::new(10, 8 * LARGE_BYTES));
-    let member = lobby.admit();
+    let [member] = connections();
     member.set_exempt(true);
-    member.count_received(100 * LARGE_BYTES);
-    assert!(may_be_read(&member) && !is_ended(&member), "a snapshot may be as long as it is");
+    member.count_received(100 * MEMORY);
+    assert!(member.poll_read(&cx()).is_ready(), "a snapshot may be as long as it is");
     member.set_exempt(false);
-    member.count_received(9 * LARGE_BYTES);
-    assert!(!may_be_read(&member));
+    member.count_received(2 * MEMORY);
+    assert!(member.poll_read(&cx()).is_pending());
 }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use http::uri::Authority;
-use mainstay_types::limits::HEADER_BYTES_MAX;
+use mainstay_protection::Limit;
 
 use super::Malformed;
 
@@ -80,7 +80,7 @@ impl Table {
     /// Rewrites a header block.
     ///
     /// # Errors
-    /// The block is not HPACK, or longer than [`HEADER_BYTES_MAX`] without references.
+    /// The block is not HPACK, or longer than [`Limit::HeaderBytes`] without references.
     pub(super) fn rewrite(&mut self, block: &[u8]) -> Result<Rewritten, Malformed> {
         let mut rest = block;
         let mut rewritten = Rewritten { block: Vec::new(), has_valid_authority: true };
@@ -114,7 +114,7 @@ impl Table {
                 continue;
             }
             field.write(&mut rewritten.block);
-            if rewritten.block.len() > HEADER_BYTES_MAX {
+            if rewritten.block.len() > Limit::HeaderBytes.size() {
                 return Err(Malformed);
             }
         }

@@ -15,9 +15,12 @@ fn frame(kind: u8, flags: u8, length: usize) -> Vec<u8> {
     frame
 }
 
+fn untrusted() -> Admission {
+    Admission::new(&Arc::new(AdmissionControl::new(100, Duration::ZERO)), "")
+}
+
 fn fresh() -> (FrameBudget, Admission) {
-    let (mut frames, ticket) =
-        (FrameBudget::new(None), Arc::new(AdmissionControl::for_server(100, 0)).admit());
+    let (mut frames, ticket) = (FrameBudget::new(None), untrusted());
     ticket.mark_trusted();
     // A time in the future keeps the allowance from growing while a test stalls.
     frames.refilled_at += std::time::Duration::from_secs(3_600);
@@ -65,27 +68,25 @@ fn honest_clients_pay() {
 }
 
 #[test]
-fn untrusted_clients_may_reset_many_calls_only_after_they_were_accepted() {
+fn only_resets_of_calls_that_were_not_accepted_slow_an_untrusted_client_down() {
     for is_accepted in [true, false] {
-        let (mut frames, _) = fresh();
-        let untrusted = Arc::new(AdmissionControl::for_server(100, 0)).admit();
+        let ((mut frames, _), untrusted) = (fresh(), untrusted());
         frames.count_frames(&frame(HEADERS, 4, 40), &untrusted).expect("a call");
         if is_accepted {
             frames.begin_poll();
         }
-        let resets = frame(RST_STREAM, 0, 4).repeat(UNTRUSTED_EARLY_RESETS_MAX + 1);
-        assert_eq!(frames.count_frames(&resets, &untrusted).is_ok(), is_accepted);
+        frames.count_frames(&frame(RST_STREAM, 0, 4), &untrusted).expect("a reset");
+        assert_eq!(frames.early_resets, u32::from(!is_accepted));
     }
 }
 
 #[test]
-fn headers_are_counted_in_the_lobby() {
-    let lobby = Arc::new(AdmissionControl::for_server(100, 0));
-    let ticket = lobby.admit();
+fn headers_are_counted_as_they_unpack() {
+    let ticket = untrusted();
     let mut frames = FrameBudget::new(None);
     frames.count_frames(&[0; PREFACE_BYTES], &ticket).expect("the preface");
-    let bomb = frame(HEADERS, 4, 16_000);
-    let each = UNTRUSTED_HEADERS_FACTOR * 16_000;
+    let bomb = frame(HEADERS, 4, 2_000);
+    let each = mainstay_types::limits::UNTRUSTED_HEADERS_FACTOR * 2_000;
     let fits = mainstay_types::limits::UNTRUSTED_BYTES_MAX / each;
     let may_be_read =
         || ticket.poll_read(&Context::from_waker(std::task::Waker::noop())).is_ready();
@@ -100,7 +101,7 @@ fn headers_are_counted_in_the_lobby() {
 
 #[test]
 fn connection_with_many_new_calls_is_read_in_the_next_round() {
-    let ticket = Rc::new(Arc::new(AdmissionControl::for_server(100, 0)).admit());
+    let ticket = Rc::new(untrusted());
     ticket.mark_trusted();
     let (call, streams) = (frame(HEADERS, 4, 40), Rc::new(FairQueue::new(1).flow()));
     let sent = [vec![0; PREFACE_BYTES], call.repeat(3 * NEW_CALLS_PER_POLL_MAX)].concat();
@@ -127,7 +128,7 @@ fn connection_with_many_new_calls_is_read_in_the_next_round() {
 
 #[test]
 fn connection_with_waiting_streams_is_read_in_small_portions() {
-    let ticket = Rc::new(Arc::new(AdmissionControl::for_server(100, 0)).admit());
+    let ticket = Rc::new(untrusted());
     ticket.mark_trusted();
     let (reading, streams) = (FairQueue::new(1), FairQueue::new(1));
     let own = Rc::new(streams.flow());

@@ -9,10 +9,11 @@ use http::{Method, Request, Response, StatusCode};
 use http_body::Body;
 use mainstay_driver::peer_stats::PeerStats;
 use mainstay_net::RaftBody;
+use mainstay_protection::Limit;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::limits::{
-    PEER_SNAPSHOT_BYTES_PER_SECOND_MIN, PEER_SNAPSHOT_CHUNKS_WAITING_MAX,
-    PEER_SNAPSHOT_GRACE_SECONDS, PEER_SNAPSHOT_MESSAGE_BYTES_MAX, PEER_SNAPSHOTS_RECEIVED_MAX,
+    PEER_SNAPSHOT_CHUNKS_WAITING_MAX, PEER_SNAPSHOT_GRACE_SECONDS, PEER_SNAPSHOT_MESSAGE_BYTES_MAX,
+    PEER_SNAPSHOTS_RECEIVED_MAX,
 };
 use mainstay_types::{Index, MemberId, format_bytes};
 use tokio::sync::mpsc;
@@ -207,6 +208,7 @@ where
         while let Some(chunk) = next_chunk(&mut body).await? {
             arrived += chunk.len() as u64;
             if is_too_slow(arrived, began.elapsed().as_secs()) {
+                Limit::SnapshotRate.refuse("");
                 return Err("the snapshot arrives too slowly".to_owned());
             }
             pieces.send(Piece::Bytes(chunk)).await.map_err(|_| String::new())?;
@@ -227,7 +229,7 @@ where
 
 /// Returns whether a transfer with `bytes` in `seconds` is so slow that it only keeps others out.
 fn is_too_slow(bytes: u64, seconds: u64) -> bool {
-    seconds > PEER_SNAPSHOT_GRACE_SECONDS && bytes / seconds < PEER_SNAPSHOT_BYTES_PER_SECOND_MIN
+    seconds > PEER_SNAPSHOT_GRACE_SECONDS && bytes / seconds < Limit::SnapshotRate.get()
 }
 
 /// Writes the file. Without [`Piece::End`] the file is discarded.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use http::HeaderMap;
 use mainstay_grpc::method::Method;
 use mainstay_grpc::{Status, errors};
-use mainstay_net::CancelToken;
+use mainstay_net::{Admission, CancelToken, MessageReservation};
 
 use super::response_budget::ResponseReservation;
 
@@ -23,6 +23,15 @@ pub struct ClientConn {
     pub common_name: Option<String>,
     /// Closes the connection.
     pub(crate) cancel: CancelToken,
+    /// Limits of the connection. `None` for a client inside the server.
+    pub(crate) admission: Option<Rc<Admission>>,
+}
+
+impl ClientConn {
+    /// Returns an empty reservation for the messages of one call.
+    pub(crate) fn reservation(&self) -> MessageReservation {
+        self.admission.clone().map(MessageReservation::new).unwrap_or_default()
+    }
 }
 
 /// A call being served.

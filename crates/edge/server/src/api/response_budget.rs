@@ -2,25 +2,25 @@
 //!
 //! A response is built completely before it is sent, and then stays in memory until its client has
 //! read it. So each large response reserves its bytes before it is built. A call without a
-//! reservation waits. While calls wait, connections that have been reading one response for more
-//! than 30 seconds are closed. Small responses, which are nearly all, need no reservation.
+//! reservation waits. While calls wait, connections that have read next to nothing for 30
+//! seconds are closed. Small responses, which are nearly all, need no reservation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_grpc::{Code, Status};
 use mainstay_net::CancelToken;
-use mainstay_types::limits::{LARGE_RESPONSE_BYTES, LARGE_RESPONSES_BYTES_MAX};
+use mainstay_protection::Limit;
+use mainstay_types::limits::{
+    LARGE_RESPONSE_BYTES, LARGE_RESPONSES_BYTES_MAX, SLOW_READER_BYTES_MIN,
+};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-/// Time that a client has to read a large response while other calls wait for memory.
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which a waiting call closes the connections of slow readers.
 const SLOW_READER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The budget. Two shards that reserve at the same moment may exceed it once. Cheap to clone.
+/// The budget. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct ResponseBudget(Arc<Inner>);
 
@@ -28,6 +28,8 @@ pub(crate) struct ResponseBudget(Arc<Inner>);
 struct Inner {
     max: usize,
     state: Mutex<State>,
+    /// Held by the call whose turn it is to reserve.
+    line: tokio::sync::Mutex<()>,
     /// Notified when a reservation is returned.
     freed: Notify,
     /// Limits how many large responses are built at the same time.
@@ -44,7 +46,9 @@ struct State {
 
 #[derive(Debug)]
 struct LargeResponse {
-    since: Instant,
+    /// The last progress of the reader, and the written bytes of its connection at that time. `None`
+    /// while the response is built.
+    progress: Option<(Instant, u64)>,
     bytes: usize,
     cancel: CancelToken,
 }
@@ -73,6 +77,7 @@ impl ResponseBudget {
         ResponseBudget(Arc::new(Inner {
             max,
             state: Mutex::default(),
+            line: tokio::sync::Mutex::new(()),
             freed: Notify::new(),
             build_permits: turns,
         }))
@@ -85,32 +90,25 @@ impl ResponseBudget {
         Arc::clone(&self.0.build_permits).acquire_owned().await.ok()
     }
 
-    /// Reserves about `bytes` for a response on the connection of `cancel_token`, and waits up to
-    /// `timeout` for them. Returns `None` for a small response.
-    ///
-    /// # Errors
-    /// `ResourceExhausted` when the time is up.
+    /// Waits until about `bytes` are reserved for a response on the connection of `cancel_token`.
+    /// Returns `None` for a small response.
     pub(crate) async fn reserve(
         &self,
         bytes: usize,
         cancel_token: &CancelToken,
-        timeout: Duration,
-    ) -> Result<Option<ResponseReservation>, Status> {
+    ) -> Option<ResponseReservation> {
         if bytes < LARGE_RESPONSE_BYTES {
-            return Ok(None);
+            return None;
         }
-        let begun = Instant::now();
+        // Only the first waiter tries, so that smaller responses cannot overtake it for ever.
+        let _first = self.0.line.lock().await;
         loop {
             let freed = self.0.freed.notified();
             if let Some(keep) = self.try_reserve(bytes, cancel_token) {
-                return Ok(Some(keep));
-            }
-            if begun.elapsed() >= timeout {
-                let text = "mainstay: too many large answers are under way, try again";
-                return Err(Status::new(Code::ResourceExhausted, text));
+                return Some(keep);
             }
             // The budget is checked again after a notification and after a timeout.
-            let _ = tokio::time::timeout(SLOW_READER_CHECK_INTERVAL.min(timeout), freed).await;
+            let _ = tokio::time::timeout(SLOW_READER_CHECK_INTERVAL, freed).await;
             self.cancel_slow_readers();
         }
     }
@@ -122,7 +120,8 @@ impl ResponseBudget {
         bytes: usize,
         cancel_token: &CancelToken,
     ) -> Option<ResponseReservation> {
-        (bytes >= LARGE_RESPONSE_BYTES).then(|| self.put(bytes, cancel_token))
+        let keep = (bytes >= LARGE_RESPONSE_BYTES).then(|| self.put(bytes, cancel_token));
+        keep.inspect(|keep| keep.resize(bytes))
     }
 
     /// Reserves `bytes` if they fit. A response larger than the whole budget is admitted when no
@@ -138,14 +137,21 @@ impl ResponseBudget {
         let number = state.next;
         state.next += 1;
         state.taken += bytes;
-        let large = LargeResponse { since: Instant::now(), bytes, cancel: cancel_token.clone() };
+        let large = LargeResponse { progress: None, bytes, cancel: cancel_token.clone() };
         state.large.insert(number, large);
         ResponseReservation { budget: self.clone(), number }
     }
 
     fn cancel_slow_readers(&self) {
-        for large in self.0.state.lock().large.values() {
-            if large.since.elapsed() >= READ_TIMEOUT {
+        for large in self.0.state.lock().large.values_mut() {
+            let Some((since, before)) = large.progress else { continue };
+            let written = large.cancel.written();
+            if written - before >= SLOW_READER_BYTES_MIN {
+                large.progress = Some((Instant::now(), written));
+            } else if since.elapsed() >= Limit::SlowReaderSeconds.time()
+                && !large.cancel.is_cancelled()
+            {
+                Limit::SlowReaderSeconds.refuse("");
                 large.cancel.cancel();
             }
         }
@@ -153,10 +159,12 @@ impl ResponseBudget {
 }
 
 impl ResponseReservation {
-    /// Corrects the reservation to the final size of the response.
+    /// Corrects the reservation to the final size of the response, which the client has to read
+    /// from now on.
     pub(crate) fn resize(&self, bytes: usize) {
         let mut state = self.budget.0.state.lock();
         let Some(large) = state.large.get_mut(&self.number) else { return };
+        large.progress = Some((Instant::now(), large.cancel.written()));
         let before = std::mem::replace(&mut large.bytes, bytes);
         state.taken = state.taken - before + bytes;
     }
@@ -175,46 +183,42 @@ impl Drop for ResponseReservation {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
 
     const BIG: usize = 10 * LARGE_RESPONSE_BYTES;
 
-    fn is_cancelled(cancel_token: &CancelToken) -> bool {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        runtime.block_on(cancel_token.run_until_cancelled(std::future::ready(()))).is_none()
-    }
-
     #[tokio::test(flavor = "current_thread")]
-    async fn large_responses_wait_for_memory() {
+    async fn large_responses_wait_for_memory_in_their_order() {
         let (answers, cancel_token) = (ResponseBudget::new(BIG), CancelToken::default());
-        let room = |bytes| answers.reserve(bytes, &cancel_token, mainstay_testing::TIMEOUT);
-        assert!(room(1).await.expect("small").is_none());
-        let alone = room(3 * BIG).await.expect("alone").expect("large");
-        let waited = answers.reserve(BIG, &cancel_token, Duration::from_millis(50)).await;
-        assert_eq!(waited.map(drop).expect_err("no room").code, Code::ResourceExhausted);
-        let (next, ()) = tokio::join!(room(BIG), async {
-            tokio::task::yield_now().await;
-            drop(alone);
-        });
-        let next = next.expect("room").expect("large");
-        next.resize(BIG / 2);
-        let other = room(BIG / 2).await.expect("room");
-        drop((next, other));
+        let room = |bytes| answers.reserve(bytes, &cancel_token);
+        assert!(room(1).await.is_none());
+        let alone = room(3 * BIG).await.expect("large");
+        alone.resize(BIG / 2);
+        let (mut next, mut small) = (Box::pin(room(BIG)), Box::pin(room(BIG / 2)));
+        assert!(next.as_mut().now_or_never().is_none());
+        assert!(small.as_mut().now_or_never().is_none(), "it fits, but came later");
+        drop(alone);
+        drop(next.await.expect("large"));
+        drop(small.await.expect("large"));
         let state = answers.0.state.lock();
         assert_eq!((state.taken, state.large.len()), (0, 0));
     }
 
     #[test]
-    fn slow_readers_are_closed_while_others_wait() {
-        let (answers, slow, quick) =
-            (ResponseBudget::new(BIG), CancelToken::default(), CancelToken::default());
-        let _one = answers.try_reserve(BIG / 2, &slow).expect("room");
-        let _other = answers.try_reserve(BIG / 2, &quick).expect("room");
-        let earlier =
-            Instant::now().checked_sub(READ_TIMEOUT).expect("the machine runs for longer");
-        answers.0.state.lock().large.get_mut(&0).expect("it is there").since = earlier;
+    fn slow_links_stay_open_while_they_read() {
+        let answers = ResponseBudget::new(BIG);
+        let [silent, slow, unbuilt] = std::array::from_fn(|_| CancelToken::default());
+        let _built = [&silent, &slow].map(|token| answers.reserve_unchecked(BIG / 4, token));
+        let _unbuilt = answers.try_reserve(BIG / 4, &unbuilt).expect("room");
+        for (since, _) in
+            answers.0.state.lock().large.values_mut().flat_map(|one| &mut one.progress)
+        {
+            *since = since.checked_sub(Limit::SlowReaderSeconds.time()).expect("a longer uptime");
+        }
+        slow.count_written(SLOW_READER_BYTES_MIN as usize);
         answers.cancel_slow_readers();
-        assert!(is_cancelled(&slow));
-        assert!(!is_cancelled(&quick));
+        assert_eq!([silent, slow, unbuilt].map(|one| one.is_cancelled()), [true, false, false]);
     }
 }

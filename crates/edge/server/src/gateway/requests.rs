@@ -3,21 +3,20 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
-use std::time::Duration;
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http_body::Body;
 use mainstay_grpc::method::Method;
 use mainstay_grpc::{Code, Status};
 use mainstay_json::{NextObject, ObjectSplitter, ReadError, read};
+use mainstay_net::MessageReservation;
+use mainstay_protection::Limit;
 use mainstay_proto::shape::Shape;
+use mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX;
 
-use crate::api::{ByteBudget, RequestMessages, Reservation};
+use crate::api::{IntoStatus, RequestMessages};
 use crate::metrics::grpc::GrpcCounters;
-
-/// Longest wait for the next part of a body that must be complete. etcd has no such limit.
-const BODY_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits for request bodies.
 #[derive(Clone)]
@@ -26,17 +25,14 @@ pub(crate) struct BodyLimits {
     pub(crate) message: usize,
     /// Maximum length of its JSON in bytes.
     pub(crate) text: usize,
-    /// Memory that all unfinished bodies of the shard share.
-    pub(crate) budget: ByteBudget,
 }
 
 impl BodyLimits {
     /// Makes limits for messages of up to `message` bytes. The JSON may be twice as long. Base64
     /// needs a third more than the bytes, and the rest is for field names and quotes. Larger JSON,
     /// with much white space or many escapes, must be sent over gRPC.
-    pub(crate) fn new(message: usize, budget_bytes: usize) -> BodyLimits {
-        let text = message.saturating_mul(2);
-        BodyLimits { message, text, budget: ByteBudget::new(budget_bytes.max(text)) }
+    pub(crate) fn new(message: usize) -> BodyLimits {
+        BodyLimits { message, text: message.saturating_mul(2) }
     }
 
     fn message(&self, shape: &'static Shape, text: &[u8]) -> Result<Bytes, Status> {
@@ -46,6 +42,12 @@ impl BodyLimits {
             Err(error) => Err(Status::new(Code::InvalidArgument, error.to_string())),
         }
     }
+}
+
+/// Returns the length to reserve for a text of unknown length, of which `received` bytes have
+/// arrived. A text that is not small may be as long as `max`.
+pub(crate) fn unknown_length(received: usize, max: usize) -> usize {
+    if received > SMALL_MESSAGE_BYTES_MAX { max } else { received }
 }
 
 fn too_long(len: usize, max: usize) -> Status {
@@ -60,7 +62,8 @@ fn cancelled() -> Status {
 async fn next_chunk<B: Body<Data = Bytes> + Unpin>(body: &mut B) -> Result<Option<Bytes>, Status> {
     loop {
         let next = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
-        let frame = tokio::time::timeout(BODY_READ_TIMEOUT, next).await;
+        let frame = tokio::time::timeout(Limit::HeaderSeconds.time(), next).await;
+        let frame = frame.inspect_err(|_| Limit::HeaderSeconds.refuse(""));
         match frame.map_err(|_| Status::deadline_exceeded())? {
             None => return Ok(None),
             Some(Err(_)) => return Err(cancelled()),
@@ -80,21 +83,19 @@ pub(crate) async fn read_single<B: Body<Data = Bytes> + Unpin>(
     shape: &'static Shape,
     mut body: B,
     whole: bool,
+    mut held: MessageReservation,
 ) -> Result<Bytes, Status> {
     // A body whose announced length is too large is refused before it is read.
     let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     if announced > bounds.text {
         return Err(too_long(announced, bounds.text));
     }
-    let (mut values, mut held) = (ObjectSplitter::default(), bounds.budget.reservation());
+    let mut values = ObjectSplitter::default();
     let (mut object, mut total) = (None, 0);
     while whole || object.is_none() {
-        let piece = tokio::select! {
-            biased;
-            piece = next_chunk(&mut body) => piece?,
-            lost = held.revoked() => return Err(lost),
-        };
-        let Some(piece) = piece else { break };
+        let length = if announced > 0 { announced } else { unknown_length(total, bounds.text) };
+        held.reserve(length).await.map_err(IntoStatus::into_status)?;
+        let Some(piece) = next_chunk(&mut body).await? else { break };
         total += piece.len();
         if total > bounds.text {
             return Err(too_long(total, bounds.text));
@@ -102,7 +103,6 @@ pub(crate) async fn read_single<B: Body<Data = Bytes> + Unpin>(
         if object.is_some() {
             continue;
         }
-        held.resize(total)?;
         values.add(&piece);
         match values.next_object() {
             NextObject::Object(found) => object = Some(found),
@@ -113,6 +113,7 @@ pub(crate) async fn read_single<B: Body<Data = Bytes> + Unpin>(
             }
         }
     }
+    held.finish(total);
     match object {
         Some(object) => bounds.message(shape, &object),
         None if values.buffered_bytes() > 0 => {
@@ -129,7 +130,7 @@ pub(crate) struct JsonRequests<B> {
     shape: &'static Shape,
     counters: Rc<GrpcCounters>,
     values: ObjectSplitter,
-    reservation: Reservation,
+    reservation: MessageReservation,
     /// `None` once the body has ended or contained invalid JSON. After invalid JSON the call
     /// continues as if the client had closed its side, as in etcd's gateway.
     body: Option<B>,
@@ -142,6 +143,7 @@ impl<B> JsonRequests<B> {
         shape: &'static Shape,
         counters: &Rc<GrpcCounters>,
         body: B,
+        reservation: MessageReservation,
     ) -> JsonRequests<B> {
         JsonRequests {
             limits: bounds.clone(),
@@ -149,7 +151,7 @@ impl<B> JsonRequests<B> {
             shape,
             counters: Rc::clone(counters),
             values: ObjectSplitter::default(),
-            reservation: bounds.budget.reservation(),
+            reservation,
             body: Some(body),
         }
     }
@@ -165,8 +167,7 @@ impl<B> JsonRequests<B> {
                 return None;
             }
         };
-        // Cannot fail, because the reservation only shrinks.
-        let _ = self.reservation.resize(self.values.buffered_bytes());
+        self.reservation.finish(object.len());
         let message = self.limits.message(self.shape, &object);
         if let Ok(message) = &message {
             self.counters.received(self.method, message.len());
@@ -179,7 +180,6 @@ impl<B> JsonRequests<B> {
         if total > self.limits.text {
             return Err(too_long(total, self.limits.text));
         }
-        self.reservation.resize(total)?;
         self.values.add(piece);
         Ok(())
     }
@@ -193,14 +193,13 @@ impl<B: Body<Data = Bytes> + Unpin + 'static> RequestMessages for JsonRequests<B
                 Some(message) => return Poll::Ready(Some(message)),
                 None => {}
             }
-            let Some(body) = &mut self.body else { return Poll::Ready(None) };
-            let frame = match Pin::new(body).poll_frame(cx) {
-                Poll::Ready(frame) => frame,
-                Poll::Pending => {
-                    return self.reservation.poll_revoked(cx).map(|lost| Some(Err(lost)));
-                }
+            let Some(body) = &mut self.body else {
+                self.reservation.release();
+                return Poll::Ready(None);
             };
-            match frame {
+            let length = unknown_length(self.values.buffered_bytes(), self.limits.text);
+            ready!(self.reservation.poll_reserve(length, cx)).map_err(IntoStatus::into_status)?;
+            match ready!(Pin::new(body).poll_frame(cx)) {
                 None => self.body = None,
                 Some(Err(_)) => return Poll::Ready(Some(Err(cancelled()))),
                 Some(Ok(frame)) => {

@@ -20,13 +20,14 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method as Verb, Response, StatusCode};
 use mainstay_grpc::Status;
+use mainstay_net::MessageReservation;
 use mainstay_types::base64;
 use sha1::{Digest as _, Sha1};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::metadata::gateway_metadata;
+use super::requests::unknown_length;
 use super::{Gateway, StartedCall, call, json_stream, route};
-use crate::api::Reservation;
 use crate::grpc::{Body, Service};
 use crate::http::request::HttpRequest;
 use crate::http::response::error;
@@ -66,8 +67,8 @@ pub(super) fn upgrade<S: Service>(
         Ok((route, call(route, &HeaderMap::new(), metadata(headers), &asked.client)?))
     });
     let (gateway, max) = (gateway.clone(), gateway.limits.text);
+    let held = asked.client.reservation();
     let session: UpgradeTask = Box::new(move |io, read| {
-        let held = gateway.limits.budget.reservation();
         let inbox = BytesMut::from(&read[..]);
         let socket = WebSocket {
             io,
@@ -207,7 +208,7 @@ struct WebSocket {
     message: Option<BytesMut>,
     /// Maximum length of a message in bytes.
     max: usize,
-    reservation: Reservation,
+    reservation: MessageReservation,
     /// Whether the client has sent a close frame.
     closed: bool,
 }
@@ -245,30 +246,19 @@ impl WebSocket {
             if let Some(frame) =
                 frames::take(&mut self.inbox, self.max).map_err(SessionEnd::Failed)?
             {
-                let message = self.handle_frame(frame).map_err(SessionEnd::Failed)?;
-                self.reserve()?;
-                match message {
-                    Some(message) => return Ok(message),
-                    None => continue,
-                }
+                let Some(message) = self.handle_frame(frame).map_err(SessionEnd::Failed)? else {
+                    continue;
+                };
+                self.reservation.finish(message.len());
+                return Ok(message);
             }
-            let count = tokio::select! {
-                biased;
-                count = self.io.read_buf(&mut self.inbox) => count?,
-                _ = self.reservation.revoked() => return Err(SessionEnd::Failed(CloseReason::TryAgainLater)),
-            };
-            if count == 0 {
+            let received = self.inbox.len() + self.message.as_ref().map_or(0, BytesMut::len);
+            let reserved = self.reservation.reserve(unknown_length(received, self.max)).await;
+            reserved.map_err(|_| SessionEnd::Failed(CloseReason::TryAgainLater))?;
+            if self.io.read_buf(&mut self.inbox).await? == 0 {
                 return Err(SessionEnd::Disconnected);
             }
-            self.reserve()?;
         }
-    }
-
-    /// Counts the buffered bytes against the limit of the shard.
-    fn reserve(&mut self) -> Result<(), SessionEnd> {
-        let begun = self.message.as_ref().map_or(0, BytesMut::len);
-        let held = self.reservation.resize(self.inbox.len() + begun);
-        held.map_err(|_| SessionEnd::Failed(CloseReason::TryAgainLater))
     }
 
     fn handle_frame(&mut self, frame: frames::Frame) -> Result<Option<Bytes>, CloseReason> {

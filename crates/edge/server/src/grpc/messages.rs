@@ -1,14 +1,15 @@
 //! Reads gRPC messages from a request body.
 
-use std::future::poll_fn;
-use std::pin::{Pin, pin};
-use std::task::{Context, Poll};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
-use mainstay_grpc::{Code, Encoding, Status, first_message, message};
-use mainstay_types::limits::UNRESERVED_EXPANSION_MAX;
+use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, first_message, message};
+use mainstay_net::MessageReservation;
+use mainstay_protection::Limit;
+use mainstay_types::limits::UNTRUSTED_STREAM_BYTES;
 
-use crate::api::{RequestMessages, Reservation};
+use crate::api::{IntoStatus, RequestMessages};
 
 /// Splits a request body into messages. A message within one DATA frame is a slice of that frame. A
 /// message that spans several frames is copied into one buffer, whose memory is limited.
@@ -21,7 +22,7 @@ pub(crate) struct Messages<B> {
     /// Unread data that was copied together, because a message was incomplete.
     joined: BytesMut,
     /// Memory reservation for the data.
-    reservation: Reservation,
+    reservation: MessageReservation,
     /// Whether the call may keep a message after its reservation has ended.
     is_streaming: bool,
 }
@@ -32,7 +33,7 @@ impl<B> Messages<B> {
         body: B,
         encoding: Encoding,
         max_bytes: usize,
-        held: Reservation,
+        held: MessageReservation,
     ) -> Messages<B> {
         Messages {
             body,
@@ -45,19 +46,9 @@ impl<B> Messages<B> {
         }
     }
 
-    /// Refuses compressed messages that grow by more than [`UNRESERVED_EXPANSION_MAX`].
+    /// Refuses compressed messages that grow by more than [`Limit::CompressionRatio`].
     pub(crate) fn set_streaming(&mut self) {
         self.is_streaming = true;
-    }
-
-    /// Runs the call that holds the last message, and drops it if the budget needs that memory.
-    pub(crate) async fn until_revoked<T>(&self, call: impl Future<Output = T>) -> Option<T> {
-        let mut call = pin!(call);
-        poll_fn(|cx| match call.as_mut().poll(cx) {
-            Poll::Ready(response) => Poll::Ready(Some(response)),
-            Poll::Pending => self.reservation.poll_revoked(cx).map(|_| None),
-        })
-        .await
     }
 
     fn unread(&self) -> &[u8] {
@@ -81,32 +72,39 @@ impl<B> Messages<B> {
         }
     }
 
-    /// Reserves memory for an incomplete message.
-    fn reserve_incomplete(&mut self) -> Result<Option<Bytes>, Status> {
-        self.reservation.resize(self.unread().len())?;
+    /// Ready when the rest of the incomplete message may be read.
+    fn poll_reserve(&mut self, cx: &Context<'_>) -> Poll<Result<(), Status>> {
         if !self.unread().is_empty() {
             self.join();
         }
-        Ok(None)
+        let prefix = self.unread().first_chunk::<PREFIX_BYTES>();
+        let announced = prefix.map_or(0, |&[_, len @ ..]| u32::from_be_bytes(len) as usize);
+        self.reservation.poll_reserve(announced, cx).map_err(IntoStatus::into_status)
     }
 
     /// Returns the next message if it is complete.
     fn next_complete(&mut self) -> Result<Option<Bytes>, Status> {
         let Some(len) = first_message(self.unread(), self.encoding, self.max_bytes)? else {
-            return self.reserve_incomplete();
+            return Ok(None);
         };
-        self.reservation.resize(0)?;
+        self.reservation.finish(len);
         let framed = if self.joined.is_empty() {
             self.piece.split_to(len)
         } else {
             self.joined.split_to(len).freeze()
         };
-        let unreserved = len.saturating_mul(UNRESERVED_EXPANSION_MAX).min(self.max_bytes);
-        let message = message(framed, if self.is_streaming { unreserved } else { self.max_bytes })?;
+        // A message of the size of the call's own state is harmless, however short it was.
+        let unreserved = len.saturating_mul(Limit::CompressionRatio.size());
+        let unreserved = unreserved.max(UNTRUSTED_STREAM_BYTES).min(self.max_bytes);
+        let max_bytes = if self.is_streaming { unreserved } else { self.max_bytes };
+        let message = message(framed, max_bytes).inspect_err(|status| {
+            if status.code == Code::ResourceExhausted && max_bytes < self.max_bytes {
+                Limit::CompressionRatio.refuse("");
+            }
+        })?;
         if message.len() > unreserved {
-            // A few bytes of a client can become megabytes. The budget counts them until the next
-            // message is requested or the call ends.
-            self.reservation.resize(message.len())?;
+            // A few bytes of a client can become megabytes.
+            self.reservation.keep_decompressed(message.len()).map_err(IntoStatus::into_status)?;
         }
         Ok(Some(message))
     }
@@ -126,13 +124,8 @@ where
             if self.body.is_end_stream() {
                 return Poll::Ready(self.at_end());
             }
-            let frame = match Pin::new(&mut self.body).poll_frame(cx) {
-                Poll::Ready(frame) => frame,
-                Poll::Pending => {
-                    return self.reservation.poll_revoked(cx).map(|lost| Some(Err(lost)));
-                }
-            };
-            match frame {
+            ready!(self.poll_reserve(cx))?;
+            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 // Request trailers have no meaning in gRPC.
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
@@ -155,71 +148,5 @@ impl<B> Messages<B> {
         // An incomplete message gets the error text of grpc-go.
         let cut = !self.unread().is_empty();
         cut.then(|| Err(Status::internal("unexpected EOF")))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::convert::Infallible;
-    use std::task::Waker;
-
-    use http_body::Frame;
-
-    use super::*;
-    use crate::api::ByteBudget;
-
-    /// A body that arrives in pieces and never ends.
-    struct Pieces(Vec<Bytes>);
-
-    impl http_body::Body for Pieces {
-        type Data = Bytes;
-        type Error = Infallible;
-
-        fn poll_frame(
-            mut self: Pin<&mut Self>,
-            _: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-            self.0.pop().map_or(Poll::Pending, |piece| Poll::Ready(Some(Ok(Frame::data(piece)))))
-        }
-    }
-
-    #[test]
-    fn decompressed_messages_need_room_in_the_budget() {
-        use std::io::Write as _;
-        let room = ByteBudget::new(1_000);
-        let begun = |len: usize| {
-            let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
-            gzip.write_all(&vec![0; len]).expect("memory");
-            let gzip = gzip.finish().expect("memory");
-            let prefix = [1, 0, 0, 0, u8::try_from(gzip.len()).expect("short")];
-            let body = Pieces(vec![[&prefix[..], &gzip].concat().into()]);
-            Messages::new(body, Encoding::Gzip, 10_000, room.reservation())
-        };
-        let mut cx = Context::from_waker(Waker::noop());
-        let mut short = begun(300);
-        assert!(matches!(short.poll_next(&mut cx), Poll::Ready(Some(Ok(m))) if m.len() == 300));
-        assert!(short.poll_next(&mut cx).is_pending());
-        assert!(matches!(begun(1_100).poll_next(&mut cx), Poll::Ready(Some(Err(_)))));
-    }
-
-    #[test]
-    fn incomplete_messages_share_a_memory_limit() {
-        let room = ByteBudget::new(30);
-        let begun = |count| {
-            let pieces = vec![Bytes::from_static(&[7; 10]); count];
-            let first = Bytes::from_static(&[0, 0, 0, 0, 100]);
-            let body = Pieces(pieces.into_iter().chain([first]).collect());
-            Messages::new(body, Encoding::Identity, 1_000, room.reservation())
-        };
-        let mut cx = Context::from_waker(Waker::noop());
-        let (mut one, mut other) = (begun(1), begun(2));
-        assert!(one.poll_next(&mut cx).is_pending());
-        room.stop_aging();
-        let Poll::Ready(Some(Err(status))) = other.poll_next(&mut cx) else {
-            panic!("there is no room for both");
-        };
-        assert_eq!(status.code, Code::ResourceExhausted);
-        drop((one, other));
-        assert!(begun(2).poll_next(&mut cx).is_pending(), "what was held is free again");
     }
 }

@@ -10,7 +10,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Method as Verb, Request, Response, StatusCode};
 use mainstay_grpc::method::{Kind, Method, route};
-use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, errors, prefix, trailers};
+use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, prefix, trailers};
 use mainstay_net::Flow;
 use mainstay_types::limits::RESPONSE_BYTES_MAX;
 
@@ -18,17 +18,8 @@ use super::body::{Body, ResponseReceiver, Streaming};
 use super::frame::Frame;
 use super::messages::Messages;
 use super::{Service, timeout};
-use crate::api::{ByteBudget, Call, ClientConn, RequestMessages as _};
+use crate::api::{Call, ClientConn, RequestMessages as _};
 use crate::metrics::grpc::{CallMetrics, GrpcCounters};
-
-/// Limits for requests.
-#[derive(Clone)]
-pub(crate) struct Limits {
-    /// Maximum length of one request message in bytes.
-    pub(crate) message_bytes: usize,
-    /// Memory for incomplete messages.
-    pub(crate) budget: ByteBudget,
-}
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
@@ -59,10 +50,11 @@ pub(crate) fn refuse_without_name<B>(request: &Request<B>) -> Option<Response<Bo
     })
 }
 
-/// Answers one request. A streaming call first waits for its turn in `streams`.
+/// Answers one request with messages of up to `message_bytes`. A streaming call first waits for its
+/// turn in `streams`.
 pub(crate) async fn serve<S, B>(
     service: &S,
-    limits: &Limits,
+    message_bytes: usize,
     counters: &Rc<GrpcCounters>,
     peer: &Rc<ClientConn>,
     streams: &Flow,
@@ -87,8 +79,7 @@ where
         timeout,
         reservation: Cell::default(),
     };
-    let reservation = limits.budget.reservation();
-    let mut messages = Messages::new(body, encoding, limits.message_bytes, reservation);
+    let mut messages = Messages::new(body, encoding, message_bytes, peer.reservation());
     if method.kind != Kind::Unary {
         messages.set_streaming();
     }
@@ -108,12 +99,7 @@ where
                 streaming(service.clone(), call, SingleMessage(Some(message)), call_metrics);
             Box::pin(begin(streaming)).await
         }
-        Ok(Some(Ok(message))) => {
-            let response = Box::pin(unary_response(service, &call, message, counters));
-            // A dropped write may still be applied, which clients expect of a timeout.
-            let timed_out = || error_response(StatusCode::OK, &errors::TIMEOUT.status());
-            messages.until_revoked(response).await.unwrap_or_else(timed_out)
-        }
+        Ok(Some(Ok(message))) => Box::pin(unary_response(service, &call, message, counters)).await,
     }
 }
 

@@ -13,6 +13,7 @@ use mainstay_driver::DiskState;
 use mainstay_driver::stats::{Histogram, Stats};
 use mainstay_grpc::Code;
 use mainstay_grpc::method::{METHODS, Method};
+use mainstay_protection::Limit;
 use mainstay_proto::etcdserverpb::AlarmMember;
 use mainstay_tls::{Expiry, ExpiryEntry};
 use mainstay_types::{ETCD_VERSION, MemberId};
@@ -64,6 +65,7 @@ pub(super) fn families<M: MemberApi>(
     features(&mut table, registry);
     requests(&mut table, registry);
     audit(&mut table, registry);
+    refusals(&mut table);
     applied(&mut table, member.stats());
     disk(&mut table, member.stats());
     queues(&mut table, member);
@@ -237,6 +239,14 @@ fn certificates(t: &mut Table, expiry: &Expiry) {
         "Changed certificates, keys or lists of revoked ones that could not be used: the old ones were kept.",
         expiry.failures().into_iter().map(count).collect(),
     );
+}
+
+fn refusals(t: &mut Table) {
+    let sample = |limit: &Limit| {
+        Sample::Value(vec![("reason", limit.name().to_owned())], limit.refusals() as f64)
+    };
+    let samples = Limit::ALL.iter().map(sample).collect();
+    t.add(Type::Counter, mainstay_protection::METRIC, mainstay_protection::METRIC_HELP, samples);
 }
 
 fn audit(t: &mut Table, registry: &Registry) {

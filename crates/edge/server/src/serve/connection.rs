@@ -10,9 +10,9 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http::header::AUTHORIZATION;
-use http::{HeaderMap, Request, Response, Version};
-use hyper::body::Incoming;
+use http::header::{AUTHORIZATION, CONNECTION};
+use http::{HeaderMap, HeaderValue, Request, Response, Version};
+use hyper::body::{Body as _, Incoming};
 use hyper::rt::Executor;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
@@ -20,10 +20,11 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_net::{
     Accepted, Admission, AuthorityFilter, BodyWriter, ClientStream, CoalescedWrites, FloodGuard,
     Flow, GoAway, InFlightCount, ListenerKind, PingPolicy, PollTick, Protocol, RequestBody,
-    SharedStream, Shutdown, UnreadBody, is_raft, serve_http1,
+    SharedStream, Shutdown, UnreadBody, WindowGate, is_raft, serve_http1,
 };
+use mainstay_protection::Limit;
 use mainstay_tls::run_until_revoked;
-use mainstay_types::limits::{HEADER_BYTES_MAX, STREAMS_PER_CONNECTION_MAX};
+use mainstay_types::limits::{CONNECTION_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
 use super::shard_context::ShardContext;
@@ -39,30 +40,33 @@ const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// that floods the server waits for the end before it connects again. Without the delay it would
 /// return at once, and each attempt costs as much as hundreds of requests.
 const REFUSED_LINGER: Duration = Duration::from_secs(1);
+/// Time for which a probe may keep a spare place of its listener.
+const SPARE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves a connection until it ends.
 pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Accepted) {
     let Accepted {
         mut io,
         protocol,
-        remote,
         listener,
         common_name,
         revocation_guard,
         permit,
+        is_spare,
         admission,
     } = accepted;
     if io.register().is_err() {
         return;
     }
     let tls = matches!(io, ClientStream::Tls(_));
+    let admission = Rc::new(admission);
     let client = Rc::new(ClientConn {
-        address: remote,
+        address: admission.remote().to_owned(),
         tls,
         common_name,
         cancel: admission.cancel_token().clone(),
+        admission: Some(Rc::clone(&admission)),
     });
-    let admission = Rc::new(admission);
     let streams = Rc::new(shard.new_streams.flow());
     let context = Rc::new(ConnectionContext {
         shard,
@@ -70,16 +74,20 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
         client,
         admission: Rc::clone(&admission),
         streams,
+        is_spare,
         in_flight: Cell::new(0),
         calls: InFlightCount::default(),
     });
     let service = context.shard.service.clone();
     // Boxed, because each of the futures around this one would store it again.
     let serving = service.run(listener, protocol, Box::pin(run_protocol(context, protocol, io)));
-    admission
-        .cancel_token()
-        .run_until_cancelled(run_until_revoked(revocation_guard.as_ref(), serving))
-        .await;
+    let serving = pin!(run_until_revoked(revocation_guard.as_ref(), serving));
+    let serving = admission.run(serving);
+    if is_spare {
+        let _ = tokio::time::timeout(SPARE_TIMEOUT, serving).await;
+    } else {
+        serving.await;
+    }
     drop(permit);
 }
 
@@ -122,7 +130,7 @@ async fn run_http2<M: MemberApi>(
     // Boxed, because hyper and tokio move the future of a call four times before its first poll.
     let service = service_fn(move |request| Box::pin(http2_request(Rc::clone(&context), request)));
     let mut writes = CoalescedWrites::new(AuthorityFilter::new(guarded));
-    let io = TokioIo::new(writes.clone());
+    let io = TokioIo::new(WindowGate::new(writes.clone(), Rc::clone(&admission)));
     let outcome = {
         let connection = pin!(builder.serve_connection(io, service));
         drive(connection, &writes, &tick, &shutdown).await
@@ -138,7 +146,7 @@ async fn run_http2<M: MemberApi>(
     if outcome.as_ref().is_err_and(is_refusal) && !admission.is_trusted() {
         // The received data is freed, so it no longer counts against the limit while the connection
         // waits.
-        admission.reset_received();
+        admission.mark_idle();
         let _ = tokio::time::timeout(REFUSED_LINGER, shutdown.wait()).await;
     }
     if frame.is_some() {
@@ -203,6 +211,8 @@ struct ConnectionContext<M> {
     admission: Rc<Admission>,
     /// Queue for the connection's streaming calls.
     streams: Rc<Flow>,
+    /// Whether the connection is a probe beyond the limit of connections.
+    is_spare: bool,
     /// Number of requests without a response.
     in_flight: Cell<usize>,
     /// gRPC calls that have not ended.
@@ -226,9 +236,25 @@ impl<M: MemberApi> ConnectionContext<M> {
                     || path.ends_with("/authenticate"))
     }
 
+    /// Trusts a client with a valid token before its request is read. Without authentication the
+    /// request has to be complete.
+    fn check_access(&self, headers: &HeaderMap) {
+        let member = &self.shard.http.member;
+        self.admission.set_access(!member.auth_enabled());
+        let names = ["token", "grpc-metadata-token", "authorization"];
+        let token = names.into_iter().find_map(|name| headers.get(name)?.to_str().ok());
+        let token = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token));
+        if token.is_some_and(|token| member.auth_enabled() && member.token_owner(token).is_some()) {
+            self.admission.mark_trusted();
+        }
+    }
+
     /// Counts a new request.
     fn begin_request(self: &Rc<Self>, path: &str, headers: &HeaderMap, http1: bool) -> InFlight<M> {
         self.in_flight.set(self.in_flight.get() + 1);
+        if !self.admission.is_trusted() {
+            self.check_access(headers);
+        }
         let proves_access =
             !self.admission.is_trusted() && self.proves_access(path, headers, http1);
         InFlight { context: Rc::clone(self), proves_access }
@@ -255,7 +281,7 @@ impl<M> Drop for InFlight<M> {
         let open = self.context.in_flight.get() - 1;
         self.context.in_flight.set(open);
         if open == 0 {
-            self.context.admission.reset_received();
+            self.context.admission.mark_idle();
         }
     }
 }
@@ -272,7 +298,6 @@ async fn http2_request<M: MemberApi>(
         ListenerKind::ClientHttp | ListenerKind::Metrics | ListenerKind::Peer => false,
     };
     if grpc {
-        let limits = &shard.limits;
         let in_flight = context.begin_request(request.uri().path(), request.headers(), false);
         let call = context.calls.enter();
         // With TLS gRPC is a part of etcd's HTTP server, which needs no name.
@@ -282,7 +307,7 @@ async fn http2_request<M: MemberApi>(
             Some(refusal) => refusal,
             None => {
                 let (client, streams) = (&context.client, &context.streams);
-                grpc::serve(services, limits, counters, client, streams, request).await
+                grpc::serve(services, shard.message_bytes, counters, client, streams, request).await
             }
         };
         if let Body::Stream(streaming) = response.body_mut() {
@@ -302,11 +327,17 @@ async fn http1_request<M: MemberApi>(
     request: Request<Incoming>,
 ) -> Result<Response<Body>, Infallible> {
     let in_flight = context.begin_request(request.uri().path(), request.headers(), true);
+    if request.body().is_end_stream() {
+        context.admission.park();
+    }
     let one_at_a_time = request.version() < Version::HTTP_2;
     let unread = UnreadBody::default();
     let mut response = handle_http(&context, upgrade, request, &unread).await;
     if one_at_a_time {
         unread.drain_before(&mut response, context.shard.drain_timeout).await;
+        if context.is_spare {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
     }
     in_flight.finish(response.status().is_success());
     Ok(response)
@@ -342,10 +373,14 @@ fn http2_builder<M: MemberApi>(shard: &ShardContext<M>) -> http2::Builder<LocalE
     builder
         .timer(TokioTimer::new())
         .auto_date_header(false)
-        .max_concurrent_streams(shard.max_concurrent_streams.min(STREAMS_PER_CONNECTION_MAX))
-        // `FloodGuard` limits these resets, because h2 does not know which clients are trusted.
+        .max_concurrent_streams(match shard.max_concurrent_streams {
+            u32::MAX => STREAMS_PER_CONNECTION_MAX,
+            chosen => chosen,
+        })
+        // `FloodGuard` slows these resets down, because h2 does not know which clients are trusted.
         .max_pending_accept_reset_streams(STREAMS_PER_CONNECTION_MAX as usize)
-        .max_header_list_size(HEADER_BYTES_MAX as u32)
+        .max_header_list_size(u32::try_from(Limit::HeaderBytes.get()).unwrap_or(u32::MAX))
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .keep_alive_interval(keepalive.interval)
         .keep_alive_timeout(keepalive.timeout);
     builder

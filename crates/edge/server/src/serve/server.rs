@@ -10,24 +10,23 @@ use std::time::Duration;
 use mainstay_audit::AuditLog;
 use mainstay_driver::peer_stats::NetworkStats;
 use mainstay_net::{
-    AcceptLoop, Accepted, AdmissionControl, DRAIN_TIMEOUT, EVICTION_AGE_MIN, FairQueue,
-    InFlightCount, Keepalive, Listener, ListenerKind, LocalTask, RaftHttpHandler, RefusalHook,
-    Shutdown, ShutdownTrigger,
+    AcceptLoop, Accepted, AdmissionControl, DRAIN_TIMEOUT, FairQueue, InFlightCount, Keepalive,
+    Listener, ListenerKind, LocalTask, RaftHttpHandler, RefusalHook, Shutdown, ShutdownTrigger,
 };
+use mainstay_protection::Limit;
 use mainstay_tls::{Expiry, ReloadThread, ServerTls, TlsError, TlsSettings};
 use mainstay_types::limits::{
-    GATEWAY_JSON_BYTES_MAX, GRPC_OVERHEAD_BYTES, MESSAGES_UNFINISHED_BYTES_MAX,
-    NEW_STREAMS_PER_ROUND_MAX, PEER_CONNECTIONS_MAX, PEER_CONNECTIONS_MIN, RESERVED_FDS,
+    GRPC_OVERHEAD_BYTES, METRICS_CONNECTIONS_MIN, NEW_STREAMS_PER_ROUND_MAX, PEER_CONNECTIONS_MAX,
+    PEER_CONNECTIONS_MIN, RESERVED_FDS, SPARE_CONNECTIONS,
 };
 use mainstay_types::url::{Address, Origin};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
 use super::shard::Shard;
 use super::shard_context::ShardContext;
-use crate::api::{ByteBudget, ResponseBudget};
+use crate::api::ResponseBudget;
 use crate::audit::HandshakeRefusals;
 use crate::gateway::Gateway;
-use crate::grpc::Limits;
 use crate::http::{Access, Http};
 use crate::member::MemberApi;
 use crate::metrics::grpc::GrpcCounters;
@@ -67,12 +66,12 @@ pub struct ServerConfig {
     /// Time limit for a TLS handshake (etcd 3.7.1, CVE-2026-73500).
     pub handshake_timeout: Duration,
     /// Time limit for the first bytes of a connection and for the headers of an HTTP/1 request.
-    /// etcd waits 5 minutes.
     pub header_timeout: Duration,
     /// Time limit for the rest of an HTTP/1 request body that the response does not need.
     pub drain_timeout: Duration,
-    /// Age from which an untrusted connection is closed to admit a new one.
-    pub eviction_age: Duration,
+    /// Time for which a connection may hold memory without progress while others wait. Also the age
+    /// from which an untrusted connection is closed to admit a new one.
+    pub stall_timeout: Duration,
     /// `--host-whitelist` and `--cors`.
     pub access: Access,
     /// `--enable-grpc-gateway`: whether client listeners serve JSON below `/v3/`.
@@ -106,10 +105,10 @@ impl Default for ServerConfig {
             max_concurrent_streams: u32::MAX,
             keepalive: Keepalive::default(),
             peer_write_timeout: Duration::from_secs(5),
-            handshake_timeout: Duration::from_secs(10),
-            header_timeout: Duration::from_secs(30),
+            handshake_timeout: Limit::HandshakeSeconds.time(),
+            header_timeout: Limit::HeaderSeconds.time(),
             drain_timeout: DRAIN_TIMEOUT,
-            eviction_age: EVICTION_AGE_MIN,
+            stall_timeout: Limit::StallSeconds.time(),
             access: Access::default(),
             gateway: true,
             v2: false,
@@ -351,14 +350,11 @@ impl<M: MemberApi> Server<M> {
         shards: Vec<mpsc::UnboundedSender<Accepted>>,
         shutdown: &Shutdown,
     ) -> io::Result<Vec<JoinHandle<()>>> {
-        let limit = self.connection_limit();
+        let control = |limit| Arc::new(AdmissionControl::new(limit, self.config.stall_timeout));
         let accept_loop = AcceptLoop {
             listeners: Arc::clone(&self.listeners),
-            admission: Arc::new(
-                AdmissionControl::for_server(limit, self.message_bytes())
-                    .with_eviction_age(self.config.eviction_age),
-            ),
-            connection_permits: Arc::new(Semaphore::new(limit)),
+            admission: control(self.connection_limit()),
+            metrics_admission: control(self.metrics_connection_limit()),
             shards,
             shutdown: shutdown.clone(),
             accepts_clients: self.accepts_clients.clone(),
@@ -407,10 +403,6 @@ impl<M: MemberApi> Server<M> {
         let message_bytes = self.message_bytes();
         move || {
             let counters = GrpcCounters::new(Arc::clone(&registry.shards[number]));
-            let shards = registry.shards.len().max(1);
-            let budget_bytes = GATEWAY_JSON_BYTES_MAX / shards;
-            let unfinished =
-                ByteBudget::new((MESSAGES_UNFINISHED_BYTES_MAX / shards).max(2 * message_bytes));
             let services = Services::new(
                 member.clone(),
                 Arc::clone(&registry),
@@ -419,15 +411,15 @@ impl<M: MemberApi> Server<M> {
                 audit_log,
                 response_budget,
             );
-            let gateway = || Gateway::new(services.clone(), &counters, message_bytes, budget_bytes);
+            let gateway = || Gateway::new(services.clone(), &counters, message_bytes);
             let gateway = config.gateway.then(gateway);
-            let v2 = || V2::new(services.clone(), message_bytes, unfinished.clone());
+            let v2 = || V2::new(services.clone(), message_bytes);
             let v2 = config.v2.then(v2);
             ShardContext {
                 http: Http { member, access, registry, gateway, v2 },
                 services,
                 counters,
-                limits: Limits { message_bytes, budget: unfinished },
+                message_bytes,
                 max_concurrent_streams: config.max_concurrent_streams,
                 keepalive: config.keepalive,
                 header_timeout: config.header_timeout,
@@ -451,15 +443,29 @@ impl<M: MemberApi> Server<M> {
     /// Returns the maximum number of connections. File descriptors are divided, so that clients,
     /// peers and the member's files cannot take those of each other.
     fn connection_limit(&self) -> usize {
-        let limit = self.config.max_connections.unwrap_or_else(|| {
+        self.config.max_connections.unwrap_or_else(|| {
             let all = process::fd_limit();
             let peers = (all / 16).clamp(PEER_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX);
             let of_peers =
                 self.listeners.iter().all(|listener| listener.kind == ListenerKind::Peer);
             let clients = all.saturating_sub(RESERVED_FDS - PEER_CONNECTIONS_MIN + peers);
-            usize::try_from(if of_peers { peers } else { clients }).unwrap_or(usize::MAX)
-        });
-        limit.clamp(1, Semaphore::MAX_PERMITS)
+            if of_peers {
+                return usize::try_from(peers).unwrap_or(usize::MAX);
+            }
+            // The reserved descriptors include the spare connections of the peer listener.
+            let others = self.metrics_connection_limit() + SPARE_CONNECTIONS * self.listeners.len();
+            let clients = usize::try_from(clients).unwrap_or(usize::MAX);
+            clients.saturating_sub(others).max(clients / 2)
+        })
+    }
+
+    /// Returns the maximum number of connections of the metrics listeners.
+    fn metrics_connection_limit(&self) -> usize {
+        if !self.listeners.iter().any(|listener| listener.kind == ListenerKind::Metrics) {
+            return 0;
+        }
+        let limit = (process::fd_limit() / 64).clamp(METRICS_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX);
+        usize::try_from(limit).unwrap_or(usize::MAX)
     }
 }
 

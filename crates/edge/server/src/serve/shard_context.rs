@@ -7,7 +7,6 @@ use std::time::Duration;
 use mainstay_net::{FairQueue, InFlightCount, Keepalive, RaftHttpHandler, Shutdown};
 
 use super::out_of_service::ServicePeriod;
-use crate::grpc::Limits;
 use crate::http::Http;
 use crate::metrics::grpc::GrpcCounters;
 use crate::services::Services;
@@ -17,7 +16,8 @@ pub(crate) struct ShardContext<M> {
     pub(crate) services: Services<M>,
     pub(crate) http: Http<M>,
     pub(crate) counters: Rc<GrpcCounters>,
-    pub(crate) limits: Limits,
+    /// Maximum length of one request message in bytes.
+    pub(crate) message_bytes: usize,
     pub(crate) max_concurrent_streams: u32,
     pub(crate) keepalive: Keepalive,
     pub(crate) header_timeout: Duration,

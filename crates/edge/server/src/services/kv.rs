@@ -62,10 +62,9 @@ impl<M: MemberApi> Services<M> {
             encode_range(out, Some(&header), &answer);
             return Ok(());
         }
-        let timeout = self.member().settings().request_timeout;
         let (answers, cancel_token) = (&self.0.response_budget, &call.client.cancel);
         let bytes = estimated_bytes(self.member(), &request, &request);
-        let keep = answers.reserve(bytes, cancel_token, timeout).await?;
+        let keep = answers.reserve(bytes, cancel_token).await;
         let turn = if keep.is_some() { answers.build_permit().await } else { None };
         // The response is encoded on the read pool too, because copying a large one would block the
         // shard.

@@ -3,7 +3,8 @@
 use std::cell::Cell;
 
 use mainstay_grpc::{Status, errors};
-use mainstay_types::limits::{LARGE_READ_REQUEST_BYTES, WAITING_READS_BYTES_MAX};
+use mainstay_protection::Limit;
+use mainstay_types::limits::LARGE_READ_REQUEST_BYTES;
 
 /// Counts the bytes of the large read requests of one shard.
 #[derive(Default)]
@@ -22,7 +23,8 @@ impl WaitingReads {
     /// `too many requests` while the limit is reached.
     pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation<'_>, Status> {
         let bytes = if bytes < LARGE_READ_REQUEST_BYTES { 0 } else { bytes };
-        if bytes > 0 && self.0.get() >= WAITING_READS_BYTES_MAX {
+        if bytes > 0 && self.0.get() >= Limit::WaitingReads.size() {
+            Limit::WaitingReads.refuse("");
             return Err(errors::TOO_MANY_REQUESTS.status());
         }
         self.0.set(self.0.get() + bytes);

@@ -127,10 +127,10 @@ fn headers_without_end_end_their_connection() {
     });
 }
 
-/// Returns a thousand calls from stream 3 on, each followed by its reset.
-fn reset_calls() -> Vec<u8> {
+/// Returns `count` calls from stream 3 on, each followed by its reset.
+fn reset_calls(count: u32) -> Vec<u8> {
     let call = |stream| [frame(1, 4, stream, &headers()), frame(3, 0, stream, &[0, 0, 0, 8])];
-    (1..=1_000).flat_map(|n| call(2 * n + 1)).flatten().collect()
+    (1..=count).flat_map(|n| call(2 * n + 1)).flatten().collect()
 }
 
 /// Makes a call, and returns whether its response arrives before the connection ends.
@@ -149,14 +149,13 @@ async fn is_answered(socket: &mut TcpStream, stream: u32) -> bool {
 }
 
 #[test]
-fn calls_that_are_reset_at_once_end_an_untrusted_connection() {
+fn calls_that_are_reset_at_once_slow_an_untrusted_connection_down() {
     let server = Running::start(ServerConfig { shards: 1, ..local() });
     run(async {
-        let healthy = Client::connect(&server.address()).await;
-        let mut socket = open(&server.address()).await;
-        let _ = socket.write_all(&reset_calls()).await;
-        assert!(!is_answered(&mut socket, 9_999).await);
-        is_served(&healthy).await;
+        let (mut socket, begun) = (open(&server.address()).await, Instant::now());
+        socket.write_all(&reset_calls(200)).await.expect("sent");
+        assert!(is_answered(&mut socket, 9_999).await);
+        assert!(begun.elapsed() >= Duration::from_millis(500), "it may reset at full speed");
     });
 }
 
@@ -168,17 +167,19 @@ fn a_trusted_connection_survives_calls_that_are_reset_at_once() {
         let mut socket = open(&server.address()).await;
         // A successful call makes the client trusted.
         assert!(is_answered(&mut socket, 1).await);
-        socket.write_all(&reset_calls()).await.expect("sent");
+        socket.write_all(&reset_calls(1_000)).await.expect("sent");
         assert!(is_answered(&mut socket, 9_999).await);
     });
 }
 
+fn with_connections(max: usize) -> ServerConfig {
+    let stall_timeout = Duration::from_secs(1);
+    ServerConfig { max_connections: Some(max), shards: 1, stall_timeout, ..local() }
+}
+
 #[test]
 fn a_crowd_that_says_nothing_makes_room() {
-    // With this limit, there may be two untrusted connections.
-    let header_timeout = 2 * TIMEOUT;
-    let config = ServerConfig { max_connections: Some(5), shards: 1, header_timeout, ..local() };
-    let server = Running::start(config);
+    let server = Running::start(with_connections(5));
     run(async {
         let healthy = Client::connect(&server.address()).await;
         is_served(&healthy).await;
@@ -191,7 +192,7 @@ fn a_crowd_that_says_nothing_makes_room() {
         }
         // Each connection before this one has a second; none ends by its own timeout.
         let address = server.address();
-        let answer = tokio::time::timeout(TIMEOUT, get(&address, "/health")).await;
+        let answer = tokio::time::timeout(TIMEOUT, get(&address, "/version")).await;
         assert_eq!(answer.expect("the crowd makes room").0, 200);
         is_served(&healthy).await;
         let mut byte = [0];
@@ -203,7 +204,7 @@ fn a_crowd_that_says_nothing_makes_room() {
 /// headers the request has.
 #[test]
 fn connections_without_a_login_are_closed_for_others() {
-    let config = ServerConfig { max_connections: Some(6), shards: 1, ..local() };
+    let config = with_connections(6);
     let login = Login::new(4);
     let member = RealMember::start_logging_in("lobby-auth", Options::default(), config, login);
     run(async {
@@ -223,7 +224,7 @@ fn connections_without_a_login_are_closed_for_others() {
 
 #[test]
 fn connections_with_a_successful_call_stay_open() {
-    let server = Running::start(ServerConfig { max_connections: Some(8), shards: 1, ..local() });
+    let server = Running::start(with_connections(8));
     run(async {
         let mut known = Vec::new();
         for _ in 0..3 {
@@ -235,9 +236,41 @@ fn connections_with_a_successful_call_stay_open() {
         for _ in 0..6 {
             crowd.push(TcpStream::connect(server.address()).await.expect("it is queued"));
         }
-        assert_eq!(get(&server.address(), "/health").await.0, 200);
+        assert_eq!(get(&server.address(), "/version").await.0, 200);
         for client in &known {
             is_served(client).await;
+        }
+    });
+}
+
+/// The crowd announces twice the memory for large messages, and stops within its bodies.
+#[test]
+fn stalled_bodies_make_room_for_a_large_write() {
+    let stall_timeout = Duration::from_millis(500);
+    let server = Running::start(ServerConfig { shards: 1, stall_timeout, ..local() });
+    run(async {
+        let mut crowd = tokio::task::JoinSet::new();
+        for _ in 0..16 {
+            let mut socket = TcpStream::connect(server.address()).await.expect("it listens");
+            let head = "POST /v3/kv/put HTTP/1.1\r\nhost: m\r\ncontent-length: 4000000\r\n\r\n{";
+            socket.write_all(head.as_bytes()).await.expect("sent");
+            crowd.spawn(async move { socket.read(&mut [0]).await.unwrap_or(0) });
+        }
+        assert_eq!(crowd.join_next().await.expect("a client").expect("no panic"), 0);
+        let (_, _, metrics) = get(&server.address(), "/metrics").await;
+        let name = "mainstay_refusals_total{reason=\"stall-seconds\"} ";
+        assert!(metrics.contains(name) && !metrics.contains(&format!("{name}0\n")));
+        // The short timeout may also hit this client on a busy machine.
+        let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_000_000));
+        let put = format!(
+            "POST /v3/kv/put HTTP/1.1\r\nhost: m\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let mut status = [0; 12];
+        while &status != b"HTTP/1.1 200" {
+            let mut socket = TcpStream::connect(server.address()).await.expect("it listens");
+            let _ = socket.write_all(put.as_bytes()).await;
+            let _ = socket.read_exact(&mut status).await;
         }
     });
 }

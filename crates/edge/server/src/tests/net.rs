@@ -130,14 +130,14 @@ fn unix_sockets_work_and_their_file_is_replaced() {
 
 #[test]
 fn connections_past_the_limit_wait() {
-    let config = ServerConfig { max_connections: Some(1), eviction_age: TIMEOUT, ..local() };
+    let config = ServerConfig { max_connections: Some(1), stall_timeout: TIMEOUT, ..local() };
     let server = Running::start(config);
     run(async {
         let first = Client::connect(&server.address()).await;
         let _: pb::StatusResponse = first.call(STATUS, &status()).await.ok();
         let address = server.address();
         let mut second = TcpStream::connect(&address).await.expect("the kernel queues it");
-        let request = b"GET /health HTTP/1.1\r\nhost: m\r\nconnection: close\r\n\r\n";
+        let request = b"GET /version HTTP/1.1\r\nhost: m\r\nconnection: close\r\n\r\n";
         second.write_all(request).await.expect("sent");
         let mut byte = [0];
         let early = tokio::time::timeout(Duration::from_millis(50), second.read(&mut byte)).await;

@@ -143,6 +143,8 @@ const TABLE: &[(&str, Expected)] = &[
     ("mainstay_databases_refetched_total", Zero),
     ("mainstay_audit_lost_total", Zero),
     ("mainstay_audit_records_total", Zero),
+    // Other tests of this process count too. tests/hostile.rs has a refusal.
+    ("mainstay_refusals_total", Passing),
     ("mainstay_db_damaged_pages_total", Zero),
     // Scrubbing runs once a day.
     ("mainstay_db_scrub_last_end_seconds", Zero),

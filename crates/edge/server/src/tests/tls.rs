@@ -326,7 +326,7 @@ fn a_handshake_that_never_comes_frees_its_place() {
         client_urls: vec!["https://127.0.0.1:0".into()],
         client_tls: Some(files(&dir, &authority.leaf())),
         max_connections: Some(1),
-        eviction_age: mainstay_testing::TIMEOUT,
+        stall_timeout: mainstay_testing::TIMEOUT,
         shards: 1,
         ..ServerConfig::default()
     });

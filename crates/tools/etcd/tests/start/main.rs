@@ -11,6 +11,7 @@ mod go_runtime;
 mod grpc_proxy;
 mod http;
 mod kubeadm;
+mod limits;
 mod listeners;
 mod program;
 mod refusals;

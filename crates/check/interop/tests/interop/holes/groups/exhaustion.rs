@@ -28,7 +28,9 @@ fn grown(world: &World, before: u64, what: &str) -> Option<String> {
 }
 
 pub(crate) fn half_open(kind: Kind) -> Holes {
-    let plain = World::open(kind, "half-open", &[]);
+    // The default is etcd's five minutes.
+    let flags: &[&str] = if kind == Kind::Ours { &["--limits=header-seconds=10"] } else { &[] };
+    let plain = World::open(kind, "half-open", flags);
     let secured = super::tls::guarded(kind, "half-handshake");
     let plain_end = plain.member.endpoint();
     let starts: [(&str, &str, &[u8]); 6] = [
