@@ -293,7 +293,8 @@ impl WatchCoalescer {
             .flatten()
             .take(CANDIDATES_MAX);
         let fits = |upstream: &UpstreamWatch| match upstream.at {
-            Some(at) => at < watcher.next && upstream.is_synced(),
+            // Only the cluster can tell whether a new watcher's token still has the right.
+            Some(at) => watcher.created && at < watcher.next && upstream.is_synced(),
             None => upstream.start == watcher.next,
         };
         let fitting =
@@ -302,11 +303,6 @@ impl WatchCoalescer {
         let Some(upstream) = self.upstream_watches.get_mut(&watcher.upstream_watch) else { return };
         upstream.watchers.insert((client, id));
         self.watcher_count += 1;
-        if upstream.at.is_some() && !watcher.created {
-            watcher.created = true;
-            let created = pb::WatchResponse { watch_id: id, created: true, ..self.head() };
-            self.respond(client, created);
-        }
         self.clients.entry(client).or_default().by_id.insert(id, watcher);
     }
 

@@ -337,6 +337,19 @@ fn a_refused_leg_refuses_its_watchers_and_loses_those_that_were_there() {
 }
 
 #[test]
+fn a_new_watcher_is_checked_by_the_cluster_although_an_equal_watch_runs() {
+    let mut relay = WatchCoalescer::default();
+    let created = pb::WatchResponse { watch_id: 1, created: true, ..Default::default() };
+    relay.create(1, create("secret", 0));
+    relay.handle_response(created.clone());
+    assert_eq!(take_responses(&mut relay).len(), 1);
+    relay.create(2, pb::WatchCreateRequest { start_revision: 9, ..create("secret", 0) });
+    assert!(take_responses(&mut relay).is_empty());
+    relay.handle_response(pb::WatchResponse { watch_id: NO_WATCH, canceled: true, ..created });
+    assert!(matches!(take_responses(&mut relay).as_slice(), [(2, told)] if told.head.canceled));
+}
+
+#[test]
 fn only_who_asks_for_fragments_gets_them() {
     let mut relay = WatchCoalescer::default();
     relay.create(1, pb::WatchCreateRequest { fragment: true, ..create("a", 0) });
