@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstay_failpoints::fail_point;
 use mainstay_member::Input;
 use mainstay_raft::{Mark, Message, MessageKind, Role};
-use mainstay_types::{MemberId, Term};
+use mainstay_types::{Index, MemberId, Term};
 
 use super::Consensus;
 use crate::consensus::events::MemberEvent;
@@ -18,11 +18,33 @@ use crate::storage::snapshot_receiver::received_db_path;
 const LATE_HEARTBEAT_WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Consensus {
-    pub(super) fn receive_message(&mut self, mut message: Message, bytes: usize) {
+    pub(super) fn receive_message(&mut self, message: Message, bytes: usize) {
         self.shared.status.inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
         if std::mem::take(&mut self.advance_due) {
             self.advance_ticks();
         }
+        match message.snapshot.as_ref().filter(|_| message.kind == MessageKind::Snap) {
+            Some(snapshot) => self.receive_snapshot(snapshot.index, message),
+            None => self.step(message),
+        }
+    }
+
+    /// Gives raft a snapshot, and removes its db if raft has no use for it. That file could take the
+    /// room of the next one, and a member that waits for a snapshot removes no files otherwise.
+    fn receive_snapshot(&mut self, index: Index, message: Message) {
+        let path = received_db_path(&self.shared.options.snap_path(), index);
+        // An earlier message for the same index may have been refused since this one was queued.
+        if !self.shared.disk.metadata(&path).is_ok_and(|found| found.is_some()) {
+            return;
+        }
+        self.step(message);
+        if self.member.status().commit < index {
+            // If the file stays, a later snapshot or a start removes it.
+            let _ = self.shared.disk.remove_in_background(&path);
+        }
+    }
+
+    fn step(&mut self, mut message: Message) {
         let brings_state = matches!(message.kind, MessageKind::App | MessageKind::Snap);
         if brings_state && self.shared.old_peers.lock().contains(&message.from) {
             // The message may have passed the fence just before it closed.

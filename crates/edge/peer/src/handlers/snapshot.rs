@@ -106,8 +106,8 @@ where
         "incoming-snapshot-index" = index.0,
         "receiving database snapshot"
     );
-    let bytes = match save(shared, &message, body, input).await {
-        Ok(bytes) => bytes,
+    let (bytes, saved) = match save(shared, message, body, input).await {
+        Ok(saved) => saved,
         Err(problem) => {
             tracing::warn!(
                 "local-member-id" = %me,
@@ -130,7 +130,7 @@ where
         "download-took" = ?began.elapsed(),
         "received and saved database snapshot"
     );
-    match deliver(shared, message) {
+    match saved.deliver() {
         Ok(()) => {
             transfer.done(began.elapsed());
             no_content()
@@ -186,20 +186,42 @@ where
     }
 }
 
+/// The message of a snapshot whose file is on the disk. Raft gets the message even if the sender has
+/// given up meanwhile, because nothing else would install or remove the file.
+struct SavedSnapshot(Arc<Shared>, Option<Message>);
+
+impl SavedSnapshot {
+    fn deliver(mut self) -> Result<(), Box<Response<RaftBody>>> {
+        self.1.take().map_or(Ok(()), |message| deliver(&self.0, message))
+    }
+}
+
+impl Drop for SavedSnapshot {
+    fn drop(&mut self) {
+        if let Some(message) = self.1.take() {
+            // The connection that would carry a refusal is gone.
+            let _ = deliver(&self.0, message);
+        }
+    }
+}
+
 /// Passes the file from the network to a thread that may block. Returns its length.
 async fn save<B>(
     shared: &Arc<Shared>,
-    message: &Message,
+    message: Message,
     mut body: B,
     mut input: ChunkQueue,
-) -> Result<u64, String>
+) -> Result<(u64, SavedSnapshot), String>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
     let (pieces, waiting) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
-    let (local, message) = (Arc::clone(shared.local()), message.clone());
-    let writing = tokio::task::spawn_blocking(move || write_all(&*local, &message, waiting));
+    let shared = Arc::clone(shared);
+    let writing = tokio::task::spawn_blocking(move || {
+        let written = write_all(&**shared.local(), &message, waiting);
+        written.map(|bytes| (bytes, SavedSnapshot(shared, Some(message))))
+    });
     let carrying = async {
         for chunk in input.drain() {
             pieces.send(Piece::Bytes(chunk)).await.map_err(|_| String::new())?;
@@ -219,7 +241,7 @@ where
     drop(pieces);
     let written = writing.await.map_err(|_| "the writer has panicked".to_owned())?;
     match (carried, written) {
-        (Ok(()), Ok(bytes)) => Ok(bytes),
+        (Ok(()), Ok(saved)) => Ok(saved),
         // The error is the network's, unless the writer gave up first.
         (Err(problem), _) if !problem.is_empty() => Err(problem),
         (_, Err(problem)) => Err(problem.to_string()),
