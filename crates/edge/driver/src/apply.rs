@@ -259,7 +259,8 @@ impl Applier {
             // An alarm is a risk beside some versions of etcd.
             shared.update_transport();
         }
-        if effects.raise_nospace {
+        // The db of a member that has stepped aside cannot shrink like those of the others.
+        if effects.raise_nospace && shared.disk_state() != DiskState::SteppedAside {
             tracing::warn!("message exceeded backend quota; raising alarm");
             shared.propose_alarm(AlarmAction::Activate, shared.quota_alarm());
         }

@@ -110,6 +110,20 @@ fn a_member_whose_peer_has_long_been_down_is_needed_at_once() {
 }
 
 #[test]
+fn a_member_that_has_stepped_aside_raises_no_alarm_for_its_quota() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    let full = (leader + 1) % 3;
+    cluster.crash(full);
+    cluster.nodes[full].options.quota_bytes = 1;
+    cluster.start(full);
+    fill(&mut cluster, full);
+    cluster.run_for(SETTLING);
+    cluster.put(leader, 100).expect("the others have room");
+    cluster.run_for(SETTLING);
+    assert!(!has_alarm(&cluster, leader));
+}
+
+#[test]
 fn of_five_members_the_third_full_disk_raises_the_alarm() {
     let (mut cluster, _) = Cluster::serving(5, &Options::default());
     (0..2).for_each(|n| fill(&mut cluster, n));
