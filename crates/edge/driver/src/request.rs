@@ -2,6 +2,7 @@
 
 use mainstay_apply::{ApplyError, Reply};
 use mainstay_types::{ClusterId, MemberId};
+use prost::encoding::{self, DecodeContext};
 
 use crate::threads::queue::TrySendError;
 
@@ -107,6 +108,15 @@ pub enum RequestField {
     AuthRoleRevokePermission = 1204,
     ClusterVersionSet = 1300,
     DowngradeInfoSet = 1302,
+}
+
+/// Returns the numbers of the fields of an encoded request, without decoding them.
+pub(crate) fn fields_of(mut request: &[u8]) -> impl Iterator<Item = u32> {
+    std::iter::from_fn(move || {
+        let (field, kind) = encoding::decode_key(&mut request).ok()?;
+        encoding::skip_field(kind, field, &mut request, DecodeContext::default()).ok()?;
+        Some(field)
+    })
 }
 
 /// Times of a lease, in whole seconds as etcd answers them.

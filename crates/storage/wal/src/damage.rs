@@ -121,6 +121,13 @@ impl Suspect<'_> {
         }
     }
 
+    /// Whether a power cut can have left this position. The bytes behind it may then be the middle
+    /// of a client's value, whatever they look like.
+    pub(crate) fn may_be_torn(&self) -> bool {
+        let record = self.bytes.get(self.at + LENGTH_BYTES..).and_then(Record::parse);
+        self.last && self.may_have_lost_bytes(Length::parse(self.field()), record)
+    }
+
     /// Returns the length field, with zeros for bytes beyond the end of the file.
     fn field(&self) -> [u8; 8] {
         let mut field = [0; 8];

@@ -6,7 +6,7 @@
 //!
 //! If neither can be read, the search goes on to a record from which all records up to the
 //! segment's end verify. A value may contain bytes that look like records, but they do not verify
-//! up to the end.
+//! up to the end, unless the rest of their write is lost. [`crate::salvage`] deals with that case.
 
 use crate::damage::valid_frame;
 use crate::record::{Kind, LENGTH_BYTES, Length, Record};

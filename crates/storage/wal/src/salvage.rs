@@ -10,6 +10,10 @@
 //! entries after it. The old segments are renamed to `NAME.wal.broken`, the oldest first, only
 //! after the new segment has its name. A crash in between leaves a log that can be salvaged again.
 //!
+//! A power cut may keep only the middle of a write. A client can shape its value like records, which
+//! then seem to follow a hole. So records behind such a hole count only if the db proves that the
+//! hole was synced. Otherwise the end of the log is unknown.
+//!
 //! If the end of a log cannot be read, its last hard state is unknown
 //! ([`Salvage::open_without_end`]). Such a log can also start again, but the member must first
 //! learn from its peers what it may have promised.
@@ -59,17 +63,20 @@ struct IntactLog {
     open: Option<Gap>,
     /// Whether a hard state follows the last damage.
     has_state: bool,
+    /// The last entry that the db has applied. Entries are applied only after their sync.
+    applied: Index,
 }
 
 impl Salvage {
     /// Opens and locks the log in `dir`, and reads its intact records. A torn tail is cut off, as
-    /// by [`crate::Wal::open`]. Nothing else is changed.
+    /// by [`crate::Wal::open`]. Nothing else is changed. `applied` is the index in the db, or 0.
     ///
     /// # Errors
     /// As [`crate::Wal::open`], when the damage could hide the loss of further entries or of a
     /// vote.
-    pub fn open(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Salvage, WalError> {
+    pub fn open(disk: &Arc<dyn Disk>, dir: &Path, applied: Index) -> Result<Salvage, WalError> {
         let (segments, mut intact) = all_segments(disk, dir)?;
+        intact.applied = applied;
         let end = read_all(&segments, &mut intact)?;
         intact.close(dir)?;
         clean_tail(&**disk, dir, segments.last().expect("there is one"), &end)?;
@@ -270,6 +277,10 @@ impl RecordVisitor for IntactLog {
 
     fn continues_after_damage(&self) -> bool {
         true
+    }
+
+    fn was_next_synced(&self) -> bool {
+        self.last.is_some_and(|last| last < self.applied)
     }
 
     fn on_corrected_record(&mut self, error: WalError) {

@@ -79,6 +79,11 @@ pub(crate) trait RecordVisitor {
         false
     }
 
+    /// Whether something outside the log proves that the next record was synced.
+    fn was_next_synced(&self) -> bool {
+        false
+    }
+
     /// Receives the error of a record whose flipped bit was found by its checksum and corrected.
     fn on_corrected_record(&mut self, _: WalError) {}
 
@@ -142,6 +147,12 @@ pub(crate) fn read_segment(
                     let Some(resumed) = resync(&bytes, position.offset as usize, crc) else {
                         return Err(error);
                     };
+                    let suspect =
+                        Suspect { bytes: &bytes, at: position.offset as usize, crc, last };
+                    if resumed.gap == Gap::Many && suspect.may_be_torn() && !visit.was_next_synced()
+                    {
+                        return Err(error);
+                    }
                     visit.on_damage(&position, resumed.gap, error)?;
                     (crc, position.offset) = (resumed.crc, resumed.end as u64);
                     ordinal += 1;

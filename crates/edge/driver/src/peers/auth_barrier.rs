@@ -8,9 +8,8 @@ use std::collections::BTreeSet;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_raft::{Entry, EntryKind, Message};
 use mainstay_types::{Index, Term};
-use prost::encoding::{self, DecodeContext};
 
-use crate::request::RequestField;
+use crate::request::{RequestField, fields_of};
 
 /// The entries that have to be applied before later entries are taken.
 #[derive(Default)]
@@ -52,17 +51,8 @@ impl AuthBarrier {
 }
 
 fn enables_auth(entry: &Entry) -> bool {
-    // Every entry of an old leader is searched, so its fields are skipped instead of decoded.
-    let mut rest = &entry.data[..];
-    while let Ok((field, kind)) = encoding::decode_key(&mut rest) {
-        if field == RequestField::AuthEnable as u32 {
-            return entry.kind == EntryKind::Normal;
-        }
-        if encoding::skip_field(kind, field, &mut rest, DecodeContext::default()).is_err() {
-            break;
-        }
-    }
-    false
+    entry.kind == EntryKind::Normal
+        && fields_of(&entry.data).any(|field| field == RequestField::AuthEnable as u32)
 }
 
 /// Returns whether an old etcd may decide otherwise about the permission for an entry. Under an

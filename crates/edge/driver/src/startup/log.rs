@@ -7,8 +7,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_backend::{Bucket, meta};
 use mainstay_env::Disk;
 use mainstay_raft::{Entry, Snapshot};
+use mainstay_types::Index;
 use mainstay_wal::snap::{self, Broken};
 use mainstay_wal::{Replay, SnapshotMark, Wal, WalError, WalOptions};
 
@@ -55,6 +57,16 @@ impl OpenedLog {
         };
         Ok(OpenedLog { snapshot, wal, replay, broken })
     }
+}
+
+/// Returns the applied index in the db before the db is opened, or 0 if it cannot be read.
+pub(crate) fn applied_in_db(disk: &dyn Disk, options: &Options) -> Index {
+    let read = || {
+        let reader = mainstay_bolt::Reader::open(disk, &options.db_path()).ok()?;
+        let row = reader.get(Bucket::Meta.name(), meta::CONSISTENT_INDEX).ok()??;
+        Some(u64::from_be_bytes(*row.first_chunk()?))
+    };
+    Index(read().unwrap_or(0))
 }
 
 /// Returns the record of a snapshot in the log.

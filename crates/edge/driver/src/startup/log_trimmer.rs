@@ -5,15 +5,16 @@
 //! needed only by slow followers, so their data can be dropped.
 
 use bytes::Bytes;
-use mainstay_backend::{Bucket, meta};
 use mainstay_env::Disk;
 use mainstay_raft::{Entry, EntryKind, LogStart};
 use mainstay_types::Index;
 
 use crate::Options;
+use crate::request::{RequestField, fields_of};
+use crate::startup::log::applied_in_db;
 
-/// Entries up to this length keep their data. A start reads the attributes of members from them.
-const SMALL_ENTRY_BYTES: usize = 4 << 10;
+/// Field that only the requests of etcd's v2 store have at this level: their method.
+const V2_METHOD: u32 = 2;
 
 /// Drops the data of applied entries, once the entries read so far exceed a budget.
 pub(super) struct LogTrimmer {
@@ -28,14 +29,13 @@ pub(super) struct LogTrimmer {
 impl LogTrimmer {
     pub(super) fn new(disk: &dyn Disk, options: &Options) -> LogTrimmer {
         // Nothing is dropped without this index. Opening the db reports its errors later.
-        let applied = stored_index(disk, options).unwrap_or_default();
+        let applied = applied_in_db(disk, options);
         LogTrimmer { applied, budget: 2 * options.limits.snapshot, trimmed: Index(0) }
     }
 
     pub(super) fn trim(&mut self, entry: &mut Entry) {
         self.budget = self.budget.saturating_sub(entry.data.len() as u64);
-        let is_large = entry.kind == EntryKind::Normal && entry.data.len() > SMALL_ENTRY_BYTES;
-        if self.budget == 0 && is_large && entry.index <= self.applied {
+        if self.budget == 0 && entry.index <= self.applied && writes_keys(entry) {
             entry.data = Bytes::new();
             self.trimmed = self.trimmed.max(entry.index);
         }
@@ -51,8 +51,12 @@ impl LogTrimmer {
     }
 }
 
-fn stored_index(disk: &dyn Disk, options: &Options) -> Option<Index> {
-    let reader = mainstay_bolt::Reader::open(disk, &options.db_path()).ok()?;
-    let row = reader.get(Bucket::Meta.name(), meta::CONSISTENT_INDEX).ok()??;
-    Some(Index(u64::from_be_bytes(*row.first_chunk()?)))
+/// Returns whether an entry is a put, a deletion or a transaction. Other entries keep their data,
+/// because a start reads the members from them.
+fn writes_keys(entry: &Entry) -> bool {
+    let writes =
+        [RequestField::Put, RequestField::DeleteRange, RequestField::Txn].map(|f| f as u32);
+    entry.kind == EntryKind::Normal
+        && fields_of(&entry.data).any(|field| writes.contains(&field))
+        && fields_of(&entry.data).all(|field| field != V2_METHOD)
 }

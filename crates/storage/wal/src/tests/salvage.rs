@@ -7,7 +7,9 @@ use mainstay_raft::{Entry, HardState};
 use mainstay_types::Index;
 
 use super::support::*;
+use crate::record::Encoder;
 use crate::salvage::Salvage;
+use crate::zeros::used_len;
 use crate::{SnapshotMark, WalError};
 
 /// Writes a log of three terms, in which some entries replace others. Returns its final content.
@@ -48,7 +50,7 @@ fn is_true(disk: &SimDisk, entries: &[Entry], last: HardState, what: &str) -> bo
         Err(WalError::Corrupt { .. }) => {}
         Err(other) => panic!("{what}: {other}"),
     }
-    let Ok(salvage) = Salvage::open(&shared(disk), dir()) else { return false };
+    let Ok(salvage) = Salvage::open(&shared(disk), dir(), last.commit) else { return false };
     assert_eq!(salvage.hard_state(), last, "{what}");
     assert!(!salvage.damage().is_empty(), "{what}");
     let end = entries.last().expect("there are some").index;
@@ -165,7 +167,7 @@ fn an_old_snapshot_at_the_begin_of_a_log_is_no_gap() {
     for offset in 400..1200 {
         let damaged = disk.copy();
         damaged.flip(&path, offset, 2);
-        let salvage = Salvage::open(&shared(&damaged), dir()).unwrap();
+        let salvage = Salvage::open(&shared(&damaged), dir(), Index(0)).unwrap();
         assert_eq!((salvage.last(), salvage.marks().len()), (Index(60), 2), "offset {offset}");
     }
 }
@@ -228,4 +230,41 @@ fn records_within_a_value_are_not_taken_for_the_log() {
         damaged.install(&path, &bytes);
         is_true(&damaged, &entries, last, &format!("bait at {at}"));
     }
+}
+
+#[test]
+fn the_middle_of_a_torn_value_is_not_taken_for_the_log() {
+    let disk = SimDisk::new(1);
+    let mut forged = Encoder::new(1);
+    for index in 2..5 {
+        forged.state(&state(1, 1, index - 1));
+        forged.entry(&entry(1, index, b"forged".to_vec()));
+    }
+    forged.state(&state(1, 1, 4));
+    let (path, mut bytes, start) = (0..8)
+        .find_map(|shift| {
+            let disk = disk.copy();
+            let mut wal = create(&disk, small_segments(20_000));
+            wal.save(Some(&state(1, 1, 1)), &[entry(1, 1, b"true".to_vec())], true).unwrap();
+            let path = segments(&disk).remove(0);
+            let start = used_len(&disk.contents(&path).unwrap()).next_multiple_of(8);
+            let value =
+                [vec![b'x'; 2_000 + shift], forged.buffer.to_vec(), vec![0; 2_000]].concat();
+            wal.save(None, &[entry(1, 2, value)], true).unwrap();
+            let bytes = disk.contents(&path).unwrap();
+            let at =
+                bytes.windows(forged.buffer.len()).position(|part| *part == forged.buffer[..])?;
+            at.is_multiple_of(8).then_some((path, bytes, start))
+        })
+        .expect("one shift aligns the records");
+    bytes[start..1_024].fill(0);
+    bytes[3_072..].fill(0);
+    drop(create(&disk, small_segments(20_000)));
+    disk.install(&path, &bytes);
+    assert!(Salvage::open(&shared(&disk), dir(), Index(1)).is_err_and(|error| error.is_corrupt()));
+    let salvage = Salvage::open_without_end(&shared(&disk), dir()).unwrap();
+    assert_eq!((salvage.last(), salvage.hard_state().commit), (Index(1), Index(1)));
+    drop(salvage);
+    // The same bytes behind a hole that the db proves to be synced are the log.
+    assert_eq!(Salvage::open(&shared(&disk), dir(), Index(2)).unwrap().last(), Index(4));
 }

@@ -13,7 +13,7 @@ use mainstay_wal::{Metadata, SnapshotMark, Wal, WalError, WalOptions, snap};
 use super::Repair;
 use super::replacement_db::PeerUrls;
 use crate::startup::error::BootError;
-use crate::startup::log::{OpenedLog, mark_of};
+use crate::startup::log::{OpenedLog, applied_in_db, mark_of};
 use crate::{Identity, Options};
 
 /// The surviving log, open and locked during the repair.
@@ -99,7 +99,7 @@ impl SurvivingLog {
 
     fn open_damaged(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
         let path = repair.options.wal_path();
-        match Salvage::open(repair.disk, &path) {
+        match Salvage::open(repair.disk, &path, applied_in_db(&**repair.disk, repair.options)) {
             Err(error) if error.is_corrupt() => {
                 let salvage = Salvage::open_without_end(repair.disk, &path)?;
                 SurvivingLog::from_salvage(repair, salvage, LogEnd::Damaged)
