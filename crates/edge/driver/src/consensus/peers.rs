@@ -29,8 +29,8 @@ impl Consensus {
         }
     }
 
-    /// Gives raft a snapshot, and removes its db if raft has no use for it. That file could take the
-    /// room of the next one, and a member that waits for a snapshot removes no files otherwise.
+    /// Gives raft a snapshot whose db is on the disk. The db stays also if raft ignores the message,
+    /// because the log may still come to need it. A later snapshot or a start removes it.
     fn receive_snapshot(&mut self, index: Index, message: Message) {
         let path = received_db_path(&self.shared.options.snap_path(), index);
         // An earlier message for the same index may have been refused since this one was queued.
@@ -38,10 +38,6 @@ impl Consensus {
             return;
         }
         self.step(message);
-        if self.member.status().commit < index {
-            // If the file stays, a later snapshot or a start removes it.
-            let _ = self.shared.disk.remove_in_background(&path);
-        }
     }
 
     fn step(&mut self, mut message: Message) {

@@ -4,9 +4,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 use mainstay_driver::simulation::PartName;
-use mainstay_driver::{ByteLimits, Options, RequestField, received_db_path};
+use mainstay_driver::{ByteLimits, Options, RequestField};
 use mainstay_proto::{Message as _, authpb, etcdserverpb as pb};
-use mainstay_raft::{Entry, Message, MessageKind, Snapshot};
+use mainstay_raft::{Entry, Message, MessageKind};
 use mainstay_types::{Index, MemberId, Term};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
@@ -111,20 +111,6 @@ fn an_old_leader_that_has_joined_unnoticed_meets_the_barrier_too() {
     follower.receive(append).expect("queued");
     cluster.part(n, PartName::Consensus).turn();
     assert_eq!(cluster.member(n).core().status().last, status.last.next());
-}
-
-#[test]
-fn the_db_of_a_snapshot_that_raft_ignores_is_removed() {
-    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
-    let n = (leader + 1) % 3;
-    let (index, term, disk) = (Index(500), Term(1), cluster.nodes[n].disk.clone());
-    let path = received_db_path("/m/member/snap".as_ref(), index);
-    disk.install(&path, b"the db of a leader that was deposed during the transfer");
-    let snapshot = Some(Box::new(Snapshot { index, term, ..Snapshot::default() }));
-    let (kind, from, to) = (MessageKind::Snap, cluster.nodes[leader].id, cluster.nodes[n].id);
-    let message = Message { kind, from, to, term, snapshot, ..Message::default() };
-    cluster.handle(n).receive(message).expect("queued");
-    cluster.run_until("the file is gone", |_| disk.contents(&path).is_none());
 }
 
 #[test]
