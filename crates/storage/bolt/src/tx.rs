@@ -4,6 +4,8 @@
 //! pages and writes these, which gives the elements of the node above. Only subtrees with changes
 //! are read. A node that became too small after a deletion is first merged with a neighbour of the
 //! same parent.
+//!
+//! No branch with one child is written, because bbolt panics when it rebalances that child.
 
 use std::collections::VecDeque;
 
@@ -29,6 +31,9 @@ const JOINED_PAGES_MAX: usize = 64;
 pub(crate) struct OpenNode {
     kind: Kind,
     elems: Vec<Elem>,
+    /// The only child of a branch without `elems`, if that child has only one child too. Such a child
+    /// cannot be written before this branch is merged and gives it a neighbour.
+    only_child: Option<Box<OpenNode>>,
     /// Whether elements or bytes were removed, so that the node may be too small.
     shrunk: bool,
     /// Whether the next node may be merged into this one while both fit into a page. Set if the
@@ -38,14 +43,18 @@ pub(crate) struct OpenNode {
 }
 
 impl OpenNode {
-    /// Appends the next node of the same parent.
-    fn join(&mut self, right: OpenNode) {
-        let dense = self.may_merge && right.may_merge;
-        self.elems.extend(right.elems);
-        self.shrunk |= right.shrunk;
-        self.may_merge |= right.may_merge;
-        // No key was inserted between theirs.
-        self.fill = if dense { Fill::Append } else { right.fill };
+    fn new(kind: Kind, elems: Vec<Elem>, fill: Fill) -> OpenNode {
+        OpenNode { kind, elems, only_child: None, shrunk: false, may_merge: false, fill }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.elems.is_empty() && self.only_child.is_none()
+    }
+
+    /// Returns the children of a branch.
+    fn into_children(self) -> impl Iterator<Item = Child> {
+        let only_child = self.only_child.map(|child| Child::Rewritten(*child));
+        self.elems.into_iter().map(Child::Unchanged).chain(only_child)
     }
 }
 
@@ -118,9 +127,7 @@ impl Tx<'_> {
                 };
             }
             let elems = changes.ops.iter().filter_map(|op| elem(op, 0)).collect();
-            let fill = Fill::Append;
-            let open = OpenNode { kind: Kind::Leaf, elems, shrunk: false, may_merge: false, fill };
-            let root = self.root(open, true)?;
+            let root = self.root(OpenNode::new(Kind::Leaf, elems, Fill::Append), true)?;
             return Ok(BucketChange::Value(self.bucket_value(&root, 0)));
         };
         let header = BucketHeader::read(&value);
@@ -234,7 +241,11 @@ impl Tx<'_> {
         }
         elems.extend((i..view.count).map(|i| page.elem(i)));
         let may_merge = shrunk || moves;
-        Ok(changed.then_some(OpenNode { kind: Kind::Leaf, elems, shrunk, may_merge, fill }))
+        Ok(changed.then_some(OpenNode {
+            shrunk,
+            may_merge,
+            ..OpenNode::new(Kind::Leaf, elems, fill)
+        }))
     }
 
     fn apply_branch(
@@ -271,19 +282,28 @@ impl Tx<'_> {
         if !changed {
             return Ok(None);
         }
-        let mut fill = Fill::Even;
-        let mut elems = Vec::new();
+        let branch = self.branch(parts)?;
+        let shrunk = branch.elems.len() < view.count;
+        Ok(Some(OpenNode { shrunk, may_merge: shrunk, ..branch }))
+    }
+
+    /// Balances and writes the children of a branch, and returns the branch.
+    fn branch(&mut self, parts: VecDeque<Child>) -> Result<OpenNode> {
+        let mut branch = OpenNode::new(Kind::Branch, Vec::new(), Fill::Even);
         for part in self.balance(parts)? {
             match part {
-                Child::Unchanged(elem) => elems.push(elem),
+                Child::Unchanged(elem) => branch.elems.push(elem),
+                // `balance` leaves such a child only if it has no neighbour.
+                Child::Rewritten(open) if open.elems.len() < open.kind.elements_min() => {
+                    branch.only_child = Some(Box::new(open));
+                }
                 Child::Rewritten(open) => {
-                    fill = open.fill;
-                    self.write(&open, &mut elems)?;
+                    branch.fill = open.fill;
+                    self.write(&open, &mut branch.elems)?;
                 }
             }
         }
-        let shrunk = elems.len() < view.count;
-        Ok(Some(OpenNode { kind: Kind::Branch, elems, shrunk, may_merge: shrunk, fill }))
+        Ok(branch)
     }
 
     /// Removes empty nodes, and merges nodes that became too small with a neighbour: the right one
@@ -295,36 +315,44 @@ impl Tx<'_> {
     fn balance(&mut self, mut parts: VecDeque<Child>) -> Result<Vec<Child>> {
         let mut done: Vec<Child> = Vec::with_capacity(parts.len());
         while let Some(part) = parts.pop_front() {
-            let Child::Rewritten(mut open) = part else {
+            let Child::Rewritten(open) = part else {
                 done.push(part);
                 continue;
             };
-            if open.elems.is_empty() {
+            if open.is_empty() {
                 continue;
             }
-            let beside = parts.front();
-            if beside.is_some_and(|right| self.should_merge(&open, right)) {
-                let right = parts.pop_front().expect("looked at above");
-                open.join(self.open(right, open.kind)?);
-                parts.push_front(Child::Rewritten(open));
-            } else if !self.too_small(&open) {
-                done.push(Child::Rewritten(open));
-            } else if let Some(Child::Rewritten(_)) = parts.front() {
-                let right = parts.pop_front().expect("looked at above");
-                open.join(self.open(right, open.kind)?);
-                parts.push_front(Child::Rewritten(open));
-            } else if let Some(left) = done.pop() {
-                let mut left = self.open(left, open.kind)?;
-                left.join(open);
-                parts.push_front(Child::Rewritten(left));
-            } else if let Some(right) = parts.pop_front() {
-                open.join(self.open(right, open.kind)?);
-                parts.push_front(Child::Rewritten(open));
-            } else {
-                done.push(Child::Rewritten(open));
-            }
+            let (part, kind) = (Child::Rewritten, open.kind);
+            let (left, right) = match parts.pop_front() {
+                Some(right) if self.should_merge(&open, &right) => (part(open), right),
+                Some(right @ Child::Rewritten(_)) if self.too_small(&open) => (part(open), right),
+                Some(right) if self.too_small(&open) && done.is_empty() => (part(open), right),
+                right => {
+                    right.into_iter().for_each(|right| parts.push_front(right));
+                    let Some(left) = done.pop_if(|_| self.too_small(&open)) else {
+                        done.push(part(open));
+                        continue;
+                    };
+                    (left, part(open))
+                }
+            };
+            let (left, right) = (self.open(left, kind)?, self.open(right, kind)?);
+            parts.push_front(Child::Rewritten(self.join(left, right)?));
         }
         Ok(done)
+    }
+
+    /// Merges two neighbours.
+    fn join(&mut self, mut left: OpenNode, right: OpenNode) -> Result<OpenNode> {
+        let (shrunk, may_merge) = (left.shrunk || right.shrunk, left.may_merge || right.may_merge);
+        // No key was inserted between theirs.
+        let fill = if left.may_merge && right.may_merge { Fill::Append } else { right.fill };
+        if left.only_child.is_some() || right.only_child.is_some() {
+            left = self.branch(left.into_children().chain(right.into_children()).collect())?;
+        } else {
+            left.elems.extend(right.elems);
+        }
+        Ok(OpenNode { shrunk, may_merge, fill, ..left })
     }
 
     /// Whether a rewritten node and its rewritten neighbour should be merged.
@@ -349,7 +377,11 @@ impl Tx<'_> {
             Child::Rewritten(open) => return Ok(open),
             Child::Unchanged(elem) => elem,
         };
-        let page = self.pager.page(elem.child, self.base.high_water)?;
+        // The neighbour of an only child may be a branch that this transaction has just written.
+        let page = match self.branches.iter().rposition(|page| page.id == elem.child) {
+            Some(at) => self.branches.swap_remove(at),
+            None => self.pager.page(elem.child, self.base.high_water)?,
+        };
         if page.kind != kind {
             let expected = "a page as deep as its neighbour, so of the same kind";
             return Err(self.pager.damage_error(page.id, expected));
@@ -358,8 +390,7 @@ impl Tx<'_> {
             return Err(self.pager.damage_error(page.id, "keys from the parent's key on"));
         }
         self.drop_page(&page);
-        let elems = page.elems();
-        Ok(OpenNode { kind, elems, shrunk: false, may_merge: false, fill: Fill::Even })
+        Ok(OpenNode::new(kind, page.elems(), Fill::Even))
     }
 
     /// Cuts a node into pages, writes them, and appends their elements for the branch above.
@@ -375,6 +406,7 @@ impl Tx<'_> {
     }
 
     fn write_node(&mut self, kind: Kind, elems: &[Elem]) -> Result<u64> {
+        assert!(kind == Kind::Leaf || elems.len() > 1, "a branch has two children or more");
         let pages = node_size(elems).div_ceil(self.pager.page_size) as u64;
         let id = self.free.allocate(pages, self.low).unwrap_or_else(|| {
             self.high_water += pages;
@@ -394,6 +426,9 @@ impl Tx<'_> {
     /// Writes a node as the root of a tree, with as many levels above it as needed. No root has a
     /// single child.
     fn root(&mut self, mut open: OpenNode, inline: bool) -> Result<Root> {
+        while let Some(child) = open.only_child {
+            open = *child;
+        }
         loop {
             match (open.kind, open.elems.len()) {
                 (Kind::Branch, 0) => open.kind = Kind::Leaf,

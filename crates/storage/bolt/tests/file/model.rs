@@ -211,6 +211,36 @@ fn thinned_out_leaves_are_joined() {
     assert_eq!(bolt.reader().cursor(b"key").unwrap().first().unwrap(), None);
 }
 
+/// The writer asserts that each branch has two children. Deletions leave single rows of a tall tree,
+/// with and without changes in the neighbouring subtrees.
+#[test]
+fn no_branch_is_left_with_one_child() {
+    let key = |n: u64| format!("{n:0>200}").into_bytes();
+    for seed in 0..gate_or_soak(60, 2_000) {
+        let (disk, mut rng) = (SimDisk::new(seed), Generator::new(seed).rng);
+        let mut bolt = open(&disk, 1024);
+        let mut rows: BTreeMap<_, _> = (0..600).map(|n| (key(n), Bytes::new())).collect();
+        let mut batch = WriteBatch::new();
+        batch.create_bucket(b"key");
+        rows.keys().for_each(|key| batch.put(b"key", key.clone().into(), Bytes::new()));
+        bolt.commit(batch).unwrap();
+        for _ in 0..4 {
+            let first = rng.below(600).saturating_sub(100);
+            let (end, keep_one_in) = (first + rng.below(700), 2 + rng.below(300));
+            let mut batch = WriteBatch::new();
+            for n in 0..600 {
+                if (first..end).contains(&n) != rng.one_in(keep_one_in) {
+                    rows.remove(&key(n));
+                    batch.delete(b"key", key(n).into());
+                }
+            }
+            bolt.commit(batch).unwrap();
+            assert_eq!(read_all(&bolt.reader())[&b"key"[..]], rows, "seed {seed}");
+            assert_eq!(bolt.check().unwrap(), [], "seed {seed}");
+        }
+    }
+}
+
 #[test]
 fn a_second_writer_is_locked_out() {
     let disk = SimDisk::new(7);
