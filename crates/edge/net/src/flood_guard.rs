@@ -414,6 +414,8 @@ impl FrameBudget {
             SETTINGS if flags & ACK == 0 => self.automatic_bytes += SETTINGS_ACK_BYTES,
             _ => {}
         }
+        // An endless stream of such frames must not keep the reservation of a request.
+        admission.count_received(length);
         self.use_allowance().inspect_err(|_| Limit::EmptyFrames.refuse(admission.remote()))
     }
 

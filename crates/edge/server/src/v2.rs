@@ -171,7 +171,7 @@ impl<S: Service> V2<S> {
             let frame = tokio::time::timeout(Limit::HeaderSeconds.time(), next).await;
             let frame = frame.inspect_err(|_| Limit::HeaderSeconds.refuse(""));
             let Some(frame) = frame.map_err(|_| "the body does not come")? else {
-                held.finish(text.len());
+                held.finish();
                 return Ok(text);
             };
             let piece = frame.map_err(|error| error.to_string())?.into_data().unwrap_or_default();

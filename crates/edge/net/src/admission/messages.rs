@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 
 use mainstay_protection::Limit;
-use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, UNTRUSTED_GUARANTEED_BYTES};
+use mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX;
 use parking_lot::Mutex;
 
 use super::Admission;
@@ -36,6 +36,13 @@ struct First {
     /// Whether the bytes belong to the memory of trusted connections.
     is_trusted: bool,
     state: State,
+}
+
+impl First {
+    /// Returns the bytes that may arrive for the message. Frames and chunks add some to its length.
+    fn credit(self) -> usize {
+        self.bytes + self.bytes / 16
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -98,8 +105,7 @@ impl Admission {
         drop(line);
         self.messages.first.set(Some(first));
         if first.state == State::Granted {
-            // Frames, chunks and the next small calls need some more than the message.
-            self.credit.set(first.bytes + first.bytes / 16 + UNTRUSTED_GUARANTEED_BYTES);
+            self.credit.set(self.credit.get().saturating_add(first.credit()));
             self.mark_progress();
             self.messages.waiters.take().into_iter().for_each(Waker::wake);
         }
@@ -116,9 +122,13 @@ impl Admission {
     fn release_first_message(&self) {
         if let Some(first) = self.messages.first.take() {
             self.release_line(first);
-            self.credit.set(self.credit.get().min(UNTRUSTED_GUARANTEED_BYTES));
-            if first.state != State::Granted {
+            if first.state == State::Granted {
+                // Data that arrived on this credit may stay in memory, in this call or in others.
+                self.count_received(first.credit());
+            } else {
                 self.messages.waiters.take().into_iter().for_each(Waker::wake);
+            }
+            if self.is_counted() || first.state != State::Granted {
                 self.wake();
             }
         }
@@ -213,23 +223,14 @@ impl MessageReservation {
         poll_fn(|cx| self.poll_reserve(bytes, cx)).await
     }
 
-    /// Returns the memory, because a message of `bytes` is complete.
-    pub fn finish(&mut self, bytes: usize) {
-        let is_first = matches!(self.held, Held::First);
+    /// Returns the memory, because the message is complete.
+    pub fn finish(&mut self) {
+        match &self.admission {
+            Some(admission) if admission.has_access.get() => admission.mark_trusted(),
+            Some(admission) => admission.park(),
+            None => {}
+        }
         self.release();
-        let Some(admission) = self.admission.as_ref().filter(|one| !one.is_trusted()) else {
-            return;
-        };
-        if admission.has_access.get() {
-            return admission.mark_trusted();
-        }
-        admission.park();
-        if is_first {
-            // The call keeps the message, which now counts until the connection is idle.
-            admission.credit.set(0);
-            admission.count_received(bytes);
-            admission.wake();
-        }
     }
 
     /// Counts a complete message that was far shorter before it was decompressed, until the next

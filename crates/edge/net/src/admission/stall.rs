@@ -53,7 +53,11 @@ impl Admission {
     /// Counts bytes that were read from the socket. 0 means that the client had sent nothing.
     pub(crate) fn count_progress(&self, bytes: usize) {
         self.was_silent.set(self.was_silent.get() || bytes == 0);
-        self.progress.set(self.progress.get().saturating_add(bytes));
+        // A small request has one stall timeout for all of it. Otherwise a trickle of frames that
+        // belong to no request would keep its reservation.
+        if self.holds_message_memory() {
+            self.progress.set(self.progress.get().saturating_add(bytes));
+        }
     }
 
     pub(super) fn mark_progress(&self) {
@@ -82,8 +86,9 @@ impl Admission {
             });
             ready!(timer.as_mut().poll(cx));
             timer.set(sleep(self.control.stall_timeout / TICKS));
-            // More data is no progress for a connection that has exceeded its reservation.
-            let is_greedy = self.excess.get() > 0 && self.credit.get() == 0;
+            // A connection beyond its reservation has no excuse. Such connections can fill the memory
+            // and so pause each other, and a paused reader does not see that its client has left.
+            let is_greedy = self.excess.get() > 0;
             // The tick itself makes the reader queue for its turn, which is no excuse for the client.
             let is_excused = !self.was_silent.take() && self.held_back.get();
             if !is_greedy && is_excused {

@@ -7,9 +7,10 @@ use std::time::Duration;
 use mainstay_protection::Limit;
 
 use super::*;
+use crate::flood_guard::FrameBudget;
 
 const MEMORY: usize = 1 << 20;
-const STALL_TIMEOUT: Duration = Duration::from_millis(20);
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Each fills the memory for new requests, or for large messages, alone.
 const LARGE: usize = 700 << 10;
 
@@ -37,13 +38,14 @@ fn message_of(admission: &Rc<Admission>) -> MessageReservation {
     MessageReservation::new(Rc::clone(admission))
 }
 
-/// Returns whether the connection is closed within many stall timeouts. `each` runs more often than
-/// the connection's ticks, however busy the machine is.
+/// Returns whether the connection is closed within many stall timeouts of tokio's paused clock.
+/// `each` runs more often than the connection's ticks.
 async fn is_closed(admission: &Admission, each: impl Fn()) -> bool {
     let work = pin!(async {
+        let mut interval = tokio::time::interval(STALL_TIMEOUT / 20);
         for _ in 0..200 {
             each();
-            tokio::time::sleep(STALL_TIMEOUT / 20).await;
+            interval.tick().await;
         }
     });
     admission.run(work).await.is_none()
@@ -77,7 +79,7 @@ fn idle_connections_and_waiting_logins_hold_no_memory() {
     login.mark_request();
     login.mark_silent();
     assert!(!has_request_memory(&next), "a part of a request keeps its reservation");
-    message_of(&login).finish(100);
+    message_of(&login).finish();
     assert!(has_request_memory(&next) && !login.is_trusted());
     login.count_received(100);
     assert_eq!(login.excess.get(), 0, "its credit covers a second login");
@@ -98,7 +100,7 @@ fn messages_of_one_connection_do_not_wait_for_each_other() {
     assert!(has_message_memory(&one, &mut held));
     assert!(!has_message_memory(&other, &mut first) && !has_message_memory(&other, &mut second));
     assert!(other.awaits_message_memory());
-    held.finish(LARGE);
+    held.finish();
     other.set_access(true);
     assert!(has_message_memory(&other, &mut first) && has_message_memory(&other, &mut second));
     assert!(other.is_trusted() && !one.is_trusted());
@@ -111,7 +113,7 @@ fn messages_of_one_connection_do_not_wait_for_each_other() {
     assert_eq!(other.control.messages[0].lock().taken, 0);
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[tokio::test(start_paused = true)]
 async fn only_a_stall_that_keeps_others_waiting_closes_a_connection() {
     for is_message in [false, true] {
         let [holder, waiter] = connections();
@@ -124,13 +126,14 @@ async fn only_a_stall_that_keeps_others_waiting_closes_a_connection() {
         assert!(!is_closed(&holder, || ()).await, "nobody waits");
         assert!(!has_memory(&waiter, &mut wanted));
         assert!(!is_closed(&waiter, || ()).await, "waiting is no stall");
-        assert!(!is_closed(&holder, || holder.mark_progress()).await, "a slow link");
+        let is_trickle_closed = is_closed(&holder, || holder.count_progress(1 << 10)).await;
+        assert_eq!(is_trickle_closed, !is_message, "only a large message may take long");
         assert!(!is_closed(&holder, || holder.set_held_back(true)).await, "a busy server");
         assert!(is_closed(&holder, || holder.count_progress(0)).await, "its turns find nothing");
     }
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_connection_beyond_its_reservation_is_paused_and_then_closed() {
     let [greedy, waiter] = connections();
     assert!(greedy.poll_read(&cx()).is_ready());
@@ -139,6 +142,41 @@ async fn a_connection_beyond_its_reservation_is_paused_and_then_closed() {
     assert!(is_closed(&greedy, || greedy.mark_progress()).await);
     drop(greedy);
     assert!(waiter.poll_read(&cx()).is_ready());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reserved_message_does_not_excuse_a_connection_beyond_its_reservation() {
+    let [greedy, waiter] = connections();
+    assert!(greedy.poll_read(&cx()).is_ready());
+    greedy.count_received(2 * MEMORY);
+    let mut message = message_of(&greedy);
+    assert!(has_message_memory(&greedy, &mut message));
+    assert!(greedy.poll_read(&cx()).is_pending() && waiter.poll_read(&cx()).is_pending());
+    assert!(is_closed(&greedy, || greedy.set_held_back(true)).await);
+}
+
+#[test]
+fn data_that_arrived_on_the_credit_of_a_message_counts_after_its_reset() {
+    let [client] = connections();
+    assert!(client.poll_read(&cx()).is_ready());
+    for received in [0, LARGE, LARGE] {
+        let mut message = message_of(&client);
+        assert!(has_message_memory(&client, &mut message));
+        client.count_received(received);
+    }
+    assert_eq!(client.excess.get(), 2 * LARGE - UNTRUSTED_GUARANTEED_BYTES);
+    assert!(client.poll_read(&cx()).is_pending());
+}
+
+#[test]
+fn frames_of_no_request_count_against_the_reservation() {
+    let [client] = connections();
+    assert!(client.poll_read(&cx()).is_ready());
+    let mut frames = FrameBudget::new(None);
+    frames.count_frames(&[0; 24], &client).expect("the preface");
+    let unknown = [&[0, 0x40, 0, 0x50, 0, 0, 0, 0, 0][..], &[0; 0x4000]].concat();
+    frames.count_frames(&unknown.repeat(5), &client).expect("few frames");
+    assert!(client.excess.get() > 0);
 }
 
 #[test]

@@ -113,7 +113,7 @@ pub(crate) async fn read_single<B: Body<Data = Bytes> + Unpin>(
             }
         }
     }
-    held.finish(total);
+    held.finish();
     match object {
         Some(object) => bounds.message(shape, &object),
         None if values.buffered_bytes() > 0 => {
@@ -167,7 +167,7 @@ impl<B> JsonRequests<B> {
                 return None;
             }
         };
-        self.reservation.finish(object.len());
+        self.reservation.finish();
         let message = self.limits.message(self.shape, &object);
         if let Ok(message) = &message {
             self.counters.received(self.method, message.len());

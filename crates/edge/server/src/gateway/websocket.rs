@@ -249,7 +249,7 @@ impl WebSocket {
                 let Some(message) = self.handle_frame(frame).map_err(SessionEnd::Failed)? else {
                     continue;
                 };
-                self.reservation.finish(message.len());
+                self.reservation.finish();
                 return Ok(message);
             }
             let received = self.inbox.len() + self.message.as_ref().map_or(0, BytesMut::len);

@@ -87,7 +87,7 @@ impl<B> Messages<B> {
         let Some(len) = first_message(self.unread(), self.encoding, self.max_bytes)? else {
             return Ok(None);
         };
-        self.reservation.finish(len);
+        self.reservation.finish();
         let framed = if self.joined.is_empty() {
             self.piece.split_to(len)
         } else {
