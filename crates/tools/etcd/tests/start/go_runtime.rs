@@ -65,10 +65,10 @@ fn servers_raise_the_soft_limit_of_open_files() {
 #[test]
 fn servers_warn_when_connections_wait_for_descriptors() {
     let folder = Folder::new();
-    for (server, address) in servers(&folder, "ulimit -n 200").iter().rev() {
-        let address = address.clone();
-        // The first client that gets no answer waits until the server is killed.
-        std::thread::spawn(move || std::iter::from_fn(|| served(&address)).collect::<Vec<_>>());
+    for (server, address) in &servers(&folder, "ulimit -n 200") {
+        // The clients ask nothing, because the member behind the gateway is at its limit first.
+        let _crowd: Vec<TcpStream> =
+            (0..120).map(|_| TcpStream::connect(address).expect("room in the backlog")).collect();
         assert_eq!(server.wait_line("too many open files: new connections wait")["limit"], 200);
     }
 }
