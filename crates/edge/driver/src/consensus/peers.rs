@@ -11,7 +11,7 @@ use mainstay_types::{Index, MemberId, Term};
 use super::Consensus;
 use crate::consensus::events::MemberEvent;
 use crate::hooks::Step;
-use crate::storage::snapshot_receiver::received_db_path;
+use crate::storage::snapshot_receiver::{may_be_in_log, received_db_path};
 
 /// Least time between two warnings of late heartbeats. An overloaded machine has ten late
 /// heartbeats each second.
@@ -29,15 +29,21 @@ impl Consensus {
         }
     }
 
-    /// Gives raft a snapshot whose db is on the disk. The db stays also if raft ignores the message,
-    /// because the log may still come to need it. A later snapshot or a start removes it.
+    /// Gives raft a snapshot, and removes its db if raft has no use for it. That file could take the
+    /// room of the next one, and a member that waits for a snapshot removes no files otherwise.
     fn receive_snapshot(&mut self, index: Index, message: Message) {
-        let path = received_db_path(&self.shared.options.snap_path(), index);
+        let folder = self.shared.options.snap_path();
+        let path = received_db_path(&folder, index);
         // An earlier message for the same index may have been refused since this one was queued.
         if !self.shared.disk.metadata(&path).is_ok_and(|found| found.is_some()) {
             return;
         }
         self.step(message);
+        let disk = &*self.shared.disk;
+        if self.member.status().commit < index && !may_be_in_log(disk, &folder, index) {
+            // If the file stays, a later snapshot or a start removes it.
+            let _ = disk.remove_in_background(&path);
+        }
     }
 
     fn step(&mut self, mut message: Message) {

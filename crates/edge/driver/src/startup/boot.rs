@@ -27,7 +27,7 @@ use crate::startup::error::{BootError, disk_error, is_damage};
 use crate::startup::log::OpenedLog;
 use crate::startup::log_trimmer::LogTrimmer;
 use crate::startup::{force_new_cluster, lost_log_marker};
-use crate::storage::snapshot_receiver::{list_received_dbs, received_db_path};
+use crate::storage::snapshot_receiver::{list_received_dbs, may_be_in_log, received_db_path};
 use crate::{Bootstrap, Options};
 
 fn is_full(error: &BackendError) -> bool {
@@ -520,13 +520,10 @@ fn finish_install(
     Ok(())
 }
 
-/// Removes received dbs that no start can need, because they take the space of the next one. A db
-/// after `applied` stays if it has a `.snap` file. The log may have a record of that snapshot, which
-/// counts once its index is committed.
+/// Removes received dbs that no start can need, because they take the space of the next one.
 fn remove_unused_received(disk: &dyn Disk, folder: &Path, applied: Index) -> Result<(), BootError> {
-    let snaps = snap::list(disk, folder)?;
     for index in list_received_dbs(disk, folder).map_err(disk_error("list", folder))? {
-        if index <= applied || snaps.iter().all(|name| name.index != index) {
+        if index <= applied || !may_be_in_log(disk, folder, index) {
             let path = received_db_path(folder, index);
             disk.remove_file(&path).map_err(disk_error("remove", &path))?;
         }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use mainstay_backend::{Bucket, meta};
 use mainstay_env::{Clock, Disk, File, OpenMode};
 use mainstay_types::Index;
+use mainstay_wal::snap;
 
 use crate::stats::Stats;
 
@@ -29,6 +30,14 @@ pub(crate) fn list_received_dbs(disk: &dyn Disk, snap_dir: &Path) -> io::Result<
         received_db_path(snap_dir, index).ends_with(name).then_some(index)
     };
     Ok(disk.list(snap_dir)?.iter().filter_map(index).collect())
+}
+
+/// Returns whether the log may have a record of the snapshot at `index`, whose db must then stay.
+///
+/// A crash can leave the record without its hard state. Raft then knows nothing of the snapshot, but
+/// a later start continues from it once `index` is committed. Each record has a `.snap` file.
+pub(crate) fn may_be_in_log(disk: &dyn Disk, snap_dir: &Path, index: Index) -> bool {
+    !snap::list(disk, snap_dir).is_ok_and(|snaps| snaps.iter().all(|name| name.index != index))
 }
 
 /// File that is being received. If dropped before [`SnapshotReceiver::finish`], the file is

@@ -1,12 +1,13 @@
 //! Parts that stall at a chosen moment.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::Path;
 use std::time::Duration;
 
 use mainstay_driver::simulation::PartName;
-use mainstay_driver::{ByteLimits, Options, RequestField};
+use mainstay_driver::{ByteLimits, Options, RequestField, received_db_path};
 use mainstay_proto::{Message as _, authpb, etcdserverpb as pb};
-use mainstay_raft::{Entry, Message, MessageKind};
+use mainstay_raft::{Entry, Message, MessageKind, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
@@ -111,6 +112,27 @@ fn an_old_leader_that_has_joined_unnoticed_meets_the_barrier_too() {
     follower.receive(append).expect("queued");
     cluster.part(n, PartName::Consensus).turn();
     assert_eq!(cluster.member(n).core().status().last, status.last.next());
+}
+
+#[test]
+fn the_db_of_a_snapshot_that_raft_ignores_is_removed_unless_the_log_may_name_it() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    let n = (leader + 1) % 3;
+    let (folder, term, disk) =
+        (Path::new("/m/member/snap"), Term(1), cluster.nodes[n].disk.clone());
+    let (kind, from, to) = (MessageKind::Snap, cluster.nodes[leader].id, cluster.nodes[n].id);
+    let snapshot = |index| Snapshot { index, term, ..Snapshot::default() };
+    let (before_crash, unused) = (Index(400), Index(500));
+    mainstay_wal::snap::save(&disk, folder, &snapshot(before_crash)).expect("saved");
+    for index in [before_crash, unused] {
+        disk.install(received_db_path(folder, index), b"the db of a deposed leader");
+        let snapshot = Some(Box::new(snapshot(index)));
+        let message = Message { kind, from, to, term, snapshot, ..Message::default() };
+        cluster.handle(n).receive(message).expect("queued");
+    }
+    let exists = |index| disk.contents(received_db_path(folder, index)).is_some();
+    cluster.run_until("the file is gone", |_| !exists(unused));
+    assert!(exists(before_crash));
 }
 
 #[test]
