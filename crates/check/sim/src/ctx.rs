@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mainstay_driver::{PeerFeatures, TermReport};
+use mainstay_driver::PeerFeatures;
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimRng;
 use mainstay_membership::Member;
@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use crate::bug::Bug;
 use crate::checkers::Checkers;
+use crate::lost_log_end::PreparedReplies;
 use crate::net::Net;
 use crate::node::{NodeEnd, NodeEvent};
 use crate::ops::{OpId, Reply};
@@ -35,7 +36,7 @@ pub(crate) struct Ctx {
     /// Nodes that have ended, with the reason.
     pub(crate) ended: Vec<(MemberId, NodeEnd)>,
     /// Replies of all peers to a member that starts after it has lost the end of its log.
-    pub(crate) term_reports: BTreeMap<MemberId, TermReport>,
+    pub(crate) term_reports: Arc<PreparedReplies>,
     /// What each running member answers about itself.
     pub(crate) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
     /// Whether faults are injected.
@@ -58,7 +59,7 @@ impl Ctx {
             new_members: Vec::new(),
             new_leaders: Vec::new(),
             ended: Vec::new(),
-            term_reports: BTreeMap::new(),
+            term_reports: Arc::default(),
             features: Arc::default(),
             faults: true,
             trace,

@@ -10,12 +10,14 @@ use mainstay_driver::{
     DbCopy, FetchError, NoPeers, PeerCall, PendingAnswer, TermQuery, TermReport, Transport,
 };
 use mainstay_env::Rng as _;
-use mainstay_membership::Membership;
+use mainstay_membership::{Change, Membership};
 use mainstay_raft::{Message, Role};
 use mainstay_types::{Index, MemberId, Term};
+use parking_lot::Mutex;
 
 use crate::bug::Bug;
 use crate::node::{Node, RunningNode};
+use crate::ops::Operation;
 use crate::plan::SECOND;
 use crate::world::World;
 
@@ -92,6 +94,20 @@ impl World {
         if settled && !incarnation.member.core().has_lost_promises() {
             node.faults.lost_log_end = false;
             self.ctx.stats.count("members that caught up after losing the end of their log");
+        }
+    }
+
+    /// Removes a damaged member if none of those that it has `asked` is in the cluster. No file names
+    /// an address at which it could find its cluster, so the operator replaces it (docs/repair.md).
+    pub(crate) fn remove_if_stranded(&mut self, id: MemberId, asked: &[MemberId]) {
+        let are_gone = |all: &Membership| asked.iter().all(|one| all.member(*one).is_none());
+        if self.faults_ended
+            && !asked.is_empty()
+            && self.newest_membership().is_some_and(are_gone)
+            && let Some(leader) = self.leader()
+        {
+            self.ctx.stats.count("removals asked for a member that knows no other one");
+            self.send_request(leader, None, Operation::Change(Change::Remove(id)));
         }
     }
 
@@ -183,7 +199,12 @@ fn can_elect(survivors: &[Survivor]) -> bool {
 }
 
 /// Transport of a starting member, which only returns prepared replies.
-pub(crate) struct PreparedReplies(pub(crate) BTreeMap<MemberId, TermReport>);
+#[derive(Default)]
+pub(crate) struct PreparedReplies {
+    pub(crate) reports: BTreeMap<MemberId, TermReport>,
+    /// Members that were asked last.
+    pub(crate) asked: Mutex<Vec<MemberId>>,
+}
 
 impl Transport for PreparedReplies {
     fn send(&self, _: Vec<Message>) {}
@@ -202,7 +223,8 @@ impl Transport for PreparedReplies {
 
     fn query_terms(&self, ask: &TermQuery) -> Vec<(MemberId, Result<TermReport, FetchError>)> {
         let none = || FetchError::NotYet("it is not there".to_owned());
-        let answer = |id| self.0.get(id).cloned().ok_or_else(none);
+        *self.asked.lock() = ask.others.iter().map(|(id, _)| *id).collect();
+        let answer = |id| self.reports.get(id).cloned().ok_or_else(none);
         ask.others.iter().map(|(id, _)| (*id, answer(id))).collect()
     }
 }

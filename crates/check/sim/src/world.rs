@@ -1,6 +1,7 @@
 //! Event loop of one run: nodes, clients, faults, and the final recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use mainstay_driver::Bootstrap;
 use mainstay_env::Rng as _;
@@ -13,6 +14,7 @@ use crate::client_state::{AuthSetup, LeaseHolder, Watcher};
 use crate::clients::{Clients, propose};
 use crate::ctx::{Ctx, end_of_faults};
 use crate::figure8::Figure8;
+use crate::lost_log_end::PreparedReplies;
 use crate::node::{Node, NodeEvent};
 use crate::ops::{OpId, PendingOperation};
 use crate::plan::{MS, Plan, SECOND, Time, member};
@@ -157,13 +159,17 @@ impl World {
         if self.removed_members.contains(&id) {
             return;
         }
-        self.ctx.term_reports = self.term_reports_for(id);
+        let reports = self.term_reports_for(id);
+        let replies = Arc::new(PreparedReplies { reports, ..PreparedReplies::default() });
+        self.ctx.term_reports = Arc::clone(&replies);
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.boot(&mut self.ctx);
         if node.running.is_some() {
             // A member that has read its files once can read them again, so a flipped bit no longer
             // matters.
             node.faults.flipped = None;
+        } else {
+            self.remove_if_stranded(id, &replies.asked.lock());
         }
     }
 

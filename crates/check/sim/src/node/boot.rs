@@ -22,7 +22,6 @@ use super::scheduler::Thread;
 use super::{Node, NodeEnd, NodeEvent, RunningNode, defrag};
 use crate::bug::Bug;
 use crate::ctx::Ctx;
-use crate::lost_log_end::PreparedReplies;
 use crate::plan::{Plan, SECOND};
 
 /// Returns the options of a member.
@@ -249,12 +248,12 @@ fn boot(
     is_intact: bool,
 ) -> Result<Booted, String> {
     let seed = ctx.rng.below(u64::MAX);
-    let replies = PreparedReplies(std::mem::take(&mut ctx.term_reports));
+    let replies = std::mem::take(&mut ctx.term_reports);
     let mut hooks = SimHooks { ctx, disk, changes: Vec::new(), is_intact };
-    let booted = if replies.0.is_empty() {
+    let booted = if replies.reports.is_empty() {
         mainstay_driver::boot(disk, options, seed, &mut hooks)
     } else {
-        mainstay_driver::boot_with_repair(disk, options, &replies, seed, &mut hooks).map(
+        mainstay_driver::boot_with_repair(disk, options, &*replies, seed, &mut hooks).map(
             |(booted, repairs)| {
                 hooks.ctx.stats.add("logs begun anew without their end", repairs.logs);
                 booted
