@@ -199,11 +199,34 @@ pub fn purge(disk: &dyn Disk, dir: &Path, recorded: Index, keep: usize) -> Resul
 /// # Errors
 /// When the disk fails.
 pub fn purge_received(disk: &dyn Disk, dir: &Path, index: Index) -> Result<usize, WalError> {
+    remove_received(disk, dir, |received| received < index)
+}
+
+/// Removes the `.snap` files and received databases after the snapshot at `index`, before a forced
+/// new cluster changes history. A crash may have left their records in the log. Those count once
+/// the new history reaches their index, and a start would then install the db of the old cluster.
+///
+/// # Errors
+/// When the disk fails.
+pub fn remove_after(disk: &dyn Disk, dir: &Path, index: Index) -> Result<(), WalError> {
+    for name in list(disk, dir)?.iter().filter(|name| name.index > index) {
+        let path = dir.join(name.to_string());
+        disk.remove_file(&path).context("remove", &path)?;
+    }
+    disk.sync_dir(dir).context("sync", dir)?;
+    remove_received(disk, dir, |received| received > index).map(drop)
+}
+
+fn remove_received(
+    disk: &dyn Disk,
+    dir: &Path,
+    is_chosen: impl Fn(Index) -> bool,
+) -> Result<usize, WalError> {
     let mut removed = 0;
     for name in disk.list(dir).context("list", dir)? {
         let number =
             name.strip_suffix(".snap.db").and_then(|hex| u64::from_str_radix(hex, 16).ok());
-        if number.is_some_and(|number| number < index.0) {
+        if number.map(Index).is_some_and(&is_chosen) {
             let path = dir.join(name);
             disk.remove_in_background(&path).context("remove", &path)?;
             removed += 1;

@@ -417,6 +417,7 @@ impl Start<'_> {
         let commit = replay.hard_state.commit.max(applied);
         let mut hard_state = HardState { commit, ..replay.hard_state };
         if options.force_new_cluster {
+            snap::remove_after(&**disk, &options.snap_path(), snapshot_index)?;
             let mut log = force_new_cluster::LoadedLog {
                 wal: &mut wal,
                 entries: &mut replay.entries,

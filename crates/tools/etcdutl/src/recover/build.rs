@@ -73,6 +73,8 @@ fn build(
     for folder in [folder_of(&target.wal), building] {
         run.disk.sync_dir(folder).map_err(|e| path_error("sync", folder, &e))?;
     }
+    mainstay_wal::snap::remove_after(&*run.disk, &target.snap, best.mark.index)
+        .map_err(to_failure)?;
     let mark = SnapshotMark { conf_state: None, ..best.mark.clone() };
     let (mut wal, _) = Wal::open(run.disk.clone(), &target.wal, &mark).map_err(to_failure)?;
     let mut index = best.last().1;

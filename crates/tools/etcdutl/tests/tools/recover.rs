@@ -28,6 +28,10 @@ fn the_longest_log_is_gone_on_with() {
         let folder = Folder::new();
         let plan = DirSpec { voters: 3, applied: 35, snapshots, ..DirSpec::default() };
         let dirs = survivors(&folder, &[40, 38], &plan);
+        // A crash has left the files of a leader's snapshot, which belong to the old history.
+        let left = ["0000000000000002-0000000000000063.snap", "0000000000000063.snap.db"];
+        left.iter()
+            .for_each(|name| fs::write(format!("{}/member/snap/{name}", dirs[0]), "").unwrap());
         let before = tree(&folder.0);
         let line = format!("recover {} {} --to $D/new", dirs[0], dirs[1]);
         let (code, message, out) = run(&folder.0, &line).failed();
@@ -42,6 +46,7 @@ fn the_longest_log_is_gone_on_with() {
         let after = tree(&folder.0);
         assert!(before.iter().all(|(path, bytes)| after.get(path) == Some(bytes)));
         let new = folder.0.join("new");
+        assert!(left.iter().all(|name| !new.join("member/snap").join(name).exists()));
         run(&new, "verify --data-dir $D").ok();
         let (disk, wal) = (OsDisk::new(), new.join("member/wal"));
         let marks = valid_snapshots(&disk, &wal).expect("a sound log");

@@ -245,7 +245,11 @@ fn a_start_removes_received_dbs_that_the_log_cannot_need() {
     let recorded = Snapshot { index: Index(600), term: Term(2), ..Snapshot::default() };
     snap::save(&disk, &folder, &recorded).expect("saves");
     start(&disk, &options);
-    assert_eq!(paths.map(|path| disk.contents(path).is_some()), [false, false, true]);
+    assert_eq!(paths.each_ref().map(|path| disk.contents(path).is_some()), [false, false, true]);
+    // A forced new cluster reaches that index with another history.
+    start(&disk, &Options { force_new_cluster: true, ..options });
+    assert!(disk.contents(&paths[2]).is_none());
+    assert!(snap::list(&disk, &folder).expect("a folder").iter().all(|name| name.index.0 != 600));
 }
 
 /// The data directory and all above it that a start has made have durable names.
