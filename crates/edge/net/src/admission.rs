@@ -5,7 +5,8 @@
 //!
 //! - An untrusted connection reserves memory before a handshake and before a request, and waits in
 //!   a [line](line) for it. The reservation is enough to finish, so waiting cannot deadlock.
-//! - An idle connection has no reservation. Only the number of connections limits those.
+//! - A connection that waits for its client or for the server has no reservation, except in a
+//!   handshake. Only the number of connections limits those.
 //! - Any connection reserves the announced length of a [large message](messages) before it is read.
 //! - A connection that holds memory and [makes no progress](stall) is closed while others wait.
 //!
@@ -14,17 +15,20 @@
 mod control;
 mod line;
 mod messages;
+mod open_request;
 mod stall;
 #[cfg(test)]
 mod tests;
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Instant;
 
+use http::HeaderMap;
 use mainstay_types::limits::{
     UNTRUSTED_GUARANTEED_BYTES, UNTRUSTED_HEADERS_FACTOR, UNTRUSTED_STREAM_BYTES,
 };
@@ -33,10 +37,11 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::cancel::CancelToken;
 use super::connection_permit::connection_permit;
 pub use control::AdmissionControl;
-use control::Evictable;
+use control::{Evictable, Requests};
 use line::Ticket;
 use messages::Messages;
 pub use messages::{MessageReservation, TooManyMessages};
+pub use open_request::{Counted, OpenRequest};
 
 /// Memory of a TLS handshake, in bytes (measured, rounded up).
 pub(crate) const TLS_BYTES: usize = 48 << 10;
@@ -54,8 +59,8 @@ enum Stage {
     Queued(Ticket, usize),
     /// A handshake or a request arrives, with a reservation of this many bytes.
     Reading(usize),
-    /// A request waits for the server, or a stream for its first message. The connection has
-    /// returned its reservation and keeps its credit. So thousands of logins can wait without
+    /// A request waits for the server, or for more bytes of the client. The connection has returned
+    /// its reservation and keeps its credit. So thousands of logins or slow senders can wait without
     /// keeping other clients out.
     Parked,
 }
@@ -79,6 +84,10 @@ pub struct Admission {
     excess: Cell<usize>,
     /// Whether a part of a request has arrived since the connection was idle.
     has_request: Cell<bool>,
+    /// Number of [`OpenRequest`]s.
+    open_requests: Cell<usize>,
+    /// Counted memory for each block of headers whose real size is not known yet, oldest first.
+    header_estimates: RefCell<VecDeque<usize>>,
     /// Received bytes since the last sign of progress.
     progress: Cell<usize>,
     /// Whether the server keeps the connection from being read, for the sake of others.
@@ -112,6 +121,8 @@ impl Admission {
             credit: Cell::new(0),
             excess: Cell::new(0),
             has_request: Cell::new(false),
+            open_requests: Cell::new(0),
+            header_estimates: RefCell::default(),
             progress: Cell::new(0),
             held_back: Cell::new(false),
             was_silent: Cell::new(false),
@@ -265,7 +276,25 @@ impl Admission {
 
     /// Counts the memory for a frame with `bytes` of compressed headers, once they are unpacked.
     pub(crate) fn count_headers(&self, bytes: usize) {
-        self.count_received(UNTRUSTED_HEADERS_FACTOR * bytes.min(HEADER_FIELDS));
+        if self.is_counted() {
+            let estimate = UNTRUSTED_HEADERS_FACTOR * bytes.min(HEADER_FIELDS);
+            self.header_estimates.borrow_mut().push_back(estimate);
+            self.count_received(estimate);
+        }
+    }
+
+    /// Replaces the oldest estimate by the size of these unpacked headers. A long cookie takes far
+    /// less than the worst case.
+    pub fn settle_headers(&self, headers: &HeaderMap) {
+        let Some(estimate) = self.header_estimates.borrow_mut().pop_front() else { return };
+        let values: usize = headers.values().map(|value| value.len()).sum();
+        let refund = estimate.saturating_sub(values + UNTRUSTED_HEADERS_FACTOR * headers.len());
+        let of_excess = refund.min(self.excess.get());
+        self.excess.set(self.excess.get() - of_excess);
+        self.credit.set(self.credit.get() + refund - of_excess);
+        if of_excess > 0 {
+            self.return_memory(&mut self.control.requests.lock(), of_excess);
+        }
     }
 
     /// Notes that a part of a request has arrived.
@@ -273,24 +302,25 @@ impl Admission {
         self.has_request.set(true);
     }
 
-    /// Notes that the client has nothing to send, and returns whether the connection is idle.
-    pub(crate) fn mark_silent(&self) -> bool {
-        let is_idle = !self.has_request.get();
-        if self.is_counted() && is_idle {
+    /// Returns the reservation, because the client has nothing to send.
+    pub(crate) fn mark_silent(&self) {
+        if self.has_request.get() {
+            self.park();
+        } else if self.is_counted() {
             self.mark_idle();
         }
-        is_idle
     }
 
     /// Returns all memory for requests, because none is in progress and the data was freed.
     pub fn mark_idle(&self) {
         if !self.trusted.get() {
             self.credit.set(0);
+            self.header_estimates.take();
             self.release(Stage::Idle, self.excess.take(), self.has_request.take());
         }
     }
 
-    /// Returns the reservation, because the client owes the server nothing.
+    /// Returns the reservation, and keeps the credit.
     pub fn park(&self) {
         if self.is_counted() && matches!(self.stage.get(), Stage::Reading(_)) {
             self.release(Stage::Parked, 0, false);
@@ -302,18 +332,23 @@ impl Admission {
         if let Some(reader) = requests.paused.remove(&self.number) {
             reader.wake();
         }
-        requests.line.taken -= excess;
         match self.stage.replace(next) {
             Stage::Queued(ticket, bytes) => {
                 requests.line.release(Some(ticket), bytes);
                 self.wake();
             }
             Stage::Reading(bytes) => requests.line.release(None, bytes),
-            Stage::Idle | Stage::Parked => requests.line.release(None, 0),
+            Stage::Idle | Stage::Parked => {}
         }
         if is_served {
             requests.count_served();
         }
+        self.return_memory(&mut requests, excess);
+    }
+
+    /// Returns bytes beyond the reservations, and wakes the connections that have room now.
+    fn return_memory(&self, requests: &mut Requests, bytes: usize) {
+        requests.line.release(None, bytes);
         if requests.line.taken <= self.control.unreserved_bytes_max() {
             std::mem::take(&mut requests.paused).into_values().for_each(Waker::wake);
         }

@@ -65,6 +65,8 @@ pub struct FloodGuard<IO> {
     /// Whether streaming calls had to wait since the last read. If so, the next read is small, as
     /// for untrusted connections. A full read could begin hundreds of further calls.
     reads_small: bool,
+    /// Whether the socket has refused the last write.
+    is_write_blocked: bool,
     tick: PollTick,
     frames: Option<FrameBudget>,
 }
@@ -107,6 +109,7 @@ impl<IO> FloodGuard<IO> {
             pause: None,
             streams,
             reads_small,
+            is_write_blocked: false,
             tick: turn,
             frames,
         }
@@ -151,6 +154,11 @@ impl<IO> FloodGuard<IO> {
             self.admission.set_held_back(true);
         }
         self.pause = None;
+        if self.is_write_blocked && self.frames.is_some() && self.admission.is_counted() {
+            // h2 would queue the headers of each further response.
+            self.admission.set_held_back(false);
+            return Poll::Pending;
+        }
         // The queue comes first. When memory becomes free, all waiting readers wake at once, and
         // must not delay trusted connections.
         ready!(self.flow.poll_acquire(&self.waiter, cx));
@@ -174,14 +182,7 @@ impl<IO: AsyncRead + Unpin> FloodGuard<IO> {
         let capacity = buf.remaining().min(UNTRUSTED_READ_BYTES + reserved);
         let mut part = ReadBuf::new(buf.initialize_unfilled_to(capacity));
         if Pin::new(&mut self.io).poll_read(cx, &mut part)?.is_pending() {
-            let is_between_frames = self.frames.as_ref().map(FrameBudget::is_between_frames);
-            // A client may open a stream long before it has a message.
-            if is_between_frames != Some(false)
-                && !self.admission.mark_silent()
-                && self.frames.is_some()
-            {
-                self.admission.park();
-            }
+            self.admission.mark_silent();
             return Poll::Pending;
         }
         let count = part.filled().len();
@@ -233,7 +234,13 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for FloodGuard<IO> {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.io).poll_write(cx, buf))?;
+        let written = Pin::new(&mut self.io).poll_write(cx, buf);
+        let was_blocked = std::mem::replace(&mut self.is_write_blocked, written.is_pending());
+        let written = ready!(written)?;
+        if was_blocked {
+            // The reader may have paused in this poll.
+            cx.waker().wake_by_ref();
+        }
         self.admission.cancel_token().count_written(written);
         if let Some(frames) = &mut self.frames {
             frames.count_written(written);
@@ -327,10 +334,6 @@ impl FrameBudget {
     fn begin_poll(&mut self) {
         self.started_calls = 0;
         self.accepted_stream = self.last_stream;
-    }
-
-    fn is_between_frames(&self) -> bool {
-        self.skip == 0 && self.seen == 0
     }
 
     /// Returns how many empty frames the client may send now.

@@ -38,7 +38,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use accept::{AcceptLoop, Accepted, NewConnection, RefusalHook};
-pub use admission::{Admission, AdmissionControl, MessageReservation, TooManyMessages};
+pub use admission::{
+    Admission, AdmissionControl, Counted, MessageReservation, OpenRequest, TooManyMessages,
+};
 pub use authority::AuthorityFilter;
 pub use cancel::CancelToken;
 pub use client_stream::ClientStream;

@@ -53,11 +53,7 @@ impl Admission {
     /// Counts bytes that were read from the socket. 0 means that the client had sent nothing.
     pub(crate) fn count_progress(&self, bytes: usize) {
         self.was_silent.set(self.was_silent.get() || bytes == 0);
-        // A small request has one stall timeout for all of it. Otherwise a trickle of frames that
-        // belong to no request would keep its reservation.
-        if self.holds_message_memory() {
-            self.progress.set(self.progress.get().saturating_add(bytes));
-        }
+        self.progress.set(self.progress.get().saturating_add(bytes));
     }
 
     pub(super) fn mark_progress(&self) {

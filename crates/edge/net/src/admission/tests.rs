@@ -1,9 +1,10 @@
 //! Tests for the order in which connections wait, and for which of them are closed.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::Duration;
 
+use http_body::Body as _;
 use mainstay_protection::Limit;
 
 use super::*;
@@ -77,12 +78,46 @@ fn idle_connections_and_waiting_logins_hold_no_memory() {
     idle.mark_silent();
     assert!(has_request_memory(&login));
     login.mark_request();
-    login.mark_silent();
-    assert!(!has_request_memory(&next), "a part of a request keeps its reservation");
+    assert!(!has_request_memory(&next));
     message_of(&login).finish();
     assert!(has_request_memory(&next) && !login.is_trusted());
     login.count_received(100);
     assert_eq!(login.excess.get(), 0, "its credit covers a second login");
+}
+
+#[test]
+fn a_client_that_pauses_within_a_request_keeps_nobody_out() {
+    let [slow, next] = connections();
+    assert!(has_request_memory(&slow));
+    slow.mark_request();
+    slow.count_received(1_000);
+    slow.mark_silent();
+    assert!(has_request_memory(&next) && slow.poll_read(&cx()).is_ready());
+    assert_eq!(slow.credit.get(), UNTRUSTED_GUARANTEED_BYTES - 1_000);
+}
+
+#[test]
+fn a_long_cookie_counts_with_its_real_size() {
+    let [login] = connections();
+    assert!(login.poll_read(&cx()).is_ready());
+    login.count_headers(2_500);
+    assert!(login.excess.get() > 0);
+    let cookie = "c".repeat(2_500).parse().expect("a value");
+    login.settle_headers(&[(http::header::COOKIE, cookie)].into_iter().collect());
+    assert_eq!(login.excess.get(), 0);
+    assert_eq!(login.control.requests.lock().line.taken, UNTRUSTED_GUARANTEED_BYTES);
+}
+
+#[test]
+fn a_response_counts_until_its_data_is_written() {
+    let [client] = connections();
+    assert!(client.poll_read(&cx()).is_ready());
+    let mut body = Counted::new("x".repeat(MEMORY), OpenRequest::begin(&client));
+    let data = Pin::new(&mut body).poll_frame(&mut cx());
+    drop(body);
+    assert!(client.poll_read(&cx()).is_pending());
+    drop(data);
+    assert_eq!(client.control.requests.lock().line.taken, 0);
 }
 
 #[test]
@@ -126,8 +161,7 @@ async fn only_a_stall_that_keeps_others_waiting_closes_a_connection() {
         assert!(!is_closed(&holder, || ()).await, "nobody waits");
         assert!(!has_memory(&waiter, &mut wanted));
         assert!(!is_closed(&waiter, || ()).await, "waiting is no stall");
-        let is_trickle_closed = is_closed(&holder, || holder.count_progress(1 << 10)).await;
-        assert_eq!(is_trickle_closed, !is_message, "only a large message may take long");
+        assert!(!is_closed(&holder, || holder.count_progress(1 << 10)).await, "a slow link");
         assert!(!is_closed(&holder, || holder.set_held_back(true)).await, "a busy server");
         assert!(is_closed(&holder, || holder.count_progress(0)).await, "its turns find nothing");
     }

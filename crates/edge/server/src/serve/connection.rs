@@ -1,6 +1,5 @@
 //! Serves one connection, from its first byte to its last.
 
-use std::cell::Cell;
 use std::convert::Infallible;
 use std::error::Error as _;
 use std::future::{Future, poll_fn};
@@ -18,9 +17,9 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_net::{
-    Accepted, Admission, AuthorityFilter, BodyWriter, ClientStream, CoalescedWrites, FloodGuard,
-    Flow, GoAway, InFlightCount, ListenerKind, PingPolicy, PollTick, Protocol, RequestBody,
-    SharedStream, Shutdown, UnreadBody, WindowGate, is_raft, serve_http1,
+    Accepted, Admission, AuthorityFilter, BodyWriter, ClientStream, CoalescedWrites, Counted,
+    FloodGuard, Flow, GoAway, InFlightCount, ListenerKind, OpenRequest, PingPolicy, PollTick,
+    Protocol, RequestBody, SharedStream, Shutdown, UnreadBody, WindowGate, is_raft, serve_http1,
 };
 use mainstay_protection::Limit;
 use mainstay_tls::run_until_revoked;
@@ -75,7 +74,6 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
         admission: Rc::clone(&admission),
         streams,
         is_spare,
-        in_flight: Cell::new(0),
         calls: InFlightCount::default(),
     });
     let service = context.shard.service.clone();
@@ -213,8 +211,6 @@ struct ConnectionContext<M> {
     streams: Rc<Flow>,
     /// Whether the connection is a probe beyond the limit of connections.
     is_spare: bool,
-    /// Number of requests without a response.
-    in_flight: Cell<usize>,
     /// gRPC calls that have not ended.
     calls: InFlightCount,
 }
@@ -249,47 +245,22 @@ impl<M: MemberApi> ConnectionContext<M> {
         }
     }
 
-    /// Counts a new request.
-    fn begin_request(self: &Rc<Self>, path: &str, headers: &HeaderMap, http1: bool) -> InFlight<M> {
-        self.in_flight.set(self.in_flight.get() + 1);
+    /// Looks at the headers of a new request. Returns whether a successful response would make the
+    /// client trusted.
+    fn begin_request(&self, path: &str, headers: &HeaderMap, http1: bool) -> bool {
         if !self.admission.is_trusted() {
+            self.admission.settle_headers(headers);
             self.check_access(headers);
         }
-        let proves_access =
-            !self.admission.is_trusted() && self.proves_access(path, headers, http1);
-        InFlight { context: Rc::clone(self), proves_access }
-    }
-}
-
-/// A request without a response.
-struct InFlight<M> {
-    context: Rc<ConnectionContext<M>>,
-    proves_access: bool,
-}
-
-impl<M> InFlight<M> {
-    /// Marks the client as trusted if a successful response proves its access.
-    fn finish(&self, well: bool) {
-        if self.proves_access && well {
-            self.context.admission.mark_trusted();
-        }
-    }
-}
-
-impl<M> Drop for InFlight<M> {
-    fn drop(&mut self) {
-        let open = self.context.in_flight.get() - 1;
-        self.context.in_flight.set(open);
-        if open == 0 {
-            self.context.admission.mark_idle();
-        }
+        !self.admission.is_trusted() && self.proves_access(path, headers, http1)
     }
 }
 
 async fn http2_request<M: MemberApi>(
     context: Rc<ConnectionContext<M>>,
     request: Request<Incoming>,
-) -> Result<Response<Body>, Infallible> {
+) -> Result<Response<Counted<Body>>, Infallible> {
+    let open = OpenRequest::begin(&context.admission);
     let shard = &context.shard;
     let grpc = match context.listener {
         // Without TLS, all HTTP/2 requests are gRPC, as behind etcd's connection multiplexer.
@@ -298,7 +269,7 @@ async fn http2_request<M: MemberApi>(
         ListenerKind::ClientHttp | ListenerKind::Metrics | ListenerKind::Peer => false,
     };
     if grpc {
-        let in_flight = context.begin_request(request.uri().path(), request.headers(), false);
+        let proves_access = context.begin_request(request.uri().path(), request.headers(), false);
         let call = context.calls.enter();
         // With TLS gRPC is a part of etcd's HTTP server, which needs no name.
         let needs_name = !context.client.tls || context.listener == ListenerKind::ClientGrpc;
@@ -314,11 +285,14 @@ async fn http2_request<M: MemberApi>(
             streaming.count_in_flight(call);
         }
         // A refused call has its status in the headers.
-        in_flight.finish(!response.headers().contains_key("grpc-status"));
-        return Ok(response);
+        if proves_access && !response.headers().contains_key("grpc-status") {
+            context.admission.mark_trusted();
+        }
+        return Ok(response.map(|body| Counted::new(body, open)));
     }
     // Boxed, because otherwise the future of every gRPC call would be as large as this one.
-    Box::pin(http1_request(context, None, request)).await
+    let response = Box::pin(http1_request(context, None, request)).await?;
+    Ok(response.map(|body| Counted::new(body, open)))
 }
 
 async fn http1_request<M: MemberApi>(
@@ -326,7 +300,8 @@ async fn http1_request<M: MemberApi>(
     upgrade: Option<Upgrade>,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, Infallible> {
-    let in_flight = context.begin_request(request.uri().path(), request.headers(), true);
+    let _open = OpenRequest::begin(&context.admission);
+    let proves_access = context.begin_request(request.uri().path(), request.headers(), true);
     if request.body().is_end_stream() {
         context.admission.park();
     }
@@ -339,7 +314,9 @@ async fn http1_request<M: MemberApi>(
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
     }
-    in_flight.finish(response.status().is_success());
+    if proves_access && response.status().is_success() {
+        context.admission.mark_trusted();
+    }
     Ok(response)
 }
 
