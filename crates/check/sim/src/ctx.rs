@@ -12,11 +12,11 @@ use parking_lot::Mutex;
 
 use crate::bug::Bug;
 use crate::checkers::Checkers;
-use crate::lost_log_end::PreparedReplies;
 use crate::net::Net;
 use crate::node::{NodeEnd, NodeEvent};
 use crate::ops::{OpId, Reply};
 use crate::plan::{MS, Plan, Time};
+use crate::prepared_replies::PreparedReplies;
 use crate::schedule::{Event, Schedule};
 use crate::stats::Stats;
 
@@ -37,7 +37,7 @@ pub(crate) struct Ctx {
     pub(crate) ended: Vec<(MemberId, NodeEnd)>,
     /// Replies of all peers to a member that starts after it has lost the end of its log.
     pub(crate) term_reports: Arc<PreparedReplies>,
-    /// What each running member answers about itself.
+    /// The answer of each running member about itself.
     pub(crate) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
     /// Whether faults are injected.
     pub(crate) faults: bool,

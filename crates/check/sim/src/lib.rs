@@ -26,6 +26,7 @@ mod node;
 mod operator;
 mod ops;
 mod plan;
+mod prepared_replies;
 mod runner;
 mod schedule;
 mod stats;

@@ -6,14 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_driver::{
-    DbCopy, FetchError, NoPeers, PeerCall, PendingAnswer, TermQuery, TermReport, Transport,
-};
+use mainstay_driver::TermReport;
 use mainstay_env::Rng as _;
 use mainstay_membership::{Change, Membership};
-use mainstay_raft::{Message, Role};
+use mainstay_raft::Role;
 use mainstay_types::{Index, MemberId, Term};
-use parking_lot::Mutex;
 
 use crate::bug::Bug;
 use crate::node::{Node, RunningNode};
@@ -196,37 +193,6 @@ fn can_elect(survivors: &[Survivor]) -> bool {
         candidate.voters.contains(&candidate.id)
             && survivors.iter().filter(grants).count() > candidate.voters.len() / 2
     })
-}
-
-/// Transport of a starting member, which only returns prepared replies.
-#[derive(Default)]
-pub(crate) struct PreparedReplies {
-    pub(crate) reports: BTreeMap<MemberId, TermReport>,
-    /// Members that were asked last.
-    pub(crate) asked: Mutex<Vec<MemberId>>,
-}
-
-impl Transport for PreparedReplies {
-    fn send(&self, _: Vec<Message>) {}
-
-    fn send_snapshot(&self, _: Message, _: std::sync::Arc<dyn DbCopy>) {}
-
-    fn update_members(&self, _: &std::sync::Arc<Membership>) {}
-
-    fn connected_for(&self, _: MemberId) -> Option<std::time::Duration> {
-        None
-    }
-
-    fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {
-        NoPeers.call(to, call)
-    }
-
-    fn query_terms(&self, ask: &TermQuery) -> Vec<(MemberId, Result<TermReport, FetchError>)> {
-        let none = || FetchError::NotYet("it is not there".to_owned());
-        *self.asked.lock() = ask.others.iter().map(|(id, _)| *id).collect();
-        let answer = |id| self.reports.get(id).cloned().ok_or_else(none);
-        ask.others.iter().map(|(id, _)| (*id, answer(id))).collect()
-    }
 }
 
 #[cfg(test)]

@@ -14,10 +14,10 @@ use crate::client_state::{AuthSetup, LeaseHolder, Watcher};
 use crate::clients::{Clients, propose};
 use crate::ctx::{Ctx, end_of_faults};
 use crate::figure8::Figure8;
-use crate::lost_log_end::PreparedReplies;
 use crate::node::{Node, NodeEvent};
 use crate::ops::{OpId, PendingOperation};
 use crate::plan::{MS, Plan, SECOND, Time, member};
+use crate::prepared_replies::PreparedReplies;
 use crate::schedule::Event;
 use crate::stats::Stats;
 

@@ -112,8 +112,7 @@ impl Assembly {
         let Booted { identity, wal, backend, machine, member, applied, is_new } = booted;
         let stats = Arc::new(Stats::default());
         let (stop, space) = (StopSignal::default(), new_space_monitor(&options, &disk));
-        let (sender, commands) = bounded(PROPOSALS_WAITING_MAX);
-        let combiner = Arc::new(Combiner::new(sender));
+        let (combiner, commands) = new_combiner();
         let (apply, apply_queue) = ApplyHandle::new();
         let (committer, commit_queue) = CommitterHandle::new(batch_limit(&options));
         let (hashes, hash_part) = CompactionHashes::new(Arc::clone(&disk));
@@ -209,6 +208,11 @@ fn init_shared(shared: &Arc<Shared>, applied: Index) {
 }
 
 /// Creates the monitor of free disk space, with the reserve file.
+fn new_combiner() -> (Arc<Combiner>, Receiver<Command>) {
+    let (sender, commands) = bounded(PROPOSALS_WAITING_MAX);
+    (Arc::new(Combiner::new(sender)), commands)
+}
+
 fn new_space_monitor(options: &Options, disk: &Arc<dyn Disk>) -> SpaceMonitor {
     let bytes = options.disk_reserve_mib.saturating_mul(1 << 20);
     let reserve = reserve::Reserve::open(disk, &options.member_dir(), bytes);

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_has_memory() {
+    fn the_machine_has_memory() {
         assert_eq!(machine_memory("MemTotal:       16 kB\nMemFree: 1 kB\n"), Some(16 << 10));
         assert!(memory_limit().is_some_and(|bytes| bytes > 1 << 20));
     }

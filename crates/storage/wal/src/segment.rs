@@ -129,20 +129,14 @@ pub(crate) fn read_segment(
             }
             _ => None,
         };
+        let may_skip = ordinal >= 2 && visit.continues_after_damage();
         let Some((kind, stored, end)) = found else {
-            let examined = match reader.examine(
-                &position,
-                crc,
-                last,
-                ordinal >= 2 && visit.continues_after_damage(),
-            ) {
+            let examined = match reader.examine(&position, crc, last, may_skip) {
                 Ok(ExaminedPosition::Corrected(error)) => {
                     visit.on_corrected_record(error);
                     continue;
                 }
-                Err(error)
-                    if error.is_corrupt() && ordinal >= 2 && visit.continues_after_damage() =>
-                {
+                Err(error) if error.is_corrupt() && may_skip => {
                     let bytes = reader.load(0..reader.len)?;
                     let Some(resumed) = resync(&bytes, position.offset as usize, crc) else {
                         return Err(error);
@@ -176,7 +170,7 @@ pub(crate) fn read_segment(
         crc = stored;
         match reader.content(kind, position.offset).map_err(|why| position.decode_error(why)) {
             Ok(content) => visit.on_content(&position, content)?,
-            Err(error) if error.is_corrupt() && ordinal >= 2 && visit.continues_after_damage() => {
+            Err(error) if error.is_corrupt() && may_skip => {
                 visit.on_damage(&position, Gap::One(None), error)?;
             }
             Err(error) => return Err(error),

@@ -203,8 +203,8 @@ pub fn purge_received(disk: &dyn Disk, dir: &Path, index: Index) -> Result<usize
 }
 
 /// Removes the `.snap` files and received databases after the snapshot at `index`, before a forced
-/// new cluster changes history. A crash may have left their records in the log. Those count once
-/// the new history reaches their index, and a start would then install the db of the old cluster.
+/// new cluster changes history. A crash may have left their records in the log. A record counts once
+/// the new history reaches its index, and a start would then install the db of the old cluster.
 ///
 /// # Errors
 /// When the disk fails.

@@ -27,7 +27,7 @@ const TRANSFER_ELECTIONS: u32 = 5;
 /// Election timeouts for which a read may wait before the member counts as left behind.
 const BEHIND_ELECTIONS: u32 = 2;
 
-/// What a member knows of another voter.
+/// A member's knowledge of another voter.
 #[derive(Default)]
 struct Voter {
     /// Time since which there is no connection to the voter.

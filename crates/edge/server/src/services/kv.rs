@@ -271,7 +271,8 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         match self.member().disk_state() {
             DiskState::HasRoom => {}
-            // This db cannot shrink or commit its rows, so its size says nothing about the others.
+            // A db on a full disk cannot shrink or commit its rows, so its size says
+            // nothing about the others.
             DiskState::SteppedAside => return Ok(()),
             // The thread that detected the full disk raises the alarm.
             DiskState::Needed if cost > 0 => return Err(ApplyError::DiskFull.into_status()),

@@ -196,7 +196,7 @@ impl Committer {
         }
         let committed = self.commit(commands);
         let failure = committed.as_ref().err().map(Failure::to_string);
-        if let Some(text) = failure.or_else(|| fail_value!("defragOpenFileError")) {
+        if let Some(text) = failure.or(fail_value!("defragOpenFileError")) {
             for slot in clients {
                 // The client may have gone.
                 let _ = slot.send(Err(RequestError::Storage(text.clone())));
