@@ -58,7 +58,7 @@ pub(crate) fn rewrite(
     bolt.commit(batch)?;
     drop(bolt);
     check_pages(disk, path)?;
-    Ok(Restored { latest, rows, bumped, schema_before, schema })
+    Ok(Restored { latest, rows, bumped, schema_before, schema, alarm: others.alarm })
 }
 
 /// Summary of a verified db.

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mainstay_env::Disk;
+use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_types::{Revision, Version};
 use mainstay_wal::{Metadata, WalOptions};
 
@@ -64,6 +65,8 @@ pub struct Restored {
     pub schema_before: Version,
     /// The version of the schema now.
     pub schema: Version,
+    /// The type of the gravest alarm of the snapshot, which the restored member has too.
+    pub alarm: Option<AlarmType>,
 }
 
 /// Makes a member's directory from a snapshot file. When this function returns, everything was

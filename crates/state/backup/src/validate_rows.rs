@@ -81,6 +81,8 @@ pub(crate) struct OtherRows {
     pub(crate) cluster_version: Option<Version>,
     /// Whether a downgrade was under way.
     pub(crate) downgrading: bool,
+    /// The type of the gravest alarm, if one is raised.
+    pub(crate) alarm: Option<pb::AlarmType>,
 }
 
 /// Checks that the buckets are etcd's. A newer version may have more buckets. But if a known bucket
@@ -111,8 +113,9 @@ pub(crate) fn check_other_buckets(reader: &Reader) -> Result<OtherRows, BackupEr
         Ok(())
     })?;
     for_each_row(reader, Bucket::Alarm, |key, _| {
-        let alarm = pb::AlarmMember::decode(key);
-        alarm.map(drop).map_err(|error| error.to_string())
+        let alarm = pb::AlarmMember::decode(key).map_err(|error| error.to_string())?.alarm();
+        others.alarm = others.alarm.max(Some(alarm).filter(|kind| *kind != pb::AlarmType::None));
+        Ok(())
     })?;
     let mut cluster = Membership::default();
     for_each_row(reader, Bucket::Cluster, |key, value| {

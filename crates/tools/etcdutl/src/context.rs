@@ -53,6 +53,11 @@ impl<'a> Context<'a> {
         self.progress = Some(progress);
     }
 
+    /// Returns whether a person reads standard error.
+    pub(crate) fn is_on_terminal(&self) -> bool {
+        self.progress.is_some()
+    }
+
     /// Starts the progress of work that reads a file, or all files of a folder, `times` times.
     pub(crate) fn start_progress(&self, what: &'static str, path: &Path, times: u64) {
         let Some(progress) = &self.progress else { return };

@@ -1,5 +1,6 @@
 //! Commands `snapshot status` and `snapshot restore`, which etcdctl also offers.
 
+mod next_steps;
 mod peers;
 
 use std::path::{Path, PathBuf};
@@ -117,8 +118,9 @@ pub fn restore(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
     let restored = mainstay_backup::restore(&disk, &wanted, &mut |event| {
         log(run, event, &initial_members, &asked);
     });
-    restored.map_err(|error| Failure::error(error.to_string()))?;
+    let restored = restored.map_err(|error| Failure::error(error.to_string()))?;
     run.info("restored snapshot", asked.fields());
+    next_steps::print(run, &asked.data_dir, &restored);
     Ok(())
 }
 

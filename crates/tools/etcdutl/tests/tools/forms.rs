@@ -80,6 +80,22 @@ impl Write for Screen {
 }
 
 #[test]
+fn a_restore_tells_a_terminal_what_is_left_to_do() {
+    let folder = Folder::new();
+    DirSpec::default().make(&folder.0);
+    let told = |screen, flags: &str| {
+        let line = format!("snapshot restore $S --skip-hash-check {flags}");
+        run_with_screen(screen, Arc::new(OsDisk::new()), "etcdutl", &folder.0, &line).log
+    };
+    let terminal = || Some(Box::new(Screen::default()) as Box<dyn Write + Send>);
+    let plain = told(terminal(), "--data-dir $D/a");
+    assert!(plain.contains("no member uses it yet") && plain.contains("Pending"), "{plain}");
+    let raised = told(terminal(), "--data-dir $D/b --bump-revision 5 --mark-compacted");
+    assert!(raised.contains("no member uses it yet") && !raised.contains("Pending"), "{raised}");
+    assert!(!told(None, "--data-dir $D/c").contains("no member uses it yet"));
+}
+
+#[test]
 fn long_work_shows_how_far_it_is() {
     let folder = Folder::new();
     DirSpec { entries: 400, applied: 400, value_bytes: 300, ..DirSpec::default() }.make(&folder.0);
