@@ -24,7 +24,7 @@ const USAGE: &str = "usage: cargo xtask COMMAND
   codegen [--check] protobuf types from the .proto files
   pgo               the fastest `etcd`, for servers and benchmarks: profile-guided optimization
   image [OPTION]... an OCI image with etcd, etcdctl, etcdutl and the operator
-  deb [OPTION]...   a Debian package with etcd, etcdctl, etcdutl, unit, man pages and completions";
+  deb [OPTION]...   Debian packages: etcd-server with all programs and a unit; etcd-client with the tools";
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();

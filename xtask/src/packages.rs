@@ -1,4 +1,4 @@
-//! Packages for operators: an OCI image and a Debian package, from programs of the `dist` profile.
+//! Packages for operators: an OCI image and two Debian packages, from programs of the `dist` profile.
 //!
 //! The programs are linked against glibc. A static glibc still loads libraries when
 //! it resolves names, and musl's resolver answers differently from the one that users of etcd know.
@@ -21,7 +21,7 @@ use mainstay_types::ETCD_VERSION;
 use shared_libraries::SharedLibraries;
 use stage::run;
 
-/// The programs of both packages.
+/// The programs of the image and of `etcd-server`.
 const PROGRAMS: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
 /// The operator runs as a static pod, so only the image has this program.
 const OPERATOR: &str = "mainstay-operator";
@@ -34,7 +34,7 @@ options:
   --etcd FILE           take this program as etcd, such as that of `cargo xtask pgo`
   --to FOLDER           where the package is written (target/packages)
   --repository NAME     image only: as imageRepository of kubeadm (localhost/mainstay)
-  --root FOLDER         image only: a root folder with glibc and /bin/sh, / for that of this
+  --root FOLDER         image only: a root folder with glibc and BusyBox, / for that of this
                         machine (Debian's current packages, by apt)";
 
 /// An architecture that there are packages for.
@@ -102,7 +102,11 @@ pub(crate) fn image(args: &[&str]) -> Result<(), String> {
 
 /// `cargo xtask deb`.
 pub(crate) fn deb(args: &[&str]) -> Result<(), String> {
-    deb::make(&PackageOptions::read(args)?).map(|path| eprintln!("{}", path.display()))
+    let options = PackageOptions::read(args)?;
+    for package in [deb::Package::Server, deb::Package::Client] {
+        eprintln!("{}", deb::make(&options, package)?.display());
+    }
+    Ok(())
 }
 
 /// `cargo xtask pgo`.

@@ -1,9 +1,8 @@
-//! The Debian package.
+//! The Debian packages.
 //!
-//! The package has the name of Debian's own, `etcd-server`, and a higher version: to install it is
-//! an upgrade. A package of another name would replace Debian's, and whoever later purged what was
-//! left of that one would delete `/var/lib/etcd`. Debian's `etcd-client` has no data; its programs
-//! are in this package, too.
+//! The packages have the names of Debian's own, and a higher version: to install one is an upgrade.
+//! A server of another name would replace Debian's, and a later purge of what was left of that one
+//! would delete `/var/lib/etcd`.
 //!
 //! `/etc/default/etcd` is not in the package, so that what an operator wrote there stays, and
 //! nothing is asked about it.
@@ -25,25 +24,55 @@ const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 /// Contact for questions about the package.
 const MAINTAINER: &str = "Mainstay <root@localhost>";
 
-/// Writes the package, and returns its path.
-pub(super) fn make(options: &PackageOptions) -> Result<PathBuf, String> {
+/// One of the two packages, of which a host has at most one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Package {
+    /// All programs, and a unit that starts a member.
+    Server,
+    /// The tools alone, for hosts whose member is a pod.
+    Client,
+}
+
+impl Package {
+    fn name(self) -> &'static str {
+        match self {
+            Package::Server => "etcd-server",
+            Package::Client => "etcd-client",
+        }
+    }
+
+    fn has(self, program: &str) -> bool {
+        self == Package::Server || program != "etcd"
+    }
+}
+
+/// Writes a package, and returns its path.
+pub(super) fn make(options: &PackageOptions, package: Package) -> Result<PathBuf, String> {
     let work = options.to.join(format!("deb-{}", options.arch.debian()));
     let files = StagingDir::new(work.join("files"))?;
-    for program in PROGRAMS {
+    let control = StagingDir::new(work.join("control"))?;
+    for program in PROGRAMS.into_iter().filter(|program| package.has(program)) {
         files.copy(&options.program(program), &format!("usr/bin/{program}"), 0o755)?;
     }
-    files.copy(Path::new("deploy/etcd.service"), "usr/lib/systemd/system/etcd.service", 0o644)?;
-    documents(options, &files)?;
+    if package == Package::Server {
+        files.copy(
+            Path::new("deploy/etcd.service"),
+            "usr/lib/systemd/system/etcd.service",
+            0o644,
+        )?;
+        for script in SCRIPTS {
+            control.copy(&Path::new("deploy/debian").join(script), script, 0o755)?;
+        }
+    }
+    documents(options, package, &files)?;
     for program in [tables::etcd(), tables::ETCDCTL, tables::ETCDUTL] {
-        completions(program, &files)?;
+        if package.has(program.name) {
+            completions(program, &files)?;
+        }
     }
-    let control = StagingDir::new(work.join("control"))?;
     let (size, sums) = content(files.root())?;
-    control.write("control", header(options, size)?.as_bytes(), 0o644)?;
+    control.write("control", header(options, package, size)?.as_bytes(), 0o644)?;
     control.write("md5sums", sums.as_bytes(), 0o644)?;
-    for script in SCRIPTS {
-        control.copy(&Path::new("deploy/debian").join(script), script, 0o755)?;
-    }
     let mut archive = Archive::new(options.time);
     archive.add("debian-binary", b"2.0\n");
     for (name, stage) in [("control.tar", control), ("data.tar", files)] {
@@ -52,7 +81,7 @@ pub(super) fn make(options: &PackageOptions) -> Result<PathBuf, String> {
         let path = gzip(&path, "--fast")?;
         archive.add(&format!("{name}.gz"), &fs::read(&path).map_err(|e| io_error(&path, &e))?);
     }
-    let name = format!("etcd-server_{}_{}.deb", version("+"), options.arch.debian());
+    let name = format!("{}_{}_{}.deb", package.name(), version("+"), options.arch.debian());
     let path = options.to.join(name);
     fs::write(&path, archive.bytes).map_err(|e| io_error(&path, &e))?;
     fs::remove_dir_all(&work).map_err(|e| io_error(&work, &e))?;
@@ -60,7 +89,7 @@ pub(super) fn make(options: &PackageOptions) -> Result<PathBuf, String> {
 }
 
 /// Man pages, and what Debian wants to know of every package.
-fn documents(options: &PackageOptions, files: &StagingDir) -> Result<(), String> {
+fn documents(options: &PackageOptions, package: Package, files: &StagingDir) -> Result<(), String> {
     let date = options.date("+%Y-%m-%d")?;
     let environment: &[&str] = &[
         "Every flag --x-y of a member is also the variable ETCD_X_Y. A flag on the command line \
@@ -73,16 +102,17 @@ fn documents(options: &PackageOptions, files: &StagingDir) -> Result<(), String>
     ];
     let of_client: &[&str] = &["Every flag --x-y before a command is also ETCDCTL_X_Y."];
     let of_member = [("ENVIRONMENT", environment), ("FILES", places)];
-    for page in [
+    let pages = [
         (man::page(tables::etcd(), &date, &of_member), "etcd"),
         (man::page(tables::ETCDCTL, &date, &[("ENVIRONMENT", of_client)]), "etcdctl"),
         (man::page(tables::ETCDUTL, &date, &[]), "etcdutl"),
-    ] {
-        let path = format!("usr/share/man/man1/{}.1", page.1);
-        files.write(&path, page.0.as_bytes(), 0o644)?;
+    ];
+    for (page, program) in pages.iter().filter(|(_, program)| package.has(program)) {
+        let path = format!("usr/share/man/man1/{program}.1");
+        files.write(&path, page.as_bytes(), 0o644)?;
         gzip(&files.root().join(path), "--best")?;
     }
-    let folder = "usr/share/doc/etcd-server";
+    let folder = &format!("usr/share/doc/{}", package.name());
     let copyright = format!(
         "Mainstay: etcd, written in Rust.\n\nCopyright {} the authors of Mainstay\n\n\
          License: {license}, in full in /usr/share/common-licenses/{license}\n",
@@ -91,7 +121,7 @@ fn documents(options: &PackageOptions, files: &StagingDir) -> Result<(), String>
     );
     files.write(&format!("{folder}/copyright"), copyright.as_bytes(), 0o644)?;
     let entry = format!(
-        "etcd-server ({}) unstable; urgency=medium\n\n  * CHANGELOG.md.gz says what has changed.\n\n \
+        "mainstay ({}) unstable; urgency=medium\n\n  * CHANGELOG.md.gz says what has changed.\n\n \
          -- {MAINTAINER}  {}\n",
         version("+"),
         options.date("+%a, %d %b %Y %T %z")?,
@@ -144,24 +174,34 @@ fn content(root: &Path) -> Result<(u64, String), String> {
 }
 
 /// The file `control`.
-fn header(options: &PackageOptions, size: u64) -> Result<String, String> {
-    let (version, arch) = (version("+"), options.arch.debian());
+fn header(options: &PackageOptions, package: Package, size: u64) -> Result<String, String> {
+    let (name, version, arch) = (package.name(), version("+"), options.arch.debian());
     let (kib, needs) = (size.div_ceil(1024), depends(&options.shared_libraries()?)?);
+    let rest = match package {
+        Package::Server => format!(
+            "Depends: adduser, {needs}\nProvides: etcd-client (= {version})\n\
+             Conflicts: etcd, etcd-client\nReplaces: etcd, etcd-client\n\
+             Description: etcd, written in Rust (Mainstay): member, client and tools\n \
+             A replicated key-value store with the interfaces, flags and files of etcd.\n \
+             It takes the place of Debian's etcd-server and etcd-client, with their data\n \
+             and configuration.\n"
+        ),
+        Package::Client => format!(
+            "Depends: {needs}\n\
+             Description: etcd, written in Rust (Mainstay): etcdctl and etcdutl\n \
+             The client and the tools for snapshots and data directories. This package\n \
+             starts no member.\n"
+        ),
+    };
     Ok(format!(
-        "Package: etcd-server\nSource: mainstay\nVersion: {version}\nArchitecture: {arch}\n\
-         Maintainer: {MAINTAINER}\nInstalled-Size: {kib}\nDepends: {needs}\n\
-         Provides: etcd-client (= {version})\nConflicts: etcd, etcd-client\n\
-         Replaces: etcd, etcd-client\nSection: net\nPriority: optional\n\
-         Description: etcd, written in Rust (Mainstay): member, client and tools\n \
-         A replicated key-value store with the interfaces, flags and files of etcd.\n \
-         It takes the place of Debian's etcd-server and etcd-client, with their data\n \
-         and configuration.\n",
+        "Package: {name}\nSource: mainstay\nVersion: {version}\nArchitecture: {arch}\n\
+         Maintainer: {MAINTAINER}\nInstalled-Size: {kib}\nSection: net\nPriority: optional\n{rest}"
     ))
 }
 
 /// Debian's packages with the libraries that the programs need.
 fn depends(needs: &SharedLibraries) -> Result<String, String> {
-    let mut packages = vec!["adduser".to_owned()];
+    let mut packages = Vec::new();
     for library in &needs.libraries {
         let package = match library.split(".so").next().unwrap_or_default() {
             "libgcc_s" => "libgcc-s1".to_owned(),

@@ -1,7 +1,7 @@
 //! The OCI image, as one file that containerd, Docker and Podman load.
 //!
-//! Programs are where registry.k8s.io/etcd has them, and `/bin/sh` is there for probes and for
-//! `kubectl exec`. The name is REPOSITORY/etcd:TAG, which kubeadm makes of `imageRepository` and
+//! Programs are where registry.k8s.io/etcd has them. BusyBox serves probes, `kubectl exec` and
+//! `kubectl cp`. The name is REPOSITORY/etcd:TAG, which kubeadm makes of `imageRepository` and
 //! `imageTag`; kubeadm chooses etcd's flags by the version that the tag begins with.
 
 use std::fs;
@@ -15,7 +15,13 @@ use super::stage::{StagingDir, gzip, io_error, run, sum};
 use super::{Arch, OPERATOR, PROGRAMS, PackageOptions, version};
 
 /// Debian's packages with the libraries that the programs need, and with a shell.
-const PACKAGES: [&str; 3] = ["libc6", "libgcc-s1", "dash"];
+const PACKAGES: [&str; 3] = ["libc6", "libgcc-s1", "busybox"];
+/// Commands of BusyBox that get a name in `/bin`. `busybox NAME` runs the others.
+const COMMANDS: &str = "awk base64 basename cat chmod chown chroot clear cmp cp cut date dd df diff \
+    dirname du echo env false find grep gunzip gzip head hexdump hostname id kill less ln ls mkdir \
+    mktemp mv nc netstat nslookup od printf ps pwd readlink realpath rm rmdir sed sh sha256sum sleep \
+    sort stat strings sync tail tar tee test timeout top touch tr true uname uniq vi watch wc wget \
+    which xargs";
 /// The authorities of this machine, for discovery over https.
 const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
 
@@ -47,9 +53,15 @@ fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> Result<(),
         files.copy(&options.program(program), &path, 0o755)?;
     }
     // Packages of Debian 13 and later have no files in `/bin`.
-    let shell = root.join(if root.join("bin/sh").exists() { "bin/sh" } else { "usr/bin/sh" });
-    needs.add(SharedLibraries::of(&shell, options.arch)?);
-    files.copy(&shell, "bin/sh", 0o755)?;
+    let mut busybox =
+        ["bin", "usr/bin"].into_iter().map(|folder| root.join(folder).join("busybox"));
+    let busybox = busybox.find(|path| path.is_file());
+    let busybox = busybox.ok_or_else(|| format!("{} has no busybox", root.display()))?;
+    needs.add(SharedLibraries::of(&busybox, options.arch)?);
+    files.copy(&busybox, "bin/busybox", 0o755)?;
+    for command in COMMANDS.split_whitespace() {
+        files.link(&format!("bin/{command}"), "busybox")?;
+    }
     // Every loader looks in one of the two.
     files.folder("lib", 0o755)?;
     files.link("lib64", "lib")?;
@@ -115,7 +127,7 @@ fn debian(arch: Arch, work: &Path) -> Result<PathBuf, String> {
         }
         apt
     };
-    let without = |e| format!("{e}; --root FOLDER takes glibc and /bin/sh from there, not by apt");
+    let without = |e| format!("{e}; --root FOLDER takes glibc and BusyBox from there, not by apt");
     run(apt().arg("update")).map_err(without)?;
     run(apt().arg("download").args(PACKAGES)).map_err(without)?;
     let (packages, root) = (work.join("packages"), work.join("root"));

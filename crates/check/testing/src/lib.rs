@@ -97,8 +97,9 @@ pub fn real_program(peer: RealProgram) -> Option<PathBuf> {
 }
 
 /// Programs that tests start: name, argument that prints the version, and Debian's packages.
-const TOOLS: [(&str, &str, &str); 9] = [
+const TOOLS: [(&str, &str, &str); 10] = [
     ("bash", "--version", "bash"),
+    ("busybox", "true", "busybox"),
     ("go", "version", "golang-go, 1.26 or later"),
     ("ip", "-V", "iproute2"),
     ("node", "--version", "nodejs npm"),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use mainstay_interop::{Folder, InteractiveProcess, free_ports, namespace, our_program};
-use mainstay_testing::until;
+use mainstay_testing::{tool, until};
 
 /// The root of the repository.
 fn repository() -> PathBuf {
@@ -58,6 +58,7 @@ fn json(path: &Path) -> serde_json::Value {
 
 #[test]
 fn an_image_is_named_by_the_manifest_and_serves_from_its_own_root() {
+    let Some(_) = tool("busybox") else { return };
     let folder = Folder::new("image");
     let image = folder.path().join("image");
     unpack(&only(&made(&folder, "image", &["--root", "/"])), &image);
@@ -107,20 +108,39 @@ fn an_image_is_named_by_the_manifest_and_serves_from_its_own_root() {
         shell.args(["/bin/sh", "-c", &line]).output().expect("it runs").status.success()
     };
     until("the member of the image takes a put", puts);
+    // `kubectl cp` runs tar. BusyBox fails for a name that it lacks.
+    let script = "for name in /bin/*; do name=${name##*/}; \
+                  [ $name = busybox ] || busybox --list | grep -qx $name || exit 1; done; \
+                  tar -cf - /etc/passwd | tar -tf -";
+    let listed = prints(inside().expect("it was possible just now").args(["sh", "-c", script]));
+    assert_eq!(listed, "etc/passwd\n");
 }
 
-#[test]
-fn a_debian_package_holds_what_its_tables_and_sums_say() {
-    let folder = Folder::new("deb");
-    let package = only(&made(&folder, "deb", &[]));
-    let (parts, root) = (folder.path().join("parts"), folder.path().join("root"));
+/// Unpacks a package and compares its sums. Returns the folders of its control files and its files.
+fn unpack_package(made: &Path, name: &str) -> (PathBuf, PathBuf) {
+    let mut files = fs::read_dir(made).expect("a folder").map(|file| file.expect("a file"));
+    let package = files.find(|file| file.file_name().to_string_lossy().starts_with(name));
+    let parts = made.with_file_name(name);
+    let root = parts.join("root");
     fs::create_dir_all(&parts).expect("a folder");
-    prints(Command::new("ar").arg("x").arg(&package).current_dir(&parts));
+    prints(Command::new("ar").arg("x").arg(package.expect(name).path()).current_dir(&parts));
     assert_eq!(fs::read(parts.join("debian-binary")).expect("a file"), b"2.0\n");
     unpack(&parts.join("control.tar.gz"), &parts);
     unpack(&parts.join("data.tar.gz"), &root);
     prints(Command::new("md5sum").arg("-c").arg(parts.join("md5sums")).current_dir(&root));
+    (parts, root)
+}
 
+#[test]
+fn debian_packages_hold_what_their_tables_and_sums_say() {
+    let folder = Folder::new("deb");
+    let made = made(&folder, "deb", &[]);
+    let (parts, root) = unpack_package(&made, "etcd-client");
+    prints(Command::new(root.join("usr/bin/etcdutl")).arg("version"));
+    assert!(root.join("usr/bin/etcdctl").exists() && !root.join("usr/bin/etcd").exists());
+    assert!(!parts.join("postinst").exists() && !root.join("usr/lib/systemd").exists());
+
+    let (parts, root) = unpack_package(&made, "etcd-server");
     let control = fs::read_to_string(parts.join("control")).expect("a file");
     let depends = control.lines().find(|line| line.starts_with("Depends: ")).expect("a line");
     assert!(depends.contains("libc6 (>= 2.") && depends.contains("libgcc-s1"), "{depends}");
