@@ -43,6 +43,9 @@ fail() { say "$*"; exit 1; }
 # 1. May it, and is everything there?
 [ -n "$root" ] || [ "$(id -u)" = 0 ] || fail "it must be run as root: keys and Secrets are read"
 kubernetes=/etc/kubernetes resources=/etc/kubernetes/static-pod-resources
+# `kubeadm reset` leaves the revisions and keys of the former cluster.
+[ ! -e "$root$kubernetes/admin.conf" ] || cmp -s "$root$resources/ca.crt" "$root$kubernetes/pki/ca.crt" ||
+  fail "on a kubeadm host this script needs mainstay-operator (docs/operator.md); without the operator, use kubeadm-backup.sh"
 [ -r "$root$resources" ] || fail "$root$resources cannot be read: not a control plane host, or no rights"
 for program in "$ctl" "$util" tar; do
   command -v "$program" >/dev/null || fail "$program is not there (ETCDCTL and ETCDUTL name it)"

@@ -1,46 +1,63 @@
 #!/usr/bin/env bash
-# Makes a cluster of one member, on this control plane host, from what cluster-backup.sh wrote:
-# docs/openshift.md says when, and how the other members are added again.
+# Makes a cluster of one member from a backup, on this control plane host. docs/openshift.md and
+# docs/kubeadm.md say when, and how the other members are added again.
 #
-#   cluster-restore.sh [--root DIR] [--endpoint URL] [--restore-pod FILE] [--patience SECONDS] DIR
+#   cluster-restore.sh [FLAG...] BACKUP
 #
-# DIR has one snapshot_*.db and one static_kuberesources_*.tar.gz. Everything is checked before
-# anything is stopped. When a later step fails it says which, what to do to go on, and the
-# commands that bring back what was before; old data is only ever moved. The host is found below
-# the root directory. The restore-etcd pod (FILE, or the host's own) restores
-# /var/lib/etcd-backup/snapshot.db when /var/lib/etcd has no member, and runs etcd on it.
+# BACKUP is a directory with one snapshot_*.db and one static_kuberesources_*.tar.gz, as
+# cluster-backup.sh writes them. Under kubeadm it may also be a snapshot file; the host's manifests
+# then stay as they are.
+#
+# Everything is checked before anything is stopped. When a later step fails, the script names the
+# step and the commands that bring back what was before. Old data is only ever moved.
+#
+# On OpenShift the restore-etcd pod restores /var/lib/etcd-backup/snapshot.db and runs etcd on it.
 # Under kubeadm this script restores the snapshot itself and starts the host's manifest of etcd,
 # because kubeadm's image of etcd may have no shell.
-# CRICTL, ETCDCTL and ETCDUTL name the programs; certificates as in cluster-backup.sh.
+#
+# ETCDCTL and ETCDUTL name the programs, and CRICTL on OpenShift. Certificates are those of
+# ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY, or else those of the host.
 set -euo pipefail
 umask 077
 
 ctl=${ETCDCTL:-etcdctl} util=${ETCDUTL:-etcdutl} cri=${CRICTL:-crictl}
-root= endpoint=https://localhost:2379 restore_pod= patience=600 dir=
+root= endpoint= restore_pod= patience=600 data= bump= source=
 say() { echo "restore: $*" >&2; }
 wrong() {
   say "$*"
-  say "usage: cluster-restore.sh [--root DIR] [--endpoint URL] [--restore-pod FILE] [--patience SECONDS] DIR"
+  cat >&2 <<'TEXT'
+usage: cluster-restore.sh [FLAG...] BACKUP
+  --patience SECONDS   time for each container to stop, and for the member to answer (600)
+  --endpoint URL       client URL of the member (that of the manifest, or https://localhost:2379)
+  --data-dir DIR       kubeadm: etcd.local.dataDir of kubeadm-config (--data-dir of the manifest)
+  --bump-revision N    kubeadm: raises the revision by N (up to the microseconds since 1970)
+  --restore-pod FILE   manifest of the restore-etcd pod (the host's own)
+  --root DIR           folder below which the files of the host are (/)
+TEXT
   exit 2
 }
 while [ $# -gt 0 ]; do
   case $1 in
-    --root | --endpoint | --restore-pod | --patience)
+    --root | --endpoint | --restore-pod | --patience | --data-dir | --bump-revision)
       [ $# -ge 2 ] || wrong "$1 needs a value"
       case $1 in
         --root) root=${2%/} ;;
         --endpoint) endpoint=$2 ;;
         --restore-pod) restore_pod=$2 ;;
         --patience) patience=$2 ;;
+        --data-dir) data=${2%/} ;;
+        --bump-revision) bump=$2 ;;
       esac
       shift 2 ;;
-    -*) wrong "$1 is none of --root --endpoint --restore-pod --patience" ;;
-    *) [ -z "$dir" ] || wrong "one directory, not $dir and $1"; dir=${1%/}; shift ;;
+    -*) wrong "$1 is no flag of this script" ;;
+    *) [ -z "$source" ] || wrong "one backup, not $source and $1"; source=${1%/}; shift ;;
   esac
 done
-[ -n "$dir" ] || wrong "the directory of the backup is missing"
+[ -n "$source" ] || wrong "the backup is missing"
 [ -z "$root" ] || root=$(realpath -m -- "$root")
 [[ $patience =~ ^[0-9]+$ ]] || wrong "--patience is a number of seconds, not $patience"
+[[ $bump =~ ^[0-9]*$ ]] || wrong "--bump-revision is a number, not $bump"
+[[ $data =~ ^(/[A-Za-z0-9._/-]+)?$ ]] || wrong "--data-dir is an absolute path of letters, digits and ._/-"
 
 # What is under way, and the commands that undo what was done, newest first. They are written
 # down before each step, for the case that nobody is left to say them; each also holds when its
@@ -52,7 +69,7 @@ undo_by() {
   # shellcheck disable=SC2059
   printf -v line "$@"
   undo=("$line" ${undo[@]+"${undo[@]}"})
-  printf '%s\n' "${undo[@]}" >"$stopped/go-back.part"
+  { declare -p root cri suffix; declare -f running; printf '%s\n' "${undo[@]}"; } >"$stopped/go-back.part"
   mv -- "$stopped/go-back.part" "$stopped/go-back.sh"
 }
 move() { # FROM TO
@@ -79,88 +96,134 @@ trap 'exit 130' INT TERM
 fail() { say "$*"; exit 1; }
 
 kubernetes=/etc/kubernetes manifests=/etc/kubernetes/manifests
-resources=/etc/kubernetes/static-pod-resources data=/var/lib/etcd backup=/var/lib/etcd-backup
+resources=/etc/kubernetes/static-pod-resources backup=/var/lib/etcd-backup
 others=(kube-apiserver kube-controller-manager kube-scheduler)
 # Manifests are NAME-pod.yaml on OpenShift and NAME.yaml under kubeadm. A second name would make
 # two pods of one.
 suffix=-pod
-[ ! -e "$root$kubernetes/admin.conf" ] || suffix=
+if [ -e "$root$kubernetes/admin.conf" ] || [ -e "$root$manifests/etcd.yaml" ] || [ -f "$source" ]; then suffix=; fi
 time=$(date +%Y-%m-%d_%H%M%S)
 
 # The one file of the backup with such a name.
 only() {
   local found=() file
-  for file in "$dir/"$1; do [ ! -f "$file" ] || found+=("$file"); done
-  [ ${#found[@]} -eq 1 ] || fail "$dir has ${#found[@]} files $1, and must have exactly one"
+  for file in "$source/"$1; do [ ! -f "$file" ] || found+=("$file"); done
+  [ ${#found[@]} -eq 1 ] || fail "$source has ${#found[@]} files $1, and must have exactly one"
   chosen=${found[0]}
 }
-running() { "$cri" ps --label "io.kubernetes.container.name=$1" -q; }
+# Prints the ids of a container. A kubeadm host may lack crictl, so its processes are looked at.
+running() {
+  local file program
+  if [ -n "$suffix" ]; then "$cri" ps --label "io.kubernetes.container.name=$1" -q; return; fi
+  for file in $(grep -lszF "$root/etc/kubernetes/" /proc/[0-9]*/cmdline); do
+    IFS= read -rd '' program 2>/dev/null <"$file" || continue
+    if [ "${program##*/}" = "$1" ] && [ "${file%/*}/ns/net" -ef /proc/self/ns/net ]; then basename "${file%/*}"; fi
+  done
+}
 flag() { sed -n "s/^ *- --$1=//p" "$2"; } # NAME MANIFEST
-# Copies this host's manifest to the scratch folder: the newest healthy one, or the one in place.
+# Copies this host's manifest to the scratch folder: the one in place, or the one that an unfinished
+# restore has stopped. With a backup of the operator, its newest healthy revision comes first.
 own_manifest() {
-  local file=$root$manifests/$1.yaml marker
+  local file found= marker
+  for file in "$root$kubernetes"/manifests-stopped/*/go-back.sh "$root$manifests/."; do
+    [ ! -e "${file%/*}/$1.yaml" ] || found=${file%/*}/$1.yaml
+  done
   marker=$(printf '%s\n' "$root$resources/$1-pod-"*/healthy | sort -V | tail -n 1)
-  [ ! -e "$marker" ] || file=${marker%/*}/$1-pod.yaml
-  [ -r "$file" ] || fail "$file is not there: write it with kubeadm init phase"
-  cp -- "$file" "$scratch/own-$1.yaml"
+  # `kubeadm reset` leaves the revisions of the former cluster.
+  if [ -n "$tarball" ] && [ -e "$marker" ] && cmp -s "$root$resources/ca.crt" "$root$kubernetes/pki/ca.crt"; then
+    found=${marker%/*}/$1-pod.yaml
+  fi
+  [ -n "$found" ] && cp -- "$found" "$scratch/own-$1.yaml"
+}
+need_manifest() { own_manifest "$1" || fail "$root$manifests/$1.yaml is not there: put it back, or write it with kubeadm init phase"; }
+
+# Reads kubeadm's manifest of etcd, and points it at the directory that kubeadm will use.
+prepare_kubeadm() {
+  local member peer cluster= url mounted
+  need_manifest etcd
+  restore_pod=$scratch/own-etcd.yaml
+  member=$(flag name "$restore_pod") peer=$(flag initial-advertise-peer-urls "$restore_pod")
+  mounted=$(flag data-dir "$restore_pod") url=$(flag listen-client-urls "$restore_pod")
+  from=$(awk '/^  volumes:/ { on = 1 } on && $1 == "path:" { path = $2 } on && $1 $2 == "name:etcd-data" { print path }' "$restore_pod")
+  [ -n "$member" ] && [ -n "$peer" ] && [ -n "$mounted" ] && [ -n "$from" ] ||
+    fail "etcd.yaml lacks --name, --initial-advertise-peer-urls, --data-dir or the volume etcd-data"
+  [ -n "$data" ] || [ "$mounted" = /var/lib/etcd ] || [ ! -e "$root/var/lib/etcd/member" ] ||
+    fail "etcd.yaml names $mounted, and /var/lib/etcd has a member too: give --data-dir, which is /var/lib/etcd unless kubeadm-config has another dataDir"
+  data=${data:-$mounted} endpoint=${endpoint:-${url%%,*}}
+  sed -i -E "s#(--data-dir=|mountPath: )$mounted( .*)?\$#\1$data#; s#( path: )$from( .*)?\$#\1$data#" "$restore_pod"
+  export ETCDCTL_CACERT=${ETCDCTL_CACERT:-$root$(flag trusted-ca-file "$restore_pod")}
+  export ETCDCTL_CERT=${ETCDCTL_CERT:-$root$(flag cert-file "$restore_pod")}
+  export ETCDCTL_KEY=${ETCDCTL_KEY:-$root$(flag key-file "$restore_pod")}
+  for url in ${peer//,/ }; do cluster+=${cluster:+,}$member=$url; done
+  # The token keeps the old members away.
+  restore_flags=(--name="$member" --initial-cluster="$cluster" --initial-advertise-peer-urls="$peer"
+    --initial-cluster-token="restored-$time")
+  # Kubelets and controllers list anew only if the revision is above all that they have seen. The
+  # clock is above those of the old cluster, and above those that followed an earlier restore.
+  if [ -z "$bump" ]; then
+    bump=$("$util" snapshot status "$snapshot" -w fields | sed -n 's/^"Revision" : //p') || fail "$snapshot cannot be restored"
+    bump=$(($(date +%s) * 1000000 - bump))
+    [ "$bump" -gt 0 ] || bump=1000000000
+  fi
+  [ "$bump" = 0 ] || restore_flags+=(--bump-revision="$bump" --mark-compacted)
 }
 
 # 1. May it, and is everything there? Until the end of this part nothing is changed.
 [ -n "$root" ] || [ "$(id -u)" = 0 ] || fail "it must be run as root: static pods are stopped and data is moved"
-for path in "$manifests" ${suffix:+"$resources"} "$data"; do
+for path in "$manifests" ${suffix:+"$resources"}; do
   [ -d "$root$path" ] || fail "$root$path is not there: not a control plane host"
 done
-for path in "$kubernetes" "$manifests" "$data" "${data%/*}"; do
+for program in "$ctl" "$util" ${suffix:+"$cri"} tar cmp; do
+  command -v "$program" >/dev/null || fail "$program is not there (ETCDCTL, ETCDUTL and CRICTL name it)"
+done
+scratch=$(mktemp -d)
+tarball= from= restore_flags=()
+if [ -d "$source" ]; then
+  only 'snapshot_*.db'; snapshot=$chosen
+  only 'static_kuberesources_*.tar.gz'; tarball=$chosen
+  tar -tzf "$tarball" >"$scratch/list" || fail "$tarball is damaged"
+  for name in "${others[@]}"; do
+    lines=$(grep -cE "^static-pod-resources/$name-pod-[0-9]+/$name-pod\.yaml$" "$scratch/list" || true)
+    [ "$lines" = 1 ] || fail "$tarball has $lines manifests of $name, and must have exactly one"
+  done
+  cp -- "$tarball" "$scratch/resources.tar.gz"
+  tarball=$scratch/resources.tar.gz
+else
+  [ -z "$suffix" ] || fail "$source is not a directory"
+  snapshot=$source
+  for name in "${others[@]}"; do own_manifest "$name" || true; done
+fi
+[ -r "$snapshot" ] || fail "$snapshot cannot be read"
+# The backup may lie in a directory that is moved aside.
+exec {snapshot_fd}<"$snapshot"
+[ -n "$suffix$restore_pod" ] || prepare_kubeadm
+if [ -z "$suffix" ] && [ -n "$tarball" ]; then
+  need_manifest kube-apiserver
+  address=$(flag advertise-address "$scratch/own-kube-apiserver.yaml")
+fi
+data=${data:-/var/lib/etcd} endpoint=${endpoint:-https://localhost:2379}
+[ -n "$suffix" ] || mkdir -p -- "$root$data"
+[ -d "$root$data" ] || fail "$root$data is not there: not a control plane host"
+for path in "$kubernetes" "$manifests" "$data" "${backup%/*}"; do
   [ -w "$root$path" ] || fail "no right to write to $root$path"
 done
-for program in "$ctl" "$util" "$cri" tar cmp; do
-  command -v "$program" >/dev/null || fail "$program is not there (CRICTL, ETCDCTL and ETCDUTL name it)"
-done
-[ -d "$dir" ] || fail "$dir is not a directory"
-only 'snapshot_*.db'; snapshot=$chosen
-only 'static_kuberesources_*.tar.gz'; tarball=$chosen
-scratch=$(mktemp -d)
-restore_flags=()
-if [ -z "$suffix$restore_pod" ]; then
-  own_manifest etcd
-  restore_pod=$scratch/own-etcd.yaml
-  grep -qx " *path: $data" "$restore_pod" || fail "the hostPath of etcd is not $data: use kubeadm-restore.sh"
-  member=$(flag name "$restore_pod") peer=$(flag initial-advertise-peer-urls "$restore_pod")
-  # The token keeps the old members away. The higher revision makes running controllers list anew.
-  restore_flags=(--name="$member" --initial-cluster="$member=$peer" --initial-advertise-peer-urls="$peer"
-    --initial-cluster-token="restored-$time" --bump-revision=1000000000 --mark-compacted)
-fi
-if [ -z "$suffix" ]; then
-  own_manifest kube-apiserver
-  address=$(flag advertise-address "$scratch/own-kube-apiserver.yaml")
-  # A host that was set up anew has no etcd.env yet.
-  pki=$root$kubernetes/pki
-  export ETCDCTL_CACERT=${ETCDCTL_CACERT:-$pki/etcd/ca.crt}
-  export ETCDCTL_CERT=${ETCDCTL_CERT:-$pki/apiserver-etcd-client.crt}
-  export ETCDCTL_KEY=${ETCDCTL_KEY:-$pki/apiserver-etcd-client.key}
-fi
 restore_pod=${restore_pod:-$root$resources/etcd-certs/configmaps/restore-etcd-pod/pod.yaml}
 [ -r "$restore_pod" ] || fail "no manifest of the restore-etcd pod at $restore_pod (--restore-pod FILE; deploy/restore-etcd-pod.yaml is one)"
 # A crictl that does not work must not look like containers that are gone.
-"$cri" ps -q >/dev/null || fail "$cri ps -q fails: containers cannot be waited for"
+[ -z "$suffix" ] || "$cri" ps -q >/dev/null || fail "$cri ps -q fails: containers cannot be waited for"
 
 for path in "$root$kubernetes"/manifests-stopped/*/go-back.sh; do
   [ ! -e "$path" ] || say "an earlier restore did not come to its end; what brings back the state before it is in $path"
 done
 
-tar -tzf "$tarball" >"$scratch/list" || fail "$tarball is damaged"
-for name in "${others[@]}"; do
-  lines=$(grep -cE "^static-pod-resources/$name-pod-[0-9]+/$name-pod\.yaml$" "$scratch/list" || true)
-  [ "$lines" = 1 ] || fail "$tarball has $lines manifests of $name, and must have exactly one"
-done
 # The file twice: as snapshot.db, and as what is restored of it. The old data stays as well.
-need=$(($(stat -c %s "$snapshot") * 2 / 1024)) free=$(df -Pk "$root${data%/*}" | awk 'NR == 2 { print $4 }')
+need=$(($(stat -Lc %s "$snapshot") * 2 / 1024)) free=$(df -Pk "$root${backup%/*}" | awk 'NR == 2 { print $4 }')
 # Where that is another file system, the old data is copied.
-[ "$(stat -c %d "$root$data")" = "$(stat -c %d "$root${data%/*}")" ] ||
-  need=$((need + $(du -sk "$root$data" | cut -f 1)))
-[ "$free" -gt "$need" ] || fail "$root${data%/*} has $free KiB free and needs $need"
+[ "$(stat -Lc %d "$root$data")" = "$(stat -Lc %d "$root${backup%/*}")" ] ||
+  need=$((need + $(du -sk "$root$data/" | cut -f 1)))
+[ "$free" -gt "$need" ] || fail "$root${backup%/*} has $free KiB free and needs $need"
 # Only a restore looks at all of a snapshot: one is made, and thrown away, while all still runs.
-trial=$root$data-trial-$time
+trial=$root$backup-trial-$time
 "$util" snapshot restore "$snapshot" --data-dir "$trial" ${restore_flags[@]+"${restore_flags[@]}"} >"$scratch/trial" 2>&1 ||
   { cat "$scratch/trial" >&2; fail "$snapshot cannot be restored"; }
 rm -rf -- "$trial"
@@ -178,6 +241,10 @@ for name in ETCDCTL_CACERT ETCDCTL_CERT ETCDCTL_KEY; do
   if [ -n "${!name:-}" ] && [ ! -r "${!name}" ]; then fail "$name is ${!name}, which cannot be read"; fi
 done
 export ETCDCTL_API=3 ETCDCTL_ENDPOINTS=$endpoint
+# Data must not be moved under a member that this script cannot see.
+if [ -z "$suffix" ] && [ -z "$(running etcd)" ] && "$ctl" --command-timeout=3s endpoint status >/dev/null 2>&1; then
+  fail "etcd answers at $endpoint, but its process is not visible: run this script on the host itself"
+fi
 
 # 2. The static pods stop when their manifests are gone. The folder is on the same file system,
 # so that each is in one of the two places.
@@ -231,12 +298,16 @@ for path in "$root$data"/*; do
   echo "Moving etcd data-dir $data/$name to $backup"
   move "$path" "$root$backup/$name"
 done
+if [ -n "$from" ] && [ -e "$root$from/member" ]; then
+  echo "Moving etcd data-dir $from/member to $backup/member-of-${from##*/}; the hostPath is $data again"
+  move "$root$from/member" "$root$backup/member-of-${from##*/}"
+fi
 
 # 5. One member from the snapshot.
 doing="copying the snapshot"
-cp -- "$snapshot" "$root$backup/snapshot.db.part"
+cp -L -- "/proc/self/fd/$snapshot_fd" "$root$backup/snapshot.db.part"
 sync "$root$backup/snapshot.db.part"
-cmp -s -- "$snapshot" "$root$backup/snapshot.db.part" || fail "$root$backup/snapshot.db.part differs from $snapshot"
+cmp -s -- "/proc/self/fd/$snapshot_fd" "$root$backup/snapshot.db.part" || fail "$root$backup/snapshot.db.part differs from $snapshot"
 mv -- "$root$backup/snapshot.db.part" "$root$backup/snapshot.db"
 
 # Puts a manifest there in one step; the kubelet passes over names that begin with a dot.
@@ -253,26 +324,37 @@ if [ ${#restore_flags[@]} -gt 0 ]; then
   trial=$root$data/restoring-$time
   "$util" snapshot restore "$root$backup/snapshot.db" --data-dir "$trial" "${restore_flags[@]}" >"$scratch/trial" 2>&1 ||
     { cat "$scratch/trial" >&2; fail "$snapshot cannot be restored to $trial"; }
+  chown -R --reference="$root$data" -- "$trial"
   mv -- "$trial/member" "$root$data/member"
+  rmdir -- "$trial"
   sync "$root$data"
 fi
-undo_by 'while [ -n "$(%q ps --label io.kubernetes.container.name=etcd -q)" ]; do sleep 1; done' "$cri"
+# shellcheck disable=SC2016
+undo_by 'while [ -n "$(running etcd)" ]; do sleep 1; done'
 undo_by 'rm -f %q' "$root$manifests/etcd$suffix.yaml"
 start_pod "etcd$suffix.yaml" <"$restore_pod"
 
-doing="waiting for the restored member (crictl logs of container etcd says more)"
+doing="waiting for the restored member (its log in /var/log/pods says more)"
 echo "Waiting for etcd at $endpoint to answer"
 end=$((SECONDS + patience))
-until "$ctl" --command-timeout=3s endpoint health >/dev/null 2>"$scratch/health"; do
+# The call goes through raft. Unlike `endpoint health`, it succeeds with an alarm.
+until alarms=$("$ctl" --command-timeout=3s alarm list 2>"$scratch/health"); do
   [ $SECONDS -le $end ] || { echo; cat "$scratch/health" >&2; fail "no answer at $endpoint in $patience s"; }
   printf .
   sleep 0.5
 done
 echo complete
+if [[ $alarms == *CORRUPT* ]]; then
+  say "the snapshot has a CORRUPT alarm, so the member refuses requests; if this copy is sound, run: etcdctl alarm disarm"
+elif [ -n "$alarms" ]; then
+  doing="disarming the alarm of the snapshot"
+  "$ctl" alarm disarm >/dev/null
+  say "the snapshot had a NOSPACE alarm, which is disarmed; it comes back unless the db fits its quota: etcdctl defrag"
+fi
 
 # 6. The keys that the restored Secrets need, before the API server starts. The operator of
 # docs/operator.md has put them beside the API server's manifest.
-entry=$(grep -E '^static-pod-resources/kube-apiserver-pod-[0-9]+/encryption-config\.yaml$' "$scratch/list" || true)
+entry=$(grep -sE '^static-pod-resources/kube-apiserver-pod-[0-9]+/encryption-config\.yaml$' "$scratch/list" || true)
 if [ -n "$entry" ]; then
   doing="putting the encryption keys of the backup in place"
   keys=$root$kubernetes/encryption/config.yaml
@@ -284,10 +366,17 @@ if [ -n "$entry" ]; then
   echo "the encryption keys of the backup are in ${keys#"$root"}"
 fi
 
-# 7. The others, as they were when the backup was made.
+# 7. The others: as they were when the backup was made, or else as they were just now.
 for name in "${others[@]}"; do
   file=$name$suffix.yaml
   doing="starting $file"
+  if [ -z "$tarball" ]; then
+    [ -e "$scratch/own-$file" ] || { echo "$file was not in $manifests: put it back yourself"; continue; }
+    echo "starting $file"
+    undo_by 'rm -f %q' "$root$manifests/$file"
+    start_pod "$file" <"$scratch/own-$file"
+    continue
+  fi
   entry=$(grep -E "^static-pod-resources/$name-pod-[0-9]+/$name-pod\.yaml$" "$scratch/list")
   # Its certificates and configuration, when the host has lost them.
   if [ ! -d "$root$kubernetes/${entry%/*}" ]; then

@@ -3,7 +3,7 @@
 #
 #   etcd-processes.sh [URL]
 #
-# One line each: process id, --listen-client-urls, --data-dir, and the systemd unit or pod it
+# One line each: process id, --listen-client-urls, data directory on the host, and the systemd unit or pod it
 # belongs to, separated by tabs. Flags count, and ETCD_ variables where there are none. With a
 # URL only the process that listens there; ends with 1 when there is none. ETCD is the name of
 # the program (etcd). Processes of other users are seen by root alone.
@@ -21,6 +21,17 @@ setting() {
   echo "${value:-$2}"
 }
 
+# The host's path of a directory of the process, found by the mounts of both. Fields 3 to 5 of a
+# mount are its device, its path in the file system, and its mount point.
+on_host() {
+  awk -v path="$1" '
+    function below(top, rest) { return top == "/" || index(rest "/", top "/") == 1 }
+    function move(from, to, rest) { return (to == "/" ? "" : to) substr(rest, from == "/" ? 1 : length(from) + 1) }
+    NR == FNR { if (below($5, path) && length($5) >= length(point)) { point = $5; device = $3; inner = move($5, $4, path) }; next }
+    $3 == device && below($4, inner) && found == "" { found = move($4, $5, inner) }
+    END { print (found == "" ? path " (in the container)" : found) }' "$process/mountinfo" /proc/self/mountinfo
+}
+
 for process in /proc/[0-9]*; do
   [ "$(cat "$process/comm" 2>/dev/null || true)" = "$program" ] || continue
   # The process may end at any moment, and another user's process is unreadable.
@@ -30,6 +41,8 @@ for process in /proc/[0-9]*; do
   [ -z "$wanted" ] || [[ ,$urls, == *",$wanted,"* ]] || continue
   data=$(setting data-dir "$(setting name default).etcd")
   [[ $data == /* ]] || data=$(readlink "$process/cwd" || echo ?)/$data
+  # A container has another name for the directory than the host.
+  if [ -d "$process/root$data" ] && [ ! "$process/root$data" -ef "$data" ]; then data=$(on_host "$data"); fi
   owner=$(sed -n 's#^[0-9]*:[^:]*:.*/\([^/]*\)$#\1#p' "$process/cgroup" 2>/dev/null | head -n 1 || true)
   printf '%s\t%s\t%s\t%s\n' "${process#/proc/}" "$urls" "$data" "${owner:--}"
   found=0

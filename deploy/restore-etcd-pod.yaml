@@ -25,9 +25,14 @@ spec:
       # A token of its own keeps the members of the lost cluster away from this one.
       if [ ! -d /var/lib/etcd/member ]; then
         read -r token </proc/sys/kernel/random/uuid
+        # The revision rises to the microseconds since 1970, above all that a client has seen.
+        bump=$(etcdutl snapshot status /var/lib/etcd-backup/snapshot.db -w fields | sed -n 's/^"Revision" : //p')
+        bump=$(($(date +%s) * 1000000 - bump))
+        [ "$bump" -gt 0 ] || bump=1000000000
         etcdutl snapshot restore /var/lib/etcd-backup/snapshot.db \
           --name=node-1 --initial-cluster=node-1=https://192.0.2.10:2380 \
           --initial-advertise-peer-urls=https://192.0.2.10:2380 \
+          --bump-revision="$bump" --mark-compacted \
           --initial-cluster-token="restored-$token" --data-dir=/var/lib/etcd
       fi
       exec etcd \

@@ -14,7 +14,7 @@
 set -euo pipefail
 
 util=${ETCDUTL:-etcdutl} systemctl=${SYSTEMCTL:-systemctl}
-root= unit=etcd name= peers= to= file= more=()
+root= unit=etcd name= peers= to= file= bump= more=()
 say() { echo "systemd-restore: $*" >&2; }
 wrong() { say "$*"; exit 2; }
 while [ $# -gt 0 ]; do
@@ -26,7 +26,7 @@ while [ $# -gt 0 ]; do
         --unit) unit=${2%.service} ;;
         --name) name=$2 ;;
         --peer-urls) peers=$2 ;;
-        --bump-revision) more=(--bump-revision="$2" --mark-compacted) ;;
+        --bump-revision) bump=$2 ;;
         --to) to=${2%/} ;;
       esac
       shift 2 ;;
@@ -91,7 +91,14 @@ esac
 name=${name:-$(setting name)} name=${name:-default} name=${name//%H/$(uname -n)}
 peers=${peers:-$(setting initial-advertise-peer-urls)} peers=${peers:-http://localhost:2380}
 
-# 2. The new directory.
+# 2. The new directory. Watchers list anew only if the revision is above all that they have seen.
+# The clock is above those of the old cluster, and above those that followed an earlier restore.
+if [ -z "$bump" ]; then
+  bump=$("$util" snapshot status "$file" -w fields | sed -n 's/^"Revision" : //p') || fail "$file cannot be restored"
+  bump=$(($(date +%s) * 1000000 - bump))
+  [ "$bump" -gt 0 ] || bump=1000000000
+fi
+[ "$bump" = 0 ] || more=(--bump-revision="$bump" --mark-compacted)
 built=$root$to
 cluster=
 for url in ${peers//,/ }; do cluster+=${cluster:+,}$name=$url; done
@@ -100,6 +107,7 @@ for url in ${peers//,/ }; do cluster+=${cluster:+,}$name=$url; done
   ${more[@]+"${more[@]}"} >"$scratch/log" 2>&1 || { cat "$scratch/log" >&2; fail "$file cannot be restored"; }
 chown -R --reference="$root$from" -- "$built" || fail "no right to give $built the owner of $from"
 chmod --reference="$root$from" -- "$built"
+grep '^warning: ' "$scratch/log" >&2 || true
 say "restored $file to $to, for member $name at $peers"
 
 # 3. Stop, point at it, start.

@@ -8,7 +8,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
 use mainstay_interop::{Folder, Kubelet, free_ports, our_program, program};
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{TIMEOUT, until};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
 };
@@ -113,19 +113,21 @@ impl Node {
         self.root.join(PKI).join(name).display().to_string()
     }
 
-    /// Retries an etcdctl command with the three TLS flags until it succeeds, and returns its
-    /// output.
+    /// Runs an etcdctl command with the three TLS flags.
+    fn try_etcdctl(&self, args: &[&str]) -> Output {
+        run(patient::etcdctl(our_program("etcdctl"))
+            .args(["--endpoints", &self.client])
+            .args(["--cacert", &self.pki("ca.crt")])
+            .args(["--cert", &self.pki("healthcheck-client.crt")])
+            .args(["--key", &self.pki("healthcheck-client.key")])
+            .args(args))
+    }
+
+    /// Retries an etcdctl command until it succeeds, and returns its output.
     fn etcdctl(&self, args: &[&str]) -> String {
         let end = Instant::now() + TIMEOUT;
         loop {
-            let said = patient::etcdctl(our_program("etcdctl"))
-                .args(["--endpoints", &self.client])
-                .args(["--cacert", &self.pki("ca.crt")])
-                .args(["--cert", &self.pki("healthcheck-client.crt")])
-                .args(["--key", &self.pki("healthcheck-client.key")])
-                .args(args)
-                .output()
-                .expect("it runs");
+            let said = self.try_etcdctl(args);
             if said.status.success() {
                 return text(&said.stdout);
             }
@@ -133,13 +135,36 @@ impl Node {
             assert!(Instant::now() < end, "{args:?}: {err}\n{}", self.kubelet.log("etcd"));
         }
     }
+
+    /// Writes a key, and returns the revision.
+    fn put(&self) -> i64 {
+        let fields = self.etcdctl(&["put", "counter", "1", "-w", "fields"]);
+        let revision = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
+        revision.and_then(|number| number.parse().ok()).expect("a revision")
+    }
+
+    /// Replaces the manifest, and waits until its member answers.
+    fn place(&self, manifest: &str) {
+        let (old, new) = (self.kubelet.pid("etcd"), self.root.join("etcd.yaml"));
+        fs::write(&new, manifest).expect("a file");
+        fs::rename(new, self.root.join(MANIFEST)).expect("a manifest");
+        until("a new member", || self.kubelet.pid("etcd").is_some_and(|pid| Some(pid) != old));
+        self.etcdctl(&["alarm", "list"]);
+    }
+
+    /// Restores a snapshot, and returns the messages of the script.
+    fn restore(&self, file: &Path) -> String {
+        let said = run(script("kubeadm-restore.sh", &self.root).arg(file));
+        assert!(said.status.success(), "{}\n{}", text(&said.stderr), self.kubelet.log("etcd"));
+        text(&said.stderr)
+    }
 }
 
 /// Key of a secret of kube-apiserver, whose value is not text.
 const SECRET: &str = "/registry/secrets/kube-system/bootstrap";
 
 #[test]
-fn kubeadm_is_backed_up_over_mutual_tls_and_restored_beside() {
+fn kubeadm_is_backed_up_over_mutual_tls_and_restored_in_place() {
     let folder = Folder::new("kubeadm");
     let node = Node::new(folder.path());
     node.etcdctl(&["put", SECRET, "k8s\u{1}v1 Secret password=opensesame"]);
@@ -179,11 +204,8 @@ fn kubeadm_is_backed_up_over_mutual_tls_and_restored_beside() {
     node.etcdctl(&["del", SECRET]);
     kubeadm_refusals(&node, folder.path(), &file);
     let old = fs::metadata(node.root.join("var/lib/etcd")).expect("it is there");
-    let said = run(script("kubeadm-restore.sh", &node.root)
-        .args(["--to", "/var/lib/etcd-restored", "--bump-revision", "1000000"])
-        .arg(&file));
-    assert!(said.status.success(), "{}\n{}", text(&said.stderr), node.kubelet.log("etcd"));
-    let new = fs::metadata(node.root.join("var/lib/etcd-restored")).expect("it is there");
+    node.restore(&file);
+    let new = fs::metadata(node.root.join("var/lib/etcd")).expect("it is there");
     assert_eq!((new.mode(), new.uid(), new.gid()), (old.mode(), old.uid(), old.gid()));
     let keys = node.etcdctl(&["get", "/", "--prefix", "--keys-only"]);
     let keys: Vec<&str> = keys.lines().filter(|line| !line.is_empty()).collect();
@@ -191,10 +213,58 @@ fn kubeadm_is_backed_up_over_mutual_tls_and_restored_beside() {
     let secret = node.etcdctl(&["get", SECRET, "--print-value-only"]);
     assert!(secret.contains("password=opensesame"), "{secret}");
     assert_eq!(node.etcdctl(&["get", "later"]), "", "it came after the backup");
-    let fields = node.etcdctl(&["get", "later", "-w", "fields"]);
-    let revision = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
-    assert!(revision.is_some_and(|n| n.parse().is_ok_and(|n: i64| n > 1_000_000)), "{fields}");
-    assert!(node.root.join("var/lib/etcd/member").is_dir(), "the old data is not touched");
+    assert!(node.root.join("var/lib/etcd-backup/member/snap/db").exists(), "the old data");
+}
+
+#[test]
+fn no_restore_gives_out_a_revision_again() {
+    let folder = Folder::new("kubeadm-revisions");
+    let node = Node::new(folder.path());
+    let [older, newer] = ["older.db", "newer.db"].map(|name| folder.path().join(name));
+    let mut seen = node.put();
+    run_ok(script("kubeadm-backup.sh", &node.root).arg(&older));
+    for file in [&older, &older, &newer, &older] {
+        node.restore(file);
+        let first = node.put();
+        assert!(first > seen, "{first} after {seen}");
+        if !newer.exists() {
+            run_ok(script("kubeadm-backup.sh", &node.root).arg(&newer));
+        }
+        seen = node.put();
+    }
+}
+
+/// The restore of the tutorials has left a member in kubeadm's directory, and uses another one.
+#[test]
+fn a_restore_brings_the_host_path_back_and_disarms_nospace() {
+    let folder = Folder::new("kubeadm-host-path");
+    let node = Node::new(folder.path());
+    node.put();
+    let kubeadms = fs::read_to_string(node.root.join(MANIFEST)).expect("it is there");
+    let edited = kubeadms
+        .replace(" path: /var/lib/etcd\n", " path: /var/lib/etcd-from-backup\n")
+        .replace("    - etcd\n", "    - etcd\n    - --quota-backend-bytes=1\n");
+    node.place(&edited);
+    until("the quota raises an alarm", || {
+        node.try_etcdctl(&["put", "a", "b"]);
+        node.etcdctl(&["alarm", "list"]).contains("NOSPACE")
+    });
+    // A snapshot that was saved inside the pod lies in the data directory.
+    let file = node.root.join("var/lib/etcd/etcd.db");
+    run_ok(script("kubeadm-backup.sh", &node.root).arg(&file));
+    let mut by_hand = Command::new(our_program("etcdutl"));
+    by_hand.args(["snapshot", "restore"]).arg(&file).arg("--data-dir");
+    let warned = text(&run(by_hand.arg(folder.path().join("by-hand"))).stderr);
+    assert!(warned.contains("warning: the snapshot has a NOSPACE alarm"), "{warned}");
+    assert!(!warned.contains("no member uses it yet"), "only a terminal gets advice: {warned}");
+
+    node.place(&edited.replace("    - --quota-backend-bytes=1\n", ""));
+    let said = node.restore(&file);
+    assert!(said.contains("NOSPACE alarm, which is disarmed"), "{said}");
+    node.put();
+    assert_eq!(fs::read_to_string(node.root.join(MANIFEST)).expect("it is there"), kubeadms);
+    assert!(!node.root.join("var/lib/etcd-from-backup/member").exists());
+    assert!(node.root.join("var/lib/etcd-backup/member-of-etcd-from-backup/snap/db").exists());
 }
 
 /// Each refused restore must leave everything unchanged.
@@ -202,20 +272,18 @@ fn kubeadm_refusals(node: &Node, folder: &Path, file: &Path) {
     let pid = node.kubelet.pid("etcd");
     let manifest = fs::read_to_string(node.root.join(MANIFEST)).expect("it is there");
     let restore = || script("kubeadm-restore.sh", &node.root);
-    let to = ["--to", "/var/lib/etcd-restored"];
-    run_refused(restore().args(["--to", "/var/lib/etcd"]).arg(file), "choose a new directory");
-    run_refused(restore().args(to).arg("/nowhere.db"), "cannot be read");
+    run_refused(restore().arg("/nowhere.db"), "cannot be read");
     let mut flipped = fs::read(file).expect("a file");
     let at = flipped.len() - 40;
     flipped[at] ^= 1;
     let damaged = folder.join("flipped.db");
     fs::write(&damaged, flipped).expect("a file");
-    run_refused(restore().args(to).arg(&damaged), "cannot be restored");
-    for words in [&["--to", "relative", "x"][..], &["--to", "/x"], &["--what", "x"]] {
+    run_refused(restore().arg(&damaged), "cannot be restored");
+    for words in [&["--data-dir", "relative", "x"][..], &["--to", "/x", "x"], &["--what", "x"]] {
         let told = run(restore().args(words));
         assert_eq!(told.status.code(), Some(2), "{}", text(&told.stderr));
     }
-    assert!(!node.root.join("var/lib/etcd-restored").exists());
+    assert_eq!(fs::read_dir(node.root.join("var/lib")).expect("a folder").count(), 1);
     assert_eq!(fs::read_to_string(node.root.join(MANIFEST)).expect("it is there"), manifest);
     assert_eq!(node.kubelet.pid("etcd"), pid);
 }
@@ -231,12 +299,10 @@ fn a_kubeadm_restore_whose_member_stays_away_says_how_to_go_back() {
     // Without a kubelet, changes of the manifest have no effect.
     let Node { root, client, kubelet } = node;
     drop(kubelet);
-    let told = run(script("kubeadm-restore.sh", &root)
-        .args(["--to", "/var/lib/etcd-new", "--patience", "1"])
-        .arg(&file));
+    let told = run(script("kubeadm-restore.sh", &root).args(["--patience", "1"]).arg(&file));
     let err = text(&told.stderr);
     assert_eq!(told.status.code(), Some(1), "{err}");
-    let (_, undo) = err.split_once("was not touched: ").expect("a way back");
+    let (_, undo) = err.split_once("what was before, run:\n").expect("a way back");
     assert!(Command::new("bash").args(["-euc", undo]).status().expect("bash runs").success());
     let kubelet = Kubelet::start(&root, &folder.path().join("second"));
     let node = Node { root, client, kubelet };
@@ -378,6 +444,9 @@ fn a_unit_is_pointed_at_what_was_restored() {
 
     run_ok(host.restore().args(["--to", "/srv/etcd-restored"]).arg(&file));
     assert_eq!(host.etcdctl(&["get", "", "--prefix", "--keys-only"]).trim(), "early");
+    let status = host.etcdctl(&["get", "early", "-w", "fields"]);
+    let revision = status.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
+    assert!(revision.is_some_and(|digits| digits.len() == 16), "microseconds: {status}");
     let unit = fs::read_to_string(host.root.join(UNIT)).expect("it is there");
     assert!(unit.contains("\nEnvironment=ETCD_DATA_DIR=/srv/etcd-restored\n"), "{unit}");
     let new = host.root.join("srv/etcd-restored");
