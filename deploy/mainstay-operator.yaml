@@ -6,7 +6,8 @@ metadata:
   labels:
     app: etcd
     component: etcd-operator
-  # Not `etcd`: the kubelet runs one pod of a name, and OpenShift's member has that one.
+  # The operator changes the name to `etcd`, as in OpenShift's runbooks, once it knows that this is
+  # not OpenShift. There a pod of that name would displace the member.
   name: etcd-operator
   namespace: openshift-etcd
 spec:
@@ -51,7 +52,13 @@ spec:
     - mountPath: /var/lib
       mountPropagation: HostToContainer
       name: var-lib
+    # For the error of a revision that does not start.
+    - mountPath: /var/log/pods
+      name: logs
+      readOnly: true
   hostNetwork: true
+  # A signal restarts a component in seconds, and a new pod takes most of a minute.
+  hostPID: true
   priority: 2000001000
   priorityClassName: system-node-critical
   securityContext:
@@ -66,3 +73,7 @@ spec:
       path: /var/lib
       type: Directory
     name: var-lib
+  - hostPath:
+      path: /var/log/pods
+      type: DirectoryOrCreate
+    name: logs

@@ -96,6 +96,11 @@ pub fn find(name: &str) -> Option<&'static Flag> {
     all().find(|flag| flag.name == name)
 }
 
+/// Returns whether only Mainstay has the flag `name`.
+pub fn is_extension(name: &str) -> bool {
+    extensions::OURS.iter().any(|flag| flag.name == name)
+}
+
 /// Returns all rows in their order.
 pub fn all() -> impl Iterator<Item = &'static Flag> {
     SECTIONS.iter().flat_map(|section| section.flags)

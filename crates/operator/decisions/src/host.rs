@@ -19,6 +19,8 @@ pub enum Step {
     Lock(Holder),
     /// Replaces the manifest of a running component. The agent holds the lock.
     Replace(Component, u32),
+    /// Gives a running component the new revision without a restart.
+    Renumber(Component, u32),
     /// Puts a manifest in place where there is none.
     Start(Component, u32),
     /// Releases the lock.
@@ -95,7 +97,7 @@ fn held(
         && state.newest < holder.revision;
     if is_wanted
         && (never_ran(holder.component, state)
-            || may_stop(view, &holder.host, periods.settle).is_ok())
+            || may_stop(view, &holder.host, holder.component, periods.settle).is_ok())
     {
         return Step::Replace(holder.component, holder.revision);
     }
@@ -121,8 +123,13 @@ fn begin(
             }
             continue;
         }
+        // The runbook of a restore waits for this revision before it starts other API servers.
+        if state.keeps_pod && state.healthy && view.has_only_api_server(host) {
+            return Step::Renumber(*component, revision);
+        }
         if view.restart.holder.is_none()
-            && (never_ran(*component, state) || may_stop(view, host, periods.settle).is_ok())
+            && (never_ran(*component, state)
+                || may_stop(view, host, *component, periods.settle).is_ok())
         {
             let host = host.to_owned();
             return Step::Lock(Holder { host, component: *component, revision });

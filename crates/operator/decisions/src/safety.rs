@@ -2,7 +2,7 @@
 
 use crate::{Component, View};
 
-/// Returns whether `host` may stop one of its components now. The error names what to wait for.
+/// Returns whether `host` may stop `component` now. The error names what to wait for.
 ///
 /// In kubeadm's layout an API server uses only the etcd of its own host, so a host is one failure
 /// unit and the check is the same for every component. All other members must answer, which is a
@@ -10,8 +10,8 @@ use crate::{Component, View};
 /// has accepted the interruption.
 ///
 /// # Errors
-/// Something is down, unknown, cordoned or restarting.
-pub fn may_stop(view: &View, host: &str, settle: u64) -> Result<(), String> {
+/// Something is down, unknown, cordoned or restarting, or the only API server would go away.
+pub fn may_stop(view: &View, host: &str, component: Component, settle: u64) -> Result<(), String> {
     if let Some(why) = &view.refusal {
         return Err(why.clone());
     }
@@ -47,7 +47,12 @@ pub fn may_stop(view: &View, host: &str, settle: u64) -> Result<(), String> {
             return Err(format!("kube-apiserver of {name} is not ready"));
         }
     }
-    may_stop_member(view, host)
+    may_stop_member(view, host)?;
+    if matches!(component, Component::Etcd | Component::ApiServer) && view.has_only_api_server(host)
+    {
+        return Err(format!("{host} has the only API server: patch kubeapiserver to start others"));
+    }
+    Ok(())
 }
 
 /// Returns whether the members of etcd on other hosts can do without the one on `host`.
@@ -111,7 +116,8 @@ mod tests {
             let host = Some("b".to_owned());
             let member =
                 Member { id: 2, host, learner: false, started: true, healthy, leader: false };
-            may_stop(&View { hosts, members: Some(vec![member]), ..View::default() }, "a", 0)
+            let view = View { hosts, members: Some(vec![member]), ..View::default() };
+            may_stop(&view, "a", Component::Scheduler, 0)
         };
         assert_eq!(check(true, true, false), Ok(()));
         assert_eq!(check(false, true, false).unwrap_err(), "b is not ready");

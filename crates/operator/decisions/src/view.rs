@@ -78,6 +78,16 @@ pub struct View {
     pub refusal: Option<String>,
 }
 
+impl View {
+    /// Returns whether all other hosts have reported that they lack an API server, as after a
+    /// restore. False in a cluster of one host.
+    pub fn has_only_api_server(&self, host: &str) -> bool {
+        let is_as_said =
+            |(name, other): (&String, &Host)| other.lacks(Component::ApiServer) == (name != host);
+        self.hosts.len() > 1 && self.hosts.iter().all(is_as_said)
+    }
+}
+
 /// Control plane host.
 #[derive(Clone, Debug, Default)]
 pub struct Host {
@@ -130,6 +140,9 @@ pub struct Installed {
     /// Seconds since the manifest was put in place.
     #[serde(skip)]
     pub age: u64,
+    /// Whether the next revision would leave the pod as it is. Only for etcd.
+    #[serde(skip)]
+    pub keeps_pod: bool,
     /// Older revision that can replace `revision`.
     pub former: Option<u32>,
     /// Highest revision that has failed.

@@ -12,13 +12,16 @@ use mainstay_decisions::{
 use serde_json::{Value, json};
 
 use crate::api::ApiError;
-use crate::context::{Context, RESTART, Round, is_fresh, lease_path, now};
+use crate::container::{self, Processes};
+use crate::context::{Context, DATA_PATH, RESTART, Round, is_fresh, lease_path, now};
 use crate::etcd::OWN;
 use crate::kinds::{GROUP, NAMESPACE, arguments};
-use crate::{crash, kubeadm, manifest, rewrite, say};
+use crate::{crash, kubeadm, manifest, member_flags, rewrite, say};
 
 /// Age of a safety check from which its answers are too old to stop a process.
 const CHECK_AGE_MAX: Duration = Duration::from_secs(10);
+/// Time in which a process of this host has to answer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// A process may seem this much older than its manifest, because its start time is rounded.
 const START_TOLERANCE: f64 = 2.0;
 /// Age in seconds from which an unchanged report is written again.
@@ -31,17 +34,25 @@ type Components = BTreeMap<Component, Installed>;
 /// # Errors
 /// A file of this host cannot be read or written, or an object cannot be changed.
 pub(crate) async fn round(context: &Context) -> Result<(), String> {
+    if let Some(aside) = context.files.set_former_cluster_aside().map_err(|e| e.to_string())? {
+        say(&format!("the files of this host's former cluster are in {}", aside.display()));
+    }
     if let Some(path) = context.files.unfinished_restore() {
         return Err(format!("this host is left alone while {} exists", path.display()));
     }
-    let installed = look_at_host(context).await?;
+    let mut installed = look_at_host(context).await?;
     let seen = look_at_cluster(context, &installed).await;
     // A revision that has broken the API has to go back without the API.
     let round = seen.as_ref().ok();
     let view = round.map(|(round, _)| &round.view);
+    if let Some((etcd, (round, _))) = installed.get_mut(&Component::Etcd).zip(round) {
+        etcd.keeps_pod = keeps_pod(context, round, Component::Etcd);
+    }
     let step = next_step(view, &context.node, &installed, &context.flags.periods);
-    if let Step::Revert(component, ..) | Step::Replace(component, _) | Step::Record(component, _) =
-        step
+    if let Step::Revert(component, ..)
+    | Step::Replace(component, _)
+    | Step::Renumber(component, _)
+    | Step::Record(component, _) = step
     {
         // The questions to the cluster may have taken long enough for a human to step in.
         let found = context.files.look(component).map_err(|error| error.to_string())?;
@@ -103,6 +114,7 @@ async fn look_at_cluster(
     let mut round = context.look(server).await?;
     if round.view.refusal.is_none() {
         report(context, &round, installed).await?;
+        context.files.rename_own_pod().map_err(|error| error.to_string())?;
         write_keys(context, &round)?;
         if concerns(context, &round) {
             context.look_around(&mut round).await;
@@ -119,7 +131,7 @@ async fn take(
     match (step, seen) {
         (Step::Wait, _) => Ok(()),
         (Step::Record(component, revision), _) => {
-            let recorded = context.files.write_etcd_env();
+            let recorded = context.files.write_for_scripts();
             let recorded = recorded.and_then(|()| context.files.record(component, revision));
             recorded.map_err(|error| error.to_string())
         }
@@ -129,7 +141,10 @@ async fn take(
         }
         (Step::Revert(component, revision, former), _) => {
             let limit = context.flags.periods.restart_timeout;
-            let why = format!("{} was not healthy within {limit} s", component.name());
+            let since = context.files.placed(component).unwrap_or(SystemTime::UNIX_EPOCH);
+            let error = container::last_error(&context.flags.root, component, since);
+            let error = error.map(|error| format!(", and logged: {error}")).unwrap_or_default();
+            let why = format!("{} was not healthy within {limit} s{error}", component.name());
             let end = former.map_or("stays".to_owned(), |former| format!("goes back to {former}"));
             say(&format!("{why}; revision {revision} {end}"));
             let reverted = context.files.revert(component, revision, former, &why);
@@ -138,21 +153,78 @@ async fn take(
         (Step::Lock(holder), Some((round, _))) => lock(round, Some(&holder), false).await,
         (Step::Unlock { restarted }, Some((round, _))) => lock(round, None, restarted).await,
         (Step::Replace(component, revision), Some((round, checked))) => {
-            if component == Component::Etcd {
-                hand_over(context, round).await;
-            }
-            if checked.elapsed() > CHECK_AGE_MAX {
-                return Err("the safety check took too long, and is repeated".to_owned());
-            }
-            let text = next_manifest(context, round, component, revision)?;
-            say(&format!("{} goes to revision {revision}", component.name()));
-            install(context, round, component, revision, &text)
+            replace(context, round, component, revision, *checked).await
+        }
+        (Step::Renumber(component, revision), Some((round, _))) => {
+            say(&format!("{} runs on as revision {revision}", component.name()));
+            let renumbered =
+                context.files.renumber(component, revision, requested_at(round, component));
+            renumbered.map_err(|error| error.to_string())
         }
         (Step::Start(component, revision), Some((round, _))) => {
             start(context, round, component, revision).await
         }
         (step, None) => Err(format!("{step:?} needs an API server")),
     }
+}
+
+/// Returns whether the next revision of a component has the pod that is in place.
+fn keeps_pod(context: &Context, round: &Round, component: Component) -> bool {
+    let old = context.files.manifest(component).ok().flatten();
+    let new = next_manifest(context, round, component, 0).ok();
+    old.zip(new).is_some_and(|(old, new)| manifest::is_same_pod(&old, &new))
+}
+
+/// Restarts a component with a new revision, unless its flags are known to be wrong. The safety check
+/// began at `checked`.
+async fn replace(
+    context: &Context,
+    round: &Round,
+    component: Component,
+    revision: u32,
+    checked: Instant,
+) -> Result<(), String> {
+    let old = context.files.manifest(component).map_err(|e| e.to_string())?.unwrap_or_default();
+    let mut text = next_manifest(context, round, component, revision)?;
+    let is_same_pod = manifest::is_same_pod(&old, &text);
+    if component == Component::Etcd {
+        let is_mainstay = is_same_pod || may_be_mainstay(&old).await;
+        if let Err(wrong) = member_flags::check(&context.flags.root, &old, &text, is_mainstay) {
+            say(&format!("{wrong}; revision {revision} is not installed"));
+            let (asked, why) = (requested_at(round, component), wrong.to_string());
+            let refused = context.files.refuse(component, revision, &text, asked, &why);
+            return refused.map_err(|error| error.to_string());
+        }
+        hand_over(context, round).await;
+    }
+    let processes =
+        match is_same_pod && !container::has_long_backoff(&context.flags.root, component) {
+            true => Processes::restartable(&manifest::command(&old)).await,
+            false => None,
+        };
+    if checked.elapsed() > CHECK_AGE_MAX {
+        return Err("the safety check took too long, and is repeated".to_owned());
+    }
+    say(&format!("{} goes to revision {revision}", component.name()));
+    // The signal comes first: a crash after it costs a second restart, and one before it none.
+    if is_same_pod && !processes.is_some_and(Processes::stop) {
+        text = manifest::as_new_pod(&text, revision);
+    }
+    install(context, round, component, revision, &text)
+}
+
+/// Returns false if the metrics of the member with this manifest are those of Go's etcd.
+async fn may_be_mainstay(text: &str) -> bool {
+    let options = Options::default();
+    let asked =
+        tokio::time::timeout(PROBE_TIMEOUT, http_get(metrics_url(text), &options, "/metrics"));
+    !matches!(asked.await, Ok(Ok(metrics)) if !metrics.contains("\nmainstay_"))
+}
+
+/// Returns the URL at which the member with this manifest has its metrics.
+fn metrics_url(text: &str) -> &str {
+    let urls = manifest::flag(text, "listen-metrics-urls");
+    urls.and_then(|urls| urls.split(',').next()).unwrap_or("http://127.0.0.1:2381")
 }
 
 /// Returns whether this host has a new revision to install, or holds the lock.
@@ -179,11 +251,7 @@ async fn is_healthy(context: &Context, component: Component, installed: &Compone
     let server = context.own_server();
     let port = |usual| manifest::flag(&text, "secure-port").unwrap_or(usual);
     let url = match component {
-        Component::Etcd => {
-            let urls = manifest::flag(&text, "listen-metrics-urls");
-            let first = urls.and_then(|urls| urls.split(',').next());
-            first.unwrap_or("http://127.0.0.1:2381").to_owned()
-        }
+        Component::Etcd => metrics_url(&text).to_owned(),
         Component::ApiServer => server.url.clone(),
         Component::ControllerManager => format!("https://127.0.0.1:{}", port("10257")),
         Component::Scheduler => format!("https://127.0.0.1:{}", port("10259")),
@@ -192,7 +260,7 @@ async fn is_healthy(context: &Context, component: Component, installed: &Compone
     let get = |path| async move {
         let options =
             if address.starts_with("http://") { Options::default() } else { local.clone() };
-        let got = tokio::time::timeout(Duration::from_secs(4), http_get(address, &options, path));
+        let got = tokio::time::timeout(PROBE_TIMEOUT, http_get(address, &options, path));
         got.await.ok()?.ok()
     };
     let answers = match component {
@@ -229,6 +297,8 @@ async fn report(context: &Context, round: &Round, installed: &Components) -> Res
     let report = serde_json::to_string(&report).map_err(|error| error.to_string())?;
     let mut notes = context.errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
     notes.extend([("report", report), ("address", context.own_address().unwrap_or_default())]);
+    let etcd = context.files.manifest(Component::Etcd).ok().flatten().unwrap_or_default();
+    notes.insert(DATA_PATH, manifest::data_path(&etcd).unwrap_or_default().to_owned());
     let notes: Value =
         notes.into_iter().map(|(key, text)| (format!("{GROUP}/{key}"), text)).collect();
     let old = round.leases.get(&name).filter(|lease| is_fresh(lease, REPORT_PERIOD));
@@ -393,7 +463,7 @@ async fn start(
         }
     }
     if component == Component::Etcd {
-        if !text.lines().any(|line| line.trim() == "path: /var/lib/etcd") {
+        if manifest::data_path(&text) != Some(kubeadm::DATA_DIR) {
             return Err("etcd's hostPath is not /var/lib/etcd: add the member by hand".to_owned());
         }
         let joining = joining(&round.view, &context.node, context.files.has_data())?;
@@ -419,8 +489,13 @@ fn install(
     revision: u32,
     text: &str,
 ) -> Result<(), String> {
-    let requested_at = round.view.rollouts.get(&component).map_or(0, |r| r.status.requested_at);
-    context.files.install(component, revision, text, requested_at).map_err(|e| e.to_string())
+    let installed =
+        context.files.install(component, revision, text, requested_at(round, component));
+    installed.map_err(|error| error.to_string())
+}
+
+fn requested_at(round: &Round, component: Component) -> u64 {
+    round.view.rollouts.get(&component).map_or(0, |rollout| rollout.status.requested_at)
 }
 
 /// Adds this host as a learner if necessary. Returns the value of `--initial-cluster`.

@@ -89,6 +89,11 @@ impl Server {
         json(&self.call(Method::PUT, path, Some(("application/json", object))).await?)
     }
 
+    /// Deletes the object at `path` at once.
+    pub(crate) async fn delete(&self, path: &str) -> Result<(), ApiError> {
+        self.call(Method::DELETE, &format!("{path}?gracePeriodSeconds=0"), None).await.map(drop)
+    }
+
     /// Applies `object` at `path`, as the owner of its fields.
     pub(crate) async fn apply(&self, path: &str, object: &Value) -> Result<Value, ApiError> {
         let path = format!("{path}?fieldManager=mainstay-operator&force=true");

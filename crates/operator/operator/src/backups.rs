@@ -9,7 +9,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use aws_lc_rs::digest;
-use jiff::civil::DateTime;
 
 use crate::context::{Context, now};
 use crate::etcd::OWN;
@@ -21,8 +20,6 @@ use crate::{flags, say, tar};
 const KEPT: usize = 15;
 /// Free space that a backup needs, as a multiple of the database. etcd often shares the disk.
 const ROOM_FACTOR: u64 = 4;
-/// Name of a backup's folder: the time in UTC.
-const TIME: &str = "%Y-%m-%d_%H%M%S";
 /// Folder of the backup that is being written.
 const UNFINISHED: &str = ".new";
 
@@ -40,7 +37,7 @@ pub(crate) async fn round(context: &Context) -> Result<(), String> {
     let every = wanted["every"].as_str().and_then(flags::duration);
     let every = every.ok_or("spec.backup.every of etcd is no duration, such as 24h")?;
     let keep = wanted["keep"].as_u64().and_then(|keep| keep.try_into().ok()).unwrap_or(KEPT);
-    let folder = context.flags.root.join("var/lib/etcd-backups");
+    let folder = context.flags.root.join(files::BACKUPS);
     let failed = |why: &dyn std::fmt::Display| format!("no backup in {}: {why}", folder.display());
     if context.refusal(&server).await?.is_some()
         || !is_due(&folder, every).map_err(|error| failed(&error))?
@@ -60,7 +57,7 @@ pub(crate) async fn round(context: &Context) -> Result<(), String> {
 
 fn is_due(folder: &Path, every: Duration) -> io::Result<bool> {
     files::create_private(folder)?;
-    for backup in list(folder)? {
+    for backup in files::list_backups(folder)? {
         // A backup from the future, after a clock went back, must not end the schedule.
         if fs::metadata(backup)?.modified()?.elapsed().is_ok_and(|age| age < every) {
             return Ok(false);
@@ -78,7 +75,7 @@ fn back_up(files: &Files, folder: &Path, size: u64) -> io::Result<PathBuf> {
         return Err(io::Error::other(format!("{free} bytes are free: make room for {need}")));
     }
     files::create_private(&new)?;
-    let time = jiff::Timestamp::now().strftime(TIME).to_string();
+    let time = jiff::Timestamp::now().strftime(files::BACKUP_NAME).to_string();
     let archive = tar::pack(&files.resources_to_back_up()?, now())?;
     files::write_bytes(&new, &format!("static_kuberesources_{time}.tar.gz"), &archive)?;
     let snapshot = new.join(format!("snapshot_{time}.db"));
@@ -129,21 +126,8 @@ fn verify(snapshot: &Path) -> io::Result<()> {
 
 /// Removes the oldest backups beyond `keep`. The backup `new` stays, whatever the clock has done.
 fn prune(folder: &Path, new: &Path, keep: usize) -> io::Result<()> {
-    let others = list(folder)?.into_iter().rev().filter(|backup| backup != new);
+    let others = files::list_backups(folder)?.into_iter().rev().filter(|backup| backup != new);
     others.skip(keep.saturating_sub(1)).try_for_each(fs::remove_dir_all)
-}
-
-/// Returns the backups, oldest first. Folders with other names belong to a human.
-fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        if DateTime::strptime(TIME, entry.file_name().as_encoded_bytes()).is_ok() {
-            found.push(entry.path());
-        }
-    }
-    found.sort();
-    Ok(found)
 }
 
 #[cfg(test)]

@@ -28,6 +28,8 @@ pub(crate) const RESTART: &str = "mainstay-operator-restart";
 pub(crate) const AGENT_ERROR: &str = "agent-error";
 /// Annotation of a host's Lease with the error of its scheduled backup.
 pub(crate) const BACKUP_ERROR: &str = "backup-error";
+/// Annotation of a host's Lease with the `hostPath` of etcd's data. Empty without a manifest.
+pub(crate) const DATA_PATH: &str = "data-path";
 
 /// Everything that a round needs to know about its own host.
 pub(crate) struct Context {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::agent::{allow_conflict, lock, micro_time};
 use crate::api::Server;
 use crate::context::{
-    AGENT_ERROR, BACKUP_ERROR, Context, Round, annotation, is_fresh, lease_path, now,
+    AGENT_ERROR, BACKUP_ERROR, Context, DATA_PATH, Round, annotation, is_fresh, lease_path, now,
 };
 use crate::kinds::{KINDS, Kind, NAMESPACE, RESOURCES, set_condition, set_status};
 use crate::{crash, kubeadm, rewrite, say};
@@ -68,7 +68,21 @@ async fn control(context: &Context, server: Server) -> Result<(), String> {
     for kind in &KINDS {
         update(context, &round, kind, &next).await?;
     }
-    change_members(context, &round).await
+    change_members(context, &round).await?;
+    delete_stale_pods(&round).await
+}
+
+/// Deletes the mirror pods that call a host ready which has no member. After a restore the kubelets
+/// of such hosts reach no API server, and the runbook waits until only one pod is listed.
+async fn delete_stale_pods(round: &Round) -> Result<(), String> {
+    for (node, _) in round.view.hosts.iter().filter(|(_, host)| host.lacks(Component::Etcd)) {
+        let path = format!("/api/v1/namespaces/{NAMESPACE}/pods/etcd-{node}");
+        let pod = round.server.get(&path).await.unwrap_or_default();
+        if pod["status"]["containerStatuses"][0]["ready"] == true {
+            round.server.delete(&path).await.map_err(|error| error.to_string())?;
+        }
+    }
+    Ok(())
 }
 
 /// Reports why nothing is done, where the kinds exist already.
@@ -179,6 +193,10 @@ async fn update(
     if kind.component == Some(Component::Etcd) {
         describe_members(&mut object, round, &now);
         describe_hosts(&mut object, round, &now);
+        // Without its ConfigMap, kubeadm writes no manifest anew.
+        if let Ok(data_dir) = kubeadm::data_dir(&round.server).await {
+            describe_data_paths(&mut object, round, &data_dir, &now);
+        }
     }
     if let Some((_, resources)) = RESOURCES.iter().find(|(name, _)| *name == kind.kind) {
         let keyring = &round.encryption.keyring;
@@ -243,6 +261,24 @@ fn describe_hosts(object: &mut Value, round: &Round, now: &str) {
     }
 }
 
+/// Names the hosts whose member kubeadm would point at other data.
+fn describe_data_paths(object: &mut Value, round: &Round, data_dir: &str, now: &str) {
+    let differs = |node: &String| {
+        let path = annotation(round.leases.get(&format!("mainstay-operator-{node}"))?, DATA_PATH)?;
+        (!path.is_empty() && path != data_dir).then(|| format!("{node} has its data in {path}; "))
+    };
+    let hosts: String = round.view.hosts.keys().filter_map(differs).collect();
+    let message = format!(
+        "{hosts}kubeadm upgrade would serve what is in {data_dir} instead: move the data there \
+         first (docs/kubeadm.md)"
+    );
+    let state = match hosts.is_empty() {
+        true => (false, "AsExpected", ""),
+        false => (true, "KubeadmWouldUndoPath", &*message),
+    };
+    set_condition(object, "DataPathDegraded", state, now);
+}
+
 fn failures(status: &Status) -> String {
     let failed = status.nodes.iter().filter_map(|(name, node)| {
         let (revision, why) = node.failed.as_ref()?;
@@ -262,7 +298,7 @@ fn obstacle(context: &Context, round: &Round, component: Component, status: &Sta
     match (target, silent) {
         (Some((name, _)), _) => {
             let is_missing = round.view.hosts.get(name).is_some_and(|host| host.lacks(component));
-            let check = may_stop(&round.view, name, context.flags.periods.settle);
+            let check = may_stop(&round.view, name, component, context.flags.periods.settle);
             let why = check.err().filter(|_| !is_missing);
             let why = why.or_else(|| {
                 let needed = component.needs()?;

@@ -1,8 +1,8 @@
 //! Files of the operator's own host: manifests, revision folders, and etcd's data directory.
 //!
 //! A manifest is renamed into place, and its folder gets its final name afterwards. So a folder
-//! always belongs to a revision that was in place, whatever a crash has interrupted. Nothing is
-//! deleted but markers.
+//! always belongs to a revision that was in place or was refused, whatever a crash has interrupted.
+//! Nothing is deleted but markers.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,6 +11,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use jiff::Timestamp;
+use jiff::civil::DateTime;
 use mainstay_decisions::{Component, Installed};
 
 use crate::{crash, manifest};
@@ -23,6 +25,12 @@ const FAILED: &str = "failed";
 const REQUESTED: &str = "requested";
 /// Copy of the encryption file in a revision of the API server, which backups contain.
 const KEYS: &str = "encryption-config.yaml";
+/// Copy of the certificate of the cluster's authority, which tells whose revisions a host has.
+const AUTHORITY: &str = "ca.crt";
+/// Folder of the scheduled backups, below the root directory.
+pub(crate) const BACKUPS: &str = "var/lib/etcd-backups";
+/// Name of a backup's folder: the time in UTC.
+pub(crate) const BACKUP_NAME: &str = "%Y-%m-%d_%H%M%S";
 
 const ETCD_ENV: &str = "export ETCDCTL_CACERT=\"/etc/kubernetes/pki/etcd/ca.crt\"
 export ETCDCTL_CERT=\"/etc/kubernetes/pki/apiserver-etcd-client.crt\"
@@ -101,6 +109,43 @@ impl Files {
     pub(crate) fn unfinished_restore(&self) -> Option<PathBuf> {
         let attempts = fs::read_dir(self.kubernetes("manifests-stopped")).ok()?.flatten();
         attempts.map(|attempt| attempt.path().join("go-back.sh")).find(|path| path.exists())
+    }
+
+    /// Moves the revisions, keys and backups aside that `kubeadm reset` has left of another cluster.
+    /// Returns their new folder, if there were any.
+    pub(crate) fn set_former_cluster_aside(&self) -> io::Result<Option<PathBuf>> {
+        let noted = optional(fs::read(self.resources().join(AUTHORITY)))?;
+        let current = optional(fs::read(self.kubernetes("pki/ca.crt")))?;
+        if noted.zip(current).is_none_or(|(noted, current)| noted == current) {
+            return Ok(None);
+        }
+        let name = format!("former-cluster-{}", Timestamp::now().as_second());
+        // Within their folder, which may be a file system of its own.
+        let backups = self.root.join(BACKUPS);
+        for backup in optional(list_backups(&backups))?.unwrap_or_default() {
+            let aside = backups.join(&name);
+            create_private(&aside)?;
+            fs::rename(&backup, aside.join(backup.file_name().unwrap_or_default()))?;
+        }
+        // The keys are in use after a join with a copy of them, or after a change of the authority.
+        let server = self.manifest(Component::ApiServer)?.unwrap_or_default();
+        let are_keys_used = manifest::flag(&server, "encryption-provider-config").is_some();
+        let keys = Some("encryption").filter(|_| !are_keys_used);
+        let aside = self.kubernetes(&name);
+        create_private(&aside)?;
+        // The folder with the noted authority goes last, so that a crash is made good.
+        for folder in keys.into_iter().chain(["manifests-stopped", "static-pod-resources"]) {
+            optional(fs::rename(self.kubernetes(folder), aside.join(folder)))?;
+        }
+        Ok(Some(aside))
+    }
+
+    /// Gives the operator's own pod the name that the pods of etcd have in OpenShift's runbooks. The
+    /// manifest is shipped with another name, because on OpenShift it would displace the member.
+    pub(crate) fn rename_own_pod(&self) -> io::Result<()> {
+        let (folder, name) = (self.kubernetes("manifests"), "mainstay-operator.yaml");
+        let Some(text) = optional(fs::read_to_string(folder.join(name)))? else { return Ok(()) };
+        update(&folder, name, &text.replace("\n  name: etcd-operator\n", "\n  name: etcd\n"))
     }
 
     /// Notes when a manifest was first seen to be gone, and returns this time. The note is on the
@@ -249,6 +294,34 @@ impl Files {
         self.finish(&new, &self.folder(component, revision))
     }
 
+    /// Gives the manifest in place a new revision, which counts as healthy. The pod runs on.
+    pub(crate) fn renumber(
+        &self,
+        component: Component,
+        revision: u32,
+        requested_at: u64,
+    ) -> io::Result<()> {
+        let Some(text) = self.manifest(component)? else { return Ok(()) };
+        let text = manifest::with_revision(&text, revision);
+        write(&self.prepare(component, revision, &text)?, HEALTHY, "")?;
+        self.install(component, revision, &text, requested_at)
+    }
+
+    /// Notes a revision as failed that was never put in place.
+    pub(crate) fn refuse(
+        &self,
+        component: Component,
+        revision: u32,
+        text: &str,
+        requested_at: u64,
+        why: &str,
+    ) -> io::Result<()> {
+        let new = self.prepare(component, revision, text)?;
+        write(&new, REQUESTED, &requested_at.to_string())?;
+        write(&new, FAILED, why)?;
+        self.finish(&new, &self.folder(component, revision))
+    }
+
     fn place(&self, component: Component, text: &str) -> io::Result<()> {
         write(&self.kubernetes("manifests"), &format!("{}.yaml", component.name()), text)
     }
@@ -293,14 +366,12 @@ impl Files {
         update(&folder, "config.yaml", text)
     }
 
-    /// Writes the paths of the certificates for `cluster-backup.sh` and `cluster-restore.sh`.
-    pub(crate) fn write_etcd_env(&self) -> io::Result<()> {
+    /// Notes the cluster's authority, and the paths of the certificates for `cluster-backup.sh`.
+    pub(crate) fn write_for_scripts(&self) -> io::Result<()> {
         let folder = self.resources().join("etcd-certs/configmaps/etcd-scripts");
-        if folder.join("etcd.env").exists() {
-            return Ok(());
-        }
         create_private(&folder)?;
-        write(&folder, "etcd.env", ETCD_ENV)
+        update(&self.resources(), AUTHORITY, &fs::read_to_string(self.kubernetes("pki/ca.crt"))?)?;
+        update(&folder, "etcd.env", ETCD_ENV)
     }
 
     /// Returns whether etcd's data directory has a member.
@@ -310,9 +381,8 @@ impl Files {
 
     /// Moves the data of another cluster aside, within etcd's data directory.
     pub(crate) fn set_data_aside(&self) -> io::Result<PathBuf> {
-        let seconds = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let data = self.root.join("var/lib/etcd");
-        let aside = data.join(format!("replaced-{}", seconds.as_secs()));
+        let aside = data.join(format!("replaced-{}", Timestamp::now().as_second()));
         create_private(&aside)?;
         fs::rename(data.join("member"), aside.join("member"))?;
         File::open(&data)?.sync_all()?;
@@ -320,7 +390,20 @@ impl Files {
     }
 }
 
-/// Returns the revision of a manifest without a label, which is kubeadm's: the newest one that has
+/// Returns the backups, oldest first. Folders with other names belong to a human.
+pub(crate) fn list_backups(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        if DateTime::strptime(BACKUP_NAME, entry.file_name().as_encoded_bytes()).is_ok() {
+            found.push(entry.path());
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// Returns the revision of a manifest that names none, which is kubeadm's: the newest one that has
 /// not failed.
 fn adopted(folders: &BTreeMap<u32, PathBuf>) -> u32 {
     let newest = folders.iter().rfind(|(_, folder)| !folder.join(FAILED).exists());
@@ -474,6 +557,48 @@ mod tests {
         fs::remove_file(files.manifest_path(Component::Etcd)).unwrap();
         assert_eq!(files.note_missing(Component::Etcd, 8).unwrap(), Some(8));
         fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn a_refused_revision_and_a_renumbered_one_leave_the_pod_alone() {
+        let (root, files) = host("no-restart");
+        files.record(Component::Etcd, 1).unwrap();
+        files.refuse(Component::Etcd, 2, "wrong", 7, "no such flag").unwrap();
+        let state = files.look(Component::Etcd).unwrap();
+        assert_eq!((state.revision, state.failed, state.proved), (Some(1), Some(2), true));
+        files.renumber(Component::Etcd, 3, 8).unwrap();
+        let state = files.look(Component::Etcd).unwrap();
+        assert_eq!((state.revision, state.proved, state.requested_at), (Some(3), true, 8));
+        assert!(manifest::is_same_pod(&files.manifest(Component::Etcd).unwrap().unwrap(), ETCD));
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn files_of_a_former_cluster_go_aside_but_keys_in_use_stay() {
+        for are_keys_used in [false, true] {
+            let (root, files) = host("reset");
+            let backup = root.join(BACKUPS).join("2026-01-01_000000");
+            for folder in [&backup, &files.kubernetes("pki")] {
+                fs::create_dir_all(folder).unwrap();
+            }
+            fs::write(files.kubernetes("pki/ca.crt"), "first").unwrap();
+            files.write_for_scripts().unwrap();
+            files.record(Component::Etcd, 3).unwrap();
+            files.write_encryption_file("keys", "1111").unwrap();
+            assert_eq!(files.set_former_cluster_aside().unwrap(), None);
+
+            fs::write(files.kubernetes("pki/ca.crt"), "second").unwrap();
+            if are_keys_used {
+                let text = manifest::with_flag(ETCD, "encryption-provider-config", "/config.yaml");
+                files.place(Component::ApiServer, &text).unwrap();
+            }
+            let aside = files.set_former_cluster_aside().unwrap().unwrap();
+            assert!(aside.join("static-pod-resources/etcd-pod-3").exists() && !backup.exists());
+            assert_eq!(files.look(Component::Etcd).unwrap().newest, 0);
+            assert_eq!(files.encryption_file().unwrap().is_some(), are_keys_used);
+            assert_eq!(files.set_former_cluster_aside().unwrap(), None);
+            fs::remove_dir_all(root).unwrap();
+        }
     }
 
     #[test]

@@ -3,15 +3,28 @@
 
 use serde_json::json;
 
-use crate::api::Server;
+use crate::api::{ApiError, Server};
 use crate::manifest;
 
 const PATH: &str = "/api/v1/namespaces/kube-system/configmaps/kubeadm-config";
+/// etcd's data directory, unless the configuration has another one.
+pub(crate) const DATA_DIR: &str = "/var/lib/etcd";
 /// Flags with which an API server reads the operator's encryption file.
 pub(crate) const FLAGS: [(&str, &str); 2] = [
     ("encryption-provider-config", "/etc/kubernetes/encryption/config.yaml"),
     ("encryption-provider-config-automatic-reload", "true"),
 ];
+
+/// Returns the directory to which kubeadm points etcd whenever it writes the manifest.
+///
+/// # Errors
+/// The ConfigMap cannot be read.
+pub(crate) async fn data_dir(server: &Server) -> Result<String, ApiError> {
+    let map = server.get(PATH).await?;
+    let text = map["data"]["ClusterConfiguration"].as_str().unwrap_or_default();
+    let named = text.lines().find_map(|line| line.trim().strip_prefix("dataDir: "));
+    Ok(named.unwrap_or(DATA_DIR).trim_matches(['"', '\'']).trim_end_matches('/').to_owned())
+}
 
 /// Refuses the manifest of an API server that has an encryption file of the administrator.
 pub(crate) fn check_encryption_flag(text: &str) -> Result<(), String> {

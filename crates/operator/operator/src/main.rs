@@ -7,6 +7,7 @@
 mod agent;
 mod api;
 mod backups;
+mod container;
 mod context;
 mod controller;
 mod crash;
@@ -17,6 +18,7 @@ mod keys;
 mod kinds;
 mod kubeadm;
 mod manifest;
+mod member_flags;
 mod rewrite;
 mod tar;
 

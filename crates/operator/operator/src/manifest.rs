@@ -1,12 +1,13 @@
 //! Edits of kubeadm's manifests, line by line, so that they remain kubeadm's text.
 
-/// Label of a manifest that has its revision.
-const LABEL: &str = "    revision: ";
+/// Comment of a manifest that has its revision. The kubelet replaces no pod for a comment.
+const REVISION: &str = "# revision: ";
+/// Label that makes the kubelet replace a pod which is otherwise the same.
+const REPLACED: &str = "    replaced-for-revision: ";
 
-/// Returns the revision in the labels of a manifest.
+/// Returns the revision of a manifest.
 pub(crate) fn revision(text: &str) -> Option<u32> {
-    let label = text.lines().find_map(|line| line.strip_prefix(LABEL))?;
-    label.trim().trim_matches('"').parse().ok()
+    text.lines().find_map(|line| line.strip_prefix(REVISION))?.trim().parse().ok()
 }
 
 /// Returns whether kubeadm wrote the manifest, for the component `name`.
@@ -15,16 +16,52 @@ pub(crate) fn is_kubeadms(text: &str, name: &str) -> bool {
         && text.lines().any(|line| line == "    tier: control-plane")
 }
 
-/// Returns the manifest with a label for its revision.
+/// Returns the manifest with a comment for its revision.
 pub(crate) fn with_revision(text: &str, revision: u32) -> String {
+    format!("{REVISION}{revision}\n{}", without_revision(text))
+}
+
+fn without_revision(text: &str) -> String {
+    text.lines().filter(|line| !line.starts_with(REVISION)).flat_map(|line| [line, "\n"]).collect()
+}
+
+/// Returns whether two manifests differ at most in their revisions.
+pub(crate) fn is_same_pod(one: &str, other: &str) -> bool {
+    without_revision(one) == without_revision(other)
+}
+
+/// Returns the manifest with a label that no earlier revision has.
+pub(crate) fn as_new_pod(text: &str, revision: u32) -> String {
     let mut out = String::new();
-    for line in text.lines().filter(|line| !line.starts_with(LABEL)) {
+    for line in text.lines().filter(|line| !line.starts_with(REPLACED)) {
         out += &format!("{line}\n");
         if line == "  labels:" {
-            out += &format!("{LABEL}\"{revision}\"\n");
+            out += &format!("{REPLACED}\"{revision}\"\n");
         }
     }
     out
+}
+
+/// Returns the command of the first container: its program and its arguments.
+pub(crate) fn command(text: &str) -> Vec<String> {
+    let lines = text.lines().skip_while(|line| !is_command_key(line)).skip(1);
+    let unquoted = |item: &str| match item.strip_prefix('\'') {
+        Some(rest) => rest.strip_suffix('\'').unwrap_or(rest).replace("''", "'"),
+        None => serde_json::from_str(item).unwrap_or_else(|_| item.to_owned()),
+    };
+    lines.map_while(|line| line.strip_prefix("    - ")).map(unquoted).collect()
+}
+
+fn is_command_key(line: &str) -> bool {
+    matches!(line, "  - command:" | "    command:")
+}
+
+/// Returns the directory of the host that has etcd's data.
+pub(crate) fn data_path(text: &str) -> Option<&str> {
+    let (_, volumes) = text.split_once("\n  volumes:\n")?;
+    let volume = volumes.split("  - ").find(|volume| volume.contains("name: etcd-data\n"))?;
+    let path = volume.lines().find_map(|line| line.trim().strip_prefix("path: "))?;
+    path.split_whitespace().next().map(|path| path.trim_matches(['"', '\'']).trim_end_matches('/'))
 }
 
 /// Returns the value of the flag `--name`.
@@ -59,7 +96,7 @@ pub(crate) fn with_flag(text: &str, name: &str, value: &str) -> String {
         if is_command && !has_flag {
             out += &format!("{wanted}\n");
         }
-        is_command = matches!(line, "  - command:" | "    command:");
+        is_command = is_command_key(line);
     }
     out
 }
@@ -101,6 +138,18 @@ mod tests {
         assert_eq!(revision(&second), Some(2));
         assert!(is_kubeadms(&second, "etcd") && !is_kubeadms(&second, "kube-apiserver"));
         assert_eq!(second.lines().count(), MANIFEST.lines().count() + 1);
+        assert!(is_same_pod(&second, MANIFEST));
+        assert!(!is_same_pod(&as_new_pod(&second, 2), &as_new_pod(&as_new_pod(&second, 2), 3)));
+    }
+
+    #[test]
+    fn command_and_data_path_are_read() {
+        let words = command(&with_flag(MANIFEST, "v", "a b"));
+        assert_eq!(words[..2], ["etcd", "--v=a b"]);
+        assert_eq!(words.last().unwrap(), "--watch-progress-notify-interval=5s");
+        assert_eq!(data_path(MANIFEST), Some("/var/lib/etcd"));
+        let edited = MANIFEST.replace(" path: /var/lib/etcd\n", " path: /srv/new/  # changed\n");
+        assert_eq!(data_path(&edited), Some("/srv/new"));
     }
 
     #[test]

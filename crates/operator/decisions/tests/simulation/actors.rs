@@ -211,6 +211,7 @@ impl World {
                 self.place(host, component, revision, true);
                 self.record(host, component, seen, crashes);
             }
+            Step::Renumber(component, revision) => self.renumber(host, component, revision, seen),
             Step::Start(component, revision) => {
                 if self.start(host, component, revision, crashes)? {
                     self.record(host, component, seen, crashes);
@@ -218,6 +219,17 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Gives the manifest in place and its process another revision.
+    fn renumber(&mut self, host: &str, component: Component, revision: u32, seen: Seen) {
+        let machine = self.machines.get_mut(host).unwrap();
+        let Some(process) = machine.processes.get_mut(&component) else { return };
+        process.revision = revision;
+        let (disk, requested_at) =
+            (self.disk(host, component), seen.requested_at[component as usize]);
+        disk.manifest = Some(revision);
+        disk.folders.insert(revision, Folder { proved: true, failed: false, requested_at });
     }
 
     /// Gives the folder of a new manifest its name, unless the agent crashes before.
@@ -279,6 +291,11 @@ impl World {
             && !self.has_quorum(Some(host))
         {
             return Err(format!("rule 1: {host} stops its member without a quorum of the others"));
+        }
+        let serves = |name: &String| self.is_ready(name, Component::ApiServer);
+        let is_last = self.store.nodes.iter().all(|name| serves(name) == (name == host));
+        if component <= Component::ApiServer && is_last && !is_blameless {
+            return Err(format!("rule 12: {host} stops {component:?} under the only API server"));
         }
         Ok(())
     }

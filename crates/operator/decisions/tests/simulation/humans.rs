@@ -31,7 +31,14 @@ impl World {
     /// Up to 60 rounds without faults, so that faults also meet keys and later revisions.
     pub(crate) fn warm_up(&mut self) -> Result<(), String> {
         self.store.cipher = (!self.random.one_in(4)).then_some(Cipher::AesCbc);
+        let restores = self.random.one_in(4);
         for round in 0..self.random.below(60) {
+            // The runbook of a restore patches etcd long before the API servers.
+            match round {
+                3 if restores => self.restore(HOSTS[0]),
+                10 if restores => self.patch(Component::Etcd),
+                _ => {}
+            }
             match self.random.below(20) {
                 0 => self.backup = self.store.clone(),
                 1 => self.patch(Component::Etcd),

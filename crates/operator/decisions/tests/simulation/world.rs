@@ -38,10 +38,12 @@ pub(crate) enum Bug {
     DataSeemsForeign,
     /// A cluster that has to be refused seems like any other.
     RefusalIsForgotten,
+    /// Hosts without an API server seem to have a ready one.
+    ServersSeemPresent,
 }
 
 impl Bug {
-    pub(crate) const ALL: [(Bug, &str); 10] = [
+    pub(crate) const ALL: [(Bug, &str); 11] = [
         (Bug::MembersSeemHealthy, "rule 1:"),
         (Bug::LockSeemsFree, "rule 2:"),
         (Bug::FilesSeemLoaded, "rule 3:"),
@@ -52,6 +54,7 @@ impl Bug {
         (Bug::HandsAreForgotten, "rule 8:"),
         (Bug::ValuesSeemWritten, "rule 10:"),
         (Bug::RefusalIsForgotten, "rule 11:"),
+        (Bug::ServersSeemPresent, "rule 12:"),
     ];
 }
 
@@ -276,6 +279,7 @@ impl World {
                 proved: folder.is_some_and(|folder| folder.proved),
                 healthy: runs && self.is_ready(host, *component),
                 age: self.now - disk.placed,
+                keeps_pod: *component == Component::Etcd && self.keeps_pod(),
                 former: older.filter(|(_, folder)| folder.proved).map(|(r, _)| *r).next(),
                 failed: failed.next().map(|(revision, _)| *revision),
                 failure: String::new(),
@@ -283,6 +287,12 @@ impl World {
             (*component, installed)
         };
         machine.disks.iter().map(state).collect()
+    }
+
+    /// Returns whether the latest revision of etcd has only a new reason. Every second one has.
+    fn keeps_pod(&self) -> bool {
+        let latest = self.store.statuses.get(&Component::Etcd).map_or(0, |(_, s)| s.latest);
+        latest.is_multiple_of(2) && !self.broken.contains(&(Component::Etcd, latest))
     }
 
     /// Looks at the cluster as `actor` does. Returns the view, and whether an answer about another
@@ -326,6 +336,11 @@ impl World {
         match self.bug {
             Some(Bug::LockSeemsFree) if self.random.one_in(2) => view.restart = Restart::default(),
             Some(Bug::RefusalIsForgotten) => view.refusal = None,
+            Some(Bug::ServersSeemPresent) if HOSTS.contains(&actor) => {
+                for (_, host) in view.hosts.iter_mut().filter(|(name, _)| *name != actor) {
+                    (host.api_ready, host.report) = (true, None);
+                }
+            }
             _ => {}
         }
         Some((view, is_partial))
