@@ -88,12 +88,11 @@ impl Connection {
         Connection { address, tls, patience, open: None }
     }
 
-    /// Returns a connection for the user of a kubeconfig file. The server is that of the file
-    /// unless `address` names another one.
+    /// Returns a connection to `address` for the user of a kubeconfig file.
     ///
     /// # Errors
     /// The text is not a kubeconfig with certificates in it.
-    pub fn kubeconfig(text: &str, address: Option<SocketAddr>) -> io::Result<Connection> {
+    pub fn kubeconfig(text: &str, address: SocketAddr) -> io::Result<Connection> {
         let file: Value = serde_saphyr::from_str(text).map_err(io::Error::other)?;
         let word = |path: &str| {
             file.pointer(path)
@@ -104,14 +103,6 @@ impl Connection {
         let pem = |path: &str| match word(&format!("{path}-data")) {
             Ok(data) => base64(data),
             Err(_) => std::fs::read(word(path)?),
-        };
-        let address = match address {
-            Some(address) => address,
-            None => {
-                let server = word("/clusters/0/cluster/server")?;
-                let server = server.strip_prefix("https://").unwrap_or(server);
-                server.parse().map_err(io::Error::other)?
-            }
         };
         let mut roots = RootCertStore::empty();
         let authority = pem("/clusters/0/cluster/certificate-authority")?;

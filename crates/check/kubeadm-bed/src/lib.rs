@@ -1,23 +1,22 @@
-//! Test bed of the operator for kubeadm control planes: three hosts on one machine.
+//! Test bed of the operator and the runbooks: real kubeadm hosts on one machine.
 //!
-//! The real kubeadm writes the files, and the real API server, controller manager and scheduler run
-//! beside members of etcd. Each host has its own namespaces and root directory. Only the kubelet is
-//! a fake, because a real one needs a container runtime.
+//! Each host runs the real kubelet, containerd and runc in namespaces of its own. The script
+//! `realkube/realkube` makes the hosts, and its README says how they differ from a real cluster.
 
 mod balancer;
 mod bed;
-mod files;
 mod host;
 mod https;
-pub mod kubelet;
+mod images;
 mod load;
-mod pod;
+mod realkube;
 mod restarts;
 mod wait;
 
-pub use bed::{Bed, our};
+pub use bed::Bed;
 pub use host::Host;
 pub use https::{Answer, Connection, base64};
+pub use images::Members;
 pub use load::{Load, Summary};
 pub use restarts::{Away, overlaps};
 pub use wait::eventually;

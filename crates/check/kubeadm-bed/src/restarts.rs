@@ -1,87 +1,132 @@
-//! Times in which containers were away because somebody changed their manifests.
+//! Times in which components were away because somebody changed their manifests.
 
-use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use std::{fmt, fs, thread};
 
-use crate::Bed;
+use crate::https::Connection;
+use crate::realkube::enter_network;
 
-/// Time in which a container was away, in milliseconds since 1970.
+/// Interval between two looks at the processes of a host.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout of a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The components, each with the port and the path at which it says that it is ready.
+const COMPONENTS: [(&str, u16, &str); 4] = [
+    ("etcd", 2381, "/health"),
+    ("kube-apiserver", 6443, "/readyz"),
+    ("kube-controller-manager", 10257, "/healthz"),
+    ("kube-scheduler", 10259, "/healthz"),
+];
+
+/// Time in which a component was away.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Away {
     /// Name of the host.
     pub host: String,
     /// Name of the container.
-    pub container: String,
-    /// Time of the signal that ended the container.
-    pub from: u64,
-    /// Latest time at which the container was certainly away. A probe may notice its return late.
-    pub confirmed: u64,
+    pub container: &'static str,
+    /// Time at which the old process was seen to be gone.
+    pub from: Instant,
+    /// Latest time at which the component was certainly away. A probe may notice its return late.
+    pub confirmed: Instant,
     /// Time at which the next process was ready, if there was one.
-    pub until: Option<u64>,
+    pub until: Option<Instant>,
 }
 
 impl fmt::Display for Away {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Away { host, container, from, until, .. } = self;
         match until {
-            Some(until) => write!(f, "{container} of {host} was away {} ms", until - from),
+            Some(until) => write!(f, "{container} of {host} was away {:.1?}", *until - *from),
             None => write!(f, "{container} of {host} is away"),
         }
     }
 }
 
-impl Bed {
-    /// Returns when containers were away because of their manifests, in order. The operator itself
-    /// is not among them.
-    pub fn restarts(&self) -> Vec<Away> {
-        let mut all: Vec<Away> = self
-            .hosts
-            .iter()
-            .flat_map(|host| away(host.name(), &host.read("/run/kubelet/events")))
-            .filter(|away| !away.container.contains("operator"))
-            .collect();
-        all.sort_by_key(|away| away.from);
-        all
-    }
+/// The restarts of all hosts.
+pub(crate) type Restarts = Arc<Mutex<Vec<Away>>>;
+
+/// A thread that notes the restarts of one host, until this value is dropped.
+pub(crate) struct Observer {
+    _running: Sender<()>,
 }
 
-/// Reads the events of a host.
-fn away(host: &str, events: &str) -> Vec<Away> {
-    let mut all: Vec<Away> = Vec::new();
-    for line in events.lines() {
-        let mut words = line.split(' ');
-        let (Some(time), Some(kind), Some(container)) = (words.next(), words.next(), words.next())
-        else {
-            continue;
-        };
-        let time = time.parse().unwrap_or_default();
-        match kind {
-            // A revision that is taken back was never ready, so the container is still away.
-            "stop"
-                if all.iter().any(|away| away.container == container && away.until.is_none()) => {}
-            "stop" => all.push(Away {
-                host: host.to_owned(),
-                container: container.to_owned(),
-                from: time,
-                confirmed: time,
-                until: None,
-            }),
-            "start" | "refused" | "ready" => {
-                let last = all.iter_mut().rfind(|away| away.container == container);
-                if let Some(last) = last.filter(|last| last.until.is_none()) {
-                    if kind == "ready" {
-                        last.until = Some(time);
-                    } else {
-                        last.confirmed = last.confirmed.max(time);
-                    }
+impl Observer {
+    /// Starts the thread. `first` is the folder in `/proc` of the host's first process.
+    pub(crate) fn start(host: &str, first: PathBuf, restarts: &Restarts) -> Observer {
+        let (running, ended) = channel();
+        let (host, restarts) = (host.to_owned(), Arc::clone(restarts));
+        thread::spawn(move || {
+            enter_network(&first);
+            let mut all = COMPONENTS.map(|probe| Component { probe, ready: None, gone: None });
+            while ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                let (root, processes) = (first.join("root"), processes(&first));
+                for component in &mut all {
+                    let process = processes.iter().find(|(_, name)| name == component.probe.0);
+                    component.look(&host, &root, process.map(|(pid, _)| pid), &restarts);
                 }
             }
-            _ => {}
-        }
+        });
+        Observer { _running: running }
     }
-    all
 }
 
-/// Returns the pairs of containers that were away at the same time.
+/// Returns id and program of each process of a host.
+fn processes(first: &Path) -> Vec<(PathBuf, String)> {
+    let named = |entry: fs::DirEntry| {
+        let line = fs::read_to_string(entry.path().join("cmdline")).ok()?;
+        Some((entry.path(), line.split('\0').next()?.to_owned()))
+    };
+    let entries = fs::read_dir(first.join("root/proc")).into_iter().flatten().flatten();
+    entries.filter_map(named).collect()
+}
+
+/// State of one component of a host.
+struct Component {
+    probe: (&'static str, u16, &'static str),
+    /// The process that was ready last, with its manifest.
+    ready: Option<(PathBuf, String)>,
+    /// Time since which that process is gone.
+    gone: Option<Instant>,
+}
+
+impl Component {
+    fn look(&mut self, host: &str, root: &Path, process: Option<&PathBuf>, restarts: &Restarts) {
+        let (container, port, path) = self.probe;
+        if process.is_some() && process == self.ready.as_ref().map(|(process, _)| process) {
+            return;
+        }
+        let now = Instant::now();
+        let from = *self.gone.get_or_insert(now);
+        let mut probe =
+            Connection::probe(([127, 0, 0, 1], port).into(), container != "etcd", PROBE_TIMEOUT);
+        let ready = process.filter(|_| probe.get(path).is_ok_and(|answer| answer.status == 200));
+        let manifest = root.join(format!("etc/kubernetes/manifests/{container}.yaml"));
+        let manifest = fs::read_to_string(manifest).unwrap_or_default();
+        let mut all = restarts.lock().expect("no observer panics");
+        let is_open =
+            |away: &Away| away.host == host && away.container == container && away.until.is_none();
+        // A process that ends by itself, as after a lost election, is no restart.
+        if !all.iter().any(is_open) && self.ready.as_ref().is_some_and(|(_, old)| *old != manifest)
+        {
+            all.push(Away { host: host.to_owned(), container, from, confirmed: from, until: None });
+        }
+        if let Some(away) = all.iter_mut().find(|away| is_open(away)) {
+            match ready {
+                Some(_) => away.until = Some(Instant::now()),
+                None => away.confirmed = now,
+            }
+        }
+        if let Some(process) = ready {
+            (self.ready, self.gone) = (Some((process.clone(), manifest)), None);
+        }
+    }
+}
+
+/// Returns the pairs of components that were away at the same time. `restarts` are in their order.
 pub fn overlaps(restarts: &[Away]) -> Vec<String> {
     let pairs = restarts.windows(2);
     let together = pairs.filter(|pair| pair[0].until.is_none() || pair[0].confirmed > pair[1].from);
@@ -93,16 +138,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn containers_that_are_away_together_are_found() {
-        let one = "10 start etcd\n20 ready etcd\n30 stop etcd\n35 exit etcd\n36 start etcd\n\
-                   38 refused etcd\n40 ready etcd\n";
-        let restarts = away("a", one);
-        assert_eq!(restarts.len(), 1);
-        assert_eq!((restarts[0].from, restarts[0].until), (30, Some(40)));
-        let with = |from| {
-            let later = Away { host: "b".to_owned(), from, until: None, ..restarts[0].clone() };
-            overlaps(&[restarts[0].clone(), later]).len()
-        };
+    fn components_that_are_away_together_are_found() {
+        let begun = Instant::now();
+        let at = |seconds| begun + Duration::from_secs(seconds);
+        let (from, confirmed, until) = (at(30), at(38), Some(at(40)));
+        let first = Away { host: "a".to_owned(), container: "etcd", from, confirmed, until };
+        let with =
+            |from| overlaps(&[first.clone(), Away { from: at(from), ..first.clone() }]).len();
         assert_eq!((with(37), with(38)), (1, 0));
     }
 }

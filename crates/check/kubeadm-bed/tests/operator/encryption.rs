@@ -153,7 +153,7 @@ pub(crate) fn encrypt_many(test: &mut Scenario) {
         let before = batches();
         eventually(&format!("rewriting after {kills} kills"), batches, |now| *now > before);
         for host in &test.bed.hosts {
-            host.run("kill -9 -$(crictl ps --name etcd-operator -q) || true");
+            host.run("pkill -9 -f ^mainstay-operator || true");
         }
     }
     test.until_condition("kubeapiserver", ENCRYPTED, COMPLETED);

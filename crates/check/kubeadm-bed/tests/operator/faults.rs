@@ -10,7 +10,7 @@ use crate::kit::Scenario;
 /// Time in which a waiting operator must change nothing.
 const WATCHED: Duration = Duration::from_secs(15);
 /// Ends a member so that it stays down.
-const KILL_MEMBER: &str = "systemctl stop kubelet && kill -9 $(crictl ps --name etcd -q)";
+const KILL_MEMBER: &str = "systemctl stop kubelet && pkill -9 -x etcd";
 /// Creates the kind by which programs know OpenShift.
 const OPENSHIFT: &str = "kubectl create -f - <<'END'
 apiVersion: apiextensions.k8s.io/v1
@@ -50,7 +50,8 @@ pub(crate) fn rollout_waits(test: &mut Scenario) {
     };
     let restarts = test.restarts_in(|| {
         // The agent ends too, because it may redeploy its own member while that is down.
-        test.bed.hosts[2].run(&format!("{KILL_MEMBER} -$(crictl ps --name etcd-operator -q)"));
+        test.bed.hosts[2]
+            .run(&format!("{KILL_MEMBER} && pkill -9 -f '^(sh -c .*)?mainstay-operator'"));
         waits_for("node-3");
         test.until_message("etcd", "RolloutWaiting", "node-3 is not ready");
         test.until_message("etcd", "EtcdMembersDegraded", "2 of 3 members");
@@ -74,10 +75,10 @@ pub(crate) fn files_stay(test: &mut Scenario) {
     assert_files_stay(test, Duration::from_secs(60), || {
         bed.hosts[1..].iter().for_each(|host| drop(host.run("systemctl start kubelet")));
         (0..3).for_each(|n| bed.wait_for_api(n));
-        bed.unplug(0);
+        bed.set_plugged(0, false);
         test.redeploy("etcd");
     });
-    bed.plug(0);
+    bed.set_plugged(0, true);
     test.until_latest("etcd");
 }
 
@@ -99,11 +100,8 @@ pub(crate) fn refusals(test: &mut Scenario) {
     let use_etcd_at = |address: &str| {
         let before = test.bed.restarts().len();
         test.restarts_in(|| {
-            // The kubelet would take the temporary file of `sed -i` for a manifest.
-            test.bed.hosts[2].run(&format!(
-                "cd /etc/kubernetes/manifests && sed 's#etcd-servers=.*#etcd-servers=https://{address}:2379#' \
-                 kube-apiserver.yaml >.new && mv .new kube-apiserver.yaml"
-            ));
+            let script = format!("s#etcd-servers=.*#etcd-servers=https://{address}:2379#");
+            test.bed.hosts[2].edit_manifest("kube-apiserver", &script);
             eventually("the restart", || test.bed.restarts().len(), |now| *now > before);
         });
     };

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use mainstay_kubeadm_bed::{Away, Bed, Load, base64, eventually, our, overlaps};
+use mainstay_kubeadm_bed::{Away, Bed, Load, Members, base64, eventually, overlaps};
 use serde_json::Value;
 
 /// Components with their kinds, in the order in which the runbooks name them.
@@ -25,6 +25,8 @@ static TURN: Mutex<()> = Mutex::new(());
 
 /// Variable with numbers of scenarios that are left out, such as `2,15`.
 const SKIP: &str = "MAINSTAY_BED_SKIP";
+/// Variable with an `etcd` of Go for the members of three hosts.
+const MEMBERS: &str = "MAINSTAY_BED_ETCD";
 /// The runbook's backup. Our etcdctl lowers its priority, and then connects slowly on a busy machine.
 pub(crate) const BACK_UP: &str = "ETCDCTL_DIAL_TIMEOUT=5m ETCDCTL_COMMAND_TIMEOUT=10m \
     ETCDCTL_KEEPALIVE_TIMEOUT=5m /usr/local/bin/cluster-backup.sh";
@@ -53,26 +55,32 @@ pub(crate) struct Scenario {
     pub(crate) bed: Bed,
     load: Option<Load>,
     operators: Operators,
+    /// Whether a shell starts a killed operator again. The kubelet would wait ever longer.
+    pub(crate) restarts_at_once: bool,
     _turn: MutexGuard<'static, ()>,
 }
 
 impl Scenario {
-    /// Starts a cluster without the operator. Returns `None` if the machine lacks something, which
+    /// Starts three hosts without the operator. Returns `None` if the machine lacks something, which
     /// is recorded.
     pub(crate) fn start(operators: Operators) -> Option<Scenario> {
+        let go = std::env::var_os(MEMBERS).map(|etcd| Members::Go(etcd.into()));
+        Scenario::start_with(3, &go.unwrap_or(Members::Ours), operators)
+    }
+
+    /// Starts `count` hosts as [`Scenario::start`] does.
+    pub(crate) fn start_with(
+        count: usize,
+        members: &Members,
+        operators: Operators,
+    ) -> Option<Scenario> {
         // A failed test has ended its cluster.
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        let kubelet = Path::new(env!("CARGO_BIN_EXE_kubeadm-bed"));
-        let bed = Bed::start(kubelet, || our(&["mainstay-operator"]))?;
-        say(&format!("three nodes are ready after {:.1?}", bed.started_in));
-        for host in &bed.hosts {
-            for name in ["cluster-backup.sh", "cluster-restore.sh"] {
-                let script = fs::read_to_string(Path::new(DEPLOY).join(name)).expect("a script");
-                host.install(name, &script).expect("a script");
-            }
-        }
-        let load = Some(Load::start(&bed));
-        Some(Scenario { bed, load, operators, _turn: turn })
+        let begun = Instant::now();
+        let bed = Bed::start(count, members)?;
+        say(&format!("{count} nodes are ready after {:.0?}", begun.elapsed()));
+        let (load, restarts_at_once) = (Some(Load::start(&bed)), operators == Operators::Killed);
+        Some(Scenario { bed, load, operators, restarts_at_once, _turn: turn })
     }
 
     /// Installs the operator on every host as its documentation says, with more flags.
@@ -91,22 +99,24 @@ impl Scenario {
             ["--settle=3s"].iter().chain(flags).map(|flag| format!("    - {flag}\n")).collect();
         let mut text = text.replace(program, &format!("{program}{flags}"));
         let host = &self.bed.hosts[n];
-        if self.operators == Operators::Killed {
-            fs::create_dir_all(host.path(CRASHES)).expect("a folder");
-            // A new container for each crash would cost more than the cluster.
+        if self.restarts_at_once {
             let again = "    - sh\n    - -c\n    - while true; do \"$0\" \"$@\"; done\n";
             text = text.replace(program, &format!("{again}{program}"));
+        }
+        if self.operators == Operators::Killed {
+            fs::create_dir_all(host.path(CRASHES)).expect("a folder");
             let variable = format!("    - {{name: MAINSTAY_OPERATOR_CRASHES, value: {CRASHES}}}\n");
             text = text.replace("    env:\n", &format!("    env:\n{variable}"));
         }
-        fs::write(host.path(MANIFEST), text).expect("a file");
+        fs::write(host.path("/root/operator.yaml"), text).expect("a file");
+        host.run(&format!("mv operator.yaml {MANIFEST}"));
     }
 
     /// Removes the operator from all hosts.
     pub(crate) fn uninstall(&self) {
         for host in &self.bed.hosts {
             host.run(&format!("rm -f {MANIFEST}"));
-            eventually("the operator's end", || host.pids("etcd-operator"), Vec::is_empty);
+            eventually("the operator's end", || host.pids("mainstay-operator"), String::is_empty);
         }
     }
 
@@ -128,11 +138,7 @@ impl Scenario {
 
     /// Returns the logs of all operators.
     pub(crate) fn logs(&self) -> String {
-        self.bed
-            .hosts
-            .iter()
-            .map(|host| host.read("/var/log/containers/etcd-operator.log"))
-            .collect()
+        self.bed.hosts.iter().map(|host| host.log("etcd-operator")).collect()
     }
 
     /// Returns an object. A start of kubectl for each look would cost more than the cluster.
@@ -198,12 +204,13 @@ impl Scenario {
     /// Waits until a component is at its latest revision on all nodes, and returns this revision.
     pub(crate) fn until_latest(&self, kind: &str) -> u64 {
         let name = "NodeInstallerProgressing";
+        let all = format!("{} nodes are at revision ", self.bed.hosts.len());
         let look = || self.condition(kind, name);
         let (reason, message) = eventually(kind, look, |(reason, message)| {
-            reason == "AllNodesAtLatestRevision" && message.starts_with("3 nodes")
+            reason == "AllNodesAtLatestRevision" && message.starts_with(&all)
         });
         self.until_condition(kind, name, (&reason, &message));
-        let revision = message.strip_prefix("3 nodes are at revision ");
+        let revision = message.strip_prefix(&all);
         revision.and_then(|number| number.parse().ok()).expect("the runbooks' message")
     }
 
@@ -239,6 +246,18 @@ impl Scenario {
         let pairs = told["kvs"].as_array().cloned().unwrap_or_default();
         let key = |pair| String::from_utf8_lossy(&bytes(pair, "key")).into_owned();
         pairs.iter().map(|pair| (key(pair), bytes(pair, "value"))).collect()
+    }
+
+    /// Creates a Secret. `name` may be followed by flags of kubectl.
+    pub(crate) fn create_secret(&self, name: &str) {
+        self.bed.type_in(&format!("kubectl create secret generic {name} --from-literal=value=1"));
+    }
+
+    /// Returns whether the API server of host `n` has a Secret, once it gives an answer.
+    pub(crate) fn has_secret(&self, n: usize, name: &str) -> bool {
+        let path = format!("/api/v1/namespaces/default/secrets/{name}");
+        let look = || self.bed.server(n).get(&path).ok().map(|answer| answer.status);
+        eventually(name, look, |status| matches!(status, Some(200 | 404))) == Some(200)
     }
 
     /// Returns the clients.

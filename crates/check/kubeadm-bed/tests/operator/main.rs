@@ -1,7 +1,7 @@
-//! Acceptance tests of the operator for kubeadm control planes.
+//! Acceptance tests of the operator and the runbooks, on hosts with the real kubelet.
 //!
-//! The tests use only `kubectl` with the commands of OpenShift's runbooks, `etcdctl`, and files of
-//! the hosts. In all of them clients write Secrets and read them back from every API server.
+//! The tests use only `kubectl` with the commands of the runbooks, `etcdctl`, and files of the
+//! hosts. In all of them clients write Secrets and read them back from every API server.
 //!
 //! A test runs several scenarios on one cluster, because a start takes long. The numbers are those
 //! of `docs/operator.md`. `cargo xtask test --operator` runs all tests.
@@ -11,15 +11,37 @@ mod faults;
 mod kit;
 mod recovery;
 mod rollout;
+mod single;
 
 use kit::{Operators, Scenario};
+use mainstay_kubeadm_bed::Members;
+use mainstay_testing::{RealProgram, real_program};
 
 #[test]
-#[ignore = "soak: three hosts for some minutes; .ci/run runs it"]
-fn essentials() {
+#[ignore = "soak: a host for some minutes; .ci/run runs it"]
+fn one_host() {
+    let Some(go) = real_program(RealProgram::Etcd) else { return };
+    let members = Members::Go(go);
+    let Some(mut test) = Scenario::start_with(1, &members, Operators::Undisturbed) else { return };
+    test.run("19 swap from Go's etcd", single::swap);
+    test.run("20 restore, upgrade and reboot", single::restore);
+    test.run("1 installation", rollout::install);
+    test.run("2 redeployment of etcd", rollout::redeploy_etcd);
+    test.run("21 wrong flag", rollout::refuse_flag);
+    test.run("22 restore to another directory", single::short_restore);
+    test.run("23 way back to Go's etcd", single::go_back);
+    test.run("24 new cluster on a reset host", single::reset);
+    test.end();
+}
+
+#[test]
+#[ignore = "soak: three hosts for many minutes"]
+fn three_hosts() {
     let Some(mut test) = Scenario::start(Operators::Undisturbed) else { return };
     test.run("1 installation", rollout::install);
     test.run("2 redeployment of etcd", rollout::redeploy_etcd);
+    test.run("25 defragmentation", rollout::defragment);
+    test.run("4 encryption", encryption::encrypt);
     test.run("16 scheduled backups", recovery::scheduled_backups);
     test.run("9 restore, until the API servers are back", |test| recovery::restore(test, 2));
     test.end();
@@ -53,6 +75,7 @@ fn keys_and_recovery(operators: Operators) {
 
 fn many_secrets(operators: Operators) {
     let Some(mut test) = Scenario::start(operators) else { return };
+    test.restarts_at_once = true;
     test.run("1 installation", rollout::install);
     recovery::back_up(&test);
     test.run("5 encryption of 10,000 Secrets", encryption::encrypt_many);

@@ -9,7 +9,6 @@ use crate::kit::{BACK_UP, KINDS, Scenario, say};
 /// Folder of the backup on the recovery host, as in the runbook.
 const BACKUP: &str = "/home/core/backup";
 const SCHEDULED: &str = "/var/lib/etcd-backups";
-const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 
 /// Returns the ids of the members that vote.
 fn voters(test: &Scenario) -> Vec<String> {
@@ -24,20 +23,10 @@ fn copy(test: &Scenario, from: (usize, &str), to: (usize, &str)) {
     test.bed.type_in(&format!("cp -aT '{}' '{}'", from.display(), to.display()));
 }
 
-fn create_secret(test: &Scenario, name: &str) {
-    test.bed.type_in(&format!("kubectl create secret generic {name} --from-literal=value=1"));
-}
-
-/// Returns whether the API server of host `n` has a Secret, once it gives an answer.
-fn has_secret(test: &Scenario, n: usize, name: &str) -> bool {
-    let look = || test.bed.server(n).get(&format!("{SECRETS}/{name}")).ok().map(|a| a.status);
-    eventually(name, look, |status| matches!(status, Some(200 | 404))) == Some(200)
-}
-
 /// Makes the backup for [`restore`] by hand.
 pub(crate) fn back_up(test: &Scenario) {
-    create_secret(test, "before");
-    assert!(has_secret(test, 0, "before"));
+    test.create_secret("before");
+    assert!(test.has_secret(0, "before"));
     test.bed.hosts[0].run(&format!("{BACK_UP} {BACKUP}"));
 }
 
@@ -48,11 +37,10 @@ pub(crate) fn scheduled_backups(test: &mut Scenario) {
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         names.filter(|name| !name.starts_with('.')).collect()
     };
-    create_secret(test, "before");
+    test.create_secret("before");
     test.patch("etcd", r#"{"backup": {"every": "1s", "keep": 2}}"#);
     for host in &test.bed.hosts {
-        let made =
-            || host.read("/var/log/containers/etcd-operator.log").matches("verified").count();
+        let made = || host.log("etcd-operator").matches("verified").count();
         eventually(
             "retention",
             || (made(), list(host).len()),
@@ -66,26 +54,28 @@ pub(crate) fn scheduled_backups(test: &mut Scenario) {
 
 /// Steps 4 to 13 of the runbook, with the patches of the first `kinds` components.
 pub(crate) fn restore(test: &mut Scenario, kinds: usize) {
-    create_secret(test, "after");
+    test.create_secret("after");
     test.end_load();
     let hosts = &test.bed.hosts;
     // Step 4. The files have kubeadm's names.
-    for name in ["etcd", "kube-apiserver"] {
-        for host in &hosts[1..] {
-            host.run(&format!("mv /etc/kubernetes/manifests/{name}.yaml /tmp"));
-        }
-        for host in &hosts[1..] {
-            let line = format!("crictl ps | grep {name} | grep -v operator || true");
-            eventually(&line, || host.run(&line), String::is_empty);
-        }
+    for host in &hosts[1..] {
+        host.run("cd /etc/kubernetes/manifests && mv etcd.yaml kube-apiserver.yaml /tmp");
+    }
+    for (host, name) in
+        hosts[1..].iter().flat_map(|host| [(host, "etcd"), (host, "kube-apiserver")])
+    {
+        eventually(name, || host.pids(name), String::is_empty);
     }
     // On the third host the human forgets this command.
     hosts[1].run("mv /var/lib/etcd/ /tmp");
     // Steps 7 to 9.
     say(&hosts[0].run(&format!("/usr/local/bin/cluster-restore.sh {BACKUP}")));
-    hosts.iter().for_each(|host| drop(host.run("systemctl restart kubelet.service")));
-    assert_eq!(hosts[0].run("crictl ps | grep etcd | grep -v operator").lines().count(), 1);
-    test.bed.wait_for_api(0);
+    // Step 8 is not needed, so the third host goes without it.
+    hosts[..2].iter().for_each(|host| drop(host.run("systemctl restart kubelet.service")));
+    let pods = || test.bed.type_in("kubectl get pods -n openshift-etcd | grep etcd");
+    let first = "etcd-node-1 ";
+    eventually("one pod", pods, |pods| pods.lines().count() == 1 && pods.starts_with(first));
+    let member = hosts[0].pids("etcd");
     assert_eq!(voters(test).len(), 1);
     // The backup may contain the short schedule that made it.
     test.patch("etcd", r#"{"backup": null}"#);
@@ -102,45 +92,38 @@ pub(crate) fn restore(test: &mut Scenario, kinds: usize) {
         }
         test.redeploy(kind);
         test.until_latest(kind);
+        assert_eq!(hosts[0].pids("etcd"), member, "the member under the only API server runs on");
     }
     // Step 13.
-    let pods = || test.bed.type_in("kubectl get pods -n openshift-etcd | grep etcd");
     eventually("three pods", pods, |pods| pods.matches("Running").count() == 3);
     assert_eq!(voters(test).len(), 3);
     hosts[2].run("test -f /var/lib/etcd/replaced-*/member/snap/db");
     for (n, host) in hosts.iter().enumerate() {
-        assert!(has_secret(test, n, "before") && !has_secret(test, n, "after"));
+        assert!(test.has_secret(n, "before") && !test.has_secret(n, "after"));
         // The other API servers must be able to read what this one writes.
         let name = format!("through-{n}");
         let server = host.address();
-        create_secret(test, &format!("{name} --server=https://{server}:6443"));
-        assert!((0..3).all(|reader| has_secret(test, reader, &name)));
+        test.create_secret(&format!("{name} --server=https://{server}:6443"));
+        assert!((0..3).all(|reader| test.has_secret(reader, &name)));
     }
     test.new_load();
 }
 
 pub(crate) fn replace_host(test: &mut Scenario) {
     let before = voters(test);
-    test.bed.replace(2);
+    test.bed.lose(2);
     test.bed.type_in("kubectl delete node --ignore-not-found node-3");
     test.until_message("etcd", "EtcdMembersAvailable", "2 of 2 members");
     assert_eq!(voters(test).len(), 2);
 
-    // `kubeadm join` writes the API server's manifest from the cluster's configuration.
-    let keys = "/etc/kubernetes/encryption";
-    copy(test, (0, keys), (2, keys));
-    test.bed.type_in(
-        "(sed '/^---/q' node-3/root/kubeadm.yaml; kubectl get configmap kubeadm-config -n kube-system \
-         -o jsonpath='{.data.ClusterConfiguration}') >node-3/root/join.yaml && \
-         kubeadm init phase control-plane apiserver --config /root/join.yaml --rootfs $PWD/node-3",
-    );
+    // The host gets the keys together with `pki`.
+    test.bed.power_on(2);
     test.bed.join(2);
-    test.bed.mark_control_plane(2);
     test.install_on(2, &[]);
     for (kind, _) in KINDS {
         test.until_latest(kind);
     }
     let now = voters(test);
     assert!(now.len() == 3 && now != before, "{now:?} after {before:?}");
-    assert!(has_secret(test, 2, "before"));
+    assert!(test.has_secret(2, "before"));
 }

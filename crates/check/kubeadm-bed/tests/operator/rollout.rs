@@ -1,18 +1,20 @@
 //! Installation, redeployment and removal.
 
-use mainstay_kubeadm_bed::{Away, eventually};
+use mainstay_kubeadm_bed::{Away, Host, eventually};
 
 use crate::kit::{BACK_UP, KINDS, Scenario};
 
 /// Checks that a container has restarted once on each host.
-fn assert_once_on_each_host(restarts: &[Away], container: &str) {
+fn assert_once_on_each_host(test: &Scenario, restarts: &[Away], container: &str) {
     let chosen = restarts.iter().filter(|away| away.container == container);
     let mut hosts: Vec<&str> = chosen.map(|away| &*away.host).collect();
     hosts.sort_unstable();
-    assert_eq!(hosts, ["node-1", "node-2", "node-3"], "{container}");
+    assert_eq!(hosts, test.bed.hosts.iter().map(Host::name).collect::<Vec<_>>(), "{container}");
 }
 
 pub(crate) fn install(test: &mut Scenario) {
+    let refused = test.bed.hosts[0].run(&format!("! {BACK_UP} /root/too-early 2>&1"));
+    assert!(refused.contains("use kubeadm-backup.sh"), "{refused}");
     let restarts = test.restarts_in(|| {
         test.install(&[]);
         assert_eq!(KINDS.map(|(kind, _)| test.until_latest(kind)), [1; 4]);
@@ -41,16 +43,56 @@ fn assert_new_cluster_is_refused(test: &Scenario) {
     }
 }
 
+/// Returns the ids that the kubelets have given to the pods of etcd.
+fn pod_ids(test: &Scenario) -> Vec<String> {
+    let list = |host: &Host| host.run("ls /var/log/pods | grep ^kube-system_etcd-");
+    test.bed.hosts.iter().map(list).collect()
+}
+
 pub(crate) fn redeploy_etcd(test: &mut Scenario) {
     assert_new_cluster_is_refused(test);
+    let pods = pod_ids(test);
     let restarts = test.restarts_in(|| {
         test.redeploy("etcd");
         assert_eq!(test.until_latest("etcd"), 2);
     });
-    assert_once_on_each_host(&restarts, "etcd");
+    assert_once_on_each_host(test, &restarts, "etcd");
+    assert_eq!(pod_ids(test), pods, "a new pod would keep its member away for most of a minute");
     // The log has each value of the condition, of which polling could miss one.
-    let logs = test.logs();
-    assert!(logs.contains("Etcd: 2 nodes are at revision 1; 1 nodes are at revision 2"), "{logs}");
+    let (logs, half_done) = (test.logs(), "2 nodes are at revision 1; 1 nodes are at revision 2");
+    assert!(test.bed.hosts.len() != 3 || logs.contains(half_done), "{logs}");
+}
+
+/// The runbook's defragmentation. `oc rsh` is `kubectl exec` with a terminal.
+pub(crate) fn defragment(test: &mut Scenario) {
+    let list = || test.bed.type_in("kubectl get pods -n openshift-etcd -o wide | grep etcd");
+    let is_whole = |list: &String| list.lines().filter(|pod| pod.contains(" 1/1 ")).count() == 3;
+    let list = eventually("three pods", list, |list| is_whole(list) && !list.contains("operator"));
+    for pod in list.lines().filter_map(|line| line.split(' ').next()) {
+        let rsh =
+            |line| test.bed.type_in(&format!("kubectl exec -n openshift-etcd {pod} -- {line}"));
+        assert_eq!(rsh("etcdctl endpoint status --cluster -w table").matches(":2379").count(), 3);
+        let told = rsh("/bin/sh -ec 'unset ETCDCTL_ENDPOINTS; \
+             etcdctl --command-timeout=30s --endpoints=https://localhost:2379 defrag; \
+             etcdctl endpoint status -w table --cluster; etcdctl alarm list; etcdctl alarm disarm'");
+        assert!(
+            told.contains("Finished defragmenting etcd member[https://localhost:2379]"),
+            "{told}"
+        );
+    }
+}
+
+/// No member is stopped for a flag that it would refuse.
+pub(crate) fn refuse_flag(test: &mut Scenario) {
+    let members = || test.bed.hosts.iter().map(|host| host.pids("etcd")).collect::<Vec<_>>();
+    let before = members();
+    test.patch("etcd", r#"{"arguments": {"no-such-flag": "1"}}"#);
+    let error = "flag provided but not defined: -no-such-flag";
+    test.until_message("etcd", "NodeInstallerDegraded", error);
+    assert_eq!(members(), before);
+    test.patch("etcd", r#"{"arguments": null}"#);
+    test.until_condition("etcd", "NodeInstallerDegraded", ("AsExpected", ""));
+    test.until_latest("etcd");
 }
 
 pub(crate) fn redeploy_all(test: &mut Scenario) {
@@ -59,19 +101,21 @@ pub(crate) fn redeploy_all(test: &mut Scenario) {
         KINDS.iter().for_each(|(kind, _)| test.redeploy(kind));
         assert_eq!(KINDS.map(|(kind, _)| test.until_latest(kind)), next);
     });
-    KINDS.iter().for_each(|(_, container)| assert_once_on_each_host(&restarts, container));
+    KINDS.iter().for_each(|(_, container)| assert_once_on_each_host(test, &restarts, container));
 }
 
-/// A wrong flag of etcd also takes the host's API server away.
+/// A member that cannot start also takes the host's API server away.
 pub(crate) fn take_back(test: &mut Scenario) {
     let manifests = || -> Vec<String> {
         test.bed.hosts.iter().map(|host| host.read("/etc/kubernetes/manifests/etcd.yaml")).collect()
     };
     let (before, good) = (manifests(), test.until_latest("etcd"));
-    test.install(&["--restart-timeout=20s"]);
+    test.install(&["--restart-timeout=90s"]);
     let restarts = test.restarts_in(|| {
-        test.patch("etcd", r#"{"arguments": {"no-such-flag": "1"}}"#);
+        test.patch("etcd", r#"{"arguments": {"peer-cert-file": "/nowhere.crt"}}"#);
         test.until_message("etcd", "NodeInstallerDegraded", "was not healthy within");
+        let (_, message) = test.condition("etcd", "NodeInstallerDegraded");
+        assert!(message.contains("/nowhere.crt"), "the member's own error: {message}");
         eventually("the former manifests", manifests, |now| *now == before);
     });
     assert_eq!(test.condition("etcd", "NodeInstallerDegraded").0, "InstallerPodFailed");
@@ -84,11 +128,11 @@ pub(crate) fn take_back(test: &mut Scenario) {
     let restarts = test.restarts_in(|| {
         test.patch(
             "etcd",
-            r#"{"arguments": {"no-such-flag": null, "quota-backend-bytes": "8589934592"}}"#,
+            r#"{"arguments": {"peer-cert-file": null, "quota-backend-bytes": "8589934592"}}"#,
         );
         assert_eq!(test.until_latest("etcd"), good + 2);
     });
-    assert_once_on_each_host(&restarts, "etcd");
+    assert_once_on_each_host(test, &restarts, "etcd");
     assert!(manifests().iter().all(|text| text.contains("--quota-backend-bytes=8589934592")));
 }
 
