@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
+use std::sync::Arc;
 
 use mainstay_types::url::split_host_port;
 use parking_lot::Mutex;
@@ -11,7 +12,7 @@ use tokio::sync::watch;
 use crate::hosts::Hosts;
 
 /// Result of a lookup; `None` while it runs.
-type Outcome = Option<Result<Vec<SocketAddr>, String>>;
+type Outcome = Option<Result<Vec<SocketAddr>, Arc<io::Error>>>;
 
 /// Lookups in progress, by host. A lookup cannot be cancelled, and takes many seconds while no name
 /// server answers. Without sharing, each attempt to connect would leave a thread behind.
@@ -93,7 +94,7 @@ fn join_lookup(host: &str) -> io::Result<watch::Receiver<Outcome>> {
     let (done, lookup) = watch::channel(None);
     let name = host.to_owned();
     std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
-        let found = resolve_blocking(&name, 0).map_err(|error| error.to_string());
+        let found = resolve_blocking(&name, 0).map_err(Arc::new);
         RUNNING.lock().remove(&name);
         done.send_replace(Some(found));
     })?;

@@ -15,16 +15,21 @@ const PAUSE_MAX: Duration = Duration::from_secs(20);
 /// Time between two warnings (etcd).
 const WARN_INTERVAL: Duration = Duration::from_secs(600);
 
+/// The error of a process with this limit of open files, in etcd's words.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "file descriptor limit of etcd process is too low; please set higher (limit {0}, recommended \
+     more than {RESERVED_FDS})"
+)]
+pub(crate) struct LimitTooLow(u64);
+
 /// Refuses a process whose limit of open files is hardly above the member's own need.
 ///
 /// # Errors
-/// The limit is too low, in etcd's words.
-pub(crate) fn check_limit() -> Result<(), String> {
+/// The limit is too low.
+pub(crate) fn check_limit() -> Result<(), LimitTooLow> {
     match descriptor_limit() {
-        limit @ ..=RESERVED_FDS => Err(format!(
-            "file descriptor limit of etcd process is too low; please set higher (limit {limit}, \
-             recommended more than {RESERVED_FDS})"
-        )),
+        limit @ ..=RESERVED_FDS => Err(LimitTooLow(limit)),
         _ => Ok(()),
     }
 }

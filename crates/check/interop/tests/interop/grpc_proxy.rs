@@ -418,6 +418,39 @@ async fn gzip_expands_as_far_as_in_a_member() {
 }
 
 #[tokio::test]
+async fn calls_wait_at_the_limit_of_a_proxy_and_refusals_are_counted() {
+    let folder = Folder::new("grpc-proxy-limits");
+    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let member = start.run().expect("ours is never missing");
+    let limits = "--limits=proxy-calls=3,proxy-bytes=512KiB,proxy-watch-streams=1";
+    let proxy = ours(&member.endpoint(), &[limits]);
+    let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
+    put(&client, "first").await;
+    let write = |bytes: usize| {
+        let (key, value) = ("k".into(), vec![0; bytes].into());
+        let mut kv = client.kv();
+        async move { kv.put(pb::PutRequest { key, value, ..Default::default() }).await.map(drop) }
+    };
+    let writers: tokio::task::JoinSet<_> = (0..20).map(|_| write(1_000)).collect();
+    assert!(writers.join_all().await.iter().all(Result::is_ok));
+
+    let exhausted = Some(tonic::Code::ResourceExhausted);
+    assert_eq!(write(1 << 20).await.err().map(|status| status.code()), exhausted);
+    let _shared = [Watch::begin(&client, "a").await, Watch::begin(&client, "b").await];
+    // A stream with other headers cannot share the stream to the member.
+    let mut other = tonic::Request::new(tokio_stream::pending::<pb::WatchRequest>());
+    other.metadata_mut().insert("hasleader", "true".parse().expect("a value"));
+    assert_eq!(client.watch().watch(other).await.err().map(|status| status.code()), exhausted);
+    let metrics =
+        mainstay_client::http_get(&proxy.address, &patient::options(), "/proxy/metrics").await;
+    let metrics = metrics.expect("an answer");
+    for (reason, count) in [("proxy-calls", 0), ("proxy-bytes", 1), ("proxy-watch-streams", 1)] {
+        let line = format!("mainstay_refusals_total{{reason=\"{reason}\"}} {count}\n");
+        assert!(metrics.contains(&line), "{line} in {metrics}");
+    }
+}
+
+#[tokio::test]
 async fn a_namespace_hides_all_other_keys() {
     let folder = Folder::new("grpc-proxy-namespace");
     let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
