@@ -170,12 +170,13 @@ impl Shared {
     /// Publishes the users and the view of a snapshot in one step. New users must not read the old
     /// view, and old users must not read the new one. The caller updates the transport.
     pub(crate) fn publish_auth_with_view(&self, auth: &Arc<Auth>, view: Arc<View>) {
-        let installing = self.installing.lock();
+        let _installing = self.installing.lock();
+        // Before the view, from which a late watcher may read at once. Its stream then checks the
+        // rights again, and waits for the lock.
+        self.auth_changes.send_modify(|changes| *changes += 1);
         self.view.store(view);
         self.auth.store(Arc::clone(auth));
         self.status.auth_enabled.store(auth.is_enabled(), Ordering::Release);
-        drop(installing);
-        self.auth_changes.send_modify(|changes| *changes += 1);
     }
 
     /// Waits for the end of [`Shared::publish_auth_with_view`]. A read is checked again after it has

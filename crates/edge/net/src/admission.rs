@@ -283,12 +283,25 @@ impl Admission {
         }
     }
 
-    /// Replaces the oldest estimate by the size of these unpacked headers. A long cookie takes far
-    /// less than the worst case.
+    /// Replaces the oldest estimate by the size of the unpacked headers of an HTTP/2 request. A long
+    /// cookie takes far less than the worst case.
     pub fn settle_headers(&self, headers: &HeaderMap) {
-        let Some(estimate) = self.header_estimates.borrow_mut().pop_front() else { return };
+        if !self.is_counted() {
+            return;
+        }
         let values: usize = headers.values().map(|value| value.len()).sum();
-        let refund = estimate.saturating_sub(values + UNTRUSTED_HEADERS_FACTOR * headers.len());
+        let size = values + UNTRUSTED_HEADERS_FACTOR * headers.len();
+        let Some(estimate) = self.header_estimates.borrow_mut().pop_front() else {
+            // Another request of the same read has ended first, and left the connection idle.
+            if self.stage.get() == Stage::Idle {
+                self.stage.set(Stage::Parked);
+                self.credit.set(UNTRUSTED_GUARANTEED_BYTES);
+            }
+            self.mark_request();
+            self.count_received(UNTRUSTED_STREAM_BYTES + size);
+            return self.wake();
+        };
+        let refund = estimate.saturating_sub(size);
         let of_excess = refund.min(self.excess.get());
         self.excess.set(self.excess.get() - of_excess);
         self.credit.set(self.credit.get() + refund - of_excess);

@@ -109,6 +109,16 @@ fn a_long_cookie_counts_with_its_real_size() {
 }
 
 #[test]
+fn calls_count_that_begin_after_an_earlier_one_of_their_read_has_ended() {
+    let [client] = connections();
+    assert!(client.poll_read(&cx()).is_ready());
+    (0..200).for_each(|_| client.count_headers(5));
+    drop(OpenRequest::begin(&client));
+    (1..200).for_each(|_| client.settle_headers(&HeaderMap::new()));
+    assert!(client.poll_read(&cx()).is_pending());
+}
+
+#[test]
 fn a_response_counts_until_its_data_is_written() {
     let [client] = connections();
     assert!(client.poll_read(&cx()).is_ready());

@@ -249,7 +249,6 @@ impl<M: MemberApi> ConnectionContext<M> {
     /// client trusted.
     fn begin_request(&self, path: &str, headers: &HeaderMap, http1: bool) -> bool {
         if !self.admission.is_trusted() {
-            self.admission.settle_headers(headers);
             self.check_access(headers);
         }
         !self.admission.is_trusted() && self.proves_access(path, headers, http1)
@@ -261,6 +260,7 @@ async fn http2_request<M: MemberApi>(
     request: Request<Incoming>,
 ) -> Result<Response<Counted<Body>>, Infallible> {
     let open = OpenRequest::begin(&context.admission);
+    context.admission.settle_headers(request.headers());
     let shard = &context.shard;
     let grpc = match context.listener {
         // Without TLS, all HTTP/2 requests are gRPC, as behind etcd's connection multiplexer.

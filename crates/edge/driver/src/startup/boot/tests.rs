@@ -290,3 +290,21 @@ fn a_killed_first_start_and_a_later_power_cut_leave_a_member_that_starts() {
         }
     }
 }
+
+/// A late watcher reads from the newest view, so its stream must know of new users before.
+#[test]
+fn streams_are_told_of_the_users_of_a_snapshot_before_its_view_is_published() {
+    let mut member = TestMember::start(&SimDisk::new(1), &options("/m"));
+    let shared = Arc::clone(&member.handle().shared);
+    let other_view = shared.view.load_full();
+    member.put(1);
+    let changes = shared.auth_changes.subscribe();
+    std::thread::scope(|scope| {
+        // The borrow stalls the publisher at its notification.
+        let _stall = changes.borrow();
+        scope.spawn(|| shared.publish_auth_with_view(&shared.auth.load(), Arc::clone(&other_view)));
+        let is_published = || Arc::ptr_eq(&shared.view.load(), &other_view);
+        mainstay_testing::until("the stall", || shared.installing.is_locked() || is_published());
+        assert!(!is_published());
+    });
+}
