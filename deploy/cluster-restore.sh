@@ -29,7 +29,7 @@ wrong() {
 usage: cluster-restore.sh [FLAG...] BACKUP
   --patience SECONDS   time for each container to stop, and for the member to answer (600)
   --endpoint URL       client URL of the member (that of the manifest, or https://localhost:2379)
-  --data-dir DIR       kubeadm: etcd.local.dataDir of kubeadm-config (--data-dir of the manifest)
+  --data-dir DIR       kubeadm: etcd.local.dataDir of kubeadm-config (/var/lib/etcd)
   --bump-revision N    kubeadm: raises the revision by N (up to the microseconds since 1970)
   --restore-pod FILE   manifest of the restore-etcd pod (the host's own)
   --root DIR           folder below which the files of the host are (/)
@@ -56,7 +56,7 @@ done
 [ -n "$source" ] || wrong "the backup is missing"
 [ -z "$root" ] || root=$(realpath -m -- "$root")
 [[ $patience =~ ^[0-9]+$ ]] || wrong "--patience is a number of seconds, not $patience"
-[[ $bump =~ ^[0-9]*$ ]] || wrong "--bump-revision is a number, not $bump"
+[[ $bump =~ ^(0|[1-9][0-9]*)?$ ]] || wrong "--bump-revision is a number, not $bump"
 [[ $data =~ ^(/[A-Za-z0-9._/-]+)?$ ]] || wrong "--data-dir is an absolute path of letters, digits and ._/-"
 
 # What is under way, and the commands that undo what was done, newest first. They are written
@@ -120,7 +120,9 @@ running() {
     if [ "${program##*/}" = "$1" ] && [ "${file%/*}/ns/net" -ef /proc/self/ns/net ]; then basename "${file%/*}"; fi
   done
 }
-flag() { sed -n "s/^ *- --$1=//p" "$2"; } # NAME MANIFEST
+# Takes a comment, quotes and final slashes away, which an edit by hand may have added.
+plain() { sed -E "s/[[:space:]]+(#.*)?\$//; s/[\"']//g; s#/+\$##"; }
+flag() { sed -n "s/^ *- [\"']\{0,1\}--$1=//p" "$2" | plain; } # NAME MANIFEST
 # Copies this host's manifest to the scratch folder: the one in place, or the one that an unfinished
 # restore has stopped. With a backup of the operator, its newest healthy revision comes first.
 own_manifest() {
@@ -139,18 +141,22 @@ need_manifest() { own_manifest "$1" || fail "$root$manifests/$1.yaml is not ther
 
 # Reads kubeadm's manifest of etcd, and points it at the directory that kubeadm will use.
 prepare_kubeadm() {
-  local member peer cluster= url mounted
+  local member peer cluster= url named mount_line path_line mounted
   need_manifest etcd
   restore_pod=$scratch/own-etcd.yaml
   member=$(flag name "$restore_pod") peer=$(flag initial-advertise-peer-urls "$restore_pod")
-  mounted=$(flag data-dir "$restore_pod") url=$(flag listen-client-urls "$restore_pod")
-  from=$(awk '/^  volumes:/ { on = 1 } on && $1 == "path:" { path = $2 } on && $1 $2 == "name:etcd-data" { print path }' "$restore_pod")
-  [ -n "$member" ] && [ -n "$peer" ] && [ -n "$mounted" ] && [ -n "$from" ] ||
-    fail "etcd.yaml lacks --name, --initial-advertise-peer-urls, --data-dir or the volume etcd-data"
-  [ -n "$data" ] || [ "$mounted" = /var/lib/etcd ] || [ ! -e "$root/var/lib/etcd/member" ] ||
-    fail "etcd.yaml names $mounted, and /var/lib/etcd has a member too: give --data-dir, which is /var/lib/etcd unless kubeadm-config has another dataDir"
-  data=${data:-$mounted} endpoint=${endpoint:-${url%%,*}}
-  sed -i -E "s#(--data-dir=|mountPath: )$mounted( .*)?\$#\1$data#; s#( path: )$from( .*)?\$#\1$data#" "$restore_pod"
+  named=$(flag data-dir "$restore_pod") url=$(flag listen-client-urls "$restore_pod")
+  # kubeadm writes each path of the volume just before its name.
+  mount_line=$(awk '$2 == "mountPath:" { n = NR } $1 $2 == "name:etcd-data" && n == NR - 1 { print n }' "$restore_pod")
+  path_line=$(awk '$1 == "path:" { n = NR } $1 $2 == "name:etcd-data" && n >= NR - 2 { print n }' "$restore_pod")
+  [ -n "$member" ] && [ -n "$peer" ] && [ -n "$named" ] && [[ $mount_line,$path_line =~ ^[0-9]+,[0-9]+$ ]] ||
+    fail "etcd.yaml lacks --name, --initial-advertise-peer-urls, --data-dir or the volume etcd-data, as kubeadm writes them"
+  [ -n "$data" ] || [ "$named" = /var/lib/etcd ] ||
+    fail "etcd.yaml has --data-dir=$named: give this script --data-dir with the dataDir of kubeadm-config, which is mostly /var/lib/etcd"
+  mounted=$(sed -n "${mount_line}s/^[^:]*: *//p" "$restore_pod" | plain)
+  from=$(sed -n "${path_line}s/^[^:]*: *//p" "$restore_pod" | plain)${named#"$mounted"}
+  data=${data:-/var/lib/etcd} endpoint=${endpoint:-${url%%,*}}
+  sed -i -E "s#^( *- )[\"']?--data-dir=.*#\1--data-dir=$data#; ${mount_line}s#:.*#: $data#; ${path_line}s#:.*#: $data#" "$restore_pod"
   export ETCDCTL_CACERT=${ETCDCTL_CACERT:-$root$(flag trusted-ca-file "$restore_pod")}
   export ETCDCTL_CERT=${ETCDCTL_CERT:-$root$(flag cert-file "$restore_pod")}
   export ETCDCTL_KEY=${ETCDCTL_KEY:-$root$(flag key-file "$restore_pod")}
@@ -160,11 +166,12 @@ prepare_kubeadm() {
     --initial-cluster-token="restored-$time")
   # Kubelets and controllers list anew only if the revision is above all that they have seen. The
   # clock is above those of the old cluster, and above those that followed an earlier restore.
+  revision=$("$util" snapshot status "$snapshot" -w fields | sed -n 's/^"Revision" : //p') || fail "$snapshot cannot be restored"
   if [ -z "$bump" ]; then
-    bump=$("$util" snapshot status "$snapshot" -w fields | sed -n 's/^"Revision" : //p') || fail "$snapshot cannot be restored"
-    bump=$(($(date +%s) * 1000000 - bump))
+    bump=$(($(date +%s) * 1000000 - revision))
     [ "$bump" -gt 0 ] || bump=1000000000
   fi
+  revision=$((revision + bump))
   [ "$bump" = 0 ] || restore_flags+=(--bump-revision="$bump" --mark-compacted)
 }
 
@@ -177,7 +184,7 @@ for program in "$ctl" "$util" ${suffix:+"$cri"} tar cmp; do
   command -v "$program" >/dev/null || fail "$program is not there (ETCDCTL, ETCDUTL and CRICTL name it)"
 done
 scratch=$(mktemp -d)
-tarball= from= restore_flags=()
+tarball= from= revision=0 restore_flags=()
 if [ -d "$source" ]; then
   only 'snapshot_*.db'; snapshot=$chosen
   only 'static_kuberesources_*.tar.gz'; tarball=$chosen
@@ -289,14 +296,16 @@ if [ -e "$root$backup" ]; then
   undo_by '[ ! -e %q ] || { [ ! -e %q ] || mv %q %q; mv %q %q; }' "$root$backup-$time" \
     "$root$backup" "$root$backup" "$root$backup-undone-$time" "$root$backup-$time" "$root$backup"
   mv -T -- "$root$backup" "$root$backup-$time"
+  [[ $from/ != "$backup"/* ]] || from=$backup-$time${from#"$backup"}
 fi
 mkdir -- "$root$backup"
 for path in "$root$data"/*; do
   name=${path##*/}
-  # The second is the file system's own, where the directory is one of its own.
-  if [ ! -e "$path" ] || [ "$name" = lost+found ]; then continue; fi
+  # Only the restore pod needs an empty directory. Other files, such as backups, stay if they can.
+  [ -e "$path" ] && [ "$name" != lost+found ] || continue
+  [ "$name" = member ] || [ ${#restore_flags[@]} -eq 0 ] || continue
   echo "Moving etcd data-dir $data/$name to $backup"
-  move "$path" "$root$backup/$name"
+  move "$path" "$root$backup/${name/#snapshot.db/old-snapshot.db}"
 done
 if [ -n "$from" ] && [ -e "$root$from/member" ]; then
   echo "Moving etcd data-dir $from/member to $backup/member-of-${from##*/}; the hostPath is $data again"
@@ -344,6 +353,9 @@ until alarms=$("$ctl" --command-timeout=3s alarm list 2>"$scratch/health"); do
   sleep 0.5
 done
 echo complete
+# A member that has missed the directory founds an empty cluster.
+served=$("$ctl" endpoint status -w fields | sed -n 's/^"Revision" : //p')
+[ "$served" -ge "$revision" ] || fail "etcd serves revision $served, and the restored data has $revision: check the volumes of etcd.yaml"
 if [[ $alarms == *CORRUPT* ]]; then
   say "the snapshot has a CORRUPT alarm, so the member refuses requests; if this copy is sound, run: etcdctl alarm disarm"
 elif [ -n "$alarms" ]; then
@@ -397,4 +409,5 @@ done
 # This was the end of earlier attempts too: their ways back would lead to the wrong data.
 rm -f -- "$root$kubernetes"/manifests-stopped/*/go-back.sh
 echo "restored $snapshot as a cluster of one member; the old data is in $backup, the old manifests in ${stopped#"$root"}"
+for path in "$root$backup"-*; do [ ! -d "$path" ] || echo "the data from before an earlier restore is in ${path#"$root"}"; done
 echo "with the operator, patch etcd now (docs/operator.md); without it, add each other member, its data directory empty: etcdctl member add NAME --peer-urls=URL --learner --promote-when-ready"

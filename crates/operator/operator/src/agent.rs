@@ -206,11 +206,15 @@ async fn replace(
         return Err("the safety check took too long, and is repeated".to_owned());
     }
     say(&format!("{} goes to revision {revision}", component.name()));
-    // The signal comes first: a crash after it costs a second restart, and one before it none.
-    if is_same_pod && !processes.is_some_and(Processes::stop) {
+    if is_same_pod && processes.is_none() {
         text = manifest::as_new_pod(&text, revision);
     }
-    install(context, round, component, revision, &text)
+    let staged = context.files.stage(component, revision, &text, requested_at(round, component));
+    let staged = staged.map_err(|error| error.to_string())?;
+    // The signal comes just before the manifest. A crash between them costs a second restart. In the
+    // other order it would leave a revision that never starts.
+    processes.into_iter().for_each(Processes::stop);
+    context.files.place_staged(&staged, component, revision, &text).map_err(|e| e.to_string())
 }
 
 /// Returns false if the metrics of the member with this manifest are those of Go's etcd.
@@ -298,7 +302,7 @@ async fn report(context: &Context, round: &Round, installed: &Components) -> Res
     let mut notes = context.errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
     notes.extend([("report", report), ("address", context.own_address().unwrap_or_default())]);
     let etcd = context.files.manifest(Component::Etcd).ok().flatten().unwrap_or_default();
-    notes.insert(DATA_PATH, manifest::data_path(&etcd).unwrap_or_default().to_owned());
+    notes.insert(DATA_PATH, manifest::data_path(&etcd).unwrap_or_default());
     let notes: Value =
         notes.into_iter().map(|(key, text)| (format!("{GROUP}/{key}"), text)).collect();
     let old = round.leases.get(&name).filter(|lease| is_fresh(lease, REPORT_PERIOD));
@@ -463,7 +467,7 @@ async fn start(
         }
     }
     if component == Component::Etcd {
-        if manifest::data_path(&text) != Some(kubeadm::DATA_DIR) {
+        if manifest::data_path(&text).as_deref() != Some(kubeadm::DATA_DIR) {
             return Err("etcd's hostPath is not /var/lib/etcd: add the member by hand".to_owned());
         }
         let joining = joining(&round.view, &context.node, context.files.has_data())?;

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use mainstay_client::{Options, http_get};
 use mainstay_decisions::Component;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
 
 /// Time between SIGTERM and SIGKILL, as for the pods of kubeadm.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -43,8 +43,8 @@ const ERROR_MARKS: [&str; 8] = [
 pub(crate) struct Processes(Vec<OwnedFd>);
 
 impl Processes {
-    /// Finds the processes that run `command`. Returns `None` if there are none, or if no kubelet
-    /// answers that would start the container again.
+    /// Finds the processes that run `command`. Returns `None` if there are none that take a signal,
+    /// or if no kubelet answers that would start the container again.
     pub(crate) async fn restartable(command: &[String]) -> Option<Processes> {
         let options = Options::default();
         let asked = tokio::time::timeout(KUBELET_TIMEOUT, http_get(KUBELET, &options, "/healthz"));
@@ -59,24 +59,27 @@ impl Processes {
             // Opened before the comparison, so that no later owner of the id gets a signal.
             let process = pidfd_open(pid, PidfdFlags::empty()).ok()?;
             let line = fs::read(entry.path().join("cmdline")).ok()?;
-            (!line.is_empty() && line == wanted.as_bytes()).then_some(process)
+            let is_wanted = !line.is_empty() && line == wanted.as_bytes();
+            (is_wanted && test_kill_process(pid).is_ok()).then_some(process)
         };
         let found: Vec<OwnedFd> = fs::read_dir("/proc").ok()?.flatten().filter_map(open).collect();
         (!found.is_empty()).then_some(Processes(found))
     }
 
-    /// Sends SIGTERM now, and SIGKILL after the grace period. Returns whether all got the signal.
-    pub(crate) fn stop(self) -> bool {
-        let is_sent = self.signal(Signal::TERM);
+    /// Sends SIGTERM now, and SIGKILL after the grace period.
+    pub(crate) fn stop(self) {
+        self.signal(Signal::TERM);
         tokio::spawn(async move {
             tokio::time::sleep(GRACE_PERIOD).await;
             self.signal(Signal::KILL);
         });
-        is_sent
     }
 
-    fn signal(&self, signal: Signal) -> bool {
-        self.0.iter().filter(|process| pidfd_send_signal(process, signal).is_err()).count() == 0
+    fn signal(&self, signal: Signal) {
+        for process in &self.0 {
+            // The process may have ended.
+            let _ = pidfd_send_signal(process, signal);
+        }
     }
 }
 
@@ -150,7 +153,7 @@ mod tests {
         let mut other = Command::new("sleep").args([&seconds, "1"]).spawn().unwrap();
         assert!(Processes::find(&[]).is_none());
         let found = mainstay_testing::until_some("the process", || Processes::find(&command));
-        assert!(found.stop());
+        found.stop();
         other.kill().unwrap();
         assert_eq!(
             [&mut wanted, &mut other].map(|it| it.wait().unwrap().signal()),

@@ -114,10 +114,18 @@ impl Files {
     /// Moves the revisions, keys and backups aside that `kubeadm reset` has left of another cluster.
     /// Returns their new folder, if there were any.
     pub(crate) fn set_former_cluster_aside(&self) -> io::Result<Option<PathBuf>> {
-        let noted = optional(fs::read(self.resources().join(AUTHORITY)))?;
-        let current = optional(fs::read(self.kubernetes("pki/ca.crt")))?;
-        if noted.zip(current).is_none_or(|(noted, current)| noted == current) {
+        let noted = optional(fs::read_to_string(self.resources().join(AUTHORITY)))?;
+        let current = optional(fs::read_to_string(self.kubernetes("pki/ca.crt")))?;
+        let Some((noted, current)) = noted.zip(current).filter(|(old, new)| old != new) else {
             return Ok(None);
+        };
+        // A rotation has both authorities for a while, and a reset removes all manifests.
+        let has_revision = |component| {
+            self.manifest(component)
+                .is_ok_and(|text| text.as_deref().and_then(manifest::revision).is_some())
+        };
+        if share_certificate(&noted, &current) || Component::ALL.into_iter().any(has_revision) {
+            return write(&self.resources(), AUTHORITY, &current).map(|()| None);
         }
         let name = format!("former-cluster-{}", Timestamp::now().as_second());
         // Within their folder, which may be a file system of its own.
@@ -151,7 +159,7 @@ impl Files {
     /// Notes when a manifest was first seen to be gone, and returns this time. The note is on the
     /// disk, because a restore takes the objects back in time.
     pub(crate) fn note_missing(&self, component: Component, now: u64) -> io::Result<Option<u64>> {
-        let name = format!("{}-missing", component.name());
+        let name = missing_note(component);
         let path = self.resources().join(&name);
         if self.manifest(component)?.is_some() || self.folders(component)?.is_empty() {
             return optional(fs::remove_file(path)).map(|_| None);
@@ -287,11 +295,38 @@ impl Files {
         text: &str,
         requested_at: u64,
     ) -> io::Result<()> {
-        let new = self.prepare(component, revision, text)?;
-        write(&new, REQUESTED, &requested_at.to_string())?;
+        let staged = self.stage(component, revision, text, requested_at)?;
+        self.place_staged(&staged, component, revision, text)
+    }
+
+    /// Writes the folder of a new revision, which has no effect yet, and returns it.
+    pub(crate) fn stage(
+        &self,
+        component: Component,
+        revision: u32,
+        text: &str,
+        requested_at: u64,
+    ) -> io::Result<PathBuf> {
+        let staged = self.prepare(component, revision, text)?;
+        // An attempt that a crash has ended may have had another outcome.
+        for marker in [HEALTHY, FAILED] {
+            optional(fs::remove_file(staged.join(marker)))?;
+        }
+        write(&staged, REQUESTED, &requested_at.to_string())?;
+        Ok(staged)
+    }
+
+    /// Puts the manifest of a staged revision in place.
+    pub(crate) fn place_staged(
+        &self,
+        staged: &Path,
+        component: Component,
+        revision: u32,
+        text: &str,
+    ) -> io::Result<()> {
         self.place(component, text)?;
-        self.note_missing(component, requested_at)?;
-        self.finish(&new, &self.folder(component, revision))
+        optional(fs::remove_file(self.resources().join(missing_note(component))))?;
+        self.finish(staged, &self.folder(component, revision))
     }
 
     /// Gives the manifest in place a new revision, which counts as healthy. The pod runs on.
@@ -303,8 +338,9 @@ impl Files {
     ) -> io::Result<()> {
         let Some(text) = self.manifest(component)? else { return Ok(()) };
         let text = manifest::with_revision(&text, revision);
-        write(&self.prepare(component, revision, &text)?, HEALTHY, "")?;
-        self.install(component, revision, &text, requested_at)
+        let staged = self.stage(component, revision, &text, requested_at)?;
+        write(&staged, HEALTHY, "")?;
+        self.place_staged(&staged, component, revision, &text)
     }
 
     /// Notes a revision as failed that was never put in place.
@@ -316,10 +352,9 @@ impl Files {
         requested_at: u64,
         why: &str,
     ) -> io::Result<()> {
-        let new = self.prepare(component, revision, text)?;
-        write(&new, REQUESTED, &requested_at.to_string())?;
-        write(&new, FAILED, why)?;
-        self.finish(&new, &self.folder(component, revision))
+        let staged = self.stage(component, revision, text, requested_at)?;
+        write(&staged, FAILED, why)?;
+        self.finish(&staged, &self.folder(component, revision))
     }
 
     fn place(&self, component: Component, text: &str) -> io::Result<()> {
@@ -408,6 +443,16 @@ pub(crate) fn list_backups(folder: &Path) -> io::Result<Vec<PathBuf>> {
 fn adopted(folders: &BTreeMap<u32, PathBuf>) -> u32 {
     let newest = folders.iter().rfind(|(_, folder)| !folder.join(FAILED).exists());
     newest.map_or(1, |(number, _)| *number)
+}
+
+fn missing_note(component: Component) -> String {
+    format!("{}-missing", component.name())
+}
+
+/// Returns whether two PEM files have a certificate in common.
+fn share_certificate(one: &str, other: &str) -> bool {
+    let mut bodies = one.split("-----").map(str::trim).filter(|part| !part.contains("CERTIFICATE"));
+    bodies.any(|body| !body.is_empty() && other.contains(body))
 }
 
 fn number_in(path: &Path) -> io::Result<Option<u64>> {
@@ -585,7 +630,10 @@ mod tests {
             files.write_for_scripts().unwrap();
             files.record(Component::Etcd, 3).unwrap();
             files.write_encryption_file("keys", "1111").unwrap();
-            assert_eq!(files.set_former_cluster_aside().unwrap(), None);
+            for rotation in ["first", "first-----END CERTIFICATE-----next", "next"] {
+                fs::write(files.kubernetes("pki/ca.crt"), rotation).unwrap();
+                assert_eq!(files.set_former_cluster_aside().unwrap(), None, "{rotation}");
+            }
 
             fs::write(files.kubernetes("pki/ca.crt"), "second").unwrap();
             if are_keys_used {

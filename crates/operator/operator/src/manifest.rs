@@ -56,12 +56,22 @@ fn is_command_key(line: &str) -> bool {
     matches!(line, "  - command:" | "    command:")
 }
 
-/// Returns the directory of the host that has etcd's data.
-pub(crate) fn data_path(text: &str) -> Option<&str> {
-    let (_, volumes) = text.split_once("\n  volumes:\n")?;
-    let volume = volumes.split("  - ").find(|volume| volume.contains("name: etcd-data\n"))?;
-    let path = volume.lines().find_map(|line| line.trim().strip_prefix("path: "))?;
-    path.split_whitespace().next().map(|path| path.trim_matches(['"', '\'']).trim_end_matches('/'))
+/// Returns the directory of the host that has etcd's data. `--data-dir` may lie below its mount.
+pub(crate) fn data_path(text: &str) -> Option<String> {
+    fn plain(value: &str) -> Option<&str> {
+        Some(value.split_whitespace().next()?.trim_matches(['"', '\'']).trim_end_matches('/'))
+    }
+    let of_volume = |part: &'_ str, key| {
+        let item = part.split("  - ").find(|item| item.contains("name: etcd-data\n"))?;
+        item.lines().find_map(|line| plain(line.trim().strip_prefix(key)?)).map(str::to_owned)
+    };
+    let (container, volumes) = text.split_once("\n  volumes:\n")?;
+    let (mount, path) = (of_volume(container, "mountPath: ")?, of_volume(volumes, "path: ")?);
+    let named = plain(flag(text, "data-dir")?)?;
+    Some(match named.strip_prefix(&mount).filter(|rest| rest.is_empty() || rest.starts_with('/')) {
+        Some(rest) => format!("{path}{rest}"),
+        None => format!("{named} of its container"),
+    })
 }
 
 /// Returns the value of the flag `--name`.
@@ -147,9 +157,11 @@ mod tests {
         let words = command(&with_flag(MANIFEST, "v", "a b"));
         assert_eq!(words[..2], ["etcd", "--v=a b"]);
         assert_eq!(words.last().unwrap(), "--watch-progress-notify-interval=5s");
-        assert_eq!(data_path(MANIFEST), Some("/var/lib/etcd"));
+        assert_eq!(data_path(MANIFEST).as_deref(), Some("/var/lib/etcd"));
         let edited = MANIFEST.replace(" path: /var/lib/etcd\n", " path: /srv/new/  # changed\n");
-        assert_eq!(data_path(&edited), Some("/srv/new"));
+        assert_eq!(data_path(&edited).as_deref(), Some("/srv/new"));
+        let below = with_flag(MANIFEST, "data-dir", "/var/lib/etcd/restored");
+        assert_eq!(data_path(&below).as_deref(), Some("/var/lib/etcd/restored"));
     }
 
     #[test]

@@ -258,13 +258,35 @@ fn a_restore_brings_the_host_path_back_and_disarms_nospace() {
     assert!(warned.contains("warning: the snapshot has a NOSPACE alarm"), "{warned}");
     assert!(!warned.contains("no member uses it yet"), "only a terminal gets advice: {warned}");
 
-    node.place(&edited.replace("    - --quota-backend-bytes=1\n", ""));
+    let untidy = edited.replace("--data-dir=/var/lib/etcd", "--data-dir=/var/lib/etcd/");
+    node.place(&untidy.replace("    - --quota-backend-bytes=1\n", ""));
     let said = node.restore(&file);
     assert!(said.contains("NOSPACE alarm, which is disarmed"), "{said}");
     node.put();
     assert_eq!(fs::read_to_string(node.root.join(MANIFEST)).expect("it is there"), kubeadms);
     assert!(!node.root.join("var/lib/etcd-from-backup/member").exists());
     assert!(node.root.join("var/lib/etcd-backup/member-of-etcd-from-backup/snap/db").exists());
+    assert!(file.exists(), "the snapshot stays where it is");
+}
+
+#[test]
+fn a_manifest_with_another_data_dir_needs_kubeadms() {
+    let folder = Folder::new("kubeadm-data-dir");
+    let node = Node::new(folder.path());
+    node.etcdctl(&["put", "early", "1"]);
+    let file = folder.path().join("etcd.db");
+    run_ok(script("kubeadm-backup.sh", &node.root).arg(&file));
+    let kubeadms = fs::read_to_string(node.root.join(MANIFEST)).expect("it is there");
+    let edited = kubeadms.replace("/var/lib/etcd\n", "/var/lib/etcd-backup\n");
+    node.place(
+        &edited.replace("--data-dir=/var/lib/etcd-backup", "--data-dir=/var/lib/etcd-backup/"),
+    );
+    let restore = || script("kubeadm-restore.sh", &node.root);
+    run_refused(restore().arg(&file), "give this script --data-dir");
+    run_ok(restore().args(["--data-dir", "/var/lib/etcd"]).arg(&file));
+    assert_eq!(fs::read_to_string(node.root.join(MANIFEST)).expect("it is there"), kubeadms);
+    assert_eq!(node.etcdctl(&["get", "early"]), "early\n1\n");
+    assert_eq!(fs::read_dir(node.root.join("var/lib/etcd-backup")).expect("a folder").count(), 3);
 }
 
 /// Each refused restore must leave everything unchanged.

@@ -53,7 +53,7 @@ The snapshot is restored, but no member uses it yet. A new hostPath in etcd.yaml
 the next `kubeadm upgrade` would go back to the old data in {KUBEADM_DATA_DIR}, and say nothing.
   1. On all control plane hosts, move etcd.yaml and kube-apiserver.yaml out of
      /etc/kubernetes/manifests, and wait until both programs have ended.
-  2. mv -T {KUBEADM_DATA_DIR}/member {KUBEADM_DATA_DIR}-old-member
+  2. mv -T {KUBEADM_DATA_DIR}/member {KUBEADM_DATA_DIR}-backup-$(date +%s)
   3. mv -T {restored}/member {KUBEADM_DATA_DIR}/member
   4. Put both manifests of this host back.
 kubeadm-restore.sh takes a snapshot file and does all that on one host (docs/kubeadm.md)."
