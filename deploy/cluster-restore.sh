@@ -347,20 +347,20 @@ doing="waiting for the restored member (its log in /var/log/pods says more)"
 echo "Waiting for etcd at $endpoint to answer"
 end=$((SECONDS + patience))
 # The call goes through raft. Unlike `endpoint health`, it succeeds with an alarm.
-until alarms=$("$ctl" --command-timeout=3s alarm list 2>"$scratch/health"); do
+ask() { "$ctl" --command-timeout=3s "$@" 2>"$scratch/health"; }
+until alarms=$(ask alarm list) && served=$(ask endpoint status -w fields | sed -n 's/^"Revision" : //p'); do
   [ $SECONDS -le $end ] || { echo; cat "$scratch/health" >&2; fail "no answer at $endpoint in $patience s"; }
   printf .
   sleep 0.5
 done
 echo complete
 # A member that has missed the directory founds an empty cluster.
-served=$("$ctl" endpoint status -w fields | sed -n 's/^"Revision" : //p')
 [ "$served" -ge "$revision" ] || fail "etcd serves revision $served, and the restored data has $revision: check the volumes of etcd.yaml"
 if [[ $alarms == *CORRUPT* ]]; then
   say "the snapshot has a CORRUPT alarm, so the member refuses requests; if this copy is sound, run: etcdctl alarm disarm"
 elif [ -n "$alarms" ]; then
   doing="disarming the alarm of the snapshot"
-  "$ctl" alarm disarm >/dev/null
+  "$ctl" --dial-timeout="${patience}s" --command-timeout="${patience}s" alarm disarm >/dev/null
   say "the snapshot had a NOSPACE alarm, which is disarmed; it comes back unless the db fits its quota: etcdctl defrag"
 fi
 

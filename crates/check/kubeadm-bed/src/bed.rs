@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use mainstay_testing::{missing, namespace, tool};
+use mainstay_testing::{missing, tool};
 
 use crate::balancer::Balancer;
 use crate::host::Host;
 use crate::https::Connection;
 use crate::images::{Images, Members};
-use crate::realkube::{Realkube, enter_network};
+use crate::realkube::{Realkube, SCRIPT, enter_network};
 use crate::restarts::{Away, Restarts};
 use crate::wait::eventually;
 
@@ -198,7 +198,11 @@ fn tools() -> Option<PathBuf> {
         missing(&what, "eval \"$(bash .ci/kubernetes FOLDER)\"");
         return None;
     };
-    tool("ip").and(tool("busybox")).and(namespace(&["--mount", "--net", "--cgroup"]))?;
+    tool("ip").and(tool("busybox"))?;
+    if !Command::new(SCRIPT).arg("check").status().is_ok_and(|status| status.success()) {
+        missing("a kernel that can run hosts", "run the tests as root, with cgroup v1");
+        return None;
+    }
     Some(tools.to_owned())
 }
 

@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/realkube/realkube");
+/// Path of the script.
+pub(crate) const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/realkube/realkube");
 /// Beginning of the names of all folders, followed by the process id.
 const FOLDER: &str = "mainstay-bed-";
 

@@ -24,10 +24,11 @@ fn one_host() {
     let members = Members::Go(go);
     let Some(mut test) = Scenario::start_with(1, &members, Operators::Undisturbed) else { return };
     test.run("19 swap from Go's etcd", single::swap);
-    test.run("20 restore, upgrade and reboot", single::restore);
+    test.run("20 restore and upgrade", single::restore);
     test.run("1 installation", rollout::install);
     test.run("2 redeployment of etcd", rollout::redeploy_etcd);
     test.run("21 wrong flag", rollout::refuse_flag);
+    test.run("26 reboot", single::reboot);
     test.run("22 restore to another directory", single::short_restore);
     test.run("23 way back to Go's etcd", single::go_back);
     test.run("24 new cluster on a reset host", single::reset);

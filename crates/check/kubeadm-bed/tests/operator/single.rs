@@ -90,9 +90,17 @@ pub(crate) fn restore(test: &mut Scenario) {
     test.create_secret("since");
     test.new_load();
     upgrade(test);
+    assert_restored(test);
+}
+
+fn assert_restored(test: &Scenario) {
+    assert_eq!(["before", "after", "since"].map(|it| test.has_secret(0, it)), [true, false, true]);
+}
+
+pub(crate) fn reboot(test: &mut Scenario) {
     test.bed.power_off(0);
     test.bed.power_on(0);
-    assert_eq!(["before", "after", "since"].map(|it| test.has_secret(0, it)), [true, false, true]);
+    assert_restored(test);
 }
 
 /// The restore of the tutorials, which the operator reports and `kubeadm-restore.sh` makes final.
