@@ -168,7 +168,7 @@ prepare_kubeadm() {
   # clock is above those of the old cluster, and above those that followed an earlier restore.
   revision=$("$util" snapshot status "$snapshot" -w fields | sed -n 's/^"Revision" : //p') || fail "$snapshot cannot be restored"
   if [ -z "$bump" ]; then
-    bump=$(($(date +%s) * 1000000 - revision))
+    bump=$(($(date +%s%N) / 1000 - revision))
     [ "$bump" -gt 0 ] || bump=1000000000
   fi
   revision=$((revision + bump))
