@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 use mainstay_env::Rng as _;
-use mainstay_membership::Change;
+use mainstay_membership::{Change, Membership};
 use mainstay_mvcc::View;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::MemberId;
@@ -87,8 +87,7 @@ impl World {
 
     /// Flips a bit of a row. At most one member at a time may have such damage.
     pub(crate) fn flip_row(&mut self, id: MemberId) {
-        let enough = self.newest_membership().is_some_and(|m| m.voters().len() >= 3);
-        if !enough || self.possibly_damaged().is_some() || self.member_without_log_end().is_some() {
+        if !self.may_damage_member() {
             return;
         }
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.running.is_some()) else {
@@ -109,6 +108,15 @@ impl World {
         let node = self.nodes.get_mut(&id).expect("it was there");
         node.faults.may_be_damaged = true;
         self.ctx.schedule.after(EVERY, Event::Compare(id));
+    }
+
+    /// Returns whether the others could replace the data of a member: there are three voters, and
+    /// none is damaged. A removed voter may have stopped before any other has applied its removal.
+    pub(crate) fn may_damage_member(&self) -> bool {
+        let voters = self.newest_membership().map(Membership::voters).unwrap_or_default();
+        voters.iter().filter(|id| !self.removed_members.contains(id)).count() >= 3
+            && self.possibly_damaged().is_none()
+            && self.member_without_log_end().is_none()
     }
 
     fn flip_in_db(&mut self, id: MemberId, at: u64) {

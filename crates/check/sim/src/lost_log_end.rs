@@ -46,8 +46,7 @@ impl World {
 
     /// Overwrites the last bytes of a member's log while it is down.
     pub(crate) fn damage_log_end(&mut self, id: MemberId) {
-        let enough = self.newest_membership().is_some_and(|m| m.voters().len() >= 3);
-        if !enough || self.possibly_damaged().is_some() || self.member_without_log_end().is_some() {
+        if !self.may_damage_member() {
             return;
         }
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.running.is_some()) else {

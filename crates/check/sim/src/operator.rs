@@ -4,6 +4,7 @@ use mainstay_driver::Bootstrap;
 use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng as _;
 use mainstay_membership::{Change, Member, Membership};
+use mainstay_raft::Role;
 use mainstay_types::MemberId;
 
 use crate::node::{Node, NodeEvent};
@@ -120,6 +121,28 @@ impl World {
         let running = self.nodes.get(&voter).and_then(|node| node.running.as_ref());
         self.removed_members.contains(&removed)
             && running.is_some_and(|running| running.status.commit < index)
+    }
+
+    /// Restarts the members with pre-vote if a voter knows none of the others. Such a voter raises
+    /// its term unheard, and ignores the requests of lower terms, as in etcd. Only a request for a
+    /// pre-vote is answered with the higher term (docs/design/elections.md).
+    pub(crate) fn enable_pre_vote_if_needed(&mut self) {
+        let staying = || self.nodes.values().filter(|node| !self.removed_members.contains(&node.id));
+        let knows_nobody = |node: &Node| {
+            let Some(running) = &node.running else { return false };
+            let voters = running.membership.voters();
+            running.status.role == Role::Candidate
+                && staying().all(|other| other.id == node.id || !voters.contains(&other.id))
+        };
+        if self.ctx.plan.pre_vote || !staying().any(knows_nobody) {
+            return;
+        }
+        self.ctx.stats.count("restarts with pre-vote, for a voter that knows no other one");
+        self.ctx.plan.pre_vote = true;
+        for (id, node) in &mut self.nodes {
+            node.stop(&mut self.ctx);
+            self.ctx.schedule.after(SECOND, Event::Boot(*id));
+        }
     }
 
     /// Returns an id that no member has had.

@@ -191,6 +191,9 @@ impl World {
         if !self.probed && self.probe.is_none_or(|probe| !self.ops.contains_key(&probe)) {
             self.send_probe();
         }
+        if now > self.ctx.plan.end + RECOVERY_TIMEOUT / 2 {
+            self.enable_pre_vote_if_needed();
+        }
         let late = now > self.ctx.plan.end + RECOVERY_TIMEOUT;
         assert!(!late, "the cluster does not become whole: {}", self.state());
         false

@@ -41,7 +41,7 @@ impl Repair<'_> {
         surviving: &SurvivingLog,
         why: &str,
     ) -> Result<(), BootError> {
-        let mut others: Urls = surviving.other_members(self.options).into_iter().collect();
+        let mut others: Urls = surviving.other_members(self).into_iter().collect();
         self.check_may_fetch(others.is_empty(), why)?;
         let deadline = Instant::now() + self.options.repair_timeout;
         let mut last_logged = String::new();

@@ -80,7 +80,7 @@ impl Repair<'_> {
         if let Some(found) = self.earlier_db(surviving)? {
             return Ok(found);
         }
-        let others = surviving.other_members(self.options);
+        let others = surviving.other_members(self);
         self.check_may_fetch(others.is_empty(), why)?;
         self.fetch_until_usable(surviving, why, others)
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mainstay_backend::Bucket;
 use mainstay_env::Disk;
 use mainstay_membership::{Member, V2Snapshot};
 use mainstay_raft::{ConfChangeKind, ConfChangeV2, Entry, HardState, Snapshot};
@@ -247,7 +248,7 @@ impl SurvivingLog {
     }
 
     /// Returns the other members, as far as the directory or the flags name them.
-    pub(super) fn other_members(&self, options: &Options) -> Vec<(MemberId, Vec<String>)> {
+    pub(super) fn other_members(&self, repair: &Repair<'_>) -> Vec<(MemberId, Vec<String>)> {
         let mut known = PeerUrls::default();
         let store = self.snapshot.as_ref().map(|snapshot| V2Snapshot::parse(&snapshot.data));
         if let Some(Ok(store)) = store {
@@ -274,10 +275,22 @@ impl SurvivingLog {
         }
         // Without a snapshot, the entries that added members may be among the damaged ones.
         if known.is_empty() || (self.snapshot.is_none() && self.is_damaged()) {
-            options.initial_cluster.iter().for_each(|member| known.add_if_new(member));
+            let in_db = members_in_db(repair).unwrap_or_default();
+            let named = in_db.iter().chain(&repair.options.initial_cluster);
+            named.for_each(|member| known.add_if_new(member));
         }
         known.without(self.identity.member)
     }
+}
+
+/// Returns the members that the db names, if it can be read. They are only addresses to ask at, so
+/// the db need not be intact.
+fn members_in_db(repair: &Repair<'_>) -> Option<Vec<Member>> {
+    let reader = mainstay_bolt::Reader::open(&**repair.disk, &repair.options.db_path()).ok()?;
+    let mut rows = reader.cursor(Bucket::Members.name()).ok()?;
+    let first = rows.first().ok()?;
+    let rows = std::iter::successors(first, |_| rows.next().ok()?);
+    Some(rows.filter_map(|(_, json)| Member::from_json(&json).ok()).collect())
 }
 
 /// Returns a hard state that can follow an entry of this term. A vote of an older term no longer

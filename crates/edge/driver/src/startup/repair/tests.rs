@@ -423,6 +423,23 @@ fn a_log_that_has_lost_its_end_starts_anew_without_a_vote() {
     }
 }
 
+/// The log has long dropped the entries that added members, and no `.snap` file names them.
+#[test]
+fn the_members_in_the_db_are_asked() {
+    let world = fixture();
+    let me = mainstay_wal::owner(&world.disk, &options().wal_path()).expect("a log").member;
+    let members = [me, MemberId(7)].map(|id| Member { id, ..Member::default() }).to_vec();
+    let term_report = Some(TermReport { term: Term(9), members });
+    let giver = Donor { term_report, ..donor(&world.disk) };
+    corrupt_log_end(&world.disk);
+    let names = world.disk.list(&options().snap_path()).expect("a directory");
+    for name in names.iter().filter(|name| name.ends_with(".snap")) {
+        write(&world.disk, &options().snap_path().join(name), b"damaged");
+    }
+    let (_, told) = start(&world.disk, &giver).expect("member 7 answers");
+    assert_eq!(told, RepairCounts { dbs: 0, logs: 1 });
+}
+
 /// Does the checks of [`check_repair`] for a member that has lost promises.
 fn check_repair_without_end(
     what: &str,
