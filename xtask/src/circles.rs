@@ -217,10 +217,10 @@ mod tests {
     #[test]
     fn modules_have_the_paths_that_imports_name() {
         let of = |path: &str| module_of(Path::new(path)).map(|(_, module)| module);
-        assert_eq!(of("crates/edge/x/src/a/b.rs"), Some("a::b".to_owned()));
-        assert_eq!(of("crates/edge/x/src/a/mod.rs"), Some("a".to_owned()));
-        assert_eq!(of("crates/edge/x/src/lib.rs"), Some(String::new()));
-        assert_eq!(of("crates/edge/x/src/a/tests.rs"), None);
-        assert_eq!(of("crates/edge/x/tests/a.rs"), None);
+        assert_eq!(of("crates/net/x/src/a/b.rs"), Some("a::b".to_owned()));
+        assert_eq!(of("crates/net/x/src/a/mod.rs"), Some("a".to_owned()));
+        assert_eq!(of("crates/net/x/src/lib.rs"), Some(String::new()));
+        assert_eq!(of("crates/net/x/src/a/tests.rs"), None);
+        assert_eq!(of("crates/net/x/tests/a.rs"), None);
     }
 }

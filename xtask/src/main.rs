@@ -4,12 +4,12 @@
 //! `test`, too.
 
 mod circles;
+mod citations;
 mod packages;
 mod parallel;
 mod suites;
 mod tidy;
 mod watchdog;
-mod words;
 
 use std::process::{Command, ExitCode};
 

@@ -1,4 +1,4 @@
-//! Packages for operators: an OCI image and two Debian packages, from programs of the `dist` profile.
+//! Packages for operators: an OCI image and two Debian packages, from release builds.
 //!
 //! The programs are linked against glibc. A static glibc still loads libraries when
 //! it resolves names, and musl's resolver answers differently from the one that users of etcd know.
@@ -202,7 +202,7 @@ fn time() -> Result<u64, String> {
 /// Builds the programs, and returns their folder.
 fn build(arch: Arch, target: &Path) -> Result<PathBuf, String> {
     let mut cargo = Command::new("cargo");
-    cargo.args(["build", "--locked", "--profile", "dist"]).arg("--target-dir").arg(target);
+    cargo.args(["build", "--locked", "--release"]).arg("--target-dir").arg(target);
     cargo.args(["-p", "mainstay-etcd", "-p", "mainstay-etcdctl", "-p", "mainstay-etcdutl"]);
     cargo.args(["-p", OPERATOR]);
     let mut folder = target.to_owned();
@@ -211,7 +211,7 @@ fn build(arch: Arch, target: &Path) -> Result<PathBuf, String> {
         folder.push(arch.target());
     }
     run(&mut cargo)?;
-    Ok(folder.join("dist"))
+    Ok(folder.join("release"))
 }
 
 /// Names the compilers for another architecture, where the environment names none.

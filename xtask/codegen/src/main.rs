@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 const PROTO_DIR: &str = "crates/base/proto/proto";
 const MESSAGES: &str = "crates/base/proto/src/generated";
-const STUBS: &str = "crates/edge/client/src/generated";
+const STUBS: &str = "crates/net/client/src/generated";
 
 const FILES: &[&str] = &[
     "auth.proto",

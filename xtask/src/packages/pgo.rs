@@ -74,11 +74,11 @@ fn build_etcd(target: &Path, flags: &[&str]) -> Result<PathBuf, String> {
     let given = std::env::var("RUSTFLAGS").unwrap_or_default();
     let flags = given.split_whitespace().chain(flags.iter().copied()).chain([NO_VALUE_PROFILES]);
     let mut cargo = Command::new("cargo");
-    cargo.args(["build", "--locked", "--profile", "dist", "--package", "mainstay-etcd"]);
+    cargo.args(["build", "--locked", "--release", "--package", "mainstay-etcd"]);
     // `etcd` exits in its panic hook, so code for unwinding would never run.
-    cargo.args(["--config", "profile.dist.panic='abort'"]);
+    cargo.args(["--config", "profile.release.panic='abort'"]);
     // With an explicit target, build scripts and macros are compiled once, without the flags.
     cargo.args(["--target", host]).arg("--target-dir").arg(target);
     run(cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.collect::<Vec<_>>().join("\x1f")))?;
-    Ok(target.join(host).join("dist/etcd"))
+    Ok(target.join(host).join("release/etcd"))
 }

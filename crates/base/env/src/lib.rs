@@ -1,7 +1,7 @@
 //! Traits for all access to the operating system: files, clocks and random numbers.
 //!
 //! `env-os` implements them with the operating system, and `env-sim` with a simulation that depends
-//! only on a seed. No crate below the edge opens files, reads clocks or draws random numbers in any
+//! only on a seed. No crate of `consensus`, `storage` or `state` opens files, reads clocks or draws random numbers in any
 //! other way.
 
 use std::io;

@@ -66,7 +66,7 @@ impl Etcd {
 
     fn replies(&self, disk: &SimDisk) -> Result<Replies, String> {
         let folder = Folder::with(disk).map_err(|error| error.to_string())?;
-        let (client, peer) = mainstay_bench::free_ports();
+        let (client, peer) = mainstay_testing::free_ports();
         let log = fs::File::create(folder.0.join("log")).map_err(|error| error.to_string())?;
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let child = Command::new(&self.program)

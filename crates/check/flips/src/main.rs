@@ -22,10 +22,6 @@ struct Options {
 }
 
 fn main() -> ExitCode {
-    if cfg!(panic = "abort") {
-        print_line("flips has to catch panics: build without --release, or with --profile dist");
-        return ExitCode::from(2);
-    }
     let Some(options) = options() else {
         print_line("usage: flips [--flips N] [--seed S] [--from F] [--kind KIND] [--etcd PATH]");
         return ExitCode::from(2);

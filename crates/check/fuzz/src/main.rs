@@ -28,10 +28,6 @@ struct Options {
 }
 
 fn main() -> ExitCode {
-    if cfg!(panic = "abort") {
-        print_line("fuzz has to catch panics: build without --release, or with --profile dist");
-        return ExitCode::from(2);
-    }
     let Some(options) = options() else {
         let names: Vec<&str> = TARGETS.iter().map(|target| target.name).collect();
         print_line(&format!(

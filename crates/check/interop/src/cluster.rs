@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 pub use implementation::{Implementation, RealVersion};
 pub use load::{Load, Report};
-use mainstay_bench::{Hosts, HostsError};
+use mainstay_testing::{Hosts, HostsError};
 use mainstay_client::Login;
 use mainstay_testing::TIMEOUT;
 pub use node::Node;

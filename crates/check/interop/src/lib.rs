@@ -18,13 +18,13 @@ pub mod secrets;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use mainstay_bench::own_programs;
+use mainstay_testing::own_programs;
 
 pub use crash_loop::CrashLoop;
 pub use folder::Folder;
 pub use kubelet::{Kubelet, program};
 pub use load::{Figures, Load, PREFIX, RunSummary};
-pub use mainstay_bench::free_ports;
+pub use mainstay_testing::free_ports;
 pub use mainstay_testing::{
     PEER_VERSION, RealProgram, missing, namespace, real_program, signal, tool,
 };

@@ -29,7 +29,7 @@ pub struct Start {
     pub kind: Kind,
     /// `--data-dir`.
     pub data_dir: PathBuf,
-    /// Ports for clients and peers; see [`mainstay_bench::free_ports`].
+    /// Ports for clients and peers; see [`mainstay_testing::free_ports`].
     pub ports: (u16, u16),
     /// Additional flags.
     pub flags: Vec<String>,
@@ -43,7 +43,7 @@ impl Start {
         Start {
             kind,
             data_dir: data_dir.to_owned(),
-            ports: mainstay_bench::free_ports(),
+            ports: mainstay_testing::free_ports(),
             flags: Vec::new(),
             variables: Vec::new(),
         }

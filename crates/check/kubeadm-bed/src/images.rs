@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use mainstay_bench::own_programs;
+use mainstay_testing::own_programs;
 
 use crate::realkube::{Realkube, succeeded};
 

@@ -37,10 +37,6 @@ struct RunArgs {
 }
 
 fn main() -> ExitCode {
-    if cfg!(panic = "abort") {
-        print_line("sim has to catch panics: build without --release, or with --profile dist");
-        return ExitCode::from(2);
-    }
     let asked = match parse(std::env::args().skip(1)) {
         Ok(Some(asked)) => asked,
         Ok(None) => return ExitCode::SUCCESS,

@@ -1,5 +1,5 @@
-//! Helpers that the tests of several crates share: access to optional programs and rights, and
-//! waiting for conditions.
+//! Helpers that the tests of several crates share: access to optional programs and rights, free
+//! ports, hosts in network namespaces, and waiting for conditions.
 //!
 //! Some tests need programs of others, or rights that some machines lack. A test requests them with
 //! [`real_program`], [`tool`] or [`namespace`]. If one is missing, the test, or a part of it, does not run,
@@ -9,6 +9,9 @@
 //! installation (`xtask/tests/missing.rs`). If `MAINSTAY_REQUIRE_PEERS` is set, a missing program
 //! is a failure.
 
+mod hosts;
+pub mod own_programs;
+mod ports;
 pub mod signal;
 mod skipped;
 mod soak;
@@ -20,6 +23,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
+pub use hosts::{Hosts, HostsError};
+pub use ports::free_ports;
 pub use skipped::{SkippedTest, last_skipped_tests, skipped_tests};
 pub use soak::{SOAK_VARIABLE, enable_soak, gate_or_soak, go_variables, is_soak};
 pub use temp_path::temp_path;

@@ -62,7 +62,7 @@ impl Etcd {
 
     /// Starts etcd. `name` distinguishes the data directories of different tests.
     fn start_with(program: &str, name: &str, more: &[&str]) -> Etcd {
-        let (port, peer) = mainstay_bench::free_ports();
+        let (port, peer) = mainstay_testing::free_ports();
         let dir = mainstay_testing::temp_path(name);
         let client = format!("http://127.0.0.1:{port}");
         let peer = format!("http://127.0.0.1:{peer}");

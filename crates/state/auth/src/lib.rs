@@ -6,7 +6,7 @@
 //! at apply, including those for invalid ranges. The results must be equal because they decide the
 //! effect of an entry on every member. Stricter rules of our own are checked before a proposal.
 //!
-//! Tokens are not replicated state. The edge handles the parts of an entry that concern tokens.
+//! Tokens are not replicated state. The server handles the parts of an entry that concern tokens.
 
 mod auth;
 mod auth_info;

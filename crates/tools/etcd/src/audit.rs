@@ -7,7 +7,7 @@ use std::time::Duration;
 use mainstay_audit::{AuditLog, Policy, Settings};
 use mainstay_config::AuditConfig;
 use mainstay_grpc::method::METHODS;
-use mainstay_server::HANDSHAKES;
+use mainstay_client_api::HANDSHAKES;
 
 use crate::startup_log;
 

@@ -20,7 +20,7 @@ use mainstay_dial::dns::{Dns, SrvRecord};
 use mainstay_dial::{host_and_port, resolve};
 use mainstay_env_os::StopSignals;
 use mainstay_log::json_strings;
-use mainstay_net::bind_tcp;
+use mainstay_connections::bind_tcp;
 use tokio::net::TcpListener;
 
 use crate::commands::GATEWAY;

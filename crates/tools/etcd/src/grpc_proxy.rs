@@ -15,7 +15,7 @@ use mainstay_config::{Invalid, tls12_suites};
 use mainstay_env_os::StopSignals;
 use mainstay_grpc_proxy::{ConnectionSettings, Listener, Proxy, Resolver, Settings};
 use mainstay_log::{json_strings, level_named};
-use mainstay_net::Keepalive;
+use mainstay_connections::Keepalive;
 use mainstay_tls::{ServerTls, TlsSettings, TlsVersion};
 use signal_hook::consts::SIGTERM;
 use tokio::task::LocalSet;

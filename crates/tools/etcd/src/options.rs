@@ -9,8 +9,8 @@ use mainstay_config::{AutoCompaction, Config, Gate, TlsFiles, Url};
 use mainstay_driver::{Bootstrap, Options};
 use mainstay_log::json_strings;
 use mainstay_membership::Member;
-use mainstay_net::Keepalive;
-use mainstay_server::{Access, Feature, ServerConfig};
+use mainstay_connections::Keepalive;
+use mainstay_client_api::{Access, Feature, ServerConfig};
 use mainstay_tls::{AllowList, ClientTls, Expiry, TlsError, TlsSettings};
 
 /// Timeout of a repair from peers, for a member whose db or log is damaged. The peers may be

@@ -9,7 +9,7 @@ use mainstay_driver::{Driver, Handle, StopReason};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, StopSignals};
 use mainstay_log::json_strings;
 use mainstay_peer::PeerTransport;
-use mainstay_server::{BoundListeners, LocalMember, Login, RunningServer, Server};
+use mainstay_client_api::{BoundListeners, LocalMember, Login, RunningServer, Server};
 use mainstay_tls::Expiry;
 use signal_hook::consts::SIGINT;
 use tokio::sync::watch;

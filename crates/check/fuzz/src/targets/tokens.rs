@@ -11,7 +11,7 @@ use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use bytes::Bytes;
 use mainstay_credentials::{Jwt, SimpleTokens, TokenKind, fingerprint, token_index};
 use mainstay_proto::{Message as _, etcdserverpb as pb, shape};
-use mainstay_server::fuzz_targets;
+use mainstay_client_api::fuzz_targets;
 use mainstay_types::base64;
 use serde_json::Value;
 

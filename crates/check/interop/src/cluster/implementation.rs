@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
-use mainstay_bench::own_programs;
+use mainstay_testing::own_programs;
 
 use crate::{RealProgram, missing, our_program, real_program, tool};
 

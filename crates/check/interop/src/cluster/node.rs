@@ -7,7 +7,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_bench::Hosts;
+use mainstay_testing::Hosts;
 use mainstay_testing::TIMEOUT;
 
 use super::{Implementation, RealVersion};

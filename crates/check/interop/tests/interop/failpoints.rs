@@ -9,7 +9,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use mainstay_bench::own_programs;
+use mainstay_testing::own_programs;
 use mainstay_interop::secrets::Outputs;
 use mainstay_interop::{Folder, Kind, Start, free_ports, our_program};
 use mainstay_testing::{TIMEOUT, pause};

@@ -132,7 +132,7 @@ impl Etcd {
     fn new(test: &str) -> Option<Etcd> {
         let binary = real_program(RealProgram::Etcd)?;
         let data = mainstay_testing::temp_path(test);
-        let ports = mainstay_bench::free_ports();
+        let ports = mainstay_testing::free_ports();
         Some(Etcd { binary, data, ports, running: None })
     }
 

@@ -9,7 +9,7 @@ use mainstay_testing::{RealProgram, real_program};
 
 /// Returns addresses whose ports were free a moment ago.
 fn free_addresses(count: usize) -> Vec<String> {
-    (0..count).map(|_| format!("127.0.0.1:{}", mainstay_bench::free_ports().0)).collect()
+    (0..count).map(|_| format!("127.0.0.1:{}", mainstay_testing::free_ports().0)).collect()
 }
 
 fn flags(folder: &Folder, n: usize, peers: &[String]) -> Vec<String> {

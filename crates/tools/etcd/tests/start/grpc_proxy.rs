@@ -32,7 +32,7 @@ fn the_proxy_encrypts_on_both_sides_and_acts_as_no_user() {
     let member = Program::start(command);
     let endpoint = member.client_url();
 
-    let port = mainstay_bench::free_ports().0;
+    let port = mainstay_testing::free_ports().0;
     let proxy = |name: &str| {
         let mut command = ours();
         command

@@ -31,7 +31,7 @@ fn a_refusal_follows_the_flag_and_shows_in_log_and_metrics() {
 
 #[test]
 fn the_proxy_keeps_a_connection_without_a_call() {
-    let address = format!("127.0.0.1:{}", mainstay_bench::free_ports().0);
+    let address = format!("127.0.0.1:{}", mainstay_testing::free_ports().0);
     let mut command = ours();
     command.args(["grpc-proxy", "start", "--endpoints=127.0.0.1:1", "--limits=header-seconds=1"]);
     command.arg(format!("--listen-addr={address}"));

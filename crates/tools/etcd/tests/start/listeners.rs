@@ -258,7 +258,7 @@ fn http_and_https_share_a_port() {
     let folder = Folder::new();
     let pki = Pki::new(&folder);
     // Both URLs have to name the port, so the test selects one first.
-    let port = mainstay_bench::free_ports().0;
+    let port = mainstay_testing::free_ports().0;
     let (plain, secure) = (format!("http://127.0.0.1:{port}"), format!("https://127.0.0.1:{port}"));
     let mut command = ours();
     command.arg("--name=m1").arg(format!("--data-dir={}", folder.at("data"))).args([

@@ -222,7 +222,7 @@ fn a_revoked_member_is_cut_off() {
         params.serial_number = Some(SerialNumber::from_slice(&[0x99, 7, 7]));
     });
     pki.revoke("list.crl", &[]);
-    let (first, second) = mainstay_bench::free_ports();
+    let (first, second) = mainstay_testing::free_ports();
     let peers = [first, second].map(|port| format!("127.0.0.1:{port}"));
     let begin = |n: usize| {
         let cert = ["peer", "peer2"][n];

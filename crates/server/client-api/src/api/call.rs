@@ -1,0 +1,85 @@
+//! One call: its method, its metadata, and the client that made it.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use http::HeaderMap;
+use mainstay_grpc::method::Method;
+use mainstay_grpc::{Status, errors};
+use mainstay_connections::{Admission, CancelToken, MessageReservation};
+
+use super::response_budget::ResponseReservation;
+
+/// The client at the other end of a connection.
+#[derive(Debug, Default)]
+pub struct ClientConn {
+    /// Remote address for the log. Empty on a unix socket.
+    pub address: String,
+    /// Whether the connection is encrypted.
+    pub tls: bool,
+    /// Common name of the client's certificate. `None` unless `--client-cert-auth` makes the common
+    /// name a user name.
+    pub common_name: Option<String>,
+    /// Closes the connection.
+    pub(crate) cancel: CancelToken,
+    /// Limits of the connection. `None` for a client inside the server.
+    pub(crate) admission: Option<Rc<Admission>>,
+}
+
+impl ClientConn {
+    /// Returns an empty reservation for the messages of one call.
+    pub(crate) fn reservation(&self) -> MessageReservation {
+        self.admission.clone().map(MessageReservation::new).unwrap_or_default()
+    }
+}
+
+/// A call being served.
+pub struct Call {
+    /// Row in the table of methods.
+    pub method: &'static Method,
+    /// Metadata: the headers of the request.
+    pub metadata: HeaderMap,
+    /// The client that made the call.
+    pub client: Rc<ClientConn>,
+    /// Time that the client waits, counted from the arrival of the call.
+    pub timeout: Option<Duration>,
+    /// Memory reserved for the response, held until the response is sent.
+    pub(crate) reservation: Cell<Option<ResponseReservation>>,
+}
+
+impl Call {
+    /// Returns whether the client prefers an error to an answer while there is no leader
+    /// (`hasleader: true`).
+    pub fn requires_leader(&self) -> bool {
+        self.metadata.get("hasleader").is_some_and(|value| value == "true")
+    }
+
+    /// Returns the auth token: `token`, else `authorization`, without a leading `Bearer `. A value
+    /// that is not text counts as an empty token, which no user has.
+    pub fn token(&self) -> Option<&str> {
+        let value = self.metadata.get("token").or_else(|| self.metadata.get("authorization"))?;
+        let text = value.to_str().unwrap_or_default();
+        Some(text.strip_prefix("Bearer ").unwrap_or(text))
+    }
+
+    /// Returns the common name in the certificate of the connection. Calls over the JSON gateway
+    /// have none, because the certificate may be that of a proxy (CVE-2018-16886).
+    pub fn common_name(&self) -> Option<&str> {
+        if self.metadata.contains_key("grpcgateway-accept") {
+            return None;
+        }
+        self.client.common_name.as_deref()
+    }
+
+    /// Returns the client's API version (`client-api-version`), or `unknown` if the header is
+    /// missing.
+    ///
+    /// # Errors
+    /// `etcdserver: invalid client api version` when it is not UTF-8.
+    pub fn client_api_version(&self) -> Result<&str, Status> {
+        let Some(value) = self.metadata.get("client-api-version") else { return Ok("unknown") };
+        std::str::from_utf8(value.as_bytes())
+            .map_err(|_| errors::INVALID_CLIENT_API_VERSION.status())
+    }
+}

@@ -1,0 +1,224 @@
+//! Memory budget for large responses, shared by all shards.
+//!
+//! A response is built completely before it is sent, and then stays in memory until its client has
+//! read it. So each large response reserves its bytes before it is built. A call without a
+//! reservation waits. While calls wait, connections that have read next to nothing for 30
+//! seconds are closed. Small responses, which are nearly all, need no reservation.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mainstay_connections::CancelToken;
+use mainstay_protection::Limit;
+use mainstay_types::limits::{
+    LARGE_RESPONSE_BYTES, LARGE_RESPONSES_BYTES_MAX, SLOW_READER_BYTES_MIN,
+};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+/// Interval at which a waiting call closes the connections of slow readers.
+const SLOW_READER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The budget. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct ResponseBudget(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    max: usize,
+    state: Mutex<State>,
+    /// Held by the call whose turn it is to reserve.
+    line: tokio::sync::Mutex<()>,
+    /// Notified when a reservation is returned.
+    freed: Notify,
+    /// Limits how many large responses are built at the same time.
+    build_permits: Arc<Semaphore>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    taken: usize,
+    /// Reservations by number, so in the order in which they were made.
+    large: BTreeMap<u64, LargeResponse>,
+    next: u64,
+}
+
+#[derive(Debug)]
+struct LargeResponse {
+    /// The last progress of the reader, and the written bytes of its connection at that time. `None`
+    /// while the response is built.
+    progress: Option<(Instant, u64)>,
+    bytes: usize,
+    cancel: CancelToken,
+}
+
+/// Reservation for one response. Dropped, and so returned, with the last byte of the response.
+#[derive(Debug)]
+pub(crate) struct ResponseReservation {
+    budget: ResponseBudget,
+    number: u64,
+}
+
+impl Default for ResponseBudget {
+    fn default() -> ResponseBudget {
+        ResponseBudget::new(LARGE_RESPONSES_BYTES_MAX)
+    }
+}
+
+/// Number of large responses that are built at the same time: one less than there are cores.
+fn builds_max() -> usize {
+    std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1).max(1)
+}
+
+impl ResponseBudget {
+    fn new(max: usize) -> ResponseBudget {
+        let turns = Arc::new(Semaphore::new(builds_max()));
+        ResponseBudget(Arc::new(Inner {
+            max,
+            state: Mutex::default(),
+            line: tokio::sync::Mutex::new(()),
+            freed: Notify::new(),
+            build_permits: turns,
+        }))
+    }
+
+    /// Waits for permission to build a large response, which lasts until the permit is dropped. One
+    /// core stays free for small requests.
+    pub(crate) async fn build_permit(&self) -> Option<OwnedSemaphorePermit> {
+        // The semaphore is never closed. If it were, no call would have to wait.
+        Arc::clone(&self.0.build_permits).acquire_owned().await.ok()
+    }
+
+    /// Waits until about `bytes` are reserved for a response on the connection of `cancel_token`.
+    /// Returns `None` for a small response.
+    pub(crate) async fn reserve(
+        &self,
+        bytes: usize,
+        cancel_token: &CancelToken,
+    ) -> Option<ResponseReservation> {
+        if bytes < LARGE_RESPONSE_BYTES {
+            return None;
+        }
+        // Only the first waiter tries, so that smaller responses cannot overtake it for ever.
+        let _first = self.0.line.lock().await;
+        loop {
+            let freed = self.0.freed.notified();
+            if let Some(keep) = self.try_reserve(bytes, cancel_token) {
+                return Some(keep);
+            }
+            // The budget is checked again after a notification and after a timeout.
+            let _ = tokio::time::timeout(SLOW_READER_CHECK_INTERVAL, freed).await;
+            self.cancel_slow_readers();
+        }
+    }
+
+    /// Reserves memory for a response that is already built, and larger than estimated. Ignores the
+    /// limit.
+    pub(crate) fn reserve_unchecked(
+        &self,
+        bytes: usize,
+        cancel_token: &CancelToken,
+    ) -> Option<ResponseReservation> {
+        let keep = (bytes >= LARGE_RESPONSE_BYTES).then(|| self.put(bytes, cancel_token));
+        keep.inspect(|keep| keep.resize(bytes))
+    }
+
+    /// Reserves `bytes` if they fit. A response larger than the whole budget is admitted when no
+    /// other one is in memory.
+    fn try_reserve(&self, bytes: usize, cancel_token: &CancelToken) -> Option<ResponseReservation> {
+        let taken = self.0.state.lock().taken;
+        let fits = taken == 0 || taken.saturating_add(bytes) <= self.0.max;
+        fits.then(|| self.put(bytes, cancel_token))
+    }
+
+    fn put(&self, bytes: usize, cancel_token: &CancelToken) -> ResponseReservation {
+        let mut state = self.0.state.lock();
+        let number = state.next;
+        state.next += 1;
+        state.taken += bytes;
+        let large = LargeResponse { progress: None, bytes, cancel: cancel_token.clone() };
+        state.large.insert(number, large);
+        ResponseReservation { budget: self.clone(), number }
+    }
+
+    fn cancel_slow_readers(&self) {
+        for large in self.0.state.lock().large.values_mut() {
+            let Some((since, before)) = large.progress else { continue };
+            let written = large.cancel.written();
+            if written - before >= SLOW_READER_BYTES_MIN {
+                large.progress = Some((Instant::now(), written));
+            } else if since.elapsed() >= Limit::SlowReaderSeconds.time()
+                && !large.cancel.is_cancelled()
+            {
+                Limit::SlowReaderSeconds.refuse("");
+                large.cancel.cancel();
+            }
+        }
+    }
+}
+
+impl ResponseReservation {
+    /// Corrects the reservation to the final size of the response, which the client has to read
+    /// from now on.
+    pub(crate) fn resize(&self, bytes: usize) {
+        let mut state = self.budget.0.state.lock();
+        let Some(large) = state.large.get_mut(&self.number) else { return };
+        large.progress = Some((Instant::now(), large.cancel.written()));
+        let before = std::mem::replace(&mut large.bytes, bytes);
+        state.taken = state.taken - before + bytes;
+    }
+}
+
+impl Drop for ResponseReservation {
+    fn drop(&mut self) {
+        let mut state = self.budget.0.state.lock();
+        if let Some(large) = state.large.remove(&self.number) {
+            state.taken -= large.bytes;
+        }
+        drop(state);
+        self.budget.0.freed.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    const BIG: usize = 10 * LARGE_RESPONSE_BYTES;
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn large_responses_wait_for_memory_in_their_order() {
+        let (answers, cancel_token) = (ResponseBudget::new(BIG), CancelToken::default());
+        let room = |bytes| answers.reserve(bytes, &cancel_token);
+        assert!(room(1).await.is_none());
+        let alone = room(3 * BIG).await.expect("large");
+        alone.resize(BIG / 2);
+        let (mut next, mut small) = (Box::pin(room(BIG)), Box::pin(room(BIG / 2)));
+        assert!(next.as_mut().now_or_never().is_none());
+        assert!(small.as_mut().now_or_never().is_none(), "it fits, but came later");
+        drop(alone);
+        drop(next.await.expect("large"));
+        drop(small.await.expect("large"));
+        let state = answers.0.state.lock();
+        assert_eq!((state.taken, state.large.len()), (0, 0));
+    }
+
+    #[test]
+    fn slow_links_stay_open_while_they_read() {
+        let answers = ResponseBudget::new(BIG);
+        let [silent, slow, unbuilt] = std::array::from_fn(|_| CancelToken::default());
+        let _built = [&silent, &slow].map(|token| answers.reserve_unchecked(BIG / 4, token));
+        let _unbuilt = answers.try_reserve(BIG / 4, &unbuilt).expect("room");
+        for (since, _) in
+            answers.0.state.lock().large.values_mut().flat_map(|one| &mut one.progress)
+        {
+            *since = since.checked_sub(Limit::SlowReaderSeconds.time()).expect("a longer uptime");
+        }
+        slow.count_written(SLOW_READER_BYTES_MIN as usize);
+        answers.cancel_slow_readers();
+        assert_eq!([silent, slow, unbuilt].map(|one| one.is_cancelled()), [true, false, false]);
+    }
+}

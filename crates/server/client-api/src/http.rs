@@ -1,0 +1,125 @@
+//! The HTTP endpoints besides gRPC, for each kind of listener.
+
+mod access;
+mod health;
+mod peer;
+pub(crate) mod request;
+pub(crate) mod response;
+pub(crate) mod time;
+pub(crate) mod upgrade;
+mod vars;
+
+use std::sync::Arc;
+
+use http::{Method, Response, StatusCode};
+use mainstay_connections::ListenerKind;
+use mainstay_types::ETCD_VERSION;
+
+use self::request::HttpRequest;
+use self::response::{error, not_found, only_get, with_type};
+use crate::gateway::{self, Gateway};
+use crate::grpc::Body;
+use crate::member::{DISK_IS_FULL, MemberApi};
+use crate::metrics::Registry;
+use crate::services::Services;
+use crate::v2::V2;
+
+pub use access::Access;
+
+/// State of the endpoints. One per shard, cheap to clone.
+pub(crate) struct Http<M> {
+    pub(crate) member: M,
+    pub(crate) access: Arc<Access>,
+    pub(crate) registry: Arc<Registry>,
+    /// `None` if turned off (`--enable-grpc-gateway`).
+    pub(crate) gateway: Option<Gateway<Services<M>>>,
+    /// Present only with `--enable-v2`.
+    pub(crate) v2: Option<V2<Services<M>>>,
+}
+
+/// Answers a request.
+pub(crate) async fn handle<M: MemberApi>(http: &Http<M>, mut asked: HttpRequest) -> Response<Body> {
+    match asked.listener {
+        ListenerKind::Client | ListenerKind::ClientHttp => {
+            if let Some(refusal) = http.access.check_host(&asked) {
+                return refusal;
+            }
+            if let Some(refusal) = refuse_certificate(http, &asked) {
+                return refusal;
+            }
+            let mut response = if asked.request.method() == Method::OPTIONS {
+                Response::new(Body::Empty)
+            } else {
+                handle_client(http, &mut asked).await
+            };
+            http.access.allow_origin(&asked, response.headers_mut());
+            response
+        }
+        ListenerKind::Metrics => metrics_and_health(http, &asked).await.unwrap_or_else(not_found),
+        ListenerKind::Peer => peer::handle(http, asked).await,
+        ListenerKind::ClientGrpc => not_found(),
+    }
+}
+
+/// Refuses gateway requests of clients with a certificate while authentication is on. The gateway
+/// ignores certificates, so the client would get other permissions than it expects.
+fn refuse_certificate<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Option<Response<Body>> {
+    asked.client.common_name.as_ref().filter(|name| !name.is_empty())?;
+    http.gateway.as_ref()?;
+    gateway::gateway_path(asked.path())?;
+    let text = "CommonName of client sending a request against gateway will be ignored and not \
+                used as expected";
+    http.member.auth_enabled().then(|| error(StatusCode::BAD_REQUEST, text))
+}
+
+async fn handle_client<M: MemberApi>(http: &Http<M>, asked: &mut HttpRequest) -> Response<Body> {
+    let is_call = gateway::gateway_path(asked.path()).is_some() || asked.path().starts_with("/v2/");
+    if is_call && *http.member.out_of_service().borrow() {
+        return error(StatusCode::SERVICE_UNAVAILABLE, DISK_IS_FULL);
+    }
+    if let Some(gateway) = &http.gateway
+        && let Some(path) = gateway::gateway_path(asked.path())
+    {
+        // Boxed, because the future for every other endpoint would otherwise be as large as this
+        // one.
+        return Box::pin(gateway.handle(asked, &path)).await;
+    }
+    if let Some(v2) = &http.v2
+        && asked.path().starts_with("/v2/")
+    {
+        return Box::pin(v2.handle(&http.member, asked)).await;
+    }
+    match asked.path() {
+        "/version" => version(http, asked),
+        "/debug/vars" => vars::handle(http, asked),
+        _ => metrics_and_health(http, asked).await.unwrap_or_else(not_found),
+    }
+}
+
+async fn metrics_and_health<M: MemberApi>(
+    http: &Http<M>,
+    asked: &HttpRequest,
+) -> Option<Response<Body>> {
+    if asked.path() == "/metrics" {
+        let text = http.registry.text(&http.member).await;
+        let kind = "text/plain; version=0.0.4; charset=utf-8";
+        return Some(with_type(kind, text));
+    }
+    health::handle(http, asked).await
+}
+
+/// Answers `/version`, on client and peer listeners.
+fn version<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<Body> {
+    if let Some(refusal) = only_get(asked) {
+        return refusal;
+    }
+    let shown = |version: Option<mainstay_types::Version>, none: &str| {
+        version.map_or_else(|| none.to_owned(), |version| version.to_string())
+    };
+    let cluster = shown(http.member.cluster_version(), "not_decided");
+    let storage = shown(http.member.storage_version(), "unknown");
+    let body = format!(
+        r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{cluster}","storage":"{storage}"}}"#
+    );
+    with_type("application/json", body)
+}

@@ -1,0 +1,34 @@
+//! Resources of one shard.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_connections::{FairQueue, InFlightCount, Keepalive, RaftHttpHandler, Shutdown};
+
+use super::out_of_service::ServicePeriod;
+use crate::http::Http;
+use crate::metrics::grpc::GrpcCounters;
+use crate::services::Services;
+
+/// Resources of a shard that its connections use.
+pub(crate) struct ShardContext<M> {
+    pub(crate) services: Services<M>,
+    pub(crate) http: Http<M>,
+    pub(crate) counters: Rc<GrpcCounters>,
+    /// Maximum length of one request message in bytes.
+    pub(crate) message_bytes: usize,
+    pub(crate) max_concurrent_streams: u32,
+    pub(crate) keepalive: Keepalive,
+    pub(crate) header_timeout: Duration,
+    pub(crate) drain_timeout: Duration,
+    pub(crate) shutdown: Shutdown,
+    pub(crate) service: ServicePeriod,
+    /// Handler for raft's paths. `None` in a server without peers.
+    pub(crate) raft: Option<Arc<dyn RaftHttpHandler>>,
+    pub(crate) raft_responses: InFlightCount,
+    /// Fair queue for reads from untrusted connections.
+    pub(crate) untrusted_reads: FairQueue,
+    /// Fair queue for new streaming calls.
+    pub(crate) new_streams: FairQueue,
+}

@@ -1,0 +1,450 @@
+//! etcd's gRPC services, which decode requests, call the [`MemberApi`] and encode responses.
+//!
+//! This module does the checks for all calls, in etcd's order: calls that a learner may serve, the
+//! client's `client-api-version`, and whether a leader is required. Then one exhaustive match finds
+//! the service.
+
+mod auth;
+mod cluster;
+mod codec;
+mod election;
+pub(crate) mod forward_to_leader;
+mod health;
+pub(crate) mod internal_client;
+mod kv;
+mod lease;
+mod lock;
+mod maintenance;
+mod peer_urls;
+mod range;
+mod upgrade;
+mod wait_queue;
+mod waiting_reads;
+
+use std::cell::RefCell;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use http::HeaderValue;
+use mainstay_audit::AuditLog;
+use mainstay_grpc::method::Rpc;
+use mainstay_grpc::{Code, Status, errors};
+use mainstay_connections::Shutdown;
+use mainstay_proto::etcdserverpb::ResponseHeader;
+use mainstay_types::MemberId;
+
+use crate::api::{Call, RequestMessages, ResponseBudget, ResponseSink};
+use crate::audit::{FirstMessageTap, PendingRecord};
+use crate::authz::{self, Authorized, Caller, StreamAuth};
+use crate::grpc::Service;
+use crate::member::MemberApi;
+use crate::metrics::{Registry, VersionCalls};
+use waiting_reads::WaitingReads;
+
+/// All services of one shard. Cheap to clone, and bound to its thread.
+pub(crate) struct Services<M>(Rc<Inner<M>>);
+
+struct Inner<M> {
+    member: M,
+    registry: Arc<Registry>,
+    shutdown: Shutdown,
+    /// Duration above which unary calls are logged (`--warning-unary-request-duration`).
+    slow_threshold: Duration,
+    /// The audit log, if it is on.
+    audit_log: Option<AuditLog>,
+    /// Memory budget for large responses.
+    response_budget: ResponseBudget,
+    waiting_reads: WaitingReads,
+    /// API version of the last caller, and its counters.
+    last_client: RefCell<Option<(Option<HeaderValue>, Arc<VersionCalls>)>>,
+}
+
+impl<M> Clone for Services<M> {
+    fn clone(&self) -> Services<M> {
+        Services(Rc::clone(&self.0))
+    }
+}
+
+/// Number of election timeouts without a leader after which a streaming call with `hasleader` ends
+/// (etcd, `maxNoLeaderCnt`).
+const NO_LEADER_ROUNDS: u32 = 3;
+
+impl<M: MemberApi> Services<M> {
+    pub(crate) fn new(
+        member: M,
+        registry: Arc<Registry>,
+        stop: Shutdown,
+        slow: Duration,
+        audit_log: Option<AuditLog>,
+        answers: ResponseBudget,
+    ) -> Services<M> {
+        let last_client = RefCell::new(None);
+        Services(Rc::new(Inner {
+            member,
+            registry,
+            shutdown: stop,
+            slow_threshold: slow,
+            audit_log,
+            response_budget: answers,
+            waiting_reads: WaitingReads::default(),
+            last_client,
+        }))
+    }
+
+    fn member(&self) -> &M {
+        &self.0.member
+    }
+
+    fn registry(&self) -> &Registry {
+        &self.0.registry
+    }
+
+    /// Checks a call before its message is decoded. Returns the authenticated caller.
+    async fn check_call(
+        &self,
+        call: &Call,
+        unary: bool,
+        pending_record: &mut Option<PendingRecord>,
+    ) -> Result<Caller, Status> {
+        let raft_status = self.member().raft_status();
+        if raft_status.learner {
+            let allowed = match call.method.rpc {
+                Rpc::Snapshot | Rpc::Status => true,
+                // Learners serve serializable reads. The handler refuses others.
+                Rpc::Range => true,
+                _ => false,
+            };
+            if !allowed {
+                return Err(errors::NOT_SUPPORTED_FOR_LEARNER.status());
+            }
+        }
+        let calls = self.version_counters(call)?;
+        if unary {
+            calls.unary.inc()
+        } else {
+            calls.stream.inc()
+        }
+        if raft_status.leader == MemberId::NONE && call.requires_leader() {
+            return Err(errors::NO_LEADER.status());
+        }
+        let caller = authz::authenticate(self.member(), call).await?;
+        if let Some(pending_record) = pending_record {
+            pending_record.set_caller(&caller);
+        }
+        authz::authorize_call(self.member(), call, &caller).await?;
+        Ok(caller)
+    }
+
+    /// Returns the request as [`Authorized`] if the caller may make it.
+    async fn authorize<T: authz::AccessRule>(
+        &self,
+        caller: &Caller,
+        request: T,
+    ) -> Result<Authorized<T>, Status> {
+        authz::authorize(self.member(), caller, request).await
+    }
+
+    /// Checks after a read that the caller may still see the result.
+    fn recheck<T>(&self, permitted: &Authorized<T>) -> Result<(), Status> {
+        permitted.recheck(self.member().auth_enabled(), || self.member().auth().revision())
+    }
+
+    /// Returns the counters for the caller's API version. Caches the last one, because most callers
+    /// of a shard use the same version.
+    fn version_counters(&self, call: &Call) -> Result<Arc<VersionCalls>, Status> {
+        let named = call.metadata.get("client-api-version");
+        if let Some((last, calls)) = &*self.0.last_client.borrow()
+            && last.as_ref() == named
+        {
+            return Ok(Arc::clone(calls));
+        }
+        let calls = self.registry().clients.of(call.client_api_version()?);
+        *self.0.last_client.borrow_mut() = Some((named.cloned(), Arc::clone(&calls)));
+        Ok(calls)
+    }
+
+    /// Returns a header with the store's current revision.
+    fn header(&self) -> ResponseHeader {
+        self.header_at(self.member().revision())
+    }
+
+    fn header_at(&self, revision: i64) -> ResponseHeader {
+        let identity = self.member().identity();
+        ResponseHeader {
+            cluster_id: identity.cluster.0,
+            member_id: identity.member.0,
+            revision,
+            raft_term: self.member().raft_status().term.0,
+        }
+    }
+
+    /// Returns the header for an applied request. If the request has not set a revision, uses the
+    /// current one.
+    fn complete_header(&self, applied: Option<ResponseHeader>) -> Option<ResponseHeader> {
+        Some(match applied.map_or(0, |header| header.revision) {
+            0 => self.header(),
+            revision => self.header_at(revision),
+        })
+    }
+
+    /// Dispatches less frequent calls. The caller boxes this future, so that frequent calls take
+    /// less memory.
+    async fn dispatch_rare(
+        &self,
+        caller: &Caller,
+        call: &Call,
+        request: Bytes,
+        out: &mut BytesMut,
+    ) -> Result<(), Status> {
+        match call.method.rpc {
+            Rpc::Compact => self.compact(caller, request, out).await,
+            Rpc::LeaseGrant => self.lease_grant(caller, request, out).await,
+            Rpc::LeaseRevoke => self.lease_revoke(caller, request, out).await,
+            Rpc::LeaseTimeToLive => self.lease_time_to_live(caller, request, out).await,
+            Rpc::LeaseLeases => self.lease_leases(caller, out).await,
+            Rpc::MemberList => self.member_list(caller, request, out).await,
+            Rpc::MemberAdd => self.member_add(caller, request, out).await,
+            Rpc::MemberRemove => self.member_remove(caller, request, out).await,
+            Rpc::MemberUpdate => self.member_update(caller, request, out).await,
+            Rpc::MemberPromote => self.member_promote(caller, request, out).await,
+            Rpc::Alarm => self.alarm(caller, request, out).await,
+            Rpc::Status => self.status(caller, out).await,
+            Rpc::Defragment => self.defragment(caller, out).await,
+            Rpc::Hash => self.hash(caller, out).await,
+            Rpc::HashKv => self.hash_kv(caller, request, out).await,
+            Rpc::MoveLeader => self.move_leader(caller, request, out).await,
+            Rpc::Downgrade => self.downgrade(caller, request, out).await,
+            Rpc::UpgradeStatus => self.upgrade_status(caller, request, out).await,
+            Rpc::UpgradeFinalize => self.upgrade_finalize(caller, request, out).await,
+            Rpc::Authenticate => self.authenticate(call, request, out).await,
+            Rpc::AuthStatus
+            | Rpc::AuthEnable
+            | Rpc::AuthDisable
+            | Rpc::UserAdd
+            | Rpc::UserGet
+            | Rpc::UserList
+            | Rpc::UserDelete
+            | Rpc::UserChangePassword
+            | Rpc::UserGrantRole
+            | Rpc::UserRevokeRole
+            | Rpc::RoleAdd
+            | Rpc::RoleGet
+            | Rpc::RoleList
+            | Rpc::RoleDelete
+            | Rpc::RoleGrantPermission
+            | Rpc::RoleRevokePermission => {
+                self.auth_call(caller, call.method.rpc, request, out).await
+            }
+            Rpc::Lock => self.lock(call, request, out).await,
+            Rpc::Unlock => self.unlock(call, request, out).await,
+            Rpc::Campaign => self.campaign(call, request, out).await,
+            Rpc::Proclaim => self.proclaim(call, request, out).await,
+            Rpc::Leader => self.leader(call, request, out).await,
+            Rpc::Resign => self.resign(call, request, out).await,
+            Rpc::HealthCheck => health::check(&self.registry().serving, request, out),
+            Rpc::HealthList => health::list(&self.registry().serving, out),
+            // Calls that are dispatched elsewhere, or are not unary.
+            Rpc::Range
+            | Rpc::Put
+            | Rpc::DeleteRange
+            | Rpc::Txn
+            | Rpc::RangeStream
+            | Rpc::Watch
+            | Rpc::LeaseKeepAlive
+            | Rpc::Snapshot
+            | Rpc::Observe
+            | Rpc::HealthWatch => Err(Status::internal("routed to the wrong place")),
+        }
+    }
+
+    fn dispatch_stream<R, W>(
+        self,
+        caller: Caller,
+        call: Box<Call>,
+        requests: R,
+        responses: W,
+    ) -> Pin<Box<dyn Future<Output = Result<(), Status>>>>
+    where
+        R: RequestMessages,
+        W: ResponseSink,
+    {
+        let rpc = call.method.rpc;
+        if rpc == Rpc::Observe {
+            return Box::pin(async move { self.observe(&call, requests, responses).await });
+        }
+        let audit_log = self.0.audit_log.clone();
+        let session = || StreamAuth::new(self.member().clone(), call, caller.clone(), audit_log);
+        // Each future is boxed on its own. One box for all of them would have the size of the
+        // largest.
+        match rpc {
+            Rpc::Watch => {
+                let session = session();
+                Box::pin(async move { self.member().watch(session, requests, responses).await })
+            }
+            Rpc::LeaseKeepAlive => {
+                let session = session();
+                Box::pin(async move { self.lease_keep_alive(session, requests, responses).await })
+            }
+            Rpc::RangeStream => {
+                Box::pin(async move { self.range_stream(&caller, requests, responses).await })
+            }
+            Rpc::Snapshot => {
+                Box::pin(async move { self.snapshot_while_root(&caller, responses).await })
+            }
+            Rpc::HealthWatch => Box::pin(async move {
+                health::watch(&self.registry().serving, requests, responses).await
+            }),
+            _ => Box::pin(std::future::ready(Err(Status::internal("routed to the wrong place")))),
+        }
+    }
+
+    /// Sends a snapshot. Sending takes long, so the stream ends if its caller loses the permission.
+    async fn snapshot_while_root(
+        &self,
+        caller: &Caller,
+        responses: impl ResponseSink,
+    ) -> Result<(), Status> {
+        let member = self.member().clone();
+        let is_root = |caller: &Caller| self.member().auth().check_admin(caller.identity());
+        tokio::select! {
+            biased;
+            status = authz::until_access_lost(member, caller.clone(), is_root) => Err(status),
+            result = self.snapshot(caller, responses) => result,
+        }
+    }
+
+    /// Waits until the server shuts down, and returns the status for its callers.
+    fn until_shutdown(&self) -> impl Future<Output = Status> + use<M> {
+        let stop = self.0.shutdown.clone();
+        async move {
+            stop.wait().await;
+            errors::STOPPED.status()
+        }
+    }
+
+    /// Waits until there was no leader for [`NO_LEADER_ROUNDS`] election timeouts.
+    async fn until_leader_lost(&self) {
+        let mut rounds = 0;
+        while rounds < NO_LEADER_ROUNDS {
+            tokio::time::sleep(self.member().settings().election_timeout).await;
+            let leaderless = self.member().raft_status().leader == MemberId::NONE;
+            rounds = if leaderless { rounds + 1 } else { 0 };
+        }
+    }
+
+    /// Counts a stream that ended because a message of its client could not be decoded.
+    fn count_unreadable(&self, rpc: Rpc, result: Result<(), Status>) -> Result<(), Status> {
+        let [watch, keep_alive] = &self.registry().stream_failures;
+        let unreadable = matches!(&result, Err(status) if status.code == Code::Internal);
+        match rpc {
+            Rpc::Watch if unreadable => watch.1.inc(),
+            Rpc::LeaseKeepAlive if unreadable => keep_alive.1.inc(),
+            _ => {}
+        }
+        result
+    }
+
+    /// Logs a slow call with etcd's message, which operators search for.
+    fn log_slow_call(&self, call: &Call, start: Instant, request: usize, response: usize) {
+        let spent = start.elapsed();
+        if spent > self.0.slow_threshold {
+            tracing::warn!(
+                time_spent = ?spent,
+                remote = call.client.address,
+                response_type = call.method.path,
+                request_size = request,
+                response_size = response,
+                "request stats"
+            );
+        }
+    }
+}
+
+impl<M: MemberApi> Service for Services<M> {
+    async fn unary(&self, call: &Call, request: Bytes, out: &mut BytesMut) -> Result<(), Status> {
+        let mut pending_record =
+            PendingRecord::start(self.0.audit_log.as_ref(), call, Some(&request)).await;
+        let before = out.len();
+        let result = match self.check_call(call, true, &mut pending_record).await {
+            Ok(caller) => self.dispatch_unary(&caller, call, request, out).await,
+            Err(status) => Err(status),
+        };
+        if let Some(pending_record) = pending_record {
+            pending_record
+                .end(result.as_ref().copied(), out.get(before..).unwrap_or_default())
+                .await;
+        }
+        result
+    }
+
+    async fn stream<R, W>(self, call: Box<Call>, requests: R, responses: W) -> Result<(), Status>
+    where
+        R: RequestMessages,
+        W: ResponseSink,
+    {
+        let mut pending_record = PendingRecord::start(self.0.audit_log.as_ref(), &call, None).await;
+        let result = match self.check_call(&call, false, &mut pending_record).await {
+            Ok(caller) => {
+                if matches!(call.method.rpc, Rpc::Watch | Rpc::LeaseKeepAlive) {
+                    pending_record.take().into_iter().for_each(PendingRecord::discard);
+                }
+                let requests = FirstMessageTap::new(requests, pending_record.as_ref());
+                self.serve_stream(caller, call, requests, responses).await
+            }
+            Err(status) => Err(status),
+        };
+        if let Some(pending_record) = pending_record {
+            pending_record.end(result.as_ref().copied(), &[]).await;
+        }
+        result
+    }
+}
+
+impl<M: MemberApi> Services<M> {
+    /// Serves a unary call of an authorized caller.
+    async fn dispatch_unary(
+        &self,
+        caller: &Caller,
+        call: &Call,
+        request: Bytes,
+        out: &mut BytesMut,
+    ) -> Result<(), Status> {
+        let start = Instant::now();
+        let (size, before) = (request.len(), out.len());
+        let result = match call.method.rpc {
+            Rpc::Range => self.range(caller, call, request, out, start).await,
+            Rpc::Put => self.put(caller, request, out, start).await,
+            Rpc::Txn => Box::pin(self.txn(caller, request, out, start)).await,
+            Rpc::DeleteRange => Box::pin(self.delete_range(caller, request, out, start)).await,
+            _ => Box::pin(self.dispatch_rare(caller, call, request, out)).await,
+        };
+        self.log_slow_call(call, start, size, out.len().saturating_sub(before));
+        result
+    }
+
+    /// Serves a stream of an authorized caller.
+    async fn serve_stream<R, W>(
+        self,
+        caller: Caller,
+        call: Box<Call>,
+        requests: R,
+        responses: W,
+    ) -> Result<(), Status>
+    where
+        R: RequestMessages,
+        W: ResponseSink,
+    {
+        let requires_leader = call.requires_leader();
+        let (this, rpc) = (self.clone(), call.method.rpc);
+        let serving = self.dispatch_stream(caller, call, requests, responses);
+        tokio::select! {
+            biased;
+            result = serving => this.count_unreadable(rpc, result),
+            () = this.0.shutdown.wait() => Err(errors::STOPPED.status()),
+            () = this.until_leader_lost(), if requires_leader => Err(errors::NO_LEADER.status()),
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Listeners and client connections.
+
+use std::convert::Infallible;
+use std::future::{Future, poll_fn};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use mainstay_dial::{TCP_KEEPALIVE, set_tcp_options};
+use mainstay_connections::{
+    Http1, Keepalive, Protocol, Rewind, connection_permit, drain_body, serve_http1,
+};
+use mainstay_protection::Limit;
+use mainstay_tls::{ServerTls, run_until_revoked};
+use mainstay_types::limits::{CONNECTION_WINDOW_BYTES, RESERVED_FDS, STREAMS_PER_CONNECTION_MAX};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::task::spawn_local;
+
+use crate::Proxy;
+use crate::grpc::Body;
+use crate::upstream::LocalExecutor;
+
+/// Timeout for closing an encrypted connection.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause after the system refused to accept a connection.
+const REFUSED_PAUSE: Duration = Duration::from_millis(100);
+/// Interval at which the certificate files are checked for changes.
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Socket that accepts clients.
+pub struct Listener {
+    /// The bound socket.
+    pub socket: TcpListener,
+    /// TLS configuration; `None` for plain text.
+    pub tls: Option<Rc<ServerTls>>,
+    /// Whether the listener serves only health and metrics, and no calls.
+    pub metrics_only: bool,
+}
+
+/// Settings for client connections.
+#[derive(Clone, Copy, Debug)]
+pub struct ConnectionSettings {
+    /// `--grpc-keepalive-interval` and `-timeout`.
+    pub keepalive: Keepalive,
+    /// `--max-concurrent-streams`, per connection.
+    pub max_concurrent_streams: u32,
+}
+
+impl Proxy {
+    /// Serves all listeners until `stop`, then removes the proxy from the registry. Must be called
+    /// in a `LocalSet`.
+    pub async fn serve(
+        self: Rc<Proxy>,
+        listeners: Vec<Listener>,
+        serving: ConnectionSettings,
+        stop: impl Future<Output = ()>,
+    ) {
+        let permits = Arc::new(Semaphore::new(connections_max()));
+        for listener in listeners {
+            if let Some(tls) = listener.tls.clone() {
+                spawn_local(async move {
+                    loop {
+                        tls.reload_if_changed();
+                        tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;
+                    }
+                });
+            }
+            // Probes have connections of their own, out of the reserved descriptors.
+            let permits = match listener.metrics_only {
+                true => Arc::new(Semaphore::new(RESERVED_FDS as usize / 2)),
+                false => Arc::clone(&permits),
+            };
+            let proxy = Rc::clone(&self);
+            spawn_local(accept(proxy, Rc::new(listener), serving, permits));
+        }
+        self.registry.keep_registered(stop).await;
+    }
+
+    async fn handle(
+        &self,
+        request: Request<Incoming>,
+        remote: SocketAddr,
+        metrics_only: bool,
+    ) -> Response<Body> {
+        let kind = request.headers().get(http::header::CONTENT_TYPE);
+        let is_call = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        if metrics_only || !is_call {
+            // Boxed, because the future of every call would otherwise be as large as this one.
+            return Box::pin(async {
+                let mut response = self.endpoint(&request).await;
+                drain_body(request, &mut response).await;
+                response
+            })
+            .await;
+        }
+        if self.logs_calls {
+            // Log no contents: they include keys, values and passwords.
+            tracing::info!(
+                "grpc.path" = request.uri().path(),
+                "peer.address" = %remote,
+                "received a call"
+            );
+        }
+        self.call(request).await
+    }
+}
+
+/// Returns the maximum number of connections. Each one takes a descriptor, and calls to the cluster
+/// take few.
+fn connections_max() -> usize {
+    let all = mainstay_env_os::descriptor_limit();
+    let free = all.saturating_sub(RESERVED_FDS.min(all / 2));
+    usize::try_from(free).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS)
+}
+
+async fn accept(
+    proxy: Rc<Proxy>,
+    listener: Rc<Listener>,
+    serving: ConnectionSettings,
+    permits: Arc<Semaphore>,
+) {
+    loop {
+        // At the limit, connections wait in the system's queue. (The semaphore is never closed.)
+        let permit = connection_permit(&permits).await.ok();
+        match listener.socket.accept().await {
+            Ok((socket, remote)) => {
+                let (proxy, listener) = (Rc::clone(&proxy), Rc::clone(&listener));
+                spawn_local(async move {
+                    handshake(proxy, &listener, serving, socket, remote).await;
+                    drop(permit);
+                });
+            }
+            Err(error) => {
+                tracing::warn!(%error, "failed to accept a connection");
+                tokio::time::sleep(REFUSED_PAUSE).await;
+            }
+        }
+    }
+}
+
+async fn handshake(
+    proxy: Rc<Proxy>,
+    listener: &Listener,
+    serving: ConnectionSettings,
+    socket: TcpStream,
+    remote: SocketAddr,
+) {
+    set_tcp_options(&socket, TCP_KEEPALIVE);
+    let metrics_only = listener.metrics_only;
+    let Some(tls) = &listener.tls else {
+        return serve_connection(proxy, metrics_only, serving, socket, remote).await;
+    };
+    let handshake = tokio::time::timeout(Limit::HandshakeSeconds.time(), tls.accept(socket)).await;
+    let handshake = handshake.inspect_err(|_| Limit::HandshakeSeconds.refuse(&remote.to_string()));
+    match handshake.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
+        Ok((socket, let_in)) => {
+            let speaking = serve_connection(proxy, metrics_only, serving, socket, remote);
+            run_until_revoked(let_in.as_ref(), speaking).await;
+        }
+        Err(error) => {
+            tracing::warn!("remote-addr" = %remote, %error, "rejected connection on client endpoint");
+        }
+    }
+}
+
+async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
+    proxy: Rc<Proxy>,
+    metrics_only: bool,
+    serving: ConnectionSettings,
+    io: IO,
+    remote: SocketAddr,
+) {
+    let service = service_fn(move |request| {
+        let proxy = Rc::clone(&proxy);
+        // Boxed, because hyper moves the future of a call several times before it first runs.
+        Box::pin(
+            async move { Ok::<_, Infallible>(proxy.handle(request, remote, metrics_only).await) },
+        )
+    });
+    let header_timeout = Limit::HeaderSeconds.time();
+    let peeked = tokio::time::timeout(header_timeout, Rewind::peek_protocol(io)).await;
+    let peeked = peeked.inspect_err(|_| Limit::HeaderSeconds.refuse(&remote.to_string()));
+    let Ok(Ok((opening, io))) = peeked else { return };
+    let ended = match opening {
+        Protocol::Closed => return,
+        Protocol::Http2 => {
+            let mut builder = http2::Builder::new(LocalExecutor);
+            builder
+                .timer(TokioTimer::new())
+                .max_concurrent_streams(match serving.max_concurrent_streams {
+                    u32::MAX => STREAMS_PER_CONNECTION_MAX,
+                    chosen => chosen,
+                })
+                // After a pause of the proxy, many calls of an honest client have timed out.
+                .max_pending_accept_reset_streams(STREAMS_PER_CONNECTION_MAX as usize)
+                .max_header_list_size(u32::try_from(Limit::HeaderBytes.get()).unwrap_or(u32::MAX))
+                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+                .keep_alive_interval(serving.keepalive.interval)
+                .keep_alive_timeout(serving.keepalive.timeout);
+            builder.serve_connection(TokioIo::new(io), service).await
+        }
+        Protocol::Http1 | Protocol::Tls => {
+            let run = async |mut connection: Pin<&mut Http1<_, _>>| {
+                poll_fn(|cx| connection.poll_without_shutdown(cx)).await
+            };
+            let (ended, mut io, _) = serve_http1(io, service, header_timeout, true, run).await;
+            // The client may have closed the connection already.
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, io.shutdown()).await;
+            ended
+        }
+    };
+    // Errors of a single connection only matter for debugging.
+    if let Err(error) = ended {
+        tracing::debug!(%error, "connection ended");
+    }
+}
