@@ -7,9 +7,8 @@ use std::process::Command;
 use crate::{circles, citations};
 
 /// The folders of `crates/`, lowest first. A crate may depend only on its own layer and lower ones.
-const LAYERS: &[&str] = &[
-    "base", "consensus", "storage", "state", "os", "net", "server", "tools", "operator", "check",
-];
+const LAYERS: &[&str] =
+    &["base", "consensus", "storage", "state", "os", "net", "server", "tools", "operator", "check"];
 /// Number of layers that the simulator runs. They have no clock, thread or socket.
 const PURE_LAYERS: usize = 4;
 

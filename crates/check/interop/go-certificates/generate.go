@@ -61,7 +61,7 @@ func (g *generator) key() *key {
 		return k
 	}
 	usual := slices.DeleteFunc(slices.Clone(g.keys), func(k *key) bool {
-		return k.kind == "RSA-768"
+		return slices.Contains([]string{"RSA-768", "RSA-1024", "RSA-1025", "P-224"}, k.kind)
 	})
 	return pick(g, usual...)
 }

@@ -61,7 +61,7 @@ func identities() []identity {
 	three := must(rsa.GenerateMultiPrimeKey(rand.Reader, 3, 2048))
 	wrapped := newIdentity("three primes in PKCS #8", three)
 	wrapped.key = must(x509.MarshalPKCS8PrivateKey(three))
-	damaged := newIdentity("damaged", must(rsa.GenerateKey(rand.Reader, 1024)))
+	damaged := newIdentity("damaged", must(rsa.GenerateKey(rand.Reader, 2048)))
 	damaged.key[len(damaged.key)-1] ^= 1
 	short := newIdentity("three primes", must(rsa.GenerateMultiPrimeKey(rand.Reader, 3, 1028)))
 	all := []identity{wrapped, damaged, short}

@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 
 pub use implementation::{Implementation, RealVersion};
 pub use load::{Load, Report};
-use mainstay_testing::{Hosts, HostsError};
 use mainstay_client::Login;
 use mainstay_testing::TIMEOUT;
+use mainstay_testing::{Hosts, HostsError};
 pub use node::Node;
 pub use relays::Relays;
 pub use requests::NodeStatus;

@@ -127,7 +127,8 @@ impl World {
     /// its term unheard, and ignores the requests of lower terms, as in etcd. Only a request for a
     /// pre-vote is answered with the higher term (docs/design/elections.md).
     pub(crate) fn enable_pre_vote_if_needed(&mut self) {
-        let staying = || self.nodes.values().filter(|node| !self.removed_members.contains(&node.id));
+        let staying =
+            || self.nodes.values().filter(|node| !self.removed_members.contains(&node.id));
         let knows_nobody = |node: &Node| {
             let Some(running) = &node.running else { return false };
             let voters = running.membership.voters();

@@ -262,7 +262,7 @@ mod tests {
         };
         let check = |hosts: &Hosts, wanted: [bool; 3]| {
             for ((from, to), reached) in [(0, 1), (1, 2), (2, 0)].into_iter().zip(wanted) {
-                let seconds = if reached { mainstay_testing::TIMEOUT.as_secs() } else { 1 };
+                let seconds = if reached { crate::TIMEOUT.as_secs() } else { 1 };
                 assert_eq!(reaches(hosts, from, to, seconds), reached, "{from} of {wanted:?}");
             }
         };

@@ -3,12 +3,14 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use der::asn1::AnyRef;
+use der::{Decode as _, Encode as _};
 use rustls_pki_types::CertificateDer;
 
-use crate::der::{Reader, tag};
+use crate::asn1::{Signed, TbsCertificate};
 use crate::extensions::Extensions;
+use crate::name;
 use crate::signature::{PublicKey, Scheme};
-use crate::{name, time};
 
 /// A parsed certificate, which is not verified.
 #[derive(Clone, Debug)]
@@ -37,49 +39,45 @@ impl Certificate {
     /// # Errors
     /// A description of the first fault.
     pub fn read(der: &CertificateDer<'_>) -> Result<Certificate, String> {
-        let mut all = Reader(der.as_ref());
-        let mut outer = all.enter(tag::SEQUENCE).ok_or("malformed certificate")?;
-        if !all.is_empty() {
-            return Err("trailing data".to_owned());
-        }
-        let signed = outer.whole(tag::SEQUENCE).ok_or("malformed tbs certificate")?;
-        let outer_scheme = outer.read(tag::SEQUENCE).ok_or("malformed signature algorithm")?;
-        let signature = outer.octets_of_bits().ok_or("malformed signature")?;
-        let mut inner = Reader(signed).enter(tag::SEQUENCE).ok_or("malformed tbs certificate")?;
-        let version = version(&mut inner).ok_or("malformed version")?;
-        let serial = inner.integer(tag::INTEGER).ok_or("malformed serial number")?;
-        if serial[0] & 0x80 != 0 {
-            return Err("negative serial number".to_owned());
-        }
-        let inner_scheme = inner.read(tag::SEQUENCE).ok_or("malformed signature algorithm")?;
-        if inner_scheme != outer_scheme {
+        let malformed = |error: der::Error| format!("malformed certificate: {error}");
+        let bytes = |part: AnyRef<'_>| part.to_der().map_err(malformed);
+        let outer = Signed::from_der(der).map_err(malformed)?;
+        let inner: TbsCertificate<'_> = outer.content.decode_as().map_err(malformed)?;
+        let version = Some(inner.version.unwrap_or(0)).filter(|number| *number < 3);
+        let version = version.ok_or("malformed version")? + 1;
+        let serial = match inner.serial.as_bytes() {
+            [0x80..=0xff, ..] => return Err("negative serial number".to_owned()),
+            [0, serial @ ..] | serial => serial.to_vec(),
+        };
+        if inner.algorithm != outer.algorithm {
             return Err("inner and outer signature algorithms do not match".to_owned());
         }
-        let scheme = Scheme::read(inner_scheme).ok_or("malformed signature algorithm")?;
-        let issuer = inner.whole(tag::SEQUENCE).ok_or("malformed issuer")?;
-        name::attributes(issuer).ok_or("malformed issuer")?;
-        let mut validity = inner.enter(tag::SEQUENCE).ok_or("malformed validity")?;
-        let mut date = || time::read(&mut validity).ok_or("malformed date");
-        let (not_before, not_after) = (date()?, date()?);
-        let subject = inner.whole(tag::SEQUENCE).ok_or("malformed subject")?;
-        name::attributes(subject).ok_or("malformed subject")?;
-        let key_info = inner.whole(tag::SEQUENCE).ok_or("malformed public key")?;
-        let key = PublicKey::read(key_info)?;
+        let (issuer, subject) = (bytes(inner.issuer)?, bytes(inner.subject)?);
+        name::attributes(&issuer).ok_or("malformed issuer")?;
+        name::attributes(&subject).ok_or("malformed subject")?;
+        let of_subject = |why| format!("{why} (certificate \"{}\")", name::format_name(&subject));
+        // Only version 3 has extensions. Go ignores this part in other versions.
+        let extensions = inner.extensions.filter(|_| version == 3).map(Extensions::read);
         Ok(Certificate {
             der: der.clone().into_owned(),
             version,
-            serial: serial.strip_prefix(&[0]).unwrap_or(serial).to_vec(),
-            signed: signed.to_vec(),
-            scheme,
-            signature: signature.to_vec(),
-            issuer: issuer.to_vec(),
-            subject: subject.to_vec(),
-            not_before,
-            not_after,
-            key_info: key_info.to_vec(),
-            key,
-            extensions: extensions(inner, version)?,
+            serial,
+            signed: bytes(outer.content)?,
+            scheme: Scheme::read(inner.algorithm).ok_or("malformed signature algorithm")?,
+            signature: outer.signature.as_bytes().ok_or("malformed signature")?.to_vec(),
+            not_before: inner.validity.not_before.0,
+            not_after: inner.validity.not_after.0,
+            key_info: bytes(inner.key_info)?,
+            key: PublicKey::read(inner.key_info).map_err(of_subject)?,
+            extensions: extensions.transpose()?.unwrap_or_default(),
+            issuer,
+            subject,
         })
+    }
+
+    /// Returns the `SubjectPublicKeyInfo` in DER.
+    pub fn key_info(&self) -> &[u8] {
+        &self.key_info
     }
 
     /// Returns the common name of the subject. If there are several, returns the last.
@@ -124,8 +122,7 @@ impl Certificate {
         if !subject.is_empty() {
             return subject;
         }
-        let hex: String = self.serial.iter().take(20).map(|byte| format!("{byte:02x}")).collect();
-        format!("serial number {hex}")
+        format!("serial number {}", hex::encode(&self.serial[..self.serial.len().min(20)]))
     }
 }
 
@@ -133,30 +130,5 @@ impl Certificate {
 impl fmt::Display for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "\"{}\"", self.description())
-    }
-}
-
-fn version(from: &mut Reader<'_>) -> Option<u8> {
-    let Some(mut version) = from.optional(tag::constructed(0))? else { return Some(1) };
-    let number = version.number(tag::INTEGER)?;
-    let number = u8::try_from(number).ok().filter(|number| *number < 3)?;
-    version.is_empty().then_some(number + 1)
-}
-
-/// Parses the extensions. Only version 3 has them. Like Go, ignores this part in other versions.
-fn extensions(mut from: Reader<'_>, version: u8) -> Result<Extensions, String> {
-    if version > 1 {
-        for number in [1, 2] {
-            from.optional(tag::context(number)).ok_or("malformed unique identifier")?;
-        }
-    }
-    if version < 3 {
-        return Ok(Extensions::default());
-    }
-    match from.optional(tag::constructed(3)).ok_or("malformed extensions")? {
-        None => Ok(Extensions::default()),
-        Some(mut list) => {
-            Extensions::read(list.enter(tag::SEQUENCE).ok_or("malformed extensions")?)
-        }
     }
 }

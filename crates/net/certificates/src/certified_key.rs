@@ -8,8 +8,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::certificate::Certificate;
-use crate::legacy_rsa::{LegacyRsaKey, OTHER_KEY};
-use crate::signature::PublicKey;
+use crate::signature::{NEW_KEY, PublicKey};
 use crate::weakness;
 
 /// Combines a certificate chain, with the leaf first, and its key for rustls. Accepts every
@@ -26,16 +25,17 @@ pub fn certified_key(
 ) -> Result<Arc<SingleCertAndKey>, String> {
     let leaf = chain.first().ok_or("no certificate in it")?;
     let leaf = Certificate::read(leaf)?;
-    let key = match (provider.key_provider.load_private_key(key.clone_key()), &leaf.key) {
-        (Ok(key), _) => key,
-        (Err(_), PublicKey::Rsa { .. }) => Arc::new(LegacyRsaKey::read(&key, &leaf.key)?),
-        (Err(_), PublicKey::P224(_)) => {
-            return Err("cannot sign with a key on the curve P-224; make one on P-256".to_owned());
+    let key = provider.key_provider.load_private_key(key).map_err(|error| match leaf.key {
+        PublicKey::Rsa { bits, .. } if leaf.key.short_bits().is_some() => {
+            format!("the RSA key has {bits} bits, fewer than 2048; {NEW_KEY}")
         }
-        (Err(error), _) => return Err(error.to_string()),
-    };
+        PublicKey::Rsa { .. } => {
+            format!("the RSA key is damaged, too long, or has more than two primes; {NEW_KEY}")
+        }
+        _ => error.to_string(),
+    })?;
     if key.public_key().is_some_and(|public| public.as_ref() != leaf.key_info) {
-        return Err(OTHER_KEY.to_owned());
+        return Err("the private key does not belong to the certificate".to_owned());
     }
     weakness::warn_if_file_weak(&leaf, file);
     Ok(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))))

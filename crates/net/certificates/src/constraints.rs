@@ -8,7 +8,9 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::der::{Reader, tag};
+use der::{Decode as _, Tagged as _};
+
+use crate::asn1::{NameConstraints, Subtree, general_name};
 use crate::names::{Address, Names, is_domain};
 
 /// Permitted and excluded names of an authority.
@@ -57,22 +59,13 @@ impl Constraints {
     /// Parses the extension. Also returns whether all kinds of constraints in it are supported.
     pub(crate) fn read(value: &[u8]) -> Result<(Constraints, bool), String> {
         let malformed = "malformed name constraints";
-        let mut outer = Reader(value);
-        let mut both = outer.enter(tag::SEQUENCE).ok_or(malformed)?;
-        let permitted = both.optional(tag::constructed(0)).ok_or(malformed)?;
-        let excluded = both.optional(tag::constructed(1)).ok_or(malformed)?;
-        let is_nothing = |part: &Option<Reader<'_>>| part.is_none_or(|part| part.is_empty());
-        if !outer.is_empty() || !both.is_empty() {
-            return Err(malformed.to_owned());
-        }
-        if is_nothing(&permitted) && is_nothing(&excluded) {
+        let both = NameConstraints::from_der(value).map_err(|_| malformed)?;
+        let [permitted, excluded] = [both.permitted, both.excluded].map(Option::unwrap_or_default);
+        if permitted.is_empty() && excluded.is_empty() {
             return Err("empty name constraints".to_owned());
         }
         let mut is_complete = true;
-        let mut read = |part: Option<Reader<'_>>| match part {
-            Some(list) => Subtrees::read(list, &mut is_complete).ok_or(malformed),
-            None => Ok(Subtrees::default()),
-        };
+        let mut read = |list| Subtrees::read(list, &mut is_complete).ok_or(malformed);
         let constraints = Constraints { permitted: read(permitted)?, excluded: read(excluded)? };
         Ok((constraints, is_complete))
     }
@@ -132,29 +125,32 @@ fn check_name(
 }
 
 impl Subtrees {
-    fn read(mut list: Reader<'_>, is_complete: &mut bool) -> Option<Subtrees> {
+    fn read(list: Vec<Subtree<'_>>, is_complete: &mut bool) -> Option<Subtrees> {
         let mut found = Subtrees::default();
         let (mut dns, mut emails, mut uris) = (Vec::new(), Vec::new(), Vec::new());
-        while !list.is_empty() {
-            let base = list.enter(tag::SEQUENCE)?.any()?;
-            let text = || str::from_utf8(base.content).ok().filter(|text| text.is_ascii());
+        for Subtree { base, .. } in list {
+            let text = || str::from_utf8(base.value()).ok().filter(|text| text.is_ascii());
             let domain = || text().filter(|text| is_domain(text, true)).map(str::to_owned);
-            match base.tag {
-                0x81 => match text()? {
+            match base.tag() {
+                general_name::EMAIL => match text()? {
                     mailbox if mailbox.contains('@') => {
                         found.mailboxes.push(Mailbox::read(mailbox)?);
                     }
                     _ => emails.push(domain()?),
                 },
-                0x82 => dns.push(domain()?),
-                0x86 => uris.push(domain().filter(|domain| domain.parse::<IpAddr>().is_err())?),
-                0x87 => {
-                    let network = Network::read(base.content)?;
+                general_name::DNS => dns.push(domain()?),
+                general_name::URI => {
+                    uris.push(domain().filter(|domain| domain.parse::<IpAddr>().is_err())?)
+                }
+                general_name::ADDRESS => {
+                    let network = Network::read(base.value())?;
                     match network.address {
                         Address::V4(_) => found.networks_v4.push(network),
                         Address::V6(_) => found.networks_v6.push(network),
                     }
                 }
+                // Go reads tags of one byte only.
+                tag if tag.number().value() > 30 => return None,
                 _ => *is_complete = false,
             }
         }

@@ -2,8 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use der::asn1::{AnyRef, BitStringRef, OctetStringRef};
+use der::{Tag, TagNumber, Tagged as _};
+
+use crate::asn1::{self, AccessDescription, DistributionPoint, Extension, Oid, first, items};
 use crate::constraints::Constraints;
-use crate::der::{Reader, tag};
 use crate::names::Names;
 use crate::policies::Policies;
 
@@ -66,10 +69,10 @@ impl Purposes {
     /// Parses the list of purposes. An empty list restricts nothing.
     fn read(value: &[u8]) -> Option<Option<Purposes>> {
         let mut purposes = Purposes::default();
-        let mut list = Reader(value).enter(tag::SEQUENCE)?;
+        let list: Vec<Oid<'_>> = first(value)?;
         let restricts = !list.is_empty();
-        while !list.is_empty() {
-            match list.oid()? {
+        for Oid(purpose) in list {
+            match purpose {
                 // 2.5.29.37.0
                 [0x55, 0x1d, 37, 0] => purposes.any = true,
                 // 1.3.6.1.5.5.7.3
@@ -84,25 +87,19 @@ impl Purposes {
 
 impl Extensions {
     /// Parses the list of extensions.
-    pub(crate) fn read(mut list: Reader<'_>) -> Result<Extensions, String> {
+    pub(crate) fn read(list: AnyRef<'_>) -> Result<Extensions, String> {
+        let list: Vec<Extension<'_>> =
+            list.decode_as().map_err(|error| format!("malformed extensions: {error}"))?;
         let mut found = Extensions::default();
         let mut seen = BTreeSet::new();
-        while !list.is_empty() {
-            let malformed = "malformed extension";
-            let mut extension = list.enter(tag::SEQUENCE).ok_or(malformed)?;
-            let oid = extension.oid().ok_or(malformed)?;
-            let is_critical = if extension.is_next(tag::BOOLEAN) {
-                extension.boolean().ok_or(malformed)?
-            } else {
-                false
-            };
-            let value = extension.read(tag::OCTET_STRING).ok_or(malformed)?;
-            if !seen.insert(oid) {
-                return Err(format!("duplicate extension {}", format_oid(oid)));
+        for Extension { id, is_critical, value } in list {
+            if !seen.insert(id) {
+                return Err(format!("duplicate extension {id}"));
             }
-            let is_handled = found.take(oid, is_critical, value)?;
+            let is_critical = is_critical == Some(true);
+            let is_handled = found.take(id.0, is_critical, value.as_bytes())?;
             if is_critical && !is_handled && found.unhandled.is_none() {
-                found.unhandled = Some(format_oid(oid));
+                found.unhandled = Some(id.to_string());
             }
         }
         Ok(found)
@@ -115,8 +112,8 @@ impl Extensions {
             if is_critical {
                 return Err("authority information access marked critical".to_owned());
             }
-            return information_access(value)
-                .ok_or("malformed authority information access".into());
+            let list = first::<Vec<AccessDescription<'_>>>(value);
+            return list.map(|_| true).ok_or("malformed authority information access".into());
         }
         // 2.5.29
         let Some(&[number]) = oid.strip_prefix(&[0x55, 0x1d]) else { return Ok(false) };
@@ -156,81 +153,42 @@ impl Extensions {
     fn take_key_usage(&mut self, value: &[u8]) -> Option<()> {
         const SIGNS_CERTIFICATES: usize = 5;
         const BITS: usize = 9;
-        let bits = Reader(value).bits()?;
+        let bits: BitStringRef<'_> = first(value)?;
+        let last = bits.raw_bytes().last().map_or(u32::MAX, |byte| byte.trailing_zeros());
+        if last < u32::from(bits.unused_bits()) {
+            return None;
+        }
+        let has = |bit| bits.get(bit) == Some(true);
         // A key usage without any bit restricts nothing.
-        let restricts = (0..BITS).any(|bit| bits.has(bit));
-        self.may_sign = restricts.then(|| bits.has(SIGNS_CERTIFICATES));
+        self.may_sign = (0..BITS).any(has).then(|| has(SIGNS_CERTIFICATES));
         Some(())
     }
 
     fn take_basic(&mut self, value: &[u8]) -> Option<()> {
-        let mut reader = Reader(value).enter(tag::SEQUENCE)?;
-        let is_authority = reader.is_next(tag::BOOLEAN) && reader.boolean()?;
-        let path_length = if reader.is_next(tag::INTEGER) {
-            Some(u64::try_from(reader.number(tag::INTEGER)?).ok()?)
-        } else {
-            None
-        };
-        self.basic = Some(BasicConstraints { is_authority, path_length });
+        let asn1::BasicConstraints { is_ca, path_length } = first(value)?;
+        let path_length = path_length.map(u64::try_from).transpose().ok()?;
+        self.basic = Some(BasicConstraints { is_authority: is_ca == Some(true), path_length });
         Some(())
     }
 
     fn take_subject_key(&mut self, value: &[u8]) -> Option<()> {
-        self.subject_key = Reader(value).read(tag::OCTET_STRING)?.to_vec();
+        self.subject_key = first::<&OctetStringRef>(value)?.as_bytes().to_vec();
         Some(())
     }
 
     fn take_authority_key(&mut self, value: &[u8]) -> Option<()> {
-        let mut reader = Reader(value).enter(tag::SEQUENCE)?;
-        if reader.is_next(tag::context(0)) {
-            self.authority_key = reader.read(tag::context(0))?.to_vec();
-        }
+        let asn1::AuthorityKeyId { key_id, .. } = first(value)?;
+        self.authority_key = key_id.map(|id| id.as_bytes().to_vec()).unwrap_or_default();
         Some(())
     }
 }
 
-/// Formats an object identifier as numbers with dots.
-fn format_oid(oid: &[u8]) -> String {
-    let mut numbers = Vec::new();
-    let mut number: u64 = 0;
-    for byte in oid {
-        number = number << 7 | u64::from(byte & 0x7f);
-        if byte & 0x80 == 0 {
-            if numbers.is_empty() {
-                let first = (number / 40).min(2);
-                numbers.extend([first, number - 40 * first]);
-            } else {
-                numbers.push(number);
-            }
-            number = 0;
-        }
-    }
-    numbers.iter().map(u64::to_string).collect::<Vec<_>>().join(".")
-}
-
-/// Validates the extension like Go. The addresses in it are not used.
+/// Validates the extension like Go, which knows only full names. The addresses are not used.
 fn distribution_points(value: &[u8]) -> Option<()> {
-    let mut points = Reader(value).enter(tag::SEQUENCE)?;
-    while !points.is_empty() {
-        let mut point = points.enter(tag::SEQUENCE)?;
-        let Some(mut name) = point.optional(tag::constructed(0))? else { continue };
-        let mut full = name.enter(tag::constructed(0))?;
-        while full.is_next(tag::context(6)) {
-            full.read(tag::context(6))?;
-        }
+    const FULL_NAME: Tag = Tag::ContextSpecific { constructed: true, number: TagNumber(0) };
+    for name in first::<Vec<DistributionPoint<'_>>>(value)?.iter().filter_map(|point| point.name) {
+        name.tag().assert_eq(FULL_NAME).ok()?;
+        items::<AnyRef<'_>>(name)?;
     }
     Some(())
-}
-
-/// Validates the addresses of issuers like Go.
-fn information_access(value: &[u8]) -> Option<bool> {
-    let mut all = Reader(value).enter(tag::SEQUENCE)?;
-    while !all.is_empty() {
-        let mut one = all.enter(tag::SEQUENCE)?;
-        one.oid()?;
-        if one.is_next(tag::context(6)) {
-            one.read(tag::context(6))?;
-        }
-    }
-    Some(true)
 }

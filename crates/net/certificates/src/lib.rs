@@ -10,24 +10,23 @@
 //! - [`certified_key`] combines a program's own certificate and key.
 //!
 //! A chain that Go refuses is never accepted. Go accepts a few rare things that this crate refuses:
-//! quoted names in email addresses below name constraints, and escapes in the hosts of URIs.
+//! old keys (docs/design/certificates.md), surplus fields in a structure, quoted names in email
+//! addresses below name constraints, and escapes in the hosts of URIs.
 //! `mainstay-interop` compares both verifiers on random chains.
 
+mod asn1;
 mod authorities;
 mod certificate;
 mod certified_key;
 mod constraints;
-mod der;
 mod extensions;
 mod handshake_error;
-mod legacy_rsa;
 mod name;
 mod names;
-mod p224;
 mod pem;
 mod policies;
 mod refusal;
-mod short_rsa;
+mod revocation;
 mod signature;
 mod system;
 #[cfg(test)]
@@ -42,6 +41,7 @@ pub use certificate::Certificate;
 pub use certified_key::certified_key;
 pub use extensions::Purpose;
 pub use handshake_error::{is_refusal, reason, refuse, with_reason};
-pub use pem::{read_certificates, read_private_key};
+pub use pem::{first_key_block, read_certificates, read_private_key};
 pub use refusal::{Fault, Refusal};
+pub use revocation::RevokedSerials;
 pub use verifiers::{AcceptAnyServer, ClientVerifier, ServerVerifier};

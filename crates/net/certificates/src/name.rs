@@ -1,6 +1,9 @@
 //! Distinguished names: validation and formatting.
 
-use crate::der::{Element, Reader, tag};
+use der::asn1::AnyRef;
+use der::{Decode as _, Tag, Tagged as _};
+
+use crate::asn1::{Attribute, items};
 
 /// Maximum length of a name in messages, because the issuer of a certificate chooses its length.
 const FORMATTED_CHARS_MAX: usize = 200;
@@ -11,13 +14,10 @@ const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 /// Returns the attributes of a name in their order: the identifier and the text of each.
 pub(crate) fn attributes(name: &[u8]) -> Option<Vec<(&[u8], String)>> {
     let mut found = Vec::new();
-    let mut sequence = Reader(name).enter(tag::SEQUENCE)?;
-    while !sequence.is_empty() {
-        let mut set = sequence.enter(tag::SET)?;
-        while !set.is_empty() {
-            let mut attribute = set.enter(tag::SEQUENCE)?;
-            let oid = attribute.oid()?;
-            found.push((oid, text(attribute.any()?)?));
+    for set in Vec::<AnyRef<'_>>::from_der(name).ok()? {
+        set.tag().assert_eq(Tag::Set).ok()?;
+        for Attribute { id, value } in items(set)? {
+            found.push((id.0, text(value)?));
         }
     }
     Some(found)
@@ -54,30 +54,27 @@ fn short_name(oid: &[u8]) -> String {
         [0x55, 4, 10] => "O",
         [0x55, 4, 11] => "OU",
         [0x55, 4, 17] => "POSTALCODE",
-        other => {
-            let hex: String = other.iter().map(|byte| format!("{byte:02x}")).collect();
-            return format!("#{hex}");
-        }
+        other => return format!("#{}", hex::encode(other)),
     };
     known.to_owned()
 }
 
 /// Returns the text of a string, if all characters are valid for its type. Like Go, accepts `*` and
 /// `&` as printable.
-fn text(value: Element<'_>) -> Option<String> {
-    let bytes = value.content;
+fn text(value: AnyRef<'_>) -> Option<String> {
+    let bytes = value.value();
     let is_printable = |byte: &u8| byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte);
     let all_are = |allowed: &dyn Fn(&u8) -> bool| {
         bytes.iter().all(allowed).then(|| String::from_utf8_lossy(bytes).into_owned())
     };
-    match value.tag {
-        tag::UTF8_STRING => String::from_utf8(bytes.to_vec()).ok(),
-        tag::PRINTABLE_STRING => all_are(&is_printable),
-        tag::IA5_STRING => all_are(&u8::is_ascii),
-        tag::NUMERIC_STRING => all_are(&|byte| byte.is_ascii_digit() || *byte == b' '),
+    match value.tag() {
+        Tag::Utf8String => String::from_utf8(bytes.to_vec()).ok(),
+        Tag::PrintableString => all_are(&is_printable),
+        Tag::Ia5String => all_are(&u8::is_ascii),
+        Tag::NumericString => all_are(&|byte| byte.is_ascii_digit() || *byte == b' '),
         // Decoded as Latin-1, which is common practice.
-        tag::T61_STRING => Some(bytes.iter().map(|byte| char::from(*byte)).collect()),
-        tag::BMP_STRING if bytes.len().is_multiple_of(2) => {
+        Tag::TeletexString => Some(bytes.iter().map(|byte| char::from(*byte)).collect()),
+        Tag::BmpString if bytes.len().is_multiple_of(2) => {
             let bytes = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes);
             let units = bytes.chunks(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]]));
             units.map(basic_char).collect()
@@ -96,21 +93,21 @@ fn basic_char(unit: u16) -> Option<char> {
 mod tests {
     use super::*;
 
-    fn value(tag: u8, content: &[u8]) -> Option<String> {
-        text(Element { tag, whole: content, content })
+    fn value(tag: Tag, content: &[u8]) -> Option<String> {
+        text(AnyRef::new(tag, content).unwrap())
     }
 
     #[test]
     fn strings_hold_what_their_types_allow() {
-        assert_eq!(value(tag::PRINTABLE_STRING, b"*.a & b").as_deref(), Some("*.a & b"));
-        assert_eq!(value(tag::PRINTABLE_STRING, b"a@b"), None);
-        assert_eq!(value(tag::IA5_STRING, b"a@b").as_deref(), Some("a@b"));
-        assert_eq!(value(tag::T61_STRING, b"\xe4").as_deref(), Some("ä"));
-        assert_eq!(value(tag::UTF8_STRING, b"\xe4"), None);
-        assert_eq!(value(tag::BMP_STRING, &[0, 0xe4, 0, 0]).as_deref(), Some("ä"));
-        assert_eq!(value(tag::BMP_STRING, &[0xd8, 0]), None);
-        assert_eq!(value(tag::BMP_STRING, &[0xfd, 0xd0]), None);
-        // A UniversalString, which Go does not know.
-        assert_eq!(value(28, &[0, 0, 0, 65]), None);
+        assert_eq!(value(Tag::PrintableString, b"*.a & b").as_deref(), Some("*.a & b"));
+        assert_eq!(value(Tag::PrintableString, b"a@b"), None);
+        assert_eq!(value(Tag::Ia5String, b"a@b").as_deref(), Some("a@b"));
+        assert_eq!(value(Tag::TeletexString, b"\xe4").as_deref(), Some("ä"));
+        assert_eq!(value(Tag::Utf8String, b"\xe4"), None);
+        assert_eq!(value(Tag::BmpString, &[0, 0xe4, 0, 0]).as_deref(), Some("ä"));
+        assert_eq!(value(Tag::BmpString, &[0xd8, 0]), None);
+        assert_eq!(value(Tag::BmpString, &[0xfd, 0xd0]), None);
+        // Go does not know this type.
+        assert_eq!(value(Tag::VisibleString, b"a"), None);
     }
 }

@@ -2,7 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::der::{Reader, tag};
+use der::Tagged as _;
+use der::asn1::AnyRef;
+
+use crate::asn1::{first, general_name};
 use crate::uri;
 
 /// Names for which a certificate is valid. The common name does not count, as in Go.
@@ -42,22 +45,24 @@ impl Names {
     pub(crate) fn read(value: &[u8]) -> Result<Names, String> {
         let malformed = "malformed subject alternative names";
         let mut names = Names::default();
-        let mut list = Reader(value).enter(tag::SEQUENCE).ok_or(malformed)?;
-        while !list.is_empty() {
-            let name = list.any().ok_or(malformed)?;
-            let text = || match str::from_utf8(name.content) {
+        for name in first::<Vec<AnyRef<'_>>>(value).ok_or(malformed)? {
+            let text = || match str::from_utf8(name.value()) {
                 Ok(text) if text.is_ascii() => Ok(text.to_owned()),
                 _ => Err(malformed.to_owned()),
             };
-            match name.tag {
-                0x81 => names.emails.push(text()?),
-                0x82 => names.dns.push(text()?),
-                0x86 => {
+            match name.tag() {
+                general_name::EMAIL => names.emails.push(text()?),
+                general_name::DNS => names.dns.push(text()?),
+                general_name::URI => {
                     let text = text()?;
                     let host = uri::host(&text).filter(|host| is_domain(host, false));
                     names.uri_hosts.push(host.ok_or_else(|| format!("cannot parse URI {text:?}"))?);
                 }
-                0x87 => names.addresses.push(Address::read(name.content).ok_or(malformed)?),
+                general_name::ADDRESS => {
+                    names.addresses.push(Address::read(name.value()).ok_or(malformed)?)
+                }
+                // Go reads tags of one byte only.
+                tag if tag.number().value() > 30 => return Err(malformed.to_owned()),
                 _ => {}
             }
         }

@@ -30,6 +30,13 @@ pub fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
     private_key(read_blocks(file)?)
 }
 
+/// Returns the content of the first block, except for the parameters that OpenSSL writes before a
+/// key on an elliptic curve.
+pub fn first_key_block(pem: &[u8]) -> Option<Vec<u8>> {
+    let (blocks, _) = parse(&String::from_utf8_lossy(pem));
+    blocks.into_iter().find(|block| block.label != "EC PARAMETERS").map(|block| block.der)
+}
+
 fn read_blocks(file: &Path) -> Result<Vec<Block>, String> {
     let bytes = mainstay_env_os::read_file(file).map_err(|error| error.to_string())?;
     let (blocks, damaged) = parse(&String::from_utf8_lossy(&bytes));

@@ -5,8 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use der::asn1::AnyRef;
+use der::{Tag, Tagged as _};
+
+use crate::asn1::{PolicyConstraints, PolicyInformation, PolicyMapping, first, is_oid};
 use crate::certificate::Certificate;
-use crate::der::{Reader, tag};
 
 /// 2.5.29.32.0
 const ANY: &[u8] = &[0x55, 0x1d, 32, 0];
@@ -29,50 +32,39 @@ pub(crate) struct Policies {
 
 impl Policies {
     pub(crate) fn take_policies(&mut self, value: &[u8]) -> Option<()> {
-        let mut list = Reader(value).enter(tag::SEQUENCE)?;
         let mut seen = BTreeSet::new();
-        while !list.is_empty() {
-            let policy = list.enter(tag::SEQUENCE)?.read(tag::OID)?;
-            if !is_oid(policy) || !seen.insert(policy) {
+        for information in first::<Vec<PolicyInformation<'_>>>(value)? {
+            let policy = policy(information.policy)?;
+            if !is_oid(&policy) || !seen.insert(policy.clone()) {
                 return None;
             }
-            self.policies.push(policy.to_vec());
+            self.policies.push(policy);
         }
         Some(())
     }
 
     pub(crate) fn take_mappings(&mut self, value: &[u8]) -> Option<()> {
-        let mut list = Reader(value).enter(tag::SEQUENCE)?;
-        while !list.is_empty() {
-            let mut pair = list.enter(tag::SEQUENCE)?;
-            let mut policy = || pair.read(tag::OID).map(<[u8]>::to_vec);
-            self.mappings.push((policy()?, policy()?));
+        for PolicyMapping { of_issuer, of_subject } in first::<Vec<_>>(value)? {
+            self.mappings.push((policy(of_issuer)?, policy(of_subject)?));
         }
         Some(())
     }
 
     pub(crate) fn take_constraints(&mut self, value: &[u8]) -> Option<()> {
-        let mut both = Reader(value).enter(tag::SEQUENCE)?;
-        let mut number = |tag| match both.is_next(tag) {
-            true => both.number(tag).map(Some),
-            false => Some(None),
-        };
-        self.require_explicit = number(tag::context(0))?;
-        self.inhibit_mapping = number(tag::context(1))?;
+        let PolicyConstraints { require_explicit, inhibit_mapping } = first(value)?;
+        (self.require_explicit, self.inhibit_mapping) = (require_explicit, inhibit_mapping);
         Some(())
     }
 
     pub(crate) fn take_inhibit_any(&mut self, value: &[u8]) -> Option<()> {
-        self.inhibit_any = Some(Reader(value).number(tag::INTEGER)?);
+        self.inhibit_any = Some(first(value)?);
         Some(())
     }
 }
 
-/// Returns whether the bytes are a valid object identifier, with components of any size.
-fn is_oid(bytes: &[u8]) -> bool {
-    let begins = |at: usize| at == 0 || bytes[at - 1] & 0x80 == 0;
-    let is_short = (0..bytes.len()).all(|at| bytes[at] != 0x80 || !begins(at));
-    is_short && bytes.last().is_some_and(|last| last & 0x80 == 0)
+/// Returns the identifier of a policy, whose components may have any size, such as a UUID.
+fn policy(id: AnyRef<'_>) -> Option<Policy> {
+    (id.tag() == Tag::ObjectIdentifier).then(|| id.value().to_vec())
 }
 
 /// The valid policies at one depth of a chain, each with its equivalent policies one level below.

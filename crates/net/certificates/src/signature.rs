@@ -1,25 +1,21 @@
 //! Public keys, and the verification of signatures.
 
-use aws_lc_rs::digest;
 use aws_lc_rs::signature::{self, ParsedPublicKey, RsaPublicKeyComponents, VerificationAlgorithm};
-use x509_parser::num_bigint::BigUint;
+use der::asn1::{AnyRef, UintRef};
 
-use crate::der::{Reader, tag};
-use crate::{p224, short_rsa};
+use crate::asn1::{Algorithm, KeyInfo, Oid, PssParameters, RsaKey, first};
 
-/// Minimum length of RSA keys that are considered strong today.
+/// Shortest RSA key with which aws-lc signs, and for which it verifies all schemes.
 const RSA_BITS_USUAL: u64 = 2048;
 /// Shortest RSA key that is accepted (Go, `crypto/rsa`).
-pub(crate) const RSA_BITS_MIN: u64 = 1024;
+const RSA_BITS_MIN: u64 = 1024;
 /// Longest RSA key that is accepted (Go, `crypto/tls`). Signatures of longer keys take too long to
 /// verify.
 pub(crate) const RSA_BITS_MAX: u64 = 8192;
 
-/// Algorithm of RSA keys: 1.2.840.113549.1.1.1.
-pub(crate) const RSA_OID: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1];
-
-/// Parameters of an algorithm without parameters (RFC 8017, A.1).
-const NULL: &[u8] = &[5, 0];
+/// How to replace a key that aws-lc refuses.
+pub(crate) const NEW_KEY: &str =
+    "make a new key with `openssl genrsa -out new.key 2048`, and a certificate for it";
 
 /// A hash function that signatures may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,8 +45,6 @@ pub(crate) enum PublicKey {
     /// An uncompressed point on the curve.
     Ecdsa(Curve, Vec<u8>),
     Ed25519(Vec<u8>),
-    /// A key on the curve P-224, which the cryptography library lacks.
-    P224(Box<p224::Point>),
     /// A DSA key, which Go parses but does not use either.
     Dsa,
     /// An unknown algorithm, which Go ignores.
@@ -69,40 +63,29 @@ pub(crate) enum Scheme {
     Unknown,
 }
 
-/// Parses an `AlgorithmIdentifier` without its tag. Returns the algorithm and its encoded
-/// parameters.
-fn algorithm(identifier: &[u8]) -> Option<(&[u8], &[u8])> {
-    let mut reader = Reader(identifier);
-    let oid = reader.oid()?;
-    let parameters = if reader.is_empty() { &[][..] } else { reader.any()?.whole };
-    Some((oid, parameters))
-}
-
 impl PublicKey {
     /// Parses a `SubjectPublicKeyInfo`.
     ///
     /// # Errors
     /// A description of the first fault.
-    pub(crate) fn read(info: &[u8]) -> Result<PublicKey, &'static str> {
+    pub(crate) fn read(info: AnyRef<'_>) -> Result<PublicKey, String> {
         let malformed = "malformed public key";
-        let mut info = Reader(info).enter(tag::SEQUENCE).ok_or(malformed)?;
-        let identifier = info.read(tag::SEQUENCE).ok_or(malformed)?;
-        let (oid, parameters) = algorithm(identifier).ok_or(malformed)?;
-        let bits = info.bits().ok_or(malformed)?;
-        let whole_bytes = || if bits.unused == 0 { Ok(bits.bytes) } else { Err(malformed) };
-        match oid {
-            RSA_OID => rsa(parameters, whole_bytes()?),
+        let KeyInfo { algorithm, key } = info.decode_as().map_err(|_| malformed)?;
+        let (parameters, key) = (algorithm.parameters, key.as_bytes().ok_or(malformed)?);
+        match algorithm.id.0 {
+            // 1.2.840.113549.1.1.1
+            [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1] => Ok(rsa(parameters, key)?),
             // 1.2.840.10045.2.1
-            [0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1] => ecdsa(parameters, whole_bytes()?),
+            [0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1] => ecdsa(parameters, key),
             // 1.3.101.112
-            [0x2b, 0x65, 0x70] => match whole_bytes()? {
-                key if key.len() == 32 && parameters.is_empty() => {
-                    Ok(PublicKey::Ed25519(key.to_vec()))
-                }
-                _ => Err("malformed Ed25519 key"),
-            },
+            [0x2b, 0x65, 0x70] if key.len() == 32 && parameters.is_none() => {
+                Ok(PublicKey::Ed25519(key.to_vec()))
+            }
+            [0x2b, 0x65, 0x70] => Err("malformed Ed25519 key".to_owned()),
             // 1.2.840.10040.4.1
-            [0x2a, 0x86, 0x48, 0xce, 0x38, 4, 1] => dsa(parameters, whole_bytes()?),
+            [0x2a, 0x86, 0x48, 0xce, 0x38, 4, 1] => {
+                Ok(dsa(parameters, key).ok_or("malformed DSA key")?)
+            }
             _ => Ok(PublicKey::Unknown),
         }
     }
@@ -144,13 +127,17 @@ impl PublicKey {
                 if *bits < RSA_BITS_MIN {
                     return Err(format!("an RSA key of {bits} bits is insecure"));
                 }
-                verify_rsa(modulus, exponent, *bits, scheme, message, signature)
+                let parameters = rsa_algorithm(*bits, scheme).ok_or_else(|| {
+                    format!(
+                        "an RSA key of {bits} bits, fewer than 2048, is accepted only with \
+                         SHA256-RSA and SHA512-RSA; {NEW_KEY}"
+                    )
+                })?;
+                let key = RsaPublicKeyComponents { n: modulus, e: exponent };
+                is_rsa_key(modulus, exponent) && key.verify(parameters, message, signature).is_ok()
             }
             (PublicKey::Ecdsa(curve, point), Scheme::Ecdsa(hash)) => {
                 ecdsa_algorithm(*curve, hash).verify_sig(point, message, signature).is_ok()
-            }
-            (PublicKey::P224(point), Scheme::Ecdsa(hash)) => {
-                point.verify(digest::digest(hash.algorithm(), message).as_ref(), signature)
             }
             (PublicKey::Ed25519(key), Scheme::Ed25519) => {
                 signature::ED25519.verify_sig(key, message, signature).is_ok()
@@ -161,55 +148,52 @@ impl PublicKey {
     }
 }
 
-fn rsa(parameters: &[u8], key: &[u8]) -> Result<PublicKey, &'static str> {
-    if parameters != NULL {
+fn rsa(parameters: Option<AnyRef<'_>>, key: &[u8]) -> Result<PublicKey, &'static str> {
+    if !parameters.is_some_and(AnyRef::is_null) {
         return Err("RSA key without NULL parameters");
     }
     let malformed = "malformed RSA key";
-    let mut key = Reader(key).enter(tag::SEQUENCE).ok_or(malformed)?;
-    let modulus = key.integer(tag::INTEGER).ok_or(malformed)?;
-    let exponent = key.number(tag::INTEGER).ok_or(malformed)?;
-    if modulus[0] & 0x80 != 0 || modulus == [0] || exponent <= 0 {
+    let RsaKey { modulus, exponent } = first(key).ok_or(malformed)?;
+    // Go keeps the exponent in a signed number of 64 bits.
+    if bits(modulus) == 0 || !(1..64).contains(&bits(exponent)) {
         return Err(malformed);
     }
-    let modulus = modulus.strip_prefix(&[0]).unwrap_or(modulus);
-    let bits = BigUint::from_bytes_be(modulus).bits();
-    let exponent = exponent.to_be_bytes();
-    let first = exponent.iter().position(|byte| *byte != 0).unwrap_or(exponent.len());
-    Ok(PublicKey::Rsa { modulus: modulus.to_vec(), exponent: exponent[first..].to_vec(), bits })
+    let bits = bits(modulus);
+    let [modulus, exponent] = [modulus, exponent].map(|number| number.as_bytes().to_vec());
+    Ok(PublicKey::Rsa { modulus, exponent, bits })
 }
 
-fn ecdsa(parameters: &[u8], point: &[u8]) -> Result<PublicKey, &'static str> {
-    let (curve, bytes) = match Reader(parameters).oid().ok_or("malformed ECDSA parameters")? {
+/// Returns the length of a number without its leading zeros.
+fn bits(number: UintRef<'_>) -> u64 {
+    let bytes = number.as_bytes();
+    8 * bytes.len() as u64 - bytes.first().map_or(0, |byte| u64::from(byte.leading_zeros()))
+}
+
+fn ecdsa(parameters: Option<AnyRef<'_>>, point: &[u8]) -> Result<PublicKey, String> {
+    let curve = parameters.and_then(|curve| curve.decode_as::<Oid<'_>>().ok());
+    let (curve, bytes) = match curve.ok_or("malformed ECDSA parameters")?.0 {
         // 1.2.840.10045.3.1.7
-        [0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7] => (Some(Curve::P256), 32),
+        [0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7] => (Curve::P256, 32),
         // 1.3.132.0.34
-        [0x2b, 0x81, 4, 0, 34] => (Some(Curve::P384), 48),
+        [0x2b, 0x81, 4, 0, 34] => (Curve::P384, 48),
         // 1.3.132.0.35
-        [0x2b, 0x81, 4, 0, 35] => (Some(Curve::P521), 66),
+        [0x2b, 0x81, 4, 0, 35] => (Curve::P521, 66),
         // 1.3.132.0.33
-        [0x2b, 0x81, 4, 0, 33] => (None, p224::BYTES),
-        _ => return Err("unsupported elliptic curve"),
+        [0x2b, 0x81, 4, 0, 33] => return Err(format!("unsupported curve P-224; {NEW_KEY}")),
+        _ => return Err("unsupported elliptic curve".to_owned()),
     };
     let wrong = "ECDSA key that is no point of its curve";
     if point.len() != 1 + 2 * bytes || point[0] != 4 {
-        return Err(wrong);
+        return Err(wrong.to_owned());
     }
-    let Some(curve) = curve else {
-        return Ok(PublicKey::P224(Box::new(p224::Point::read(point).ok_or(wrong)?)));
-    };
     ParsedPublicKey::new(ecdsa_algorithm(curve, Hash::Sha256), point).map_err(|_| wrong)?;
     Ok(PublicKey::Ecdsa(curve, point.to_vec()))
 }
 
 /// Validates a DSA key like Go. The key is never used.
-fn dsa(parameters: &[u8], key: &[u8]) -> Result<PublicKey, &'static str> {
-    let read = || {
-        Reader(key).positive()?;
-        let mut numbers = Reader(parameters).enter(tag::SEQUENCE)?;
-        (0..3).try_for_each(|_| numbers.positive().map(drop))
-    };
-    read().map(|()| PublicKey::Dsa).ok_or("malformed DSA key")
+fn dsa(parameters: Option<AnyRef<'_>>, key: &[u8]) -> Option<PublicKey> {
+    let [p, q, g] = parameters?.decode_as::<Vec<UintRef<'_>>>().ok()?.try_into().ok()?;
+    [first(key)?, p, q, g].into_iter().all(|number| bits(number) > 0).then_some(PublicKey::Dsa)
 }
 
 fn ecdsa_algorithm(curve: Curve, hash: Hash) -> &'static dyn VerificationAlgorithm {
@@ -226,41 +210,35 @@ fn ecdsa_algorithm(curve: Curve, hash: Hash) -> &'static dyn VerificationAlgorit
     }
 }
 
-fn verify_rsa(
-    modulus: &[u8],
-    exponent: &[u8],
-    bits: u64,
-    scheme: Scheme,
-    message: &[u8],
-    signature: &[u8],
-) -> bool {
-    // Even numbers are not valid. Like Go, requires that the exponent fits into 31 bits.
+/// Returns whether Go would use the key: both numbers are odd, and the exponent has 2 to 31 bits.
+fn is_rsa_key(modulus: &[u8], exponent: &[u8]) -> bool {
     let is_odd = |number: &[u8]| number.last().is_some_and(|byte| byte & 1 == 1);
-    let is_one = exponent == [1];
     let fits = exponent.len() < 4 || (exponent.len() == 4 && exponent[0] & 0x80 == 0);
-    if !is_odd(modulus) || !is_odd(exponent) || is_one || !fits {
-        return false;
-    }
-    if bits < RSA_BITS_USUAL {
-        return short_rsa::verify(modulus, exponent, scheme, message, signature);
-    }
-    let parameters = match scheme {
-        Scheme::RsaPkcs1(Hash::Sha256) => &signature::RSA_PKCS1_2048_8192_SHA256,
+    is_odd(modulus) && is_odd(exponent) && exponent != [1] && fits
+}
+
+/// Returns the algorithm of aws-lc for a scheme and a key of this length, if there is one.
+fn rsa_algorithm(bits: u64, scheme: Scheme) -> Option<&'static signature::RsaParameters> {
+    Some(match scheme {
+        Scheme::RsaPkcs1(Hash::Sha256) => {
+            &signature::RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY
+        }
+        Scheme::RsaPkcs1(Hash::Sha512) => {
+            &signature::RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY
+        }
+        _ if bits < RSA_BITS_USUAL => return None,
         Scheme::RsaPkcs1(Hash::Sha384) => &signature::RSA_PKCS1_2048_8192_SHA384,
-        Scheme::RsaPkcs1(Hash::Sha512) => &signature::RSA_PKCS1_2048_8192_SHA512,
         Scheme::RsaPss(Hash::Sha256) => &signature::RSA_PSS_2048_8192_SHA256,
         Scheme::RsaPss(Hash::Sha384) => &signature::RSA_PSS_2048_8192_SHA384,
         Scheme::RsaPss(Hash::Sha512) => &signature::RSA_PSS_2048_8192_SHA512,
-        _ => return false,
-    };
-    let key = RsaPublicKeyComponents { n: modulus, e: exponent };
-    key.verify(parameters, message, signature).is_ok()
+        _ => return None,
+    })
 }
 
 impl Scheme {
-    /// Parses the `AlgorithmIdentifier` of a certificate's signature, without its tag.
-    pub(crate) fn read(identifier: &[u8]) -> Option<Scheme> {
-        let (oid, parameters) = algorithm(identifier)?;
+    /// Parses the `AlgorithmIdentifier` of a certificate's signature.
+    pub(crate) fn read(identifier: AnyRef<'_>) -> Option<Scheme> {
+        let Algorithm { id: Oid(oid), parameters } = identifier.decode_as().ok()?;
         Some(match oid {
             // 1.2.840.113549.1.1: RSA
             [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, last] => match last {
@@ -279,7 +257,7 @@ impl Scheme {
             [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2] => Scheme::Ecdsa(Hash::Sha256),
             [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 3] => Scheme::Ecdsa(Hash::Sha384),
             [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 4] => Scheme::Ecdsa(Hash::Sha512),
-            [0x2b, 0x65, 0x70] if parameters.is_empty() => Scheme::Ed25519,
+            [0x2b, 0x65, 0x70] if parameters.is_none() => Scheme::Ed25519,
             _ => Scheme::Unknown,
         })
     }
@@ -287,31 +265,22 @@ impl Scheme {
 
 /// Returns the hash function of RSASSA-PSS parameters. Like Go, requires one function for the
 /// message and the mask, and a salt of the same length.
-fn pss_hash(parameters: &[u8]) -> Option<Hash> {
-    let mut parameters = Reader(parameters).enter(tag::SEQUENCE)?;
-    let hash = hash_identifier(parameters.enter(tag::constructed(0))?.read(tag::SEQUENCE)?)?;
-    let mask = parameters.enter(tag::constructed(1))?.read(tag::SEQUENCE)?;
-    let (mask_algorithm, mask_hash) = algorithm(mask)?;
+fn pss_hash(parameters: Option<AnyRef<'_>>) -> Option<Hash> {
+    let PssParameters { hash, mask, salt_bytes, trailer } = parameters?.decode_as().ok()?;
+    let hash = hash_of(&hash)?;
     // 1.2.840.113549.1.1.8: MGF1
-    let is_mgf1 = mask_algorithm == [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 8];
-    let same = hash_identifier(Reader(mask_hash).read(tag::SEQUENCE)?)? == hash;
-    let salt = parameters.enter(tag::constructed(2))?.number(tag::INTEGER)?;
-    let salt_fits = usize::try_from(salt) == Ok(hash.bytes());
+    let is_mgf1 = mask.id.0 == [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 8];
+    let same = hash_of(&mask.parameters?.decode_as().ok()?)? == hash;
     // The trailer field has only one valid value, which is the default.
-    let trailer_fits = match parameters.optional(tag::constructed(3))? {
-        None => true,
-        Some(mut trailer) => trailer.number(tag::INTEGER)? == 1,
-    };
-    (is_mgf1 && same && salt_fits && trailer_fits && parameters.is_empty()).then_some(hash)
+    (is_mgf1 && same && salt_bytes == hash.bytes() && trailer.unwrap_or(1) == 1).then_some(hash)
 }
 
-fn hash_identifier(identifier: &[u8]) -> Option<Hash> {
-    let (oid, parameters) = algorithm(identifier)?;
-    if !parameters.is_empty() && parameters != NULL {
+fn hash_of(algorithm: &Algorithm<'_>) -> Option<Hash> {
+    if !algorithm.parameters.is_none_or(AnyRef::is_null) {
         return None;
     }
     // 2.16.840.1.101.3.4.2
-    match oid.strip_prefix(&[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2])? {
+    match algorithm.id.0.strip_prefix(&[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2])? {
         [1] => Some(Hash::Sha256),
         [2] => Some(Hash::Sha384),
         [3] => Some(Hash::Sha512),
@@ -320,21 +289,39 @@ fn hash_identifier(identifier: &[u8]) -> Option<Hash> {
 }
 
 impl Hash {
-    /// Returns the implementation of the function.
-    pub(crate) fn algorithm(self) -> &'static digest::Algorithm {
-        match self {
-            Hash::Sha256 => &digest::SHA256,
-            Hash::Sha384 => &digest::SHA384,
-            Hash::Sha512 => &digest::SHA512,
-        }
-    }
-
     /// Returns the length of a hash value.
-    pub(crate) fn bytes(self) -> usize {
+    fn bytes(self) -> u8 {
         match self {
             Hash::Sha256 => 32,
             Hash::Sha384 => 48,
             Hash::Sha512 => 64,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Modulus of a key of 1024 bits.
+    const MODULUS: &str = "\
+        bd4ce67c42e8c45ff156fe2d5af38d65238d7f49a32dedd33664dffa403aa305bb4d919af00886ae4350a0bb\
+        757f9fe1a5b34c90e37baa1645e356bb757741979d390835b26a125c7b6f5ec142e7e59502c9c99105fb4e5c\
+        205067ed42c2be6ddc181d168c06eeee1160d6d4ddb727aea270daa8f83177e599a1243ce53abb31";
+    /// Its signature of `etcd`, by PKCS #1 with SHA-256.
+    const SIGNATURE: &str = "\
+        5d481e50e4119e672346adf848c89220ada065a1de64c6d447749a210e7976c8df32a2cfc8571fbb902adf82\
+        e354a4b327febfe6f421b16f36861280f4c7e81deddec818d7c76b99295e174f6248384a2ca85d2a9fcda7df\
+        fa555e32cbc353afa5d3a74de573c8af69d45d0767c6fe24620a4d71c94843853636a0b8e582a27b";
+
+    #[test]
+    fn a_short_key_of_a_ca_works_with_the_schemes_that_the_library_has() {
+        let (modulus, signature) = (hex::decode(MODULUS).unwrap(), hex::decode(SIGNATURE).unwrap());
+        let key = PublicKey::Rsa { modulus, exponent: vec![1, 0, 1], bits: 1024 };
+        let usual = Scheme::RsaPkcs1(Hash::Sha256);
+        assert_eq!(key.verify(usual, b"etcd", &signature), Ok(()));
+        assert!(key.verify(usual, b"etce", &signature).is_err());
+        let refused = key.verify(Scheme::RsaPss(Hash::Sha256), b"etcd", &signature).unwrap_err();
+        assert!(refused.contains("1024 bits") && refused.contains("openssl genrsa"), "{refused}");
     }
 }

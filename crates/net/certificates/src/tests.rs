@@ -140,30 +140,18 @@ fn a_key_of_another_certificate_is_refused() {
     assert!(refused.contains("does not belong"), "{refused}");
 }
 
-/// Encodes a value of up to 65,535 bytes.
-fn encoded(tag: u8, content: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(content.len()).unwrap().to_be_bytes();
-    let header = match content.len() {
-        0..0x80 => vec![tag, length[1]],
-        0x80..0x100 => vec![tag, 0x81, length[1]],
-        _ => vec![tag, 0x82, length[0], length[1]],
-    };
-    [&header, content].concat()
-}
-
 /// Converts a certificate to version 1, which has no extensions. `openssl x509 -req` before 3.2
 /// makes such certificates. `signer` signs the result.
 fn of_version_1(certificate: &CertificateDer<'_>, signer: &KeyPair) -> CertificateDer<'static> {
-    use crate::der::{Reader, tag};
-    let mut outer = Reader(certificate).enter(tag::SEQUENCE).unwrap();
-    let mut inner = outer.enter(tag::SEQUENCE).unwrap();
-    inner.any().unwrap();
-    let fields: Vec<u8> = (0..6).flat_map(|_| inner.any().unwrap().whole.to_vec()).collect();
-    let signed = encoded(tag::SEQUENCE, &fields);
-    let signature = [vec![0], rcgen::SigningKey::sign(signer, &signed).unwrap()].concat();
-    let algorithm = outer.any().unwrap().whole;
-    let all = [&signed, algorithm, &encoded(tag::BIT_STRING, &signature)].concat();
-    encoded(tag::SEQUENCE, &all).into()
+    use der::asn1::{AnyRef, BitStringRef};
+    use der::{Decode as _, Encode as _};
+    let outer = asn1::Signed::from_der(certificate).unwrap();
+    let fields: Vec<AnyRef<'_>> = outer.content.decode_as().unwrap();
+    let signed = fields[1..7].to_vec().to_der().unwrap();
+    let signature = rcgen::SigningKey::sign(signer, &signed).unwrap();
+    let signature = BitStringRef::from_bytes(&signature).unwrap().to_der().unwrap();
+    let [signed, signature] = [&signed, &signature].map(|der| AnyRef::from_der(der).unwrap());
+    [signed, outer.algorithm, signature].to_der().unwrap().into()
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::authorities::Authorities;
 use crate::certificate::Certificate;
 use crate::extensions::Purpose;
 use crate::handshake_error::{refuse_client, refuse_server, refuse_signature};
-use crate::signature::{Curve, Hash, PublicKey, Scheme};
+use crate::signature::{Curve, Hash, NEW_KEY, PublicKey, Scheme};
 
 /// Signature schemes for handshakes, in Go's order of preference.
 const SCHEMES: [SignatureScheme; 10] = [
@@ -79,7 +79,12 @@ fn verify_signature(
     signed: &DigitallySignedStruct,
     is_tls13: bool,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let key = Certificate::read(certificate).map_err(|why| refuse_signature(&why))?.key;
+    let certificate = Certificate::read(certificate).map_err(|why| refuse_signature(&why))?;
+    let key = &certificate.key;
+    if let Some(bits) = key.short_bits() {
+        let why = format!("the RSA key of {certificate} has {bits} bits, fewer than 2048");
+        return Err(refuse_signature(&format!("{why}; {NEW_KEY}")));
+    }
     let (scheme, curve) = match signed.scheme {
         SignatureScheme::RSA_PSS_SHA256 => (Scheme::RsaPss(Hash::Sha256), None),
         SignatureScheme::RSA_PSS_SHA384 => (Scheme::RsaPss(Hash::Sha384), None),
@@ -94,11 +99,7 @@ fn verify_signature(
         _ => return Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into()),
     };
     // Before TLS 1.3, the name of a scheme does not determine the curve.
-    let wrong_curve = match &key {
-        PublicKey::Ecdsa(own, _) => curve.is_some_and(|curve| *own != curve),
-        PublicKey::P224(_) => true,
-        _ => false,
-    };
+    let wrong_curve = matches!(key, PublicKey::Ecdsa(own, _) if curve.is_some_and(|c| *own != c));
     if is_tls13 && wrong_curve {
         return Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into());
     }

@@ -7,7 +7,6 @@ use std::sync::{Mutex, PoisonError};
 use mainstay_types::limits::WEAK_CERTIFICATES_LOGGED_MAX;
 
 use crate::certificate::Certificate;
-use crate::signature::PublicKey;
 
 /// File and serial number of the certificates that were logged.
 static LOGGED: Mutex<BTreeSet<(String, Vec<u8>)>> = Mutex::new(BTreeSet::new());
@@ -16,15 +15,13 @@ static LOGGED: Mutex<BTreeSet<(String, Vec<u8>)>> = Mutex::new(BTreeSet::new());
 fn reasons(certificate: &Certificate) -> Vec<String> {
     let bits = certificate.key.short_bits();
     let short = bits.map(|bits| format!("the RSA key has {bits} bits, fewer than 2048"));
-    let small = matches!(certificate.key, PublicKey::P224(_))
-        .then(|| "the key is on the curve P-224, which is smaller than P-256".to_owned());
     let old = (certificate.version < 3).then(|| {
         format!(
             "the certificate has X.509 version {}, which has no key usages",
             certificate.version
         )
     });
-    short.into_iter().chain(small).chain(old).collect()
+    short.into_iter().chain(old).collect()
 }
 
 /// Logs the weakness of a certificate in a file.

@@ -15,11 +15,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Waker};
 
-use mainstay_certificates::Certificate;
+use mainstay_certificates::{Certificate, RevokedSerials};
 use parking_lot::Mutex;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
-use x509_parser::prelude::{CertificateRevocationList, FromDer as _};
 
 use super::FileStamp;
 use super::expiry::{Expiry, TlsMaterial, Validity};
@@ -206,8 +205,7 @@ fn check_serials(state: &State, serials: &[Vec<u8>]) -> Result<(), String> {
     let Some(serial) = serials.iter().find(|one| state.serials.contains(*one)) else {
         return Ok(());
     };
-    let hex: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
-    Err(format!("transport: certificate serial {hex} revoked"))
+    Err(format!("transport: certificate serial {} revoked", hex::encode(serial)))
 }
 
 fn serials_of(shown: &[&CertificateDer<'_>]) -> Result<Vec<Vec<u8>>, String> {
@@ -240,16 +238,11 @@ impl CrlFile {
     }
 
     fn add(&mut self, der: &[u8]) -> Result<(), String> {
-        let (rest, list) = CertificateRevocationList::from_der(der)
+        let list = RevokedSerials::read(der)
             .map_err(|error| format!("no list of revoked certificates: {error}"))?;
-        if !rest.is_empty() {
-            return Err(format!("{} bytes behind the list of revoked certificates", rest.len()));
-        }
-        let revoked = list.iter_revoked_certificates();
-        self.serials.extend(revoked.map(|one| plain(one.raw_serial()).to_vec()));
-        if let Some(next) = list.next_update() {
-            let term = Validity { from: list.last_update().timestamp(), until: next.timestamp() };
-            self.validity = Validity::first(self.validity, term);
+        self.serials.extend(list.serials.iter().map(|serial| plain(serial).to_vec()));
+        if let Some((from, until)) = list.validity {
+            self.validity = Validity::first(self.validity, Validity { from, until });
         }
         Ok(())
     }

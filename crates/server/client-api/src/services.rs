@@ -30,9 +30,9 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use http::HeaderValue;
 use mainstay_audit::AuditLog;
+use mainstay_connections::Shutdown;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status, errors};
-use mainstay_connections::Shutdown;
 use mainstay_proto::etcdserverpb::ResponseHeader;
 use mainstay_types::MemberId;
 

@@ -7,13 +7,13 @@ use std::task::Waker;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use mainstay_connections::LocalTask;
 use mainstay_driver::peer_stats::NetworkStats;
 use mainstay_driver::{
     CallError, DbCopy, DbRequest, FetchError, FetchedDb, Identity, PeerCall, PendingAnswer,
     TermQuery, Transport,
 };
 use mainstay_membership::Membership;
-use mainstay_connections::LocalTask;
 use mainstay_raft::Message;
 use mainstay_tls::{ClientTls, TlsError};
 use mainstay_types::MemberId;

@@ -5,9 +5,9 @@ use std::fs;
 use std::time::Duration;
 
 use mainstay_audit::{AuditLog, Policy, Settings};
+use mainstay_client_api::HANDSHAKES;
 use mainstay_config::AuditConfig;
 use mainstay_grpc::method::METHODS;
-use mainstay_client_api::HANDSHAKES;
 
 use crate::startup_log;
 

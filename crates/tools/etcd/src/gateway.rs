@@ -16,11 +16,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use mainstay_cli::args::Line;
+use mainstay_connections::bind_tcp;
 use mainstay_dial::dns::{Dns, SrvRecord};
 use mainstay_dial::{host_and_port, resolve};
 use mainstay_env_os::StopSignals;
 use mainstay_log::json_strings;
-use mainstay_connections::bind_tcp;
 use tokio::net::TcpListener;
 
 use crate::commands::GATEWAY;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_bootstrap::MemberList;
+use mainstay_client_api::{Access, Feature, ServerConfig};
 use mainstay_config::{AutoCompaction, Config, Gate, TlsFiles, Url};
+use mainstay_connections::Keepalive;
 use mainstay_driver::{Bootstrap, Options};
 use mainstay_log::json_strings;
 use mainstay_membership::Member;
-use mainstay_connections::Keepalive;
-use mainstay_client_api::{Access, Feature, ServerConfig};
 use mainstay_tls::{AllowList, ClientTls, Expiry, TlsError, TlsSettings};
 
 /// Timeout of a repair from peers, for a member whose db or log is damaged. The peers may be

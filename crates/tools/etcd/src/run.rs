@@ -4,12 +4,12 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mainstay_client_api::{BoundListeners, LocalMember, Login, RunningServer, Server};
 use mainstay_config::Config;
 use mainstay_driver::{Driver, Handle, StopReason};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, StopSignals};
 use mainstay_log::json_strings;
 use mainstay_peer::PeerTransport;
-use mainstay_client_api::{BoundListeners, LocalMember, Login, RunningServer, Server};
 use mainstay_tls::Expiry;
 use signal_hook::consts::SIGINT;
 use tokio::sync::watch;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use mainstay_client_api::Login;
 use mainstay_config::{Config, number};
 use mainstay_credentials::{Jwt, JwtOptions, TokenKind, TokenOptionError};
-use mainstay_client_api::Login;
 
 /// Login settings of the member.
 pub(crate) struct LoginSetup {

@@ -13,10 +13,10 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use mainstay_dial::{TCP_KEEPALIVE, set_tcp_options};
 use mainstay_connections::{
     Http1, Keepalive, Protocol, Rewind, connection_permit, drain_body, serve_http1,
 };
+use mainstay_dial::{TCP_KEEPALIVE, set_tcp_options};
 use mainstay_protection::Limit;
 use mainstay_tls::{ServerTls, run_until_revoked};
 use mainstay_types::limits::{CONNECTION_WINDOW_BYTES, RESERVED_FDS, STREAMS_PER_CONNECTION_MAX};

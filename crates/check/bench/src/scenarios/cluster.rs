@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use mainstay_testing::{Hosts, free_ports};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::{Hosts, free_ports};
 
 use crate::measure::grpc_client::Connection;
 use crate::measure::process;

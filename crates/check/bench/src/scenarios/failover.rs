@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_testing::Hosts;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::Hosts;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::sync::mpsc::Sender;

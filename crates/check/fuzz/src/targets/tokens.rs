@@ -9,9 +9,9 @@ use std::time::Duration;
 use aws_lc_rs::hmac;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use bytes::Bytes;
+use mainstay_client_api::fuzz_targets;
 use mainstay_credentials::{Jwt, SimpleTokens, TokenKind, fingerprint, token_index};
 use mainstay_proto::{Message as _, etcdserverpb as pb, shape};
-use mainstay_client_api::fuzz_targets;
 use mainstay_types::base64;
 use serde_json::Value;
 

@@ -3,8 +3,8 @@
 //! The first byte selects the protocol, and the second the size of the pieces. The result must not
 //! depend on the pieces.
 
-use mainstay_connections::filter_http2;
 use mainstay_client_api::fuzz_targets;
+use mainstay_connections::filter_http2;
 
 use crate::Target;
 use crate::pieces::Kind;

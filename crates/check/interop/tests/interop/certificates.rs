@@ -17,15 +17,23 @@ use serde_json::Value;
 /// Go program that generates the chains and verifies them.
 const GO_VERIFIER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go-certificates");
 
+/// Part of each refusal of an old key.
+const NEW_KEY: &str = "make a new key with `openssl genrsa";
+
 fn certificates(case: &Value, which: &str) -> Vec<CertificateDer<'static>> {
     let all = case[which].as_array().expect("a list");
     all.iter().map(|text| der(text).into()).collect()
 }
 
 fn der(text: &Value) -> Vec<u8> {
-    let text = text.as_str().expect("a text");
-    let digits = |at: usize| u8::from_str_radix(&text[at..at + 2], 16).expect("hexadecimal");
-    (0..text.len()).step_by(2).map(digits).collect()
+    hex::decode(text.as_str().expect("a text")).expect("hexadecimal")
+}
+
+/// Returns whether Go accepts this kind of key and aws-lc does not (docs/design/certificates.md).
+/// The number of primes matters only to the side that `has_key`.
+fn is_old_key(kind: &Value, has_key: bool) -> bool {
+    ["P-224", "RSA-1024", "RSA-1025", "three primes"].iter().any(|old| kind == old)
+        || (has_key && kind == "three primes in PKCS #8")
 }
 
 /// Verifies the chain of one case.
@@ -64,7 +72,10 @@ fn go_and_ours_accept_the_same_chains() {
         let ours = check_case(&case);
         judged += 1;
         accepted += u64::from(go_accepts);
-        if go_accepts != ours.is_ok() {
+        let has_old_key =
+            case["story"].as_array().into_iter().flatten().any(|k| is_old_key(k, false));
+        let is_known = has_old_key && ours.as_ref().is_err_and(|why| why.contains(NEW_KEY));
+        if go_accepts != ours.is_ok() && !is_known {
             faults.push(format!(
                 "seed {seed}, case {}: Go {}, ours {ours:?}; {}",
                 case["number"], case["why"], case["story"]
@@ -122,10 +133,8 @@ fn go_and_ours_shake_hands_with_the_same_keys() {
         let ours = greet(&case).map_err(|error| error.to_string());
         count += 1;
         accepted += usize::from(ours.is_ok());
-        let is_right = if case["kind"] == "P-224" && case["has_key"] == true {
-            // A difference of docs/compatibility.md: Go signs with such a key before TLS 1.3.
-            case["accepted"] != case["tls13"]
-                && ours.as_ref().is_err_and(|why| why.contains("P-224"))
+        let is_right = if is_old_key(&case["kind"], case["has_key"] == true) {
+            ours.as_ref().is_err_and(|why| why.contains(NEW_KEY))
         } else {
             case["accepted"] == ours.is_ok()
         };
@@ -137,6 +146,6 @@ fn go_and_ours_shake_hands_with_the_same_keys() {
     }
     assert!(go.wait().expect("go ends").success());
     assert!(faults.is_empty(), "{}", faults.join("\n"));
-    assert!(accepted > count / 2 && accepted < count, "{accepted} of {count} succeed");
+    assert!(accepted > count / 3 && accepted < count, "{accepted} of {count} succeed");
     eprintln!("{accepted} of {count} handshakes succeed");
 }

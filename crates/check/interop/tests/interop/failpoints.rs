@@ -9,9 +9,9 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use mainstay_testing::own_programs;
 use mainstay_interop::secrets::Outputs;
 use mainstay_interop::{Folder, Kind, Start, free_ports, our_program};
+use mainstay_testing::own_programs;
 use mainstay_testing::{TIMEOUT, pause};
 
 /// Points that only a follower passes, when it receives a snapshot.

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use http::HeaderMap;
+use mainstay_connections::{Admission, CancelToken, MessageReservation};
 use mainstay_grpc::method::Method;
 use mainstay_grpc::{Status, errors};
-use mainstay_connections::{Admission, CancelToken, MessageReservation};
 
 use super::response_budget::ResponseReservation;
 

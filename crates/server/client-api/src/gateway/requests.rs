@@ -7,10 +7,10 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http_body::Body;
+use mainstay_connections::MessageReservation;
 use mainstay_grpc::method::Method;
 use mainstay_grpc::{Code, Status};
 use mainstay_json::{NextObject, ObjectSplitter, ReadError, read};
-use mainstay_connections::MessageReservation;
 use mainstay_protection::Limit;
 use mainstay_proto::shape::Shape;
 use mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX;

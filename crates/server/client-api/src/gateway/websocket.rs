@@ -19,8 +19,8 @@ use http::header::{
     SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method as Verb, Response, StatusCode};
-use mainstay_grpc::Status;
 use mainstay_connections::MessageReservation;
+use mainstay_grpc::Status;
 use mainstay_types::base64;
 use sha1::{Digest as _, Sha1};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -11,8 +11,8 @@ use std::task::{Context, Poll};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use http::HeaderMap;
 use http_body::{Frame as HttpFrame, SizeHint};
-use mainstay_grpc::{PREFIX_BYTES, Status, prefix, trailers};
 use mainstay_connections::{InFlightGuard, RaftBody};
+use mainstay_grpc::{PREFIX_BYTES, Status, prefix, trailers};
 use mainstay_types::limits::{
     STREAM_COALESCED_FRAME_BYTES_MAX, STREAM_COALESCED_MESSAGE_BYTES_MAX,
 };

@@ -4,8 +4,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
-use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, first_message, message};
 use mainstay_connections::MessageReservation;
+use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, first_message, message};
 use mainstay_protection::Limit;
 use mainstay_types::limits::UNTRUSTED_STREAM_BYTES;
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Method as Verb, Request, Response, StatusCode};
+use mainstay_connections::Flow;
 use mainstay_grpc::method::{Kind, Method, route};
 use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, prefix, trailers};
-use mainstay_connections::Flow;
 use mainstay_types::limits::RESPONSE_BYTES_MAX;
 
 use super::body::{Body, ResponseReceiver, Streaming};

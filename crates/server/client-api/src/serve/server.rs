@@ -8,11 +8,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mainstay_audit::AuditLog;
-use mainstay_driver::peer_stats::NetworkStats;
 use mainstay_connections::{
     AcceptLoop, Accepted, AdmissionControl, DRAIN_TIMEOUT, FairQueue, InFlightCount, Keepalive,
     Listener, ListenerKind, LocalTask, RaftHttpHandler, RefusalHook, Shutdown, ShutdownTrigger,
 };
+use mainstay_driver::peer_stats::NetworkStats;
 use mainstay_protection::Limit;
 use mainstay_tls::{Expiry, ReloadThread, ServerTls, TlsError, TlsSettings};
 use mainstay_types::limits::{

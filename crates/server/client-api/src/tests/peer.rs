@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
+use mainstay_connections::{RaftBody, RaftHttpHandler, RaftResponse};
 use mainstay_grpc::errors;
 use mainstay_membership::Downgrade;
-use mainstay_connections::{RaftBody, RaftHttpHandler, RaftResponse};
 use mainstay_proto::{Message as _, etcdserverpb as pb, leasepb};
 use mainstay_types::limits::{PEER_REQUEST_BYTES_MAX, UNTRUSTED_BYTES_MAX};
 use mainstay_types::{Index, MemberId};

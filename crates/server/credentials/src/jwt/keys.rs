@@ -9,8 +9,7 @@ use aws_lc_rs::signature::{
     RsaSignatureEncoding, VerificationAlgorithm,
 };
 use aws_lc_rs::{digest, hmac, rsa};
-use x509_parser::pem::Pem;
-use x509_parser::prelude::{FromDer as _, X509Certificate};
+use mainstay_certificates::{Certificate, first_key_block};
 
 use crate::options::{JwtOptions, TokenOptionError};
 
@@ -190,12 +189,12 @@ impl Key {
         let key = |what, path: &Path| TokenOptionError::Key { what, path: path.to_owned() };
         let mut own = None;
         if !private.is_empty() {
-            let der = first_block(private).ok_or_else(|| key(NO_PEM, private_path))?;
+            let der = first_key_block(private).ok_or_else(|| key(NO_PEM, private_path))?;
             own = Some(signer(&der).ok_or_else(|| key(words.private, private_path))?);
         }
         let mut shown = None;
         if !public.is_empty() {
-            let der = first_block(public).ok_or_else(|| key(NO_PEM, public_path))?;
+            let der = first_key_block(public).ok_or_else(|| key(NO_PEM, public_path))?;
             let parsed = public_key(&der, verifies, words);
             shown = Some(parsed.ok_or_else(|| key(words.public, public_path))?);
         }
@@ -304,24 +303,14 @@ impl KeyFormat {
 
 const NO_PEM: &str = "invalid key: Key must be a PEM encoded PKCS1 or PKCS8 key";
 
-/// Returns the first block of a PEM file, except for the parameters that openssl writes before keys
-/// of elliptic curves.
-fn first_block(pem: &[u8]) -> Option<Vec<u8>> {
-    let blocks = Pem::iter_from_buffer(pem).map_while(Result::ok);
-    blocks
-        .map(|block| (block.label, block.contents))
-        .find(|(label, _)| label != "EC PARAMETERS")
-        .map(|(_, contents)| contents)
-}
-
 /// Parses a public key in SPKI format, in a certificate, or (for RSA) in PKCS #1 format.
 fn public_key(
     der: &[u8],
     verifies: &'static dyn VerificationAlgorithm,
     words: KeyFormat,
 ) -> Option<ParsedPublicKey> {
-    let certificate = X509Certificate::from_der(der).ok().filter(|_| words.certificate);
-    let der = certificate.as_ref().map_or(der, |(_, certificate)| certificate.public_key().raw);
+    let certificate = Certificate::read(&der.into()).ok().filter(|_| words.certificate);
+    let der = certificate.as_ref().map_or(der, Certificate::key_info);
     // Raw points and raw Ed25519 keys do not occur in PEM files, so they are refused.
     let is_sequence = der.first() == Some(&0x30);
     let parsed = ParsedPublicKey::new(verifies, der).ok().filter(|_| is_sequence)?;

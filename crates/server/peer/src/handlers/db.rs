@@ -15,8 +15,8 @@ use aws_lc_rs::digest::{self, SHA256};
 use bytes::{Bytes, BytesMut};
 use http::{Method, Request, Response, StatusCode};
 use http_body::{Frame, SizeHint};
-use mainstay_driver::DbCopy;
 use mainstay_connections::RaftBody;
+use mainstay_driver::DbCopy;
 use mainstay_types::limits::{
     PEER_DB_TRANSFERS_MAX, PEER_SNAPSHOT_CHUNK_BYTES, PEER_SNAPSHOT_CHUNKS_WAITING_MAX,
 };

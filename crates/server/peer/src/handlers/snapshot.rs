@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use http_body::Body;
-use mainstay_driver::peer_stats::PeerStats;
 use mainstay_connections::RaftBody;
+use mainstay_driver::peer_stats::PeerStats;
 use mainstay_protection::Limit;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::limits::{

@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use mainstay_testing::free_ports;
+use mainstay_connections::{BodyWriter, RaftHttpHandler as _, SharedStream};
 use mainstay_driver::{DbCopy, DbExport, TermReport, Transport as _};
 use mainstay_membership::{Member, Membership};
-use mainstay_connections::{BodyWriter, RaftHttpHandler as _, SharedStream};
 use mainstay_peer::{
     DbExportFuture, IncomingSnapshot, LocalRaft, Options, PeerHttp, PeerTransport, ReceiveError,
     TermReportFuture,
 };
 use mainstay_raft::{Entry, Message, MessageKind};
+use mainstay_testing::free_ports;
 use mainstay_tls::ClientTls;
 use mainstay_types::{ClusterId, Index, MemberId, ServerVersion, Term};
 use parking_lot::{Condvar, Mutex};

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_cli::duration;
+use mainstay_connections::connection_permit;
 use mainstay_dial::{TCP_KEEPALIVE, TcpDialer, deadline_after, host_and_port, set_tcp_options};
 use mainstay_env_os::{OsRng, descriptor_limit};
-use mainstay_connections::connection_permit;
 use mainstay_types::limits::RESERVED_FDS;
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
