@@ -1,128 +1,67 @@
 //! Base64 (RFC 4648). Each decoder accepts the texts that etcd accepts in one place.
 
-const STANDARD: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+use std::borrow::Cow;
+
+use base64::engine::general_purpose::{NO_PAD, PAD, STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
+use base64::{Engine as _, alphabet};
+
+/// Decoders of Go, which ignore the unused bits of the last character.
+static GO_STANDARD: GeneralPurpose = go(&alphabet::STANDARD, PAD);
+static GO_STANDARD_RAW: GeneralPurpose = go(&alphabet::STANDARD, NO_PAD);
+static GO_URL: GeneralPurpose = go(&alphabet::URL_SAFE, PAD);
+static GO_URL_RAW: GeneralPurpose = go(&alphabet::URL_SAFE, NO_PAD);
+
+const fn go(alphabet: &alphabet::Alphabet, padding: GeneralPurposeConfig) -> GeneralPurpose {
+    GeneralPurpose::new(alphabet, padding.with_decode_allow_trailing_bits(true))
+}
 
 /// Appends `bytes` in the standard alphabet, with padding.
 pub fn encode_into(bytes: &[u8], out: &mut Vec<u8>) {
-    out.reserve(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let piece = |at: usize| u32::from(chunk.get(at).copied().unwrap_or(0));
-        let word = piece(0) << 16 | piece(1) << 8 | piece(2);
-        for digit in 0..4 {
-            let value = (word >> (18 - 6 * digit)) & 63;
-            // One byte needs two digits, and two bytes need three.
-            let here = digit <= chunk.len();
-            out.push(if here { STANDARD[value as usize] } else { b'=' });
-        }
-    }
+    let start = out.len();
+    out.resize(start + bytes.len().div_ceil(3) * 4, 0);
+    STANDARD.encode_slice(bytes, &mut out[start..]).expect("three bytes take four characters");
 }
 
 /// Returns `bytes` in the standard alphabet, with padding.
 pub fn encode(bytes: &[u8]) -> String {
-    let mut text = Vec::new();
-    encode_into(bytes, &mut text);
-    String::from_utf8(text).expect("the alphabet is ASCII")
+    STANDARD.encode(bytes)
 }
 
 /// Returns `bytes` in the URL alphabet without padding, as in a JWT (RFC 7515).
 pub fn encode_url(bytes: &[u8]) -> String {
-    encode(bytes).trim_end_matches('=').replace('+', "-").replace('/', "_")
+    URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// Decodes standard base64 like Go. Line ends are skipped, padding is required, and the unused bits
-/// of the last character may have any value.
+/// Decodes standard base64 like Go: line ends are skipped, and padding is required.
 pub fn decode(text: &[u8]) -> Option<Vec<u8>> {
-    let sextet = |digit| value(digit, false);
-    let mut characters = text.iter().copied().filter(|byte| !matches!(byte, b'\r' | b'\n'));
-    let mut out = Vec::with_capacity(text.len() / 4 * 3);
-    loop {
-        let Some(first) = characters.next() else { return Some(out) };
-        let first = sextet(first)?;
-        let second = sextet(characters.next()?)?;
-        let third = characters.next()?;
-        let fourth = characters.next()?;
-        out.push(first << 2 | second >> 4);
-        if third == b'=' {
-            // Both must be padding, and no character may follow.
-            return (fourth == b'=' && characters.next().is_none()).then_some(out);
-        }
-        let third = sextet(third)?;
-        out.push(second << 4 | third >> 2);
-        if fourth == b'=' {
-            return characters.next().is_none().then_some(out);
-        }
-        out.push(third << 6 | sextet(fourth)?);
-    }
+    GO_STANDARD.decode(without_line_ends(text)).ok()
 }
 
 /// Decodes the URL alphabet without padding. Returns `None` if the text is not canonical.
 pub fn decode_url(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(text.len() / 4 * 3 + 2);
-    for chunk in text.as_bytes().chunks(4) {
-        if chunk.len() == 1 {
-            return None;
-        }
-        let mut bits = 0u32;
-        for (n, letter) in chunk.iter().enumerate() {
-            bits |= u32::from(value(*letter, true)?) << (18 - 6 * n);
-        }
-        let [_, all @ ..] = bits.to_be_bytes();
-        let (decoded, beyond) = all.split_at(chunk.len() - 1);
-        if beyond.iter().any(|byte| *byte != 0) {
-            return None;
-        }
-        bytes.extend_from_slice(decoded);
-    }
-    Some(bytes)
+    URL_SAFE_NO_PAD.decode(text).ok()
 }
 
-/// Decodes as leniently as Go's protojson.
+/// Decodes `text` like Go's protojson, and appends the bytes to `out`.
 ///
-/// Decodes `text` and appends the bytes to `out`. Accepts the standard and the URL alphabet.
-/// Padding is required if the length is a multiple of four, and not allowed otherwise. Ignores line
-/// breaks and left-over bits. Returns `None` if the text is invalid. In that case, some bytes may
-/// have been appended.
+/// Both alphabets are accepted. Padding is required if the length is a multiple of four, and not
+/// allowed otherwise. Returns `None` if the text is invalid; bytes may have been appended then.
 pub fn decode_lenient(text: &str, out: &mut Vec<u8>) -> Option<()> {
-    let padded = text.len().is_multiple_of(4);
-    let url = text.contains(['-', '_']);
-    let mut digits = text.bytes().filter(|byte| !matches!(byte, b'\r' | b'\n')).peekable();
-    out.reserve(text.len() / 4 * 3 + 2);
-    loop {
-        let (mut word, mut count) = (0, 0);
-        while count < 4 {
-            match digits.peek() {
-                Some(b'=') | None => break,
-                Some(digit) => word |= u32::from(value(*digit, url)?) << (18 - 6 * count),
-            }
-            digits.next();
-            count += 1;
-        }
-        let bytes = match count {
-            0 if digits.peek().is_none() => return Some(()),
-            4 => 3,
-            2 | 3 => count - 1,
-            _ => return None,
-        };
-        out.extend((0..bytes).map(|at| (word >> (16 - 8 * at)) as u8));
-        if count < 4 {
-            let pads = digits.by_ref().take_while(|digit| *digit == b'=').count();
-            let wanted = if padded { 4 - count } else { 0 };
-            return (pads == wanted && digits.next().is_none()).then_some(());
-        }
-    }
+    let decoder = match (text.contains(['-', '_']), text.len().is_multiple_of(4)) {
+        (false, true) => &GO_STANDARD,
+        (false, false) => &GO_STANDARD_RAW,
+        (true, true) => &GO_URL,
+        (true, false) => &GO_URL_RAW,
+    };
+    decoder.decode_vec(without_line_ends(text.as_bytes()), out).ok()
 }
 
-fn value(digit: u8, url: bool) -> Option<u8> {
-    Some(match digit {
-        b'A'..=b'Z' => digit - b'A',
-        b'a'..=b'z' => digit - b'a' + 26,
-        b'0'..=b'9' => digit - b'0' + 52,
-        b'+' if !url => 62,
-        b'/' if !url => 63,
-        b'-' if url => 62,
-        b'_' if url => 63,
-        _ => return None,
-    })
+fn without_line_ends(text: &[u8]) -> Cow<'_, [u8]> {
+    if !text.contains(&b'\n') && !text.contains(&b'\r') {
+        return Cow::Borrowed(text);
+    }
+    text.iter().copied().filter(|byte| !matches!(byte, b'\r' | b'\n')).collect()
 }
 
 #[cfg(test)]

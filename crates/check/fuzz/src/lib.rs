@@ -3,11 +3,9 @@
 //! A [`Target`] is a function that reads bytes. For any input it must neither panic, nor hang, nor
 //! use unlimited memory, and it asserts properties of accepted inputs.
 //!
-//! A run starts with valid inputs from our own writers, which [`mutate`] changes. An input with a
-//! new kind of outcome is kept for further mutations. libFuzzer can run the targets, too (folder
-//! `fuzz` at the root), with coverage feedback.
-//!
-//! Inputs that once failed are in `corpus/TARGET/`, and run with the normal tests.
+//! `.ci/fuzz` runs the targets under libFuzzer, with coverage feedback (`fuzz/` at the root). The
+//! ordinary tests need no such tool: they run each target on a few [mutations](mutate) of valid
+//! inputs, and on the inputs in `corpus/TARGET/`, which once failed.
 
 pub mod mutate;
 pub mod pieces;
@@ -28,6 +26,7 @@ pub struct Target {
 
 /// All targets.
 pub const TARGETS: &[Target] = &[
+    targets::certificates::TARGET,
     targets::wal::TARGET,
     targets::snap::TARGET,
     targets::bolt::TARGET,

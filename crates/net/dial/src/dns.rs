@@ -1,8 +1,8 @@
 //! DNS client for SRV and PTR records (RFC 1035, RFC 2782).
 //!
 //! The system's resolver offers no SRV lookup without unsafe code, and returns only one name of an
-//! address. A resolver library would add dozens of crates for two queries. Any host that can reach
-//! the port may send a reply, so all data in it is bounded and checked.
+//! address. The crate `domain` encodes and parses the messages. This module asks the servers in
+//! the order of Go's resolver, and fails with its texts.
 
 mod conf;
 mod message;
@@ -12,6 +12,8 @@ use std::hash::{BuildHasher as _, Hasher as _};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use domain::base::Rtype;
+use domain::base::iana::Rcode;
 use mainstay_types::limits::DNS_UDP_ANSWER_BYTES_MAX;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
@@ -82,7 +84,7 @@ impl Dns {
     pub async fn lookup_srv(&self, name: &str) -> Result<Vec<SrvRecord>, String> {
         let mut last = (Failure::NoSuchHost, None);
         for full in self.conf.full_names(name) {
-            match self.query_all(&full, message::SRV).await {
+            match self.query_all(&full, Rtype::SRV).await {
                 Ok(DnsReply { records: mut found, .. }) => {
                     found.sort_by_key(|one| (one.priority, u16::MAX - one.weight));
                     return if found.iter().all(|one| is_host(&one.target)) {
@@ -107,7 +109,7 @@ impl Dns {
         let mut names = Hosts::from_machine().names(address);
         if names.is_empty() {
             let full = reverse_name(address);
-            let reply = self.query_all(&full, message::PTR).await;
+            let reply = self.query_all(&full, Rtype::PTR).await;
             names = reply.map_err(|failure| describe(&full, failure))?.names;
             names.retain(|name| is_host(name));
         }
@@ -155,7 +157,7 @@ impl Dns {
     async fn query_all(
         &self,
         full: &str,
-        kind: u16,
+        kind: Rtype,
     ) -> Result<DnsReply, (Failure, Option<SocketAddr>)> {
         let mut last = (Failure::NoSuchHost, None);
         for _ in 0..self.conf.attempts {
@@ -175,22 +177,22 @@ impl Dns {
         &self,
         server: SocketAddr,
         full: &str,
-        kind: u16,
+        kind: Rtype,
     ) -> Result<DnsReply, Failure> {
         // A forged reply must guess this random id and the port that the system chose.
         let id = (RandomState::new().build_hasher().finish() & 0xffff) as u16;
         let question = message::encode_query(id, full, kind)?;
-        let answer = timeout(self.conf.timeout, query_udp(server, id, &question)).await;
+        let answer = timeout(self.conf.timeout, query_udp(server, &question)).await;
         let mut answer = answer.map_err(|_| Failure::Timeout)??;
         if answer.truncated {
-            let whole = timeout(self.conf.timeout, query_tcp(server, id, &question)).await;
+            let whole = timeout(self.conf.timeout, query_tcp(server, &question)).await;
             answer = whole.map_err(|_| Failure::Timeout)??;
         }
-        let count = if kind == message::SRV { answer.records.len() } else { answer.names.len() };
+        let count = if kind == Rtype::SRV { answer.records.len() } else { answer.names.len() };
         match answer.code {
-            0 if count == 0 => Err(Failure::NoSuchHost),
-            0 => Ok(answer),
-            message::NAME_ERROR => Err(Failure::NoSuchHost),
+            Rcode::NOERROR if count == 0 => Err(Failure::NoSuchHost),
+            Rcode::NOERROR => Ok(answer),
+            Rcode::NXDOMAIN => Err(Failure::NoSuchHost),
             _ => Err(Failure::Misbehaving),
         }
     }
@@ -218,7 +220,7 @@ fn reverse_name(address: IpAddr) -> String {
 }
 
 /// Returns the first reply that matches the query. Other packets may be forged.
-async fn query_udp(server: SocketAddr, id: u16, question: &[u8]) -> Result<DnsReply, Failure> {
+async fn query_udp(server: SocketAddr, question: &[u8]) -> Result<DnsReply, Failure> {
     let any = if server.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" };
     let socket = UdpSocket::bind(any).await?;
     socket.connect(server).await?;
@@ -226,20 +228,20 @@ async fn query_udp(server: SocketAddr, id: u16, question: &[u8]) -> Result<DnsRe
     let mut buffer = vec![0; DNS_UDP_ANSWER_BYTES_MAX];
     loop {
         let len = socket.recv(&mut buffer).await?;
-        if message::is_reply_to(&buffer[..len], id, question) {
+        if message::is_reply_to(&buffer[..len], question) {
             return Ok(message::read(&buffer[..len])?);
         }
     }
 }
 
-async fn query_tcp(server: SocketAddr, id: u16, question: &[u8]) -> Result<DnsReply, Failure> {
+async fn query_tcp(server: SocketAddr, question: &[u8]) -> Result<DnsReply, Failure> {
     let mut socket = TcpStream::connect(server).await?;
     let len = u16::try_from(question.len()).map_err(|_| Malformed)?;
     socket.write_all(&[&len.to_be_bytes(), question].concat()).await?;
     // The length is 16 bits: at most 64 KiB.
     let mut buffer = vec![0; usize::from(socket.read_u16().await?)];
     socket.read_exact(&mut buffer).await?;
-    if !message::is_reply_to(&buffer, id, question) {
+    if !message::is_reply_to(&buffer, question) {
         return Err(Malformed.into());
     }
     Ok(message::read(&buffer)?)

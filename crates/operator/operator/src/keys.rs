@@ -58,8 +58,8 @@ impl Encryption {
         if next.keyring.newest > self.keyring.newest {
             let mut salt = [0; 32];
             rand::fill(&mut salt).map_err(|_| "no random bytes")?;
-            let check = hex(&derive(&secret(sa_key)?, &salt, CHECK)?[..8]);
-            next.salts.insert(next.keyring.newest, Salt { salt: hex(&salt), check });
+            let check = hex::encode(&derive(&secret(sa_key)?, &salt, CHECK)?[..8]);
+            next.salts.insert(next.keyring.newest, Salt { salt: hex::encode(salt), check });
         }
         Ok(next)
     }
@@ -83,9 +83,9 @@ impl Encryption {
             };
             let salt = self.salts.get(number).ok_or_else(|| format!("key {number} has no salt"))?;
             let secret = secret(sa_key)?;
-            let bytes =
-                unhex(&salt.salt).ok_or_else(|| format!("the salt of key {number} is damaged"))?;
-            if hex(&derive(&secret, &bytes, CHECK)?[..8]) != salt.check {
+            let bytes = hex::decode(&salt.salt)
+                .map_err(|_| format!("the salt of key {number} is damaged"))?;
+            if hex::encode(&derive(&secret, &bytes, CHECK)?[..8]) != salt.check {
                 return Err(format!("{} differs from that of other hosts", sa_key.display()));
             }
             let key = base64::encode(&derive(&secret, &bytes, PURPOSE)?);
@@ -94,7 +94,7 @@ impl Encryption {
                 "  - {cipher}:\n      keys:\n      - name: \"{number}\"\n        secret: {key}\n"
             );
         }
-        let hash = hex(digest::digest(&digest::SHA256, text.as_bytes()).as_ref());
+        let hash = hex::encode(digest::digest(&digest::SHA256, text.as_bytes()).as_ref());
         Ok((text, hash))
     }
 }
@@ -135,15 +135,6 @@ fn derive(secret: &PrivateKeyDer<'_>, salt: &[u8], purpose: &[u8]) -> Result<[u8
     let expanded = extracted.expand(&purpose, hkdf::HKDF_SHA256);
     expanded.and_then(|bytes| bytes.fill(&mut key)).map_err(|_| "no key can be derived")?;
     Ok(key)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digit = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-    (0..text.len()).step_by(2).map(digit).collect()
 }
 
 #[cfg(test)]

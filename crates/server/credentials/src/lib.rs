@@ -26,5 +26,5 @@ pub use simple::{SimpleTokens, token_index};
 /// etcd, it consists of the first bytes of the SHA-256.
 pub fn fingerprint(token: &str) -> String {
     let sum = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, token.as_bytes());
-    sum.as_ref()[..6].iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&sum.as_ref()[..6])
 }

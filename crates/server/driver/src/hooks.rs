@@ -33,7 +33,22 @@ pub trait Hooks: Send + Sync {
     }
 
     /// Returns whether to leave a step out.
-    fn skips(&self, _step: Step) -> bool {
+    #[cfg(feature = "simulation")]
+    fn leaves_out(&self, _step: Step) -> bool {
+        false
+    }
+}
+
+impl dyn Hooks + '_ {
+    /// Returns whether to leave a step out.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn skips(&self, step: Step) -> bool {
+        self.leaves_out(step)
+    }
+
+    /// Returns false, so that the programs that ship contain no planted bug.
+    #[cfg(not(feature = "simulation"))]
+    pub(crate) fn skips(&self, _step: Step) -> bool {
         false
     }
 }

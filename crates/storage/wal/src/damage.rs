@@ -147,8 +147,8 @@ impl Suspect<'_> {
         }
         Diagnosis::Corrupt {
             offset: self.at as u64,
-            expected: format!("a length field {} for a record of {len} bytes", hex(&right)),
-            found: format!("a damaged length field {}", hex(&field)),
+            expected: format!("a length field {} for a record of {len} bytes", hex::encode(right)),
+            found: format!("a damaged length field {}", hex::encode(field)),
             whole: Some(right.to_vec()),
         }
     }
@@ -187,7 +187,7 @@ impl Suspect<'_> {
     fn describe_damage(&self, length: Option<Length>, record: Option<Record<'_>>) -> Diagnosis {
         let offset = self.at as u64;
         let (expected, found) = match (length, record) {
-            (None, _) => ("a length field", hex(&self.field())),
+            (None, _) => ("a length field", hex::encode(self.field())),
             (Some(length), None) => (
                 "a record (kind 1 to 5, crc, data)",
                 format!("{} bytes that are none", length.record),
@@ -406,10 +406,6 @@ fn flipped_data_bit(difference: u32, len: usize) -> Option<(usize, u8)> {
         }
     }
     None
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

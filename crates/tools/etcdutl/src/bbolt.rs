@@ -135,7 +135,11 @@ pub(crate) fn get(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
     let reader = open(line, run)?;
     let value = bucket(&reader, buckets)?.get(&raw).map_err(to_failure)?;
     let value = value.ok_or_else(|| {
-        to_failure(format!("Error key not found for key: {} hex: \"{}\"", quote(&raw), hex(&raw)))
+        to_failure(format!(
+            "Error key not found for key: {} hex: \"{}\"",
+            quote(&raw),
+            hex::encode(&raw)
+        ))
     })?;
     run.print_bytes(&form.format(&value));
     Ok(())
@@ -167,14 +171,14 @@ impl KeyFormat {
         match self {
             KeyFormat::Auto => match is_printable(bytes) {
                 true => bytes.to_vec(),
-                false => hex(bytes).into_bytes(),
+                false => hex::encode(bytes).into_bytes(),
             },
             KeyFormat::Quoted => quote(bytes).into_bytes(),
-            KeyFormat::Hex => hex(bytes).into_bytes(),
+            KeyFormat::Hex => hex::encode(bytes).into_bytes(),
             KeyFormat::Bytes => bytes.to_vec(),
             KeyFormat::Redacted => {
                 use sha2::{Digest as _, Sha256};
-                let sum = hex(&Sha256::digest(bytes));
+                let sum = hex::encode(Sha256::digest(bytes));
                 format!("<redacted len:{} sha256:{sum}>", bytes.len()).into_bytes()
             }
         }
@@ -185,16 +189,7 @@ fn is_printable(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_ok_and(|text| !text.chars().any(char::is_control))
 }
 
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn from_hex(text: &OsStr) -> Result<Vec<u8>, Failure> {
-    let wrong = || to_failure(format!("{} is not hexadecimal", quote(text.as_bytes())));
-    let text = text.to_str().filter(|text| text.is_ascii()).ok_or_else(wrong)?;
-    if !text.len().is_multiple_of(2) {
-        return Err(wrong());
-    }
-    let pairs = (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16));
-    pairs.collect::<Result<_, _>>().map_err(|_| wrong())
+    let wrong = |_| to_failure(format!("{} is not hexadecimal", quote(text.as_bytes())));
+    hex::decode(text.as_bytes()).map_err(wrong)
 }

@@ -164,22 +164,8 @@ impl<'a> Context<'a> {
 
 /// Formats a UTC time as in RFC 3339, to the second.
 pub(crate) fn rfc3339(seconds: u64) -> String {
-    let (year, month, day) = civil(seconds / 86_400);
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
-}
-
-/// Returns year, month and day for a number of days since 1970-01-01. The calendar repeats every
-/// 400 years, which are 146,097 days and here begin on a first of March.
-fn civil(days: u64) -> (u64, u64, u64) {
-    let days = days + 719_468;
-    let (cycle, of_cycle) = (days / 146_097, days % 146_097);
-    let year = (of_cycle - of_cycle / 1_460 + of_cycle / 36_524 - of_cycle / 146_096) / 365;
-    let of_year = of_cycle - (365 * year + year / 4 - year / 100);
-    let month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    (cycle * 400 + year + u64::from(month <= 2), month, day)
+    let time = jiff::Timestamp::UNIX_EPOCH.checked_add(std::time::Duration::from_secs(seconds));
+    format!("{:.0}", time.unwrap_or(jiff::Timestamp::MAX))
 }
 
 #[cfg(test)]

@@ -206,7 +206,7 @@ fn scan_leaf(run: &mut Context<'_>, id: u64, node: &Node, start: i64) {
         }
         // The page belongs to another bucket.
         let Ok((revision, _)) = decode_revision(row.key) else {
-            let key = crate::bbolt::hex(row.key);
+            let key = hex::encode(row.key);
             run.print_error(&format!(
                 "Decoding revision failed, pageID: {id}, index: {i}, key: {key}"
             ));

@@ -1,6 +1,7 @@
 //! Fuzz targets, one per file.
 
 pub mod bolt;
+pub mod certificates;
 pub mod config;
 pub mod discovery;
 pub mod encodings;

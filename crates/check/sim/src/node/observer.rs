@@ -162,7 +162,7 @@ impl Hooks for Observer {
         }
     }
 
-    fn skips(&self, step: Step) -> bool {
+    fn leaves_out(&self, step: Step) -> bool {
         let is_locked = |part| self.locked_parts.lock().contains(&part);
         match step {
             Step::LockInline => is_locked(PartName::Watch) || self.rng.lock().one_in(3),

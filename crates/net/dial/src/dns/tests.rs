@@ -98,10 +98,10 @@ fn records_come_by_priority() {
 #[tokio::test]
 async fn an_address_has_all_names_of_its_records() {
     let server = server(|question, _| {
-        let asked = message::encode_query(0, "7.2.0.192.in-addr.arpa.", message::PTR);
+        let asked = message::encode_query(0, "7.2.0.192.in-addr.arpa.", Rtype::PTR);
         let is_known = question[2..] == asked.expect("a name")[2..];
         let names = [&b"\x01a\x04test\0"[..], b"\x03b c\0", b"\x01d\x04test\0"];
-        let records = names.map(|name| record(message::PTR, name));
+        let records = names.map(|name| record(Rtype::PTR.to_int(), name));
         vec![reply(question, 0x8180, if is_known { &records } else { &[] })]
     });
     let dns = Dns::with_servers(vec![server], &["example."], HANG_TIMEOUT);
@@ -206,7 +206,7 @@ fn suffixes_are_tried_in_turn() {
 
 #[test]
 fn names_that_go_round_in_circles_end() {
-    let mut message = message::encode_query(7, "a.b.", message::SRV).expect("short");
+    let mut message = message::encode_query(7, "a.b.", Rtype::SRV).expect("short");
     message[2] = 0x80;
     message[7] = 1;
     let at = message.len();
@@ -232,7 +232,7 @@ proptest! {
         to in any::<u8>(),
         cut in any::<prop::sample::Index>(),
     ) {
-        let question = message::encode_query(7, "_a._tcp.b.", message::SRV).expect("short");
+        let question = message::encode_query(7, "_a._tcp.b.", Rtype::SRV).expect("short");
         let records: Vec<Vec<u8>> = targets.iter().map(|target| srv(1, 1, target)).collect();
         let mut answer = reply(&question, WELL, &records);
         prop_assert_eq!(parse_reply(&answer), Some(targets.len()));

@@ -30,31 +30,9 @@ impl HttpRequest {
     /// Returns the values of a query key, in order. A key without `=` has the value "".
     pub(crate) fn query<'a>(&'a self, key: &'a str) -> impl Iterator<Item = String> + 'a {
         let query = self.request.uri().query().unwrap_or_default();
-        query.split('&').filter_map(move |pair| {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (decode(name) == key).then(|| decode(value))
-        })
+        let pairs = form_urlencoded::parse(query.as_bytes());
+        pairs.filter(move |(name, _)| name == key).map(|(_, value)| value.into_owned())
     }
-}
-
-/// Decodes the escapes of a query.
-fn decode(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, after)) = rest.split_first() {
-        let hex = |at: usize| after.get(at).and_then(|digit| char::from(*digit).to_digit(16));
-        match (first, hex(0), hex(1)) {
-            (b'%', Some(high), Some(low)) => {
-                bytes.push((high * 16 + low) as u8);
-                rest = &after[2..];
-            }
-            _ => {
-                bytes.push(if first == b'+' { b' ' } else { first });
-                rest = after;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 #[cfg(test)]

@@ -89,16 +89,10 @@ impl Form {
     /// Parses the body and the query of a request, in order of precedence.
     pub(super) fn read<'a>(texts: impl IntoIterator<Item = &'a [u8]>) -> Form {
         let mut fields: Vec<(String, String)> = Vec::new();
-        for pair in texts.into_iter().flat_map(|text| text.split(|byte| *byte == b'&')) {
-            if pair.is_empty() {
-                continue;
-            }
-            let mut parts = pair.splitn(2, |byte| *byte == b'=');
-            let mut part = || decode(parts.next().unwrap_or_default(), true);
-            let (name, value) = (part(), part());
+        for (name, value) in texts.into_iter().flat_map(form_urlencoded::parse) {
             // Unknown fields are dropped to save memory.
-            if FIELDS.contains(&name.as_str()) && fields.iter().all(|(known, _)| *known != name) {
-                fields.push((name, value));
+            if FIELDS.contains(&&*name) && fields.iter().all(|(known, _)| *known != name) {
+                fields.push((name.into_owned(), value.into_owned()));
             }
         }
         Form(fields)
@@ -129,27 +123,9 @@ fn invalid(code: Code, name: &str) -> V2Error {
     V2Error::new(code, format!("invalid value for \"{name}\""))
 }
 
-/// Decodes the escapes of a URL. In a form, a plus stands for a space.
-fn decode(text: &[u8], form: bool) -> String {
-    let (mut bytes, mut rest) = (Vec::with_capacity(text.len()), text);
-    while let Some((&first, after)) = rest.split_first() {
-        let hex = |at: usize| after.get(at).and_then(|digit| char::from(*digit).to_digit(16));
-        rest = after;
-        match (first, hex(0), hex(1)) {
-            (b'%', Some(high), Some(low)) => {
-                bytes.push((high * 16 + low).to_le_bytes()[0]);
-                rest = &after[2..];
-            }
-            (b'+', ..) if form => bytes.push(b' '),
-            _ => bytes.push(first),
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 /// Cleans a path below `/v2/keys`: removes empty parts, dots and a trailing slash.
 fn clean(path: &str) -> Result<String, V2Error> {
-    let path = decode(path.as_bytes(), false);
+    let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
     let mut parts = Vec::new();
     for part in path.split('/') {
         match part {

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use mainstay_cli::args::Line;
 use mainstay_cli::quote::quote;
 
-use super::{KeyFormat, file, hex, is_printable};
+use super::{KeyFormat, file, is_printable};
 use crate::data_dir::{one_argument, to_failure};
 use crate::page_file::{BRANCH, BucketValue, FREELIST, LEAF, META, Meta, Node, PageFile};
 use crate::{Context, Failure};
@@ -153,7 +153,7 @@ fn print_meta(run: &mut Context<'_>, node: &Node) {
 }
 
 fn key_text(key: &[u8]) -> String {
-    if is_printable(key) { quote(key) } else { hex(key) }
+    if is_printable(key) { quote(key) } else { hex::encode(key) }
 }
 
 /// Command `stats`: prints how full the pages are.
