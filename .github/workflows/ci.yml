@@ -1,0 +1,26 @@
+# The everyday gate, for each push and pull request. `.ci/run` also needs cgroup v1.
+name: CI
+on:
+  push:
+    branches: [main]
+  pull_request:
+permissions:
+  contents: read
+jobs:
+  gate:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    # The tests make network namespaces and mounts, and install Debian's packages.
+    container:
+      image: rust:trixie
+      options: --privileged
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-go@v6
+        with:
+          go-version: stable
+          cache: false
+      - run: git config --global --add safe.directory "$PWD"
+      - run: cargo install --locked cargo-deny
+      - run: bash .ci/everyday
+      - run: bash .ci/sim

@@ -1,0 +1,21 @@
+# Each fuzz target for ten minutes, once a week.
+name: Fuzz
+on:
+  schedule:
+    - cron: "0 3 * * 0"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  fuzz:
+    runs-on: ubuntu-latest
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v5
+      - run: cargo install --locked cargo-fuzz
+      - run: bash .ci/fuzz
+      - if: failure()
+        uses: actions/upload-artifact@v5
+        with:
+          name: failing-inputs
+          path: fuzz/artifacts
