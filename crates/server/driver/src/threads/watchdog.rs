@@ -1,7 +1,8 @@
 //! Finds threads that have work and make no progress (docs/design/stuck-threads.md).
 //!
 //! The watchdog reads only atomics of the other threads, so no lock of theirs can stall it. The
-//! logger has such a lock, so another thread logs the reports. Time is counted in samples, so a pause of the whole process makes no thread look stuck.
+//! logger has such a lock, so another thread logs the reports. Time is counted in samples, so a
+//! pause of the whole process makes no thread look stuck.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,6 +28,8 @@ pub(crate) const REPORTS_WAITING_MAX: usize = 256;
 /// Progress of one thread, which the thread records and the watchdog reads.
 pub(crate) struct Activity {
     pub(crate) name: String,
+    /// Tells apart activities whose threads have one name.
+    id: u64,
     /// Whether the thread exists to write to the disk, so that any wait may be one for the disk.
     writes_disk: bool,
     probe: ThreadProbe,
@@ -77,7 +80,9 @@ pub(crate) struct WatchedThreads(Mutex<Vec<Weak<Activity>>>);
 impl WatchedThreads {
     /// Watches the calling thread until the result is dropped.
     pub(crate) fn add_current(&self, woken: Arc<AtomicBool>, writes_disk: bool) -> Arc<Activity> {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let activity = Arc::new(Activity {
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             name: std::thread::current().name().unwrap_or("unnamed").to_owned(),
             writes_disk,
             probe: ThreadProbe::of_current(),
@@ -124,8 +129,8 @@ impl Report {
 /// Results of the earlier samples.
 #[derive(Default)]
 pub(crate) struct Watchdog {
-    /// Turns of each thread, and the samples since they last grew or the thread had no work.
-    seen: BTreeMap<String, (u64, u64)>,
+    /// Turns of each activity, and the samples since they last grew or its thread had no work.
+    seen: BTreeMap<u64, (u64, u64)>,
     /// Samples in a row in which threads were stuck, and none of them might go on.
     sleeping_for: u64,
     /// Lines for the log, which the caller takes.
@@ -156,7 +161,7 @@ impl Watchdog {
 
     fn is_stuck(&mut self, activity: &Activity, now: Duration) -> bool {
         let (turns, thread) = (activity.turns.load(Ordering::Relaxed), activity.name.clone());
-        let (seen_turns, samples) = self.seen.entry(activity.name.clone()).or_default();
+        let (seen_turns, samples) = self.seen.entry(activity.id).or_default();
         let has_moved = std::mem::replace(seen_turns, turns) != turns;
         let took = SAMPLE_INTERVAL * u32::try_from(*samples + 1).unwrap_or(u32::MAX);
         if has_moved || !activity.has_work(now) {
@@ -214,6 +219,12 @@ mod tests {
         apply.rest_until(None);
         apply.woken.store(true, Ordering::Relaxed);
         assert_eq!(names(10), ["apply"], "it was woken for input");
+    }
+
+    #[test]
+    fn activities_of_one_name_are_counted_apart() {
+        let ((one, _first), (other, _second)) = (sleeping("peer"), sleeping("peer"));
+        assert_eq!(after(STUCK_SAMPLES - 1, &[one, other], false).names, [""; 0]);
     }
 
     #[test]
