@@ -142,6 +142,7 @@ impl World {
         self.ctx.plan.pre_vote = true;
         for (id, node) in &mut self.nodes {
             node.stop(&mut self.ctx);
+            node.options.pre_vote = true;
             self.ctx.schedule.after(SECOND, Event::Boot(*id));
         }
     }

@@ -119,7 +119,7 @@ pub(crate) struct Node {
     pub(crate) disk: SimDisk,
     pub(crate) running: Option<RunningNode>,
     pub(crate) faults: Faults,
-    options: Options,
+    pub(crate) options: Options,
     incarnations: u32,
     clocks: Clocks,
     /// Events that wait for the end of a pause.
