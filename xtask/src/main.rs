@@ -13,46 +13,75 @@ mod watchdog;
 
 use std::process::{Command, ExitCode};
 
-const USAGE: &str = "usage: cargo xtask COMMAND
-  verify            every read-only gate: formatting, lints, tidy, generated code
-  test              every test but the soak tests
-  test --missed     the tests that did not run in the last `cargo test --workspace`
-  test --soak       every test at its full size, with etcd 3.5, 3.6 and 3.7
-  test --operator   every scenario of the operator, on three hosts; more words choose some
-  fix               format and regenerate
-  tidy              rules about the source that no lint checks
-  codegen [--check] protobuf types from the .proto files
-  pgo               the fastest `etcd`, for servers and benchmarks: profile-guided optimization
-  image [OPTION]... an OCI image with etcd, etcdctl, etcdutl and the operator
-  deb [OPTION]...   Debian packages: etcd-server with all programs and a unit; etcd-client with the tools";
+use anyhow::{Context as _, anyhow};
+use clap::{Args, Parser};
+
+use packages::{ImageFlags, PackageFlags};
+
+/// Checks, tests and generators of Mainstay.
+#[derive(Parser)]
+#[command(name = "cargo xtask", bin_name = "cargo xtask")]
+enum Task {
+    /// Run every read-only gate: formatting, lints, tidy, generated code.
+    Verify,
+    /// Run every test but the soak tests.
+    Test(Suite),
+    /// Format and regenerate.
+    Fix,
+    /// Check the rules about the source that no lint checks.
+    Tidy,
+    /// Generate protobuf types from the .proto files.
+    Codegen {
+        /// Only compare them with those that are checked in.
+        #[arg(long)]
+        check: bool,
+    },
+    /// Build the fastest `etcd`, with profile-guided optimization.
+    Pgo,
+    /// Make an OCI image with etcd, etcdctl, etcdutl and the operator.
+    Image(ImageFlags),
+    /// Make Debian packages: etcd-server with all programs and a unit; etcd-client with the tools.
+    Deb(PackageFlags),
+}
+
+#[derive(Args)]
+#[group(multiple = false)]
+struct Suite {
+    /// Only the tests that did not run in the last `cargo test --workspace`.
+    #[arg(long)]
+    missed: bool,
+    /// Every test at its full size, with etcd 3.5, 3.6 and 3.7.
+    #[arg(long)]
+    soak: bool,
+    /// The scenarios of the operator whose names have one of the words, or all.
+    #[arg(long, num_args = 0.., value_name = "WORD")]
+    operator: Option<Vec<String>>,
+}
 
 fn main() -> ExitCode {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let result = match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-        ["codegen"] => codegen(&[]),
-        ["codegen", "--check"] => codegen(&["--check"]),
-        ["tidy"] => tidy::run(),
-        ["verify"] => verify(),
-        ["test"] => suites::run_all(),
-        ["test", "--missed"] => suites::missed(),
-        ["test", "--soak"] => suites::soak(),
-        ["pgo"] => packages::pgo(),
-        ["image", options @ ..] => packages::image(options),
-        ["deb", options @ ..] => packages::deb(options),
-        ["test", "--operator", chosen @ ..] => suites::operator(chosen),
-        ["fix"] => codegen(&[]).and_then(|()| cargo(&["fmt", "--all"])),
-        _ => Err(USAGE.to_owned()),
+    let result = match Task::parse() {
+        Task::Codegen { check } => codegen(if check { &["--check"] } else { &[] }),
+        Task::Tidy => tidy::run(),
+        Task::Verify => verify(),
+        Task::Test(Suite { missed: true, .. }) => suites::missed(),
+        Task::Test(Suite { soak: true, .. }) => suites::soak(),
+        Task::Test(Suite { operator: Some(chosen), .. }) => suites::operator(&chosen),
+        Task::Test(_) => suites::run_all(),
+        Task::Pgo => packages::pgo(),
+        Task::Image(flags) => packages::image(flags),
+        Task::Deb(flags) => packages::deb(flags),
+        Task::Fix => codegen(&[]).and_then(|()| cargo(&["fmt", "--all"])),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(message) => {
-            eprintln!("xtask: {message}");
+        Err(error) => {
+            eprintln!("xtask: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn verify() -> Result<(), String> {
+fn verify() -> anyhow::Result<()> {
     cargo(&["fmt", "--all", "--check"])?;
     tidy::run()?;
     codegen(&["--check"])?;
@@ -61,12 +90,12 @@ fn verify() -> Result<(), String> {
 }
 
 /// Builds and runs the program in `xtask/codegen`.
-fn codegen(options: &[&str]) -> Result<(), String> {
+fn codegen(options: &[&str]) -> anyhow::Result<()> {
     let run = ["run", "--quiet", "--package", "codegen", "--features", "generators", "--"];
     cargo(&[&run, options].concat())
 }
 
-fn cargo(args: &[&str]) -> Result<(), String> {
-    let status = Command::new("cargo").args(args).status().map_err(|e| format!("cargo: {e}"))?;
-    if status.success() { Ok(()) } else { Err(format!("`cargo {}` failed", args.join(" "))) }
+fn cargo(args: &[&str]) -> anyhow::Result<()> {
+    let status = Command::new("cargo").args(args).status().context("cargo")?;
+    if status.success() { Ok(()) } else { Err(anyhow!("`cargo {}` failed", args.join(" "))) }
 }

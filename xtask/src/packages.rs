@@ -7,16 +7,17 @@
 
 mod deb;
 mod image;
-mod man;
+mod manuals;
 mod pgo;
 mod shared_libraries;
 mod stage;
-mod tables;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use anyhow::{Context as _, anyhow, bail};
+use clap::{Args, ValueEnum};
 use mainstay_types::ETCD_VERSION;
 use shared_libraries::SharedLibraries;
 use stage::run;
@@ -26,19 +27,39 @@ const PROGRAMS: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
 /// The operator runs as a static pod, so only the image has this program.
 const OPERATOR: &str = "mainstay-operator";
 
-/// The options of both commands.
-const USAGE: &str = "\
-options:
-  --arch amd64|arm64    architecture (that of this machine)
-  --programs FOLDER     take the programs from there instead of building them
-  --etcd FILE           take this program as etcd, such as that of `cargo xtask pgo`
-  --to FOLDER           where the package is written (target/packages)
-  --repository NAME     image only: as imageRepository of kubeadm (localhost/mainstay)
-  --root FOLDER         image only: a root folder with glibc and BusyBox, / for that of this
-                        machine (Debian's current packages, by apt)";
+/// The flags of `image` and `deb`.
+#[derive(Args)]
+pub(crate) struct PackageFlags {
+    /// Architecture (default that of this machine).
+    #[arg(long)]
+    arch: Option<Arch>,
+    /// Take the programs from there instead of building them.
+    #[arg(long, value_name = "DIR")]
+    programs: Option<PathBuf>,
+    /// Take this program as etcd, such as that of `cargo xtask pgo`.
+    #[arg(long, value_name = "FILE")]
+    etcd: Option<PathBuf>,
+    /// Where the package is written (default target/packages).
+    #[arg(long, value_name = "DIR")]
+    to: Option<PathBuf>,
+}
+
+/// The flags of `image`.
+#[derive(Args)]
+pub(crate) struct ImageFlags {
+    #[command(flatten)]
+    package: PackageFlags,
+    /// Name of the repository, as imageRepository of kubeadm.
+    #[arg(long, value_name = "NAME", default_value = "localhost/mainstay")]
+    repository: String,
+    /// A root directory with glibc and BusyBox, / for that of this machine (default Debian's
+    /// current packages, by apt).
+    #[arg(long, value_name = "DIR")]
+    root: Option<PathBuf>,
+}
 
 /// An architecture that there are packages for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Arch {
     Amd64,
     Arm64,
@@ -89,20 +110,21 @@ struct PackageOptions {
     /// Replaces the `etcd` of that folder.
     etcd: Option<PathBuf>,
     to: PathBuf,
-    repository: String,
-    root: Option<PathBuf>,
     /// Modification time of every file, in seconds since 1970.
     time: u64,
 }
 
 /// `cargo xtask image`.
-pub(crate) fn image(args: &[&str]) -> Result<(), String> {
-    image::make(&PackageOptions::read(args)?).map(|path| eprintln!("{}", path.display()))
+pub(crate) fn image(flags: ImageFlags) -> anyhow::Result<()> {
+    let (options, repository) = (PackageOptions::new(flags.package)?, &flags.repository);
+    let path = image::make(&options, repository.trim_end_matches('/'), flags.root)?;
+    eprintln!("{}", path.display());
+    Ok(())
 }
 
 /// `cargo xtask deb`.
-pub(crate) fn deb(args: &[&str]) -> Result<(), String> {
-    let options = PackageOptions::read(args)?;
+pub(crate) fn deb(flags: PackageFlags) -> anyhow::Result<()> {
+    let options = PackageOptions::new(flags)?;
     for package in [deb::Package::Server, deb::Package::Client] {
         eprintln!("{}", deb::make(&options, package)?.display());
     }
@@ -110,46 +132,20 @@ pub(crate) fn deb(args: &[&str]) -> Result<(), String> {
 }
 
 /// `cargo xtask pgo`.
-pub(crate) fn pgo() -> Result<(), String> {
+pub(crate) fn pgo() -> anyhow::Result<()> {
     let program = pgo::build(&target_folder()?)?;
     eprintln!("{}", program.display());
     Ok(())
 }
 
 impl PackageOptions {
-    /// Reads the options, and builds the programs unless they are given.
-    fn read(args: &[&str]) -> Result<PackageOptions, String> {
-        let target = target_folder()?;
-        let mut options = PackageOptions {
-            arch: Arch::HOST,
-            programs: PathBuf::new(),
-            etcd: None,
-            to: target.join("packages"),
-            repository: "localhost/mainstay".to_owned(),
-            root: None,
-            time: time()?,
-        };
-        let mut rest = args.iter();
-        while let Some(option) = rest.next() {
-            let value = rest.next().ok_or_else(|| format!("{option} needs a value\n{USAGE}"))?;
-            match (*option, *value) {
-                ("--arch", "amd64") => options.arch = Arch::Amd64,
-                ("--arch", "arm64") => options.arch = Arch::Arm64,
-                ("--programs", folder) => options.programs = folder.into(),
-                ("--etcd", file) => options.etcd = Some(file.into()),
-                ("--to", folder) => options.to = folder.into(),
-                ("--repository", name) => {
-                    options.repository = name.trim_end_matches('/').to_owned()
-                }
-                ("--root", folder) => options.root = Some(folder.into()),
-                _ => return Err(format!("{option} {value} is no option\n{USAGE}")),
-            }
-        }
-        if options.programs.as_os_str().is_empty() {
-            options.programs = build(options.arch, &target)?;
-        }
-        fs::create_dir_all(&options.to).map_err(|e| stage::io_error(&options.to, &e))?;
-        Ok(options)
+    /// Builds the programs unless they are given.
+    fn new(flags: PackageFlags) -> anyhow::Result<PackageOptions> {
+        let (target, arch, time) = (target_folder()?, flags.arch.unwrap_or(Arch::HOST), time()?);
+        let programs = flags.programs.map_or_else(|| build(arch, &target), Ok)?;
+        let to = flags.to.unwrap_or_else(|| target.join("packages"));
+        fs::create_dir_all(&to).map_err(|e| stage::io_error(&to, &e))?;
+        Ok(PackageOptions { arch, programs, etcd: flags.etcd, to, time })
     }
 
     /// Returns the path of a program.
@@ -159,7 +155,7 @@ impl PackageOptions {
     }
 
     /// Returns the libraries that the programs need together.
-    fn shared_libraries(&self) -> Result<SharedLibraries, String> {
+    fn shared_libraries(&self) -> anyhow::Result<SharedLibraries> {
         let mut all = SharedLibraries::default();
         for program in PROGRAMS {
             all.add(SharedLibraries::of(&self.program(program), self.arch)?);
@@ -167,11 +163,9 @@ impl PackageOptions {
         Ok(all)
     }
 
-    /// The time in a format of `date`.
-    fn date(&self, format: &str) -> Result<String, String> {
-        let at = format!("--date=@{}", self.time);
-        let date = run(Command::new("date").args(["--utc", &at, format]))?;
-        Ok(date.trim_end().to_owned())
+    /// Formats the time as `strftime` does.
+    fn date(&self, format: &str) -> anyhow::Result<String> {
+        Ok(jiff::Timestamp::from_second(self.time.try_into()?)?.strftime(format).to_string())
     }
 }
 
@@ -181,26 +175,26 @@ fn version(between: &str) -> String {
 }
 
 /// Cargo's target folder: this program is in `target/PROFILE`.
-fn target_folder() -> Result<PathBuf, String> {
-    let program = std::env::current_exe().map_err(|e| format!("this program: {e}"))?;
+fn target_folder() -> anyhow::Result<PathBuf> {
+    let program = std::env::current_exe().context("this program")?;
     let target = program.parent().and_then(Path::parent);
-    target.map(Path::to_owned).ok_or_else(|| "this program lies in no target folder".to_owned())
+    target.map(Path::to_owned).context("this program lies in no target folder")
 }
 
-fn time() -> Result<u64, String> {
+fn time() -> anyhow::Result<u64> {
     let output = match std::env::var("SOURCE_DATE_EPOCH") {
         Ok(output) => output,
         Err(_) => run(Command::new("git").args(["log", "-1", "--format=%ct"]))
-            .map_err(|e| format!("{e}; without a commit, SOURCE_DATE_EPOCH gives the time"))?,
+            .map_err(|e| anyhow!("{e}; without a commit, SOURCE_DATE_EPOCH gives the time"))?,
     };
     output
         .trim()
         .parse()
-        .map_err(|_| format!("SOURCE_DATE_EPOCH is no number of seconds: {output}"))
+        .map_err(|_| anyhow!("SOURCE_DATE_EPOCH is no number of seconds: {output}"))
 }
 
 /// Builds the programs, and returns their folder.
-fn build(arch: Arch, target: &Path) -> Result<PathBuf, String> {
+fn build(arch: Arch, target: &Path) -> anyhow::Result<PathBuf> {
     let mut cargo = Command::new("cargo");
     cargo.args(["build", "--locked", "--release"]).arg("--target-dir").arg(target);
     cargo.args(["-p", "mainstay-etcd", "-p", "mainstay-etcdctl", "-p", "mainstay-etcdutl"]);
@@ -215,14 +209,12 @@ fn build(arch: Arch, target: &Path) -> Result<PathBuf, String> {
 }
 
 /// Names the compilers for another architecture, where the environment names none.
-fn cross(cargo: &mut Command, arch: Arch) -> Result<(), String> {
+fn cross(cargo: &mut Command, arch: Arch) -> anyhow::Result<()> {
     let (target, gnu, debian) = (arch.target(), arch.gnu(), arch.debian());
     let library =
         run(Command::new("rustc").args(["--print", "target-libdir", "--target", target]))?;
     if !Path::new(library.trim_end()).is_dir() {
-        return Err(format!(
-            "Rust has no standard library for {debian}: rustup target add {target}"
-        ));
+        bail!("Rust has no standard library for {debian}: rustup target add {target}");
     }
     let under = target.replace('-', "_");
     let linker = format!("CARGO_TARGET_{}_LINKER", under.to_uppercase());
@@ -238,7 +230,7 @@ fn cross(cargo: &mut Command, arch: Arch) -> Result<(), String> {
             .is_ok_and(|output| output.status.success())
         {
             let package = format!("gcc-{}", gnu.replace('_', "-"));
-            return Err(format!("{tool} is missing: apt-get install {package}, or set {variable}"));
+            bail!("{tool} is missing: apt-get install {package}, or set {variable}");
         }
         cargo.env(variable, tool);
     }

@@ -9,6 +9,8 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::time::Instant;
 
+use anyhow::{Context as _, anyhow, bail};
+
 use crate::watchdog;
 
 /// Number of programs that run at once, and of tests in each.
@@ -29,44 +31,44 @@ struct Program {
 }
 
 /// Builds and runs all test programs. The error names those that failed.
-pub(crate) fn all_tests() -> Result<(), String> {
+pub(crate) fn all_tests() -> anyhow::Result<()> {
     let (summary, programs) = programs()?;
     let failed = run_all(&programs, &[]);
-    Command::new(&summary.path).status().map_err(|e| format!("{SUMMARY}: {e}"))?;
-    if failed.is_empty() { Ok(()) } else { Err(failed.join("; ")) }
+    Command::new(&summary.path).status().with_context(|| SUMMARY.to_string())?;
+    if failed.is_empty() { Ok(()) } else { Err(anyhow!(failed.join("; "))) }
 }
 
 /// Runs the tests with these names. A name that no program has is an error.
-pub(crate) fn named_tests(names: &[&str]) -> Result<(), String> {
+pub(crate) fn named_tests(names: &[&str]) -> anyhow::Result<()> {
     let (summary, programs) = programs()?;
     let failed = run_all(&programs, &[&["--exact"], names].concat());
     if !failed.is_empty() {
-        return Err(failed.join("; "));
+        return Err(anyhow!(failed.join("; ")));
     }
     let logs = programs.iter().filter_map(|p| fs::read(p.path.with_extension("log")).ok());
     let logs = String::from_utf8_lossy(&logs.flatten().collect::<Vec<u8>>()).into_owned();
     if let Some(name) = names.iter().find(|name| !logs.contains(&format!("test {name} "))) {
-        return Err(format!("no test program has the test {name:?}"));
+        bail!("no test program has the test {name:?}");
     }
     // The summary replaces the list of missed tests, which must outlast a failure.
-    Command::new(&summary.path).status().map(drop).map_err(|e| format!("{SUMMARY}: {e}"))
+    Command::new(&summary.path).status().map(drop).with_context(|| SUMMARY.to_string())
 }
 
 /// Returns [`SUMMARY`], and the other programs in the order in which they start.
-fn programs() -> Result<(Program, Vec<Program>), String> {
+fn programs() -> anyhow::Result<(Program, Vec<Program>)> {
     let mut programs = build()?;
     programs.sort_by_key(|program| (program.name != LONGEST, program.name.clone()));
     let summary = programs.iter().position(|program| program.name == SUMMARY);
-    Ok((programs.remove(summary.ok_or("cargo has not listed its test programs")?), programs))
+    Ok((programs.remove(summary.context("cargo has not listed its test programs")?), programs))
 }
 
-fn build() -> Result<Vec<Program>, String> {
+fn build() -> anyhow::Result<Vec<Program>> {
     let mut cargo = Command::new("cargo");
     cargo.args(["test", "--workspace", "--locked", "--no-run"]);
     cargo.arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit());
-    let built = cargo.output().map_err(|e| format!("cargo: {e}"))?;
+    let built = cargo.output().context("cargo")?;
     if !built.status.success() {
-        return Err("the tests do not compile".to_owned());
+        bail!("the tests do not compile");
     }
     Ok(String::from_utf8_lossy(&built.stdout).lines().filter_map(parse_artifact).collect())
 }
@@ -126,15 +128,14 @@ mod tests {
 
     #[test]
     fn every_failing_program_is_reported() {
-        let folder = std::env::temp_dir().join(format!("mainstay-xtask-{}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a new folder");
+        let directory = tempfile::tempdir().expect("a new directory");
+        let folder = directory.path().to_owned();
         let programs = [("a", "false"), ("b", "true"), ("c", "echo")].map(|(name, program)| {
             let path = folder.join(name);
             std::os::unix::fs::symlink(format!("/bin/{program}"), &path).expect("a new link");
             Program { name: name.to_owned(), path, folder: folder.clone() }
         });
         let mut failed = run_all(&programs, &["test result: ok. 0 passed"]);
-        fs::remove_dir_all(&folder).expect("our own folder");
         failed.sort();
         assert_eq!(failed, ["a: tests failed (exit status: 1)", "b: ended without a result"]);
     }

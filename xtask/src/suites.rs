@@ -2,6 +2,7 @@
 //!
 //! A slow test has the attribute `#[ignore = "soak"]`, with which `cargo test` skips it.
 
+use anyhow::{Context as _, anyhow};
 use mainstay_testing::{SOAK_VARIABLE, last_skipped_tests};
 
 use crate::parallel;
@@ -11,21 +12,21 @@ use crate::watchdog::tests;
 const FAILPOINTS: &str = "failpoints::";
 
 /// Runs every test of the workspace except the soak tests.
-pub(crate) fn run_all() -> Result<(), String> {
+pub(crate) fn run_all() -> anyhow::Result<()> {
     crate::cargo(&["test", "--workspace", "--locked", "--no-run", "--quiet"])?;
     doctests().and(parallel::all_tests())
 }
 
 /// Runs the examples in comments, which are named after their files. `--doc` would also search the
 /// crates that have turned doctests off.
-fn doctests() -> Result<(), String> {
+fn doctests() -> anyhow::Result<()> {
     let mut cargo = std::process::Command::new("cargo");
     cargo.args(["test", "--workspace", "--locked", "--quiet", "--", ".rs"]);
-    let done = cargo.output().map_err(|e| format!("cargo: {e}"))?;
+    let done = cargo.output().context("cargo")?;
     if done.status.success() {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "doctests failed:\n{}",
         String::from_utf8_lossy(&[done.stdout, done.stderr].concat())
     ))
@@ -33,11 +34,11 @@ fn doctests() -> Result<(), String> {
 
 /// Runs the tests that did not run in the last `cargo test --workspace` because a program or right
 /// was missing.
-pub(crate) fn missed() -> Result<(), String> {
-    let program = std::env::current_exe().map_err(|e| e.to_string())?;
-    let folder = program.parent().ok_or("xtask lies in no folder")?;
+pub(crate) fn missed() -> anyhow::Result<()> {
+    let program = std::env::current_exe()?;
+    let folder = program.parent().context("xtask lies in no folder")?;
     let notes = last_skipped_tests(folder)
-        .map_err(|e| format!("no list of `cargo test --workspace` ({e}): run that first"))?;
+        .map_err(|e| anyhow!("no list of `cargo test --workspace` ({e}): run that first"))?;
     let mut names: Vec<&str> = notes.iter().map(|note| note.test.as_str()).collect();
     names.sort_unstable();
     names.dedup();
@@ -50,7 +51,7 @@ pub(crate) fn missed() -> Result<(), String> {
 
 /// Runs all tests at their full size, the soak tests among them. Mixed clusters also run with other
 /// versions of etcd.
-pub(crate) fn soak() -> Result<(), String> {
+pub(crate) fn soak() -> anyhow::Result<()> {
     // The operator's scenarios take hours, and have a command of their own.
     let packages = ["test", "--workspace", "--exclude", "mainstay-kubeadm-bed", "--locked"];
     // Some checks of a soak run measure time, so few tests run at once.
@@ -66,20 +67,22 @@ pub(crate) fn soak() -> Result<(), String> {
         with_etcd_version("3.7"),
         tests(&["test", "--locked", "-p", "mainstay-failpoints", "--features", "on"], &[]),
     ];
-    let failed: Vec<String> = results.into_iter().filter_map(Result::err).collect();
-    if failed.is_empty() { Ok(()) } else { Err(failed.join("\n")) }
+    let failed: Vec<String> =
+        results.into_iter().filter_map(Result::err).map(|e| format!("{e:#}")).collect();
+    if failed.is_empty() { Ok(()) } else { Err(anyhow!(failed.join("\n"))) }
 }
 
 /// Runs the acceptance scenarios of the operator whose names contain one of the words, or all.
-pub(crate) fn operator(chosen: &[&str]) -> Result<(), String> {
+pub(crate) fn operator(chosen: &[String]) -> anyhow::Result<()> {
     let test = ["test", "--locked", "--workspace", "--test", "operator", "--"];
     // The scenarios print their progress, so that a long one is not silent.
     let options = ["--include-ignored", "--nocapture", "--test-threads", "1"];
-    tests(&[&test[..], &options, chosen].concat(), &[])
+    let chosen: Vec<&str> = chosen.iter().map(String::as_str).collect();
+    tests(&[&test[..], &options, &chosen].concat(), &[])
 }
 
 /// Runs the tests of rolling upgrades and of joining members with an etcd of another minor version.
-fn with_etcd_version(version: &str) -> Result<(), String> {
+fn with_etcd_version(version: &str) -> anyhow::Result<()> {
     eprintln!("mixed clusters with etcd {version}");
     let filters = ["--test-threads=3", "mixed::rolling::", "mixed::joining::"];
     let args = [&["test", "--workspace", "--locked", "--test", "interop", "--"], &filters[..]];

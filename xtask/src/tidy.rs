@@ -4,6 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use anyhow::{Context as _, anyhow};
+
 use crate::{circles, citations};
 
 /// The folders of `crates/`, lowest first. A crate may depend only on its own layer and lower ones.
@@ -22,11 +24,11 @@ const BANNED_NAMES: &[&str] =
 const FILE_LINES_MAX: usize = 1000;
 
 /// Runs every rule. The error lists all failures.
-pub(crate) fn run() -> Result<(), String> {
+pub(crate) fn run() -> anyhow::Result<()> {
     let mut faults = Vec::new();
     let sources = rust_sources();
     for path in &sources {
-        let text = fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
+        let text = fs::read_to_string(path).with_context(|| path.display().to_string())?;
         check_source(path, &text, &mut faults);
         check_examples(path, &text, &mut faults);
     }
@@ -40,7 +42,7 @@ pub(crate) fn run() -> Result<(), String> {
         return Ok(());
     }
     faults.sort();
-    Err(format!("tidy found {} faults:\n{}", faults.len(), faults.join("\n")))
+    Err(anyhow!("tidy found {} faults:\n{}", faults.len(), faults.join("\n")))
 }
 
 fn check_source(path: &Path, text: &str, faults: &mut Vec<String>) {
@@ -115,8 +117,8 @@ fn dependencies(manifest: &str) -> Vec<String> {
 }
 
 /// Lists the files of the repository, one per line.
-fn list_files() -> Result<String, String> {
-    let listed = Command::new("git").args(["ls-files"]).output().map_err(|e| e.to_string())?;
+fn list_files() -> anyhow::Result<String> {
+    let listed = Command::new("git").args(["ls-files"]).output()?;
     Ok(String::from_utf8_lossy(&listed.stdout).into_owned())
 }
 

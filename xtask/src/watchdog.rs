@@ -8,6 +8,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow};
 use mainstay_testing::signal::{self, Signal};
 
 /// Timeout of a program without output. The slowest test takes four minutes on a slow machine, and
@@ -15,7 +16,7 @@ use mainstay_testing::signal::{self, Signal};
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(900);
 
 /// Runs the tests that `args` select, with these environment variables.
-pub(crate) fn tests(args: &[&str], variables: &[(&str, &str)]) -> Result<(), String> {
+pub(crate) fn tests(args: &[&str], variables: &[(&str, &str)]) -> anyhow::Result<()> {
     // Build first, because compiling is also silent for long. The test programs' own arguments are
     // not needed for the build.
     let build = args.split(|arg| *arg == "--").next().unwrap_or_default();
@@ -25,22 +26,21 @@ pub(crate) fn tests(args: &[&str], variables: &[(&str, &str)]) -> Result<(), Str
     if run(&mut command, SILENCE_MAX)? {
         Ok(())
     } else {
-        Err(format!("`cargo {}` failed", args.join(" ")))
+        Err(anyhow!("`cargo {}` failed", args.join(" ")))
     }
 }
 
 /// Runs the command, and returns whether it succeeds. If there is no output for `quiet`, the
 /// command's children are killed.
-fn run(command: &mut Command, quiet: Duration) -> Result<bool, String> {
-    let fail = |e: std::io::Error| format!("cargo: {e}");
-    let mut child = command.stdout(Stdio::piped()).spawn().map_err(fail)?;
+fn run(command: &mut Command, quiet: Duration) -> anyhow::Result<bool> {
+    let mut child = command.stdout(Stdio::piped()).spawn().context("cargo")?;
     let said = chunks(&mut child);
     let mut out = std::io::stdout();
     loop {
         match said.recv_timeout(quiet) {
-            Ok(bytes) => out.write_all(&bytes).and_then(|()| out.flush()).map_err(fail)?,
+            Ok(bytes) => out.write_all(&bytes).and_then(|()| out.flush()).context("cargo")?,
             // Processes that a killed program has started may keep its output open.
-            Err(RecvTimeoutError::Timeout) if child.try_wait().map_err(fail)?.is_some() => break,
+            Err(RecvTimeoutError::Timeout) if child.try_wait().context("cargo")?.is_some() => break,
             Err(RecvTimeoutError::Timeout) => {
                 eprintln!("\nxtask: nothing was said for {quiet:?}: what runs is ended");
                 end_children(child.id());
@@ -48,7 +48,7 @@ fn run(command: &mut Command, quiet: Duration) -> Result<bool, String> {
             Err(RecvTimeoutError::Disconnected) => break,
         }
     }
-    Ok(child.wait().map_err(fail)?.success())
+    Ok(child.wait().context("cargo")?.success())
 }
 
 /// Waits for a program that writes to `output`, and kills it if it is silent for `quiet`.
@@ -106,16 +106,16 @@ fn end_children(parent: u32) {
 mod tests {
     use super::*;
 
-    fn shell(script: &str) -> Result<bool, String> {
-        run(Command::new("sh").args(["-c", script]), Duration::from_millis(300))
+    fn shell(script: &str) -> bool {
+        run(Command::new("sh").args(["-c", script]), Duration::from_millis(300)).expect("sh runs")
     }
 
     #[test]
     fn a_hanging_program_is_killed_and_the_next_one_runs() {
-        assert_eq!(shell("for n in 1 2 3 4 5 6; do sleep 0.1; echo $n; done"), Ok(true));
-        assert_eq!(shell("sleep 1000; [ $? = 137 ]"), Ok(true));
-        assert_eq!(shell("exit 1"), Ok(false));
-        assert_eq!(shell("sleep 5 & exit 0"), Ok(true));
+        assert!(shell("for n in 1 2 3 4 5 6; do sleep 0.1; echo $n; done"));
+        assert!(shell("sleep 1000; [ $? = 137 ]"));
+        assert!(!shell("exit 1"));
+        assert!(shell("sleep 5 & exit 0"));
     }
 
     #[test]

@@ -10,13 +10,13 @@
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use mainstay_cli::args::Program;
-use mainstay_cli::completion;
+use anyhow::bail;
 
 use super::shared_libraries::SharedLibraries;
-use super::stage::{StagingDir, gzip, io_error, sum};
-use super::{PROGRAMS, PackageOptions, man, tables, version};
+use super::stage::{StagingDir, gzip, io_error, run, sum};
+use super::{PROGRAMS, PackageOptions, manuals, version};
 
 /// Scripts of `deploy/debian` that dpkg runs.
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
@@ -47,10 +47,9 @@ impl Package {
 }
 
 /// Writes a package, and returns its path.
-pub(super) fn make(options: &PackageOptions, package: Package) -> Result<PathBuf, String> {
+pub(super) fn make(options: &PackageOptions, package: Package) -> anyhow::Result<PathBuf> {
     let work = options.to.join(format!("deb-{}", options.arch.debian()));
     let files = StagingDir::new(work.join("files"))?;
-    let control = StagingDir::new(work.join("control"))?;
     for program in PROGRAMS.into_iter().filter(|program| package.has(program)) {
         files.copy(&options.program(program), &format!("usr/bin/{program}"), 0o755)?;
     }
@@ -60,63 +59,36 @@ pub(super) fn make(options: &PackageOptions, package: Package) -> Result<PathBuf
             "usr/lib/systemd/system/etcd.service",
             0o644,
         )?;
-        for script in SCRIPTS {
-            control.copy(&Path::new("deploy/debian").join(script), script, 0o755)?;
-        }
     }
     documents(options, package, &files)?;
-    for program in [tables::etcd(), tables::ETCDCTL, tables::ETCDUTL] {
-        if package.has(program.name) {
-            completions(program, &files)?;
-        }
+    for program in manuals::programs().into_iter().filter(|it| package.has(it.get_name())) {
+        manuals::write(program, &options.date("%Y-%m-%d")?, &files)?;
     }
     let (size, sums) = content(files.root())?;
-    control.write("control", header(options, package, size)?.as_bytes(), 0o644)?;
-    control.write("md5sums", sums.as_bytes(), 0o644)?;
-    let mut archive = Archive::new(options.time);
-    archive.add("debian-binary", b"2.0\n");
-    for (name, stage) in [("control.tar", control), ("data.tar", files)] {
-        let path = work.join(name);
-        stage.pack(&path, options.time)?;
-        let path = gzip(&path, "--fast")?;
-        archive.add(&format!("{name}.gz"), &fs::read(&path).map_err(|e| io_error(&path, &e))?);
+    files.write("DEBIAN/control", header(options, package, size)?.as_bytes(), 0o644)?;
+    files.write("DEBIAN/md5sums", sums.as_bytes(), 0o644)?;
+    for script in SCRIPTS.into_iter().filter(|_| package == Package::Server) {
+        files.copy(&Path::new("deploy/debian").join(script), &format!("DEBIAN/{script}"), 0o755)?;
     }
     let name = format!("{}_{}_{}.deb", package.name(), version("+"), options.arch.debian());
     let path = options.to.join(name);
-    fs::write(&path, archive.bytes).map_err(|e| io_error(&path, &e))?;
+    let mut dpkg = Command::new("dpkg-deb");
+    dpkg.env("SOURCE_DATE_EPOCH", options.time.to_string());
+    run(dpkg
+        .args(["--build", "--root-owner-group", "-Zgzip", "-z1"])
+        .arg(files.root())
+        .arg(&path))?;
     fs::remove_dir_all(&work).map_err(|e| io_error(&work, &e))?;
     Ok(path)
 }
 
-/// Man pages, and what Debian wants to know of every package.
-fn documents(options: &PackageOptions, package: Package, files: &StagingDir) -> Result<(), String> {
-    let date = options.date("+%Y-%m-%d")?;
-    let environment: &[&str] = &[
-        "Every flag --x-y of a member is also the variable ETCD_X_Y. A flag on the command line \
-         and the same variable together stop the start.",
-        "With --config-file only the file counts.",
-    ];
-    let places: &[&str] = &[
-        "/etc/default/etcd: variables for the member of etcd.service.",
-        "/var/lib/etcd/default: its data.",
-    ];
-    let of_client: &[&str] = &["Every flag --x-y before a command is also ETCDCTL_X_Y."];
-    let of_member = [("ENVIRONMENT", environment), ("FILES", places)];
-    let pages = [
-        (man::page(tables::etcd(), &date, &of_member), "etcd"),
-        (man::page(tables::ETCDCTL, &date, &[("ENVIRONMENT", of_client)]), "etcdctl"),
-        (man::page(tables::ETCDUTL, &date, &[]), "etcdutl"),
-    ];
-    for (page, program) in pages.iter().filter(|(_, program)| package.has(program)) {
-        let path = format!("usr/share/man/man1/{program}.1");
-        files.write(&path, page.as_bytes(), 0o644)?;
-        gzip(&files.root().join(path), "--best")?;
-    }
+/// Adds the copyright and the changelog, which Debian wants of every package.
+fn documents(options: &PackageOptions, package: Package, files: &StagingDir) -> anyhow::Result<()> {
     let folder = &format!("usr/share/doc/{}", package.name());
     let copyright = format!(
         "Mainstay: etcd, written in Rust.\n\nCopyright {} the authors of Mainstay\n\n\
          License: {license}, in full in /usr/share/common-licenses/{license}\n",
-        options.date("+%Y")?,
+        options.date("%Y")?,
         license = env!("CARGO_PKG_LICENSE"),
     );
     files.write(&format!("{folder}/copyright"), copyright.as_bytes(), 0o644)?;
@@ -124,7 +96,7 @@ fn documents(options: &PackageOptions, package: Package, files: &StagingDir) -> 
         "mainstay ({}) unstable; urgency=medium\n\n  * CHANGELOG.md.gz says what has changed.\n\n \
          -- {MAINTAINER}  {}\n",
         version("+"),
-        options.date("+%a, %d %b %Y %T %z")?,
+        options.date("%a, %d %b %Y %T %z")?,
     );
     files.write(&format!("{folder}/changelog"), entry.as_bytes(), 0o644)?;
     files.copy(Path::new("CHANGELOG.md"), &format!("{folder}/CHANGELOG.md"), 0o644)?;
@@ -134,22 +106,8 @@ fn documents(options: &PackageOptions, package: Package, files: &StagingDir) -> 
     Ok(())
 }
 
-/// The script for each shell, where the shell looks for it.
-fn completions(program: &Program, files: &StagingDir) -> Result<(), String> {
-    let name = program.name;
-    for (shell, path) in [
-        (completion::BASH, format!("bash-completion/completions/{name}")),
-        (completion::ZSH, format!("zsh/vendor-completions/_{name}")),
-        (completion::FISH, format!("fish/vendor_completions.d/{name}.fish")),
-    ] {
-        let script = completion::script(program, shell.name).ok_or("no script for a shell")?;
-        files.write(&format!("usr/share/{path}"), script.as_bytes(), 0o644)?;
-    }
-    Ok(())
-}
-
 /// The size of all files in bytes, and the lines of `md5sums`.
-fn content(root: &Path) -> Result<(u64, String), String> {
+fn content(root: &Path) -> anyhow::Result<(u64, String)> {
     let (mut files, mut todo, mut size) = (Vec::new(), vec![root.to_owned()], 0);
     while let Some(folder) = todo.pop() {
         for entry in fs::read_dir(&folder).map_err(|e| io_error(&folder, &e))? {
@@ -174,7 +132,7 @@ fn content(root: &Path) -> Result<(u64, String), String> {
 }
 
 /// The file `control`.
-fn header(options: &PackageOptions, package: Package, size: u64) -> Result<String, String> {
+fn header(options: &PackageOptions, package: Package, size: u64) -> anyhow::Result<String> {
     let (name, version, arch) = (package.name(), version("+"), options.arch.debian());
     let (kib, needs) = (size.div_ceil(1024), depends(&options.shared_libraries()?)?);
     let rest = match package {
@@ -200,41 +158,18 @@ fn header(options: &PackageOptions, package: Package, size: u64) -> Result<Strin
 }
 
 /// Debian's packages with the libraries that the programs need.
-fn depends(needs: &SharedLibraries) -> Result<String, String> {
+fn depends(needs: &SharedLibraries) -> anyhow::Result<String> {
     let mut packages = Vec::new();
     for library in &needs.libraries {
         let package = match library.split(".so").next().unwrap_or_default() {
             "libgcc_s" => "libgcc-s1".to_owned(),
             "libc" | "libm" => format!("libc6 (>= {}.{})", needs.glibc.0, needs.glibc.1),
             name if name.starts_with("ld-linux") => continue,
-            _ => return Err(format!("no package of Debian's is known for {library}")),
+            _ => bail!("no package of Debian's is known for {library}"),
         };
         if !packages.contains(&package) {
             packages.push(package);
         }
     }
     Ok(packages.join(", "))
-}
-
-/// An archive of the kind that dpkg reads: a line of 60 bytes before each file, at even places.
-struct Archive {
-    bytes: Vec<u8>,
-    time: u64,
-}
-
-impl Archive {
-    fn new(time: u64) -> Archive {
-        Archive { bytes: b"!<arch>\n".to_vec(), time }
-    }
-
-    /// Adds a file of root's that everybody may read. Its name has at most 16 letters.
-    fn add(&mut self, name: &str, bytes: &[u8]) {
-        let (time, size) = (self.time, bytes.len());
-        let line = format!("{name:<16}{time:<12}{:<6}{:<6}{:<8}{size:<10}`\n", 0, 0, 100_644);
-        self.bytes.extend_from_slice(line.as_bytes());
-        self.bytes.extend_from_slice(bytes);
-        if size % 2 == 1 {
-            self.bytes.push(b'\n');
-        }
-    }
 }

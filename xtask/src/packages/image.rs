@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use anyhow::{Context as _, anyhow};
 use serde_json::{Value, json};
 
 use super::shared_libraries::SharedLibraries;
@@ -26,16 +27,20 @@ const COMMANDS: &str = "awk base64 basename cat chmod chown chroot clear cmp cp 
 const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
 
 /// Writes the image, and returns its path.
-pub(super) fn make(options: &PackageOptions) -> Result<PathBuf, String> {
+pub(super) fn make(
+    options: &PackageOptions,
+    repository: &str,
+    root: Option<PathBuf>,
+) -> anyhow::Result<PathBuf> {
     let work = options.to.join(format!("image-{}", options.arch.debian()));
     let files = StagingDir::new(work.join("files"))?;
-    let root = match &options.root {
-        Some(root) => root.clone(),
+    let root = match root {
+        Some(root) => root,
         None => debian(options.arch, &work.join("debian"))?,
     };
     fill(options, &root, &files)?;
     let blobs = StagingDir::new(work.join("blobs"))?;
-    let name = format!("{}/etcd:{}", options.repository, version("-"));
+    let name = format!("{repository}/etcd:{}", version("-"));
     describe(options, &files, &blobs, &name)?;
     let path = options.to.join(format!("etcd-{}-{}.tar", version("-"), options.arch.debian()));
     blobs.pack(&path, options.time)?;
@@ -45,7 +50,7 @@ pub(super) fn make(options: &PackageOptions) -> Result<PathBuf, String> {
 }
 
 /// Adds every file that a container sees.
-fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> Result<(), String> {
+fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> anyhow::Result<()> {
     let mut needs = options.shared_libraries()?;
     needs.add(SharedLibraries::of(&options.program(OPERATOR), options.arch)?);
     for program in PROGRAMS.into_iter().chain([OPERATOR]) {
@@ -56,7 +61,7 @@ fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> Result<(),
     let mut busybox =
         ["bin", "usr/bin"].into_iter().map(|folder| root.join(folder).join("busybox"));
     let busybox = busybox.find(|path| path.is_file());
-    let busybox = busybox.ok_or_else(|| format!("{} has no busybox", root.display()))?;
+    let busybox = busybox.with_context(|| format!("{} has no busybox", root.display()))?;
     needs.add(SharedLibraries::of(&busybox, options.arch)?);
     files.copy(&busybox, "bin/busybox", 0o755)?;
     for command in COMMANDS.split_whitespace() {
@@ -92,18 +97,18 @@ fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> Result<(),
 }
 
 /// The path of a library below a root folder.
-fn library(root: &Path, name: &str, arch: Arch) -> Result<PathBuf, String> {
+fn library(root: &Path, name: &str, arch: Arch) -> anyhow::Result<PathBuf> {
     let gnu = arch.gnu();
     let own = [format!("lib/{gnu}"), format!("usr/lib/{gnu}")];
     let folders =
         own.into_iter().chain(["lib64", "usr/lib64", "lib", "usr/lib"].map(str::to_owned));
     let mut paths = folders.map(|folder| root.join(folder).join(name));
-    paths.find(|path| path.is_file()).ok_or_else(|| format!("{} has no {name}", root.display()))
+    paths.find(|path| path.is_file()).with_context(|| format!("{} has no {name}", root.display()))
 }
 
 /// Unpacks Debian's current packages for the architecture, which the system itself may lack. The
 /// system's own lists and packages stay as they are.
-fn debian(arch: Arch, work: &Path) -> Result<PathBuf, String> {
+fn debian(arch: Arch, work: &Path) -> anyhow::Result<PathBuf> {
     for folder in ["state/lists/partial", "cache/archives/partial", "packages", "root"] {
         let folder = work.join(folder);
         fs::create_dir_all(&folder).map_err(|e| io_error(&folder, &e))?;
@@ -127,7 +132,7 @@ fn debian(arch: Arch, work: &Path) -> Result<PathBuf, String> {
         }
         apt
     };
-    let without = |e| format!("{e}; --root FOLDER takes glibc and BusyBox from there, not by apt");
+    let without = |e| anyhow!("{e:#}; --root DIR takes glibc and BusyBox from there, not by apt");
     run(apt().arg("update")).map_err(without)?;
     run(apt().arg("download").args(PACKAGES)).map_err(without)?;
     let (packages, root) = (work.join("packages"), work.join("root"));
@@ -143,12 +148,12 @@ fn describe(
     files: &StagingDir,
     blobs: &StagingDir,
     name: &str,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let layer = blobs.root().join("layer.tar");
     files.pack(&layer, options.time)?;
     let unpacked = sum("sha256sum", &layer)?;
     let layer = add(blobs, &gzip(&layer, "--fast")?)?;
-    let (arch, created) = (options.arch.debian(), options.date("+%Y-%m-%dT%H:%M:%SZ")?);
+    let (arch, created) = (options.arch.debian(), options.date("%Y-%m-%dT%H:%M:%SZ")?);
     let config = json!({
         "architecture": arch,
         "os": "linux",
@@ -211,13 +216,13 @@ impl Blob {
     }
 }
 
-fn add_json(blobs: &StagingDir, value: &Value) -> Result<Blob, String> {
+fn add_json(blobs: &StagingDir, value: &Value) -> anyhow::Result<Blob> {
     blobs.write("new.json", value.to_string().as_bytes(), 0o644)?;
     add(blobs, &blobs.root().join("new.json"))
 }
 
 /// Gives a file of the folder its name.
-fn add(blobs: &StagingDir, path: &Path) -> Result<Blob, String> {
+fn add(blobs: &StagingDir, path: &Path) -> anyhow::Result<Blob> {
     let size = fs::metadata(path).map_err(|e| io_error(path, &e))?.len();
     let blob = Blob { sum: sum("sha256sum", path)?, size };
     blobs.folder("blobs/sha256", 0o755)?;

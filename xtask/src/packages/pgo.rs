@@ -10,6 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use anyhow::bail;
+
 use super::stage::{StagingDir, io_error, run};
 
 /// Arguments of `bench` for each training run. Code that no run reaches is optimized for size.
@@ -29,17 +31,17 @@ const RELOCATE_COUNTERS: &str = "-Cllvm-args=-runtime-counter-relocation";
 const NO_VALUE_PROFILES: &str = "-Cllvm-args=-disable-vp";
 
 /// Returns LLVM's `llvm-profdata` in the version of the compiler.
-fn profdata_program() -> Result<PathBuf, String> {
+fn profdata_program() -> anyhow::Result<PathBuf> {
     let libraries = run(Command::new("rustc").args(["--print", "target-libdir"]))?;
     let program = Path::new(libraries.trim_end()).with_file_name("bin").join("llvm-profdata");
     if !program.is_file() {
-        return Err("llvm-profdata is missing: rustup component add llvm-tools".to_owned());
+        bail!("llvm-profdata is missing: rustup component add llvm-tools");
     }
     Ok(program)
 }
 
 /// Builds `etcd` for this machine's architecture below the target folder, and returns its path.
-pub(super) fn build(target: &Path) -> Result<PathBuf, String> {
+pub(super) fn build(target: &Path) -> anyhow::Result<PathBuf> {
     let profdata = profdata_program()?;
     let work = StagingDir::new(target.join("pgo"))?;
     let (counts, merged) = (work.root().join("counts"), work.root().join("etcd.profdata"));
@@ -68,7 +70,7 @@ pub(super) fn build(target: &Path) -> Result<PathBuf, String> {
 
 /// Builds `etcd` with further flags for rustc, and returns its path. Cargo ignores the `rustflags`
 /// of its configuration then, so only `RUSTFLAGS` can add more.
-fn build_etcd(target: &Path, flags: &[&str]) -> Result<PathBuf, String> {
+fn build_etcd(target: &Path, flags: &[&str]) -> anyhow::Result<PathBuf> {
     let host = run(Command::new("rustc").args(["--print", "host-tuple"]))?;
     let host = host.trim_end();
     let given = std::env::var("RUSTFLAGS").unwrap_or_default();

@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
+use anyhow::bail;
+
 use super::Arch;
 use super::stage::run;
 
@@ -20,14 +22,14 @@ impl SharedLibraries {
     ///
     /// # Errors
     /// The file is of another architecture, or no ELF file.
-    pub(super) fn of(path: &Path, arch: Arch) -> Result<SharedLibraries, String> {
+    pub(super) fn of(path: &Path, arch: Arch) -> anyhow::Result<SharedLibraries> {
         let options =
             ["--wide", "--file-header", "--program-headers", "--dynamic", "--version-info"];
         let text = run(Command::new("readelf").args(options).arg(path))?;
         let machine = text.lines().find_map(|line| line.trim().strip_prefix("Machine:"));
         if machine.map(str::trim) != Some(arch.machine()) {
             let machine = machine.map_or("not an ELF file", str::trim);
-            return Err(format!("{}: {machine}, and not for {}", path.display(), arch.debian()));
+            bail!("{}: {machine}, and not for {}", path.display(), arch.debian());
         }
         Ok(read(&text))
     }

@@ -5,6 +5,8 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use anyhow::{Context as _, anyhow, bail};
+
 /// The folder. Modes are those that were asked for, whatever the umask is.
 pub(super) struct StagingDir {
     root: PathBuf,
@@ -12,7 +14,7 @@ pub(super) struct StagingDir {
 
 impl StagingDir {
     /// An empty folder in place of what was there.
-    pub(super) fn new(root: PathBuf) -> Result<StagingDir, String> {
+    pub(super) fn new(root: PathBuf) -> anyhow::Result<StagingDir> {
         if root.exists() {
             fs::remove_dir_all(&root).map_err(|e| io_error(&root, &e))?;
         }
@@ -27,7 +29,7 @@ impl StagingDir {
     }
 
     /// A folder, and those above it with the mode 0755 where they are new.
-    pub(super) fn folder(&self, path: &str, mode: u32) -> Result<(), String> {
+    pub(super) fn folder(&self, path: &str, mode: u32) -> anyhow::Result<()> {
         let mut parents: Vec<&Path> = Path::new(path).ancestors().skip(1).collect();
         parents.retain(|parent| !parent.as_os_str().is_empty() && !self.root.join(parent).exists());
         fs::create_dir_all(self.root.join(path))
@@ -39,26 +41,26 @@ impl StagingDir {
     }
 
     /// A file with these bytes.
-    pub(super) fn write(&self, path: &str, bytes: &[u8], mode: u32) -> Result<(), String> {
+    pub(super) fn write(&self, path: &str, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
         self.parent(path)?;
         fs::write(self.root.join(path), bytes).map_err(|e| io_error(&self.root.join(path), &e))?;
         self.mode(Path::new(path), mode)
     }
 
     /// A copy of another file; of its target, when it is a link.
-    pub(super) fn copy(&self, from: &Path, path: &str, mode: u32) -> Result<(), String> {
+    pub(super) fn copy(&self, from: &Path, path: &str, mode: u32) -> anyhow::Result<()> {
         self.parent(path)?;
         fs::copy(from, self.root.join(path)).map_err(|e| io_error(from, &e))?;
         self.mode(Path::new(path), mode)
     }
 
-    pub(super) fn link(&self, path: &str, target: &str) -> Result<(), String> {
+    pub(super) fn link(&self, path: &str, target: &str) -> anyhow::Result<()> {
         self.parent(path)?;
         symlink(target, self.root.join(path)).map_err(|e| io_error(&self.root.join(path), &e))
     }
 
     /// Packs the folder: sorted, owned by root, and with the one time. Names begin with `./`.
-    pub(super) fn pack(&self, to: &Path, time: u64) -> Result<(), String> {
+    pub(super) fn pack(&self, to: &Path, time: u64) -> anyhow::Result<()> {
         let mut tar = Command::new("tar");
         tar.args(["--create", "--format=gnu", "--sort=name", "--numeric-owner"]);
         tar.args(["--owner=0", "--group=0", &format!("--mtime=@{time}")]);
@@ -66,14 +68,14 @@ impl StagingDir {
         Ok(())
     }
 
-    fn parent(&self, path: &str) -> Result<(), String> {
+    fn parent(&self, path: &str) -> anyhow::Result<()> {
         match Path::new(path).parent().and_then(Path::to_str) {
             Some(parent) if !self.root.join(parent).exists() => self.folder(parent, 0o755),
             _ => Ok(()),
         }
     }
 
-    fn mode(&self, path: &Path, mode: u32) -> Result<(), String> {
+    fn mode(&self, path: &Path, mode: u32) -> anyhow::Result<()> {
         let path = self.root.join(path);
         fs::set_permissions(&path, fs::Permissions::from_mode(mode))
             .map_err(|e| io_error(&path, &e))
@@ -82,7 +84,7 @@ impl StagingDir {
 
 /// Replaces a file by its `.gz`, without the file's name and time in it. `how` is `--fast` for
 /// programs, which `--best` makes a tenth smaller in many times the time.
-pub(super) fn gzip(path: &Path, how: &str) -> Result<PathBuf, String> {
+pub(super) fn gzip(path: &Path, how: &str) -> anyhow::Result<PathBuf> {
     run(Command::new("gzip").args(["--no-name", "--force", how]).arg(path))?;
     let mut packed = path.as_os_str().to_owned();
     packed.push(".gz");
@@ -90,26 +92,26 @@ pub(super) fn gzip(path: &Path, how: &str) -> Result<PathBuf, String> {
 }
 
 /// The sum of a file, by `md5sum` or `sha256sum`.
-pub(super) fn sum(program: &str, path: &Path) -> Result<String, String> {
+pub(super) fn sum(program: &str, path: &Path) -> anyhow::Result<String> {
     let output = run(Command::new(program).arg("--binary").arg(path))?;
     let sum = output.split_whitespace().next().map(|sum| sum.trim_start_matches('\\'));
-    sum.map(str::to_owned).ok_or_else(|| format!("{program} says nothing of {}", path.display()))
+    sum.map(str::to_owned).with_context(|| format!("{program} says nothing of {}", path.display()))
 }
 
 /// Returns the output of a program in the locale `C`. Its errors go to standard error.
-pub(super) fn run(command: &mut Command) -> Result<String, String> {
+pub(super) fn run(command: &mut Command) -> anyhow::Result<String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.env("LC_ALL", "C").stdin(Stdio::null()).stderr(Stdio::inherit()).output();
-    let output = output.map_err(|e| format!("{name}: {e}"))?;
+    let output = output.with_context(|| name.to_string())?;
     if !output.status.success() {
-        return Err(format!("{name} failed ({})", output.status));
+        bail!("{name} failed ({})", output.status);
     }
-    String::from_utf8(output.stdout).map_err(|_| format!("{name} prints no UTF-8"))
+    String::from_utf8(output.stdout).map_err(|_| anyhow!("{name} prints no UTF-8"))
 }
 
 /// An error of the file system with the path that it is about.
-pub(super) fn io_error(path: &Path, error: &std::io::Error) -> String {
-    format!("{}: {error}", path.display())
+pub(super) fn io_error(path: &Path, error: &std::io::Error) -> anyhow::Error {
+    anyhow!("{}: {error}", path.display())
 }
 
 #[cfg(test)]
@@ -129,13 +131,13 @@ mod tests {
 
     #[test]
     fn an_archive_depends_on_the_content_alone() {
-        let root = std::env::temp_dir().join(format!("mainstay-stage-{}", std::process::id()));
-        let first = packed(&root, ["a", "b"]);
+        let directory = tempfile::tempdir().expect("a new directory");
+        let root = directory.path();
+        let first = packed(root, ["a", "b"]);
         // A file of today has another time than the archive gives it.
-        assert_eq!(first, packed(&root, ["b", "a"]));
+        assert_eq!(first, packed(root, ["b", "a"]));
         let listed = run(Command::new("tar").arg("-tvzf").arg(root.join("files.tar.gz")));
         let listed = listed.expect("a list");
         assert!(listed.contains("-rw-r----- 0/0") && listed.contains(" ./sub/a\n"), "{listed}");
-        fs::remove_dir_all(&root).expect("our own folder");
     }
 }

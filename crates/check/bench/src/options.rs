@@ -1,114 +1,196 @@
-//! Parser for the command line: `--name value` and `--name`.
+//! The command line of `bench`.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Options behind the command.
-pub(crate) struct Options(BTreeMap<String, String>);
+use clap::{Args, Parser, value_parser};
 
-impl Options {
-    /// Parses the command and its options.
-    pub(crate) fn read(args: &[String]) -> Result<(String, Options), String> {
-        let command = args.first().cloned().unwrap_or_default();
-        let mut found = BTreeMap::new();
-        let mut rest = args.iter().skip(1).peekable();
-        while let Some(arg) = rest.next() {
-            let name = arg.strip_prefix("--").ok_or_else(|| format!("{arg:?} is not a flag"))?;
-            // The value of `--ours-flags` begins with dashes itself.
-            let takes_flags = name.ends_with("-flags");
-            let value = rest
-                .next_if(|next| takes_flags || !next.starts_with("--"))
-                .cloned()
-                .unwrap_or_default();
-            found.insert(name.to_owned(), value);
-        }
-        Ok((command, Options(found)))
-    }
+const ROWS: &str = "\
+ROWS are LOAD@CLIENTS (closed loop) or LOAD@RATE/s (open loop: latency counts from the intended \
+start), with commas between. A row with errors or missing events fails the command. Loads:
+  put, range, range-serializable, txn, page500, page1000, count, keepalive
+  page500-pinned    an older revision, beside 200 puts/s, whose CPU counts with it
+  watch1000s10      1000 watchers of one prefix on 10 streams; figures are of delivered events
+  watchkeys1000s10  the same, each watcher with its own key
+  kube              the Kubernetes mix on 10000 pods, with 12 watches; kube2000 has a fifth
+  idle              has no @, and sends nothing";
 
-    /// Refuses options that are not in `known`, so that a typing mistake does not change the
-    /// measurement.
-    pub(crate) fn only(&self, known: &[&str]) -> Result<(), String> {
-        match self.0.keys().find(|name| !known.contains(&name.as_str())) {
-            Some(name) => Err(format!("--{name} is not known here")),
-            None => Ok(()),
-        }
-    }
+/// Load for etcd, measured on the server. Comparisons start the two servers in turns (A B B A).
+#[derive(Parser)]
+#[command(name = "bench", after_help = ROWS)]
+pub(crate) enum Command {
+    /// Load a server that runs already.
+    Run(Run),
+    /// Compare CPU, memory and latency of single members.
+    Compare(Comparison),
+    /// Compare clusters of three, with the clients spread over the members.
+    Cluster(Comparison),
+    /// Compare `etcd grpc-proxy` of each, before the same server of ours.
+    Proxy {
+        #[command(flatten)]
+        servers: Servers,
+        #[command(flatten)]
+        rows: Rows,
+    },
+    /// Load a million keys of 1 KB by single puts, then kill, restart, hash and list.
+    Big {
+        #[command(flatten)]
+        servers: Servers,
+        #[command(flatten)]
+        transports: Transports,
+    },
+    /// Measure the time from the loss of the leader to the next acknowledged put.
+    Failover {
+        #[command(flatten)]
+        servers: Servers,
+        /// Number of times for each fault.
+        #[arg(long, default_value_t = 30)]
+        times: usize,
+        /// Only this fault: kill, pause, end, or partition, which needs root.
+        #[arg(long)]
+        fault: Option<String>,
+    },
+    /// Fill three members with 1 GiB, add a fourth, and promote it once it has caught up.
+    Learner(Servers),
+    /// Delete nine of ten keys, compact and defragment, beside puts and reads.
+    Space(Servers),
+    /// Measure a snapshot, a compaction, a defragmentation and a restore under load.
+    Chores {
+        #[command(flatten)]
+        servers: Servers,
+        /// Only some of save, defragment, compaction and restore.
+        #[arg(long, value_name = "NAME,NAME")]
+        only: Option<String>,
+    },
+    /// Attack a server in fifteen ways, with a healthy client beside the attackers.
+    Hostile {
+        #[command(flatten)]
+        servers: Servers,
+        /// Only these attacks.
+        #[arg(long, value_name = "NAME,NAME")]
+        attacks: Option<String>,
+    },
+    /// Let a million leases run out in the same second, beside other clients.
+    Leases(Servers),
+    /// Measure logins, the puts beside them, and whether timing reveals the names of users.
+    Login {
+        #[command(flatten)]
+        servers: Servers,
+        /// Use JWTs instead of simple tokens.
+        #[arg(long)]
+        jwt: bool,
+    },
+}
 
-    pub(crate) fn has(&self, name: &str) -> bool {
-        self.0.contains_key(name)
-    }
+/// The two servers, and the size of the work. The defaults depend on the command.
+#[derive(Args)]
+pub(crate) struct Servers {
+    /// Our `etcd`, with its `etcdctl` beside it.
+    #[arg(long, value_name = "PROGRAM")]
+    pub(crate) ours: PathBuf,
+    /// The other `etcd`, which may be another build of ours.
+    #[arg(long, value_name = "PROGRAM", required_unless_present = "alone")]
+    pub(crate) theirs: Option<PathBuf>,
+    /// Run only our side (compare, cluster, chores).
+    #[arg(long)]
+    pub(crate) alone: bool,
+    /// Further flags of our members, separated by spaces.
+    #[arg(long, value_name = "FLAGS", allow_hyphen_values = true)]
+    pub(crate) ours_flags: Option<String>,
+    /// Further flags of their members.
+    #[arg(long, value_name = "FLAGS", allow_hyphen_values = true)]
+    pub(crate) theirs_flags: Option<String>,
+    /// Directory for the data of the servers.
+    #[arg(long)]
+    pub(crate) dir: PathBuf,
+    /// Number of turns of each server.
+    #[arg(long, value_parser = value_parser!(u16).range(1..))]
+    pub(crate) rounds: Option<u16>,
+    #[command(flatten)]
+    pub(crate) size: Size,
+}
 
-    pub(crate) fn text(&self, name: &str) -> Option<&str> {
-        self.0.get(name).map(String::as_str)
-    }
+/// Amount of data, and duration of each measurement.
+#[derive(Args)]
+pub(crate) struct Size {
+    /// Number of keys.
+    #[arg(long, value_parser = value_parser!(u64).range(1..))]
+    pub(crate) keys: Option<u64>,
+    /// Size of each value.
+    #[arg(long, value_name = "BYTES")]
+    pub(crate) value: Option<usize>,
+    /// Duration of each measurement.
+    #[arg(long, value_parser = seconds)]
+    pub(crate) seconds: Option<Duration>,
+    /// Duration of the load before each measurement.
+    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds)]
+    pub(crate) warm_up: Duration,
+}
 
-    /// Returns the words of a value, or none without the option.
-    pub(crate) fn words(&self, name: &str) -> Vec<String> {
-        self.text(name).unwrap_or_default().split_whitespace().map(str::to_owned).collect()
-    }
+#[derive(Args)]
+pub(crate) struct Rows {
+    /// The loads to measure; `bench --help` explains them.
+    #[arg(long)]
+    pub(crate) rows: Option<String>,
+    /// Also print CPU and voluntary context switches by thread.
+    #[arg(long)]
+    pub(crate) threads: bool,
+}
 
-    pub(crate) fn path(&self, name: &str) -> Result<PathBuf, String> {
-        self.text(name).map(PathBuf::from).ok_or_else(|| format!("--{name} is missing"))
-    }
+#[derive(Args)]
+pub(crate) struct Transports {
+    /// Measure only without TLS.
+    #[arg(long)]
+    plain: bool,
+    /// Measure only with mutual TLS.
+    #[arg(long)]
+    tls: bool,
+}
 
-    pub(crate) fn number<T: std::str::FromStr>(&self, name: &str, otherwise: T) -> Result<T, String>
-    where
-        T::Err: std::fmt::Display,
-    {
-        self.text(name).map_or(Ok(otherwise), |text| {
-            text.parse().map_err(|e| format!("--{name}: {text:?}: {e}"))
-        })
-    }
-
-    /// Returns a duration in seconds, which may have a fraction.
-    pub(crate) fn seconds(&self, name: &str, otherwise: f64) -> Result<Duration, String> {
-        let seconds = self.number(name, otherwise)?;
-        Duration::try_from_secs_f64(seconds).map_err(|e| format!("--{name}: {seconds}: {e}"))
-    }
-
+impl Transports {
     /// Returns whether to use TLS, for each run: one of both, or first without and then with.
-    pub(crate) fn transports(&self) -> Vec<bool> {
-        match (self.has("plain"), self.has("tls")) {
-            (true, false) => vec![false],
-            (false, true) => vec![true],
-            _ => vec![false, true],
-        }
+    pub(crate) fn each(&self) -> Vec<bool> {
+        if self.plain == self.tls { vec![false, true] } else { vec![self.tls] }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+#[derive(Args)]
+pub(crate) struct Comparison {
+    #[command(flatten)]
+    pub(crate) servers: Servers,
+    #[command(flatten)]
+    pub(crate) rows: Rows,
+    #[command(flatten)]
+    pub(crate) transports: Transports,
+}
 
-    fn read(line: &str) -> (String, Options) {
-        let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        Options::read(&args).expect("a good line")
-    }
+#[derive(Args)]
+pub(crate) struct Run {
+    /// Address of the server.
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) target: String,
+    /// Process id of the server.
+    #[arg(long, default_value_t = 0)]
+    pub(crate) pid: u32,
+    /// Write the keys first.
+    #[arg(long)]
+    pub(crate) fill: bool,
+    /// The CA of the server, for mutual TLS.
+    #[arg(long, value_name = "FILE", requires_all = ["cert", "key"])]
+    pub(crate) ca: Option<PathBuf>,
+    /// The client certificate.
+    #[arg(long, value_name = "FILE", requires = "ca")]
+    pub(crate) cert: Option<PathBuf>,
+    /// The key of the client certificate.
+    #[arg(long, value_name = "FILE", requires = "ca")]
+    pub(crate) key: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) rows: Rows,
+    #[command(flatten)]
+    pub(crate) size: Size,
+}
 
-    #[test]
-    fn reads_values_and_switches() {
-        let (command, options) = read("compare --tls --rounds 3 --seconds 0.5");
-        assert_eq!(command, "compare");
-        assert_eq!(options.transports(), [true]);
-        assert_eq!(options.number("rounds", 2), Ok(3));
-        assert_eq!(options.number("keys", 7), Ok(7));
-        assert_eq!(options.seconds("seconds", 5.0), Ok(Duration::from_millis(500)));
-        assert!(options.only(&["tls", "rounds", "seconds"]).is_ok());
-        assert!(options.only(&["tls", "rounds"]).is_err());
-    }
-
-    #[test]
-    fn both_transports_unless_told() {
-        assert_eq!(read("compare").1.transports(), [false, true]);
-        assert_eq!(read("compare --plain --tls").1.transports(), [false, true]);
-        assert_eq!(read("compare --plain").1.transports(), [false]);
-    }
-
-    #[test]
-    fn refuses_what_is_no_flag() {
-        assert!(Options::read(&["run".into(), "put".into()]).is_err());
-        let (_, options) = read("run --rounds many --seconds -1");
-        assert!(options.number("rounds", 2_usize).is_err());
-    }
+/// Parses seconds, which may have a fraction.
+fn seconds(text: &str) -> anyhow::Result<Duration> {
+    Ok(Duration::try_from_secs_f64(text.parse()?)?)
 }

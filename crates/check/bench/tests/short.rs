@@ -189,6 +189,7 @@ fn refuses_what_it_does_not_know() {
     ] {
         let output = bench(args);
         assert!(!output.status.success(), "{args:?}");
-        assert!(output.stderr.starts_with(b"bench: "), "{args:?}");
+        let wrong = args.last().filter(|word| !word.contains('@')).unwrap_or(&"--rowz");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(wrong), "{args:?}");
     }
 }

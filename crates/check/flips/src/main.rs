@@ -8,24 +8,35 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Instant;
 
+use clap::Parser;
 use mainstay_flips::{Etcd, Fixture, Flip, Kind, Outcome, OutcomeCounts, classify};
 
 /// Number of flips in one directory.
 const EACH: u64 = 1000;
 
+/// Flips single bits in the files of generated data directories.
+#[derive(Parser)]
+#[command(name = "flips")]
 struct Options {
+    /// Number of flips.
+    #[arg(long, default_value_t = 1000)]
     flips: u64,
+    /// Seed of directories and flips.
+    #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Number of the first flip.
+    #[arg(long, default_value_t = 0)]
     from: u64,
+    /// Flip bits only in this kind of place.
+    #[arg(long, value_parser = |name: &str| Kind::named(name).ok_or("no such kind"))]
     kind: Option<Kind>,
+    /// Start this real etcd on each directory.
+    #[arg(long, value_name = "PATH")]
     etcd: Option<String>,
 }
 
 fn main() -> ExitCode {
-    let Some(options) = options() else {
-        print_line("usage: flips [--flips N] [--seed S] [--from F] [--kind KIND] [--etcd PATH]");
-        return ExitCode::from(2);
-    };
+    let options = Options::parse();
     let begun = Instant::now();
     let mut counts = OutcomeCounts::default();
     let mut made = None;
@@ -59,22 +70,6 @@ fn main() -> ExitCode {
         begun.elapsed().as_secs_f64()
     ));
     if counts.wrong() > 0 && options.etcd.is_none() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
-}
-
-fn options() -> Option<Options> {
-    let mut options = Options { flips: 1000, seed: 1, from: 0, kind: None, etcd: None };
-    let mut args = std::env::args().skip(1);
-    while let Some(arg) = args.next() {
-        match arg.as_str() {
-            "--flips" => options.flips = args.next()?.parse().ok()?,
-            "--seed" => options.seed = args.next()?.parse().ok()?,
-            "--from" => options.from = args.next()?.parse().ok()?,
-            "--kind" => options.kind = Some(Kind::named(&args.next()?)?),
-            "--etcd" => options.etcd = Some(args.next()?),
-            _ => return None,
-        }
-    }
-    Some(options)
 }
 
 fn print_line(text: &str) {

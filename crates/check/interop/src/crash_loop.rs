@@ -37,7 +37,7 @@ impl CrashLoop {
     ///
     /// # Panics
     /// The member does not start, or its binary is missing.
-    pub fn run_and_kill(&mut self, count: usize) -> Result<(), String> {
+    pub fn run_and_kill(&mut self, count: usize) -> anyhow::Result<()> {
         let member = self.start.run().expect("the binary is there");
         let endpoint = member.endpoint();
         let CrashLoop { load, figures, runtime, .. } = self;
@@ -55,7 +55,7 @@ impl CrashLoop {
     ///
     /// # Panics
     /// As in [`CrashLoop::run_and_kill`].
-    pub fn check_and_stop(&mut self) -> Result<(), String> {
+    pub fn check_and_stop(&mut self) -> anyhow::Result<()> {
         let member = self.start.run().expect("the binary is there");
         self.figures.add(self.runtime.block_on(self.load.verify(&member.endpoint()))?);
         member.stop();

@@ -60,8 +60,8 @@ pub struct RunSummary {
 }
 
 /// Connects, or returns the reason of the failure.
-async fn connect(endpoint: &str) -> Result<Client, String> {
-    Client::connect(endpoint, &crate::patient::options()).await.map_err(|e| e.to_string())
+async fn connect(endpoint: &str) -> anyhow::Result<Client> {
+    Client::connect(endpoint, &crate::patient::options()).await.map_err(anyhow::Error::from)
 }
 
 /// Counters that the writers update and the run waits for.
@@ -104,7 +104,7 @@ impl Load {
         endpoint: &str,
         count: usize,
         end: impl FnOnce(),
-    ) -> Result<RunSummary, String> {
+    ) -> anyhow::Result<RunSummary> {
         let mut clients = Vec::new();
         for _ in 0..self.writers.len().div_ceil(WRITERS_PER_CONNECTION) + 1 {
             clients.push(connect(endpoint).await?);

@@ -159,7 +159,7 @@ impl Member {
     ///
     /// # Errors
     /// Connecting fails, or there is no reply.
-    pub fn http_get(&self, path: &str) -> Result<String, String> {
+    pub fn http_get(&self, path: &str) -> anyhow::Result<String> {
         http_get(&format!("127.0.0.1:{}", self.start.ports.0), path)
     }
 
@@ -227,12 +227,12 @@ impl Drop for Member {
     }
 }
 
-pub(crate) fn http_get(endpoint: &str, path: &str) -> Result<String, String> {
-    let mut socket = TcpStream::connect(endpoint).map_err(|e| e.to_string())?;
-    socket.set_read_timeout(Some(Duration::from_secs(60))).map_err(|e| e.to_string())?;
+pub(crate) fn http_get(endpoint: &str, path: &str) -> anyhow::Result<String> {
+    let mut socket = TcpStream::connect(endpoint)?;
+    socket.set_read_timeout(Some(Duration::from_secs(60)))?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n");
-    socket.write_all(request.as_bytes()).map_err(|e| e.to_string())?;
+    socket.write_all(request.as_bytes())?;
     let mut answer = String::new();
-    socket.read_to_string(&mut answer).map_err(|e| e.to_string())?;
+    socket.read_to_string(&mut answer)?;
     Ok(answer.split_once("\r\n\r\n").map(|(_, body)| body.to_owned()).unwrap_or_default())
 }

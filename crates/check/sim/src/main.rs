@@ -4,16 +4,15 @@
 //! for an invalid command line.
 
 use std::io::Write as _;
+use std::ops::Range;
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use anyhow::Context as _;
+use clap::Parser;
 use mainstay_sim::{Bug, Failure, Options, Stats, run};
-
-const USAGE: &str = "usage: sim [--seed N | --seeds FROM..TO | --fresh] [--for SECONDS] \
-                     [--threads T|all] [--minutes SIMULATED] [--bug NAME] [--failures N] \
-                     [--trace] [--bugs]";
 
 /// Distance between the fresh seeds of two successive seconds. A machine runs fewer seeds in one
 /// second.
@@ -22,31 +21,55 @@ const FRESH_STEP: u64 = 1000;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Options from the command line.
-#[derive(Clone)]
+/// Runs simulated clusters, each from one seed.
+#[derive(Clone, Parser)]
+#[command(name = "sim")]
 struct RunArgs {
-    from: u64,
-    to: u64,
+    /// Run this one seed.
+    #[arg(long, group = "which")]
+    seed: Option<u64>,
+    /// Run these seeds.
+    #[arg(long, group = "which", value_name = "FROM..TO", default_value = "0..100")]
+    #[arg(value_parser = range)]
+    seeds: Range<u64>,
+    /// Run seeds from the time of day on.
+    #[arg(long, group = "which")]
     fresh: bool,
+    /// Simulated minutes of each seed.
+    #[arg(long, default_value_t = 5)]
     minutes: u64,
+    /// Number of threads, or `all`.
+    #[arg(long, default_value = "1", value_parser = threads)]
     threads: u64,
+    /// Plant this bug.
+    #[arg(long, value_name = "NAME", value_parser = bug)]
     bug: Option<Bug>,
-    budget: Option<Duration>,
+    /// Start no further seed after so many seconds.
+    #[arg(long = "for", value_name = "SECONDS")]
+    budget: Option<u64>,
+    /// Stop after so many failures.
+    #[arg(long, default_value_t = 1)]
     failures: usize,
+    /// Print the history of each seed.
+    #[arg(long)]
     trace: bool,
+    /// List the bugs that can be planted.
+    #[arg(long)]
+    bugs: bool,
 }
 
 fn main() -> ExitCode {
-    let asked = match parse(std::env::args().skip(1)) {
-        Ok(Some(asked)) => asked,
-        Ok(None) => return ExitCode::SUCCESS,
-        Err(why) => {
-            print_line(&format!("{why}\n{USAGE}"));
-            return ExitCode::from(2);
-        }
-    };
+    let mut asked = RunArgs::parse();
+    if asked.bugs {
+        Bug::ALL.iter().for_each(|bug| print_line(&format!("{:24} {}", bug.name(), bug.story())));
+        return ExitCode::SUCCESS;
+    }
+    if let Some(seed) = asked.seed {
+        asked.seeds = seed..seed.saturating_add(1);
+    }
     if asked.fresh {
-        print_line(&format!("fresh seeds from {}", asked.from));
+        asked.seeds = fresh_seed()..u64::MAX;
+        print_line(&format!("fresh seeds from {}", asked.seeds.start));
     }
     let begun = Instant::now();
     let (stats, failures) = run_all(&asked);
@@ -59,86 +82,41 @@ fn print_line(text: &str) {
     let _ = writeln!(std::io::stdout().lock(), "{text}");
 }
 
-fn parse(mut words: impl Iterator<Item = String>) -> Result<Option<RunArgs>, String> {
-    let mut asked = RunArgs {
-        from: 0,
-        to: 100,
-        fresh: false,
-        minutes: 5,
-        threads: 1,
-        bug: None,
-        budget: None,
-        failures: 1,
-        trace: false,
-    };
-    while let Some(word) = words.next() {
-        let mut value = || words.next().ok_or_else(|| format!("{word} needs a value"));
-        match word.as_str() {
-            "--seed" => {
-                asked.from = number(&value()?)?;
-                asked.to = asked.from + 1;
-            }
-            "--seeds" => {
-                let text = value()?;
-                let (from, to) = text.split_once("..").ok_or("--seeds takes FROM..TO")?;
-                (asked.from, asked.to) = (number(from)?, number(to)?);
-            }
-            "--fresh" => {
-                (asked.from, asked.to, asked.fresh) = (fresh_seed()?, u64::MAX, true);
-            }
-            "--minutes" => asked.minutes = number(&value()?)?,
-            "--threads" => asked.threads = threads(&value()?)?,
-            "--for" => asked.budget = Some(Duration::from_secs(number(&value()?)?)),
-            "--failures" => asked.failures = number(&value()?)? as usize,
-            "--trace" => asked.trace = true,
-            "--bug" => {
-                let name = value()?;
-                asked.bug = Some(Bug::parse(&name).ok_or_else(|| format!("no bug {name}"))?);
-            }
-            "--bugs" => {
-                for bug in Bug::ALL {
-                    print_line(&format!("{:24} {}", bug.name(), bug.story()));
-                }
-                return Ok(None);
-            }
-            _ => return Err(format!("unknown: {word}")),
-        }
-    }
-    Ok(Some(asked))
+fn range(text: &str) -> anyhow::Result<Range<u64>> {
+    let (from, to) = text.split_once("..").context("the form is FROM..TO")?;
+    Ok(from.parse()?..to.parse()?)
 }
 
-fn number(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| format!("{text} is no number"))
+fn threads(text: &str) -> anyhow::Result<u64> {
+    match text {
+        "all" => Ok(std::thread::available_parallelism()?.get() as u64),
+        number => Ok(number.parse::<u64>()?.max(1)),
+    }
 }
 
-fn threads(text: &str) -> Result<u64, String> {
-    if text != "all" {
-        return Ok(number(text)?.max(1));
-    }
-    let found = std::thread::available_parallelism().map_err(|why| why.to_string())?;
-    Ok(found.get() as u64)
+fn bug(name: &str) -> anyhow::Result<Bug> {
+    Bug::parse(name).context("--bugs lists the names")
 }
 
 /// Returns a seed from the time of day, so that no two runs share seeds.
-fn fresh_seed() -> Result<u64, String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(|why| why.to_string())?;
-    Ok(now.as_secs() * FRESH_STEP)
+fn fresh_seed() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() * FRESH_STEP
 }
 
 fn run_all(asked: &RunArgs) -> (Stats, Vec<Failure>) {
-    let next = AtomicU64::new(asked.from);
+    let next = AtomicU64::new(asked.seeds.start);
     let total = Mutex::new((Stats::default(), Vec::new()));
     let begun = Instant::now();
     std::thread::scope(|scope| {
         for _ in 0..asked.threads {
             scope.spawn(|| {
-                while asked.budget.is_none_or(|budget| begun.elapsed() < budget) {
+                while asked.budget.is_none_or(|budget| begun.elapsed().as_secs() < budget) {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     let enough = {
                         let total = total.lock().expect("nobody panics with it");
                         total.1.len() >= asked.failures
                     };
-                    if seed >= asked.to || enough {
+                    if seed >= asked.seeds.end || enough {
                         break;
                     }
                     run_seed(asked, seed, &total);

@@ -102,9 +102,10 @@ pub fn real_program(peer: RealProgram) -> Option<PathBuf> {
 }
 
 /// Programs that tests start: name, argument that prints the version, and Debian's packages.
-const TOOLS: [(&str, &str, &str); 10] = [
+const TOOLS: [(&str, &str, &str); 11] = [
     ("bash", "--version", "bash"),
     ("busybox", "true", "busybox"),
+    ("dpkg-deb", "--version", "dpkg"),
     ("go", "version", "golang-go, 1.26 or later"),
     ("ip", "-V", "iproute2"),
     ("node", "--version", "nodejs npm"),

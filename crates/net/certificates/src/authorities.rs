@@ -11,6 +11,7 @@ use mainstay_types::limits::CHAIN_SIGNATURES_MAX;
 use rustls_pki_types::CertificateDer;
 
 use crate::certificate::Certificate;
+use crate::errors::{FileError, SignatureError};
 use crate::extensions::Purpose;
 use crate::policies;
 use crate::refusal::{Fault, Refusal};
@@ -69,11 +70,11 @@ impl Authorities {
     ///
     /// # Errors
     /// A certificate cannot be parsed.
-    pub fn new(file: &Path, certificates: &[CertificateDer<'_>]) -> Result<Authorities, String> {
+    pub fn new(file: &Path, certificates: &[CertificateDer<'_>]) -> Result<Authorities, FileError> {
         let mut all = Authorities { pool: Pool::default(), file: Some(file.to_owned()) };
         for (position, der) in certificates.iter().enumerate() {
-            let certificate = Certificate::read(der)
-                .map_err(|why| format!("certificate {} in it: {why}", position + 1))?;
+            let certificate =
+                Certificate::read(der).map_err(|why| FileError::Certificate(position + 1, why))?;
             weakness::warn_if_file_weak(&certificate, file);
             all.pool.add(certificate);
         }
@@ -323,7 +324,7 @@ impl<'a> Search<'a> {
 fn unknown_authority(
     trusted: &Authorities,
     child: &Certificate,
-    hint: Option<(String, &Certificate)>,
+    hint: Option<(SignatureError, &Certificate)>,
 ) -> Refusal {
     let mut why = "certificate signed by unknown authority".to_owned();
     match hint {
@@ -353,12 +354,12 @@ fn check_host(leaf: &Certificate, host: &str) -> Result<(), Refusal> {
 }
 
 /// Checks that `parent` may sign certificates, and that it has signed `child`.
-fn check_signature(child: &Certificate, parent: &Certificate) -> Result<(), String> {
+fn check_signature(child: &Certificate, parent: &Certificate) -> Result<(), SignatureError> {
     let extensions = &parent.extensions;
     // Certificates before version 3 cannot declare that they are authorities.
     let is_authority = extensions.basic.map_or(parent.version < 3, |basic| basic.is_authority);
     if !is_authority || extensions.may_sign == Some(false) {
-        return Err("parent certificate cannot sign this kind of certificate".to_owned());
+        return Err(SignatureError::NoCa);
     }
     parent.key.verify(child.scheme, &child.signed, &child.signature)
 }

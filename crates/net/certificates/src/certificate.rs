@@ -8,6 +8,7 @@ use der::{Decode as _, Encode as _};
 use rustls_pki_types::CertificateDer;
 
 use crate::asn1::{Signed, TbsCertificate};
+use crate::errors::ParseError;
 use crate::extensions::Extensions;
 use crate::name;
 use crate::signature::{PublicKey, Scheme};
@@ -38,24 +39,24 @@ impl Certificate {
     ///
     /// # Errors
     /// A description of the first fault.
-    pub fn read(der: &CertificateDer<'_>) -> Result<Certificate, String> {
-        let malformed = |error: der::Error| format!("malformed certificate: {error}");
+    pub fn read(der: &CertificateDer<'_>) -> Result<Certificate, ParseError> {
+        let malformed = |error: der::Error| ParseError::Der("certificate", error);
         let bytes = |part: AnyRef<'_>| part.to_der().map_err(malformed);
         let outer = Signed::from_der(der).map_err(malformed)?;
         let inner: TbsCertificate<'_> = outer.content.decode_as().map_err(malformed)?;
         let version = Some(inner.version.unwrap_or(0)).filter(|number| *number < 3);
-        let version = version.ok_or("malformed version")? + 1;
+        let version = version.ok_or(ParseError::Malformed("version"))? + 1;
         let serial = match inner.serial.as_bytes() {
-            [0x80..=0xff, ..] => return Err("negative serial number".to_owned()),
+            [0x80..=0xff, ..] => return Err(ParseError::NegativeSerial),
             [0, serial @ ..] | serial => serial.to_vec(),
         };
         if inner.algorithm != outer.algorithm {
-            return Err("inner and outer signature algorithms do not match".to_owned());
+            return Err(ParseError::AlgorithmsDiffer);
         }
         let (issuer, subject) = (bytes(inner.issuer)?, bytes(inner.subject)?);
-        name::attributes(&issuer).ok_or("malformed issuer")?;
-        name::attributes(&subject).ok_or("malformed subject")?;
-        let of_subject = |why| format!("{why} (certificate \"{}\")", name::format_name(&subject));
+        name::attributes(&issuer).ok_or(ParseError::Malformed("issuer"))?;
+        name::attributes(&subject).ok_or(ParseError::Malformed("subject"))?;
+        let of_subject = |why| ParseError::Key(why, name::format_name(&subject));
         // Only version 3 has extensions. Go ignores this part in other versions.
         let extensions = inner.extensions.filter(|_| version == 3).map(Extensions::read);
         Ok(Certificate {
@@ -63,8 +64,13 @@ impl Certificate {
             version,
             serial,
             signed: bytes(outer.content)?,
-            scheme: Scheme::read(inner.algorithm).ok_or("malformed signature algorithm")?,
-            signature: outer.signature.as_bytes().ok_or("malformed signature")?.to_vec(),
+            scheme: Scheme::read(inner.algorithm)
+                .ok_or(ParseError::Malformed("signature algorithm"))?,
+            signature: outer
+                .signature
+                .as_bytes()
+                .ok_or(ParseError::Malformed("signature"))?
+                .to_vec(),
             not_before: inner.validity.not_before.0,
             not_after: inner.validity.not_after.0,
             key_info: bytes(inner.key_info)?,

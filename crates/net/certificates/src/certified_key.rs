@@ -8,7 +8,8 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::certificate::Certificate;
-use crate::signature::{NEW_KEY, PublicKey};
+use crate::errors::FileError;
+use crate::signature::PublicKey;
 use crate::weakness;
 
 /// Combines a certificate chain, with the leaf first, and its key for rustls. Accepts every
@@ -22,20 +23,18 @@ pub fn certified_key(
     file: &Path,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-) -> Result<Arc<SingleCertAndKey>, String> {
-    let leaf = chain.first().ok_or("no certificate in it")?;
+) -> Result<Arc<SingleCertAndKey>, FileError> {
+    let leaf = chain.first().ok_or(FileError::NoCertificate)?;
     let leaf = Certificate::read(leaf)?;
     let key = provider.key_provider.load_private_key(key).map_err(|error| match leaf.key {
         PublicKey::Rsa { bits, .. } if leaf.key.short_bits().is_some() => {
-            format!("the RSA key has {bits} bits, fewer than 2048; {NEW_KEY}")
+            FileError::ShortRsaKey(bits)
         }
-        PublicKey::Rsa { .. } => {
-            format!("the RSA key is damaged, too long, or has more than two primes; {NEW_KEY}")
-        }
-        _ => error.to_string(),
+        PublicKey::Rsa { .. } => FileError::RefusedRsaKey,
+        _ => FileError::RefusedKey(error),
     })?;
     if key.public_key().is_some_and(|public| public.as_ref() != leaf.key_info) {
-        return Err("the private key does not belong to the certificate".to_owned());
+        return Err(FileError::OtherKey);
     }
     weakness::warn_if_file_weak(&leaf, file);
     Ok(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))))

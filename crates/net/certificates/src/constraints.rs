@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use der::{Decode as _, Tagged as _};
 
 use crate::asn1::{NameConstraints, Subtree, general_name};
+use crate::errors::{ConstraintError, ParseError};
 use crate::names::{Address, Names, is_domain};
 
 /// Permitted and excluded names of an authority.
@@ -57,15 +58,15 @@ struct Mailbox {
 
 impl Constraints {
     /// Parses the extension. Also returns whether all kinds of constraints in it are supported.
-    pub(crate) fn read(value: &[u8]) -> Result<(Constraints, bool), String> {
-        let malformed = "malformed name constraints";
-        let both = NameConstraints::from_der(value).map_err(|_| malformed)?;
+    pub(crate) fn read(value: &[u8]) -> Result<(Constraints, bool), ParseError> {
+        let malformed = || ParseError::Malformed("name constraints");
+        let both = NameConstraints::from_der(value).map_err(|_| malformed())?;
         let [permitted, excluded] = [both.permitted, both.excluded].map(Option::unwrap_or_default);
         if permitted.is_empty() && excluded.is_empty() {
-            return Err("empty name constraints".to_owned());
+            return Err(ParseError::EmptyConstraints);
         }
         let mut is_complete = true;
-        let mut read = |list| Subtrees::read(list, &mut is_complete).ok_or(malformed);
+        let mut read = |list| Subtrees::read(list, &mut is_complete).ok_or_else(malformed);
         let constraints = Constraints { permitted: read(permitted)?, excluded: read(excluded)? };
         Ok((constraints, is_complete))
     }
@@ -74,11 +75,12 @@ impl Constraints {
     ///
     /// # Errors
     /// A description of the first name that is not allowed.
-    pub(crate) fn check(&self, names: &Names) -> Result<(), String> {
+    pub(crate) fn check(&self, names: &Names) -> Result<(), ConstraintError> {
         let hosts: Vec<String> =
             names.uri_hosts.iter().map(|host| uri_domain(host)).collect::<Result<_, _>>()?;
         let mailboxes = names.emails.iter().map(|email| {
-            Mailbox::read(email).ok_or_else(|| format!("cannot parse email address {email:?}"))
+            Mailbox::read(email)
+                .ok_or_else(|| ConstraintError::Malformed("email address", email.clone()))
         });
         let mailboxes: Vec<Mailbox> = mailboxes.collect::<Result<_, _>>()?;
         let (permitted, excluded) = (&self.permitted, &self.excluded);
@@ -86,9 +88,9 @@ impl Constraints {
             let permits = !permitted.has_networks() || permitted.have_address(*address);
             check_name("IP address", &address.to_ip(), permits, excluded.have_address(*address))?;
         }
-        let domain = |kind: &str, name: &str, permitted: &Domains, excluded: &Domains| {
+        let domain = |kind: &'static str, name: &str, permitted: &Domains, excluded: &Domains| {
             if !is_domain(name, false) {
-                return Err(format!("cannot parse {kind} {name:?}"));
+                return Err(ConstraintError::Malformed(kind, name.to_owned()));
             }
             let permits = permitted.is_empty() || permitted.have(name);
             check_name(kind, &name, permits, excluded.overlaps(name))
@@ -102,7 +104,7 @@ impl Constraints {
         for mailbox in &mailboxes {
             let shown = format!("{}@{}", mailbox.local, mailbox.domain);
             if !is_domain(&mailbox.domain, false) {
-                return Err(format!("cannot parse email address {shown:?}"));
+                return Err(ConstraintError::Malformed("email address", shown));
             }
             let permits = !permitted.has_emails() || permitted.have_mailbox(mailbox, false);
             check_name("email address", &shown, permits, excluded.have_mailbox(mailbox, true))?;
@@ -112,16 +114,16 @@ impl Constraints {
 }
 
 fn check_name(
-    kind: &str,
+    kind: &'static str,
     name: &dyn std::fmt::Display,
     permits: bool,
     excludes: bool,
-) -> Result<(), String> {
+) -> Result<(), ConstraintError> {
     let name = name.to_string();
     if !permits {
-        return Err(format!("{kind} {name:?} is not permitted by any constraint"));
+        return Err(ConstraintError::NotPermitted(kind, name));
     }
-    if excludes { Err(format!("{kind} {name:?} is excluded by a constraint")) } else { Ok(()) }
+    if excludes { Err(ConstraintError::Excluded(kind, name)) } else { Ok(()) }
 }
 
 impl Subtrees {
@@ -304,9 +306,9 @@ impl Mailbox {
 
 /// Returns the domain of a URI's host. Without a host, or with an IP address, the URI cannot match
 /// any constraint.
-fn uri_domain(host: &str) -> Result<String, String> {
+fn uri_domain(host: &str) -> Result<String, ConstraintError> {
     let host = host.to_ascii_lowercase();
-    let unfit = || Err(format!("URI host {host:?} cannot be matched against constraints"));
+    let unfit = || Err(ConstraintError::UriHost(host.clone()));
     let name = match host.split_once(':') {
         Some(_) if host.ends_with(']') => return unfit(),
         Some((_, port)) if port.contains(':') => return unfit(),

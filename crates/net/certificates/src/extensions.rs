@@ -7,6 +7,7 @@ use der::{Tag, TagNumber, Tagged as _};
 
 use crate::asn1::{self, AccessDescription, DistributionPoint, Extension, Oid, first, items};
 use crate::constraints::Constraints;
+use crate::errors::ParseError;
 use crate::names::Names;
 use crate::policies::Policies;
 
@@ -87,14 +88,14 @@ impl Purposes {
 
 impl Extensions {
     /// Parses the list of extensions.
-    pub(crate) fn read(list: AnyRef<'_>) -> Result<Extensions, String> {
+    pub(crate) fn read(list: AnyRef<'_>) -> Result<Extensions, ParseError> {
         let list: Vec<Extension<'_>> =
-            list.decode_as().map_err(|error| format!("malformed extensions: {error}"))?;
+            list.decode_as().map_err(|error| ParseError::Der("extensions", error))?;
         let mut found = Extensions::default();
         let mut seen = BTreeSet::new();
         for Extension { id, is_critical, value } in list {
             if !seen.insert(id) {
-                return Err(format!("duplicate extension {id}"));
+                return Err(ParseError::DuplicateExtension(id.to_string()));
             }
             let is_critical = is_critical == Some(true);
             let is_handled = found.take(id.0, is_critical, value.as_bytes())?;
@@ -106,23 +107,23 @@ impl Extensions {
     }
 
     /// Stores one extension. Returns whether it is fully supported.
-    fn take(&mut self, oid: &[u8], is_critical: bool, value: &[u8]) -> Result<bool, String> {
+    fn take(&mut self, oid: &[u8], is_critical: bool, value: &[u8]) -> Result<bool, ParseError> {
         // 1.3.6.1.5.5.7.1.1: addresses for information about the issuer.
         if oid == [0x2b, 6, 1, 5, 5, 7, 1, 1] {
             if is_critical {
-                return Err("authority information access marked critical".to_owned());
+                return Err(ParseError::MarkedCritical("authority information access"));
             }
             let list = first::<Vec<AccessDescription<'_>>>(value);
-            return list.map(|_| true).ok_or("malformed authority information access".into());
+            return list.map(|_| true).ok_or(ParseError::Malformed("authority information access"));
         }
         // 2.5.29
         let Some(&[number]) = oid.strip_prefix(&[0x55, 0x1d]) else { return Ok(false) };
-        let whole = |read: Option<()>, what: &str| match read {
+        let whole = |read: Option<()>, what: &'static str| match read {
             Some(()) => Ok(true),
-            None => Err(format!("malformed {what}")),
+            None => Err(ParseError::Malformed(what)),
         };
         match number {
-            14 | 35 if is_critical => Err("key identifier marked critical".to_owned()),
+            14 | 35 if is_critical => Err(ParseError::MarkedCritical("key identifier")),
             14 => whole(self.take_subject_key(value), "subject key identifier"),
             15 => whole(self.take_key_usage(value), "key usage"),
             17 => {
@@ -142,7 +143,8 @@ impl Extensions {
             35 => whole(self.take_authority_key(value), "authority key identifier"),
             36 => whole(self.policies.take_constraints(value), "policy constraints"),
             37 => {
-                self.purposes = Purposes::read(value).ok_or("malformed extended key usage")?;
+                self.purposes =
+                    Purposes::read(value).ok_or(ParseError::Malformed("extended key usage"))?;
                 Ok(true)
             }
             54 => whole(self.policies.take_inhibit_any(value), "inhibit any policy"),

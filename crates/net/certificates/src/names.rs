@@ -6,6 +6,7 @@ use der::Tagged as _;
 use der::asn1::AnyRef;
 
 use crate::asn1::{first, general_name};
+use crate::errors::ParseError;
 use crate::uri;
 
 /// Names for which a certificate is valid. The common name does not count, as in Go.
@@ -42,13 +43,13 @@ impl Address {
 
 impl Names {
     /// Parses the extension.
-    pub(crate) fn read(value: &[u8]) -> Result<Names, String> {
-        let malformed = "malformed subject alternative names";
+    pub(crate) fn read(value: &[u8]) -> Result<Names, ParseError> {
+        let malformed = || ParseError::Malformed("subject alternative names");
         let mut names = Names::default();
-        for name in first::<Vec<AnyRef<'_>>>(value).ok_or(malformed)? {
+        for name in first::<Vec<AnyRef<'_>>>(value).ok_or_else(malformed)? {
             let text = || match str::from_utf8(name.value()) {
                 Ok(text) if text.is_ascii() => Ok(text.to_owned()),
-                _ => Err(malformed.to_owned()),
+                _ => Err(malformed()),
             };
             match name.tag() {
                 general_name::EMAIL => names.emails.push(text()?),
@@ -56,13 +57,13 @@ impl Names {
                 general_name::URI => {
                     let text = text()?;
                     let host = uri::host(&text).filter(|host| is_domain(host, false));
-                    names.uri_hosts.push(host.ok_or_else(|| format!("cannot parse URI {text:?}"))?);
+                    names.uri_hosts.push(host.ok_or_else(|| ParseError::Uri(text.clone()))?);
                 }
                 general_name::ADDRESS => {
-                    names.addresses.push(Address::read(name.value()).ok_or(malformed)?)
+                    names.addresses.push(Address::read(name.value()).ok_or_else(malformed)?)
                 }
                 // Go reads tags of one byte only.
-                tag if tag.number().value() > 30 => return Err(malformed.to_owned()),
+                tag if tag.number().value() > 30 => return Err(malformed()),
                 _ => {}
             }
         }

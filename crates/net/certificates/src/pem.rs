@@ -6,6 +6,7 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use crate::certificate::Certificate;
+use crate::errors::FileError;
 
 /// A complete PEM block.
 struct Block {
@@ -18,7 +19,7 @@ struct Block {
 ///
 /// # Errors
 /// The file cannot be read, or has no certificate. The caller adds the path to the text.
-pub fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+pub fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
     certificates(read_blocks(file)?)
 }
 
@@ -26,7 +27,7 @@ pub fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, St
 ///
 /// # Errors
 /// The file cannot be read, or has no usable key. The caller adds the path to the text.
-pub fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
+pub fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
     private_key(read_blocks(file)?)
 }
 
@@ -37,8 +38,8 @@ pub fn first_key_block(pem: &[u8]) -> Option<Vec<u8>> {
     blocks.into_iter().find(|block| block.label != "EC PARAMETERS").map(|block| block.der)
 }
 
-fn read_blocks(file: &Path) -> Result<Vec<Block>, String> {
-    let bytes = mainstay_env_os::read_file(file).map_err(|error| error.to_string())?;
+fn read_blocks(file: &Path) -> Result<Vec<Block>, FileError> {
+    let bytes = mainstay_env_os::read_file(file)?;
     let (blocks, damaged) = parse(&String::from_utf8_lossy(&bytes));
     if damaged > 0 && !blocks.is_empty() {
         tracing::warn!(path = %file.display(), count = damaged, "skipped damaged PEM blocks");
@@ -46,7 +47,7 @@ fn read_blocks(file: &Path) -> Result<Vec<Block>, String> {
     Ok(blocks)
 }
 
-fn certificates(blocks: Vec<Block>) -> Result<Vec<CertificateDer<'static>>, String> {
+fn certificates(blocks: Vec<Block>) -> Result<Vec<CertificateDer<'static>>, FileError> {
     let certificate = |Block { label, der, .. }| {
         let der = CertificateDer::from(der);
         // OpenSSL also writes the labels `TRUSTED CERTIFICATE` and `X509 CERTIFICATE`.
@@ -55,20 +56,19 @@ fn certificates(blocks: Vec<Block>) -> Result<Vec<CertificateDer<'static>>, Stri
     };
     let all: Vec<_> = blocks.into_iter().filter_map(certificate).collect();
     if all.is_empty() {
-        return Err("the file has no complete PEM block with a certificate".to_owned());
+        return Err(FileError::NoCertificate);
     }
     Ok(all)
 }
 
-fn private_key(blocks: Vec<Block>) -> Result<PrivateKeyDer<'static>, String> {
+fn private_key(blocks: Vec<Block>) -> Result<PrivateKeyDer<'static>, FileError> {
     let block = blocks.into_iter().find(|block| block.label.ends_with("PRIVATE KEY"));
-    let block = block.ok_or("the file has no complete PEM block with a private key")?;
+    let block = block.ok_or(FileError::NoKey)?;
     if block.is_encrypted {
-        return Err("the private key has a passphrase; remove it with `openssl pkey`".to_owned());
+        return Err(FileError::Passphrase);
     }
     // Go ignores the label, so tools that write a wrong one go unnoticed beside etcd.
-    PrivateKeyDer::try_from(block.der)
-        .map_err(|_| "the private key is not in the format PKCS #1, PKCS #8 or SEC 1".to_owned())
+    PrivateKeyDer::try_from(block.der).map_err(|_| FileError::KeyFormat)
 }
 
 /// Returns the complete blocks of a text, and the number of damaged ones.
@@ -113,9 +113,9 @@ mod tests {
         let pair = rcgen::KeyPair::generate().unwrap();
         let read = |label| private_key(parse(&pair.serialize_pem().replace("PRIVATE", label)).0);
         for label in ["PRIVATE", "RSA PRIVATE", "EC PRIVATE", "ECDSA PRIVATE"] {
-            assert_eq!(read(label), Ok(PrivateKeyDer::Pkcs8(pair.serialize_der().into())));
+            assert_eq!(read(label).unwrap(), PrivateKeyDer::Pkcs8(pair.serialize_der().into()));
         }
-        assert!(read("ENCRYPTED PRIVATE").unwrap_err().contains("passphrase"));
+        assert!(matches!(read("ENCRYPTED PRIVATE"), Err(FileError::Passphrase)));
         assert!(read("PUBLIC").is_err());
     }
 
@@ -132,7 +132,7 @@ mod tests {
             (format!("{}{pem}", pem.replacen('\n', "\n<", 1)), 1),
         ] {
             let (blocks, skipped) = parse(&text);
-            assert_eq!(certificates(blocks), Ok(vec![cert.der().clone()]), "{text}");
+            assert_eq!(certificates(blocks).unwrap(), [cert.der().clone()], "{text}");
             assert_eq!(skipped, damaged, "{text}");
         }
     }

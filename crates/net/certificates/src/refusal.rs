@@ -32,8 +32,8 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    pub(crate) fn new(fault: Fault, why: impl Into<String>) -> Refusal {
-        let mut why: String = why.into();
+    pub(crate) fn new(fault: Fault, why: impl fmt::Display) -> Refusal {
+        let mut why = why.to_string();
         if let Some((end, _)) = why.char_indices().nth(REASON_CHARS_MAX) {
             why.truncate(end);
             why.push('…');

@@ -4,6 +4,7 @@ use aws_lc_rs::signature::{self, ParsedPublicKey, RsaPublicKeyComponents, Verifi
 use der::asn1::{AnyRef, UintRef};
 
 use crate::asn1::{Algorithm, KeyInfo, Oid, PssParameters, RsaKey, first};
+use crate::errors::{KeyError, SignatureError};
 
 /// Shortest RSA key with which aws-lc signs, and for which it verifies all schemes.
 const RSA_BITS_USUAL: u64 = 2048;
@@ -12,10 +13,6 @@ const RSA_BITS_MIN: u64 = 1024;
 /// Longest RSA key that is accepted (Go, `crypto/tls`). Signatures of longer keys take too long to
 /// verify.
 pub(crate) const RSA_BITS_MAX: u64 = 8192;
-
-/// How to replace a key that aws-lc refuses.
-pub(crate) const NEW_KEY: &str =
-    "make a new key with `openssl genrsa -out new.key 2048`, and a certificate for it";
 
 /// A hash function that signatures may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,23 +65,25 @@ impl PublicKey {
     ///
     /// # Errors
     /// A description of the first fault.
-    pub(crate) fn read(info: AnyRef<'_>) -> Result<PublicKey, String> {
-        let malformed = "malformed public key";
+    pub(crate) fn read(info: AnyRef<'_>) -> Result<PublicKey, KeyError> {
+        let malformed = KeyError::Malformed("public key");
         let KeyInfo { algorithm, key } = info.decode_as().map_err(|_| malformed)?;
         let (parameters, key) = (algorithm.parameters, key.as_bytes().ok_or(malformed)?);
         match algorithm.id.0 {
             // 1.2.840.113549.1.1.1
-            [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1] => Ok(rsa(parameters, key)?),
+            [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1] => {
+                rsa(parameters, key).map_err(KeyError::Rsa)
+            }
             // 1.2.840.10045.2.1
             [0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1] => ecdsa(parameters, key),
             // 1.3.101.112
             [0x2b, 0x65, 0x70] if key.len() == 32 && parameters.is_none() => {
                 Ok(PublicKey::Ed25519(key.to_vec()))
             }
-            [0x2b, 0x65, 0x70] => Err("malformed Ed25519 key".to_owned()),
+            [0x2b, 0x65, 0x70] => Err(KeyError::Malformed("Ed25519 key")),
             // 1.2.840.10040.4.1
             [0x2a, 0x86, 0x48, 0xce, 0x38, 4, 1] => {
-                Ok(dsa(parameters, key).ok_or("malformed DSA key")?)
+                Ok(dsa(parameters, key).ok_or(KeyError::Malformed("DSA key"))?)
             }
             _ => Ok(PublicKey::Unknown),
         }
@@ -112,27 +111,23 @@ impl PublicKey {
         scheme: Scheme,
         message: &[u8],
         signature: &[u8],
-    ) -> Result<(), String> {
+    ) -> Result<(), SignatureError> {
         let verified = match (self, scheme) {
             (_, Scheme::Insecure(name)) => {
-                return Err(format!("cannot verify signature: insecure algorithm {name}"));
+                return Err(SignatureError::InsecureAlgorithm(name));
             }
             (_, Scheme::Unknown) | (PublicKey::Dsa | PublicKey::Unknown, _) => {
-                return Err("cannot verify signature: algorithm unimplemented".to_owned());
+                return Err(SignatureError::UnknownAlgorithm);
             }
             (
                 PublicKey::Rsa { modulus, exponent, bits },
                 Scheme::RsaPkcs1(_) | Scheme::RsaPss(_),
             ) => {
                 if *bits < RSA_BITS_MIN {
-                    return Err(format!("an RSA key of {bits} bits is insecure"));
+                    return Err(SignatureError::InsecureKey(*bits));
                 }
-                let parameters = rsa_algorithm(*bits, scheme).ok_or_else(|| {
-                    format!(
-                        "an RSA key of {bits} bits, fewer than 2048, is accepted only with \
-                         SHA256-RSA and SHA512-RSA; {NEW_KEY}"
-                    )
-                })?;
+                let parameters =
+                    rsa_algorithm(*bits, scheme).ok_or(SignatureError::ShortKey(*bits))?;
                 let key = RsaPublicKeyComponents { n: modulus, e: exponent };
                 is_rsa_key(modulus, exponent) && key.verify(parameters, message, signature).is_ok()
             }
@@ -142,9 +137,9 @@ impl PublicKey {
             (PublicKey::Ed25519(key), Scheme::Ed25519) => {
                 signature::ED25519.verify_sig(key, message, signature).is_ok()
             }
-            _ => return Err("signature algorithm does not belong to the signer's key".to_owned()),
+            _ => return Err(SignatureError::OtherAlgorithm),
         };
-        if verified { Ok(()) } else { Err("signature does not match".to_owned()) }
+        if verified { Ok(()) } else { Err(SignatureError::Mismatch) }
     }
 }
 
@@ -169,9 +164,9 @@ fn bits(number: UintRef<'_>) -> u64 {
     8 * bytes.len() as u64 - bytes.first().map_or(0, |byte| u64::from(byte.leading_zeros()))
 }
 
-fn ecdsa(parameters: Option<AnyRef<'_>>, point: &[u8]) -> Result<PublicKey, String> {
+fn ecdsa(parameters: Option<AnyRef<'_>>, point: &[u8]) -> Result<PublicKey, KeyError> {
     let curve = parameters.and_then(|curve| curve.decode_as::<Oid<'_>>().ok());
-    let (curve, bytes) = match curve.ok_or("malformed ECDSA parameters")?.0 {
+    let (curve, bytes) = match curve.ok_or(KeyError::Malformed("ECDSA parameters"))?.0 {
         // 1.2.840.10045.3.1.7
         [0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7] => (Curve::P256, 32),
         // 1.3.132.0.34
@@ -179,12 +174,12 @@ fn ecdsa(parameters: Option<AnyRef<'_>>, point: &[u8]) -> Result<PublicKey, Stri
         // 1.3.132.0.35
         [0x2b, 0x81, 4, 0, 35] => (Curve::P521, 66),
         // 1.3.132.0.33
-        [0x2b, 0x81, 4, 0, 33] => return Err(format!("unsupported curve P-224; {NEW_KEY}")),
-        _ => return Err("unsupported elliptic curve".to_owned()),
+        [0x2b, 0x81, 4, 0, 33] => return Err(KeyError::P224),
+        _ => return Err(KeyError::UnknownCurve),
     };
-    let wrong = "ECDSA key that is no point of its curve";
+    let wrong = KeyError::NotOnCurve;
     if point.len() != 1 + 2 * bytes || point[0] != 4 {
-        return Err(wrong.to_owned());
+        return Err(wrong);
     }
     ParsedPublicKey::new(ecdsa_algorithm(curve, Hash::Sha256), point).map_err(|_| wrong)?;
     Ok(PublicKey::Ecdsa(curve, point.to_vec()))
@@ -321,7 +316,8 @@ mod tests {
         let usual = Scheme::RsaPkcs1(Hash::Sha256);
         assert_eq!(key.verify(usual, b"etcd", &signature), Ok(()));
         assert!(key.verify(usual, b"etce", &signature).is_err());
-        let refused = key.verify(Scheme::RsaPss(Hash::Sha256), b"etcd", &signature).unwrap_err();
+        let refused = key.verify(Scheme::RsaPss(Hash::Sha256), b"etcd", &signature);
+        let refused = refused.unwrap_err().to_string();
         assert!(refused.contains("1024 bits") && refused.contains("openssl genrsa"), "{refused}");
     }
 }

@@ -41,6 +41,7 @@ fn provider() -> Arc<CryptoProvider> {
 fn try_certified_key(leaf: &Leaf) -> Result<Arc<rustls::sign::SingleCertAndKey>, String> {
     let key = PrivateKeyDer::from_pem_slice(leaf.key.serialize_pem().as_bytes()).unwrap();
     certified_key(&provider(), Path::new("own.crt"), leaf.chain.clone(), key)
+        .map_err(|e| e.to_string())
 }
 
 fn trusting(certificates: &[CertificateDer<'_>]) -> Authorities {

@@ -9,9 +9,10 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::authorities::Authorities;
 use crate::certificate::Certificate;
+use crate::errors::NEW_KEY;
 use crate::extensions::Purpose;
 use crate::handshake_error::{refuse_client, refuse_server, refuse_signature};
-use crate::signature::{Curve, Hash, NEW_KEY, PublicKey, Scheme};
+use crate::signature::{Curve, Hash, PublicKey, Scheme};
 
 /// Signature schemes for handshakes, in Go's order of preference.
 const SCHEMES: [SignatureScheme; 10] = [
@@ -79,7 +80,8 @@ fn verify_signature(
     signed: &DigitallySignedStruct,
     is_tls13: bool,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let certificate = Certificate::read(certificate).map_err(|why| refuse_signature(&why))?;
+    let certificate =
+        Certificate::read(certificate).map_err(|why| refuse_signature(&why.to_string()))?;
     let key = &certificate.key;
     if let Some(bits) = key.short_bits() {
         let why = format!("the RSA key of {certificate} has {bits} bits, fewer than 2048");
@@ -104,7 +106,7 @@ fn verify_signature(
         return Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into());
     }
     let verified = key.verify(scheme, message, signed.signature());
-    verified.map_err(|why| refuse_signature(&why))?;
+    verified.map_err(|why| refuse_signature(&why.to_string()))?;
     Ok(HandshakeSignatureValid::assertion())
 }
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use http_body_util::{BodyExt as _, Limited};
 use hyper_util::rt::TokioIo;
 use mainstay_certificates::{
     AcceptAnyServer, Authorities, ServerVerifier, certified_key, read_certificates,
@@ -20,7 +21,7 @@ use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use rustls_pki_types::{CertificateDer, ServerName};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -214,25 +215,29 @@ impl tower_service::Service<Uri> for SingleConnector {
     }
 }
 
-/// Returns the body of an endpoint's response to a GET of `path`, for instance `/metrics`. A body
-/// that exceeds `options.receive_bytes_max` is cut off.
+/// Returns the body of an endpoint's response to a GET of `path`, for instance `/metrics`.
 ///
 /// # Errors
-/// The connection fails, or the response is not 200.
+/// The connection fails, the response is not 200, or it exceeds `options.receive_bytes_max`.
 pub async fn http_get(endpoint: &str, options: &Options, path: &str) -> std::io::Result<String> {
     let other = std::io::Error::other::<ConnectError>;
     let connector = Connector::new(endpoint, options, b"http/1.1").map_err(other)?;
-    let mut socket = connector.open(deadline_after(options.dial_timeout)).await?;
-    // A response in HTTP/1.0 ends with the connection and has no chunks.
-    let request = format!("GET {path} HTTP/1.0\r\nHost: etcd\r\n\r\n");
-    socket.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    socket.take(options.receive_bytes_max as u64).read_to_end(&mut answer).await?;
-    let answer = String::from_utf8_lossy(&answer);
-    match answer.split_once("\r\n\r\n") {
-        Some((head, body)) if head.split(' ').nth(1) == Some("200") => Ok(body.to_owned()),
-        _ => Err(std::io::Error::other(answer.lines().next().unwrap_or("no answer").to_owned())),
-    }
+    let host = connector.target.authority();
+    let socket = connector.open(deadline_after(options.dial_timeout)).await?;
+    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await;
+    let (mut sender, connection) = handshake.map_err(std::io::Error::other)?;
+    let request = hyper::Request::get(path).header(hyper::header::HOST, host);
+    let request = request.body(String::new()).map_err(std::io::Error::other)?;
+    // The connection ends when `sender` is dropped.
+    let exchange = async move {
+        let response = sender.send_request(request).await.map_err(std::io::Error::other)?;
+        if response.status() != hyper::StatusCode::OK {
+            return Err(std::io::Error::other(response.status().to_string()));
+        }
+        let body = Limited::new(response.into_body(), options.receive_bytes_max).collect().await;
+        Ok(String::from_utf8_lossy(&body.map_err(std::io::Error::other)?.to_bytes()).into_owned())
+    };
+    tokio::join!(exchange, connection).0
 }
 
 /// Connects to an endpoint and completes the TLS handshake, but sends no request.

@@ -350,7 +350,7 @@ async fn detect_protocol(
 }
 
 /// Error for a client whose certificate was refused.
-fn permission_denied(why: String) -> io::Error {
+fn permission_denied(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, why)
 }
 

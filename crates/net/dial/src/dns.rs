@@ -48,12 +48,27 @@ enum Failure {
     NoSuchHost,
     #[error("server misbehaving")]
     Misbehaving,
+    #[error("DNS response contained records which contain invalid names")]
+    InvalidNames,
     #[error("i/o timeout")]
     Timeout,
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("cannot unmarshal DNS message")]
     Malformed(#[from] Malformed),
+}
+
+/// A lookup that has failed, in the words of Go's resolver.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct LookupError(Lookup);
+
+#[derive(Debug, thiserror::Error)]
+enum Lookup {
+    #[error("lookup {name}{}: {why}", .server.map(|at| format!(" on {at}")).unwrap_or_default())]
+    One { name: String, server: Option<SocketAddr>, why: Failure },
+    #[error("dns lookup errors: {}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and "))]
+    All(Vec<LookupError>),
 }
 
 impl Dns {
@@ -81,7 +96,7 @@ impl Dns {
     /// # Errors
     /// The name has no records, no server replies, or a record names an invalid host. The texts are
     /// those of Go's resolver.
-    pub async fn lookup_srv(&self, name: &str) -> Result<Vec<SrvRecord>, String> {
+    pub async fn lookup_srv(&self, name: &str) -> Result<Vec<SrvRecord>, LookupError> {
         let mut last = (Failure::NoSuchHost, None);
         for full in self.conf.full_names(name) {
             match self.query_all(&full, Rtype::SRV).await {
@@ -90,8 +105,7 @@ impl Dns {
                     return if found.iter().all(|one| is_host(&one.target)) {
                         Ok(found)
                     } else {
-                        let why = "DNS response contained records which contain invalid names";
-                        Err(format!("lookup {name}: {why}"))
+                        Err(describe(name, (Failure::InvalidNames, None)))
                     };
                 }
                 Err(failure) => last = failure,
@@ -105,7 +119,7 @@ impl Dns {
     ///
     /// # Errors
     /// The address has no name, or no server replies. The texts are those of Go's resolver.
-    pub async fn lookup_names(&self, address: IpAddr) -> Result<Vec<String>, String> {
+    pub async fn lookup_names(&self, address: IpAddr) -> Result<Vec<String>, LookupError> {
         let mut names = Hosts::from_machine().names(address);
         if names.is_empty() {
             let full = reverse_name(address);
@@ -121,7 +135,7 @@ impl Dns {
     ///
     /// # Errors
     /// The domain has neither kind of endpoint, in etcd's words.
-    pub async fn endpoints(&self, domain: &str, suffix: &str) -> Result<Vec<String>, String> {
+    pub async fn endpoints(&self, domain: &str, suffix: &str) -> Result<Vec<String>, LookupError> {
         let found = self.lookup_client_srv(domain, suffix).await?;
         Ok(found.into_iter().map(|(endpoint, _)| endpoint).collect())
     }
@@ -134,7 +148,7 @@ impl Dns {
         &self,
         domain: &str,
         suffix: &str,
-    ) -> Result<Vec<(String, SrvRecord)>, String> {
+    ) -> Result<Vec<(String, SrvRecord)>, LookupError> {
         let dash = if suffix.is_empty() { "" } else { "-" };
         let (mut found, mut errors) = (Vec::new(), Vec::new());
         for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
@@ -148,7 +162,7 @@ impl Dns {
             }
         }
         if found.is_empty() {
-            return Err(format!("dns lookup errors: {}", errors.join(" and ")));
+            return Err(LookupError(Lookup::All(errors)));
         }
         Ok(found)
     }
@@ -198,11 +212,8 @@ impl Dns {
     }
 }
 
-fn describe(name: &str, failure: (Failure, Option<SocketAddr>)) -> String {
-    match failure {
-        (why, Some(server)) => format!("lookup {name} on {server}: {why}"),
-        (why, None) => format!("lookup {name}: {why}"),
-    }
+fn describe(name: &str, (why, server): (Failure, Option<SocketAddr>)) -> LookupError {
+    LookupError(Lookup::One { name: name.to_owned(), server, why })
 }
 
 /// Returns the name under which the PTR records of an address are kept (RFC 3596, 2.5).

@@ -188,11 +188,23 @@ impl Rpc {
     }
 }
 
+/// A path that names no call, in the words of gRPC for Go.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each variant says what it is")]
+pub enum UnknownPath {
+    #[error("malformed method name: {0:?}")]
+    Malformed(String),
+    #[error("unknown method {name} for service {service}")]
+    Method { name: String, service: String },
+    #[error("unknown service {0}")]
+    Service(String),
+}
+
 /// Returns the row for a path.
 ///
 /// # Errors
 /// The text of the `Unimplemented` status, in grpc-go's words.
-pub fn route(path: &str) -> Result<&'static Method, String> {
+pub fn route(path: &str) -> Result<&'static Method, UnknownPath> {
     // Range and Put are nearly all of the traffic.
     for hot in [Rpc::Range, Rpc::Put] {
         if path == hot.method().path {
@@ -205,15 +217,15 @@ pub fn route(path: &str) -> Result<&'static Method, String> {
     // Paths without a leading slash are refused first. Such a path could slip past a check that
     // compares whole paths (CVE-2026-33186).
     let Some(rest) = path.strip_prefix('/') else {
-        return Err(format!("malformed method name: {path:?}"));
+        return Err(UnknownPath::Malformed(path.to_owned()));
     };
     let Some((service, name)) = rest.rsplit_once('/') else {
-        return Err(format!("malformed method name: {path:?}"));
+        return Err(UnknownPath::Malformed(path.to_owned()));
     };
     if METHODS.iter().any(|method| method.service() == service) {
-        Err(format!("unknown method {name} for service {service}"))
+        Err(UnknownPath::Method { name: name.to_owned(), service: service.to_owned() })
     } else {
-        Err(format!("unknown service {service}"))
+        Err(UnknownPath::Service(service.to_owned()))
     }
 }
 
@@ -232,7 +244,7 @@ mod tests {
 
     #[test]
     fn paths_that_are_almost_right_are_refused() {
-        let refused = |path: &str| route(path).expect_err("refused");
+        let refused = |path: &str| route(path).expect_err("refused").to_string();
         assert_eq!(
             refused("/etcdserverpb.KV/Nope"),
             "unknown method Nope for service etcdserverpb.KV"

@@ -40,7 +40,7 @@ impl AllowList {
         if self.allows_all() {
             return Ok(());
         }
-        let cert = Certificate::read(cert).map_err(refuse)?;
+        let cert = Certificate::read(cert).map_err(|why| refuse(why.to_string()))?;
         if self.admits(&cert) {
             return Ok(());
         }
@@ -140,7 +140,7 @@ impl ServerCertVerifier for AllowedServers {
         self.allowed.check(end_entity)?;
         if let Some(revoked) = &self.revoked {
             let shown: Vec<_> = [end_entity].into_iter().chain(intermediates).collect();
-            revoked.check(&shown).map_err(refuse)?;
+            revoked.check(&shown).map_err(|why| refuse(why.to_string()))?;
         }
         Ok(verified)
     }

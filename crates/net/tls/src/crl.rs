@@ -21,6 +21,7 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 
 use super::FileStamp;
+use super::errors::{CrlError, Rejection};
 use super::expiry::{Expiry, TlsMaterial, Validity};
 
 /// The revocation file, which is reloaded when it changes, and the open connections to check.
@@ -111,7 +112,7 @@ impl RevocationList {
         side: &'static str,
         path: &Path,
         expiry: &Arc<Expiry>,
-    ) -> Result<Arc<RevocationList>, String> {
+    ) -> Result<Arc<RevocationList>, CrlError> {
         let stamp = FileStamp::of(path);
         let CrlFile { serials, validity: term } = CrlFile::read(path)?;
         let expiry = Arc::clone(expiry);
@@ -143,7 +144,7 @@ impl RevocationList {
                 self.expiry.count_failure(self.side);
                 tracing::warn!(
                     path = %self.path.display(),
-                    error,
+                    %error,
                     "kept the old list of revoked certificates"
                 );
                 return;
@@ -174,7 +175,7 @@ impl RevocationList {
     ///
     /// # Errors
     /// One of the certificates is revoked. The text is Go's.
-    pub(super) fn check(&self, shown: &[&CertificateDer<'_>]) -> Result<(), String> {
+    pub(super) fn check(&self, shown: &[&CertificateDer<'_>]) -> Result<(), Rejection> {
         let mut state = self.state.lock();
         self.reload_locked(&mut state);
         check_serials(&state, &serials_of(shown)?)
@@ -187,7 +188,7 @@ impl RevocationList {
     pub(super) fn register_connection(
         self: &Arc<Self>,
         shown: &[CertificateDer<'_>],
-    ) -> Result<RevocationGuard, String> {
+    ) -> Result<RevocationGuard, Rejection> {
         let serials = serials_of(&shown.iter().collect::<Vec<_>>())?;
         let mut state = self.state.lock();
         self.reload_locked(&mut state);
@@ -201,14 +202,14 @@ impl RevocationList {
     }
 }
 
-fn check_serials(state: &State, serials: &[Vec<u8>]) -> Result<(), String> {
+fn check_serials(state: &State, serials: &[Vec<u8>]) -> Result<(), Rejection> {
     let Some(serial) = serials.iter().find(|one| state.serials.contains(*one)) else {
         return Ok(());
     };
-    Err(format!("transport: certificate serial {} revoked", hex::encode(serial)))
+    Err(Rejection::Revoked(hex::encode(serial)))
 }
 
-fn serials_of(shown: &[&CertificateDer<'_>]) -> Result<Vec<Vec<u8>>, String> {
+fn serials_of(shown: &[&CertificateDer<'_>]) -> Result<Vec<Vec<u8>>, Rejection> {
     let serial = |cert: &&CertificateDer<'_>| Ok(plain(Certificate::read(cert)?.serial()).to_vec());
     shown.iter().map(serial).collect()
 }
@@ -222,8 +223,8 @@ struct CrlFile {
 
 impl CrlFile {
     /// Reads one list in DER, or any number of lists in PEM.
-    fn read(path: &Path) -> Result<CrlFile, String> {
-        let bytes = mainstay_env_os::read_file(path).map_err(|error| error.to_string())?;
+    fn read(path: &Path) -> Result<CrlFile, CrlError> {
+        let bytes = mainstay_env_os::read_file(path)?;
         let mut lists = CrlFile { serials: BTreeSet::new(), validity: None };
         if !bytes.trim_ascii_start().starts_with(b"-----BEGIN") {
             lists.add(&bytes)?;
@@ -231,15 +232,14 @@ impl CrlFile {
         }
         let mut found = false;
         for list in CertificateRevocationListDer::pem_slice_iter(&bytes) {
-            lists.add(&list.map_err(|error| error.to_string())?)?;
+            lists.add(&list?)?;
             found = true;
         }
-        if found { Ok(lists) } else { Err("no list of revoked certificates in it".to_owned()) }
+        if found { Ok(lists) } else { Err(CrlError::Empty) }
     }
 
-    fn add(&mut self, der: &[u8]) -> Result<(), String> {
-        let list = RevokedSerials::read(der)
-            .map_err(|error| format!("no list of revoked certificates: {error}"))?;
+    fn add(&mut self, der: &[u8]) -> Result<(), CrlError> {
+        let list = RevokedSerials::read(der).map_err(|error| CrlError::Malformed(error.into()))?;
         self.serials.extend(list.serials.iter().map(|serial| plain(serial).to_vec()));
         if let Some((from, until)) = list.validity {
             self.validity = Validity::first(self.validity, Validity { from, until });

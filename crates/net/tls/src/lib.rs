@@ -9,6 +9,7 @@
 mod allowlist;
 mod client;
 mod crl;
+mod errors;
 mod expiry;
 mod load;
 mod reload;
@@ -27,6 +28,7 @@ use crl::RevocationList;
 pub use allowlist::{AllowList, common_name};
 pub use client::ClientTls;
 pub use crl::{RevocationGuard, run_until_revoked};
+pub use errors::Rejection;
 pub use expiry::{Expiry, ExpiryEntry, TlsMaterial};
 pub use load::TlsError;
 pub use mainstay_types::TlsVersion;
@@ -112,7 +114,7 @@ impl TlsSettings {
         revoked.map(Some).map_err(|problem| TlsError::File {
             flag: format!("{}crl-file", self.crl_prefix()),
             path: path.clone(),
-            problem,
+            problem: problem.to_string(),
         })
     }
 

@@ -131,7 +131,7 @@ fn load_own_certificate(
     let key = read_private_key(&files.key_file)
         .map_err(|problem| file_error(&files.key_file, &flag("key-file"), problem))?;
     let identity = certified_key(provider, &files.cert_file, chain.clone(), key);
-    let identity = identity.map_err(|problem| pair_error(files, problem))?;
+    let identity = identity.map_err(|problem| pair_error(files, problem.to_string()))?;
     Ok(OwnCertificate { chain, certified_key: identity })
 }
 
@@ -154,7 +154,7 @@ fn load_authorities(
     let all = certificates(path, &flag)?;
     let authorities = Authorities::new(path, &all);
     let wrong = |problem| TlsError::File { flag, path: path.clone(), problem };
-    Ok(Some((authorities.map_err(wrong)?, all)))
+    Ok(Some((authorities.map_err(|why| wrong(why.to_string()))?, all)))
 }
 
 /// Loads all files and builds the configuration of a listener.
@@ -233,6 +233,6 @@ fn certificates(path: &Path, flag: &str) -> Result<Vec<CertificateDer<'static>>,
     read_certificates(path).map_err(|problem| file_error(path, flag, problem))
 }
 
-fn file_error(path: &Path, flag: &str, problem: String) -> TlsError {
-    TlsError::File { flag: flag.to_owned(), path: path.to_owned(), problem }
+fn file_error(path: &Path, flag: &str, problem: impl std::fmt::Display) -> TlsError {
+    TlsError::File { flag: flag.to_owned(), path: path.to_owned(), problem: problem.to_string() }
 }

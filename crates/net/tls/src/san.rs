@@ -7,12 +7,14 @@ use mainstay_certificates::Certificate;
 use mainstay_dial::dns::Dns;
 use mainstay_dial::resolve;
 
+use crate::errors::Rejection;
+
 /// Checks a verified certificate against the address of its client. A certificate without addresses
 /// and hosts is valid everywhere.
 ///
 /// # Errors
 /// The error text of Go.
-pub(crate) async fn check(cert: &Certificate, remote: IpAddr) -> Result<(), String> {
+pub(crate) async fn check(cert: &Certificate, remote: IpAddr) -> Result<(), Rejection> {
     let (addresses, hosts) = (cert.addresses(), cert.dns_names());
     if addresses.is_empty() && hosts.is_empty() {
         return Ok(());
@@ -20,12 +22,12 @@ pub(crate) async fn check(cert: &Certificate, remote: IpAddr) -> Result<(), Stri
     let Err(lookup_error) = find_address(cert, remote).await else { return Ok(()) };
     if hosts.is_empty() {
         let named: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        return Err(format!("x509: certificate is valid for {}, not {remote}", named.join(", ")));
+        return Err(Rejection::OtherAddress { named: named.join(", "), remote });
     }
     let named: Vec<String> = hosts.iter().map(|host| format!("{host:?}")).collect();
     let named = named.join(" ");
     let why = lookup_error.map(|error| format!(" ({error})")).unwrap_or_default();
-    Err(format!("tls: \"{remote}\" does not match any of DNSNames [{named}]{why}"))
+    Err(Rejection::OtherHost { named, remote, lookup_error: why })
 }
 
 /// Checks a certificate that is valid for clients only. A member's certificate contains the address
@@ -37,18 +39,14 @@ pub(crate) async fn check(cert: &Certificate, remote: IpAddr) -> Result<(), Stri
 pub(crate) async fn check_contained(
     cert: &Certificate,
     remote: Option<IpAddr>,
-) -> Result<(), String> {
+) -> Result<(), Rejection> {
     if let Some(remote) = remote
         && find_address(cert, remote).await.is_ok()
     {
         return Ok(());
     }
     let address = remote.map_or_else(|| "a unix socket".to_owned(), |remote| remote.to_string());
-    Err(format!(
-        "client certificate authentication failed: certificate {cert} is for clients alone and \
-         does not name {address}; if a member shows it, add its address to the certificate, or \
-         name the certificate in --peer-cert-allowed-cn"
-    ))
+    Err(Rejection::ClientOnly { certificate: cert.to_string(), address })
 }
 
 /// Result of a search for an address. The error holds the last lookup that failed, if any did.
@@ -81,7 +79,7 @@ async fn find_address(cert: &Certificate, remote: IpAddr) -> Search {
 }
 
 async fn search_backwards(hosts: &[String], remote: IpAddr) -> Search {
-    let names = Dns::from_machine().lookup_names(remote).await?;
+    let names = Dns::from_machine().lookup_names(remote).await.map_err(|why| why.to_string())?;
     let is_found = names.iter().any(|name| hosts.iter().any(|host| covers(host, name)));
     if is_found { Ok(()) } else { Err(None) }
 }
@@ -124,7 +122,7 @@ mod tests {
             .build()
             .expect("a runtime starts");
         let cert = Certificate::read(cert.der()).expect("it is read");
-        runtime.block_on(check(&cert, remote.into()))
+        runtime.block_on(check(&cert, remote.into())).map_err(|why| why.to_string())
     }
 
     #[test]

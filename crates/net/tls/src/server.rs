@@ -14,6 +14,8 @@ use tokio_rustls::server::TlsStream;
 use super::crl::RevocationList;
 use super::{HotReload, RevocationGuard, TlsError, TlsSettings, common_name, load, san};
 
+use crate::errors::Rejection;
+
 /// Server side of TLS for one listener. Files are reloaded when they change.
 pub struct ServerTls {
     config: HotReload<ServerConfig>,
@@ -78,7 +80,7 @@ impl ServerTls {
     pub fn register_connection(
         &self,
         shown: Option<&[CertificateDer<'static>]>,
-    ) -> Result<Option<RevocationGuard>, String> {
+    ) -> Result<Option<RevocationGuard>, Rejection> {
         let Some((revoked, shown)) = self.crl.as_ref().zip(shown) else { return Ok(None) };
         revoked.register_connection(shown).map(Some)
     }
@@ -92,7 +94,7 @@ impl ServerTls {
         &self,
         shown: Option<&[CertificateDer<'static>]>,
         remote: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), Rejection> {
         let TlsSettings { servers_only, check_client_san, .. } = self.config.files;
         let Some(cert) = shown.and_then(<[_]>::first).filter(|_| servers_only || check_client_san)
         else {

@@ -33,6 +33,6 @@ impl Resolver for SystemResolver {
     }
 
     async fn services(&self, service: &str, domain: &str) -> Result<Vec<SrvRecord>, String> {
-        self.dns.lookup_srv(&format!("_{service}._tcp.{domain}")).await
+        self.dns.lookup_srv(&format!("_{service}._tcp.{domain}")).await.map_err(|e| e.to_string())
     }
 }

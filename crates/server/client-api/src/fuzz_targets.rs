@@ -3,24 +3,26 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use bytes::BytesMut;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use mainstay_grpc::method::Rpc;
 
 use crate::api::{Call, ClientConn};
+use crate::gateway::websocket_frames::Decoded;
 use crate::gateway::{self, websocket_frames};
 
-/// Parses websocket frames that arrive in pieces of `piece` bytes. Returns their payloads, and the
+/// Parses websocket frames that arrive in pieces of `piece` bytes. Returns the messages, and the
 /// close code if a frame was refused.
 pub fn websocket(bytes: &[u8], piece: usize, max: usize) -> (Vec<Vec<u8>>, Option<u16>) {
-    let (mut inbox, mut payloads) = (BytesMut::new(), Vec::new());
+    let (mut protocol, mut payloads) = (websocket_frames::protocol(&[], max), Vec::new());
     for piece in bytes.chunks(piece) {
-        inbox.extend_from_slice(piece);
+        protocol.get_mut().inbox.extend_from_slice(piece);
         loop {
-            match websocket_frames::take(&mut inbox, max) {
-                Err(wrong) => return (payloads, Some(wrong as u16)),
-                Ok(None) => break,
-                Ok(Some(frame)) => payloads.push(frame.payload.to_vec()),
+            match websocket_frames::decode(&mut protocol) {
+                Decoded::Refused(code) => return (payloads, Some(code.into())),
+                Decoded::Closed => return (payloads, None),
+                Decoded::Incomplete => break,
+                Decoded::Control => {}
+                Decoded::Message(payload) => payloads.push(payload.to_vec()),
             }
         }
     }

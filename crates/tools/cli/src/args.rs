@@ -1,180 +1,44 @@
-//! Command line parser and help, both driven by one table of commands and flags.
+//! Makes clap read a command line as cobra and pflag do, which etcd's tools use.
 //!
-//! The rules are those of pflag and cobra: `--flag value`, `--flag=value`, `-w json`, `-wjson`. A
-//! bool takes a value only after `=`. Flags and arguments may be mixed, and `--` ends the flags.
-//! Any unambiguous prefix of a command is accepted.
+//! A bool takes a value only after `=`. A value may begin with a dash. The last of repeated flags
+//! counts. The flags of a command may precede it, and an unambiguous prefix selects it. Errors
+//! have cobra's words.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::any::TypeId;
+use std::error::Error as _;
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::path::PathBuf;
+use std::time::Duration;
 
-use crate::nearest::nearest;
+use clap::builder::{OsStringValueParser, TypedValueParser as _};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, Parser, Subcommand, value_parser};
+
 use crate::number::{parse_flag_int, parse_flag_uint};
 use crate::quote::quote;
 
 #[cfg(test)]
 mod tests;
 
-/// Type of a flag's value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ValueType {
-    /// No value, or `=true` and `=false`.
-    Bool,
-    /// UTF-8 text.
-    Text,
-    /// Any bytes: a path or a key.
-    Bytes,
-    /// A whole number.
-    Int,
-    /// A whole number from 0 to 2^64 - 1.
-    Uint,
-    /// A duration in Go's format.
-    Duration,
+/// The command line of a program.
+pub trait Program: Parser {
+    /// Commands that etcd's program lacks, such as `snapshot status`. An abbreviation selects one
+    /// of them only if it fits none of etcd's.
+    const ADDITIONS: &[&str] = &[];
 }
 
-/// Name, type, default and help of one flag.
-#[derive(Clone, Copy, Debug)]
-pub struct Flag {
-    /// Name without dashes.
-    pub name: &'static str,
-    /// Short form, one letter.
-    pub short: Option<char>,
-    /// Type of the value.
-    pub value_type: ValueType,
-    /// Value if the flag is not given.
-    pub default: &'static str,
-    /// Whether a command line without the flag is refused.
-    pub required: bool,
-    /// Whether the values of a repeated flag are joined by commas. Otherwise the last one counts.
-    pub is_list: bool,
-    /// Description for the help text.
-    pub help: &'static str,
-}
-
-impl Flag {
-    const fn of(
-        name: &'static str,
-        takes: ValueType,
-        default: &'static str,
-        help: &'static str,
-    ) -> Flag {
-        Flag {
-            name,
-            short: None,
-            value_type: takes,
-            default,
-            required: false,
-            is_list: false,
-            help,
-        }
-    }
-
-    /// Returns a flag without a value.
-    pub const fn bool(name: &'static str, help: &'static str) -> Flag {
-        Flag::of(name, ValueType::Bool, "false", help)
-    }
-
-    /// Returns a flag whose value is text.
-    pub const fn text(name: &'static str, default: &'static str, help: &'static str) -> Flag {
-        Flag::of(name, ValueType::Text, default, help)
-    }
-
-    /// Returns a flag whose value is a list with commas, and which may be repeated.
-    pub const fn list(name: &'static str, default: &'static str, help: &'static str) -> Flag {
-        Flag { is_list: true, ..Flag::text(name, default, help) }
-    }
-
-    /// Returns a flag whose value is a path or a key, which may be any bytes.
-    pub const fn bytes(name: &'static str, default: &'static str, help: &'static str) -> Flag {
-        Flag::of(name, ValueType::Bytes, default, help)
-    }
-
-    /// Returns a flag whose value is an integer, 0 by default.
-    pub const fn int(name: &'static str, help: &'static str) -> Flag {
-        Flag::of(name, ValueType::Int, "0", help)
-    }
-
-    /// Returns a flag whose value is an unsigned integer of 64 bits.
-    pub const fn uint(name: &'static str, default: &'static str, help: &'static str) -> Flag {
-        Flag::of(name, ValueType::Uint, default, help)
-    }
-
-    /// Returns a flag whose value is a duration.
-    pub const fn time(name: &'static str, default: &'static str, help: &'static str) -> Flag {
-        Flag::of(name, ValueType::Duration, default, help)
-    }
-
-    /// Adds a short form.
-    pub const fn letter(self, letter: char) -> Flag {
-        Flag { short: Some(letter), ..self }
-    }
-
-    /// Replaces the default.
-    pub const fn or(self, default: &'static str) -> Flag {
-        Flag { default, ..self }
-    }
-
-    /// Makes the flag mandatory.
-    pub const fn required(self) -> Flag {
-        Flag { required: true, ..self }
-    }
-}
-
-/// One command; `name` may have several words.
-#[derive(Debug)]
-pub struct Command {
-    /// Words that select the command.
-    pub name: &'static str,
-    /// Arguments, as the help text shows them.
-    pub args: &'static str,
-    /// Description for the help text.
-    pub help: &'static str,
-    /// Flags of this command alone.
-    pub flags: &'static [Flag],
-    /// Whether a program and its arguments follow `--`. Otherwise more arguments of the command do.
-    pub runs: bool,
-}
-
-impl Command {
-    /// Returns a command.
-    pub const fn new(
-        name: &'static str,
-        args: &'static str,
-        help: &'static str,
-        flags: &'static [Flag],
-    ) -> Command {
-        Command { name, args, help, flags, runs: false }
-    }
-
-    /// Returns a word that only groups commands.
-    pub const fn group(name: &'static str) -> Command {
-        Command::new(name, "", "", &[])
-    }
-
-    /// Returns the command with [`runs`](Self::runs) set.
-    pub const fn running(self) -> Command {
-        Command { runs: true, ..self }
-    }
-}
-
-/// Table of a whole program: its commands and flags.
-#[derive(Debug)]
-pub struct Program {
-    /// Name of the program.
-    pub name: &'static str,
-    /// Description for the help text.
-    pub about: &'static str,
-    /// All commands; one must be named `help`.
-    pub commands: &'static [Command],
-    /// Every first word of the commands of several words.
-    pub groups: &'static [Command],
-    /// Flags that every command takes.
-    pub global: &'static [Flag],
+/// Reason why a command line runs no command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NoCommand {
+    /// The line asks for this text. The program prints it on standard output, and succeeds.
+    Help(String),
+    /// The line is wrong.
+    Usage(UsageError),
 }
 
 /// Error of a command line that cannot be parsed. The program ends with code 1.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct UsageError {
     /// Text behind `Error: `.
     pub message: String,
@@ -182,454 +46,256 @@ pub struct UsageError {
     pub usage: String,
 }
 
-impl UsageError {
-    fn new(message: String) -> UsageError {
-        UsageError { message, usage: String::new() }
-    }
-}
-
-/// Parsed command line.
-#[derive(Debug)]
-pub struct Line {
-    /// The selected command.
-    pub command: &'static Command,
-    /// Words that are neither the command nor flags.
+/// Arguments of a command that refuses them with an exit code of its own.
+#[derive(Args, Debug)]
+pub struct NoArguments {
+    /// The arguments that were given all the same.
+    #[arg(hide = true)]
     pub args: Vec<OsString>,
-    /// Command after `--`, if the selected command [runs](Command::runs) one.
-    pub after_dashes: Option<Vec<OsString>>,
-    /// Whether help is requested.
-    pub help: bool,
-    program: &'static Program,
-    /// Values of the flags: UTF-8, except for [`ValueType::Bytes`].
-    values: BTreeMap<&'static str, OsString>,
 }
 
-impl Line {
-    /// Parses the arguments of the program. Without a command, `help` is selected.
-    pub fn read(program: &'static Program, args: &[impl AsRef<OsStr>]) -> Result<Line, UsageError> {
-        let args: Vec<OsString> = args.iter().map(|arg| arg.as_ref().to_owned()).collect();
-        let split = args.iter().position(|a| a == "--");
-        let (before, after) = match split {
-            Some(at) => (&args[..at], Some(args[at + 1..].to_vec())),
-            None => (&args[..], None),
+/// The shells that `completion` has a script for.
+#[derive(Clone, Copy, Debug, Subcommand)]
+pub enum Shell {
+    /// Print the script for bash.
+    Bash,
+    /// Print the script for zsh.
+    Zsh,
+    /// Print the script for fish.
+    Fish,
+    /// Print the script for PowerShell.
+    Powershell,
+}
+
+impl Shell {
+    /// Returns the script that completes a program's commands and flags.
+    pub fn script(self, program: Command) -> String {
+        let shell = match self {
+            Shell::Bash => clap_complete::Shell::Bash,
+            Shell::Zsh => clap_complete::Shell::Zsh,
+            Shell::Fish => clap_complete::Shell::Fish,
+            Shell::Powershell => clap_complete::Shell::PowerShell,
         };
-        let (command, used) = program.find(before)?;
-        let mut line = Line {
-            command,
-            args: Vec::new(),
-            after_dashes: after,
-            help: false,
-            program,
-            values: BTreeMap::new(),
-        };
-        let usage = |failure: UsageError| {
-            let usage = failure.usage + &program.help(Some(command)) + "\n";
-            UsageError { usage, message: failure.message }
-        };
-        let mut rest = before.iter().enumerate();
-        while let Some((at, arg)) = rest.next() {
-            if used.contains(&at) {
-                continue;
-            }
-            let mut next = || rest.next().map(|(_, value)| value.clone());
-            line.take(arg, &mut next).map_err(usage)?;
-        }
-        if !command.runs {
-            line.args.extend(line.after_dashes.take().into_iter().flatten());
-        }
-        let missing: Vec<String> = command
-            .flags
-            .iter()
-            .filter(|flag| flag.required && !line.given(flag.name))
-            .map(|flag| format!("\"{}\"", flag.name))
-            .collect();
-        if !line.help && !missing.is_empty() {
-            let message = format!("required flag(s) {} not set", missing.join(", "));
-            return Err(usage(UsageError::new(message)));
-        }
-        Ok(line)
-    }
-
-    /// Parses the flags and arguments of one given command (a line of `txn` or `watch -i`). Global
-    /// flags are not accepted.
-    pub fn read_as(
-        program: &'static Program,
-        name: &str,
-        args: &[OsString],
-    ) -> Result<Line, UsageError> {
-        let mut all: Vec<OsString> = name.split(' ').map(OsString::from).collect();
-        all.extend_from_slice(args);
-        let line = Line::read(program, &all)?;
-        match program.global.iter().find(|flag| line.given(flag.name)) {
-            Some(Flag { short: Some(letter), .. }) => {
-                Err(UsageError::new(format!("unknown shorthand flag: '{letter}' in -{letter}")))
-            }
-            Some(flag) => Err(UsageError::new(format!("unknown flag: --{}", flag.name))),
-            None => Ok(line),
-        }
-    }
-
-    fn take(
-        &mut self,
-        arg: &OsStr,
-        next: &mut dyn FnMut() -> Option<OsString>,
-    ) -> Result<(), UsageError> {
-        if arg == "-h" || arg == "--help" {
-            self.help = true;
-            return Ok(());
-        }
-        let shown = arg.to_string_lossy();
-        let (flag, value) = match ArgKind::read(arg) {
-            ArgKind::Word => {
-                self.args.push(arg.to_owned());
-                return Ok(());
-            }
-            ArgKind::Long(name, value) => {
-                let flag = self.flag(|f| f.name.as_bytes() == name);
-                (flag.ok_or_else(|| self.program.unknown_flag(arg, self.command.flags))?, value)
-            }
-            ArgKind::Short(letter, rest) => {
-                let flag = self.flag(|f| f.short.is_some() && f.short == letter);
-                let flag =
-                    flag.ok_or_else(|| self.program.unknown_flag(arg, self.command.flags))?;
-                let value = rest.strip_prefix(b"=").unwrap_or(rest);
-                (flag, Some(value).filter(|value| !value.is_empty()))
-            }
-        };
-        let value = match value {
-            Some(value) => OsString::from_vec(value.to_vec()),
-            None if flag.value_type == ValueType::Bool => "true".into(),
-            None => next().ok_or_else(|| match shown.strip_prefix("--") {
-                Some(_) => UsageError::new(format!("flag needs an argument: {shown}")),
-                None => UsageError::new(format!(
-                    "flag needs an argument: {:?} in {shown}",
-                    flag.short.unwrap_or('-')
-                )),
-            })?,
-        };
-        self.set(&flag, value)
-    }
-
-    fn flag(&self, is: impl Fn(&Flag) -> bool) -> Option<Flag> {
-        self.command.flags.iter().chain(self.program.global).find(|f| is(f)).copied()
-    }
-
-    /// Returns whether a flag was given.
-    pub fn given(&self, name: &str) -> bool {
-        self.values.contains_key(name)
-    }
-
-    /// Sets a flag, for instance from the environment.
-    ///
-    /// # Errors
-    /// The flag does not accept this value.
-    pub fn set(&mut self, flag: &Flag, value: OsString) -> Result<(), UsageError> {
-        check(flag, &value)?;
-        if let Some(list) = self.values.get_mut(flag.name).filter(|_| flag.is_list) {
-            list.push(",");
-            list.push(value);
-        } else {
-            self.values.insert(flag.name, value);
-        }
-        Ok(())
-    }
-
-    /// Returns the value of a flag that takes text, or its default.
-    pub fn text(&self, name: &str) -> &str {
-        let value = self.bytes(name).to_str();
-        // The value is always text unless the flag has the type [`ValueType::Bytes`].
-        debug_assert!(value.is_some(), "--{name} is no text");
-        value.unwrap_or_default()
-    }
-
-    /// Returns the value of any flag, or its default.
-    pub fn bytes(&self, name: &str) -> &OsStr {
-        if let Some(value) = self.values.get(name) {
-            return value;
-        }
-        self.flag(|f| f.name == name).map_or("", |f| f.default).as_ref()
-    }
-
-    /// Returns the value of a bool flag.
-    pub fn is(&self, name: &str) -> bool {
-        parse_bool(self.text(name)).unwrap_or(false)
-    }
-
-    /// Returns the value of an integer flag.
-    pub fn int(&self, name: &str) -> i64 {
-        parse_flag_int(self.text(name)).unwrap_or(0)
-    }
-
-    /// Returns the value of an unsigned flag.
-    pub fn uint(&self, name: &str) -> u64 {
-        parse_flag_uint(self.text(name)).unwrap_or(0)
-    }
-
-    /// Returns the value of a duration flag.
-    pub fn duration(&self, name: &str) -> std::time::Duration {
-        crate::duration::parse(self.text(name)).unwrap_or_default()
+        let (name, mut script) = (program.get_name().to_owned(), Vec::new());
+        clap_complete::generate(shell, &mut for_readers(program), name, &mut script);
+        String::from_utf8_lossy(&script).into_owned()
     }
 }
 
-/// Kind of an argument, by its first characters.
-enum ArgKind<'a> {
-    /// No dash, or only a dash.
-    Word,
-    /// `--name` or `--name=value`.
-    Long(&'a [u8], Option<&'a [u8]>),
-    /// `-x`, and the text behind the letter; `None` for a character that is no letter.
-    Short(Option<char>, &'a [u8]),
+/// Parses the arguments behind the program's name.
+///
+/// # Errors
+/// The line asks for help, names only a group of commands, or is wrong.
+pub fn parse<P: Program>(args: &[OsString]) -> Result<P, NoCommand> {
+    parse_with_matches(args).map(|(line, _)| line)
 }
 
-impl ArgKind<'_> {
-    fn read(arg: &OsStr) -> ArgKind<'_> {
-        let bytes = arg.as_bytes();
-        if let Some(long) = bytes.strip_prefix(b"--") {
-            return match long.iter().position(|byte| *byte == b'=') {
-                Some(at) => ArgKind::Long(&long[..at], Some(&long[at + 1..])),
-                None => ArgKind::Long(long, None),
-            };
-        }
-        match bytes {
-            [b'-', letter, rest @ ..] if letter.is_ascii() => {
-                ArgKind::Short(Some(char::from(*letter)), rest)
-            }
-            [b'-', _, ..] => ArgKind::Short(None, &[]),
-            _ => ArgKind::Word,
-        }
+/// Parses like [`parse`], and also returns what tells a given flag from its default.
+///
+/// # Errors
+/// Those of [`parse`].
+pub fn parse_with_matches<P: Program>(args: &[OsString]) -> Result<(P, ArgMatches), NoCommand> {
+    let help_command = Command::new("help").about("Print the help of a command");
+    let mut program = P::command();
+    if program.has_subcommands() {
+        program = program.subcommand(help_command);
     }
+    let (path, mut rest) = split_command(&program, P::ADDITIONS, args);
+    if path == ["help"] {
+        let (path, _) = split_command(&program, P::ADDITIONS, &rest);
+        return Err(NoCommand::Help(help(program, &path)));
+    }
+    let selected = path.iter().fold(&program, |at, word| at.find_subcommand(word).unwrap_or(at));
+    // clap hides a `--` with nothing behind it.
+    let ends_in_dashes = rest.iter().position(|arg| arg == "--") == rest.len().checked_sub(1);
+    if !rest.is_empty() && ends_in_dashes && selected.get_positionals().any(Arg::is_last_set) {
+        rest.push(OsString::new());
+    }
+    let line = path.iter().map(OsString::from).chain(rest);
+    let matches = with_syntax(program.clone()).no_binary_name(true).try_get_matches_from(line);
+    let parsed = matches.and_then(|matches| Ok((P::from_arg_matches(&matches)?, matches)));
+    parsed.map_err(|error| match error.kind() {
+        ErrorKind::DisplayHelp
+        | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+        | ErrorKind::MissingSubcommand => NoCommand::Help(help(program, &path)),
+        ErrorKind::InvalidSubcommand if !path.is_empty() => NoCommand::Help(help(program, &path)),
+        _ => NoCommand::Usage(usage_error(&error, program.get_name(), &path)),
+    })
 }
 
-fn check(flag: &Flag, value: &OsStr) -> Result<(), UsageError> {
-    let quoted = quote(value.as_bytes());
-    let wrong = |parser: &str| format!("strconv.{parser}: parsing {quoted}: invalid syntax");
-    let why = match (flag.value_type, value.to_str()) {
-        (ValueType::Bytes, _) | (ValueType::Text, Some(_)) => None,
-        (_, None) => Some("invalid UTF-8".to_owned()),
-        (ValueType::Bool, Some(value)) => parse_bool(value).is_none().then(|| wrong("ParseBool")),
-        (ValueType::Int, Some(value)) => parse_flag_int(value).err(),
-        (ValueType::Uint, Some(value)) => parse_flag_uint(value).err(),
-        (ValueType::Duration, Some(value)) => crate::duration::parse(value)
-            .is_none()
-            .then(|| format!("time: invalid duration {quoted}")),
+/// Returns the full names of the command's words, and all other arguments.
+fn split_command(
+    program: &Command,
+    additions: &[&str],
+    args: &[OsString],
+) -> (Vec<String>, Vec<OsString>) {
+    let (mut path, mut rest, mut selected) = (Vec::new(), Vec::new(), program);
+    let mut args = args.iter();
+    while selected.has_subcommands()
+        && let Some(arg) = args.next()
+    {
+        let word = arg.to_string_lossy();
+        if word.starts_with('-') && word != "--" {
+            rest.push(arg.clone());
+            rest.extend(takes_next(program, &word).then(|| args.next().cloned()).flatten());
+            continue;
+        }
+        let is_etcds = |command: &&Command| {
+            let name = path.iter().map(String::as_str).chain([command.get_name()]);
+            !additions.contains(&name.collect::<Vec<_>>().join(" ").as_str())
+        };
+        let fitting = || selected.get_subcommands().filter(|c| c.get_name().starts_with(&*word));
+        let found = selected.find_subcommand(arg);
+        let found = found.or_else(|| only(fitting().filter(is_etcds))).or_else(|| only(fitting()));
+        let Some(found) = found else {
+            rest.push(arg.clone());
+            break;
+        };
+        path.push(found.get_name().to_owned());
+        selected = found;
+    }
+    rest.extend(args.cloned());
+    (path, rest)
+}
+
+fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
+    items.next().filter(|_| items.next().is_none())
+}
+
+/// Returns whether some command has this flag with a value, which is then the next argument.
+fn takes_next(command: &Command, flag: &str) -> bool {
+    let is_named = |arg: &Arg| {
+        arg.get_long().is_some_and(|long| flag.strip_prefix("--") == Some(long))
+            || arg.get_short().is_some_and(|short| flag == format!("-{short}"))
     };
-    let Some(why) = why else { return Ok(()) };
-    let short = flag.short.map(|c| format!("-{c}, ")).unwrap_or_default();
-    Err(UsageError::new(format!(
-        "invalid argument {quoted} for \"{short}--{}\" flag: {why}",
-        flag.name
-    )))
+    command.get_arguments().any(|arg| is_named(arg) && arg.get_action().takes_values())
+        || command.get_subcommands().any(|command| takes_next(command, flag))
 }
 
-fn parse_bool(text: &str) -> Option<bool> {
+/// Gives all commands the syntax of pflag.
+fn with_syntax(command: Command) -> Command {
+    // Unless a command checks its arguments, cobra ignores them.
+    let ignores = !command.has_subcommands() && command.get_positionals().next().is_none();
+    let surplus = Arg::new("surplus").num_args(1..).value_parser(value_parser!(OsString));
+    let command = command.args(ignores.then(|| surplus.action(ArgAction::Append)));
+    let command = command.args_override_self(true).disable_help_subcommand(true);
+    command.mut_args(flag_with_syntax).mut_subcommands(with_syntax)
+}
+
+fn flag_with_syntax(flag: Arg) -> Arg {
+    if flag.is_positional() {
+        return flag;
+    }
+    if !flag.get_action().takes_values() {
+        let has_default = !flag.get_default_values().is_empty();
+        let flag = if has_default { flag } else { flag.default_value("false") };
+        let flag = flag.action(ArgAction::Set).num_args(0..=1).require_equals(true);
+        return flag.default_missing_value("true").value_parser(parse_bool);
+    }
+    let (kind, flag) = (flag.get_value_parser().type_id(), flag.allow_hyphen_values(true));
+    if kind == TypeId::of::<i64>() {
+        flag.value_parser(parse_flag_int)
+    } else if kind == TypeId::of::<u64>() {
+        flag.value_parser(parse_flag_uint)
+    } else if kind == TypeId::of::<PathBuf>() {
+        // An empty path stands for none, and clap would refuse it.
+        flag.value_parser(OsStringValueParser::new().map(PathBuf::from))
+    } else {
+        flag
+    }
+}
+
+/// A value that a flag does not accept, in the words of Go's parsers.
+#[derive(Debug, thiserror::Error)]
+pub enum ValueError {
+    /// The text is neither true nor false.
+    #[error("strconv.ParseBool: parsing {}: invalid syntax", quote(.0.as_bytes()))]
+    Bool(String),
+    /// The text is no duration.
+    #[error("time: invalid duration {}", quote(.0.as_bytes()))]
+    Duration(String),
+}
+
+fn parse_bool(text: &str) -> Result<bool, ValueError> {
     match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
+        _ => Err(ValueError::Bool(text.to_owned())),
     }
 }
 
-impl Program {
-    /// Returns the command that the first words name, and the positions of these words.
-    fn find(&self, args: &[OsString]) -> Result<(&'static Command, Vec<usize>), UsageError> {
-        let words = self.command_words(args);
-        let mut candidates: Vec<&'static Command> = self.commands.iter().collect();
-        let mut used = Vec::new();
-        for (depth, (at, word)) in words.iter().enumerate() {
-            let word = &**word;
-            let part = |c: &Command| c.name.split(' ').nth(depth);
-            if candidates.iter().all(|c| part(c).is_none()) {
-                break;
-            }
-            let exact: Vec<_> =
-                candidates.iter().copied().filter(|c| part(c) == Some(word)).collect();
-            let fitting: Vec<_> = if exact.is_empty() {
-                let by_prefix = |c: &&'static Command| part(c).is_some_and(|p| p.starts_with(word));
-                candidates.iter().copied().filter(by_prefix).collect()
-            } else {
-                exact
-            };
-            let first = fitting.first().and_then(|c| part(c));
-            if first.is_none() || fitting.iter().any(|c| part(c) != first) {
-                if depth == 0 {
-                    return Err(self.unknown(word, &args[..*at]));
-                }
-                // As in cobra, an unknown word behind a group is an argument of the group's help.
-                break;
-            }
-            used.push(*at);
-            candidates = fitting;
-        }
-        match candidates.as_slice() {
-            [one] if one.name.split(' ').count() == used.len() => Ok((one, used)),
-            _ if used.is_empty() => {
-                let help = self.commands.iter().find(|c| c.name == "help");
-                Ok((help.expect("every table has help"), used))
-            }
-            group => {
-                let group = group.first().and_then(|c| c.name.split(' ').next());
-                let known = self.groups.iter().find(|c| Some(c.name) == group);
-                Ok((known.expect("every group has its line in the table"), used))
-            }
-        }
-    }
-
-    /// Returns up to two arguments that are neither flags nor values of flags.
-    fn command_words<'a>(&self, args: &'a [OsString]) -> Vec<(usize, Cow<'a, str>)> {
-        let mut words = Vec::new();
-        let mut args = args.iter().enumerate();
-        while let Some((at, arg)) = args.next() {
-            if self.takes_next(arg) {
-                args.next();
-            } else if let ArgKind::Word = ArgKind::read(arg) {
-                words.push((at, arg.to_string_lossy()));
-                if words.len() == 2 {
-                    break;
-                }
-            }
-        }
-        words
-    }
-
-    /// Returns whether the next argument is the value of this one. As in cobra, an unknown flag
-    /// takes a value, which would otherwise be mistaken for a command.
-    fn takes_next(&self, arg: &OsStr) -> bool {
-        // Different commands may have flags of one name.
-        let takes = |is: &dyn Fn(&Flag) -> bool| {
-            let mut named = self.flags().filter(|flag| is(flag)).peekable();
-            (named.peek().is_some(), named.any(|flag| flag.value_type != ValueType::Bool))
-        };
-        let (is_known, has_value) = match ArgKind::read(arg) {
-            ArgKind::Word | ArgKind::Long(_, Some(_)) | ArgKind::Long(b"help", None) => {
-                return false;
-            }
-            ArgKind::Short(Some('h'), []) => return false,
-            ArgKind::Long(name, None) => takes(&|flag| flag.name.as_bytes() == name),
-            ArgKind::Short(letter, []) => takes(&|flag| flag.short == letter),
-            // A long flag with a single dash: the error is reported later.
-            ArgKind::Short(..) => {
-                return takes(&|flag| flag.name.as_bytes() == &arg.as_bytes()[1..]).1;
-            }
-        };
-        !is_known || has_value
-    }
-
-    /// Returns the flags of all commands.
-    fn flags(&self) -> impl Iterator<Item = &Flag> {
-        self.commands.iter().flat_map(|c| c.flags).chain(self.global)
-    }
-
-    /// Returns the error for an unknown command. If an unknown flag precedes it in `before`, the
-    /// word may be an argument, because the flag took the command as its value.
-    fn unknown(&self, word: &str, before: &[OsString]) -> UsageError {
-        let is_unknown = |arg: &&OsString| match ArgKind::read(arg) {
-            ArgKind::Word => false,
-            ArgKind::Long(name, _) => {
-                name != b"help" && self.flags().all(|f| f.name.as_bytes() != name)
-            }
-            ArgKind::Short(letter, _) => {
-                letter != Some('h') && self.flags().all(|f| f.short != letter)
-            }
-        };
-        if let Some(flag) = before.iter().find(is_unknown) {
-            return self.unknown_flag(flag, &[]);
-        }
-        let names = self.commands.iter().filter_map(|c| c.name.split(' ').next());
-        let message = format!("unknown command {} for \"{}\"", quote(word.as_bytes()), self.name);
-        let hint = hint(nearest(word, names));
-        UsageError { message, usage: format!("{hint}Run '{} --help' for usage.\n", self.name) }
-    }
-
-    /// Returns the error for a flag that is neither global nor one of `own`.
-    fn unknown_flag(&self, arg: &OsStr, own: &[Flag]) -> UsageError {
-        let shown = arg.to_string_lossy();
-        let name = shown.trim_start_matches('-').split('=').next().unwrap_or_default();
-        let message = match ArgKind::read(arg) {
-            ArgKind::Short(letter, _) => {
-                let letter = letter.unwrap_or(char::REPLACEMENT_CHARACTER);
-                format!("unknown shorthand flag: '{letter}' in {shown}")
-            }
-            _ => format!("unknown flag: --{name}"),
-        };
-        let known = own.iter().chain(self.global).map(|flag| flag.name);
-        let flag = nearest(name, known).filter(|_| name.len() > 1).map(|name| format!("--{name}"));
-        UsageError { message, usage: hint(flag.as_deref()) }
-    }
-
-    /// Returns whether `command` only groups others.
-    pub fn is_group(&self, command: &Command) -> bool {
-        self.groups.iter().any(|group| group.name == command.name)
-    }
-
-    fn group_help(&self, group: &str) -> String {
-        let mut out = format!("NAME:\n\t{group} - a group of commands\n\nCOMMANDS:\n");
-        for command in self.commands.iter().filter(|c| c.name.split(' ').next() == Some(group)) {
-            out.push_str(&format!("\t{:20} {}\n", command.name, command.help));
-        }
-        out
-    }
-
-    /// Returns the help text for one command, or for all.
-    pub fn help(&self, command: Option<&Command>) -> String {
-        let mut out = String::new();
-        let program = self.name;
-        match command {
-            Some(group) if self.is_group(group) => out = self.group_help(group.name),
-            Some(command) => {
-                out.push_str(&format!("NAME:\n\t{} - {}\n\n", command.name, command.help));
-                let flags = if command.flags.is_empty() { "" } else { " [options]" };
-                let (name, args) = (command.name, command.args);
-                out.push_str(&format!("USAGE:\n\t{program} {name}{flags} {args}\n"));
-                if !command.flags.is_empty() {
-                    out.push_str("\nOPTIONS:\n");
-                    flag_lines(command.flags, &mut out);
-                }
-                if !self.global.is_empty() {
-                    out.push_str(&format!("\nThe flags of every command: {program} options\n"));
-                }
-            }
-            None => {
-                out.push_str(&format!("NAME:\n\t{program} - {}\n\n", self.about));
-                out.push_str(&format!("USAGE:\n\t{program} [flags] COMMAND\n\nCOMMANDS:\n"));
-                for command in self.commands {
-                    out.push_str(&format!("\t{:20} {}\n", command.name, command.help));
-                }
-                out.push_str("\nOPTIONS:\n");
-                flag_lines(self.global, &mut out);
-            }
-        }
-        out
-    }
-
-    /// Returns the output of `help` followed by these words.
-    pub fn help_for(&self, words: &[OsString]) -> String {
-        let name = words.join(" ".as_ref());
-        let all = || self.commands.iter().chain(self.groups);
-        self.help(all().find(|c| !name.is_empty() && name == c.name))
-    }
-
-    /// Returns the output of the command `options`.
-    pub fn options(&self) -> String {
-        let mut out = String::from("The following options can be passed to any command:\n\n");
-        flag_lines(self.global, &mut out);
-        out
-    }
+/// Parses the value of a flag that is a duration.
+///
+/// # Errors
+/// The text is no duration, or a negative one.
+pub fn duration(text: &str) -> Result<Duration, ValueError> {
+    crate::duration::parse(text).ok_or_else(|| ValueError::Duration(text.to_owned()))
 }
 
-/// Suggests a similar name, as cobra does.
-fn hint(name: Option<&str>) -> String {
-    name.map(|name| format!("\nDid you mean this?\n\t{name}\n\n")).unwrap_or_default()
+/// Returns the command as help, completions and man pages show it: without defaults that say
+/// nothing.
+pub fn for_readers(command: Command) -> Command {
+    let says_nothing = |default: &OsStr| default.is_empty() || default == "0";
+    let command = command.disable_help_subcommand(true).max_term_width(100).mut_args(|arg| {
+        let is_hidden = arg.get_default_values().iter().all(|default| says_nothing(default));
+        let takes_values = arg.get_action().takes_values();
+        arg.hide_default_value(is_hidden && takes_values)
+    });
+    command.mut_subcommands(for_readers)
 }
 
-/// Formats the help lines of flags.
-fn flag_lines(flags: &[Flag], out: &mut String) {
-    for flag in flags {
-        let short = flag.short.map_or("    ".to_owned(), |c| format!("-{c}, "));
-        let default = match flag.default {
-            "" | "false" | "0" => String::new(),
-            value => format!(" (default {value})"),
-        };
-        let required = if flag.required { "required; " } else { "" };
-        out.push_str(&format!("  {short}--{:26} {required}{}{default}\n", flag.name, flag.help));
+fn help(program: Command, path: &[String]) -> String {
+    let mut command = for_readers(program);
+    command.build();
+    for word in path {
+        command = command.find_subcommand(word).cloned().unwrap_or(command);
     }
+    command.render_help().to_string()
+}
+
+/// Returns the output of the command `options`.
+pub fn global_options<P: Program>() -> String {
+    let template = "The following options can be passed to any command:\n\n{options}";
+    for_readers(P::command()).help_template(template).render_help().to_string()
+}
+
+/// Words an error of clap as cobra does.
+fn usage_error(error: &clap::Error, program: &str, path: &[String]) -> UsageError {
+    let texts = |kind| match error.get(kind) {
+        Some(ContextValue::String(one)) => vec![one.clone()],
+        Some(ContextValue::Strings(several)) => several.clone(),
+        _ => Vec::new(),
+    };
+    let text = |kind| texts(kind).pop().unwrap_or_default();
+    // clap shows a flag with the name of its value.
+    let name = |flag: &str| flag.split([' ', '[']).next().unwrap_or_default().to_owned();
+    let flag = name(&text(ContextKind::InvalidArg));
+    let message = match (error.kind(), error.source()) {
+        (ErrorKind::UnknownArgument, _) if flag.starts_with("--") => {
+            format!("unknown flag: {flag}")
+        }
+        (ErrorKind::UnknownArgument, _) if flag.starts_with('-') => {
+            format!("unknown shorthand flag: '{}' in {flag}", &flag[1..])
+        }
+        (ErrorKind::InvalidSubcommand, _) => {
+            let word = quote(text(ContextKind::InvalidSubcommand).as_bytes());
+            format!("unknown command {word} for \"{program}\"")
+        }
+        (ErrorKind::MissingRequiredArgument, _) => {
+            let quoted = |flag: &String| format!("\"{}\"", name(flag).trim_start_matches('-'));
+            let flags: Vec<String> = texts(ContextKind::InvalidArg).iter().map(quoted).collect();
+            format!("required flag(s) {} not set", flags.join(", "))
+        }
+        (ErrorKind::InvalidValue, _) => format!("flag needs an argument: {flag}"),
+        (ErrorKind::ValueValidation, Some(why)) => {
+            let value = quote(text(ContextKind::InvalidValue).as_bytes());
+            format!("invalid argument {value} for \"{flag}\" flag: {why}")
+        }
+        (kind, _) => kind.to_string(),
+    };
+    let meant = text(ContextKind::SuggestedArg) + &text(ContextKind::SuggestedSubcommand);
+    let hint = Some(meant).filter(|meant| !meant.is_empty());
+    let hint = hint.map(|meant| format!("\nDid you mean this?\n\t{meant}\n\n")).unwrap_or_default();
+    let command = path.iter().fold(program.to_owned(), |all, word| format!("{all} {word}"));
+    UsageError { message, usage: format!("{hint}Run '{command} --help' for usage.\n") }
 }

@@ -1,11 +1,15 @@
-//! Command line library of etcd's programs: a table of commands and flags that drives parser, help
-//! and completion, and formatters for values in Go's style.
+//! The command lines of etcd's tools, and formatters for values in Go's style.
+//!
+//! The types in [`etcd`], [`etcdctl`] and [`etcdutl`] drive parser, help, shell completions and man
+//! pages.
 
 pub mod args;
-pub mod completion;
 pub mod duration;
+pub mod etcd;
+pub mod etcdctl;
+pub mod etcdutl;
 pub mod json;
-mod nearest;
 pub mod number;
+pub mod progress;
 pub mod quote;
 pub mod table;

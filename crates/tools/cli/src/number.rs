@@ -4,39 +4,48 @@ use std::num::IntErrorKind as Kind;
 
 use crate::quote::quote;
 
-/// Parses an integer like Go's `strconv.ParseInt`, or returns the text of its error.
-pub fn parse_int(text: &str, radix: u32) -> Result<i64, String> {
-    i64::from_str_radix(text, radix).map_err(|error| {
-        let why = match error.kind() {
+/// A text that is no number of the wanted type.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("strconv.{function}: parsing {}: {why}", quote(.text.as_bytes()))]
+pub struct NumberError {
+    function: &'static str,
+    text: String,
+    why: &'static str,
+}
+
+impl NumberError {
+    fn new(function: &'static str, text: &str, kind: &Kind) -> NumberError {
+        let why = match kind {
             Kind::PosOverflow | Kind::NegOverflow => "value out of range",
             _ => "invalid syntax",
         };
-        format!("strconv.ParseInt: parsing {}: {why}", quote(text.as_bytes()))
-    })
+        NumberError { function, text: text.to_owned(), why }
+    }
 }
 
-/// Parses an unsigned integer like Go's `strconv.ParseUint`, or returns the text of its error.
-pub fn parse_uint(text: &str, radix: u32) -> Result<u64, String> {
-    let why = |why: &str| format!("strconv.ParseUint: parsing {}: {why}", quote(text.as_bytes()));
+/// Parses an integer like Go's `strconv.ParseInt`.
+pub fn parse_int(text: &str, radix: u32) -> Result<i64, NumberError> {
+    i64::from_str_radix(text, radix).map_err(|e| NumberError::new("ParseInt", text, e.kind()))
+}
+
+/// Parses an unsigned integer like Go's `strconv.ParseUint`.
+pub fn parse_uint(text: &str, radix: u32) -> Result<u64, NumberError> {
     if text.starts_with('+') {
-        return Err(why("invalid syntax"));
+        return Err(NumberError::new("ParseUint", text, &Kind::InvalidDigit));
     }
-    u64::from_str_radix(text, radix).map_err(|error| match error.kind() {
-        Kind::PosOverflow => why("value out of range"),
-        _ => why("invalid syntax"),
-    })
+    u64::from_str_radix(text, radix).map_err(|e| NumberError::new("ParseUint", text, e.kind()))
 }
 
 /// Parses the value of an integer flag, which may have one of Go's base prefixes.
-pub fn parse_flag_int(text: &str) -> Result<i64, String> {
+pub fn parse_flag_int(text: &str) -> Result<i64, NumberError> {
     let (digits, radix) = based(text);
-    parse_int(digits, radix).map_err(|_| parse_int(text, 10).err().unwrap_or_default())
+    parse_int(digits, radix).or_else(|_| parse_int(text, 10))
 }
 
 /// Parses the value of an unsigned flag, which may have one of Go's base prefixes.
-pub fn parse_flag_uint(text: &str) -> Result<u64, String> {
+pub fn parse_flag_uint(text: &str) -> Result<u64, NumberError> {
     let (digits, radix) = based(text);
-    parse_uint(digits, radix).map_err(|_| parse_uint(text, 10).err().unwrap_or_default())
+    parse_uint(digits, radix).or_else(|_| parse_uint(text, 10))
 }
 
 fn based(text: &str) -> (&str, u32) {
@@ -56,9 +65,9 @@ mod tests {
     fn numbers_are_gos() {
         assert_eq!(parse_flag_int("0x10"), Ok(16));
         assert_eq!(parse_flag_uint("18446744073709551615"), Ok(u64::MAX));
-        let error = parse_flag_uint("18446744073709551616").err();
+        let error = parse_flag_uint("18446744073709551616").expect_err("too large");
         let want = "strconv.ParseUint: parsing \"18446744073709551616\": value out of range";
-        assert_eq!(error.as_deref(), Some(want));
+        assert_eq!(error.to_string(), want);
         assert!(parse_flag_uint("-1").is_err() && parse_flag_int("x").is_err());
     }
 }

@@ -1,9 +1,9 @@
 //! Starts and flushes the audit log that the flags describe.
 
-use std::error::Error;
 use std::fs;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use mainstay_audit::{AuditLog, Policy, Settings};
 use mainstay_client_api::HANDSHAKES;
 use mainstay_config::AuditConfig;
@@ -16,12 +16,12 @@ use crate::startup_log;
 ///
 /// # Errors
 /// The policy cannot be read, or the file cannot be opened. Each error names its flag.
-pub(crate) fn start(config: Option<&AuditConfig>) -> Result<Option<AuditLog>, Box<dyn Error>> {
+pub(crate) fn start(config: Option<&AuditConfig>) -> anyhow::Result<Option<AuditLog>> {
     let Some(config) = config else { return Ok(None) };
     let policy = match &config.policy {
         None => Policy::default(),
         Some(path) => {
-            let wrong = |why: String| format!("--audit-policy-file {}: {why}", path.display());
+            let wrong = |why: String| anyhow!("--audit-policy-file {}: {why}", path.display());
             let text = fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
             let calls = METHODS.iter().map(|method| &method.path[1..]);
             let calls: Vec<&str> = calls.chain(HANDSHAKES).collect();
@@ -31,7 +31,7 @@ pub(crate) fn start(config: Option<&AuditConfig>) -> Result<Option<AuditLog>, Bo
     let rotation = config.rotation.map(startup_log::rotation);
     let settings = Settings { path: config.path.clone(), rotation, policy };
     let audit_log =
-        AuditLog::start(settings).map_err(|error| format!("--audit-log-path: {error}"))?;
+        AuditLog::start(settings).map_err(|error| anyhow!("--audit-log-path: {error}"))?;
     tracing::info!(path = %config.path.display(), "calls are recorded in the audit log");
     Ok(Some(audit_log))
 }

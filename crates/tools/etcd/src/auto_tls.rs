@@ -3,13 +3,13 @@
 //! The files are made once, and stored where etcd stores them: in `fixtures/` of the data
 //! directory.
 
-use std::error::Error;
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use anyhow::{Context as _, anyhow};
 use mainstay_config::{Config, TlsFiles, Url};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
@@ -26,7 +26,7 @@ pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 /// # Errors
 ///
 /// A file cannot be written.
-pub(crate) fn certificates(config: &mut Config) -> Result<(), Box<dyn Error>> {
+pub(crate) fn certificates(config: &mut Config) -> anyhow::Result<()> {
     let fixtures = config.data_dir.join("fixtures");
     let valid = YEAR.saturating_mul(u32::try_from(config.self_signed_cert_validity)?);
     let clients = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
@@ -44,7 +44,7 @@ fn ensure_certificate(
     dir: &Path,
     urls: &[Url],
     valid: Duration,
-) -> Result<(), Box<dyn Error>> {
+) -> anyhow::Result<()> {
     if !files.auto {
         return Ok(());
     }
@@ -63,11 +63,11 @@ pub(crate) fn find_or_make(
     dir: &Path,
     hosts: Vec<String>,
     valid: Duration,
-) -> Result<(PathBuf, PathBuf), Box<dyn Error>> {
+) -> anyhow::Result<(PathBuf, PathBuf)> {
     let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
     if !cert.exists() || !key.exists() {
         make(dir, &cert, &key, hosts, valid)
-            .map_err(|error| format!("cannot make a certificate in {}: {error}", dir.display()))?;
+            .map_err(|error| anyhow!("cannot make a certificate in {}: {error}", dir.display()))?;
     }
     Ok((cert, key))
 }
@@ -78,12 +78,12 @@ fn make(
     key: &Path,
     hosts: Vec<String>,
     valid: Duration,
-) -> Result<(), Box<dyn Error>> {
+) -> anyhow::Result<()> {
     let mut params = CertificateParams::new(hosts)?;
     let now = SystemTime::now();
     params.not_before = now.into();
     params.not_after =
-        now.checked_add(valid).ok_or("the certificate would be valid for too long")?.into();
+        now.checked_add(valid).context("the certificate would be valid for too long")?.into();
     params.distinguished_name.push(DnType::OrganizationName, "etcd");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![

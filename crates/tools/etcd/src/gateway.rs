@@ -8,14 +8,14 @@ mod proxy;
 mod targets;
 
 use std::collections::BTreeSet;
-use std::error::Error;
 use std::ffi::{OsStr, OsString};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use mainstay_cli::args::Line;
+use anyhow::{anyhow, bail};
+use mainstay_cli::etcd::{Cluster, Gateway};
 use mainstay_connections::bind_tcp;
 use mainstay_dial::dns::{Dns, SrvRecord};
 use mainstay_dial::{host_and_port, resolve};
@@ -23,7 +23,6 @@ use mainstay_env_os::StopSignals;
 use mainstay_log::json_strings;
 use tokio::net::TcpListener;
 
-use crate::commands::GATEWAY;
 use crate::run::end_by;
 use crate::{descriptors, print_texts, startup_log};
 use targets::Target;
@@ -39,37 +38,28 @@ pub(crate) fn shown(args: &[OsString]) -> Vec<String> {
 }
 
 /// Runs the gateway until a signal ends it.
-pub(crate) fn run(args: &[OsString]) -> ExitCode {
-    let line = match Line::read(GATEWAY, args) {
-        Ok(line) if line.help || line.command.flags.is_empty() => {
-            return print_texts(0, &GATEWAY.help(Some(line.command)), "");
-        }
-        Ok(line) => line,
-        Err(wrong) => {
-            return print_texts(1, "", &format!("Error: {}\n{}", wrong.message, wrong.usage));
-        }
-    };
+pub(crate) fn run(line: &Gateway, args: &[OsString]) -> ExitCode {
     if let Err(e) = mainstay_log::init(&mainstay_log::Settings::default()) {
         return print_texts(1, "", &format!("etcd: opening the log: {e}\n"));
     }
     startup_log::running(&shown(args));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let ended = runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(start(&line)));
-    match ended.and_then(end_by) {
+    let ended = runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(start(line)));
+    match ended.and_then(|signal| Ok(end_by(signal)?)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => print_texts(1, "", &format!("{e}\n")),
     }
 }
 
 /// Serves until a signal arrives, and returns the signal's number.
-async fn start(line: &Line) -> Result<i32, Box<dyn Error>> {
+async fn start(line: &Gateway) -> anyhow::Result<i32> {
     let targets = targets(line).await?;
-    let address = line.text("listen-addr");
+    let address = line.listen_addr.as_str();
     check_no_loop(address, &targets).await?;
-    let listener = listen(address).map_err(|e| format!("--listen-addr: {address}: {e}"))?;
+    let listener = listen(address).map_err(|e| anyhow!("--listen-addr: {address}: {e}"))?;
     descriptors::monitor()?;
     let mut signals = StopSignals::listen()?;
-    let retry_delay = match line.duration("retry-delay") {
+    let retry_delay = match line.retry_delay {
         Duration::ZERO => RETRY_DELAY,
         delay => delay,
     };
@@ -96,10 +86,9 @@ pub(crate) fn listen(address: &str) -> std::io::Result<TcpListener> {
 
 /// Returns the members that `--discovery-srv` finds, or `--endpoints` if it is empty or finds no
 /// trusted member.
-async fn targets(line: &Line) -> Result<Vec<Target>, String> {
-    let domain = line.text("discovery-srv");
-    if !domain.is_empty() {
-        let found = discovered(line, domain, line.bytes("trusted-ca-file")).await?;
+async fn targets(line: &Gateway) -> anyhow::Result<Vec<Target>> {
+    if !line.cluster.discovery_srv.is_empty() {
+        let found = discovered(&line.cluster, line.trusted_ca_file.as_os_str()).await?;
         if !found.is_empty() {
             let target = |(endpoint, service): (String, SrvRecord)| Target {
                 priority: service.priority,
@@ -109,7 +98,7 @@ async fn targets(line: &Line) -> Result<Vec<Target>, String> {
             return Ok(found.into_iter().map(target).collect());
         }
     }
-    Ok(line.text("endpoints").split(',').map(|one| Target::new(address(one.trim()))).collect())
+    Ok(line.cluster.endpoints.iter().map(|one| Target::new(address(one.trim()))).collect())
 }
 
 /// Converts an endpoint, which may be a URL and may lack the port, to `host:port`.
@@ -126,12 +115,11 @@ fn address(endpoint: &str) -> String {
 /// Returns the endpoints in the domain's SRV records. Unless `ca_file` is empty, only endpoints
 /// count whose certificate is from its authorities.
 pub(crate) async fn discovered(
-    line: &Line,
-    domain: &str,
+    line: &Cluster,
     ca_file: &OsStr,
-) -> Result<Vec<(String, SrvRecord)>, String> {
-    let dns = Dns::from_machine();
-    let mut found = dns.lookup_client_srv(domain, line.text("discovery-srv-name")).await?;
+) -> anyhow::Result<Vec<(String, SrvRecord)>> {
+    let (dns, domain) = (Dns::from_machine(), line.discovery_srv.as_str());
+    let mut found = dns.lookup_client_srv(domain, line.discovery_srv_name.as_str()).await?;
     let to_json = |found: &[(String, _)]| json_strings(found.iter().map(|(endpoint, _)| endpoint));
     let endpoints = to_json(&found);
     tracing::info!(
@@ -139,13 +127,13 @@ pub(crate) async fn discovered(
         "endpoints.json" = %endpoints,
         "discovered cluster from SRV"
     );
-    if !line.is("insecure-discovery") {
+    if !line.insecure_discovery {
         let ca_file = Some(ca_file).filter(|path| !path.is_empty());
         let (mut good, mut errors) = (Vec::new(), Vec::new());
         for (endpoint, service) in found {
             match check_secure_endpoint(&endpoint, ca_file).await {
                 Ok(()) => good.push((endpoint, service)),
-                Err(error) => errors.push(error),
+                Err(error) => errors.push(error.to_string()),
             }
         }
         found = good;
@@ -169,9 +157,9 @@ pub(crate) async fn discovered(
 
 /// Checks that an endpoint completes a TLS handshake, with a certificate from the authorities of
 /// `ca_file` if any are given. (etcd only reads the file and checks no certificate.)
-async fn check_secure_endpoint(endpoint: &str, ca_file: Option<&OsStr>) -> Result<(), String> {
+async fn check_secure_endpoint(endpoint: &str, ca_file: Option<&OsStr>) -> anyhow::Result<()> {
     let Some(address) = endpoint.strip_prefix("https://") else {
-        return Err(format!("{endpoint:?} is insecure"));
+        bail!("{endpoint:?} is insecure");
     };
     let reached = match ca_file {
         None => proxy::dial(address).await.map(drop),
@@ -181,16 +169,16 @@ async fn check_secure_endpoint(endpoint: &str, ca_file: Option<&OsStr>) -> Resul
             mainstay_client::probe(endpoint, &options).await
         }
     };
-    reached.map_err(|error| format!("{endpoint:?} failed to dial ({error})"))
+    reached.map_err(|error| anyhow!("{endpoint:?} failed to dial ({error})"))
 }
 
 /// Refuses a gateway that would connect to itself in an endless loop.
-async fn check_no_loop(listens_on: &str, targets: &[Target]) -> Result<(), String> {
+async fn check_no_loop(listens_on: &str, targets: &[Target]) -> anyhow::Result<()> {
     let Some((host, port)) = listens_on.rsplit_once(':') else {
-        return Err(format!("failed to validate listen address: {listens_on}"));
+        bail!("failed to validate listen address: {listens_on}");
     };
     let own = addresses(listens_on).await;
-    let own = own.map_err(|e| format!("failed to resolve listen host: {host} ({e})"))?;
+    let own = own.map_err(|e| anyhow!("failed to resolve listen host: {host} ({e})"))?;
     // A listener on the unspecified address also accepts loopback connections.
     let everywhere = own.iter().any(IpAddr::is_unspecified);
     let is_own = |ip: &&IpAddr| own.contains(*ip) || everywhere && ip.is_loopback();
@@ -198,13 +186,13 @@ async fn check_no_loop(listens_on: &str, targets: &[Target]) -> Result<(), Strin
         let address = &target.address;
         let theirs = addresses(address).await;
         let theirs =
-            theirs.map_err(|e| format!("failed to resolve endpoint host: {address} ({e})"))?;
+            theirs.map_err(|e| anyhow!("failed to resolve endpoint host: {address} ({e})"))?;
         let same_port = port != "0" && address.rsplit_once(':').is_some_and(|(_, p)| p == port);
         if let Some(same) = theirs.iter().find(is_own).filter(|_| same_port) {
-            return Err(format!(
+            bail!(
                 "SRV or endpoint ({address}->{same}:{port}) should not resolve to the gateway \
                  listen addr ({listens_on})"
-            ));
+            );
         }
     }
     Ok(())

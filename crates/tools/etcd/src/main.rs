@@ -2,7 +2,6 @@
 
 mod audit;
 mod auto_tls;
-mod commands;
 mod descriptors;
 #[cfg(feature = "failpoints")]
 mod failpoints;
@@ -20,6 +19,8 @@ use std::io::{self, IsTerminal, Write};
 use std::net::{IpAddr, UdpSocket};
 use std::process::ExitCode;
 
+use mainstay_cli::args::{self, NoCommand};
+use mainstay_cli::etcd::{Etcd, GatewayCommand, GrpcProxyCommand};
 use mainstay_config::{Config, Input, Loaded, LogFormat, greeting, load, to_path, to_text};
 
 #[global_allocator]
@@ -30,10 +31,8 @@ fn main() -> ExitCode {
     disable_huge_pages();
     mainstay_env_os::prepare_process();
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
-    match args.first().and_then(|first| first.to_str()) {
-        Some("gateway") => return gateway::run(&args),
-        Some("grpc-proxy") => return grpc_proxy::run(&args),
-        _ => {}
+    if args.first().is_some_and(|first| first == "gateway" || first == "grpc-proxy") {
+        return run_command(&args);
     }
     let args: Vec<String> = args.iter().map(|arg| to_text(arg)).collect();
     let env: Vec<(String, String)> =
@@ -58,6 +57,18 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
         Loaded::Run { config, notices } => start(*config, &args, &notices),
+    }
+}
+
+/// Runs a gateway or a gRPC proxy.
+fn run_command(args: &[OsString]) -> ExitCode {
+    match args::parse(args) {
+        Ok(Etcd::Gateway(GatewayCommand::Start(line))) => gateway::run(&line, args),
+        Ok(Etcd::GrpcProxy(GrpcProxyCommand::Start(line))) => grpc_proxy::run(&line, args),
+        Err(NoCommand::Help(help)) => print_texts(0, &help, ""),
+        Err(NoCommand::Usage(error)) => {
+            print_texts(1, "", &format!("Error: {error}\n{}", error.usage))
+        }
     }
 }
 

@@ -1,12 +1,12 @@
 //! Checks before the member boots: limits of the machine, the data directory, and whether this
 //! start may create a member.
 
-use std::error::Error;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{anyhow, bail};
 use mainstay_config::Config;
 use mainstay_driver::{Bootstrap, Options};
 use mainstay_env::{Disk, File, LockKind, OpenMode};
@@ -21,7 +21,7 @@ use crate::descriptors;
 /// # Errors
 ///
 /// A limit is too low to run a member, or the memory cannot be pinned.
-pub(crate) fn machine(config: &Config) -> Result<(), Box<dyn Error>> {
+pub(crate) fn machine(config: &Config) -> anyhow::Result<()> {
     descriptors::check_limit()?;
     descriptors::monitor()?;
     if config.system.memory_mlock { pin_memory() } else { Ok(()) }
@@ -33,17 +33,18 @@ pub(crate) fn machine(config: &Config) -> Result<(), Box<dyn Error>> {
 ///
 /// The system refuses, or the process has a limit of locked memory. Past such a limit the system
 /// would refuse the member any more memory.
-pub(crate) fn pin_memory() -> Result<(), Box<dyn Error>> {
+pub(crate) fn pin_memory() -> anyhow::Result<()> {
     use rustix::mm::MlockAllFlags;
     let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
     if limit.is_some() && !may_pin_memory() {
-        return Err("--memory-mlock needs an unlimited RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK= \
+        bail!(
+            "--memory-mlock needs an unlimited RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK= \
                     of systemd) or the capability IPC_LOCK"
-            .into());
+        );
     }
     // `ONFAULT` pins pages on first use, because the allocator reserves more than it needs.
     let all = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
-    rustix::mm::mlockall(all).map_err(|e| format!("--memory-mlock: {e}").into())
+    rustix::mm::mlockall(all).map_err(|e| anyhow!("--memory-mlock: {e}"))
 }
 
 /// Returns whether the process has the capability `CAP_IPC_LOCK`, which lifts the limit.
@@ -61,14 +62,14 @@ fn may_pin_memory() -> bool {
 /// # Errors
 ///
 /// The directory cannot be listed, or belongs to a v2 proxy.
-pub(crate) fn data_dir(dir: &Path) -> Result<(), Box<dyn Error>> {
+pub(crate) fn data_dir(dir: &Path) -> anyhow::Result<()> {
     let shown = dir.display();
     let listed = match std::fs::read_dir(dir) {
         Ok(listed) => listed,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
             return log_data_dir(dir, "empty");
         }
-        Err(e) => return Err(format!("failed to list data directory {shown}: {e}").into()),
+        Err(e) => return Err(anyhow!("failed to list data directory {shown}: {e}")),
     };
     let (mut member, mut proxy) = (false, false);
     for entry in listed {
@@ -84,11 +85,10 @@ pub(crate) fn data_dir(dir: &Path) -> Result<(), Box<dyn Error>> {
         }
     }
     match (member, proxy) {
-        (true, true) => Err("invalid datadir; both member and proxy directories exist".into()),
-        (false, true) => Err(format!(
+        (true, true) => Err(anyhow!("invalid datadir; both member and proxy directories exist")),
+        (false, true) => Err(anyhow!(
             "v2 http proxy has already been deprecated in 3.6: {shown} is the directory of one"
-        )
-        .into()),
+        )),
         (true, false) => log_data_dir(dir, "member"),
         (false, false) => log_data_dir(dir, "empty"),
     }
@@ -146,7 +146,7 @@ impl AccessibleFiles {
     }
 }
 
-fn log_data_dir(dir: &Path, kind: &str) -> Result<(), Box<dyn Error>> {
+fn log_data_dir(dir: &Path, kind: &str) -> anyhow::Result<()> {
     let message = match kind {
         "member" => "server has already been initialized",
         _ => "Initialize and start etcd server",
@@ -210,10 +210,7 @@ fn try_lock(path: PathBuf, kind: LockKind) -> Result<Option<Box<dyn File>>, WalE
 /// # Errors
 ///
 /// The start would create a member, but the member has lost its log, or the cluster refuses it.
-pub(crate) fn bootstrap(
-    config: &Config,
-    options: &Options,
-) -> Result<Option<Bootstrap>, Box<dyn Error>> {
+pub(crate) fn bootstrap(config: &Config, options: &Options) -> anyhow::Result<Option<Bootstrap>> {
     if mainstay_wal::exists(&OsDisk, &options.wal_path())? {
         if !config.discovery.endpoints.is_empty() || !config.discovery_url.is_empty() {
             warn!(

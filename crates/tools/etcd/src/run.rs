@@ -1,6 +1,5 @@
 //! Boots the member, serves clients and peers, and shuts down.
 
-use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -38,10 +37,7 @@ enum StopCause {
 /// # Errors
 ///
 /// The member cannot boot, a listener cannot be opened, or the member stopped by itself.
-pub(crate) fn run(
-    config: &Config,
-    greet: impl FnOnce(&Config, bool),
-) -> Result<(), Box<dyn Error>> {
+pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow::Result<()> {
     let mut options = options(config);
     preflight::machine(config)?;
     preflight::data_dir(&config.data_dir)?;
@@ -112,10 +108,9 @@ pub(crate) fn run(
 /// Connects the transport to the member, whose watchdog then watches the threads of the transport.
 fn attach(transport: &PeerTransport, handle: Handle) {
     transport.attach(Arc::new(handle.clone()));
-    let report = |handle: Handle| async move { handle.report_progress().await };
-    let (first, second) = (handle.clone(), handle);
-    transport.spawn_local(Box::new(move || Box::pin(report(first))));
-    transport.spawn_on_query_thread(Box::new(move || Box::pin(report(second))));
+    // The other thread of the transport serves peers as a shard, and shards report themselves.
+    let report = async move { handle.report_progress().await };
+    transport.spawn_on_query_thread(Box::new(move || Box::pin(report)));
 }
 
 /// Waits for a signal, or until the member ends by itself.
@@ -147,19 +142,19 @@ fn local_member(config: &Config, handle: &Handle, login: Login) -> LocalMember {
 }
 
 /// Ends the process: by the signal, with success, or with the member's error.
-fn end_process(config: &Config, end: StopCause) -> Result<(), Box<dyn Error>> {
+fn end_process(config: &Config, end: StopCause) -> anyhow::Result<()> {
     match end {
         // As in etcd, a removed member ends with success: a supervisor that restarts it would only
         // see it end again.
         StopCause::Member(StopReason::Removed) => Ok(()),
-        StopCause::Member(StopReason::Failed(reason)) => Err(reason.into()),
+        StopCause::Member(StopReason::Failed(reason)) => Err(anyhow::Error::msg(reason)),
         StopCause::Signal(number) => {
             tracing::info!(
                 name = %config.name,
                 "data-dir" = %config.data_dir.display(),
                 "closed etcd server"
             );
-            end_by(number)
+            Ok(end_by(number)?)
         }
     }
 }
@@ -268,7 +263,7 @@ fn signal_name(number: i32) -> &'static str {
 
 /// Ends the process by the signal, as etcd does. The first process of a container survives the
 /// signal and ends with success.
-pub(crate) fn end_by(signal: i32) -> Result<(), Box<dyn Error>> {
+pub(crate) fn end_by(signal: i32) -> std::io::Result<()> {
     if std::process::id() != 1 {
         signal_hook::low_level::emulate_default_handler(signal)?;
     }

@@ -5,6 +5,7 @@ use std::future::Future;
 use std::os::unix::ffi::OsStrExt as _;
 
 use bytes::Bytes;
+use mainstay_cli::args::NoArguments;
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb as pb;
@@ -15,14 +16,16 @@ use crate::kv::prefix_end;
 use crate::output::print_line;
 use crate::password;
 use crate::session::Session;
+use mainstay_cli::etcdctl::{
+    Extent, Name, RoleGrant, RoleRevoke, UserAdd, UserAndRole, UserGet, UserPasswd,
+};
 
 /// Returns the arguments if there are `N` of them, else etcdctl's error.
 fn exactly<'a, const N: usize>(
-    session: &'a Session,
+    args: &'a [OsString],
     wanted: &str,
 ) -> Result<[&'a str; N], Failure> {
-    let args: &[OsString; N] =
-        session.line.args.as_slice().try_into().map_err(|_| Failure::bad_args(wanted))?;
+    let args: &[OsString; N] = args.try_into().map_err(|_| Failure::bad_args(wanted))?;
     let mut texts = [""; N];
     for (place, arg) in texts.iter_mut().zip(args) {
         *place = text(arg)?;
@@ -37,8 +40,8 @@ async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> R
 
 const ROOT: &str = "root";
 
-pub(crate) async fn enable(session: &Session) -> Result<(), Failure> {
-    exactly::<0>(session, "auth enable command does not accept any arguments")?;
+pub(crate) async fn enable(session: &Session, line: &NoArguments) -> Result<(), Failure> {
+    exactly::<0>(&line.args, "auth enable command does not accept any arguments")?;
     let client = session.client().await?;
     let mut auth = client.auth();
     let enabling = async {
@@ -61,34 +64,31 @@ pub(crate) async fn enable(session: &Session) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(crate) async fn disable(session: &Session) -> Result<(), Failure> {
-    exactly::<0>(session, "auth disable command does not accept any arguments")?;
+pub(crate) async fn disable(session: &Session, line: &NoArguments) -> Result<(), Failure> {
+    exactly::<0>(&line.args, "auth disable command does not accept any arguments")?;
     let client = session.client().await?;
     session.with_command_timeout(client.auth().auth_disable(pb::AuthDisableRequest {})).await?;
     print_line("Authentication Disabled");
     Ok(())
 }
 
-pub(crate) async fn status(session: &Session) -> Result<(), Failure> {
-    exactly::<0>(session, "auth status command does not accept any arguments")?;
+pub(crate) async fn status(session: &Session, line: &NoArguments) -> Result<(), Failure> {
+    exactly::<0>(&line.args, "auth status command does not accept any arguments")?;
     let client = session.client().await?;
     let reply =
         session.with_command_timeout(client.auth().auth_status(pb::AuthStatusRequest {})).await?;
     session.printer.auth_status(&reply.into_inner())
 }
 
-pub(crate) async fn user_add(session: &Session) -> Result<(), Failure> {
-    let [given] = exactly(session, "user add command requires user name as its argument")?;
-    let line = &session.line;
-    let no_password = line.is("no-password");
+pub(crate) async fn user_add(session: &Session, line: &UserAdd) -> Result<(), Failure> {
+    let [given] = exactly(&line.args, "user add command requires user name as its argument")?;
+    let no_password = line.no_password;
     let (name, password) = match given.split_once(':') {
         _ if no_password => (given, String::new()),
-        _ if !line.text("new-user-password").is_empty() => {
-            (given, line.text("new-user-password").to_owned())
-        }
+        _ if !line.new_user_password.is_empty() => (given, line.new_user_password.to_owned()),
         Some(("", _)) => return Err(Failure::bad_args("empty user name is not allowed")),
         Some((name, password)) => (name, password.to_owned()),
-        None => (given, new_password(session, given)?),
+        None => (given, new_password(line.interactive, given)?),
     };
     let client = session.client().await?;
     let request = pb::AuthUserAddRequest {
@@ -101,28 +101,24 @@ pub(crate) async fn user_add(session: &Session) -> Result<(), Failure> {
     session.printer.auth_done(&reply, reply.header.as_ref(), &format!("User {name} created"))
 }
 
-fn new_password(session: &Session, name: &str) -> Result<String, Failure> {
-    if session.line.is("interactive") {
-        password::read_new_password(name)
-    } else {
-        Ok(password::first_word())
-    }
+fn new_password(is_interactive: bool, name: &str) -> Result<String, Failure> {
+    if is_interactive { password::read_new_password(name) } else { Ok(password::first_word()) }
 }
 
-pub(crate) async fn user_delete(session: &Session) -> Result<(), Failure> {
-    let [name] = exactly(session, "user delete command requires user name as its argument")?;
+pub(crate) async fn user_delete(session: &Session, line: &Name) -> Result<(), Failure> {
+    let [name] = exactly(&line.args, "user delete command requires user name as its argument")?;
     let client = session.client().await?;
     let request = pb::AuthUserDeleteRequest { name: name.to_owned() };
     let reply = answer(client.auth().user_delete(request)).await?;
     session.printer.auth_done(&reply, reply.header.as_ref(), &format!("User {name} deleted"))
 }
 
-pub(crate) async fn user_get(session: &Session) -> Result<(), Failure> {
-    let [name] = exactly(session, "user get command requires user name as its argument")?;
+pub(crate) async fn user_get(session: &Session, line: &UserGet) -> Result<(), Failure> {
+    let [name] = exactly(&line.user.args, "user get command requires user name as its argument")?;
     let client = session.client().await?;
     let mut auth = client.auth();
     let reply = answer(auth.user_get(pb::AuthUserGetRequest { name: name.to_owned() })).await?;
-    if !session.line.is("detail") {
+    if !line.detail {
         return session.printer.user(name, &reply);
     }
     print_line(&format!("User: {name}"));
@@ -134,15 +130,16 @@ pub(crate) async fn user_get(session: &Session) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(crate) async fn user_list(session: &Session) -> Result<(), Failure> {
-    exactly::<0>(session, "user list command requires no arguments")?;
+pub(crate) async fn user_list(session: &Session, line: &NoArguments) -> Result<(), Failure> {
+    exactly::<0>(&line.args, "user list command requires no arguments")?;
     let client = session.client().await?;
     session.printer.users(&answer(client.auth().user_list(pb::AuthUserListRequest {})).await?)
 }
 
-pub(crate) async fn user_passwd(session: &Session) -> Result<(), Failure> {
-    let [name] = exactly(session, "user passwd command requires user name as its argument")?;
-    let password = new_password(session, name)?;
+pub(crate) async fn user_passwd(session: &Session, line: &UserPasswd) -> Result<(), Failure> {
+    let [name] =
+        exactly(&line.user.args, "user passwd command requires user name as its argument")?;
+    let password = new_password(line.interactive, name)?;
     let client = session.client().await?;
     let request = pb::AuthUserChangePasswordRequest {
         name: name.to_owned(),
@@ -153,9 +150,9 @@ pub(crate) async fn user_passwd(session: &Session) -> Result<(), Failure> {
     session.printer.auth_done(&reply, reply.header.as_ref(), "Password updated")
 }
 
-pub(crate) async fn user_grant_role(session: &Session) -> Result<(), Failure> {
+pub(crate) async fn user_grant_role(session: &Session, line: &UserAndRole) -> Result<(), Failure> {
     let wanted = "user grant command requires user name and role name as its argument";
-    let [user, role] = exactly(session, wanted)?;
+    let [user, role] = exactly(&line.args, wanted)?;
     let client = session.client().await?;
     let request = pb::AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() };
     let reply = answer(client.auth().user_grant_role(request)).await?;
@@ -163,9 +160,9 @@ pub(crate) async fn user_grant_role(session: &Session) -> Result<(), Failure> {
     session.printer.auth_done(&reply, reply.header.as_ref(), &done)
 }
 
-pub(crate) async fn user_revoke_role(session: &Session) -> Result<(), Failure> {
+pub(crate) async fn user_revoke_role(session: &Session, line: &UserAndRole) -> Result<(), Failure> {
     let wanted = "user revoke-role requires user name and role name as its argument";
-    let [user, role] = exactly(session, wanted)?;
+    let [user, role] = exactly(&line.args, wanted)?;
     let client = session.client().await?;
     let request = pb::AuthUserRevokeRoleRequest { name: user.to_owned(), role: role.to_owned() };
     let reply = answer(client.auth().user_revoke_role(request)).await?;
@@ -173,37 +170,37 @@ pub(crate) async fn user_revoke_role(session: &Session) -> Result<(), Failure> {
     session.printer.auth_done(&reply, reply.header.as_ref(), &done)
 }
 
-pub(crate) async fn role_add(session: &Session) -> Result<(), Failure> {
-    let [name] = exactly(session, "role add command requires role name as its argument")?;
+pub(crate) async fn role_add(session: &Session, line: &Name) -> Result<(), Failure> {
+    let [name] = exactly(&line.args, "role add command requires role name as its argument")?;
     let client = session.client().await?;
     let reply =
         answer(client.auth().role_add(pb::AuthRoleAddRequest { name: name.to_owned() })).await?;
     session.printer.auth_done(&reply, reply.header.as_ref(), &format!("Role {name} created"))
 }
 
-pub(crate) async fn role_delete(session: &Session) -> Result<(), Failure> {
-    let [role] = exactly(session, "role delete command requires role name as its argument")?;
+pub(crate) async fn role_delete(session: &Session, line: &Name) -> Result<(), Failure> {
+    let [role] = exactly(&line.args, "role delete command requires role name as its argument")?;
     let client = session.client().await?;
     let request = pb::AuthRoleDeleteRequest { role: role.to_owned() };
     let reply = answer(client.auth().role_delete(request)).await?;
     session.printer.auth_done(&reply, reply.header.as_ref(), &format!("Role {role} deleted"))
 }
 
-pub(crate) async fn role_get(session: &Session) -> Result<(), Failure> {
-    let [role] = exactly(session, "role get command requires role name as its argument")?;
+pub(crate) async fn role_get(session: &Session, line: &Name) -> Result<(), Failure> {
+    let [role] = exactly(&line.args, "role get command requires role name as its argument")?;
     let client = session.client().await?;
     let request = pb::AuthRoleGetRequest { role: role.to_owned() };
     session.printer.role(role, &answer(client.auth().role_get(request)).await?)
 }
 
-pub(crate) async fn role_list(session: &Session) -> Result<(), Failure> {
-    exactly::<0>(session, "role list command requires no arguments")?;
+pub(crate) async fn role_list(session: &Session, line: &NoArguments) -> Result<(), Failure> {
+    exactly::<0>(&line.args, "role list command requires no arguments")?;
     let client = session.client().await?;
     session.printer.roles(&answer(client.auth().role_list(pb::AuthRoleListRequest {})).await?)
 }
 
-pub(crate) async fn role_grant(session: &Session) -> Result<(), Failure> {
-    let [role, kind, range @ ..] = session.line.args.as_slice() else {
+pub(crate) async fn role_grant(session: &Session, line: &RoleGrant) -> Result<(), Failure> {
+    let [role, kind, range @ ..] = line.args.as_slice() else {
         return Err(role_grant_needs());
     };
     if range.is_empty() {
@@ -217,7 +214,7 @@ pub(crate) async fn role_grant(session: &Session) -> Result<(), Failure> {
         _ => return Err(Failure::bad_args(format!("invalid permission type: {kind}"))),
     };
     let role = text(role)?;
-    let (key, range_end) = permission_range(session, range)?;
+    let (key, range_end) = permission_range(&line.extent, range)?;
     let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
     let client = session.client().await?;
     let request = pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm };
@@ -231,15 +228,15 @@ fn role_grant_needs() -> Failure {
     )
 }
 
-pub(crate) async fn role_revoke(session: &Session) -> Result<(), Failure> {
+pub(crate) async fn role_revoke(session: &Session, line: &RoleRevoke) -> Result<(), Failure> {
     let wanted =
         "role revoke-permission command requires role name and key [endkey] as its argument";
-    let [role, range @ ..] = session.line.args.as_slice() else {
+    let [role, range @ ..] = line.args.as_slice() else {
         return Err(Failure::bad_args(wanted));
     };
     let [given, ..] = range else { return Err(Failure::bad_args(wanted)) };
     let (role, given) = (text(role)?, given.display());
-    let (key, range_end) = permission_range(session, range)?;
+    let (key, range_end) = permission_range(&line.extent, range)?;
     let client = session.client().await?;
     let request = pb::AuthRoleRevokePermissionRequest {
         role: role.to_owned(),
@@ -261,8 +258,8 @@ pub(crate) async fn role_revoke(session: &Session) -> Result<(), Failure> {
 }
 
 /// Returns the key range of a permission.
-fn permission_range(session: &Session, range: &[OsString]) -> Result<(Bytes, Bytes), Failure> {
-    let (prefix, from_key) = (session.line.is("prefix"), session.line.is("from-key"));
+fn permission_range(line: &Extent, range: &[OsString]) -> Result<(Bytes, Bytes), Failure> {
+    let (prefix, from_key) = (line.prefix, line.from_key);
     let both = || Failure::bad_args("--from-key and --prefix flags are mutually exclusive");
     let zero = || Bytes::from_static(&[0]);
     let bytes = |key: &OsString| Bytes::copy_from_slice(key.as_bytes());

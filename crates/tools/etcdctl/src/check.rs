@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::io::{IsTerminal as _, stdout};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,8 +16,9 @@ use tokio::time::Instant;
 
 use crate::error::{BAD_FEATURE, Failure, INVALID_INPUT, status_text};
 use crate::kv::prefix_end;
-use crate::output::{print_line, write};
+use crate::output::print_line;
 use crate::session::Session;
+use mainstay_cli::etcdctl::CheckLoad;
 
 /// Load of a check, with etcd's sizes.
 struct Load {
@@ -42,9 +42,9 @@ const PERF_TIME: Duration = Duration::from_secs(60);
 /// Timeout of each step of the clean-up.
 const CLEAN_UP_TIME: Duration = Duration::from_secs(30);
 
-pub(crate) async fn perf(session: &Session) -> Result<(), Failure> {
-    let prefix = session.line.bytes("prefix");
-    let (load, clients) = begin(session, prefix, "'").await?;
+pub(crate) async fn perf(session: &Session, line: &CheckLoad) -> Result<(), Failure> {
+    let prefix = line.prefix.as_deref().unwrap_or("/etcdctl-check-perf/".as_ref());
+    let (load, clients) = begin(session, line, prefix, "'").await?;
     let begun = Instant::now();
     let interval = Duration::from_secs(1) / load.puts_per_second;
     let schedule = PutSchedule {
@@ -56,7 +56,7 @@ pub(crate) async fn perf(session: &Session) -> Result<(), Failure> {
         puts_max: u64::MAX,
     };
     let figures = puts(&clients, prefix, [256, 1_024], schedule).await?;
-    if let Err(failure) = clean_up(session, &clients[0]).await {
+    if let Err(failure) = clean_up(session, line, prefix, &clients[0]).await {
         print_line(&format!(
             "FAIL: Cleanup failed during key deletion: ERROR({})",
             failure.message
@@ -92,9 +92,9 @@ pub(crate) async fn perf(session: &Session) -> Result<(), Failure> {
     if passed { Ok(()) } else { Err(Failure::error("")) }
 }
 
-pub(crate) async fn data_scale(session: &Session) -> Result<(), Failure> {
-    let prefix = session.line.bytes("prefix");
-    let (load, clients) = begin(session, prefix, "").await?;
+pub(crate) async fn data_scale(session: &Session, line: &CheckLoad) -> Result<(), Failure> {
+    let prefix = line.prefix.as_deref().unwrap_or("/etcdctl-check-datascale/".as_ref());
+    let (load, clients) = begin(session, line, prefix, "").await?;
     let before = memory(session, "before").await?;
     print_line(&format!(
         "Start data scale check for work load [{} key-value pairs, 1024 bytes per key-value, {} \
@@ -107,7 +107,7 @@ pub(crate) async fn data_scale(session: &Session) -> Result<(), Failure> {
         PutSchedule { begun, next: begun, interval, time, puts_started: 0, puts_max: load.keys };
     let figures = puts(&clients, prefix, [512, 512], schedule).await?;
     let after = memory(session, "after").await;
-    clean_up(session, &clients[0]).await?;
+    clean_up(session, line, prefix, &clients[0]).await?;
     let used = (after? - before) / f64::from(1 << 20);
     if figures.print_errors() {
         return Err(Failure::error(""));
@@ -120,10 +120,11 @@ pub(crate) async fn data_scale(session: &Session) -> Result<(), Failure> {
 /// the quotation mark around the command in the refusal, as in etcd's text.
 async fn begin(
     session: &Session,
+    line: &CheckLoad,
     prefix: &OsStr,
     mark: &str,
 ) -> Result<(&'static Load, Vec<Client>), Failure> {
-    let load = selected_load(session)?;
+    let load = selected_load(&line.load)?;
     let clients = connect(session, load).await?;
     if has_keys(&clients[0], prefix).await? {
         let name = quote(prefix.as_bytes());
@@ -134,8 +135,7 @@ async fn begin(
     Ok((load, clients))
 }
 
-fn selected_load(session: &Session) -> Result<&'static Load, Failure> {
-    let name = session.line.text("load");
+fn selected_load(name: &str) -> Result<&'static Load, Failure> {
     let load = LOADS.iter().find(|load| load.names.contains(&name));
     load.ok_or_else(|| Failure::new(BAD_FEATURE, format!("unknown load option {name}")))
 }
@@ -239,6 +239,7 @@ async fn puts(
         })
         .collect();
     let mut all = Figures::default();
+    let progress = mainstay_cli::progress::percent();
     let mut progress_ticks = tokio::time::interval(Duration::from_secs(1));
     let lock = || schedule.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
@@ -252,16 +253,8 @@ async fn puts(
                 }
             }
             _ = stop.recv() => lock().puts_max = 0,
-            _ = progress_ticks.tick() => {
-                let percent = lock().percent();
-                if stdout().is_terminal() {
-                    write(format!("\r{percent:.0}%\x1b[K").as_bytes());
-                }
-            }
+            _ = progress_ticks.tick() => progress.set_position(lock().percent() as u64),
         }
-    }
-    if stdout().is_terminal() {
-        print_line("");
     }
     all.duration = begun.elapsed();
     Ok(all)
@@ -297,18 +290,23 @@ async fn put(
 }
 
 /// Deletes the keys. Compacts and defragments if the flags ask for it.
-async fn clean_up(session: &Session, client: &Client) -> Result<(), Failure> {
-    let (key, range_end) = range(session.line.bytes("prefix"));
+async fn clean_up(
+    session: &Session,
+    line: &CheckLoad,
+    prefix: &OsStr,
+    client: &Client,
+) -> Result<(), Failure> {
+    let (key, range_end) = range(prefix);
     let request = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
     let deleted = with_clean_up_timeout(client.kv().delete_range(request)).await?;
     let revision = deleted.into_inner().header.map_or(0, |header| header.revision);
-    if session.line.is("auto-compact") {
+    if line.auto_compact {
         print_line(&format!("Compacting with revision {revision}"));
         let request = pb::CompactionRequest { revision, physical: true };
         with_clean_up_timeout(client.kv().compact(request)).await?;
         print_line(&format!("Compacted with revision {revision}"));
     }
-    for endpoint in session.endpoints().iter().filter(|_| session.line.is("auto-defrag")) {
+    for endpoint in session.endpoints().iter().filter(|_| line.auto_defrag) {
         let name = quote(endpoint.as_bytes());
         print_line(&format!("Defragmenting {name}"));
         let client = session.connect(endpoint).await?;

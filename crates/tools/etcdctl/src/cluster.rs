@@ -11,9 +11,10 @@ use crate::error::{BAD_FEATURE, Failure, status_text};
 use crate::output::{Health, print_error, print_line};
 use crate::session::Session;
 use mainstay_cli::duration;
+use mainstay_cli::etcdctl::{EndpointHashKv, Endpoints, MemberList};
 
-pub(crate) async fn member_list(session: &Session) -> Result<(), Failure> {
-    let linearizable = match session.line.text("consistency") {
+pub(crate) async fn member_list(session: &Session, line: &MemberList) -> Result<(), Failure> {
+    let linearizable = match line.consistency.as_str() {
         "l" => true,
         "s" => false,
         other => {
@@ -27,8 +28,8 @@ pub(crate) async fn member_list(session: &Session) -> Result<(), Failure> {
 }
 
 /// Returns the given endpoints, or with `--cluster` those of all members.
-async fn endpoints(session: &Session) -> Result<Vec<String>, Failure> {
-    if !session.line.is("cluster") {
+async fn endpoints(session: &Session, line: &Endpoints) -> Result<Vec<String>, Failure> {
+    if !line.cluster {
         return Ok(session.endpoints());
     }
     Ok(members(session).await?.into_iter().flat_map(|m| m.client_ur_ls).collect())
@@ -50,8 +51,11 @@ async fn members(session: &Session) -> Result<Vec<pb::Member>, Failure> {
 
 /// Returns the endpoints like [`endpoints`], but with `--cluster` those of the leader come last. So
 /// the leader's clients are disturbed only once, when the other members have finished.
-async fn endpoints_leader_last(session: &Session) -> Result<Vec<String>, Failure> {
-    if !session.line.is("cluster") {
+async fn endpoints_leader_last(
+    session: &Session,
+    line: &Endpoints,
+) -> Result<Vec<String>, Failure> {
+    if !line.cluster {
         return Ok(session.endpoints());
     }
     let mut members = members(session).await?;
@@ -74,8 +78,8 @@ async fn endpoints_leader_last(session: &Session) -> Result<Vec<String>, Failure
 }
 
 /// Checks all endpoints concurrently, and shows them in the order of their replies.
-pub(crate) async fn health(session: &Session) -> Result<(), Failure> {
-    let endpoints = endpoints(session).await?;
+pub(crate) async fn health(session: &Session, line: &Endpoints) -> Result<(), Failure> {
+    let endpoints = endpoints(session, line).await?;
     let asking = endpoints.into_iter().map(|endpoint| health_of(session, endpoint));
     let all = collect_as_completed(asking).await;
     session.printer.health(&all)?;
@@ -133,10 +137,10 @@ async fn probe(client: &Client) -> Result<String, tonic::Status> {
     Ok(alarms.iter().map(name).collect())
 }
 
-pub(crate) async fn status(session: &Session) -> Result<(), Failure> {
+pub(crate) async fn status(session: &Session, line: &Endpoints) -> Result<(), Failure> {
     let mut all = Vec::new();
     let mut failed = None;
-    for endpoint in endpoints(session).await? {
+    for endpoint in endpoints(session, line).await? {
         let result = match session.connect(&endpoint).await {
             Err(failure) => Err(failure),
             Ok(client) => {
@@ -158,11 +162,11 @@ pub(crate) async fn status(session: &Session) -> Result<(), Failure> {
     failed.map_or(Ok(()), |_| Err(Failure::error("")))
 }
 
-pub(crate) async fn hash_kv(session: &Session) -> Result<(), Failure> {
-    let revision = session.line.int("rev");
+pub(crate) async fn hash_kv(session: &Session, line: &EndpointHashKv) -> Result<(), Failure> {
+    let revision = line.rev;
     let mut all = Vec::new();
     let mut failed = None;
-    for endpoint in endpoints(session).await? {
+    for endpoint in endpoints(session, &line.endpoints).await? {
         let result = match session.connect(&endpoint).await {
             Err(failure) => Err(failure),
             Ok(client) => {
@@ -219,9 +223,9 @@ pub(crate) async fn alarm_disarm(session: &Session) -> Result<(), Failure> {
     session.printer.alarms(&answer)
 }
 
-pub(crate) async fn defrag(session: &Session) -> Result<(), Failure> {
+pub(crate) async fn defrag(session: &Session, line: &Endpoints) -> Result<(), Failure> {
     let mut failed = false;
-    for endpoint in endpoints_leader_last(session).await? {
+    for endpoint in endpoints_leader_last(session, line).await? {
         let begun = Instant::now();
         // A large file takes longer than the default timeout, which therefore applies only if it
         // was given.
@@ -230,7 +234,7 @@ pub(crate) async fn defrag(session: &Session) -> Result<(), Failure> {
             Ok(client) => {
                 let mut maintenance = client.maintenance();
                 let work = maintenance.defragment(pb::DefragmentRequest {});
-                if session.line.given("command-timeout") {
+                if session.has_command_timeout {
                     session.with_command_timeout(work).await.map(drop).map_err(|f| f.message)
                 } else {
                     work.await.map(drop).map_err(|s| status_text(&s))

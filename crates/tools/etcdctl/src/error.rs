@@ -3,7 +3,8 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 
-use mainstay_cli::args::UsageError;
+use mainstay_cli::args::{NoCommand, UsageError};
+use mainstay_cli::number::NumberError;
 use mainstay_cli::quote::quote;
 
 pub(crate) use mainstay_cli::number::parse_int;
@@ -48,6 +49,22 @@ impl Failure {
 impl From<UsageError> for Failure {
     fn from(line: UsageError) -> Failure {
         Failure { code: ERROR, message: line.message, usage: line.usage }
+    }
+}
+
+impl From<NoCommand> for Failure {
+    /// For a line that must run a command, so that a request for help is an error, too.
+    fn from(line: NoCommand) -> Failure {
+        match line {
+            NoCommand::Usage(error) => error.into(),
+            NoCommand::Help(usage) => Failure { usage, ..Failure::error("pflag: help requested") },
+        }
+    }
+}
+
+impl From<NumberError> for Failure {
+    fn from(error: NumberError) -> Failure {
+        Failure::error(error.to_string())
     }
 }
 

@@ -1,6 +1,5 @@
 //! Commands `get`, `put`, `del` and `compaction`.
 
-use std::ffi::OsString;
 use std::io::Read as _;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
@@ -10,27 +9,26 @@ use mainstay_proto::etcdserverpb as pb;
 use pb::range_request::{SortOrder, SortTarget};
 
 use crate::error::{BAD_FEATURE, Failure, parse_int, text};
-use crate::output::{OutputFormat, print_error, print_line};
+use crate::output::{OutputFormat, Printer, print_error, print_line};
 use crate::session::Session;
-use mainstay_cli::args::Line;
+use mainstay_cli::etcdctl::{Compaction, Del, Get, KeyRange, Put};
 use mainstay_cli::quote::quote;
 
-pub(crate) async fn get(session: &Session) -> Result<(), Failure> {
-    let request = range_request(&session.line)?;
-    let line = &session.line;
-    if line.is("print-value-only") && session.printer.format != OutputFormat::Simple {
+pub(crate) async fn get(session: &Session, line: &Get) -> Result<(), Failure> {
+    let request = range_request(line)?;
+    if line.print_value_only && session.printer.format != OutputFormat::Simple {
         return Err(Failure::bad_args("print-value-only is only for `--write-out=simple`"));
     }
-    if line.is("count-only") && session.printer.format != OutputFormat::Fields {
+    if line.count_only && session.printer.format != OutputFormat::Fields {
         return Err(Failure::bad_args("--count-only is only for `--write-out=fields`"));
     }
     let client = session.client().await?;
-    let answer = if line.is("stream") {
+    let answer = if line.stream {
         stream(session, &client, request).await?
     } else {
         session.with_command_timeout(client.kv().range(request)).await?.into_inner()
     };
-    session.printer.get(&answer)
+    Printer { value_only: line.print_value_only, ..session.printer }.get(&answer)
 }
 
 async fn stream(
@@ -56,14 +54,14 @@ async fn stream(
 }
 
 /// Builds the request of a `get` line, also for one inside a transaction.
-pub(crate) fn range_request(line: &Line) -> Result<pb::RangeRequest, Failure> {
-    let (key, range_end) = key_range("get", line, line.args.get(1))?;
-    if line.is("keys-only") && line.is("count-only") {
+pub(crate) fn range_request(line: &Get) -> Result<pb::RangeRequest, Failure> {
+    let (key, range_end) = key_range("get", &line.range)?;
+    if line.keys_only && line.count_only {
         return Err(Failure::bad_args(
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
         ));
     }
-    let serializable = match line.text("consistency") {
+    let serializable = match line.consistency.as_str() {
         "l" => false,
         "s" => true,
         other => {
@@ -73,15 +71,15 @@ pub(crate) fn range_request(line: &Line) -> Result<pb::RangeRequest, Failure> {
     let mut request = pb::RangeRequest {
         key,
         range_end,
-        limit: line.int("limit"),
-        revision: line.int("rev"),
+        limit: line.limit,
+        revision: line.rev,
         serializable,
-        keys_only: line.is("keys-only"),
-        count_only: line.is("count-only"),
-        min_create_revision: line.int("min-create-rev"),
-        max_create_revision: line.int("max-create-rev"),
-        min_mod_revision: line.int("min-mod-rev"),
-        max_mod_revision: line.int("max-mod-rev"),
+        keys_only: line.keys_only,
+        count_only: line.count_only,
+        min_create_revision: line.min_create_rev,
+        max_create_revision: line.max_create_rev,
+        min_mod_revision: line.min_mod_rev,
+        max_mod_revision: line.max_mod_rev,
         ..Default::default()
     };
     set_sort(line, &mut request)?;
@@ -94,8 +92,8 @@ pub(crate) fn range_request(line: &Line) -> Result<pb::RangeRequest, Failure> {
     Ok(request)
 }
 
-fn set_sort(line: &Line, request: &mut pb::RangeRequest) -> Result<(), Failure> {
-    let (order, target) = (line.text("order"), line.text("sort-by"));
+fn set_sort(line: &Get, request: &mut pb::RangeRequest) -> Result<(), Failure> {
+    let (order, target) = (line.order.as_str(), line.sort_by.as_str());
     let order = match order.to_uppercase().as_str() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
@@ -121,11 +119,8 @@ fn set_sort(line: &Line, request: &mut pb::RangeRequest) -> Result<(), Failure> 
 }
 
 /// Returns the key and the range end that the arguments and `--prefix` or `--from-key` describe.
-pub(crate) fn key_range(
-    command: &str,
-    line: &Line,
-    end: Option<&OsString>,
-) -> Result<(Bytes, Bytes), Failure> {
+fn key_range(command: &str, line: &KeyRange) -> Result<(Bytes, Bytes), Failure> {
+    let end = line.args.get(1);
     // `get` ignores more than two arguments. In `del` they may be a mistake.
     let most = if command == "del" { 2 } else { usize::MAX };
     let Some(key) = line.args.first().filter(|_| line.args.len() <= most) else {
@@ -133,7 +128,7 @@ pub(crate) fn key_range(
             "{command} command needs one argument as key and an optional argument as range_end"
         )));
     };
-    let (prefix, from_key) = (line.is("prefix"), line.is("from-key"));
+    let (prefix, from_key) = (line.prefix, line.from_key);
     if prefix && from_key {
         return Err(Failure::bad_args(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one",
@@ -168,8 +163,8 @@ pub(crate) fn prefix_end(prefix: &[u8]) -> Bytes {
     Bytes::from_static(&[0])
 }
 
-pub(crate) async fn put(session: &Session) -> Result<(), Failure> {
-    let request = put_request(&session.line, &mut || {
+pub(crate) async fn put(session: &Session, line: &Put) -> Result<(), Failure> {
+    let request = put_request(line, &mut || {
         let mut value = Vec::new();
         Blocking(std::io::stdin())
             .read_to_end(&mut value)
@@ -183,14 +178,14 @@ pub(crate) async fn put(session: &Session) -> Result<(), Failure> {
 
 /// Builds the request of a `put` line. `input` provides the value when the line has none.
 pub(crate) fn put_request(
-    line: &Line,
+    line: &Put,
     input: &mut dyn FnMut() -> Result<Vec<u8>, Failure>,
 ) -> Result<pb::PutRequest, Failure> {
     let mut words = line.args.iter();
     let needs =
         || Failure::bad_args("put command needs 1 argument and input from stdin or 2 arguments");
     let Some(key) = words.next() else { return Err(needs()) };
-    let ignore_value = line.is("ignore-value");
+    let ignore_value = line.ignore_value;
     // Like etcdctl, ignore further arguments.
     let value = match (words.next(), ignore_value) {
         (Some(_), true) => {
@@ -205,10 +200,10 @@ pub(crate) fn put_request(
     Ok(pb::PutRequest {
         key: Bytes::copy_from_slice(key.as_bytes()),
         value: Bytes::from(value),
-        lease: lease_id(line.text("lease"))?,
-        prev_kv: line.is("prev-kv"),
+        lease: lease_id(line.lease.as_str())?,
+        prev_kv: line.prev_kv,
         ignore_value,
-        ignore_lease: line.is("ignore-lease"),
+        ignore_lease: line.ignore_lease,
     })
 }
 
@@ -218,10 +213,10 @@ pub(crate) fn lease_id(text: &str) -> Result<i64, Failure> {
         .map_err(|e| Failure::bad_args(format!("bad lease ID ({e}), expecting ID in Hex")))
 }
 
-pub(crate) async fn del(session: &Session) -> Result<(), Failure> {
-    let request = delete_request(&session.line)?;
-    if let [key, end] = session.line.args.as_slice()
-        && !session.line.is("range")
+pub(crate) async fn del(session: &Session, line: &Del) -> Result<(), Failure> {
+    let request = delete_request(line)?;
+    if let [key, end] = line.keys.args.as_slice()
+        && !line.range
     {
         print_error(&format!(
             "Warning: Keys between {} and {} will be deleted. Please interrupt the command within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay.",
@@ -237,17 +232,17 @@ pub(crate) async fn del(session: &Session) -> Result<(), Failure> {
 }
 
 /// Builds the request of a `del` line.
-pub(crate) fn delete_request(line: &Line) -> Result<pb::DeleteRangeRequest, Failure> {
-    let (key, range_end) = key_range("del", line, line.args.get(1))?;
-    Ok(pb::DeleteRangeRequest { key, range_end, prev_kv: line.is("prev-kv") })
+pub(crate) fn delete_request(line: &Del) -> Result<pb::DeleteRangeRequest, Failure> {
+    let (key, range_end) = key_range("del", &line.keys)?;
+    Ok(pb::DeleteRangeRequest { key, range_end, prev_kv: line.prev_kv })
 }
 
-pub(crate) async fn compaction(session: &Session) -> Result<(), Failure> {
-    let [revision] = session.line.args.as_slice() else {
+pub(crate) async fn compaction(session: &Session, line: &Compaction) -> Result<(), Failure> {
+    let [revision] = line.args.as_slice() else {
         return Err(Failure::bad_args("compaction command needs 1 argument"));
     };
-    let revision = parse_int(text(revision)?, 10).map_err(Failure::error)?;
-    let request = pb::CompactionRequest { revision, physical: session.line.is("physical") };
+    let revision = parse_int(text(revision)?, 10)?;
+    let request = pb::CompactionRequest { revision, physical: line.physical };
     let client = session.client().await?;
     session.with_command_timeout(client.kv().compact(request)).await?;
     // etcdctl prints this line in every form of output.
@@ -257,11 +252,18 @@ pub(crate) async fn compaction(session: &Session) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_cli::etcdctl::{Command, Etcdctl};
+
     use super::*;
 
-    fn line(text: &str) -> Line {
-        Line::read(crate::flags::ETCDCTL, &text.split(' ').map(str::to_owned).collect::<Vec<_>>())
-            .expect("reads")
+    fn command(text: &str) -> Command {
+        let words: Vec<_> = text.split(' ').map(Into::into).collect();
+        mainstay_cli::args::parse::<Etcdctl>(&words).expect(text).command
+    }
+
+    fn line(text: &str) -> Get {
+        let Command::Get(line) = command(text) else { panic!("{text}") };
+        line
     }
 
     #[test]
@@ -282,7 +284,8 @@ mod tests {
     fn a_put_takes_its_value_from_the_line_or_from_input() {
         let mut input = || Ok(b"from input".to_vec());
         let value = |text: &str, input: &mut dyn FnMut() -> Result<Vec<u8>, Failure>| {
-            put_request(&line(text), input).map(|r| r.value)
+            let Command::Put(line) = command(text) else { panic!("{text}") };
+            put_request(&line, input).map(|r| r.value)
         };
         assert_eq!(value("put a b", &mut input).expect("a put").as_ref(), b"b");
         assert_eq!(value("put a", &mut input).expect("a put").as_ref(), b"from input");

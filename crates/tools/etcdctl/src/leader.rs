@@ -5,14 +5,15 @@ use pb::downgrade_request::DowngradeAction;
 
 use crate::error::{Failure, text};
 use crate::session::Session;
+use mainstay_cli::etcdctl::{Downgrade, MemberId, TargetVersion};
 use mainstay_cli::number::parse_uint;
 
 /// Transfers leadership. One of the endpoints must be the leader's.
-pub(crate) async fn move_leader(session: &Session) -> Result<(), Failure> {
-    let [target] = session.line.args.as_slice() else {
+pub(crate) async fn move_leader(session: &Session, line: &MemberId) -> Result<(), Failure> {
+    let [target] = line.args.as_slice() else {
         return Err(Failure::bad_args("move-leader command needs 1 argument"));
     };
-    let target = parse_uint(text(target)?, 16).map_err(Failure::bad_args)?;
+    let target = parse_uint(text(target)?, 16).map_err(|e| Failure::bad_args(e.to_string()))?;
     let endpoints = session.endpoints();
     let mut failed = None;
     for endpoint in &endpoints {
@@ -46,11 +47,11 @@ pub(crate) async fn move_leader(session: &Session) -> Result<(), Failure> {
     Err(failed.unwrap_or(none))
 }
 
-pub(crate) async fn downgrade(session: &Session, action: DowngradeAction) -> Result<(), Failure> {
-    let (name, version) = match action {
-        DowngradeAction::Validate => ("validate", target(session)?),
-        DowngradeAction::Enable => ("enable", target(session)?),
-        DowngradeAction::Cancel => ("cancel", ""),
+pub(crate) async fn downgrade(session: &Session, line: &Downgrade) -> Result<(), Failure> {
+    let (name, action, version) = match line {
+        Downgrade::Validate(line) => ("validate", DowngradeAction::Validate, target(line)?),
+        Downgrade::Enable(line) => ("enable", DowngradeAction::Enable, target(line)?),
+        Downgrade::Cancel => ("cancel", DowngradeAction::Cancel, ""),
     };
     let client = session.client().await?;
     let request = pb::DowngradeRequest { action: action as i32, version: version.to_owned() };
@@ -58,8 +59,8 @@ pub(crate) async fn downgrade(session: &Session, action: DowngradeAction) -> Res
     session.printer.downgrade(name, &answer.into_inner())
 }
 
-fn target(session: &Session) -> Result<&str, Failure> {
-    match session.line.args.as_slice() {
+fn target(line: &TargetVersion) -> Result<&str, Failure> {
+    match line.args.as_slice() {
         [] => Err(Failure::bad_args("TARGET_VERSION not provided")),
         [target] if target.is_empty() => Err(Failure::bad_args("target version not provided")),
         [target] => text(target),

@@ -1,5 +1,6 @@
 //! Commands `lease grant`, `revoke`, `timetolive`, `list` and `keep-alive`.
 
+use std::ffi::OsString;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -12,16 +13,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::error::{BAD_CONNECTION, Failure, parse_int, text};
 use crate::output::{OutputFormat, print_line};
 use crate::session::Session;
+use mainstay_cli::etcdctl::{LeaseGrant, LeaseId, LeaseKeepAlive, LeaseTimeToLive};
 
-fn one_argument<'a>(session: &'a Session, command: &str, what: &str) -> Result<&'a str, Failure> {
-    match session.line.args.as_slice() {
+fn one_argument<'a>(args: &'a [OsString], command: &str, what: &str) -> Result<&'a str, Failure> {
+    match args {
         [one] => text(one),
         _ => Err(Failure::bad_args(format!("lease {command} command needs {what}"))),
     }
 }
 
-pub(crate) async fn grant(session: &Session) -> Result<(), Failure> {
-    let ttl = one_argument(session, "grant", "TTL argument")?;
+pub(crate) async fn grant(session: &Session, line: &LeaseGrant) -> Result<(), Failure> {
+    let ttl = one_argument(&line.args, "grant", "TTL argument")?;
     let ttl = parse_int(ttl, 10).map_err(|e| Failure::bad_args(format!("bad TTL ({e})")))?;
     let client = session.client().await?;
     let request = pb::LeaseGrantRequest { ttl, id: 0 };
@@ -30,8 +32,8 @@ pub(crate) async fn grant(session: &Session) -> Result<(), Failure> {
     session.printer.grant(&answer.into_inner())
 }
 
-pub(crate) async fn revoke(session: &Session) -> Result<(), Failure> {
-    let id = lease_id(one_argument(session, "revoke", "1 argument")?)?;
+pub(crate) async fn revoke(session: &Session, line: &LeaseId) -> Result<(), Failure> {
+    let id = lease_id(one_argument(&line.args, "revoke", "1 argument")?)?;
     let client = session.client().await?;
     let request = pb::LeaseRevokeRequest { id };
     let answer = session.with_command_timeout(client.lease().lease_revoke(request)).await;
@@ -56,9 +58,9 @@ fn connection_failure(status: tonic::Status) -> Failure {
     Failure { code: BAD_CONNECTION, ..status.into() }
 }
 
-pub(crate) async fn time_to_live(session: &Session) -> Result<(), Failure> {
-    let id = lease_id(one_argument(session, "timetolive", "lease ID as argument")?)?;
-    let keys = session.line.is("keys");
+pub(crate) async fn time_to_live(session: &Session, line: &LeaseTimeToLive) -> Result<(), Failure> {
+    let id = lease_id(one_argument(&line.lease.args, "timetolive", "lease ID as argument")?)?;
+    let keys = line.keys;
     let client = session.client().await?;
     let request = pb::LeaseTimeToLiveRequest { id, keys };
     let answer = client.lease().lease_time_to_live(request).await.map_err(connection_failure)?;
@@ -72,12 +74,13 @@ pub(crate) async fn list(session: &Session) -> Result<(), Failure> {
     session.printer.leases(&answer.into_inner())
 }
 
-pub(crate) async fn keep_alive(session: &Session) -> Result<(), Failure> {
-    let id = lease_id(one_argument(session, "keep-alive", "lease ID as argument")?)?;
+pub(crate) async fn keep_alive(session: &Session, line: &LeaseKeepAlive) -> Result<(), Failure> {
+    let id = lease_id(one_argument(&line.lease.args, "keep-alive", "lease ID as argument")?)?;
     let client = session.client().await?;
-    renew_until_end(session, &client, id, None, &|answer| session.printer.keep_alive(answer))
-        .await?;
-    if session.printer.format == OutputFormat::Simple && !session.line.is("once") {
+    let on_renewal = |answer: &_| session.printer.keep_alive(answer);
+    let renewal = Renewal { id, once: line.once, on_renewal: &on_renewal };
+    renew_until_end(session, &client, &renewal, None).await?;
+    if session.printer.format == OutputFormat::Simple && !line.once {
         print_line(&format!("lease {id:016x} expired or revoked."));
     }
     Ok(())
@@ -86,20 +89,19 @@ pub(crate) async fn keep_alive(session: &Session) -> Result<(), Failure> {
 /// Pause after an error that a new connection or login does not remove (Go's client).
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Renews a lease until it ends, and calls `on_renewal` for each renewal. `ends` is when the lease
-/// expires without a renewal, if that is known.
+/// Renews a lease until it ends. `ends` is when the lease expires without a renewal, if that is
+/// known.
 ///
 /// No error ends the renewals while the lease lasts: any member may renew it, and a user may regain
 /// a lost permission (Go's client).
 pub(crate) async fn renew_until_end(
     session: &Session,
     client: &Client,
-    id: i64,
+    renewal: &Renewal<'_>,
     mut ends: Option<Instant>,
-    on_renewal: OnRenewal<'_>,
 ) -> Result<(), Failure> {
-    let first = Instant::now() + session.line.duration("command-timeout");
-    while let Some(broken) = renew(session, client, id, &mut ends, on_renewal).await? {
+    let first = Instant::now() + session.flags.command_timeout;
+    while let Some(broken) = renew(session, client, renewal, &mut ends).await? {
         let Some(end) = ends else {
             // No renewal has succeeded yet, so the lease's time to live is unknown.
             match tokio::time::timeout_at(first, session.can_resume(client, &broken)).await {
@@ -117,19 +119,23 @@ pub(crate) async fn renew_until_end(
     Ok(())
 }
 
-/// Callback for each renewal.
-type OnRenewal<'a> = &'a dyn Fn(&pb::LeaseKeepAliveResponse) -> Result<(), Failure>;
+/// A lease to keep alive.
+pub(crate) struct Renewal<'a> {
+    pub(crate) id: i64,
+    /// Whether one renewal is enough.
+    pub(crate) once: bool,
+    /// Is called for each renewal.
+    pub(crate) on_renewal: &'a dyn Fn(&pb::LeaseKeepAliveResponse) -> Result<(), Failure>,
+}
 
 /// Renews a lease over one connection until the lease ends, or once with `--once`. Returns the
 /// error if the connection ends first. `ends` is when the lease expires without a renewal.
 async fn renew(
     session: &Session,
     client: &Client,
-    id: i64,
+    &Renewal { id, once, on_renewal }: &Renewal<'_>,
     ends: &mut Option<Instant>,
-    on_renewal: OnRenewal<'_>,
 ) -> Result<Option<tonic::Status>, Failure> {
-    let once = session.line.is("once");
     let (requests, stream) = mpsc::channel(1);
     let request = pb::LeaseKeepAliveRequest { id };
     // The channel has room for one request and is still empty.
@@ -139,7 +145,7 @@ async fn renew(
     let mut answers = None;
     // Half of the remaining time is left for the next attempt.
     let left = ends.map(|end| end.saturating_duration_since(Instant::now()) / 2);
-    let short = session.line.duration("command-timeout");
+    let short = session.flags.command_timeout;
     let mut timeout = left.map_or(short, |left| left.min(short));
     loop {
         let answering = async {

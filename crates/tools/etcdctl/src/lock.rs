@@ -21,6 +21,7 @@ use crate::error::Failure;
 use crate::lease;
 use crate::output::print_error;
 use crate::session::Session;
+use mainstay_cli::etcdctl::{Elect, Lock};
 
 /// Outcome of one attempt to get the lock.
 enum Attempt {
@@ -33,15 +34,15 @@ enum Attempt {
 /// Default time to live of a lease, in seconds (Go's client).
 const TTL: i64 = 60;
 
-pub(crate) async fn lock(session: &Session) -> Result<(), Failure> {
-    let words = &session.line.args;
+pub(crate) async fn lock(session: &Session, line: &Lock) -> Result<(), Failure> {
+    let words = &line.args;
     let Some((name, command)) = words.split_first() else {
         return Err(Failure::bad_args(
             "lock takes a lock name argument and an optional command to execute",
         ));
     };
     let mut stop = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
-    let ttl = Some(session.line.int("ttl")).filter(|ttl| *ttl > 0).unwrap_or(TTL);
+    let ttl = Some(line.ttl).filter(|ttl| *ttl > 0).unwrap_or(TTL);
     let runs = Cell::new(false);
     with_lease(session, ttl, "session expired", &runs, async |client, lease| {
         let request = LockRequest { name: Bytes::copy_from_slice(name.as_bytes()), lease };
@@ -112,7 +113,8 @@ async fn attempt(
     let (id, ttl) = (granted.id, granted.ttl);
     let ends = Instant::now() + Duration::from_secs(ttl.unsigned_abs());
     let lasting = async {
-        let kept = lease::renew_until_end(session, client, id, Some(ends), &|_| Ok(())).await;
+        let renewal = lease::Renewal { id, once: false, on_renewal: &|_| Ok(()) };
+        let kept = lease::renew_until_end(session, client, &renewal, Some(ends)).await;
         if !runs.get() {
             return Failure::error(expired);
         }
@@ -180,9 +182,9 @@ async fn print_key(session: &Session, client: &Client, key: Bytes) -> Result<boo
     session.printer.get(&found).map(|()| true)
 }
 
-pub(crate) async fn elect(session: &Session) -> Result<(), Failure> {
-    let listens = session.line.is("listen");
-    match session.line.args.as_slice() {
+pub(crate) async fn elect(session: &Session, line: &Elect) -> Result<(), Failure> {
+    let listens = line.listen;
+    match line.args.as_slice() {
         [name] if listens => observe(session, name).await,
         [name, proposal] if !listens => campaign(session, name, proposal).await,
         [_] => Err(Failure::bad_args("no proposal argument but -l not set")),

@@ -3,8 +3,8 @@
 mod auth;
 mod check;
 mod cluster;
+mod environment;
 mod error;
-mod flags;
 mod json;
 mod kv;
 mod leader;
@@ -24,11 +24,12 @@ use std::ffi::OsString;
 use std::io::Write as _;
 use std::process::ExitCode;
 
+use clap::CommandFactory as _;
 use error::Failure;
-use flags::ETCDCTL;
-use mainstay_cli::args::Line;
-use mainstay_cli::completion;
-use mainstay_proto::etcdserverpb::downgrade_request::DowngradeAction;
+use mainstay_cli::args;
+use mainstay_cli::etcdctl::{
+    Alarm, Auth, Check, Command, Endpoint, Etcdctl, Lease, Member, Role, Snapshot, Upgrade, User,
+};
 use mainstay_types::ETCD_VERSION;
 use output::print_line;
 use session::Session;
@@ -49,98 +50,101 @@ fn main() -> ExitCode {
 }
 
 fn run(args: &[OsString]) -> Result<(), Failure> {
-    let line = Line::read(ETCDCTL, args)?;
-    if line.help || ETCDCTL.is_group(line.command) {
-        print_line(ETCDCTL.help(Some(line.command).filter(|c| c.name != "help")).trim_end());
+    let (line, matches) = match args::parse_with_matches::<Etcdctl>(args) {
+        Ok(parsed) => parsed,
+        Err(args::NoCommand::Usage(error)) => return Err(error.into()),
+        Err(args::NoCommand::Help(help)) => {
+            print_line(help.trim_end());
+            return Ok(());
+        }
+    };
+    if let Some(text) = text_of(&line.command) {
+        print_line(text.trim_end());
         return Ok(());
     }
-    match line.command.name {
-        "help" => {
-            print_line(ETCDCTL.help_for(&line.args).trim_end());
-            return Ok(());
-        }
-        "options" => {
-            print_line(ETCDCTL.options().trim_end());
-            return Ok(());
-        }
-        "version" => {
-            print_line(&format!("etcdctl version: {ETCD_VERSION}"));
-            print_line(&format!("API version: {}.{}", ETCD_VERSION.major, ETCD_VERSION.minor));
-            return Ok(());
-        }
-        other => {
-            if let Some(script) = completion::script(ETCDCTL, other) {
-                print_line(script.trim_end());
-                return Ok(());
-            }
-        }
-    }
+    let (line, has_command_timeout) = environment::apply(args, &line.command, &matches)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|e| Failure::error(e.to_string()))?;
-    let result = runtime.block_on(dispatch(line));
+    let result = runtime.block_on(async {
+        let session = Session::new(line.global, has_command_timeout).await?;
+        dispatch(&session, &line.command).await
+    });
     // A thread that waits for standard input must not delay the end.
     runtime.shutdown_background();
     result
 }
 
-async fn dispatch(line: Line) -> Result<(), Failure> {
-    let session = Session::new(line).await?;
-    match session.line.command.name {
-        "get" => kv::get(&session).await,
-        "put" => kv::put(&session).await,
-        "del" => kv::del(&session).await,
-        "compaction" => kv::compaction(&session).await,
-        "txn" => txn::run(&session).await,
-        "watch" => watch::run(&session).await,
-        "lease grant" => lease::grant(&session).await,
-        "lease revoke" => lease::revoke(&session).await,
-        "lease timetolive" => lease::time_to_live(&session).await,
-        "lease list" => lease::list(&session).await,
-        "lease keep-alive" => lease::keep_alive(&session).await,
-        "lock" => lock::lock(&session).await,
-        "elect" => lock::elect(&session).await,
-        "make-mirror" => mirror::make_mirror(&session).await,
-        "check perf" => check::perf(&session).await,
-        "check datascale" => check::data_scale(&session).await,
-        "member add" => member::add(&session).await,
-        "member remove" => member::remove(&session).await,
-        "member update" => member::update(&session).await,
-        "member promote" => member::promote(&session).await,
-        "move-leader" => leader::move_leader(&session).await,
-        "downgrade validate" => leader::downgrade(&session, DowngradeAction::Validate).await,
-        "downgrade enable" => leader::downgrade(&session, DowngradeAction::Enable).await,
-        "downgrade cancel" => leader::downgrade(&session, DowngradeAction::Cancel).await,
-        "upgrade status" => leader::upgrade_status(&session).await,
-        "upgrade finalize" => leader::upgrade_finalize(&session).await,
-        "member list" => cluster::member_list(&session).await,
-        "endpoint health" => cluster::health(&session).await,
-        "endpoint status" => cluster::status(&session).await,
-        "endpoint hashkv" => cluster::hash_kv(&session).await,
-        "alarm list" => cluster::alarm_list(&session).await,
-        "alarm disarm" => cluster::alarm_disarm(&session).await,
-        "auth enable" => auth::enable(&session).await,
-        "auth disable" => auth::disable(&session).await,
-        "auth status" => auth::status(&session).await,
-        "user add" => auth::user_add(&session).await,
-        "user delete" => auth::user_delete(&session).await,
-        "user get" => auth::user_get(&session).await,
-        "user list" => auth::user_list(&session).await,
-        "user passwd" => auth::user_passwd(&session).await,
-        "user grant-role" => auth::user_grant_role(&session).await,
-        "user revoke-role" => auth::user_revoke_role(&session).await,
-        "role add" => auth::role_add(&session).await,
-        "role delete" => auth::role_delete(&session).await,
-        "role get" => auth::role_get(&session).await,
-        "role list" => auth::role_list(&session).await,
-        "role grant-permission" => auth::role_grant(&session).await,
-        "role revoke-permission" => auth::role_revoke(&session).await,
-        "defrag" if session.line.given("data-dir") => snapshot::defrag(&session.line),
-        "defrag" => cluster::defrag(&session).await,
-        "snapshot save" => snapshot::save(&session).await,
-        "snapshot status" => snapshot::status(&session.line),
-        "snapshot restore" => snapshot::restore(&session.line),
-        other => Err(Failure::error(format!("{other} is not a command that runs"))),
+/// Returns the output of a command that reads neither global flags nor the environment.
+fn text_of(command: &Command) -> Option<String> {
+    let (major, minor) = (ETCD_VERSION.major, ETCD_VERSION.minor);
+    Some(match command {
+        Command::Options => args::global_options::<Etcdctl>(),
+        Command::Completion(shell) => shell.script(Etcdctl::command()),
+        Command::Version => {
+            format!("etcdctl version: {ETCD_VERSION}\nAPI version: {major}.{minor}")
+        }
+        _ => return None,
+    })
+}
+
+async fn dispatch(session: &Session, command: &Command) -> Result<(), Failure> {
+    match command {
+        Command::Get(line) => kv::get(session, line).await,
+        Command::Put(line) => kv::put(session, line).await,
+        Command::Del(line) => kv::del(session, line).await,
+        Command::Compaction(line) => kv::compaction(session, line).await,
+        Command::Txn(line) => txn::run(session, line).await,
+        Command::Watch(line) => watch::run(session, line).await,
+        Command::Lease(Lease::Grant(line)) => lease::grant(session, line).await,
+        Command::Lease(Lease::Revoke(line)) => lease::revoke(session, line).await,
+        Command::Lease(Lease::Timetolive(line)) => lease::time_to_live(session, line).await,
+        Command::Lease(Lease::List) => lease::list(session).await,
+        Command::Lease(Lease::KeepAlive(line)) => lease::keep_alive(session, line).await,
+        Command::Lock(line) => lock::lock(session, line).await,
+        Command::Elect(line) => lock::elect(session, line).await,
+        Command::MakeMirror(line) => mirror::make_mirror(session, line).await,
+        Command::Check(Check::Perf(line)) => check::perf(session, line).await,
+        Command::Check(Check::Datascale(line)) => check::data_scale(session, line).await,
+        Command::Member(Member::Add(line)) => member::add(session, line).await,
+        Command::Member(Member::Remove(line)) => member::remove(session, line).await,
+        Command::Member(Member::Update(line)) => member::update(session, line).await,
+        Command::Member(Member::Promote(line)) => member::promote(session, line).await,
+        Command::Member(Member::List(line)) => cluster::member_list(session, line).await,
+        Command::MoveLeader(line) => leader::move_leader(session, line).await,
+        Command::Downgrade(line) => leader::downgrade(session, line).await,
+        Command::Upgrade(Upgrade::Status) => leader::upgrade_status(session).await,
+        Command::Upgrade(Upgrade::Finalize) => leader::upgrade_finalize(session).await,
+        Command::Endpoint(Endpoint::Health(line)) => cluster::health(session, line).await,
+        Command::Endpoint(Endpoint::Status(line)) => cluster::status(session, line).await,
+        Command::Endpoint(Endpoint::Hashkv(line)) => cluster::hash_kv(session, line).await,
+        Command::Alarm(Alarm::List) => cluster::alarm_list(session).await,
+        Command::Alarm(Alarm::Disarm) => cluster::alarm_disarm(session).await,
+        Command::Auth(Auth::Enable(line)) => auth::enable(session, line).await,
+        Command::Auth(Auth::Disable(line)) => auth::disable(session, line).await,
+        Command::Auth(Auth::Status(line)) => auth::status(session, line).await,
+        Command::User(User::Add(line)) => auth::user_add(session, line).await,
+        Command::User(User::Delete(line)) => auth::user_delete(session, line).await,
+        Command::User(User::Get(line)) => auth::user_get(session, line).await,
+        Command::User(User::List(line)) => auth::user_list(session, line).await,
+        Command::User(User::Passwd(line)) => auth::user_passwd(session, line).await,
+        Command::User(User::GrantRole(line)) => auth::user_grant_role(session, line).await,
+        Command::User(User::RevokeRole(line)) => auth::user_revoke_role(session, line).await,
+        Command::Role(Role::Add(line)) => auth::role_add(session, line).await,
+        Command::Role(Role::Delete(line)) => auth::role_delete(session, line).await,
+        Command::Role(Role::Get(line)) => auth::role_get(session, line).await,
+        Command::Role(Role::List(line)) => auth::role_list(session, line).await,
+        Command::Role(Role::GrantPermission(line)) => auth::role_grant(session, line).await,
+        Command::Role(Role::RevokePermission(line)) => auth::role_revoke(session, line).await,
+        Command::Defrag(line) => match &line.data_dir {
+            Some(data_dir) => snapshot::defrag(data_dir),
+            None => cluster::defrag(session, &line.endpoints).await,
+        },
+        Command::Snapshot(Snapshot::Save(line)) => snapshot::save(session, line).await,
+        Command::Snapshot(Snapshot::Status(line)) => snapshot::status(session, line),
+        Command::Snapshot(Snapshot::Restore(line)) => snapshot::restore(line),
+        // `text_of` has the output of these.
+        Command::Options | Command::Completion(_) | Command::Version => Ok(()),
     }
 }

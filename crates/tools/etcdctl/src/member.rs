@@ -1,9 +1,9 @@
 //! Commands `member add`, `remove`, `update` and `promote`.
 
 use std::ffi::OsString;
-use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
+use indicatif::ProgressBar;
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 
@@ -11,7 +11,7 @@ use crate::error::{Failure, text};
 use crate::output::print_error;
 use crate::session::Session;
 use crate::urls;
-use mainstay_cli::duration;
+use mainstay_cli::etcdctl::{MemberAdd, MemberId, MemberUpdate};
 use mainstay_cli::number::parse_uint;
 
 /// Pause between two attempts to add a member or to promote a learner.
@@ -23,19 +23,19 @@ const HEALTHY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Refusal of a cluster whose members are not all connected. No member was added.
 const UNHEALTHY_CLUSTER: &str = "etcdserver: unhealthy cluster";
 
-pub(crate) async fn add(session: &Session) -> Result<(), Failure> {
-    let [name] = session.line.args.as_slice() else {
-        return Err(Failure::bad_args(match session.line.args.as_slice() {
+pub(crate) async fn add(session: &Session, line: &MemberAdd) -> Result<(), Failure> {
+    let [name] = line.args.as_slice() else {
+        return Err(Failure::bad_args(match line.args.as_slice() {
             [] => "member name not provided".to_owned(),
             many => too_many(many),
         }));
     };
     let name = text(name)?;
-    let peer_urls = peer_urls(session)?;
-    let when_ready = session.line.is("promote-when-ready");
+    let peer_urls = peer_urls(&line.peer_urls)?;
+    let when_ready = line.promote_when_ready;
     let request = pb::MemberAddRequest {
         peer_ur_ls: peer_urls.split(',').map(str::to_owned).collect(),
-        is_learner: when_ready || session.line.is("learner"),
+        is_learner: when_ready || line.learner,
     };
     urls::check(peer_urls).map_err(Failure::error)?;
     let client = session.client().await?;
@@ -59,33 +59,33 @@ fn too_many(args: &[OsString]) -> String {
     text
 }
 
-fn peer_urls(session: &Session) -> Result<&str, Failure> {
-    match session.line.text("peer-urls") {
+fn peer_urls(given: &str) -> Result<&str, Failure> {
+    match given {
         "" => Err(Failure::bad_args("member peer urls not provided")),
         urls => Ok(urls),
     }
 }
 
 /// Returns the member id, the one argument of these commands.
-fn member_id(session: &Session) -> Result<u64, Failure> {
-    let [id] = session.line.args.as_slice() else {
+fn member_id(line: &MemberId) -> Result<u64, Failure> {
+    let [id] = line.args.as_slice() else {
         return Err(Failure::bad_args("member ID is not provided"));
     };
     parse_uint(text(id)?, 16)
         .map_err(|why| Failure::bad_args(format!("bad member ID arg ({why}), expecting ID in Hex")))
 }
 
-pub(crate) async fn remove(session: &Session) -> Result<(), Failure> {
-    let id = member_id(session)?;
+pub(crate) async fn remove(session: &Session, line: &MemberId) -> Result<(), Failure> {
+    let id = member_id(line)?;
     let client = session.client().await?;
     let request = pb::MemberRemoveRequest { id };
     let answer = session.with_command_timeout(client.cluster().member_remove(request)).await?;
     session.printer.member_remove(id, &answer.into_inner())
 }
 
-pub(crate) async fn update(session: &Session) -> Result<(), Failure> {
-    let id = member_id(session)?;
-    let peer_urls = peer_urls(session)?;
+pub(crate) async fn update(session: &Session, line: &MemberUpdate) -> Result<(), Failure> {
+    let id = member_id(&line.member)?;
+    let peer_urls = peer_urls(&line.peer_urls)?;
     let peer_ur_ls = peer_urls.split(',').map(str::to_owned).collect();
     urls::check(peer_urls).map_err(Failure::error)?;
     let client = session.client().await?;
@@ -94,8 +94,8 @@ pub(crate) async fn update(session: &Session) -> Result<(), Failure> {
     session.printer.member_update(id, &answer.into_inner())
 }
 
-pub(crate) async fn promote(session: &Session) -> Result<(), Failure> {
-    let id = member_id(session)?;
+pub(crate) async fn promote(session: &Session, line: &MemberId) -> Result<(), Failure> {
+    let id = member_id(line)?;
     let client = session.client().await?;
     let request = pb::MemberPromoteRequest { id };
     let answer = session.with_command_timeout(client.cluster().member_promote(request)).await?;
@@ -115,14 +115,10 @@ async fn add_when_healthy(
             .with_command_timeout(client.cluster().member_add(request.clone()))
             .await
         {
-            Ok(answer) => {
-                progress.end();
-                return Ok(answer.into_inner());
-            }
+            Ok(answer) => return Ok(answer.into_inner()),
             Err(failure) => failure,
         };
         if failure.message != UNHEALTHY_CLUSTER || progress.begun.elapsed() >= timeout {
-            progress.end();
             return Err(failure);
         }
         progress.update("not all members are connected");
@@ -138,7 +134,7 @@ async fn promote_when_ready(session: &Session, client: &Client, id: u64) -> Resu
         let request = pb::MemberPromoteRequest { id };
         match session.with_command_timeout(client.cluster().member_promote(request)).await {
             Ok(answer) => {
-                progress.end();
+                drop(progress);
                 return session.printer.member_promote(id, &answer.into_inner());
             }
             Err(failure) if is_transient(&failure) => {
@@ -148,10 +144,7 @@ async fn promote_when_ready(session: &Session, client: &Client, id: u64) -> Resu
                 };
                 progress.update(&state);
             }
-            Err(failure) => {
-                progress.end();
-                return Err(failure);
-            }
+            Err(failure) => return Err(failure),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -210,34 +203,22 @@ struct Progress {
     /// Description of the member or cluster that the command waits for.
     subject: String,
     begun: Instant,
-    /// State that was printed last.
-    last_printed: String,
-    terminal: bool,
+    /// The line for a terminal, from the first update on.
+    line: Option<ProgressBar>,
 }
 
 impl Progress {
-    fn new(member: String) -> Progress {
-        let terminal = std::io::stderr().is_terminal();
-        Progress { subject: member, begun: Instant::now(), last_printed: String::new(), terminal }
+    fn new(subject: String) -> Progress {
+        Progress { subject, begun: Instant::now(), line: None }
     }
 
     fn update(&mut self, state: &str) {
-        if self.terminal {
-            let waited = duration::format(Duration::from_secs(self.begun.elapsed().as_secs()));
-            let line = format!("\rWaiting for {}: {state} ({waited})\x1b[K", self.subject);
-            // Progress is optional, so a closed standard error is ignored.
-            let mut out = std::io::stderr().lock();
-            let _ = out.write_all(line.as_bytes()).and_then(|()| out.flush());
-        } else if self.last_printed != state {
-            print_error(&format!("Waiting for {}: {state}", self.subject));
+        let text = format!("Waiting for {}: {state}", self.subject);
+        let line = self.line.get_or_insert_with(|| mainstay_cli::progress::wait(""));
+        if line.is_hidden() && line.message() != text {
+            print_error(&text);
         }
-        state.clone_into(&mut self.last_printed);
-    }
-
-    fn end(&self) {
-        if self.terminal && !self.last_printed.is_empty() {
-            print_error("");
-        }
+        line.set_message(text);
     }
 }
 

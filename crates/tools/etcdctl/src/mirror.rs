@@ -16,19 +16,19 @@ use crate::kv::prefix_end;
 use crate::output::print_line;
 use crate::session::Session;
 use crate::watch::{cancel_reason, stale_token};
+use mainstay_cli::etcdctl::MakeMirror;
 
 /// Keys per read (Go's client).
 const PAGE: i64 = 1_000;
 /// Interval of the line with the number of written changes.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-pub(crate) async fn make_mirror(session: &Session) -> Result<(), Failure> {
-    let line = &session.line;
+pub(crate) async fn make_mirror(session: &Session, line: &MakeMirror) -> Result<(), Failure> {
     let [destination] = line.args.as_slice() else {
         return Err(Failure::bad_args("make-mirror takes one destination argument"));
     };
-    let prefix = line.bytes("prefix").as_bytes();
-    let other = match (line.bytes("dest-prefix").as_bytes(), line.is("no-dest-prefix")) {
+    let prefix = line.prefix.as_bytes();
+    let other = match (line.dest_prefix.as_bytes(), line.no_dest_prefix) {
         (b"", true) => b"",
         (_, true) => {
             return Err(Failure::bad_args(
@@ -38,10 +38,16 @@ pub(crate) async fn make_mirror(session: &Session) -> Result<(), Failure> {
         (b"", false) => prefix,
         (other, false) => other,
     };
-    let to = session.destination(text(destination)?).await?;
+    let to = session.destination(text(destination)?, line).await?;
     let (source, target) = (session.client().await?, to.client().await?);
-    let mirror =
-        Mirror { from: session, to, prefix, destination_prefix: other, written: Cell::new(0) };
+    let mirror = Mirror {
+        line,
+        from: session,
+        to,
+        prefix,
+        destination_prefix: other,
+        written: Cell::new(0),
+    };
     tokio::select! {
         ended = mirror.run(&source, &target) => ended,
         () = mirror.print_written() => Ok(()),
@@ -49,6 +55,7 @@ pub(crate) async fn make_mirror(session: &Session) -> Result<(), Failure> {
 }
 
 struct Mirror<'a> {
+    line: &'a MakeMirror,
     from: &'a Session,
     to: Session,
     /// Prefix of the keys to copy.
@@ -60,7 +67,7 @@ struct Mirror<'a> {
 
 impl Mirror<'_> {
     async fn run(&self, source: &Client, target: &Client) -> Result<(), Failure> {
-        let mut next = self.from.line.int("rev");
+        let mut next = self.line.rev;
         if next <= 1 {
             next = self.copy(source, target).await? + 1;
         }
@@ -129,7 +136,7 @@ impl Mirror<'_> {
             Ok(changes) => changes.into_inner(),
             Err(status) => return Ok(status),
         };
-        let most = usize::try_from(self.from.line.uint("max-txn-ops")).unwrap_or(usize::MAX);
+        let most = usize::try_from(self.line.max_txn_ops).unwrap_or(usize::MAX);
         loop {
             let answer = match changes.message().await {
                 Ok(Some(answer)) => answer,

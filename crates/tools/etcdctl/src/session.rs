@@ -1,86 +1,75 @@
-//! Global flags and environment of one run, and the connections that they describe.
+//! Global flags of one run, and the connections that they describe.
 
 use std::future::Future;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mainstay_client::{Client, ConnectError, Login, Options, UNREACHABLE};
 use mainstay_dial::dns::Dns;
 
 use crate::error::{BAD_ARGS, BAD_CONNECTION, Failure};
-use crate::flags::{ETCDCTL, GLOBAL};
 use crate::output::{Printer, print_error};
 use crate::password;
-use mainstay_cli::args::Line;
+use mainstay_cli::etcdctl::{Global, MakeMirror};
 
 /// Pause before a call or a stream is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Default timeout of gRPC for a connection attempt, and for the reply to a ping.
 const GRPC_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// One run of the program: its command line, output and endpoints.
+/// One run of the program: its global flags, output and endpoints.
 pub(crate) struct Session {
-    pub(crate) line: Line,
+    pub(crate) flags: Global,
+    /// Whether the user has given `--command-timeout`. Long commands ignore its default.
+    pub(crate) has_command_timeout: bool,
     pub(crate) printer: Printer,
     endpoints: Vec<String>,
     login: Option<Login>,
 }
 
 impl Session {
-    /// Reads the environment, checks the global flags, and finds the endpoints.
-    pub(crate) async fn new(mut line: Line) -> Result<Session, Failure> {
-        apply_environment(&mut line)?;
-        Session::from_line(line).await
-    }
-
-    /// Returns a session for another cluster, which the flags of `make-mirror` with the prefix
-    /// `dest-` describe.
-    pub(crate) async fn destination(&self, endpoints: &str) -> Result<Session, Failure> {
-        let mut line = Line::read(ETCDCTL, &["make-mirror".to_owned()])?;
-        for flag in GLOBAL {
-            let value = match flag.name {
-                "endpoints" => endpoints.as_ref(),
-                "cert" | "key" | "cacert" | "insecure-transport" | "user" | "password" => {
-                    self.line.bytes(&format!("dest-{}", flag.name))
-                }
-                "discovery-srv" | "discovery-srv-name" | "auth-jwt-token" | "debug" => continue,
-                same => self.line.bytes(same),
-            };
-            if !value.is_empty() {
-                line.set(flag, value.to_owned())?;
-            }
-        }
-        Session::from_line(line).await
-    }
-
-    async fn from_line(line: Line) -> Result<Session, Failure> {
-        let mut show = Printer::new(line.text("write-out"), line.is("hex"))?;
-        show.value_only = line.command.name == "get" && line.is("print-value-only");
-        for name in ["cert", "key", "cacert"] {
-            if line.given(name) && line.bytes(name).is_empty() {
+    /// Checks the global flags, and finds the endpoints.
+    pub(crate) async fn new(flags: Global, has_command_timeout: bool) -> Result<Session, Failure> {
+        let printer = Printer::new(&flags.write_out, flags.hex)?;
+        for (name, path) in [("cert", &flags.cert), ("key", &flags.key), ("cacert", &flags.cacert)]
+        {
+            if path.as_deref() == Some(Path::new("")) {
                 let message = format!("empty string is passed to --{name} option");
                 return Err(Failure::new(BAD_ARGS, message));
             }
         }
-        if line.is("debug") {
-            for flag in GLOBAL {
-                let is_secret = matches!(flag.name, "user" | "password" | "auth-jwt-token");
-                let value = line.bytes(flag.name);
-                let shown = if is_secret && !value.is_empty() { "...".as_ref() } else { value };
-                print_error(&format!("{}={}", variable(flag.name), shown.display()));
-            }
-        }
-        let (certificate, key) = (line.bytes("cert"), line.bytes("key"));
-        if certificate.is_empty() != key.is_empty() {
+        if flags.cert.is_some() != flags.key.is_some() {
             return Err(Failure::bad_args(format!(
                 "KeyFile and CertFile must both be present[key: {}, cert: {}]",
-                key.display(),
-                certificate.display()
+                flags.key.unwrap_or_default().display(),
+                flags.cert.unwrap_or_default().display()
             )));
         }
-        let endpoints = endpoints(&line).await?;
-        let login = login(&line)?;
-        Ok(Session { line, printer: show, endpoints, login })
+        let endpoints = endpoints(&flags).await?;
+        let login = login(&flags)?;
+        Ok(Session { flags, has_command_timeout, printer, endpoints, login })
+    }
+
+    /// Returns a session for the destination of `make-mirror`.
+    pub(crate) async fn destination(
+        &self,
+        endpoints: &str,
+        line: &MakeMirror,
+    ) -> Result<Session, Failure> {
+        let path = |path: &PathBuf| Some(path.clone()).filter(|path| path != Path::new(""));
+        let flags = Global {
+            endpoints: endpoints.split(',').map(str::to_owned).collect(),
+            cert: path(&line.dest_cert),
+            key: path(&line.dest_key),
+            cacert: path(&line.dest_cacert),
+            insecure_transport: line.dest_insecure_transport,
+            user: line.dest_user.clone(),
+            password: line.dest_password.clone(),
+            discovery_srv: String::new(),
+            auth_jwt_token: String::new(),
+            ..self.flags.clone()
+        };
+        Session::new(flags, self.has_command_timeout).await
     }
 
     /// Returns the endpoints of the cluster.
@@ -106,7 +95,7 @@ impl Session {
     /// Tries all endpoints until one answers or the command's timeout has passed, as Go's client
     /// does.
     async fn connect_any(&self, endpoints: &[String]) -> Result<Client, ConnectError> {
-        let timeout = self.line.duration("command-timeout");
+        let timeout = self.flags.command_timeout;
         let reached = Client::connect_to_any(endpoints, &self.options(), timeout).await;
         if let Err(ConnectError::Unreachable(failed)) = &reached {
             start_log();
@@ -147,30 +136,29 @@ impl Session {
     }
 
     pub(crate) fn options(&self) -> Options {
-        let line = &self.line;
-        let path = |name: &str| Some(line.bytes(name)).filter(|p| !p.is_empty()).map(PathBuf::from);
+        let line = &self.flags;
         let or = |n: i64, otherwise| if n > 0 { n as usize } else { otherwise };
         let defaults = Options::default();
         // For Go's client a timeout of 0 means that none is set.
-        let timeout = |name| match line.duration(name) {
+        let timeout = |given| match given {
             Duration::ZERO => GRPC_TIMEOUT,
             given => given,
         };
         Options {
-            dial_timeout: timeout("dial-timeout"),
-            keepalive_time: line.duration("keepalive-time"),
-            keepalive_timeout: timeout("keepalive-timeout"),
-            send_bytes_max: or(line.int("max-request-bytes"), defaults.send_bytes_max),
-            receive_bytes_max: or(line.int("max-recv-bytes"), defaults.receive_bytes_max),
-            wants_tls: !line.is("insecure-transport"),
-            ca_file: path("cacert"),
-            identity: path("cert").zip(path("key")),
-            skip_verify: line.is("insecure-skip-tls-verify"),
+            dial_timeout: timeout(line.dial_timeout),
+            keepalive_time: line.keepalive_time,
+            keepalive_timeout: timeout(line.keepalive_timeout),
+            send_bytes_max: or(line.max_request_bytes, defaults.send_bytes_max),
+            receive_bytes_max: or(line.max_recv_bytes, defaults.receive_bytes_max),
+            wants_tls: !line.insecure_transport,
+            ca_file: line.cacert.clone(),
+            identity: line.cert.clone().zip(line.key.clone()),
+            skip_verify: line.insecure_skip_tls_verify,
             // A forged DNS reply could name any host, so the certificate must be valid for the
             // domain itself.
-            server_name: Some(line.text("discovery-srv"))
-                .filter(|domain| !domain.is_empty() && !line.is("insecure-discovery"))
-                .map(str::to_owned),
+            server_name: Some(&line.discovery_srv)
+                .filter(|domain| !domain.is_empty() && !line.insecure_discovery)
+                .cloned(),
             login: self.login.clone(),
             uses_proxy_variables: true,
             ..Default::default()
@@ -182,7 +170,7 @@ impl Session {
         &self,
         work: impl Future<Output = Result<T, tonic::Status>>,
     ) -> Result<T, Failure> {
-        match tokio::time::timeout(self.line.duration("command-timeout"), work).await {
+        match tokio::time::timeout(self.flags.command_timeout, work).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(status)) => Err(status.into()),
             Err(_) => Err(Failure::error("context deadline exceeded")),
@@ -210,14 +198,14 @@ fn not_connected(error: ConnectError) -> Failure {
 
 /// Returns the endpoints from the records of `--discovery-srv`, else those of `--endpoints`,
 /// trimmed.
-async fn endpoints(line: &Line) -> Result<Vec<String>, Failure> {
-    let domain = line.text("discovery-srv");
+async fn endpoints(line: &Global) -> Result<Vec<String>, Failure> {
+    let domain = line.discovery_srv.as_str();
     let mut found = Vec::new();
     if !domain.is_empty() {
-        let asked = Dns::from_machine().endpoints(domain, line.text("discovery-srv-name")).await;
-        found = asked.map_err(Failure::error)?;
+        let asked = Dns::from_machine().endpoints(domain, line.discovery_srv_name.as_str()).await;
+        found = asked.map_err(|error| Failure::error(error.to_string()))?;
     }
-    if !line.is("insecure-discovery") {
+    if !line.insecure_discovery {
         found.retain(|endpoint| {
             let is_plain = endpoint.starts_with("http://");
             if is_plain {
@@ -228,20 +216,20 @@ async fn endpoints(line: &Line) -> Result<Vec<String>, Failure> {
     }
     if found.is_empty() {
         // etcdctl reads a line of CSV. Docker leaves the quotes of an `--env-file` in a variable.
-        let endpoint = |text: &str| text.trim().trim_matches('"').to_owned();
-        found = line.text("endpoints").split(',').map(endpoint).collect();
+        let endpoint = |text: &String| text.trim().trim_matches('"').to_owned();
+        found = line.endpoints.iter().map(endpoint).collect();
     }
     Ok(found)
 }
 
 /// Returns the login that the flags describe. A token takes precedence over a password. For a name
 /// without a password, the user is prompted.
-fn login(line: &Line) -> Result<Option<Login>, Failure> {
-    let token = line.text("auth-jwt-token");
+fn login(line: &Global) -> Result<Option<Login>, Failure> {
+    let token = line.auth_jwt_token.as_str();
     if !token.is_empty() {
         return Ok(Some(Login::Token(token.to_owned())));
     }
-    let (user, password) = (line.text("user"), line.text("password"));
+    let (user, password) = (line.user.as_str(), line.password.as_str());
     let (user, password) = match user.split_once(':') {
         _ if user.is_empty() => return Ok(None),
         _ if !password.is_empty() => (user, password.to_owned()),
@@ -249,48 +237,4 @@ fn login(line: &Line) -> Result<Option<Login>, Failure> {
         None => (user, password::read_password("Password: ").map_err(Failure::error)?),
     };
     Ok(Some(Login::Password { user: user.to_owned(), password }))
-}
-
-fn variable(flag: &str) -> String {
-    format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
-}
-
-/// Applies `ETCDCTL_` variables to the global flags. A variable whose flag is also set is refused,
-/// and an unknown one causes a warning.
-fn apply_environment(line: &mut Line) -> Result<(), Failure> {
-    let known_elsewhere: &[&str] = match line.command.name {
-        "watch" => &["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"],
-        _ => &[],
-    };
-    for (name, value) in std::env::vars_os() {
-        // Most variables belong to other programs, and may be any bytes.
-        let Some(name) = name.to_str().filter(|name| name.starts_with("ETCDCTL_")) else {
-            continue;
-        };
-        // Most scripts set it, and etcd up to 3.5 wants it or takes it without a word.
-        if name == "ETCDCTL_API" && value == "3" {
-            continue;
-        }
-        let Some(flag) = GLOBAL.iter().find(|f| variable(f.name) == name) else {
-            if !known_elsewhere.contains(&name) {
-                print_error(&format!(
-                    "{{\"level\":\"warn\",\"msg\":\"unrecognized environment variable\",\"environment-variable\":{:?}}}",
-                    format!("{name}={}", value.display())
-                ));
-            }
-            continue;
-        };
-        if line.given(flag.name) {
-            // etcdctl prints this as a log line, not as an error.
-            print_error(&format!(
-                "{{\"level\":\"fatal\",\"msg\":\"conflicting environment variable is shadowed by corresponding command-line flag (either unset environment variable or disable flag))\",\"environment-variable\":{name:?}}}"
-            ));
-            return Err(Failure::error(""));
-        }
-        if value.is_empty() {
-            continue;
-        }
-        line.set(flag, value)?;
-    }
-    Ok(())
 }

@@ -4,14 +4,15 @@
 mod uncached;
 
 use std::fs::{self, File};
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
 use aws_lc_rs::digest::{self, SHA256};
-use mainstay_cli::args::Line;
-use mainstay_cli::duration;
+use indicatif::ProgressDrawTarget;
+use mainstay_cli::etcdutl::{Restore, SnapshotFile};
+use mainstay_cli::{duration, progress};
 use mainstay_env_os::{OsDisk, lower_priority, yield_core};
 use mainstay_etcdutl::{self as etcdutl, Context};
 use mainstay_log::Settings;
@@ -28,8 +29,8 @@ use uncached::Uncached;
 const TRAILER: usize = 32;
 
 /// Writes a snapshot of one endpoint to a file.
-pub(crate) async fn save(session: &Session) -> Result<(), Failure> {
-    let [path] = session.line.args.as_slice() else {
+pub(crate) async fn save(session: &Session, line: &SnapshotFile) -> Result<(), Failure> {
+    let [path] = line.args.as_slice() else {
         return Err(Failure::bad_args("snapshot save expects one argument <filename>"));
     };
     let endpoints = session.endpoints();
@@ -45,10 +46,10 @@ pub(crate) async fn save(session: &Session) -> Result<(), Failure> {
     let mut part = path.clone().into_os_string();
     part.push(".part");
     let part = PathBuf::from(part);
-    let saved = match session.line.given("command-timeout") {
+    let saved = match session.has_command_timeout {
         false => receive(session, endpoint, &part).await,
         true => {
-            let timeout = session.line.duration("command-timeout");
+            let timeout = session.flags.command_timeout;
             let received = tokio::time::timeout(timeout, receive(session, endpoint, &part)).await;
             received.unwrap_or_else(|_| Err(invalid_snapshot("context deadline exceeded")))
         }
@@ -96,7 +97,7 @@ async fn receive(session: &Session, endpoint: &str, part: &Path) -> Result<Strin
     let mut sum = TrailingSum::new();
     let mut version = String::new();
     let mut received = 0;
-    let mut progress = Progress::new();
+    let progress = progress::bytes("receiving", 0, ProgressDrawTarget::stderr());
     while let Some(piece) = stream.message().await.map_err(|s| invalid_snapshot(status_text(&s)))? {
         if received == 0 {
             // Reserve the space now, so that a full disk is reported at once.
@@ -109,10 +110,11 @@ async fn receive(session: &Session, endpoint: &str, part: &Path) -> Result<Strin
         if !piece.version.is_empty() {
             version = piece.version;
         }
-        progress.update(received, piece.remaining_bytes);
+        progress.set_length(received.saturating_add(piece.remaining_bytes));
+        progress.set_position(received);
         yield_core();
     }
-    drop(progress);
+    progress.finish_and_clear();
     if received % 512 != TRAILER as u64 {
         return Err(invalid_snapshot(format!(
             "sha256 checksum not found [bytes: {received}]: the stream ended early; try again"
@@ -144,36 +146,6 @@ fn go_text(error: &io::Error) -> String {
     letters.next().map(|first| first.to_lowercase().chain(letters).collect()).unwrap_or_default()
 }
 
-/// Progress of the download, on a terminal only. Dropping it ends the line.
-struct Progress {
-    is_shown: bool,
-    shown: Option<u64>,
-}
-
-impl Progress {
-    fn new() -> Progress {
-        Progress { is_shown: io::stderr().is_terminal(), shown: None }
-    }
-
-    fn update(&mut self, received: u64, remaining: u64) {
-        let total = received.saturating_add(remaining);
-        let percent = (u128::from(received) * 100 / u128::from(total.max(1))) as u64;
-        if self.is_shown && self.shown.replace(percent) != Some(percent) {
-            let (received, total) = (format_bytes(received), format_bytes(total));
-            // Progress is optional, so errors are ignored.
-            let _ = write!(io::stderr(), "\r{received:>8} of {total} ({percent}%) ");
-        }
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if self.shown.is_some() {
-            eprintln!();
-        }
-    }
-}
-
 fn finish(part: &Path, path: &Path) -> Result<(), Failure> {
     fs::rename(part, path).map_err(|error| {
         let (part, path) = (part.display(), path.display());
@@ -188,31 +160,33 @@ fn finish(part: &Path, path: &Path) -> Result<(), Failure> {
 }
 
 /// Runs `snapshot status`, as 3.5 had it.
-pub(crate) fn status(line: &Line) -> Result<(), Failure> {
+pub(crate) fn status(session: &Session, line: &SnapshotFile) -> Result<(), Failure> {
     print_error("Deprecated: Use `etcdutl snapshot status` instead.\n");
-    run_etcdutl(line, etcdutl::snapshot::status)
+    run_etcdutl(|run| {
+        run.set_format(&session.flags.write_out)?;
+        etcdutl::snapshot::status(line, run)
+    })
 }
 
 /// Runs `snapshot restore`, as 3.5 had it.
-pub(crate) fn restore(line: &Line) -> Result<(), Failure> {
+pub(crate) fn restore(line: &Restore) -> Result<(), Failure> {
     print_error("Deprecated: Use `etcdutl snapshot restore` instead.\n");
-    run_etcdutl(line, etcdutl::snapshot::restore)
+    run_etcdutl(|run| etcdutl::snapshot::restore(line, run))
 }
 
 /// Runs `defrag --data-dir`, as 3.5 had it.
-pub(crate) fn defrag(line: &Line) -> Result<(), Failure> {
+pub(crate) fn defrag(data_dir: &Path) -> Result<(), Failure> {
     print_error("Deprecated: Use `etcdutl defrag` instead.\n");
-    run_etcdutl(line, etcdutl::defrag::run)
+    run_etcdutl(|run| etcdutl::defrag::run(data_dir, run))
 }
 
 /// Runs a command of etcdutl.
 fn run_etcdutl(
-    line: &Line,
-    command: fn(&Line, &mut Context<'_>) -> Result<(), etcdutl::Failure>,
+    command: impl FnOnce(&mut Context<'_>) -> Result<(), etcdutl::Failure>,
 ) -> Result<(), Failure> {
     let (mut out, mut log) = (io::stdout(), io::stderr());
     let mut run = Context::new(Arc::new(OsDisk::new()), &mut out, &mut log);
-    command(line, &mut run).map_err(|failure| {
+    command(&mut run).map_err(|failure| {
         let etcdutl::Failure { code, message, usage } = failure;
         Failure { code, message, usage }
     })

@@ -11,18 +11,18 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 
 use crate::error::{Failure, INVALID_INPUT, parse_int};
-use crate::flags::ETCDCTL;
 use crate::kv::{delete_request, lease_id, put_request, range_request};
 use crate::output::print_line;
 use crate::session::Session;
-use mainstay_cli::args::Line;
+use mainstay_cli::args;
+use mainstay_cli::etcdctl::{Command, Etcdctl, Txn};
 use mainstay_cli::quote::{quote, unquote};
 
-pub(crate) async fn run(session: &Session) -> Result<(), Failure> {
-    if !session.line.args.is_empty() {
+pub(crate) async fn run(session: &Session, line: &Txn) -> Result<(), Failure> {
+    if !line.surplus.args.is_empty() {
         return Err(Failure::bad_args("txn command does not accept argument"));
     }
-    let request = read(&mut Blocking(std::io::stdin().lock()), session.line.is("interactive"))?;
+    let request = read(&mut Blocking(std::io::stdin().lock()), line.interactive)?;
     let client = session.client().await?;
     let answer = client.kv().txn(request).await?.into_inner();
     session.printer.txn(&answer)
@@ -152,13 +152,13 @@ fn parse_op(line: &[u8]) -> Result<pb::RequestOp, Failure> {
     let words = words(line).filter(|w| w.len() >= 2).ok_or_else(|| {
         Failure::new(INVALID_INPUT, format!("invalid txn compare request: {text}"))
     })?;
-    let line = Line::read(ETCDCTL, &words).map_err(|_| invalid())?;
+    let line = args::parse::<Etcdctl>(&words).map_err(|_| invalid())?;
     // Standard input holds the transaction itself, so values cannot come from it.
     let no_input = &mut || Ok(Vec::new());
-    let request = match line.command.name {
-        "get" => Request::RequestRange(range_request(&line)?),
-        "put" => Request::RequestPut(put_request(&line, no_input)?),
-        "del" => Request::RequestDeleteRange(delete_request(&line)?),
+    let request = match line.command {
+        Command::Get(line) => Request::RequestRange(range_request(&line)?),
+        Command::Put(line) => Request::RequestPut(put_request(&line, no_input)?),
+        Command::Del(line) => Request::RequestDeleteRange(delete_request(&line)?),
         _ => return Err(invalid()),
     };
     Ok(pb::RequestOp { request: Some(request) })

@@ -15,13 +15,12 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::error::{BAD_ARGS, Failure, INTERRUPTED, INVALID_INPUT, status_text};
-use crate::flags::ETCDCTL;
 use crate::kv::prefix_end;
 use crate::output::{print_error, print_line};
 use crate::session::Session;
 use crate::txn::words;
-use mainstay_cli::args::Line;
 use mainstay_cli::quote::quote;
+use mainstay_cli::{args, etcdctl};
 
 /// Command for each event of a watch; empty for none.
 type Exec = Vec<OsString>;
@@ -41,12 +40,14 @@ enum InteractiveCommand {
 /// All watches of this run.
 #[derive(Default)]
 struct Watches {
+    /// Whether standard input may bring more watches.
+    is_interactive: bool,
     /// Watches without a reply yet. The server replies in the order of the requests.
     unconfirmed: VecDeque<Watch>,
     running: BTreeMap<i64, Watch>,
 }
 
-pub(crate) async fn run(session: &Session) -> Result<(), Failure> {
+pub(crate) async fn run(session: &Session, line: &etcdctl::Watch) -> Result<(), Failure> {
     // The sender stays in this function, so that without `-i` the channel remains open and empty.
     let (commands, mut queued) = mpsc::channel(16);
     let env = environment();
@@ -58,10 +59,10 @@ pub(crate) async fn run(session: &Session) -> Result<(), Failure> {
             quote(end.as_bytes())
         )));
     }
-    let interactive = session.line.is("interactive");
-    let first = if interactive { None } else { Some(create_request(&session.line, &env)?) };
+    let interactive = line.interactive;
+    let first = if interactive { None } else { Some(create_request(line, &env)?) };
     let client = session.client().await?;
-    let mut watches = Watches::default();
+    let mut watches = Watches { is_interactive: interactive, ..Watches::default() };
     if let Some((create, exec)) = first {
         let create = create.map_err(Failure::bad_args)?;
         watches.unconfirmed.push_back(Watch { create, exec });
@@ -133,10 +134,7 @@ async fn run_stream(
             Ok(None) => return Ok(None),
             Err(status) => return Ok(Some(status)),
         }
-        if watches.unconfirmed.is_empty()
-            && watches.running.is_empty()
-            && !session.line.is("interactive")
-        {
+        if watches.unconfirmed.is_empty() && watches.running.is_empty() && !watches.is_interactive {
             return Ok(None);
         }
     }
@@ -237,15 +235,15 @@ fn environment() -> Environment {
 /// Parses a watch line into its request and the command behind `--`. The inner error does not end
 /// `watch -i`.
 fn create_request(
-    line: &Line,
+    line: &etcdctl::Watch,
     env: &Environment,
 ) -> Result<(Result<pb::WatchCreateRequest, String>, Exec), Failure> {
-    let exec = match line.after_dashes.as_deref() {
-        Some([]) => {
+    let exec = match line.command.as_slice() {
+        [nothing] if nothing.is_empty() => {
             let message = "bad number of arguments (found separator --, but no commands)";
             return Err(Failure::bad_args(message));
         }
-        after => after.unwrap_or_default().to_vec(),
+        command => command.to_vec(),
     };
     let words = line.args.as_slice();
     let (key, end) = match (words, &env.0) {
@@ -260,7 +258,7 @@ fn create_request(
             (key.clone(), rest.first().filter(|_| rest.len() == 1).cloned())
         }
     };
-    let prefix = line.is("prefix");
+    let prefix = line.prefix;
     if prefix && end.is_some() {
         return Ok((Err("`range_end` and `--prefix` are mutually exclusive".to_owned()), exec));
     }
@@ -274,9 +272,9 @@ fn create_request(
     let create = pb::WatchCreateRequest {
         key,
         range_end,
-        start_revision: line.int("rev"),
-        progress_notify: line.is("progress-notify"),
-        prev_kv: line.is("prev-kv"),
+        start_revision: line.rev,
+        progress_notify: line.progress_notify,
+        prev_kv: line.prev_kv,
         ..Default::default()
     };
     Ok((Ok(create), exec))
@@ -318,7 +316,7 @@ fn interactive(
             Ok(Err(format!("Invalid command {text} (command type or key is not provided)")))
         }
         Some((first, rest)) if first == "watch" => {
-            let line = Line::read_as(ETCDCTL, "watch", rest)?;
+            let line = args::parse(rest)?;
             let (create, exec) = create_request(&line, env)?;
             Ok(match create {
                 Ok(create) => Ok(InteractiveCommand::Watch(Watch { create, exec })),

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use mainstay_backend::bolt::{Bucket, Reader};
-use mainstay_cli::args::Line;
+use mainstay_cli::etcdutl::{BboltGet, BboltKeys, DbFile};
 use mainstay_cli::quote::quote;
 
 use crate::data_dir::{arguments, must_exist_or, one_argument, to_failure};
@@ -17,8 +17,8 @@ use crate::{Context, Failure};
 pub(crate) use inspect::{page, pages, stats};
 
 /// Returns the path in the first argument, which must exist.
-fn file<'l>(line: &'l Line, run: &Context<'_>) -> Result<&'l Path, Failure> {
-    let path = Path::new(line.args.first().map_or("".as_ref(), OsString::as_os_str));
+fn file<'l>(args: &'l [OsString], run: &Context<'_>) -> Result<&'l Path, Failure> {
+    let path = Path::new(args.first().map_or("".as_ref(), OsString::as_os_str));
     must_exist_or(run, path, || {
         let file = quote(path.to_string_lossy().as_bytes());
         Failure::error(format!("source database file {file} doesn't exist"))
@@ -26,14 +26,14 @@ fn file<'l>(line: &'l Line, run: &Context<'_>) -> Result<&'l Path, Failure> {
     Ok(path)
 }
 
-fn open(line: &Line, run: &Context<'_>) -> Result<Reader, Failure> {
-    Reader::open(&*run.disk, file(line, run)?).map_err(to_failure)
+fn open(args: &[OsString], run: &Context<'_>) -> Result<Reader, Failure> {
+    Reader::open(&*run.disk, file(args, run)?).map_err(to_failure)
 }
 
 /// Command `check`: checks the whole tree.
-pub(crate) fn check(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    one_argument(line)?;
-    let problems = open(line, run)?.check().map_err(to_failure)?;
+pub(crate) fn check(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure> {
+    one_argument(&line.args)?;
+    let problems = open(&line.args, run)?.check().map_err(to_failure)?;
     for problem in &problems {
         run.print_line(&format!("page {}: {}", problem.page, problem.what));
     }
@@ -46,9 +46,9 @@ pub(crate) fn check(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
 }
 
 /// Command `info`: prints the page size and both metas.
-pub(crate) fn info(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    one_argument(line)?;
-    let pages = PageFile::open(run, file(line, run)?)?;
+pub(crate) fn info(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure> {
+    one_argument(&line.args)?;
+    let pages = PageFile::open(run, file(&line.args, run)?)?;
     run.print_line(&format!("Page Size: {}", pages.page_size));
     run.print_line(&format!("File Size: {} bytes", pages.len));
     for slot in 0..2 {
@@ -76,9 +76,9 @@ pub(crate) fn info(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
 }
 
 /// Command `buckets`: prints the names of the buckets.
-pub(crate) fn buckets(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    one_argument(line)?;
-    for name in open(line, run)?.buckets().map_err(to_failure)? {
+pub(crate) fn buckets(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure> {
+    one_argument(&line.args)?;
+    for name in open(&line.args, run)?.buckets().map_err(to_failure)? {
         run.print_line(&String::from_utf8_lossy(&name));
     }
     Ok(())
@@ -96,15 +96,15 @@ fn bucket(reader: &Reader, names: &[OsString]) -> Result<Bucket, Failure> {
 }
 
 /// Command `keys`: prints the keys of a bucket.
-pub(crate) fn keys(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn keys(line: &BboltKeys, run: &mut Context<'_>) -> Result<(), Failure> {
     if line.args.len() < 2 {
         return Err(Failure::error(format!(
             "requires at least 2 arg(s), only received {}",
             line.args.len()
         )));
     }
-    let form = KeyFormat::read(line.text("format"))?;
-    let reader = open(line, run)?;
+    let form = KeyFormat::read(line.format.as_str())?;
+    let reader = open(&line.args, run)?;
     let found = bucket(&reader, &line.args[1..])?;
     let mut cursor = found.cursor();
     let mut next = cursor.first().map_err(to_failure)?;
@@ -116,15 +116,15 @@ pub(crate) fn keys(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
 }
 
 /// Command `get`: prints one value.
-pub(crate) fn get(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn get(line: &BboltGet, run: &mut Context<'_>) -> Result<(), Failure> {
     let [_, buckets @ .., key] = line.args.as_slice() else {
         return Err(arguments(3, line.args.len()));
     };
     if buckets.is_empty() {
         return Err(Failure::error("bucket is required: bucket required"));
     }
-    let form = KeyFormat::read(line.text("format"))?;
-    let raw = match line.text("parse-format") {
+    let form = KeyFormat::read(line.format.as_str())?;
+    let raw = match line.parse_format.as_str() {
         "ascii-encoded" => key.as_bytes().to_vec(),
         "hex" => from_hex(key)?,
         other => return Err(to_failure(format!("parseBytes: unsupported format: {other}"))),
@@ -132,7 +132,7 @@ pub(crate) fn get(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
     if raw.is_empty() {
         return Err(Failure::error("key is required: key required"));
     }
-    let reader = open(line, run)?;
+    let reader = open(&line.args, run)?;
     let value = bucket(&reader, buckets)?.get(&raw).map_err(to_failure)?;
     let value = value.ok_or_else(|| {
         to_failure(format!(

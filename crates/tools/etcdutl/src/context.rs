@@ -6,13 +6,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use indicatif::ProgressDrawTarget;
 use mainstay_cli::json::Object;
 use mainstay_cli::quote::quote;
 use mainstay_env::{Clock as _, Disk};
 use mainstay_env_os::OsClock;
 
 use crate::error::{BAD_FEATURE, Failure};
-use crate::progress::{CountingDisk, Progress, SHOW_DELAY};
+use crate::progress::{CountingDisk, Progress, SHOW_DELAY, Terminal};
 
 /// Form of the output, from `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +30,8 @@ pub struct Context<'a> {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) clock: OsClock,
     pub(crate) format: OutputFormat,
+    /// How long to wait for a locked file. Zero means for ever.
+    pub(crate) lock_timeout: Duration,
     progress: Option<Arc<Progress>>,
     out: &'a mut dyn Write,
     log: &'a mut dyn Write,
@@ -39,16 +42,24 @@ impl<'a> Context<'a> {
     /// is a terminal, long work shows its progress.
     pub fn new(disk: Arc<dyn Disk>, out: &'a mut dyn Write, log: &'a mut dyn Write) -> Context<'a> {
         let (clock, form) = (OsClock::new(), OutputFormat::Simple);
-        let mut run = Context { disk, clock, format: form, progress: None, out, log };
+        let mut run = Context {
+            disk,
+            clock,
+            format: form,
+            lock_timeout: Duration::ZERO,
+            progress: None,
+            out,
+            log,
+        };
         if std::io::stderr().is_terminal() {
-            run.show_progress(Box::new(std::io::stderr()), SHOW_DELAY);
+            run.show_progress(Box::new(ProgressDrawTarget::stderr), SHOW_DELAY);
         }
         run
     }
 
-    /// Shows the progress of work that takes longer than `timeout` on `to`.
-    pub fn show_progress(&mut self, to: Box<dyn Write + Send>, timeout: Duration) {
-        let progress = Arc::new(Progress::new(to, timeout));
+    /// Shows the progress of work that takes longer than `delay` on the terminal that `to` returns.
+    pub fn show_progress(&mut self, to: Terminal, delay: Duration) {
+        let progress = Arc::new(Progress::new(to, delay));
         self.disk = Arc::new(CountingDisk(self.disk.clone(), progress.clone()));
         self.progress = Some(progress);
     }
@@ -76,7 +87,10 @@ impl<'a> Context<'a> {
     }
 
     /// Sets the form of the output.
-    pub(crate) fn set_format(&mut self, text: &str) -> Result<(), Failure> {
+    ///
+    /// # Errors
+    /// No form has this name.
+    pub fn set_format(&mut self, text: &str) -> Result<(), Failure> {
         self.format = match text {
             "fields" => OutputFormat::Fields,
             "json" => OutputFormat::Json,

@@ -1,6 +1,6 @@
 //! Paths in a data directory, and the file locks between servers and tools.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backend::bolt::{Bolt, ChecksumLocation, Options, Reader};
-use mainstay_cli::args::Line;
+use mainstay_cli::args::NoArguments;
+use mainstay_cli::etcdutl::Directories;
 use mainstay_cli::json::Object;
 use mainstay_cli::quote::quote;
 use mainstay_env::{Clock as _, File, LockKind, OpenMode};
@@ -35,8 +36,8 @@ pub(crate) struct DataDir {
 
 impl DataDir {
     /// Returns the paths for `--data-dir` and `--wal-dir`.
-    pub(crate) fn of(line: &Line) -> DataDir {
-        DataDir::at(Path::new(line.bytes("data-dir")), line.bytes("wal-dir"))
+    pub(crate) fn of(line: &Directories) -> DataDir {
+        DataDir::at(&line.data_dir, &line.wal_dir)
     }
 
     /// Returns the paths for a root, with the log in `wal` unless that is empty.
@@ -92,13 +93,9 @@ pub(crate) fn must_exist_or(
 
 /// Opens a db file and takes bbolt's lock, waiting for up to `--timeout`. The lock lasts until the
 /// result is dropped.
-pub(crate) fn lock_db(
-    run: &mut Context<'_>,
-    line: &Line,
-    path: &Path,
-) -> Result<Vec<Box<dyn File>>, Failure> {
+pub(crate) fn lock_db(run: &mut Context<'_>, path: &Path) -> Result<Vec<Box<dyn File>>, Failure> {
     must_exist(run, path)?;
-    let timeout = line.duration("timeout");
+    let timeout = run.lock_timeout;
     let began = run.clock.now();
     let mut has_warned = false;
     loop {
@@ -207,8 +204,8 @@ pub(crate) fn remove_checksums(run: &Context<'_>, db: &Path) -> Result<(), Failu
 }
 
 /// Returns the only argument of a command.
-pub(crate) fn one_argument(line: &Line) -> Result<&OsStr, Failure> {
-    match line.args.as_slice() {
+pub(crate) fn one_argument(args: &[OsString]) -> Result<&OsStr, Failure> {
+    match args {
         [one] => Ok(one),
         more => Err(arguments(1, more.len())),
     }
@@ -220,11 +217,10 @@ pub(crate) fn arguments(wanted: usize, given: usize) -> Failure {
 }
 
 /// Refuses arguments of a command that takes none.
-pub(crate) fn no_arguments(line: &Line) -> Result<(), Failure> {
+pub(crate) fn no_arguments(name: &str, line: &NoArguments) -> Result<(), Failure> {
     match line.args.first() {
         None => Ok(()),
         Some(first) => {
-            let name = line.command.name;
             let first = quote(first.as_bytes());
             Err(Failure::error(format!("unknown command {first} for \"etcdutl {name}\"")))
         }

@@ -1,14 +1,15 @@
 //! Command `defrag`: writes the db file again without its free pages.
 
+use std::path::Path;
+
 use mainstay_backend::bolt::{Options, Reader, write_compacted};
 use mainstay_backend::hash;
-use mainstay_cli::args::Line;
 use mainstay_cli::json::Object;
 use mainstay_types::format_bytes;
 
 use crate::data_dir::{
-    DataDir, copy_owner, folder_of, lock_db, no_arguments, open_db, open_member_db, path_error,
-    remove_checksums, to_failure,
+    DataDir, copy_owner, folder_of, lock_db, open_db, open_member_db, path_error, remove_checksums,
+    to_failure,
 };
 use crate::{Context, Failure};
 
@@ -16,18 +17,17 @@ use crate::{Context, Failure};
 const TEMPORARY_NAME: &str = "db.tmp.0";
 
 /// Defragments the db file of a data directory that no server has open.
-pub fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    no_arguments(line)?;
-    let dir = DataDir::of(line);
-    defragment(line, run, &dir).map_err(|failure| {
-        let dir = line.bytes("data-dir").display();
+pub fn run(data_dir: &Path, run: &mut Context<'_>) -> Result<(), Failure> {
+    let dir = DataDir::at(data_dir, "");
+    defragment(run, &dir).map_err(|failure| {
+        let dir = data_dir.display();
         let why = failure.message;
         Failure { message: format!("Failed to defragment etcd data[{dir}] ({why})"), ..failure }
     })
 }
 
-fn defragment(line: &Line, run: &mut Context<'_>, dir: &DataDir) -> Result<(), Failure> {
-    let _lock = lock_db(run, line, &dir.db)?;
+fn defragment(run: &mut Context<'_>, dir: &DataDir) -> Result<(), Failure> {
+    let _lock = lock_db(run, &dir.db)?;
     let before = open_member_db(run, &dir.db)?;
     let next = dir.db.with_file_name(TEMPORARY_NAME);
     if run.disk.metadata(&next).map_err(|e| path_error("stat", &next, &e))?.is_some() {

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use mainstay_backend::{Bucket, decode_revision, hash, meta};
-use mainstay_cli::args::Line;
+use mainstay_cli::etcdutl::{Db, IterateBucket, ScanKeys};
 use mainstay_cli::quote::quote;
 use mainstay_proto::{Message as _, authpb, leasepb, mvccpb};
 
@@ -27,20 +27,20 @@ fn db_path(run: &Context<'_>, argument: &OsStr) -> Result<PathBuf, Failure> {
     Ok(path)
 }
 
-fn arguments(line: &Line, wanted: usize) -> Result<&[OsString], Failure> {
-    if line.args.len() == wanted {
-        return Ok(&line.args);
+fn arguments(args: &[OsString], wanted: usize) -> Result<&[OsString], Failure> {
+    if args.len() == wanted {
+        return Ok(args);
     }
-    let given = line.args.join(" ".as_ref());
+    let given = args.join(" ".as_ref());
     let given = given.display();
     let plural = if wanted == 1 { "at least 1 argument" } else { "2 arguments" };
     Err(Failure::error(format!("Must provide {plural} (got [{given}])")))
 }
 
 /// Command `list-bucket`: prints the names of the buckets.
-pub(crate) fn list_bucket(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    let path = db_path(run, &arguments(line, 1)?[0])?;
-    let _lock = lock_db(run, line, &path)?;
+pub(crate) fn list_bucket(line: &Db, run: &mut Context<'_>) -> Result<(), Failure> {
+    let path = db_path(run, &arguments(&line.args, 1)?[0])?;
+    let _lock = lock_db(run, &path)?;
     for name in open_db(run, &path)?.buckets().map_err(to_failure)? {
         run.print_line(&String::from_utf8_lossy(&name));
     }
@@ -48,9 +48,9 @@ pub(crate) fn list_bucket(line: &Line, run: &mut Context<'_>) -> Result<(), Fail
 }
 
 /// Command `hash`: prints the hash of all rows.
-pub(crate) fn hash_all(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    let path = db_path(run, &arguments(line, 1)?[0])?;
-    let _lock = lock_db(run, line, &path)?;
+pub(crate) fn hash_all(line: &Db, run: &mut Context<'_>) -> Result<(), Failure> {
+    let path = db_path(run, &arguments(&line.args, 1)?[0])?;
+    let _lock = lock_db(run, &path)?;
     run.start_progress("reading every row", &path, 1);
     let hash = hash(&open_db(run, &path)?).map_err(to_failure)?;
     run.print_line(&format!("db path: {}\nHash: {hash}", path.display()));
@@ -58,16 +58,16 @@ pub(crate) fn hash_all(line: &Line, run: &mut Context<'_>) -> Result<(), Failure
 }
 
 /// Command `iterate-bucket`: prints a bucket from the last row to the first.
-pub(crate) fn iterate_bucket(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    let [argument, bucket] = arguments(line, 2)? else { return Err(Failure::error("")) };
+pub(crate) fn iterate_bucket(line: &IterateBucket, run: &mut Context<'_>) -> Result<(), Failure> {
+    let [argument, bucket] = arguments(&line.args, 2)? else { return Err(Failure::error("")) };
     let path = db_path(run, argument)?;
-    let _lock = lock_db(run, line, &path)?;
+    let _lock = lock_db(run, &path)?;
     let reader = open_db(run, &path)?;
     let found = reader.bucket(bucket.as_bytes()).map_err(to_failure)?;
     // The names of etcd's buckets are text.
     let bucket = &*bucket.to_string_lossy();
     let found = found.ok_or_else(|| to_failure(format!("got nil bucket for {bucket}")))?;
-    let (decode, limit) = (line.is("decode"), line.uint("limit"));
+    let (decode, limit) = (line.decode, line.limit);
     let mut cursor = found.cursor();
     let mut next = cursor.last().map_err(to_failure)?;
     let mut shown = 0;
@@ -155,11 +155,11 @@ fn key_row(key: &[u8], value: &[u8]) -> Option<String> {
 }
 
 /// Command `scan-keys`: reads every leaf page of the file, also those that no tree reaches.
-pub(crate) fn scan_keys(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    let [argument, start] = arguments(line, 2)? else { return Err(Failure::error("")) };
+pub(crate) fn scan_keys(line: &ScanKeys, run: &mut Context<'_>) -> Result<(), Failure> {
+    let [argument, start] = arguments(&line.args, 2)? else { return Err(Failure::error("")) };
     let path = db_path(run, argument)?;
     let start =
-        mainstay_cli::number::parse_int(&start.to_string_lossy(), 10).map_err(Failure::error)?;
+        mainstay_cli::number::parse_int(&start.to_string_lossy(), 10).map_err(to_failure)?;
     let pages = PageFile::open(run, &path)?;
     if pages.valid_metas().is_empty() {
         run.print_error("Neither meta page can be used; page size 4096 is tried. Continuing...");

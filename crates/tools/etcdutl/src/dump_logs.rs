@@ -6,7 +6,7 @@ mod raw;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use mainstay_cli::args::Line;
+use mainstay_cli::etcdutl::DumpLogs;
 use mainstay_cli::json::{Json, Object};
 use mainstay_cli::quote::quote;
 use mainstay_proto::{Message as _, raftpb};
@@ -35,36 +35,34 @@ const REQUEST_KINDS: &[(&str, u64)] = &[
 const CHANGE_PASSWORD: &str = "auth_user_change_password:<";
 
 /// Prints the entries of a log.
-pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn run(line: &DumpLogs, run: &mut Context<'_>) -> Result<(), Failure> {
     let [root] = line.args.as_slice() else {
         let args = line.args.join(" ".as_ref());
         let args = args.display();
         return Err(Failure::error(format!("Must provide data-dir argument (got [{args}])")));
     };
-    let dir = DataDir::at(Path::new(root), line.bytes("wal-dir"));
-    let from_index = line.given("start-index");
-    if !line.text("start-snap").is_empty() && line.uint("start-index") != 0 {
+    let dir = DataDir::at(Path::new(root), &line.wal_dir);
+    let from_index = line.start_index.is_some();
+    if line.start_snap.as_ref().is_some_and(|name| !name.is_empty()) && line.start_index > Some(0) {
         return Err(Failure::error("start-snap and start-index flags cannot be used together."));
     }
-    if line.is("raw") {
-        let others = ["start-snap", "entry-type", "stream-decoder"];
-        if others.iter().any(|name| line.given(name)) {
+    if line.raw {
+        if line.start_snap.is_some() || line.entry_type.is_some() || line.stream_decoder.is_some() {
             return Err(Failure::error(
                 "Flags --entry-type, --stream-decoder, --start-snap not supported in the RAW mode.",
             ));
         }
-        return raw::run(run, &dir.wal, from_index.then(|| line.uint("start-index")));
+        return raw::run(run, &dir.wal, line.start_index);
     }
-    let behind = match from_index {
-        true => {
-            let first = line.uint("start-index");
+    let behind = match line.start_index {
+        Some(first) => {
             run.print_line(&format!("Start dumping log entries from index {first}."));
             first.saturating_sub(1)
         }
-        false => start_snapshot(line, run, &dir)?,
+        None => start_snapshot(line, run, &dir)?,
     };
     let content = wal_scan::read_log(run, &dir.wal, behind)?;
-    let end = line.uint("end-index");
+    let end = line.end_index.unwrap_or(u64::MAX);
     print_heading(run, &content);
     let entries: Vec<&raftpb::Entry> =
         content.entries.iter().filter(|entry| entry.index.unwrap_or(0) < end).collect();
@@ -102,8 +100,8 @@ fn check_complete(
 }
 
 /// Prints the snapshot that precedes the entries, and returns its index.
-fn start_snapshot(line: &Line, run: &mut Context<'_>, dir: &DataDir) -> Result<u64, Failure> {
-    let named = line.text("start-snap");
+fn start_snapshot(line: &DumpLogs, run: &mut Context<'_>, dir: &DataDir) -> Result<u64, Failure> {
+    let named = line.start_snap.as_deref().unwrap_or_default();
     let snapshot = match named.is_empty() {
         true => newest_snapshot(run, dir)?,
         false => {
@@ -179,10 +177,11 @@ fn print_heading(run: &mut Context<'_>, content: &LogContent) {
     ));
 }
 
-fn list(line: &Line, run: &mut Context<'_>, entries: &[&raftpb::Entry]) -> Result<(), Failure> {
-    let types = line.text("entry-type");
+fn list(line: &DumpLogs, run: &mut Context<'_>, entries: &[&raftpb::Entry]) -> Result<(), Failure> {
+    let types = line.entry_type.as_deref().unwrap_or("Normal,ConfigChange");
     let wanted = EntryFilter::read(types, run);
-    let command = Some(line.bytes("stream-decoder")).filter(|command| !command.is_empty());
+    let command =
+        line.stream_decoder.as_deref().map(Path::as_os_str).filter(|path| !path.is_empty());
     let mut decoder = command.map(Decoder::start).transpose()?;
     let more = if decoder.is_some() { "\tdecoder_status\tdecoded_data" } else { "" };
     run.print_line(&format!("term\t     index\ttype\tdata{more}"));

@@ -7,7 +7,7 @@ use std::path::Path;
 use bytes::Bytes;
 use mainstay_backend::bolt::Reader;
 use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
-use mainstay_cli::args::Line;
+use mainstay_cli::etcdutl;
 use mainstay_cli::json::Object;
 use mainstay_cli::table::table;
 use mainstay_types::Revision;
@@ -25,12 +25,12 @@ pub(crate) struct HashKv {
 }
 
 /// Prints the hash of a file's history.
-pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    let path = Path::new(one_argument(line)?);
+pub(crate) fn run(line: &etcdutl::HashKv, run: &mut Context<'_>) -> Result<(), Failure> {
+    let path = Path::new(one_argument(&line.args)?);
     run.refuse_protobuf()?;
-    let _lock = lock_db(run, line, path)?;
+    let _lock = lock_db(run, path)?;
     run.start_progress("reading every revision", path, 2);
-    let answer = of(&open_member_db(run, path)?, line.int("rev"))?;
+    let answer = of(&open_member_db(run, path)?, line.rev)?;
     let cells =
         [answer.hash.to_string(), answer.revision.to_string(), answer.compacted.to_string()];
     match run.format {

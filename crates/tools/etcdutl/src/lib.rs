@@ -8,7 +8,6 @@ pub mod defrag;
 mod dump_db;
 mod dump_logs;
 mod error;
-mod flags;
 mod hashkv;
 mod migrate;
 mod page_file;
@@ -23,55 +22,83 @@ mod version;
 mod wal_scan;
 
 use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
 
 pub use context::Context;
 pub use error::Failure;
 
-use flags::ETCDUTL;
-use mainstay_cli::args::Line;
-use mainstay_cli::completion;
+use clap::{Args as _, CommandFactory as _};
+use mainstay_cli::args::{self, NoCommand};
+use mainstay_cli::etcdutl::{Bbolt, Check, Command, DumpDb, DumpLogs, Etcdutl, Snapshot};
 
 /// Parses a command line and runs the command. `called` is the name by which the program was
 /// called.
 pub fn run(called: &OsStr, args: &[OsString], run: &mut Context<'_>) -> Result<(), Failure> {
-    let args = flags::with_program_command(called, args);
-    let line = Line::read(ETCDUTL, &args)?;
-    if line.help || ETCDUTL.is_group(line.command) {
-        let command = Some(line.command).filter(|c| c.name != "help");
-        run.print_line(ETCDUTL.help(command).trim_end());
-        return Ok(());
-    }
-    run.set_format(line.text("write-out"))?;
-    match line.command.name {
-        "help" => run.print_line(ETCDUTL.help_for(&line.args).trim_end()),
-        "options" => run.print_line(ETCDUTL.options().trim_end()),
-        "version" => version::print_version(run),
-        "defrag" => defrag::run(&line, run)?,
-        "hashkv" => hashkv::run(&line, run)?,
-        "migrate" => migrate::run(&line, run)?,
-        "verify" => verify::run(&line, run)?,
-        "check v2store" => v2store::run(&line, run)?,
-        "recover" => recover::run(&line, run)?,
-        "repair" => repair::run(&line, run)?,
-        "dump-db list-bucket" => dump_db::list_bucket(&line, run)?,
-        "dump-db iterate-bucket" => dump_db::iterate_bucket(&line, run)?,
-        "dump-db scan-keys" => dump_db::scan_keys(&line, run)?,
-        "dump-db hash" => dump_db::hash_all(&line, run)?,
-        "bbolt check" => bbolt::check(&line, run)?,
-        "bbolt info" => bbolt::info(&line, run)?,
-        "bbolt buckets" => bbolt::buckets(&line, run)?,
-        "bbolt keys" => bbolt::keys(&line, run)?,
-        "bbolt get" => bbolt::get(&line, run)?,
-        "bbolt pages" => bbolt::pages(&line, run)?,
-        "bbolt page" => bbolt::page(&line, run)?,
-        "bbolt stats" => bbolt::stats(&line, run)?,
-        "dump-logs" => dump_logs::run(&line, run)?,
-        "snapshot status" => snapshot::status(&line, run)?,
-        "snapshot restore" => snapshot::restore(&line, run)?,
-        other => match completion::script(ETCDUTL, other) {
-            Some(script) => run.print_line(script.trim_end()),
-            None => return Err(Failure::error(format!("{other} is not a command that runs"))),
-        },
+    let line: Etcdutl = match args::parse(&with_program_command(called, args)) {
+        Ok(line) => line,
+        Err(NoCommand::Usage(error)) => return Err(error.into()),
+        Err(NoCommand::Help(help)) => {
+            run.print_line(help.trim_end());
+            return Ok(());
+        }
+    };
+    run.set_format(&line.write_out)?;
+    run.lock_timeout = line.timeout;
+    match &line.command {
+        Command::Options => run.print_line(args::global_options::<Etcdutl>().trim_end()),
+        Command::Completion(shell) => run.print_line(shell.script(Etcdutl::command()).trim_end()),
+        Command::Version => version::print_version(run),
+        Command::Defrag(line) => {
+            data_dir::no_arguments("defrag", &line.surplus)?;
+            defrag::run(&line.data_dir, run)?;
+        }
+        Command::Hashkv(line) => hashkv::run(line, run)?,
+        Command::Migrate(line) => migrate::run(line, run)?,
+        Command::Verify(line) => verify::run(line, run)?,
+        Command::Check(Check::V2store(line)) => v2store::run(line, run)?,
+        Command::Recover(line) => recover::run(line, run)?,
+        Command::Repair(line) => repair::run(line, run)?,
+        Command::DumpDb(DumpDb::ListBucket(line)) => dump_db::list_bucket(line, run)?,
+        Command::DumpDb(DumpDb::IterateBucket(line)) => dump_db::iterate_bucket(line, run)?,
+        Command::DumpDb(DumpDb::ScanKeys(line)) => dump_db::scan_keys(line, run)?,
+        Command::DumpDb(DumpDb::Hash(line)) => dump_db::hash_all(line, run)?,
+        Command::Bbolt(Bbolt::Check(line)) => bbolt::check(line, run)?,
+        Command::Bbolt(Bbolt::Info(line)) => bbolt::info(line, run)?,
+        Command::Bbolt(Bbolt::Buckets(line)) => bbolt::buckets(line, run)?,
+        Command::Bbolt(Bbolt::Keys(line)) => bbolt::keys(line, run)?,
+        Command::Bbolt(Bbolt::Get(line)) => bbolt::get(line, run)?,
+        Command::Bbolt(Bbolt::Pages(line)) => bbolt::pages(line, run)?,
+        Command::Bbolt(Bbolt::Page(line)) => bbolt::page(line, run)?,
+        Command::Bbolt(Bbolt::Stats(line)) => bbolt::stats(line, run)?,
+        Command::DumpLogs(line) => dump_logs::run(line, run)?,
+        Command::Snapshot(Snapshot::Status(line)) => snapshot::status(line, run)?,
+        Command::Snapshot(Snapshot::Restore(line)) => snapshot::restore(line, run)?,
     }
     Ok(())
+}
+
+/// Returns the arguments with the command that the program's name selects. The single dashes of
+/// `etcd-dump-logs` are doubled.
+fn with_program_command(called: &OsStr, args: &[OsString]) -> Vec<OsString> {
+    let name = Path::new(called).file_name().and_then(OsStr::to_str);
+    let mut all: Vec<OsString> = match name {
+        Some("etcd-dump-logs") => vec!["dump-logs".into()],
+        Some("etcd-dump-db") => vec!["dump-db".into()],
+        _ => Vec::new(),
+    };
+    all.extend_from_slice(args);
+    if all.first().is_some_and(|first| first == "dump-logs") {
+        let command = DumpLogs::augment_args(clap::Command::new("dump-logs"));
+        for arg in &mut all[1..] {
+            let bare = arg.as_bytes().strip_prefix(b"-").filter(|bare| !bare.starts_with(b"-"));
+            let name = bare.and_then(|bare| bare.split(|byte| *byte == b'=').next());
+            let is = |known: &str| name == Some(known.as_bytes());
+            if is("help") || command.get_arguments().filter_map(clap::Arg::get_long).any(is) {
+                let one_dash = std::mem::replace(arg, "-".into());
+                arg.push(one_dash);
+            }
+        }
+    }
+    all
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mainstay_backend::bolt::{Reader, WriteBatch};
 use mainstay_backend::{Bucket, meta};
-use mainstay_cli::args::Line;
+use mainstay_cli::etcdutl::Migrate;
 use mainstay_cli::json::Object;
 use mainstay_cli::quote::quote;
 use mainstay_proto::{Message as _, etcdserverpb};
@@ -20,11 +20,11 @@ const V3_5: Version = Version::major_minor(3, 5);
 const V3_6: Version = Version::major_minor(3, 6);
 
 /// Changes the storage version.
-pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    no_arguments(line)?;
-    let target = target_version(line.text("target-version"))?;
-    let dir = DataDir::of(line);
-    let lock = lock_db(run, line, &dir.db)?;
+pub(crate) fn run(line: &Migrate, run: &mut Context<'_>) -> Result<(), Failure> {
+    no_arguments("migrate", &line.surplus)?;
+    let target = target_version(line.target_version.as_str())?;
+    let dir = DataDir::at(&line.data_dir, "");
+    let lock = lock_db(run, &dir.db)?;
     let reader = open_db(run, &dir.db)?;
     let current = detect(&reader).inspect_err(|_| {
         run.error(
@@ -47,7 +47,7 @@ pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
         .and_then(|steps| may_go_down(current, target, needed).map(|()| steps));
     let steps = match migration {
         Ok(steps) => steps,
-        Err(failure) if line.is("force") => {
+        Err(failure) if line.force => {
             let fields = Object::default().text("error", &failure.message);
             run.info("normal migrate failed, trying with force", fields);
             vec![target]

@@ -3,96 +3,72 @@
 //! [`CountingDisk`] counts the bytes that a command reads, and a line shows their share of the
 //! expected total. So the commands need no code for it.
 
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use indicatif::{ProgressBar, ProgressDrawTarget};
 use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode};
-use mainstay_types::format_bytes;
 
 /// Work that takes less time shows no progress.
 pub(crate) const SHOW_DELAY: Duration = Duration::from_millis(500);
 
-/// Counter of read bytes, and the progress line.
+/// Opens the terminal for one progress bar.
+pub(crate) type Terminal = Box<dyn Fn() -> ProgressDrawTarget + Send + Sync>;
+
+/// Counter of read bytes, and the progress bar.
 pub(crate) struct Progress {
-    read: AtomicU64,
-    line: Mutex<Line>,
+    terminal: Terminal,
+    show_delay: Duration,
+    work: Mutex<Work>,
 }
 
-/// Progress line of the current work.
-struct Line {
-    to: Box<dyn Write + Send>,
-    show_delay: Duration,
+/// The work that a command is doing now.
+struct Work {
     what: &'static str,
+    read: u64,
     /// Number of bytes that will be read.
     total: u64,
-    begun: Instant,
-    /// Last printed percentage; `None` before the first.
-    percent: Option<u64>,
+    /// Time of the start, or of the last other output.
+    silent_since: Instant,
+    bar: Option<ProgressBar>,
+}
+
+impl Work {
+    fn new(what: &'static str, total: u64) -> Work {
+        Work { what, read: 0, total, silent_since: Instant::now(), bar: None }
+    }
 }
 
 impl Progress {
-    pub(crate) fn new(to: Box<dyn Write + Send>, timeout: Duration) -> Progress {
-        let (begun, what, total, percent) = (Instant::now(), "", 0, None);
-        let line = Mutex::new(Line { to, show_delay: timeout, what, total, begun, percent });
-        Progress { read: AtomicU64::new(0), line }
+    pub(crate) fn new(terminal: Terminal, show_delay: Duration) -> Progress {
+        Progress { terminal, show_delay, work: Mutex::new(Work::new("", 0)) }
     }
 
-    fn line(&self) -> MutexGuard<'_, Line> {
+    fn work(&self) -> MutexGuard<'_, Work> {
         // After a panic the line may be incomplete, which is harmless.
-        self.line.lock().unwrap_or_else(PoisonError::into_inner)
+        self.work.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts the line for work that reads about `total` bytes.
+    /// Starts work that reads about `total` bytes.
     pub(crate) fn begin(&self, what: &'static str, total: u64) {
-        let mut line = self.line();
-        line.end();
-        (line.what, line.total, line.begun) = (what, total, Instant::now());
-        self.read.store(0, Ordering::Relaxed);
+        *self.work() = Work::new(what, total);
     }
 
-    /// Ends the line before other output.
+    /// Clears the line before other output.
     pub(crate) fn end_line(&self) {
-        self.line().end();
+        let mut work = self.work();
+        (work.bar, work.silent_since) = (None, Instant::now());
     }
 
     fn count(&self, bytes: usize) {
-        let read = self.read.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
-        self.line().print(read);
-    }
-}
-
-impl Line {
-    fn print(&mut self, read: u64) {
-        if self.total == 0 {
-            return;
+        let work = &mut *self.work();
+        work.read = work.read.saturating_add(bytes as u64).min(work.total);
+        if work.total > 0 && work.silent_since.elapsed() >= self.show_delay {
+            let show = || mainstay_cli::progress::bytes(work.what, work.total, (self.terminal)());
+            work.bar.get_or_insert_with(show).set_position(work.read);
         }
-        let read = read.min(self.total);
-        let percent = (u128::from(read) * 100 / u128::from(self.total)) as u64;
-        if self.percent == Some(percent) || self.begun.elapsed() < self.show_delay {
-            return;
-        }
-        self.percent = Some(percent);
-        let (read, total) = (format_bytes(read), format_bytes(self.total));
-        // Progress is optional, so errors are ignored.
-        let _ = write!(self.to, "\r{}: {read:>7} of {total} ({percent}%) ", self.what);
-        let _ = self.to.flush();
-    }
-
-    /// Ends the line if one is shown.
-    fn end(&mut self) {
-        if self.percent.take().is_some() {
-            // Progress is optional, so errors are ignored.
-            let _ = writeln!(self.to);
-        }
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        self.end_line();
     }
 }
 

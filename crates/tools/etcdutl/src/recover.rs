@@ -16,7 +16,7 @@ mod report;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use mainstay_cli::args::Line;
+use mainstay_cli::etcdutl::Recover;
 use mainstay_raft::{ConfChangeKind, ConfChangeV2, ConfState, Entry, HardState};
 use mainstay_types::{ClusterId, MemberId};
 use mainstay_wal::{SnapshotMark, snap};
@@ -84,20 +84,20 @@ impl Survivor {
 }
 
 /// Compares the directories and, with `--apply`, makes a new one.
-pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn run(line: &Recover, run: &mut Context<'_>) -> Result<(), Failure> {
     if line.args.is_empty() {
         return Err(Failure::bad_args("recover needs the data directories of the survivors"));
     }
     run.refuse_protobuf()?;
-    let to = line.bytes("to");
-    if line.is("apply") && to.is_empty() {
+    let to = line.to.as_os_str();
+    if line.apply && to.is_empty() {
         return Err(Failure::bad_args("--apply needs --to, the directory to make"));
     }
     let mut locks = Vec::new();
     let mut survivors = Vec::new();
     for root in &line.args {
         let dir = DataDir::at(Path::new(root), "");
-        locks.extend(lock_db(run, line, &dir.db)?);
+        locks.extend(lock_db(run, &dir.db)?);
         locks.extend(lock_wal(run, &dir.wal)?);
         survivors.push(read(run, Path::new(root), &dir)?);
     }
@@ -115,7 +115,7 @@ pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
     }
     let mut conclusions = report::Conclusions::of(best, &survivors, &voters);
     conclusions.print(run);
-    let made = match line.is("apply") {
+    let made = match line.apply {
         false => {
             Err(Failure::error("nothing was changed (--to DIR --apply makes the new cluster)"))
         }

@@ -20,7 +20,7 @@ mod wal;
 
 use std::path::PathBuf;
 
-use mainstay_cli::args::Line;
+use mainstay_cli::etcdutl;
 use mainstay_types::Version;
 use mainstay_wal::snap::SnapName;
 use mainstay_wal::{SnapshotMark, WalError, snap, valid_snapshots};
@@ -85,19 +85,19 @@ impl Step {
 }
 
 /// Checks a data directory and, with `--apply`, repairs it.
-pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    no_arguments(line)?;
+pub(crate) fn run(line: &etcdutl::Repair, run: &mut Context<'_>) -> Result<(), Failure> {
+    no_arguments("repair", &line.directories.surplus)?;
     run.refuse_protobuf()?;
-    let dir = DataDir::of(line);
-    let apply = line.is("apply");
+    let dir = DataDir::of(&line.directories);
+    let apply = line.apply;
     let disk = run.disk.clone();
     let is_there = |path: &PathBuf| disk.metadata(path).map(|found| found.is_some());
     if !is_there(&dir.snap).map_err(to_failure)? && !is_there(&dir.wal).map_err(to_failure)? {
-        let root = line.bytes("data-dir").display();
+        let root = line.directories.data_dir.display();
         return Err(Failure::error(format!("{root}: no data directory (no member/snap, no log)")));
     }
     let _db = match is_there(&dir.db).map_err(to_failure)? {
-        true => Some(lock_db(run, line, &dir.db)?),
+        true => Some(lock_db(run, &dir.db)?),
         false => None,
     };
     let wals = match is_there(&dir.wal).map_err(to_failure)? {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use mainstay_backup::{
     BackupError, Event, InitialMembers, Restore, Restored, SnapshotStatus, target_version,
 };
-use mainstay_cli::args::Line;
+use mainstay_cli::etcdutl::{self, SnapshotFile};
 use mainstay_cli::json::{Json, Object};
 use mainstay_cli::table::table;
 use mainstay_types::{Version, format_bytes};
@@ -21,7 +21,7 @@ use crate::{Context, Failure};
 ///
 /// # Errors
 /// The file cannot be read or is damaged, or the form of output is not supported.
-pub fn status(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
+pub fn status(line: &SnapshotFile, run: &mut Context<'_>) -> Result<(), Failure> {
     let [file] = line.args.as_slice() else {
         return Err(Failure::bad_args("snapshot status requires exactly one argument"));
     };
@@ -40,7 +40,6 @@ pub fn status(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
             return Err(Failure::error(error.to_string()));
         }
     }
-    run.set_format(line.text("write-out"))?;
     run.refuse_protobuf()?;
     run.start_progress("checking every page and counting every key", path, 2);
     let wrong = |error: BackupError| Failure::error(error.to_string());
@@ -95,13 +94,13 @@ fn print_status(status: &SnapshotStatus, run: &mut Context<'_>) {
 ///
 /// # Errors
 /// The flags contradict each other, a directory exists already, or the file is damaged.
-pub fn restore(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
+pub fn restore(line: &etcdutl::Restore, run: &mut Context<'_>) -> Result<(), Failure> {
     let asked = RestoreFlags::read(line)?;
     let initial_members = peers::initial_members(
-        line.text("name"),
-        line.text("initial-advertise-peer-urls"),
-        line.text("initial-cluster"),
-        line.text("initial-cluster-token"),
+        line.name.as_str(),
+        line.initial_advertise_peer_urls.as_str(),
+        line.initial_cluster.as_str(),
+        line.initial_cluster_token.as_str(),
     )
     .map_err(Failure::error)?;
     let wanted = Restore {
@@ -109,7 +108,7 @@ pub fn restore(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
         data_dir: &asked.data_dir,
         wal_dir: Some(&asked.wal_dir),
         initial_members: &initial_members,
-        skip_hash_check: line.is("skip-hash-check"),
+        skip_hash_check: line.skip_hash_check,
         bump_revision: asked.bump_revision,
         target_version: asked.target,
         wal: WalOptions::default(),
@@ -135,28 +134,27 @@ struct RestoreFlags {
 }
 
 impl RestoreFlags {
-    fn read(line: &Line) -> Result<RestoreFlags, Failure> {
-        let [file] = line.args.as_slice() else {
+    fn read(line: &etcdutl::Restore) -> Result<RestoreFlags, Failure> {
+        let [file] = line.file.args.as_slice() else {
             return Err(Failure::bad_args("snapshot restore requires exactly one argument"));
         };
-        let bump_revision = line.uint("bump-revision");
-        if (bump_revision > 0) != line.is("mark-compacted") {
+        let bump_revision = line.bump_revision;
+        if (bump_revision > 0) != line.mark_compacted {
             return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
         }
-        let target = match line.text("target-version") {
+        let target = match line.target_version.as_str() {
             "" => None,
             text => {
                 let target = target_version(text);
                 Some(target.map_err(|error| Failure::bad_args(error.to_string()))?)
             }
         };
-        let given =
-            |name| Some(line.bytes(name)).filter(|path| !path.is_empty()).map(PathBuf::from);
-        let usual = || PathBuf::from(format!("{}.etcd", line.text("name")));
-        let data_dir = given("data-dir").unwrap_or_else(usual);
-        let wal_dir = given("wal-dir").unwrap_or_else(|| data_dir.join("member").join("wal"));
+        let given = |path: &PathBuf| Some(path.clone()).filter(|path| path != Path::new(""));
+        let usual = || PathBuf::from(format!("{}.etcd", line.name));
+        let data_dir = given(&line.data_dir).unwrap_or_else(usual);
+        let wal_dir = given(&line.wal_dir).unwrap_or_else(|| data_dir.join("member").join("wal"));
         let file = PathBuf::from(file);
-        let memory_map_size = line.uint("initial-memory-map-size");
+        let memory_map_size = line.initial_memory_map_size;
         Ok(RestoreFlags { file, data_dir, wal_dir, bump_revision, target, memory_map_size })
     }
 

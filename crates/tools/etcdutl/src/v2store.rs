@@ -1,7 +1,7 @@
 //! Command `check v2store`: searches for keys of etcd's v2 API, with which 3.6 and later refuse to
 //! start.
 
-use mainstay_cli::args::Line;
+use mainstay_cli::etcdutl::Directories;
 use mainstay_membership::V2Snapshot;
 use mainstay_proto::{Message as _, etcdserverpb};
 use mainstay_raft::{Entry, EntryKind};
@@ -18,8 +18,8 @@ const MEMBERSHIP: &str = "/0";
 const V2: u64 = 2;
 
 /// Reports whether the newest snapshot, or the log behind it, has v2 keys.
-pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    no_arguments(line)?;
+pub(crate) fn run(line: &Directories, run: &mut Context<'_>) -> Result<(), Failure> {
+    no_arguments("check v2store", &line.surplus)?;
     let dir = DataDir::of(line);
     // Report missing files first, as etcd does.
     run.disk.list(&dir.wal).map_err(|e| crate::data_dir::path_error("open", &dir.wal, &e))?;

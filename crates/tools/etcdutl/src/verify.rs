@@ -2,7 +2,7 @@
 
 use mainstay_backend::bolt::Reader;
 use mainstay_backend::{Bucket, meta};
-use mainstay_cli::args::Line;
+use mainstay_cli::etcdutl::Directories;
 use mainstay_cli::json::Object;
 use mainstay_raft::HardState;
 use mainstay_types::Index;
@@ -12,15 +12,15 @@ use crate::data_dir::{DataDir, lock_db, no_arguments, open_member_db, to_failure
 use crate::{Context, Failure};
 
 /// Checks a data directory that no server has open.
-pub(crate) fn run(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    no_arguments(line)?;
+pub(crate) fn run(line: &Directories, run: &mut Context<'_>) -> Result<(), Failure> {
+    no_arguments("verify", &line.surplus)?;
     let dir = DataDir::of(line);
-    let at = || Object::default().text("data-dir", &line.bytes("data-dir").to_string_lossy());
+    let at = || Object::default().text("data-dir", &line.data_dir.to_string_lossy());
     if run.disk.metadata(&dir.db).map_err(to_failure)?.is_none() {
         run.info("verification skipped due to non exist db file", Object::default());
         return Ok(());
     }
-    let _lock = lock_db(run, line, &dir.db)?;
+    let _lock = lock_db(run, &dir.db)?;
     run.info("verification of persisted state", at());
     match check(run, &dir) {
         Ok(()) => {

@@ -36,7 +36,9 @@ impl Proxy {
         let (parts, body) = request.into_parts();
         let method = match route(parts.uri.path()) {
             Ok(method) => method,
-            Err(text) => return refuse(&Status::unimplemented(text).into(), None),
+            Err(unknown) => {
+                return refuse(&Status::unimplemented(unknown.to_string()).into(), None);
+            }
         };
         let mut call_metrics = self.metrics.begin(method);
         let mut headers = parts.headers;

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::io::Write as _;
 
+use anyhow::bail;
+
 use crate::measure::loads::Kind;
 use crate::measure::rows::Row;
 use crate::measure::runner::RowResult;
@@ -57,10 +59,10 @@ impl Line {
 }
 
 /// Returns an error that names the first row with errors.
-pub(crate) fn check(lines: &[Line]) -> Result<(), String> {
+pub(crate) fn check(lines: &[Line]) -> anyhow::Result<()> {
     for line in lines {
         if let Some(turn) = line.ours.iter().chain(&line.theirs).find(|turn| turn.errors > 0) {
-            return Err(format!("{} failed: {}", line.row, turn.last_error));
+            bail!("{} failed: {}", line.row, turn.last_error);
         }
     }
     Ok(())
@@ -258,9 +260,9 @@ mod tests {
     fn an_error_fails_its_row() {
         let mut lines = [Line::new(Row::parse("kube@9/s").expect("a row"))];
         lines[0].ours.push(result(1.0, 1.0));
-        assert_eq!(check(&lines), Ok(()));
+        check(&lines).unwrap();
         lines[0].theirs.push(RowResult { errors: 1, last_error: "no".into(), ..result(2.0, 2.0) });
-        assert_eq!(check(&lines), Err("kube open 9/s failed: no".into()));
+        assert_eq!(check(&lines).unwrap_err().to_string(), "kube open 9/s failed: no");
         assert!(table(&lines)[2].contains("| 1.0 / 2.0 | FAILED |"));
     }
 

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use anyhow::{Context as _, anyhow};
+
 use crate::measure::kube::API_SERVERS;
 use crate::measure::loads::Kind;
 
@@ -42,13 +44,13 @@ pub(crate) const DEFAULT: &str = "put@1,put@64,put@1000,put@2000/s,\
 
 impl Row {
     /// Parses `LOAD@CLIENTS`, `LOAD@RATE/s` or `idle`.
-    pub(crate) fn parse(text: &str) -> Result<Row, String> {
+    pub(crate) fn parse(text: &str) -> anyhow::Result<Row> {
         if text.trim() == "idle" {
             return Ok(Row { kind: Kind::Idle, loop_: Loop::Closed(0) });
         }
-        let wrong = || format!("{text:?} is no row: LOAD@CLIENTS or LOAD@RATE/s is");
+        let wrong = || anyhow!("{text:?} is no row: LOAD@CLIENTS or LOAD@RATE/s is");
         let (name, how) = text.trim().split_once('@').ok_or_else(wrong)?;
-        let kind = Kind::parse(name).ok_or_else(|| format!("no load is named {name:?}"))?;
+        let kind = Kind::parse(name).with_context(|| format!("no load is named {name:?}"))?;
         let loop_ = match how.strip_suffix("/s") {
             Some(rate) => Loop::Open(rate.parse().map_err(|_| wrong())?),
             None => Loop::Closed(how.parse().map_err(|_| wrong())?),
@@ -61,7 +63,7 @@ impl Row {
     }
 
     /// Parses a list of rows.
-    pub(crate) fn parse_list(text: &str) -> Result<Vec<Row>, String> {
+    pub(crate) fn parse_list(text: &str) -> anyhow::Result<Vec<Row>> {
         text.split(',').map(Row::parse).collect()
     }
 

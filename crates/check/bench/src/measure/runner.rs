@@ -236,7 +236,7 @@ async fn run_kube(target: &Target, plan: &Plan, pods: u64) -> Result<RowResult, 
         let repeated = objects.repeated_percent();
         match watches.verify(&objects, REPLY_TIMEOUT).await {
             Ok(events) => shown.note = format!(", all {events} events, {repeated:.0}% sent twice"),
-            Err(error) => (shown.errors, shown.last_error) = (1, error),
+            Err(error) => (shown.errors, shown.last_error) = (1, format!("{error:#}")),
         }
     }
     Ok(shown)

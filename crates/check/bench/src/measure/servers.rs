@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow, bail};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::Hosts;
 use rustls::ClientConfig;
@@ -23,9 +24,9 @@ pub(crate) struct Certificates {
 
 impl Certificates {
     /// Makes the certificates in `folder`.
-    pub(crate) fn make(folder: &Path) -> Result<Certificates, String> {
-        fs::create_dir_all(folder).map_err(|e| format!("{}: {e}", folder.display()))?;
-        write_certificates(folder).map_err(|e| format!("certificates: {e}"))?;
+    pub(crate) fn make(folder: &Path) -> anyhow::Result<Certificates> {
+        fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
+        write_certificates(folder).context("certificates")?;
         let [ca, cert, key] = ["ca.pem", "leaf.pem", "leaf.key"].map(|name| folder.join(name));
         let client = client_config(&ca, &cert, &key)?;
         Ok(Certificates { folder: folder.to_owned(), client })
@@ -42,7 +43,7 @@ impl Certificates {
     }
 }
 
-fn write_certificates(folder: &Path) -> Result<(), Box<dyn std::error::Error>> {
+fn write_certificates(folder: &Path) -> anyhow::Result<()> {
     let ca_key = rcgen::KeyPair::generate()?;
     let mut ca = rcgen::CertificateParams::new(Vec::new())?;
     ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -69,8 +70,8 @@ pub(crate) fn client_config(
     ca: &Path,
     cert: &Path,
     key: &Path,
-) -> Result<Arc<ClientConfig>, String> {
-    let wrong = |path: &Path, e: &dyn std::fmt::Display| format!("{}: {e}", path.display());
+) -> anyhow::Result<Arc<ClientConfig>> {
+    let wrong = |path: &Path, e: &dyn std::fmt::Display| anyhow!("{}: {e}", path.display());
     let mut roots = rustls::RootCertStore::empty();
     for found in CertificateDer::pem_file_iter(ca).map_err(|e| wrong(ca, &e))? {
         roots.add(found.map_err(|e| wrong(ca, &e))?).map_err(|e| wrong(ca, &e))?;
@@ -97,17 +98,17 @@ pub(crate) struct Server {
 }
 
 /// Returns the first line that `--version` prints.
-pub(crate) fn version(binary: &Path) -> Result<String, String> {
+pub(crate) fn version(binary: &Path) -> anyhow::Result<String> {
     let output = Command::new(binary).arg("--version").output();
-    let output = output.map_err(|e| format!("{}: {e}", binary.display()))?;
+    let output = output.with_context(|| binary.display().to_string())?;
     Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("").to_owned())
 }
 
 /// Removes a data folder if it exists.
-pub(crate) fn remove(folder: &Path) -> Result<(), String> {
+pub(crate) fn remove(folder: &Path) -> anyhow::Result<()> {
     match fs::remove_dir_all(folder) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-            Err(format!("{}: {e}", folder.display()))
+            Err(anyhow!("{}: {e}", folder.display()))
         }
         _ => Ok(()),
     }
@@ -171,7 +172,7 @@ impl Recipe<'_> {
 
 impl Server {
     /// Starts the server, waits for the first linearizable reply, and returns the time it took.
-    pub(crate) async fn start(recipe: &Recipe<'_>) -> Result<(Server, Duration), String> {
+    pub(crate) async fn start(recipe: &Recipe<'_>) -> anyhow::Result<(Server, Duration)> {
         let begun = Instant::now();
         let mut server = Server::spawn(recipe)?;
         server.wait_ready(begun, &recipe.log()).await?;
@@ -179,14 +180,13 @@ impl Server {
     }
 
     /// Starts the server without waiting.
-    pub(crate) fn spawn(recipe: &Recipe<'_>) -> Result<Server, String> {
+    pub(crate) fn spawn(recipe: &Recipe<'_>) -> anyhow::Result<Server> {
         let scheme = if recipe.certificates.is_some() { "https" } else { "http" };
         let address = format!("{}:{}", recipe.host.address(), recipe.ports.0);
         let client = format!("{scheme}://{address}");
         let peer = format!("http://{}", recipe.peer_address());
         let log_path = recipe.log();
-        let log =
-            fs::File::create(&log_path).map_err(|e| format!("{}: {e}", log_path.display()))?;
+        let log = fs::File::create(&log_path).with_context(|| log_path.display().to_string())?;
         let mut command = recipe.host.command(recipe.binary);
         command
             .arg(format!("--name={}", recipe.name))
@@ -203,15 +203,15 @@ impl Server {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);
-        let child = command.spawn().map_err(|e| format!("{}: {e}", recipe.binary.display()))?;
+        let child = command.spawn().with_context(|| recipe.binary.display().to_string())?;
         let endpoint =
             Endpoint { address, tls: recipe.certificates.map(|c| Arc::clone(&c.client)) };
         Ok(Server { child, endpoint })
     }
 
     /// Starts the proxy of `binary` in front of this server, and waits until it replies.
-    pub(crate) async fn start_proxy(&self, binary: &Path, log: &Path) -> Result<Server, String> {
-        let wrong = |e: std::io::Error| format!("{}: {e}", log.display());
+    pub(crate) async fn start_proxy(&self, binary: &Path, log: &Path) -> anyhow::Result<Server> {
+        let wrong = |e: std::io::Error| anyhow!("{}: {e}", log.display());
         let address = format!("127.0.0.1:{}", mainstay_testing::free_ports().0);
         let mut command = Command::new(binary);
         command
@@ -222,20 +222,20 @@ impl Server {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(fs::File::create(log).map_err(wrong)?);
-        let child = command.spawn().map_err(|e| format!("{}: {e}", binary.display()))?;
+        let child = command.spawn().with_context(|| binary.display().to_string())?;
         let mut proxy = Server { child, endpoint: Endpoint { address, tls: None } };
         proxy.wait_ready(Instant::now(), log).await?;
         Ok(proxy)
     }
 
     /// Waits for the first linearizable reply.
-    pub(crate) async fn wait_ready(&mut self, begun: Instant, log: &Path) -> Result<(), String> {
+    pub(crate) async fn wait_ready(&mut self, begun: Instant, log: &Path) -> anyhow::Result<()> {
         loop {
             if let Ok(Some(status)) = self.child.try_wait() {
-                return Err(format!("the server ended with {status}; see {}", log.display()));
+                bail!("the server ended with {status}; see {}", log.display());
             }
             if begun.elapsed() > Duration::from_secs(60) {
-                return Err(format!("no answer within 60 s; see {}", log.display()));
+                bail!("no answer within 60 s; see {}", log.display());
             }
             if self.is_ready().await {
                 return Ok(());
@@ -253,9 +253,9 @@ impl Server {
     }
 
     /// Returns an error if the server has ended by itself.
-    pub(crate) fn check(&mut self) -> Result<(), String> {
+    pub(crate) fn check(&mut self) -> anyhow::Result<()> {
         match self.child.try_wait() {
-            Ok(Some(status)) => Err(format!("the server ended with {status}")),
+            Ok(Some(status)) => Err(anyhow!("the server ended with {status}")),
             _ => Ok(()),
         }
     }

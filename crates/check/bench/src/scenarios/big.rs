@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context as _, anyhow, bail};
+
 use crate::measure::fill::{Fill, fill};
 use crate::measure::loads::{Kind, Space, revision};
 use crate::measure::probe::probe_hash_kv;
@@ -44,7 +46,7 @@ enum Target {
 }
 
 /// Runs both servers in turns, and returns the table.
-pub(crate) async fn big(pair: &Pair, tls: bool) -> Result<Vec<String>, String> {
+pub(crate) async fn big(pair: &Pair, tls: bool) -> anyhow::Result<Vec<String>> {
     let certificates = pair.certificates(tls)?;
     let mut all: BTreeMap<Name, [Vec<f64>; 2]> = BTreeMap::new();
     for (turn, side) in turns(pair.rounds).into_iter().enumerate() {
@@ -79,12 +81,12 @@ fn with_verdict(name: &str, [a, b]: [f64; 2]) -> String {
     }
 }
 
-async fn one_turn(pair: &Pair, recipe: &Recipe<'_>) -> Result<Figures, String> {
+async fn one_turn(pair: &Pair, recipe: &Recipe<'_>) -> anyhow::Result<Figures> {
     let mut figures = Figures::new();
     remove(&recipe.data_dir)?;
     let space = load(pair, recipe, &mut figures).await?;
     let mut server = restart(recipe, &mut figures).await?;
-    let hash = |e| format!("{}: HashKV: {e}", recipe.name);
+    let hash = |e| anyhow!("{}: HashKV: {e}", recipe.name);
     let gap = probe_hash_kv(&server.endpoint).await.map_err(hash)?;
     let after = process::read(server.pid());
     figures.insert((30, "RssAnon after restart and HashKV, MB"), after.rss_anon as f64 / MB);
@@ -110,7 +112,7 @@ async fn one_turn(pair: &Pair, recipe: &Recipe<'_>) -> Result<Figures, String> {
 }
 
 /// Loads the keys by single puts, and kills the server.
-async fn load(pair: &Pair, recipe: &Recipe<'_>, figures: &mut Figures) -> Result<Space, String> {
+async fn load(pair: &Pair, recipe: &Recipe<'_>, figures: &mut Figures) -> anyhow::Result<Space> {
     let (mut server, _) = Server::start(recipe).await?;
     let before = process::read(server.pid());
     let begun = std::time::Instant::now();
@@ -122,7 +124,7 @@ async fn load(pair: &Pair, recipe: &Recipe<'_>, figures: &mut Figures) -> Result
         clients: 256,
         connections: 16,
     };
-    let failed = |e| format!("{}: loading: {e}", recipe.name);
+    let failed = |e| anyhow!("{}: loading: {e}", recipe.name);
     fill(&server.endpoint, filling).await.map_err(failed)?;
     let after = process::read(server.pid());
     server.check()?;
@@ -140,7 +142,7 @@ async fn load(pair: &Pair, recipe: &Recipe<'_>, figures: &mut Figures) -> Result
 }
 
 /// Restarts the server after a kill several times, and returns the last one.
-async fn restart(recipe: &Recipe<'_>, figures: &mut Figures) -> Result<Server, String> {
+async fn restart(recipe: &Recipe<'_>, figures: &mut Figures) -> anyhow::Result<Server> {
     let mut times = Vec::new();
     loop {
         let (server, ready) = Server::start(recipe).await?;
@@ -159,7 +161,7 @@ async fn reads(
     server: &mut Server,
     space: Space,
     figures: &mut Figures,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let rows: [(Kind, usize, Name, Name); 5] = [
         (Kind::Page(500), 4, (40, "page of 500, CPU us"), (41, "page of 500, p99 ms")),
         (Kind::Count, 4, (44, "count, CPU us"), (45, "count, p99 ms")),
@@ -181,11 +183,11 @@ async fn reads(
         let row = Row { kind, loop_: Loop::Closed(clients) };
         let plan = Plan { row, space, warm_up: pair.warm_up, time: pair.time };
         let shown = run(&server.target(), &plan).await;
-        server.check().map_err(|e| format!("{}: {row}: {e}", recipe.name))?;
-        let shown = shown.map_err(|e| format!("{}: {row}: {e}", recipe.name))?;
+        server.check().with_context(|| format!("{}: {row}", recipe.name))?;
+        let shown = shown.with_context(|| format!("{}: {row}", recipe.name))?;
         print_result(recipe.name, &row, &shown);
         if shown.errors > 0 {
-            return Err(format!("{}: {row}: {}", recipe.name, shown.last_error));
+            bail!("{}: {row}: {}", recipe.name, shown.last_error);
         }
         figures.insert(cpu, shown.cpu_us);
         figures.insert(p99, shown.p99_ms);

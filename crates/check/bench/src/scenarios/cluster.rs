@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{Hosts, free_ports};
 
@@ -20,7 +21,7 @@ pub(crate) const MEMBERS: usize = 3;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs all rows on both sides, in turns.
-pub(crate) async fn compare(pair: &Pair, rows: &[Row], tls: bool) -> Result<Vec<Line>, String> {
+pub(crate) async fn compare(pair: &Pair, rows: &[Row], tls: bool) -> anyhow::Result<Vec<Line>> {
     let certificates = pair.certificates(tls)?;
     let mut lines: Vec<Line> = rows.iter().map(|row| Line::new(*row)).collect();
     for (turn, side) in pair.turns().into_iter().enumerate() {
@@ -43,19 +44,19 @@ async fn one_turn(
     side: Side,
     certificates: Option<&Certificates>,
     rows: &[Row],
-) -> Result<Vec<RowResult>, String> {
+) -> anyhow::Result<Vec<RowResult>> {
     let mut cluster = Cluster::start(pair, side, certificates, None).await?;
     let name = side.name();
     let leader = cluster.leader().await?;
     let endpoint = &cluster.members[leader].server.endpoint;
-    let space = pair.fill_for(rows, endpoint).await.map_err(|e| format!("{name}: {e}"))?;
+    let space = pair.fill_for(rows, endpoint).await.with_context(|| name.to_string())?;
     let mut all = Vec::new();
     for row in rows {
         let plan = Plan { row: *row, space, warm_up: pair.warm_up, time: pair.time };
         let target = cluster.target(cluster.leader().await?);
         let shown = run(&target, &plan).await;
-        cluster.check().map_err(|e| format!("{name}: {row}: {e}"))?;
-        let shown = shown.map_err(|e| format!("{name}: {row}: {e}"))?;
+        cluster.check().with_context(|| format!("{name}: {row}"))?;
+        let shown = shown.with_context(|| format!("{name}: {row}"))?;
         report::print_result(name, row, &shown);
         all.push(shown);
     }
@@ -82,7 +83,7 @@ impl<'a> Cluster<'a> {
         side: Side,
         certificates: Option<&'a Certificates>,
         hosts: Option<&'a Hosts>,
-    ) -> Result<Cluster<'a>, String> {
+    ) -> anyhow::Result<Cluster<'a>> {
         Cluster::start_members(pair.recipe(side, certificates), hosts).await
     }
 
@@ -91,7 +92,7 @@ impl<'a> Cluster<'a> {
         pair: &'a Pair,
         side: Side,
         flags: &[String],
-    ) -> Result<Cluster<'a>, String> {
+    ) -> anyhow::Result<Cluster<'a>> {
         let recipe = Recipe { flags: flags.to_vec(), ..pair.recipe(side, None) };
         Cluster::start_members(recipe, None).await
     }
@@ -100,7 +101,7 @@ impl<'a> Cluster<'a> {
     async fn start_members(
         like: Recipe<'a>,
         hosts: Option<&'a Hosts>,
-    ) -> Result<Cluster<'a>, String> {
+    ) -> anyhow::Result<Cluster<'a>> {
         let mut ports = Vec::new();
         while ports.len() < MEMBERS {
             ports.push(free_ports());
@@ -127,7 +128,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Waits until every member replies to a linearizable read.
-    pub(crate) async fn wait_ready(&mut self) -> Result<(), String> {
+    pub(crate) async fn wait_ready(&mut self) -> anyhow::Result<()> {
         let begun = Instant::now();
         for member in &mut self.members {
             member.server.wait_ready(begun, &member.recipe.log()).await?;
@@ -147,12 +148,12 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    fn check(&mut self) -> Result<(), String> {
+    fn check(&mut self) -> anyhow::Result<()> {
         self.members.iter_mut().try_for_each(|member| member.server.check())
     }
 
     /// Returns the index of the leader, once a member reports itself as leader.
-    pub(crate) async fn leader(&self) -> Result<usize, String> {
+    pub(crate) async fn leader(&self) -> anyhow::Result<usize> {
         let begun = Instant::now();
         while begun.elapsed() < START_TIMEOUT {
             for (n, member) in self.members.iter().enumerate() {
@@ -162,7 +163,7 @@ impl<'a> Cluster<'a> {
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        Err(format!("no leader within {} s", START_TIMEOUT.as_secs()))
+        Err(anyhow!("no leader within {} s", START_TIMEOUT.as_secs()))
     }
 }
 

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::Context as _;
+
 use crate::measure::fill::{Fill, fill};
 use crate::measure::grpc_client::Endpoint;
 use crate::measure::loads::{Space, revision};
@@ -60,30 +62,30 @@ impl Pair {
     }
 
     /// Fills a server with the keys, if one of `rows` needs them.
-    pub(crate) async fn fill_for(&self, rows: &[Row], at: &Endpoint) -> Result<Space, String> {
+    pub(crate) async fn fill_for(&self, rows: &[Row], at: &Endpoint) -> anyhow::Result<Space> {
         let Pair { keys, value_bytes, .. } = *self;
         if rows.iter().any(|row| row.needs_keys()) {
             let plan =
                 Fill { keys, among: None, value_bytes, batch: 100, clients: 8, connections: 4 };
-            fill(at, plan).await.map_err(|e| format!("filling: {e}"))?;
+            fill(at, plan).await.context("filling")?;
         }
-        Ok(Space { keys, value_bytes, pinned: revision(at).await.map_err(|e| e.to_string())? })
+        Ok(Space { keys, value_bytes, pinned: revision(at).await? })
     }
 
     /// Returns certificates if `tls` is set.
-    pub(crate) fn certificates(&self, tls: bool) -> Result<Option<Certificates>, String> {
+    pub(crate) fn certificates(&self, tls: bool) -> anyhow::Result<Option<Certificates>> {
         tls.then(|| Certificates::make(&self.folder.join("certificates"))).transpose()
     }
 }
 
 /// Runs all rows on both sides, in turns.
-pub(crate) async fn compare(pair: &Pair, rows: &[Row], tls: bool) -> Result<Vec<Line>, String> {
+pub(crate) async fn compare(pair: &Pair, rows: &[Row], tls: bool) -> anyhow::Result<Vec<Line>> {
     in_turns(pair, rows, tls, Access::Direct).await
 }
 
 /// Compares the `etcd grpc-proxy` of both sides. The server behind the proxy is ours in all turns,
 /// so the figures show only the proxy's CPU time and latency.
-pub(crate) async fn proxies(pair: &Pair, rows: &[Row]) -> Result<Vec<Line>, String> {
+pub(crate) async fn proxies(pair: &Pair, rows: &[Row]) -> anyhow::Result<Vec<Line>> {
     in_turns(pair, rows, false, Access::Proxy).await
 }
 
@@ -99,7 +101,7 @@ async fn in_turns(
     rows: &[Row],
     tls: bool,
     before: Access,
-) -> Result<Vec<Line>, String> {
+) -> anyhow::Result<Vec<Line>> {
     let certificates = pair.certificates(tls)?;
     let mut lines: Vec<Line> = rows.iter().map(|row| Line::new(*row)).collect();
     for (turn, side) in pair.turns().into_iter().enumerate() {
@@ -127,11 +129,11 @@ async fn one_turn(
     recipe: &Recipe<'_>,
     proxy: Option<&Path>,
     rows: &[Row],
-) -> Result<Vec<RowResult>, String> {
+) -> anyhow::Result<Vec<RowResult>> {
     let name = recipe.name;
     remove(&recipe.data_dir)?;
     let (mut server, _) = Server::start(recipe).await?;
-    let space = pair.fill_for(rows, &server.endpoint).await.map_err(|e| format!("{name}: {e}"))?;
+    let space = pair.fill_for(rows, &server.endpoint).await.with_context(|| name.to_string())?;
     let log = recipe.data_dir.with_extension("proxy.log");
     let mut loaded = match proxy {
         Some(binary) => Some(server.start_proxy(binary, &log).await?),
@@ -142,9 +144,9 @@ async fn one_turn(
         let plan = Plan { row: *row, space, warm_up: pair.warm_up, time: pair.time };
         let shown = run(&target, &plan).await;
         for running in std::iter::once(&mut server).chain(&mut loaded) {
-            running.check().map_err(|e| format!("{name}: {row}: {e}"))?;
+            running.check().with_context(|| format!("{name}: {row}"))?;
         }
-        let shown = shown.map_err(|e| format!("{name}: {row}: {e}"))?;
+        let shown = shown.with_context(|| format!("{name}: {row}"))?;
         report::print_result(name, row, &shown);
         all.push(shown);
     }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow, bail};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::Hosts;
 use nix::sys::signal::{Signal, kill};
@@ -47,11 +48,11 @@ const LEADER_FAULTS: [(LeaderFault, &str, &str); 4] = [
 
 /// Runs `times` rounds of each failure, or of the selected one, on both sides in turns. Prints the
 /// table.
-pub(crate) async fn failover(pair: &Pair, times: usize, fault: Option<&str>) -> Result<(), String> {
+pub(crate) async fn failover(pair: &Pair, times: usize, fault: Option<&str>) -> anyhow::Result<()> {
     let wanted = |of: &str| fault.is_none_or(|fault| fault == of);
     let faults: Vec<_> = LEADER_FAULTS.into_iter().filter(|(_, key, _)| wanted(key)).collect();
     if faults.is_empty() {
-        return Err("--fault is one of kill, pause, end, partition".into());
+        bail!("--fault is one of kill, pause, end, partition");
     }
     print_line(&format!("ours: {}; theirs: {}", version(&pair.ours)?, version(&pair.theirs)?));
     print_line(
@@ -63,7 +64,7 @@ pub(crate) async fn failover(pair: &Pair, times: usize, fault: Option<&str>) -> 
         let hosts = match leader_fault {
             LeaderFault::CutOff => match Hosts::new(MEMBERS) {
                 Ok(hosts) => Some(hosts),
-                Err(why) if fault.is_some() => return Err(why.to_string()),
+                Err(why) if fault.is_some() => bail!("{why}"),
                 Err(why) => {
                     print_line(&format!("| {name} | not run: {why} | | | | | |"));
                     continue;
@@ -105,7 +106,7 @@ async fn rounds_of(
     fault: LeaderFault,
     rounds: usize,
     hosts: Option<&Hosts>,
-) -> Result<Vec<f64>, String> {
+) -> anyhow::Result<Vec<f64>> {
     let mut cluster = Cluster::start(pair, side, None, hosts).await?;
     let mut gaps = Vec::new();
     for _ in 0..rounds {
@@ -123,32 +124,32 @@ async fn rounds_of(
             (LeaderFault::Paused, _) => send(pid, Signal::SIGSTOP),
             (LeaderFault::Ended, _) => send(pid, Signal::SIGTERM),
             (LeaderFault::CutOff, Some(hosts)) => {
-                hosts.disconnect(leader).map_err(|e| e.to_string())
+                hosts.disconnect(leader).map_err(anyhow::Error::from)
             }
-            (LeaderFault::CutOff, None) => Err("there are no hosts".into()),
+            (LeaderFault::CutOff, None) => Err(anyhow!("there are no hosts")),
         };
         let gap = measure_outage(strike, others).await?;
         gaps.push(gap.as_secs_f64() * 1e3);
         if let Some(hosts) = hosts {
-            hosts.reconnect(leader).map_err(|e| e.to_string())?;
+            hosts.reconnect(leader)?;
         }
         recover(&mut cluster, leader, fault, pid).await?;
     }
     Ok(gaps)
 }
 
-fn send(to: Pid, signal: Signal) -> Result<(), String> {
-    kill(to, signal).map_err(|e| format!("{signal}: {e}"))
+fn send(to: Pid, signal: Signal) -> anyhow::Result<()> {
+    kill(to, signal).with_context(|| signal.to_string())
 }
 
 /// Returns the time from the failure to the first acknowledgement of a put that was sent after it.
 async fn measure_outage(
-    strike: impl FnOnce() -> Result<(), String>,
+    strike: impl FnOnce() -> anyhow::Result<()>,
     others: Vec<Endpoint>,
-) -> Result<Duration, String> {
+) -> anyhow::Result<Duration> {
     let mut connections = Vec::new();
     for endpoint in &others {
-        let connection = Connection::open(endpoint).await.map_err(|e| e.to_string())?;
+        let connection = Connection::open(endpoint).await?;
         // A put before the failure warms the connection up.
         put(&connection).await;
         connections.push(connection);
@@ -165,7 +166,7 @@ async fn measure_outage(
     match came {
         Ok(Some(at)) => Ok(at - begun),
         Ok(None) | Err(_) => {
-            Err(format!("no put was acknowledged for {} s", FAILOVER_TIMEOUT.as_secs()))
+            Err(anyhow!("no put was acknowledged for {} s", FAILOVER_TIMEOUT.as_secs()))
         }
     }
 }
@@ -199,7 +200,7 @@ async fn recover(
     leader: usize,
     fault: LeaderFault,
     pid: Pid,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     match fault {
         LeaderFault::Paused => send(pid, Signal::SIGCONT)?,
         LeaderFault::CutOff => {}

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail};
 use hdrhistogram::Histogram;
 use mainstay_proto::etcdserverpb as pb;
 use rustls_pki_types::ServerName;
@@ -59,10 +60,10 @@ struct AttackResult {
 }
 
 /// Runs every attack, or the selected ones, on both servers.
-pub(crate) async fn hostile(pair: &Pair, named: Option<&str>) -> Result<(), String> {
+pub(crate) async fn hostile(pair: &Pair, named: Option<&str>) -> anyhow::Result<()> {
     let wanted = |name: &str| named.is_none_or(|named| named.split(',').any(|one| one == name));
     // Servers and attackers do not inherit this priority.
-    schedule(&["--fifo", "--reset-on-fork"], 1).map_err(|e| format!("{e}: this needs root"))?;
+    schedule(&["--fifo", "--reset-on-fork"], 1).map_err(|e| anyhow!("{e}: this needs root"))?;
     let certificates = Certificates::make(&pair.folder.join("certificates"))?;
     let mut table = vec![
         "| attack | p99 before, during (ratio), failed: ours | theirs | RSS growth, MB: ours | theirs |"
@@ -75,7 +76,7 @@ pub(crate) async fn hostile(pair: &Pair, named: Option<&str>) -> Result<(), Stri
             let tls = attack.tls().then_some(&certificates);
             let recipe = pair.recipe(side, tls);
             let shown = run_attack(pair, &recipe, attack).await;
-            let shown = shown.map_err(|e| format!("{name}, {}: {e}", side.name()))?;
+            let shown = shown.with_context(|| format!("{name}, {}", side.name()))?;
             let [latency, growth] = shown.cells(attack);
             print_line(&format!(
                 "{:6} {name:20} p99 {latency}, RSS + {growth} MB; {} connections, {} closed by it",
@@ -135,24 +136,24 @@ async fn run_attack(
     pair: &Pair,
     recipe: &Recipe<'_>,
     attack: Attack,
-) -> Result<AttackResult, String> {
+) -> anyhow::Result<AttackResult> {
     remove(&recipe.data_dir)?;
     let (mut server, _) = Server::start(recipe).await?;
     fill(&server.endpoint).await?;
-    let healthy = Connection::open(&server.endpoint).await.map_err(|e| e.to_string())?;
+    let healthy = Connection::open(&server.endpoint).await?;
     // Warm up, so that the server can write its data and release the memory from filling.
     let (mut warm, mut failed) = (Vec::new(), 0);
     run_healthy_client(&healthy, pair.warm_up, &mut warm, &mut failed).await;
     let (mut quiet, mut during) = (Vec::new(), Vec::new());
     run_healthy_client(&healthy, pair.time, &mut quiet, &mut failed).await;
     if failed > 0 {
-        return Err(format!("{failed} requests failed before the attack"));
+        bail!("{failed} requests failed before the attack");
     }
     let before = process::read(server.pid()).rss;
     let outcome = Arc::new(Outcome::default());
     let plan = Plan {
         attack,
-        address: server.endpoint.address.parse().map_err(|e| format!("an address: {e}"))?,
+        address: server.endpoint.address.parse().context("an address")?,
         until: Instant::now() + pair.time,
         hello: hello(&server.endpoint)?,
         key: KEY,
@@ -169,7 +170,7 @@ async fn run_attack(
     let watching = watch_memory(server.pid(), pair.time);
     let ((), peak) =
         tokio::join!(run_healthy_client(&healthy, pair.time, &mut during, &mut failed), watching);
-    attacking.join().map_err(|_| "the attackers have panicked")?.map_err(|e| e.to_string())?;
+    attacking.join().map_err(|_| anyhow!("the attackers have panicked"))??;
     server.check()?;
     server.kill();
     remove(&recipe.data_dir)?;
@@ -212,13 +213,13 @@ async fn watch_memory(pid: u32, time: Duration) -> u64 {
     peak
 }
 
-async fn fill(endpoint: &Endpoint) -> Result<(), String> {
-    let connection = Connection::open(endpoint).await.map_err(|e| e.to_string())?;
+async fn fill(endpoint: &Endpoint) -> anyhow::Result<()> {
+    let connection = Connection::open(endpoint).await?;
     for n in 0..STORED_VALUES {
         let value = vec![b'v'; 1_000_000].into();
         let put = pb::PutRequest { key: format!("bulk{n:04}").into(), value, ..Default::default() };
         let put = connection.unary::<_, pb::PutResponse>("/etcdserverpb.KV/Put", &put).await;
-        put.map_err(|e| format!("filling: {e}"))?;
+        put.context("filling")?;
     }
     Ok(())
 }
@@ -249,27 +250,26 @@ async fn run_healthy_client(
     }
 }
 
-async fn request(connection: &Connection, n: u32) -> Result<(), String> {
-    let to_text = |e: crate::measure::grpc_client::GrpcError| e.to_string();
+async fn request(connection: &Connection, n: u32) -> anyhow::Result<()> {
     if n.is_multiple_of(2) {
         let put =
             pb::PutRequest { key: KEY.into(), value: vec![7; 256].into(), ..Default::default() };
         let put = connection.unary::<_, pb::PutResponse>("/etcdserverpb.KV/Put", &put).await;
-        return put.map(drop).map_err(to_text);
+        return put.map(drop).map_err(Into::into);
     }
     let get = pb::RangeRequest { key: KEY.into(), ..Default::default() };
     let get = connection.unary::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", &get).await;
-    get.map(drop).map_err(to_text)
+    get.map(drop).map_err(Into::into)
 }
 
 /// Returns the first message of a TLS handshake, or nothing for a plain endpoint.
-fn hello(endpoint: &Endpoint) -> Result<Vec<u8>, String> {
+fn hello(endpoint: &Endpoint) -> anyhow::Result<Vec<u8>> {
     let Some(config) = &endpoint.tls else { return Ok(Vec::new()) };
     let name = ServerName::try_from("localhost").expect("a legal name");
-    let mut client = rustls::ClientConnection::new(Arc::clone(config), name)
-        .map_err(|e| format!("a handshake: {e}"))?;
+    let mut client =
+        rustls::ClientConnection::new(Arc::clone(config), name).context("a handshake")?;
     let mut bytes = Vec::new();
-    client.write_tls(&mut bytes).map_err(|e| e.to_string())?;
-    bytes.flush().map_err(|e| e.to_string())?;
+    client.write_tls(&mut bytes)?;
+    bytes.flush()?;
     Ok(bytes)
 }

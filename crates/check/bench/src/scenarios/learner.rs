@@ -10,6 +10,7 @@ use std::process::Stdio;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow, bail};
 use hdrhistogram::Histogram;
 use mainstay_proto::etcdserverpb as pb;
 
@@ -45,7 +46,7 @@ type Name = (u8, &'static str);
 type Figures = BTreeMap<Name, f64>;
 
 /// Runs both sides in turns and prints the table.
-pub(crate) async fn learner(pair: &Pair) -> Result<(), String> {
+pub(crate) async fn learner(pair: &Pair) -> anyhow::Result<()> {
     let mut all: BTreeMap<Name, [Vec<f64>; 2]> = BTreeMap::new();
     for (turn, side) in turns(pair.rounds).into_iter().enumerate() {
         print_line(&format!(
@@ -73,14 +74,14 @@ pub(crate) async fn learner(pair: &Pair) -> Result<(), String> {
     Ok(())
 }
 
-async fn one_turn(pair: &Pair, side: Side) -> Result<Figures, String> {
+async fn one_turn(pair: &Pair, side: Side) -> anyhow::Result<Figures> {
     let mut cluster = Cluster::start_with(pair, side, &short_log(side)).await?;
     let leader = cluster.leader().await?;
     let endpoint = cluster.members[leader].server.endpoint.clone();
     let batch = (400_000 / pair.value_bytes as u64).clamp(1, 100);
     let (keys, value_bytes) = (pair.keys, pair.value_bytes);
     let filling = Fill { keys, among: None, value_bytes, batch, clients: 8, connections: 4 };
-    let failed = |e: &dyn std::fmt::Display| format!("{}: {e}", side.name());
+    let failed = |e: &dyn std::fmt::Display| anyhow!("{}: {e}", side.name());
     fill(&endpoint, filling).await.map_err(|e| failed(&e))?;
     let mut figures = Figures::new();
     figures.insert((10, "db, MB"), db_bytes(&endpoint).await? as f64 / MB);
@@ -141,7 +142,7 @@ fn learner_recipe<'a>(
     cluster: &Cluster<'a>,
     pair: &'a Pair,
     side: Side,
-) -> Result<Recipe<'a>, String> {
+) -> anyhow::Result<Recipe<'a>> {
     let others = cluster.members.iter();
     let mut flags = short_log(side);
     flags.push("--initial-cluster-state=existing".to_owned());
@@ -173,7 +174,7 @@ async fn add_and_promote(
     leader: &Endpoint,
     recipe: &Recipe<'_>,
     leader_pid: u32,
-) -> Result<PromotedMember, String> {
+) -> anyhow::Result<PromotedMember> {
     let peer_url = format!("http://{}", recipe.peer_address());
     let begun = Instant::now();
     let adding = match side {
@@ -193,7 +194,7 @@ async fn add_and_promote(
                 learner_anon = process::read(server.pid()).rss_anon.max(learner_anon);
                 leader_anon = process::read(leader_pid).rss_anon.max(leader_anon);
                 if begun.elapsed() > PROMOTION_TIMEOUT {
-                    return Err(format!("no vote within {PROMOTION_TIMEOUT:?}; see {}", recipe.log().display()));
+                    bail!("no vote within {PROMOTION_TIMEOUT:?}; see {}", recipe.log().display());
                 }
             }
         }
@@ -212,7 +213,7 @@ enum PromotionMethod {
 }
 
 impl PromotionMethod {
-    fn begin(pair: &Pair, leader: &Endpoint, peer_url: &str) -> Result<PromotionMethod, String> {
+    fn begin(pair: &Pair, leader: &Endpoint, peer_url: &str) -> anyhow::Result<PromotionMethod> {
         let ctl = pair.ours.with_file_name("etcdctl");
         let child = tokio::process::Command::new(&ctl)
             .arg(format!("--endpoints={}", leader.address))
@@ -223,19 +224,19 @@ impl PromotionMethod {
             .stderr(Stdio::inherit())
             .kill_on_drop(true)
             .spawn();
-        child.map(PromotionMethod::Command).map_err(|e| format!("{}: {e}", ctl.display()))
+        child.map(PromotionMethod::Command).with_context(|| ctl.display().to_string())
     }
 
     /// Waits until the learner is promoted.
-    async fn end(self, leader: &Endpoint) -> Result<(), String> {
+    async fn end(self, leader: &Endpoint) -> anyhow::Result<()> {
         match self {
             PromotionMethod::Command(mut child) => match child.wait().await {
                 Ok(status) if status.success() => Ok(()),
-                Ok(status) => Err(format!("etcdctl ended with {status}")),
-                Err(e) => Err(format!("etcdctl: {e}")),
+                Ok(status) => Err(anyhow!("etcdctl ended with {status}")),
+                Err(e) => Err(anyhow!("etcdctl: {e}")),
             },
             PromotionMethod::Manual(id) => {
-                let connection = Connection::open(leader).await.map_err(|e| e.to_string())?;
+                let connection = Connection::open(leader).await?;
                 let request = pb::MemberPromoteRequest { id };
                 loop {
                     let promoted: Result<pb::MemberPromoteResponse, _> =
@@ -250,38 +251,38 @@ impl PromotionMethod {
     }
 }
 
-async fn add(leader: &Endpoint, peer_url: &str) -> Result<u64, String> {
-    let connection = Connection::open(leader).await.map_err(|e| e.to_string())?;
+async fn add(leader: &Endpoint, peer_url: &str) -> anyhow::Result<u64> {
+    let connection = Connection::open(leader).await?;
     let request = pb::MemberAddRequest { peer_ur_ls: vec![peer_url.to_owned()], is_learner: true };
     let added: pb::MemberAddResponse = connection
         .unary("/etcdserverpb.Cluster/MemberAdd", &request)
         .await
-        .map_err(|e| format!("member add: {e}"))?;
+        .context("member add")?;
     Ok(added.member.map_or(0, |member| member.id))
 }
 
 /// Waits until the leader's member list has the new member, which may then start.
-async fn wait_for_list(leader: &Endpoint, begun: Instant) -> Result<(), String> {
-    let connection = Connection::open(leader).await.map_err(|e| e.to_string())?;
+async fn wait_for_list(leader: &Endpoint, begun: Instant) -> anyhow::Result<()> {
+    let connection = Connection::open(leader).await?;
     let request = pb::MemberListRequest { linearizable: true };
     while begun.elapsed() < PROMOTION_TIMEOUT {
         let list: pb::MemberListResponse = connection
             .unary("/etcdserverpb.Cluster/MemberList", &request)
             .await
-            .map_err(|e| format!("member list: {e}"))?;
+            .context("member list")?;
         if list.members.len() > MEMBERS {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    Err("the learner was never added".to_owned())
+    Err(anyhow!("the learner was never added"))
 }
 
-async fn db_bytes(endpoint: &Endpoint) -> Result<i64, String> {
-    let connection = Connection::open(endpoint).await.map_err(|e| e.to_string())?;
+async fn db_bytes(endpoint: &Endpoint) -> anyhow::Result<i64> {
+    let connection = Connection::open(endpoint).await?;
     let status: Result<pb::StatusResponse, _> =
         connection.unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await;
-    status.map(|status| status.db_size).map_err(|e| format!("status: {e}"))
+    status.map(|status| status.db_size).context("status")
 }
 
 /// Puts at a steady rate through all members, until this is dropped.
@@ -297,16 +298,16 @@ struct PutStats {
 }
 
 impl Puts {
-    async fn start(endpoints: Vec<Endpoint>, pair: &Pair) -> Result<Puts, String> {
+    async fn start(endpoints: Vec<Endpoint>, pair: &Pair) -> anyhow::Result<Puts> {
         let space = Space { keys: pair.keys, value_bytes: 256, pinned: 0 };
         let seen = PutStats { latency: new_histogram(), failed: 0 };
         let seen = Arc::new(Mutex::new(seen));
         let end = tokio::time::Instant::now() + BASELINE_TIME + 2 * PROMOTION_TIMEOUT;
-        let schedule = RequestSchedule::start(PUTS, end).map_err(|e| e.to_string())?;
+        let schedule = RequestSchedule::start(PUTS, end)?;
         let mut tasks = Vec::new();
         for number in 0..CLIENTS {
             let endpoint = &endpoints[number % endpoints.len()];
-            let connection = Connection::open(endpoint).await.map_err(|e| e.to_string())?;
+            let connection = Connection::open(endpoint).await?;
             let client = Client::new(connection, Kind::Put, space, number as u64, CLIENTS as u64);
             tasks.push(tokio::spawn(put(client, Arc::clone(&schedule), Arc::clone(&seen))));
         }

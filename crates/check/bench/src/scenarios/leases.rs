@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::Context as _;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -30,7 +31,7 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 const BASELINE_TIME: Duration = Duration::from_secs(5);
 
 /// Runs both servers in turns and prints the table.
-pub(crate) async fn leases(pair: &Pair) -> Result<(), String> {
+pub(crate) async fn leases(pair: &Pair) -> anyhow::Result<()> {
     let mut all = Turns::default();
     for (turn, side) in turns(pair.rounds).into_iter().enumerate() {
         print_line(&format!(
@@ -54,13 +55,13 @@ pub(crate) async fn leases(pair: &Pair) -> Result<(), String> {
     Ok(())
 }
 
-async fn one_turn(recipe: &Recipe<'_>, pair: &Pair) -> Result<Figures, String> {
+async fn one_turn(recipe: &Recipe<'_>, pair: &Pair) -> anyhow::Result<Figures> {
     remove(&recipe.data_dir)?;
     let (mut server, _) = Server::start(recipe).await?;
     let mut figures = Figures::default();
     let shown = measure(&server, pair, &mut figures).await;
     server.check()?;
-    shown.map_err(|e| format!("{}: {e}", recipe.name))?;
+    shown.with_context(|| recipe.name.to_string())?;
     server.kill();
     remove(&recipe.data_dir)?;
     Ok(figures)

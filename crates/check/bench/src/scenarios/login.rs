@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use hdrhistogram::Histogram;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::task::JoinHandle;
@@ -41,7 +42,7 @@ const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 const PUT: &str = "/etcdserverpb.KV/Put";
 
 /// Runs both servers in turns and prints the table.
-pub(crate) async fn login(pair: &Pair, signed: bool) -> Result<(), String> {
+pub(crate) async fn login(pair: &Pair, signed: bool) -> anyhow::Result<()> {
     let mut all = Turns::default();
     for (turn, side) in turns(pair.rounds).into_iter().enumerate() {
         print_line(&format!(
@@ -54,7 +55,7 @@ pub(crate) async fn login(pair: &Pair, signed: bool) -> Result<(), String> {
         if signed {
             let key = pair.folder.join("login.key");
             std::fs::write(&key, "a secret of the benchmark, and nobody else's")
-                .map_err(|e| format!("{}: {e}", key.display()))?;
+                .with_context(|| key.display().to_string())?;
             let key = key.display();
             recipe.flags.push(format!("--auth-token=jwt,sign-method=HS256,priv-key={key}"));
         }
@@ -73,13 +74,13 @@ pub(crate) async fn login(pair: &Pair, signed: bool) -> Result<(), String> {
     Ok(())
 }
 
-async fn one_turn(recipe: &Recipe<'_>, time: Duration) -> Result<Figures, String> {
+async fn one_turn(recipe: &Recipe<'_>, time: Duration) -> anyhow::Result<Figures> {
     remove(&recipe.data_dir)?;
     let (mut server, _) = Server::start(recipe).await?;
     let mut figures = Figures::default();
     let shown = measure(&server, time, &mut figures).await;
     server.check()?;
-    shown.map_err(|e| format!("{}: {e}", recipe.name))?;
+    shown.with_context(|| recipe.name.to_string())?;
     server.kill();
     remove(&recipe.data_dir)?;
     Ok(figures)

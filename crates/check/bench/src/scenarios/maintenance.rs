@@ -8,6 +8,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail};
 use tokio::process::Command;
 use tokio::time::Instant;
 
@@ -53,17 +54,17 @@ pub(crate) struct Selection {
 impl Selection {
     /// Parses the selection; `None` selects all tasks. With a selection there is one quiet round,
     /// because such runs search for causes.
-    pub(crate) fn read(names: Option<&str>) -> Result<Selection, String> {
+    pub(crate) fn read(names: Option<&str>) -> anyhow::Result<Selection> {
         let Some(names) = names else {
             return Ok(Selection { names: TASKS.to_vec(), baseline_rounds: BASELINE_ROUNDS });
         };
         let known = |name: &str| {
             let known = TASKS.iter().find(|known| **known == name).copied();
-            known.ok_or_else(|| format!("--only: {name:?} is none of {}", TASKS.join(", ")))
+            known.with_context(|| format!("--only: {name:?} is none of {}", TASKS.join(", ")))
         };
         let names: Vec<_> = names.split(',').map(known).collect::<Result<_, _>>()?;
         if names.contains(&"restore") && !names.contains(&"save") {
-            return Err("--only: restore needs the snapshot of save".into());
+            bail!("--only: restore needs the snapshot of save");
         }
         Ok(Selection { names, baseline_rounds: 1 })
     }
@@ -78,7 +79,7 @@ pub(crate) async fn maintenance(
     pair: &Pair,
     chosen: &Selection,
     alone: bool,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let mut all = Turns::default();
     let order = if alone { vec![Side::Ours] } else { turns(pair.rounds) };
     for (turn, side) in order.into_iter().enumerate() {
@@ -108,24 +109,22 @@ pub(crate) async fn maintenance(
     Ok(())
 }
 
-async fn one_turn(recipe: &Recipe<'_>, pair: &Pair, chosen: &Selection) -> Result<Figures, String> {
+async fn one_turn(recipe: &Recipe<'_>, pair: &Pair, chosen: &Selection) -> anyhow::Result<Figures> {
     remove(&recipe.data_dir)?;
     let mut figures = Figures::default();
-    probe_disk_alone(&recipe.data_dir, &mut figures)
-        .await
-        .map_err(|e| format!("a bare file: {e}"))?;
+    probe_disk_alone(&recipe.data_dir, &mut figures).await.context("a bare file")?;
     let (mut server, _) = Server::start(recipe).await?;
     let snapshot = recipe.data_dir.with_extension("snapshot");
     let shown = measure(&server, recipe, pair, &snapshot, chosen, &mut figures).await;
     server.check()?;
-    shown.map_err(|e| format!("{}: {e}", recipe.name))?;
+    shown.with_context(|| recipe.name.to_string())?;
     server.kill();
     remove(&recipe.data_dir)?;
     if chosen.has("restore") {
         restore(recipe, &snapshot, &mut figures).await?;
     }
     if chosen.has("save") {
-        std::fs::remove_file(&snapshot).map_err(|e| format!("{}: {e}", snapshot.display()))?;
+        std::fs::remove_file(&snapshot).with_context(|| snapshot.display().to_string())?;
     }
     Ok(figures)
 }
@@ -142,7 +141,7 @@ async fn restore(
     recipe: &Recipe<'_>,
     snapshot: &Path,
     figures: &mut Figures,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let ctl = recipe.binary.with_file_name("etcdctl");
     let restored = recipe.data_dir.with_extension("restored");
     remove(&restored)?;
@@ -192,10 +191,10 @@ async fn measure(
             let path = snapshot.with_extension(format!("snapshot{}", saved.len()));
             let words = ["snapshot", "save", &path.display().to_string(), &endpoint];
             saved.push(path);
-            run_ctl(&ctl, &words).await.map_err(GrpcError::Malformed)
+            run_ctl(&ctl, &words).await.map_err(|e| GrpcError::Malformed(format!("{e:#}")))
         };
         repeat_task(on, 20, "save", save, figures).await?;
-        keep_last_snapshot(&saved, snapshot).map_err(GrpcError::Malformed)?;
+        keep_last_snapshot(&saved, snapshot).map_err(|e| GrpcError::Malformed(format!("{e:#}")))?;
         tokio::time::sleep(PAUSE_AFTER_FILL).await;
     }
     let defragmenting = async || defragment(&connection).await;
@@ -285,8 +284,8 @@ async fn run_baseline_rounds(
 
 /// Renames the last file to `as_one`, and removes the others. Must not run during a measurement: a
 /// file system that frees gigabytes delays all logs on it.
-fn keep_last_snapshot(saved: &[PathBuf], as_one: &Path) -> Result<(), String> {
-    let failed = |path: &Path, e: std::io::Error| format!("{}: {e}", path.display());
+fn keep_last_snapshot(saved: &[PathBuf], as_one: &Path) -> anyhow::Result<()> {
+    let failed = |path: &Path, e: std::io::Error| anyhow!("{}: {e}", path.display());
     let Some((last, others)) = saved.split_last() else { return Ok(()) };
     for other in others {
         std::fs::remove_file(other).map_err(|e| failed(other, e))?;
@@ -334,11 +333,11 @@ fn add_disk_probe(
     figures.add(position, format!("{when}: longest write of a bare file, ms"), longest);
 }
 
-async fn run_ctl(ctl: &Path, words: &[&str]) -> Result<(), String> {
+async fn run_ctl(ctl: &Path, words: &[&str]) -> anyhow::Result<()> {
     let output = Command::new(ctl).args(words).env("ETCDCTL_API", "3").output().await;
-    let output = output.map_err(|e| format!("{}: {e}", ctl.display()))?;
+    let output = output.with_context(|| ctl.display().to_string())?;
     if output.status.success() {
         return Ok(());
     }
-    Err(format!("{} {}: {}", ctl.display(), words[1], String::from_utf8_lossy(&output.stderr)))
+    Err(anyhow!("{} {}: {}", ctl.display(), words[1], String::from_utf8_lossy(&output.stderr)))
 }

@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::time::Instant;
 
@@ -33,7 +34,7 @@ const FILE_SIZE_INTERVAL: Duration = Duration::from_millis(250);
 const COMPACT_RATIO_MAX: f64 = 1.25;
 
 /// Runs both servers in turns and prints the table.
-pub(crate) async fn space(pair: &Pair) -> Result<(), String> {
+pub(crate) async fn space(pair: &Pair) -> anyhow::Result<()> {
     let mut all = Turns::default();
     for (turn, side) in turns(pair.rounds).into_iter().enumerate() {
         print_line(&format!(
@@ -54,13 +55,13 @@ pub(crate) async fn space(pair: &Pair) -> Result<(), String> {
     Ok(())
 }
 
-async fn one_turn(recipe: &Recipe<'_>, pair: &Pair) -> Result<Figures, String> {
+async fn one_turn(recipe: &Recipe<'_>, pair: &Pair) -> anyhow::Result<Figures> {
     remove(&recipe.data_dir)?;
     let (mut server, _) = Server::start(recipe).await?;
     let mut figures = Figures::default();
     let shown = measure(&server, recipe, pair, &mut figures).await;
     server.check()?;
-    shown.map_err(|e| format!("{}: {e}", recipe.name))?;
+    shown.with_context(|| recipe.name.to_string())?;
     server.kill();
     remove(&recipe.data_dir)?;
     Ok(figures)

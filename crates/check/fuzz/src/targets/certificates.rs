@@ -89,7 +89,7 @@ fn certificate(der: &[u8], kind: &mut Kind) {
     let chain = [der.into()];
     let certificate = match Certificate::read(&chain[0]) {
         Ok(certificate) => certificate,
-        Err(why) => return kind.add_text(&why),
+        Err(why) => return kind.add_text(&why.to_string()),
     };
     assert!(!certificate.to_string().contains(char::is_control), "a name reaches the log");
     let trusted = Authorities::new(Path::new("ca.crt"), &chain).expect("it was parsed");

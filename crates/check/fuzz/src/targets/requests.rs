@@ -75,7 +75,7 @@ fn run(input: &[u8]) -> u64 {
         _ => proposal(which, bytes),
     };
     match entry {
-        Err(error) => kind.add_text(&error),
+        Err(error) => kind.add_text(&error.to_string()),
         Ok(entry) if entry.is_empty() => {}
         Ok(entry) => {
             let applied = bed.apply(EntryKind::Normal, &entry, true);
@@ -91,13 +91,13 @@ fn run(input: &[u8]) -> u64 {
     kind.end()
 }
 
-fn decoded<M: Message + Default>(bytes: Bytes) -> Result<M, String> {
-    M::decode(bytes).map_err(|error| error.to_string())
+fn decoded<M: Message + Default>(bytes: Bytes) -> anyhow::Result<M> {
+    Ok(M::decode(bytes)?)
 }
 
-fn range(bed: &TestMachine, bytes: Bytes, kind: &mut Kind) -> Result<Vec<u8>, String> {
+fn range(bed: &TestMachine, bytes: Bytes, kind: &mut Kind) -> anyhow::Result<Vec<u8>> {
     let request: pb::RangeRequest = decoded(bytes)?;
-    check::range(&request).map_err(|error| error.to_string())?;
+    check::range(&request)?;
     match bed.machine.view().range(&request) {
         Ok(reply) => kind.add_size(reply.kvs.len()),
         Err(error) => kind.add_text(&error.to_string()),
@@ -105,10 +105,10 @@ fn range(bed: &TestMachine, bytes: Bytes, kind: &mut Kind) -> Result<Vec<u8>, St
     Ok(Vec::new())
 }
 
-fn transaction(bed: &TestMachine, bytes: Bytes, kind: &mut Kind) -> Result<Vec<u8>, String> {
+fn transaction(bed: &TestMachine, bytes: Bytes, kind: &mut Kind) -> anyhow::Result<Vec<u8>> {
     let request: pb::TxnRequest = decoded(bytes)?;
     kind.add_size(quota::txn_cost(&request) as usize);
-    check::txn(&request, TXN_OPS_DEFAULT).map_err(|error| error.to_string())?;
+    check::txn(&request, TXN_OPS_DEFAULT)?;
     if classify::is_read_only(&request) {
         match classify::read_only_txn(&bed.machine.view(), &request) {
             Ok(reply) => kind.add_size(reply.responses.len()),
@@ -118,17 +118,16 @@ fn transaction(bed: &TestMachine, bytes: Bytes, kind: &mut Kind) -> Result<Vec<u
     Ok(internal(1, |r| r.txn = Some(request)))
 }
 
-fn proposal(which: u8, bytes: Bytes) -> Result<Vec<u8>, String> {
-    let refused = |error: check::CheckError| error.to_string();
+fn proposal(which: u8, bytes: Bytes) -> anyhow::Result<Vec<u8>> {
     Ok(match which {
         1 => {
             let request: pb::PutRequest = decoded(bytes)?;
-            check::put(&request).map_err(refused)?;
+            check::put(&request)?;
             internal(1, |r| r.put = Some(request))
         }
         2 => {
             let request: pb::DeleteRangeRequest = decoded(bytes)?;
-            check::delete_range(&request).map_err(refused)?;
+            check::delete_range(&request)?;
             internal(1, |r| r.delete_range = Some(request))
         }
         4 => {

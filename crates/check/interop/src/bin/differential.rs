@@ -9,36 +9,35 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Parser;
 use mainstay_interop::differential::{Pairing, Plan, run};
+
+/// Compares the responses of Mainstay and the real etcd to random operations.
+#[derive(Parser)]
+#[command(name = "differential")]
+struct Flags {
+    /// Number of operations.
+    #[arg(long, default_value_t = 100_000)]
+    ops: u64,
+    /// The first seed.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Number of pairs of servers that run at once.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..))]
+    pairs: u64,
+    /// Number of operations for each seed.
+    #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u64).range(1..))]
+    episode: u64,
+    /// Time for finding a shorter sequence with the same difference.
+    #[arg(long, default_value_t = 300, value_name = "SECONDS")]
+    shrink: u64,
+}
 
 fn main() -> ExitCode {
     mainstay_testing::enable_soak();
-    let mut plan = Plan {
-        pairing: Pairing::OURS_AND_REAL,
-        seed: 1,
-        ops: 100_000,
-        episode: 5000,
-        pairs: 4,
-        shrink_time: Duration::from_secs(300),
-    };
-    let mut args = std::env::args().skip(1);
-    while let Some(flag) = args.next() {
-        let Some(value) = args.next().and_then(|value| value.parse::<u64>().ok()) else {
-            print_line(&format!("{flag} needs a number"));
-            return ExitCode::from(2);
-        };
-        match flag.as_str() {
-            "--ops" => plan.ops = value,
-            "--seed" => plan.seed = value,
-            "--pairs" => plan.pairs = value.max(1),
-            "--episode" => plan.episode = value.max(1),
-            "--shrink" => plan.shrink_time = Duration::from_secs(value),
-            other => {
-                print_line(&format!("{other} is no flag of this"));
-                return ExitCode::from(2);
-            }
-        }
-    }
+    let Flags { ops, seed, pairs, episode, shrink } = Flags::parse();
+    let (pairing, shrink_time) = (Pairing::OURS_AND_REAL, Duration::from_secs(shrink));
+    let plan = Plan { pairing, seed, ops, episode, pairs, shrink_time };
     let Some(report) = run(plan, print_line) else { return ExitCode::from(2) };
     print_line(&report.tally.to_string());
     let last = plan.seed.wrapping_add(report.seeds.saturating_sub(1));

@@ -1,28 +1,34 @@
-//! `kill --times N --seed S [--real] [--keep DIR]`: kills a member N times under load, and checks
+//! `kill --times N --seed S [--real]`: kills a member N times under load, and checks
 //! after each restart that all acknowledged operations are there.
 
-use std::error::Error;
 use std::io::Write as _;
 use std::time::Instant;
 
+use clap::Parser;
 use mainstay_interop::{CrashLoop, Folder, Kind, Start};
 
 /// Upper limit of the random number of acknowledgements before a kill.
 const COUNT_MAX: u64 = 3_000;
 
-fn main() -> Result<(), Box<dyn Error>> {
+/// Kills a member under load, and checks that it keeps what it has acknowledged.
+#[derive(Parser)]
+#[command(name = "kill")]
+struct Flags {
+    /// Number of kills.
+    #[arg(long, default_value_t = 100)]
+    times: u64,
+    /// Seed of the load.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Kill the real etcd instead.
+    #[arg(long)]
+    real: bool,
+}
+
+fn main() -> anyhow::Result<()> {
     mainstay_testing::enable_soak();
-    let (mut times, mut seed, mut kind) = (100, 1, Kind::Ours);
-    let mut args = std::env::args().skip(1);
-    while let Some(arg) = args.next() {
-        let mut number = || args.next().unwrap_or_default().parse::<u64>();
-        match arg.as_str() {
-            "--times" => times = number()?,
-            "--seed" => seed = number()?,
-            "--real" => kind = Kind::Real,
-            other => return Err(format!("{other}: --times N, --seed S and --real").into()),
-        }
-    }
+    let Flags { times, seed, real } = Flags::parse();
+    let kind = if real { Kind::Real } else { Kind::Ours };
     let folder = Folder::new("kill-long");
     let start = Start::new(kind, &folder.path().join("m.etcd")).flag("--snapshot-count=1000");
     let mut lives = CrashLoop::new(seed, start);

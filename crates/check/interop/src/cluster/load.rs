@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use tokio::sync::mpsc;
 
 use super::{Cluster, TIMEOUT};
@@ -81,7 +82,7 @@ enum LoadCommand {
 pub struct Load {
     record: Arc<Mutex<Record>>,
     commands: mpsc::UnboundedSender<LoadCommand>,
-    thread: JoinHandle<Result<History, String>>,
+    thread: JoinHandle<anyhow::Result<History>>,
     quiet: mpsc::UnboundedReceiver<()>,
 }
 
@@ -204,7 +205,7 @@ impl Load {
     ///
     /// # Panics
     /// The members do not catch up, or their data differs.
-    pub fn finish(mut self, cluster: &mut Cluster) -> Result<Report, String> {
+    pub fn finish(mut self, cluster: &mut Cluster) -> anyhow::Result<Report> {
         // If sending fails, the thread has ended, and its result below has the reason.
         let _ = self.commands.send(LoadCommand::Quit);
         let rest = async {
@@ -218,15 +219,15 @@ impl Load {
                 .for_each(|n| self.record(|r| r.allow_failures_during(n, time)));
         }
         let _ = self.commands.send(LoadCommand::Until(revision));
-        let watched = self.thread.join().map_err(|_| "the load panicked".to_owned())??;
-        let record = self.record.lock().map_err(|_| "the load panicked".to_owned())?;
+        let watched = self.thread.join().map_err(|_| anyhow!("the load panicked"))??;
+        let record = self.record.lock().map_err(|_| anyhow!("the load panicked"))?;
         for n in cluster.running() {
             let endpoint = cluster.nodes[n].endpoint();
             let told = watcher::read_history(&endpoint, record.compacted + 1, revision);
             let told = cluster.runtime.block_on(told);
-            let told = told.map_err(|why| format!("history of member {}: {why}", n + 1))?;
+            let told = told.map_err(|why| anyhow!("history of member {}: {why}", n + 1))?;
             check::same_history(&watched, &told)
-                .map_err(|why| format!("history of member {}: {why}", n + 1))?;
+                .map_err(|why| anyhow!("history of member {}: {why}", n + 1))?;
         }
         check::check(&record, &watched, revision)
     }

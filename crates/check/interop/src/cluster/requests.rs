@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use mainstay_client::{Client, Options};
 use mainstay_proto::etcdserverpb as pb;
 
@@ -33,15 +34,15 @@ async fn query<T, F>(
     endpoint: String,
     options: Options,
     question: impl FnOnce(Client) -> F,
-) -> Result<T, String>
+) -> anyhow::Result<T>
 where
     F: Future<Output = Result<T, tonic::Status>>,
 {
     let asked = async {
-        let client = Client::connect(&endpoint, &options).await.map_err(|e| e.to_string())?;
-        question(client).await.map_err(|e| e.message().to_owned())
+        let client = Client::connect(&endpoint, &options).await?;
+        question(client).await.map_err(|e| anyhow!("{}", e.message()))
     };
-    tokio::time::timeout(REQUEST_TIMEOUT, asked).await.map_err(|_| "no answer".to_owned())?
+    tokio::time::timeout(REQUEST_TIMEOUT, asked).await.map_err(|_| anyhow!("no answer"))?
 }
 
 fn header(header: Option<pb::ResponseHeader>) -> Result<pb::ResponseHeader, tonic::Status> {
@@ -53,7 +54,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The member's error, or that it does not reply.
-    pub fn query<T, F>(&self, n: usize, question: impl FnOnce(Client) -> F) -> Result<T, String>
+    pub fn query<T, F>(&self, n: usize, question: impl FnOnce(Client) -> F) -> anyhow::Result<T>
     where
         F: Future<Output = Result<T, tonic::Status>>,
     {
@@ -65,7 +66,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As in [`Cluster::query`].
-    pub fn linearizable(&self, n: usize) -> Result<i64, String> {
+    pub fn linearizable(&self, n: usize) -> anyhow::Result<i64> {
         self.query(n, |client| async move {
             let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
             Ok(header(client.kv().range(request).await?.into_inner().header)?.revision)
@@ -76,7 +77,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As in [`Cluster::query`].
-    pub fn status(&self, n: usize) -> Result<NodeStatus, String> {
+    pub fn status(&self, n: usize) -> anyhow::Result<NodeStatus> {
         self.query(n, |client| async move {
             let told = client.maintenance().status(pb::StatusRequest {}).await?.into_inner();
             let header = header(told.header)?;
@@ -150,7 +151,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The error of `via`.
-    pub fn add(&mut self, via: usize, n: usize, learner: bool) -> Result<(), String> {
+    pub fn add(&mut self, via: usize, n: usize, learner: bool) -> anyhow::Result<()> {
         let request = pb::MemberAddRequest {
             peer_ur_ls: vec![self.nodes[n].peer_url()],
             is_learner: learner,
@@ -184,7 +185,7 @@ impl Cluster {
             });
             match promoted {
                 Ok(()) => Some(()),
-                Err(why) if why.contains("is not a learner") => Some(()),
+                Err(why) if why.to_string().contains("is not a learner") => Some(()),
                 Err(_) => None,
             }
         });
@@ -194,7 +195,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The error of `via`.
-    pub fn remove(&mut self, via: usize, n: usize) -> Result<(), String> {
+    pub fn remove(&mut self, via: usize, n: usize) -> anyhow::Result<()> {
         let request = pb::MemberRemoveRequest { id: self.nodes[n].id };
         self.query(
             via,
@@ -206,7 +207,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As in [`Cluster::query`].
-    pub fn list(&self, n: usize) -> Result<Vec<pb::Member>, String> {
+    pub fn list(&self, n: usize) -> anyhow::Result<Vec<pb::Member>> {
         self.query(n, |client| async move {
             let request = pb::MemberListRequest { linearizable: true };
             Ok(client.cluster().member_list(request).await?.into_inner().members)
@@ -217,7 +218,7 @@ impl Cluster {
     ///
     /// # Errors
     /// There is no reply.
-    pub fn http_get(&self, n: usize, path: &str) -> Result<String, String> {
+    pub fn http_get(&self, n: usize, path: &str) -> anyhow::Result<String> {
         crate::member::http_get(&self.nodes[n].endpoint(), path)
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use mainstay_types::SplitMix64;
 
 use super::{Cluster, Implementation, Load, Plan, RealVersion, Report};
@@ -39,12 +40,12 @@ const FAULTS: [(Fault, &str); 8] = [
 ];
 
 impl std::str::FromStr for Fault {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(name: &str) -> Result<Fault, String> {
+    fn from_str(name: &str) -> anyhow::Result<Fault> {
         let found = FAULTS.into_iter().find(|(_, known)| *known == name);
         let known = || FAULTS.map(|(_, name)| name).join(", ");
-        found.map(|(fault, _)| fault).ok_or_else(|| format!("{name:?} is none of {}", known()))
+        found.map(|(fault, _)| fault).with_context(|| format!("{name:?} is none of {}", known()))
     }
 }
 

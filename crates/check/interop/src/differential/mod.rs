@@ -110,7 +110,7 @@ impl Pair {
     ///
     /// # Errors
     /// Connecting to a member fails.
-    pub async fn run(&self, ops: &[Op]) -> Result<Verdict, String> {
+    pub async fn run(&self, ops: &[Op]) -> anyhow::Result<Verdict> {
         let mut left = MemberConnection::connect(&self.members.0).await?;
         let mut right = MemberConnection::connect(&self.members.1).await?;
         let mut tally = Tally::default();

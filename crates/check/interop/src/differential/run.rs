@@ -5,6 +5,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow};
+
 use super::{Generator, Pair, Pairing, Tally, shrink};
 
 /// Maximum number of operations printed for a difference.
@@ -84,7 +86,8 @@ pub fn run(plan: Plan, progress: fn(&str)) -> Option<Report> {
                     let ops = left.min(plan.episode);
                     match one(&plan, seed, ops) {
                         Ok(told) => tally.lock().expect("nobody panics holding it").add(&told),
-                        Err(text) => {
+                        Err(difference) => {
+                            let text = difference.to_string();
                             progress(&text);
                             stop.store(true, Ordering::Relaxed);
                             differences.lock().expect("nobody panics holding it").push(text);
@@ -110,13 +113,13 @@ pub fn run(plan: Plan, progress: fn(&str)) -> Option<Report> {
 }
 
 /// Runs one episode. Returns its statistics, or a description of the difference.
-fn one(plan: &Plan, seed: u64, ops: u64) -> Result<Tally, String> {
+fn one(plan: &Plan, seed: u64, ops: u64) -> anyhow::Result<Tally> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("seed {seed}: no runtime: {error}"))?;
+    let runtime = runtime.map_err(|error| anyhow!("seed {seed}: no runtime: {error}"))?;
     let ops = Generator::new(seed).take(usize::try_from(ops).expect("fits in memory"));
     runtime.block_on(async {
-        let pair = Pair::start(plan.pairing).ok_or("the real etcd has gone missing")?;
-        let verdict = pair.run(&ops).await.map_err(|error| format!("seed {seed}: {error}"))?;
+        let pair = Pair::start(plan.pairing).context("the real etcd has gone missing")?;
+        let verdict = pair.run(&ops).await.map_err(|error| anyhow!("seed {seed}: {error}"))?;
         let Some(difference) = verdict.difference else { return Ok(verdict.tally) };
         drop(pair);
         let mut text = format!("seed {seed}: DIFFERENCE at {difference}");
@@ -130,8 +133,8 @@ fn one(plan: &Plan, seed: u64, ops: u64) -> Result<Tally, String> {
                 let _ = write!(text, "  {difference}");
             }
             Ok(None) => text.push_str("it did not come again on a fresh pair\n"),
-            Err(error) => text.push_str(&error),
+            Err(error) => text.push_str(&error.to_string()),
         }
-        Err(text)
+        Err(anyhow!(text))
     })
 }

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
+
 use super::{Difference, Op, Pair, Pairing};
 
 /// Removes operations, and tests each shorter list on a new pair, until `time` is over. Returns the
@@ -13,7 +15,7 @@ pub async fn shrink(
     pairing: Pairing,
     ops: &[Op],
     time: Duration,
-) -> Result<Option<(Vec<Op>, Difference)>, String> {
+) -> anyhow::Result<Option<(Vec<Op>, Difference)>> {
     let end = Instant::now() + time;
     let mut ops = ops.to_vec();
     let Some(mut found) = try_once(pairing, &ops).await? else { return Ok(None) };
@@ -40,7 +42,7 @@ pub async fn shrink(
     }
 }
 
-async fn try_once(pairing: Pairing, ops: &[Op]) -> Result<Option<Difference>, String> {
-    let pair = Pair::start(pairing).ok_or("the real etcd has gone missing")?;
+async fn try_once(pairing: Pairing, ops: &[Op]) -> anyhow::Result<Option<Difference>> {
+    let pair = Pair::start(pairing).context("the real etcd has gone missing")?;
     Ok(pair.run(ops).await?.difference)
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow};
 use mainstay_client::stubs::etcdserverpb as stubs;
 use mainstay_client::{Client, ClientTransport, Options};
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
@@ -50,11 +51,11 @@ pub(crate) struct MemberConnection {
 
 impl MemberConnection {
     /// Connects to a member, which must have no other clients.
-    pub(crate) async fn connect(member: &Member) -> Result<MemberConnection, String> {
+    pub(crate) async fn connect(member: &Member) -> anyhow::Result<MemberConnection> {
         let options = Options { send_bytes_max: 64 << 20, ..crate::patient::options() };
         let endpoint = member.endpoint();
         let client = Client::connect(&endpoint, &options).await;
-        let client = client.map_err(|e| format!("{endpoint}: {e}"))?;
+        let client = client.map_err(|e| anyhow!("{endpoint}: {e}"))?;
         let stubs = Stubs {
             kv: client.kv(),
             lease: client.lease(),
@@ -70,7 +71,7 @@ impl MemberConnection {
         };
         let created = oracle.create(everything, TIMEOUT).await;
         let revision = created.and_then(|c| c.header).map(|header| header.revision);
-        let revision = revision.ok_or("no watcher on everything")?;
+        let revision = revision.context("no watcher on everything")?;
         Ok(MemberConnection {
             kind: member.start().kind,
             stubs,

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
@@ -40,7 +41,7 @@ pub(crate) fn prefix_end(prefix: &str) -> Bytes {
 async fn open_watch(
     client: &Client,
     from: i64,
-) -> Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>), String> {
+) -> anyhow::Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>)> {
     let (requests, stream) = mpsc::channel(1);
     let create = pb::WatchCreateRequest {
         key: PREFIX.into(),
@@ -49,21 +50,21 @@ async fn open_watch(
         ..Default::default()
     };
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    requests.try_send(create).map_err(|e| e.to_string())?;
+    requests.try_send(create)?;
     let answers = client.watch().watch(ReceiverStream::new(stream)).await;
-    Ok((requests, answers.map_err(|e| e.to_string())?.into_inner()))
+    Ok((requests, answers?.into_inner()))
 }
 
 /// Adds the events of a response.
 pub(crate) fn add_response(
     history: &mut History,
     answer: &pb::WatchResponse,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     if answer.canceled {
-        return Err(format!("the watch was canceled: {answer:?}"));
+        bail!("the watch was canceled: {answer:?}");
     }
     for event in &answer.events {
-        let kv = event.kv.as_ref().ok_or("an event without a key")?;
+        let kv = event.kv.as_ref().context("an event without a key")?;
         let deleted = event.r#type == mvccpb::event::EventType::Delete as i32;
         let change = Change { key: kv.key.clone(), row: (!deleted).then(|| Row::of(kv)) };
         history.entry(kv.mod_revision).or_default().push(change);
@@ -92,19 +93,19 @@ pub(crate) async fn read(client: Client, prefix: String, seen: Rc<RefCell<Observ
 pub(crate) async fn rows(
     client: &Client,
     prefix: &str,
-) -> Result<(i64, Vec<(Bytes, Row)>), String> {
+) -> anyhow::Result<(i64, Vec<(Bytes, Row)>)> {
     let request = pb::RangeRequest {
         key: prefix.to_owned().into(),
         range_end: prefix_end(prefix),
         ..Default::default()
     };
-    let answer = client.kv().range(request).await.map_err(|e| e.to_string())?.into_inner();
-    let revision = answer.header.as_ref().ok_or("no header")?.revision;
+    let answer = client.kv().range(request).await?.into_inner();
+    let revision = answer.header.as_ref().context("no header")?.revision;
     Ok((revision, answer.kvs.iter().map(|kv| (kv.key.clone(), Row::of(kv))).collect()))
 }
 
 /// Returns all changes from revision `from` to `to`, read by a watch.
-pub(crate) async fn history(client: &Client, from: i64, to: i64) -> Result<History, String> {
+pub(crate) async fn history(client: &Client, from: i64, to: i64) -> anyhow::Result<History> {
     let mut history = History::new();
     if from > to {
         return Ok(history);
@@ -113,8 +114,8 @@ pub(crate) async fn history(client: &Client, from: i64, to: i64) -> Result<Histo
     // Only the load writes, so every revision has an event here. A missing one would block until
     // the timeout.
     while history.last_key_value().is_none_or(|(revision, _)| *revision < to) {
-        let answer = answers.message().await.map_err(|e| e.to_string())?;
-        add_response(&mut history, &answer.ok_or("the watch ended")?)?;
+        let answer = answers.message().await?;
+        add_response(&mut history, &answer.context("the watch ended")?)?;
     }
     Ok(history)
 }

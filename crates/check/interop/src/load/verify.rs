@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
@@ -44,14 +45,14 @@ impl Load {
     ///
     /// # Errors
     /// A check has failed.
-    pub async fn verify(&mut self, endpoint: &str) -> Result<Figures, String> {
+    pub async fn verify(&mut self, endpoint: &str) -> anyhow::Result<Figures> {
         let client = connect(endpoint).await?;
         let (revision, found) = rows(&client, PREFIX).await?;
         if revision < self.verified {
-            return Err(format!("revision {revision}, and it was {} before", self.verified));
+            bail!("revision {revision}, and it was {} before", self.verified);
         }
         let told = tokio::time::timeout(TIMEOUT, history(&client, self.verified + 1, revision));
-        let told = told.await.map_err(|_| format!("no history up to revision {revision}"))??;
+        let told = told.await.map_err(|_| anyhow!("no history up to revision {revision}"))??;
         check_gapless(&told, self.verified, revision)?;
         let leases = leases(&client).await?;
         let mut figures = Figures { revisions: told.len(), ..Figures::default() };
@@ -59,10 +60,10 @@ impl Load {
         let before: Vec<State> = self.initial_states.clone();
         for (writer, base) in self.writers.iter_mut().zip(&before) {
             replay(writer, base, &mut left, &leases, &mut figures)
-                .map_err(|why| format!("writer {}: {why}", writer.number))?;
+                .map_err(|why| anyhow!("writer {}: {why}", writer.number))?;
         }
         if let Some((revision, changes)) = left.first_key_value() {
-            return Err(format!("nobody did what revision {revision} did: {changes:?}"));
+            bail!("nobody did what revision {revision} did: {changes:?}");
         }
         check_rows(&self.writers, &found)?;
         check_leases(&self.writers, &leases)?;
@@ -75,7 +76,7 @@ impl Load {
     }
 
     /// Checks that revisions below the acknowledged compaction are still refused.
-    async fn check_compaction(&self, client: &Client) -> Result<(), String> {
+    async fn check_compaction(&self, client: &Client) -> anyhow::Result<()> {
         if self.compacted < 2 {
             return Ok(());
         }
@@ -86,20 +87,20 @@ impl Load {
         };
         match client.kv().range(request).await {
             Err(status) if status.message().contains("has been compacted") => Ok(()),
-            other => Err(format!("compacted to {}, and {other:?} below it", self.compacted)),
+            other => Err(anyhow!("compacted to {}, and {other:?} below it", self.compacted)),
         }
     }
 }
 
 /// Checks that every revision has changes. All of them come from the load.
-fn check_gapless(told: &History, from: i64, to: i64) -> Result<(), String> {
+fn check_gapless(told: &History, from: i64, to: i64) -> anyhow::Result<()> {
     let expected: Vec<i64> = (from + 1..=to).collect();
     let found: Vec<i64> = told.keys().copied().collect();
     if found == expected {
         return Ok(());
     }
     let missing: Vec<&i64> = expected.iter().filter(|r| !told.contains_key(r)).take(5).collect();
-    Err(format!("of the revisions {} to {to}, {missing:?} are missing", from + 1))
+    Err(anyhow!("of the revisions {} to {to}, {missing:?} are missing", from + 1))
 }
 
 /// Replays a writer's operations on its initial state, and removes the explained changes from
@@ -110,7 +111,7 @@ fn replay(
     left: &mut History,
     leases: &BTreeSet<i64>,
     figures: &mut Figures,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let mut state = base.clone();
     let prefix = writer.prefix();
     for sent in std::mem::take(&mut writer.sent) {
@@ -152,7 +153,7 @@ fn has_taken_effect(state: &State, op: &Op, leases: &BTreeSet<i64>) -> bool {
     }
 }
 
-fn compare(op: &Op, revision: i64, expected: &[Change], found: &[Change]) -> Result<(), String> {
+fn compare(op: &Op, revision: i64, expected: &[Change], found: &[Change]) -> anyhow::Result<()> {
     if expected == found {
         return Ok(());
     }
@@ -160,12 +161,12 @@ fn compare(op: &Op, revision: i64, expected: &[Change], found: &[Change]) -> Res
 }
 
 /// Shortens large values, which would make a message unreadable.
-fn shortened(text: &str) -> String {
-    text.replace("xxxxxxxxxxxxxxxx", "")
+fn shortened(text: &str) -> anyhow::Error {
+    anyhow!(text.replace("xxxxxxxxxxxxxxxx", ""))
 }
 
 /// Checks that the current rows match the history.
-fn check_rows(writers: &[Writer], found: &[(Bytes, Row)]) -> Result<(), String> {
+fn check_rows(writers: &[Writer], found: &[(Bytes, Row)]) -> anyhow::Result<()> {
     let expected: BTreeMap<&Bytes, &Row> =
         writers.iter().flat_map(|writer| &writer.state.rows).collect();
     let found: BTreeMap<&Bytes, &Row> = found.iter().map(|(key, row)| (key, row)).collect();
@@ -178,13 +179,13 @@ fn check_rows(writers: &[Writer], found: &[(Bytes, Row)]) -> Result<(), String> 
     Ok(())
 }
 
-async fn leases(client: &Client) -> Result<BTreeSet<i64>, String> {
+async fn leases(client: &Client) -> anyhow::Result<BTreeSet<i64>> {
     let answer = client.lease().lease_leases(pb::LeaseLeasesRequest {}).await;
-    let answer = answer.map_err(|e| e.to_string())?.into_inner();
+    let answer = answer?.into_inner();
     Ok(answer.leases.iter().map(|lease| lease.id).collect())
 }
 
-fn check_leases(writers: &[Writer], found: &BTreeSet<i64>) -> Result<(), String> {
+fn check_leases(writers: &[Writer], found: &BTreeSet<i64>) -> anyhow::Result<()> {
     let expected: BTreeSet<i64> =
         writers.iter().flat_map(|writer| writer.state.leases.iter().copied()).collect();
     if expected == *found {
@@ -192,7 +193,7 @@ fn check_leases(writers: &[Writer], found: &BTreeSet<i64>) -> Result<(), String>
     }
     let lost: Vec<_> = expected.difference(found).collect();
     let more: Vec<_> = found.difference(&expected).collect();
-    Err(format!("leases {lost:?} are lost, and {more:?} are nobody's"))
+    Err(anyhow!("leases {lost:?} are lost, and {more:?} are nobody's"))
 }
 
 /// Checks that the results of watcher and reader match the history after the restart.
@@ -201,7 +202,7 @@ fn check_seen(
     told: &History,
     before: &[State],
     revision: i64,
-) -> Result<usize, String> {
+) -> anyhow::Result<usize> {
     for ((seen_at, seen), (at, changes)) in seen.watched.iter().zip(told) {
         if (seen_at, seen) != (at, changes) {
             let why = format!("watched {seen:?} at {seen_at}, and {at} is {changes:?} now");
@@ -209,11 +210,11 @@ fn check_seen(
         }
     }
     if seen.watched.len() > told.len() {
-        return Err("a watcher saw more than there is now".into());
+        bail!("a watcher saw more than there is now");
     }
     let Some((at, prefix, rows)) = &seen.read else { return Ok(seen.watched.len()) };
     if *at > revision {
-        return Err(format!("a reader was at revision {at}, and it is {revision} now"));
+        bail!("a reader was at revision {at}, and it is {revision} now");
     }
     let inside = |key: &Bytes| *key >= prefix.as_bytes() && *key < prefix_end(prefix);
     let mut expected: BTreeMap<&Bytes, &Row> =

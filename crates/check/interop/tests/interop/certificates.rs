@@ -7,7 +7,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use mainstay_certificates::{Authorities, ClientVerifier, Purpose, ServerVerifier, certified_key};
+use mainstay_certificates::{
+    Authorities, ClientVerifier, Purpose, ServerVerifier, certified_key, with_reason,
+};
 use mainstay_interop::tool;
 use mainstay_testing::TIMEOUT;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -38,7 +40,8 @@ fn is_old_key(kind: &Value, has_key: bool) -> bool {
 
 /// Verifies the chain of one case.
 fn check_case(case: &Value) -> Result<(), String> {
-    let trusted = Authorities::new(Path::new("ca.crt"), &certificates(case, "trusted"))?;
+    let trusted = Authorities::new(Path::new("ca.crt"), &certificates(case, "trusted"));
+    let trusted = trusted.map_err(|error| error.to_string())?;
     let (purpose, host) = match case["purpose"].as_str() {
         Some("client") => (Purpose::Client, None),
         _ => (Purpose::Server, case["host"].as_str()),
@@ -100,13 +103,15 @@ fn greet(case: &Value) -> Result<(), Box<dyn Error>> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let key = PrivateKeyDer::try_from(der(&case["key"]))?;
     let own = certified_key(&provider, Path::new("own.crt"), certificates(case, "shown"), key)?;
-    let trusted = Authorities::new(Path::new("ca.crt"), &certificates(case, "trusted"))?;
+    let trusted = Authorities::new(Path::new("ca.crt"), &certificates(case, "trusted"));
+    let trusted = trusted.map_err(|error| error.to_string())?;
     if case["serves"] == true {
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(Arc::new(ClientVerifier::new(trusted)))
             .with_cert_resolver(own);
-        return Ok(exchange(StreamOwned::new(ServerConnection::new(Arc::new(config))?, socket))?);
+        let connection = ServerConnection::new(Arc::new(config))?;
+        return Ok(exchange(StreamOwned::new(connection, socket)).map_err(with_reason)?);
     }
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
@@ -114,7 +119,7 @@ fn greet(case: &Value) -> Result<(), Box<dyn Error>> {
         .with_custom_certificate_verifier(ServerVerifier::new(trusted))
         .with_client_cert_resolver(own);
     let connection = ClientConnection::new(Arc::new(config), "a.example".try_into()?)?;
-    Ok(exchange(StreamOwned::new(connection, socket))?)
+    Ok(exchange(StreamOwned::new(connection, socket)).map_err(with_reason)?)
 }
 
 /// Tries each kind of key on our side and on Go's, as client and as server, with TLS 1.2 and 1.3.

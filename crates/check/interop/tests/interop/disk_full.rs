@@ -220,7 +220,7 @@ fn start_with_small_disk(others: Implementation, folder: &Folder) -> Option<(Tmp
     Some((disk, cluster))
 }
 
-fn put(cluster: &Cluster, n: usize) -> Result<(), String> {
+fn put(cluster: &Cluster, n: usize) -> anyhow::Result<()> {
     let put = pb::PutRequest { key: "probe".into(), ..Default::default() };
     cluster.query(n, |client| async move { client.kv().put(put).await }).map(drop)
 }
@@ -251,7 +251,7 @@ fn a_member_of_three_steps_aside_and_raises_the_alarm_only_while_it_is_needed() 
     let report = load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
     eprintln!("{report:?}");
     let is_refused =
-        |cluster: &Cluster, n| put(cluster, n).is_err_and(|why| why.contains(NO_SPACE));
+        |cluster: &Cluster, n| put(cluster, n).is_err_and(|why| why.to_string().contains(NO_SPACE));
     cluster.stop(0);
     until("writes are refused everywhere", || (1..3).all(|n| is_refused(&cluster, n)));
     cluster.eventually("two of three, one full, read", |cluster| {
@@ -278,7 +278,7 @@ fn a_member_whose_log_has_no_room_sends_its_clients_to_go_members_and_comes_back
         let delete = delete.clone();
         let deleted =
             cluster.query(0, |client| async move { client.kv().delete_range(delete).await });
-        assert!(!deleted.is_err_and(|why| why.contains("space")));
+        assert!(!deleted.is_err_and(|why| why.to_string().contains("space")));
     }
     until("a write passes", || put(&cluster, 0).is_ok());
     until("gRPC is refused", || cluster.status(2).is_err());

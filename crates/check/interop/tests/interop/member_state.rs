@@ -91,14 +91,14 @@ impl fmt::Display for MemberState {
     }
 }
 
-async fn connect(endpoint: &str) -> Result<Client, String> {
-    Client::connect(endpoint, &patient::options()).await.map_err(|e| e.to_string())
+async fn connect(endpoint: &str) -> anyhow::Result<Client> {
+    Client::connect(endpoint, &patient::options()).await.map_err(anyhow::Error::from)
 }
 
 /// Reads the state of a member.
-pub(crate) async fn read_state(member: &Member) -> Result<MemberState, String> {
+pub(crate) async fn read_state(member: &Member) -> anyhow::Result<MemberState> {
     let client = connect(&member.endpoint()).await?;
-    read_all(&client, &member.http_get("/version")?).await.map_err(|status| status.to_string())
+    read_all(&client, &member.http_get("/version")?).await.map_err(anyhow::Error::from)
 }
 
 async fn read_all(client: &Client, version: &str) -> Result<MemberState, tonic::Status> {
@@ -162,22 +162,22 @@ fn alarm_request(action: pb::alarm_request::AlarmAction, member_id: u64) -> pb::
     pb::AlarmRequest { action: action as i32, member_id, alarm }
 }
 
-async fn set_alarm(endpoint: &str, action: pb::alarm_request::AlarmAction) -> Result<(), String> {
+async fn set_alarm(endpoint: &str, action: pb::alarm_request::AlarmAction) -> anyhow::Result<()> {
     let client = connect(endpoint).await?;
     let set = async {
         let status = client.maintenance().status(pb::StatusRequest {}).await?.into_inner();
         let member = status.header.map(|header| header.member_id).unwrap_or_default();
         client.maintenance().alarm(alarm_request(action, member)).await
     };
-    set.await.map(drop).map_err(|status| status.to_string())
+    set.await.map(drop).map_err(anyhow::Error::from)
 }
 
 /// Raises the alarm NOSPACE for the member itself.
-pub(crate) async fn raise_alarm(endpoint: &str) -> Result<(), String> {
+pub(crate) async fn raise_alarm(endpoint: &str) -> anyhow::Result<()> {
     set_alarm(endpoint, pb::alarm_request::AlarmAction::Activate).await
 }
 
 /// Clears the alarm, whether it is raised or not.
-pub(crate) async fn lower_alarm(endpoint: &str) -> Result<(), String> {
+pub(crate) async fn lower_alarm(endpoint: &str) -> anyhow::Result<()> {
     set_alarm(endpoint, pb::alarm_request::AlarmAction::Deactivate).await
 }

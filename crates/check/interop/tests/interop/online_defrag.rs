@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use crate::member_state::read_state;
 use crate::patient;
+use anyhow::bail;
 use mainstay_client::Client;
 use mainstay_interop::{Folder, Kind, Member, Start};
 use mainstay_proto::etcdserverpb as pb;
@@ -18,8 +19,8 @@ const KILLS: usize = 3;
 /// Free space for which a member begins no pass (docs/design/online-defragmentation.md).
 const TOLERATED_FREE_BYTES: u64 = 16 << 20;
 
-async fn client(endpoint: &str) -> Result<Client, String> {
-    Client::connect(endpoint, &patient::options()).await.map_err(|e| e.to_string())
+async fn client(endpoint: &str) -> anyhow::Result<Client> {
+    Client::connect(endpoint, &patient::options()).await.map_err(anyhow::Error::from)
 }
 
 fn put(n: usize) -> pb::PutRequest {
@@ -28,7 +29,7 @@ fn put(n: usize) -> pb::PutRequest {
 }
 
 /// Puts every key, deletes nine of ten, and compacts.
-async fn prepare(endpoint: &str) -> Result<(), String> {
+async fn prepare(endpoint: &str) -> anyhow::Result<()> {
     let client = client(endpoint).await?;
     let mut last = 0;
     for first in (0..KEYS).step_by(100) {
@@ -46,17 +47,17 @@ async fn prepare(endpoint: &str) -> Result<(), String> {
         last = txn(&client, deletes).await?.max(last);
     }
     let request = pb::CompactionRequest { revision: last, physical: true };
-    client.kv().compact(request).await.map_err(|e| e.to_string())?;
+    client.kv().compact(request).await?;
     Ok(())
 }
 
 async fn txn(
     client: &Client,
     ops: impl Iterator<Item = pb::request_op::Request>,
-) -> Result<i64, String> {
+) -> anyhow::Result<i64> {
     let success = ops.map(|request| pb::RequestOp { request: Some(request) }).collect();
     let request = pb::TxnRequest { success, ..Default::default() };
-    let answer = client.kv().txn(request).await.map_err(|e| e.to_string())?;
+    let answer = client.kv().txn(request).await?;
     Ok(answer.into_inner().header.map_or(0, |header| header.revision))
 }
 
@@ -65,33 +66,33 @@ async fn put_until(
     endpoint: &str,
     db: &Path,
     least: impl Fn(u64, u64) -> bool,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let client = client(endpoint).await?;
     let begun = Instant::now();
     for n in (0..KEYS).step_by(10).cycle() {
-        client.kv().put(put(n)).await.map_err(|e| e.to_string())?;
+        client.kv().put(put(n)).await?;
         let status = client.maintenance().status(pb::StatusRequest {}).await;
-        let status = status.map_err(|e| e.to_string())?.into_inner();
-        let bytes = std::fs::metadata(db).map_err(|e| e.to_string())?.len();
+        let status = status?.into_inner();
+        let bytes = std::fs::metadata(db)?.len();
         if least(bytes, status.db_size_in_use.unsigned_abs()) {
             return Ok(());
         }
         if begun.elapsed() > TIMEOUT {
             let in_use = status.db_size_in_use;
-            return Err(format!("{bytes} bytes, {in_use} in use, after {TIMEOUT:?}"));
+            bail!("{bytes} bytes, {in_use} in use, after {TIMEOUT:?}");
         }
     }
     Ok(())
 }
 
-async fn live_keys(endpoint: &str) -> Result<i64, String> {
+async fn live_keys(endpoint: &str) -> anyhow::Result<i64> {
     let request = pb::RangeRequest {
         key: "k".into(),
         range_end: "l".into(),
         count_only: true,
         ..Default::default()
     };
-    let answer = client(endpoint).await?.kv().range(request).await.map_err(|e| e.to_string())?;
+    let answer = client(endpoint).await?.kv().range(request).await?;
     Ok(answer.into_inner().count)
 }
 
@@ -102,7 +103,7 @@ fn a_file_that_is_killed_while_it_shrinks_has_every_key_and_is_taken_by_etcd() {
     let ours = start.clone().flag("--initial-cluster-version=3.5");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("an event loop");
-    let done = |what: &str, result: Result<(), String>| {
+    let done = |what: &str, result: anyhow::Result<()>| {
         result.unwrap_or_else(|why| panic!("{what}: {why}"));
     };
     let db = start.data_dir.join("member/snap/db");

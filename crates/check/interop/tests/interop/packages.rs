@@ -133,6 +133,7 @@ fn unpack_package(made: &Path, name: &str) -> (PathBuf, PathBuf) {
 
 #[test]
 fn debian_packages_hold_what_their_tables_and_sums_say() {
+    let Some(_) = tool("dpkg-deb") else { return };
     let folder = Folder::new("deb");
     let made = made(&folder, "deb", &[]);
     let (parts, root) = unpack_package(&made, "etcd-client");
@@ -149,13 +150,18 @@ fn debian_packages_hold_what_their_tables_and_sums_say() {
     }
     let version = prints(Command::new(root.join("usr/bin/etcd")).arg("--version"));
     assert!(version.starts_with("etcd Version: 3."), "{version}");
-    let page = root.join("usr/share/man/man1/etcd.1.gz");
-    let page = prints(Command::new("gzip").arg("-dc").arg(page));
-    for flag in ["listen\\-metrics\\-urls", "retry\\-delay", "resolver\\-prefix"] {
-        assert!(page.contains(&format!("\n.B \\-\\-{flag}\n")), "{flag} is not in the man page");
+    for (page, flag) in [
+        ("etcd", "listen\\-metrics\\-urls"),
+        ("etcd-gateway-start", "retry\\-delay"),
+        ("etcdctl-member-add", "learner"),
+    ] {
+        let page = root.join(format!("usr/share/man/man1/{page}.1.gz"));
+        let page = prints(Command::new("gzip").arg("-dc").arg(page));
+        assert!(page.contains(&format!("\\-\\-{flag}")), "{flag} is not in the man page");
     }
     let completion = root.join("usr/share/bash-completion/completions/etcd");
-    let completed = "source \"$0\"; COMP_WORDS=(etcd --name m1 --data-d); COMP_CWORD=3; _etcd; \
+    let completed = "source \"$0\"; COMP_WORDS=(etcd --name m1 --data-d); COMP_CWORD=3; \
+                     _etcd etcd --data-d m1; \
                      echo \"${COMPREPLY[*]}\"";
     let completed = prints(Command::new("bash").args(["-c", completed]).arg(completion));
     assert_eq!(completed, "--data-dir\n");

@@ -33,7 +33,7 @@ struct SharedDirectory {
 }
 
 impl SharedDirectory {
-    fn block_on<T>(&self, work: impl Future<Output = Result<T, String>>) -> T {
+    fn block_on<T>(&self, work: impl Future<Output = anyhow::Result<T>>) -> T {
         let hop = self.turn_number;
         self.runtime.block_on(work).unwrap_or_else(|why| panic!("hop {hop}: {why}"))
     }
@@ -55,7 +55,7 @@ impl SharedDirectory {
         let why = |why: String| -> ! { panic!("hop {hop}: {why}") };
         if end == TurnEnd::Kill {
             let run = load.run(&endpoint, OPERATIONS, || member.kill());
-            runtime.block_on(run).unwrap_or_else(|e| why(e));
+            runtime.block_on(run).unwrap_or_else(|e| why(e.to_string()));
             return None;
         }
         let told = runtime.block_on(async {
@@ -66,7 +66,7 @@ impl SharedDirectory {
             }
             read_state(&member).await
         });
-        let told = told.unwrap_or_else(|e| why(e));
+        let told = told.unwrap_or_else(|e| why(e.to_string()));
         member.stop();
         Some(told)
     }

@@ -139,7 +139,7 @@ impl Node {
                 ctx.checkers.members.check_start(self.id, commit, is_intact);
                 self.start_node(ctx, booted);
             }
-            Err(why) => self.handle_failed_boot(ctx, &why),
+            Err(why) => self.handle_failed_boot(ctx, &why.to_string()),
         }
     }
 
@@ -246,7 +246,7 @@ fn boot(
     options: &Options,
     ctx: &mut Ctx,
     is_intact: bool,
-) -> Result<Booted, String> {
+) -> anyhow::Result<Booted> {
     let seed = ctx.rng.below(u64::MAX);
     let replies = std::mem::take(&mut ctx.term_reports);
     let mut hooks = SimHooks { ctx, disk, changes: Vec::new(), is_intact };
@@ -260,7 +260,7 @@ fn boot(
             },
         )
     };
-    let mut booted = booted.map_err(|error| error.to_string())?;
+    let mut booted = booted?;
     let unapplied = hooks.changes.iter().filter(|entry| entry.index > booted.applied);
     for change in unapplied.filter_map(planted::change_of) {
         booted.member.feed(change);

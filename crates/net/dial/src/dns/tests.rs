@@ -78,7 +78,8 @@ fn lookup(servers: &[SocketAddr], search: &[&str], name: &str) -> Result<Vec<Str
 
 fn lookup_with(dns: &Dns, name: &str) -> Result<Vec<String>, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let found = runtime.expect("a runtime").block_on(dns.lookup_srv(name))?;
+    let found =
+        runtime.expect("a runtime").block_on(dns.lookup_srv(name)).map_err(|e| e.to_string())?;
     Ok(found.iter().map(|one| format!("{}:{}", one.target, one.port)).collect())
 }
 
@@ -107,7 +108,7 @@ async fn an_address_has_all_names_of_its_records() {
     let dns = Dns::with_servers(vec![server], &["example."], HANG_TIMEOUT);
     assert_eq!(dns.lookup_names([192, 0, 2, 7].into()).await.expect("names"), ["a.test", "d.test"]);
     let unknown = format!("lookup 8.2.0.192.in-addr.arpa. on {server}: no such host");
-    assert_eq!(dns.lookup_names([192, 0, 2, 8].into()).await, Err(unknown));
+    assert_eq!(dns.lookup_names([192, 0, 2, 8].into()).await.unwrap_err().to_string(), unknown);
     let v6 = reverse_name("2001:db8::1f".parse().expect("an address"));
     assert_eq!(v6, format!("f.1.{}8.b.d.0.1.0.0.2.ip6.arpa.", "0.".repeat(22)));
 }
@@ -186,6 +187,7 @@ fn clients_are_led_to_endpoints_of_both_kinds() {
         |suffix| runtime.as_ref().expect("a runtime").block_on(dns.endpoints("e.com", suffix));
     assert_eq!(ask("two").unwrap(), ["https://a.example.com:2379", "http://b.example.com:4001"]);
     let why = ask("").expect_err("nobody");
+    let why = why.to_string();
     assert!(why.starts_with("dns lookup errors: lookup _etcd-client-ssl._tcp.e.com"), "{why}");
     assert!(why.contains(" and lookup _etcd-client._tcp.e.com"), "{why}");
 }

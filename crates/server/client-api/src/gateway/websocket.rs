@@ -13,7 +13,7 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::Bytes;
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
@@ -22,8 +22,11 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method as Verb, Response, StatusC
 use mainstay_connections::MessageReservation;
 use mainstay_grpc::Status;
 use mainstay_types::base64;
-use sha1::{Digest as _, Sha1};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tungstenite::handshake::derive_accept_key;
+use tungstenite::protocol::CloseFrame;
+use tungstenite::protocol::frame::coding::CloseCode;
+use tungstenite::{Message, Utf8Bytes};
 
 use super::metadata::gateway_metadata;
 use super::requests::unknown_length;
@@ -32,7 +35,7 @@ use crate::grpc::{Body, Service};
 use crate::http::request::HttpRequest;
 use crate::http::response::error;
 use crate::http::upgrade::{Io, Upgrade, UpgradeTask};
-use frames::{CloseReason, Opcode};
+use frames::{Buffers, Decoded};
 
 /// Returns whether a request asks for a websocket.
 pub(super) fn is_upgrade_request(headers: &HeaderMap) -> bool {
@@ -69,16 +72,8 @@ pub(super) fn upgrade<S: Service>(
     let (gateway, max) = (gateway.clone(), gateway.limits.text);
     let held = asked.client.reservation();
     let session: UpgradeTask = Box::new(move |io, read| {
-        let inbox = BytesMut::from(&read[..]);
-        let socket = WebSocket {
-            io,
-            inbox,
-            outbox: BytesMut::new(),
-            message: None,
-            max,
-            reservation: held,
-            closed: false,
-        };
+        let socket =
+            WebSocket { io, protocol: frames::protocol(&read, max), max, reservation: held };
         Box::pin(async move {
             let (feed, fed) = body_pipe::pair();
             let begun = async move {
@@ -94,7 +89,8 @@ pub(super) fn upgrade<S: Service>(
     let answer = response.headers_mut();
     answer.insert(UPGRADE, HeaderValue::from_static("websocket"));
     answer.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    answer.insert(SEC_WEBSOCKET_ACCEPT, accept(&key));
+    let accept = HeaderValue::try_from(derive_accept_key(key.as_bytes()));
+    answer.insert(SEC_WEBSOCKET_ACCEPT, accept.expect("base64 is printable"));
     if bearer {
         answer.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
@@ -120,16 +116,6 @@ fn handshake(verb: &Verb, headers: &HeaderMap) -> Result<HeaderValue, StatusCode
 
 const NONCE_BYTES: usize = 16;
 
-/// Returns the proof that the server has read the client's key (RFC 6455, 1.3).
-fn accept(key: &HeaderValue) -> HeaderValue {
-    let mut hasher = Sha1::new();
-    hasher.update(key.as_bytes());
-    hasher.update(b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11");
-    let mut text = Vec::new();
-    base64::encode_into(&hasher.finalize(), &mut text);
-    HeaderValue::from_bytes(&text).expect("base64 is printable")
-}
-
 /// Returns metadata with the token of a websocket: from its cookie, else from its subprotocol.
 pub(crate) fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = gateway_metadata();
@@ -153,33 +139,32 @@ async fn serve(
     let ended = async {
         let mut many = match socket.run_with_input(feed, begun).await? {
             Ok(StartedCall::Stream(lines)) => lines,
-            Ok(StartedCall::Unary(text, _keep)) => return socket.send(Opcode::Text, &text).await,
+            Ok(StartedCall::Unary(text, _keep)) => return socket.send(&text).await,
             Err(status) => {
                 let mut text = Vec::new();
                 json_stream::write_error(&status, &mut text);
-                return socket.send(Opcode::Text, &text).await;
+                return socket.send(&text).await;
             }
         };
         while let Some(line) = socket.run_with_input(feed, many.next()).await? {
             let line = line.strip_suffix(b"\n").unwrap_or(&line);
-            socket.send(Opcode::Text, line).await?;
+            socket.send(line).await?;
         }
         Ok(())
     };
-    let code: u16 = match ended.await {
-        Ok(()) => NORMAL,
-        Err(SessionEnd::Failed(wrong)) => wrong as u16,
+    let code = match ended.await {
+        Ok(()) => CloseCode::Normal,
+        Err(SessionEnd::Failed(code)) => code,
         // The close frame was already sent, or the connection is gone.
         Err(SessionEnd::Closed | SessionEnd::Disconnected) => return,
     };
-    let _ = socket.send(Opcode::Close, &code.to_be_bytes()).await;
+    let _ = socket.protocol.close(Some(CloseFrame { code, reason: Utf8Bytes::default() }));
+    let _ = socket.flush().await;
     // Gives the client time to close the connection first.
     let rest = async { while socket.read().await.is_ok() {} };
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, rest).await;
 }
 
-/// Close code of a call that has ended.
-const NORMAL: u16 = 1000;
 /// Time that a client has to answer our close frame. Not part of etcd.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -190,7 +175,7 @@ enum SessionEnd {
     /// The connection is gone.
     Disconnected,
     /// The client violated the protocol.
-    Failed(CloseReason),
+    Failed(CloseCode),
 }
 
 impl From<io::Error> for SessionEnd {
@@ -201,16 +186,10 @@ impl From<io::Error> for SessionEnd {
 
 struct WebSocket {
     io: Box<dyn Io>,
-    inbox: BytesMut,
-    /// Encoded frames that are not sent yet.
-    outbox: BytesMut,
-    /// The first part of a message that comes in several frames.
-    message: Option<BytesMut>,
+    protocol: tungstenite::WebSocket<Buffers>,
     /// Maximum length of a message in bytes.
     max: usize,
     reservation: MessageReservation,
-    /// Whether the client has sent a close frame.
-    closed: bool,
 }
 
 impl WebSocket {
@@ -240,74 +219,36 @@ impl WebSocket {
     async fn read(&mut self) -> Result<Bytes, SessionEnd> {
         loop {
             self.flush().await?;
-            if self.closed {
-                return Err(SessionEnd::Closed);
+            match frames::decode(&mut self.protocol) {
+                Decoded::Message(message) => {
+                    self.reservation.finish();
+                    return Ok(message);
+                }
+                Decoded::Control => continue,
+                Decoded::Closed => return self.flush().await.and(Err(SessionEnd::Closed)),
+                Decoded::Refused(code) => return Err(SessionEnd::Failed(code)),
+                Decoded::Incomplete => {}
             }
-            if let Some(frame) =
-                frames::take(&mut self.inbox, self.max).map_err(SessionEnd::Failed)?
-            {
-                let Some(message) = self.handle_frame(frame).map_err(SessionEnd::Failed)? else {
-                    continue;
-                };
-                self.reservation.finish();
-                return Ok(message);
-            }
-            let received = self.inbox.len() + self.message.as_ref().map_or(0, BytesMut::len);
-            let reserved = self.reservation.reserve(unknown_length(received, self.max)).await;
-            reserved.map_err(|_| SessionEnd::Failed(CloseReason::TryAgainLater))?;
-            if self.io.read_buf(&mut self.inbox).await? == 0 {
+            let buffers = self.protocol.get_mut();
+            let length = unknown_length(buffers.unfinished.min(self.max), self.max);
+            let reserved = self.reservation.reserve(length).await;
+            reserved.map_err(|_| SessionEnd::Failed(CloseCode::Again))?;
+            buffers.inbox.reserve(frames::READ_BYTES);
+            if self.io.read_buf(&mut buffers.inbox).await? == 0 {
                 return Err(SessionEnd::Disconnected);
             }
         }
-    }
-
-    fn handle_frame(&mut self, frame: frames::Frame) -> Result<Option<Bytes>, CloseReason> {
-        match (frame.op, &mut self.message) {
-            (Opcode::Ping, _) => self.queue(Opcode::Pong, &frame.payload),
-            (Opcode::Pong, _) => {}
-            (Opcode::Close, _) => {
-                self.queue(Opcode::Close, frame.payload.get(..2).unwrap_or_default());
-                self.closed = true;
-            }
-            (Opcode::Text | Opcode::Binary, None) if frame.last => return Ok(Some(frame.payload)),
-            (Opcode::Text | Opcode::Binary, None) => {
-                self.message = Some(BytesMut::from(&frame.payload[..]));
-            }
-            (Opcode::Continue, Some(message)) => {
-                if message.len() + frame.payload.len() > self.max {
-                    return Err(CloseReason::TooLong);
-                }
-                message.extend_from_slice(&frame.payload);
-                if frame.last {
-                    return Ok(self.message.take().map(BytesMut::freeze));
-                }
-            }
-            (Opcode::Text | Opcode::Binary, Some(_)) | (Opcode::Continue, None) => {
-                return Err(CloseReason::Protocol);
-            }
-        }
-        Ok(None)
-    }
-
-    fn queue(&mut self, op: Opcode, payload: &[u8]) {
-        self.outbox.extend_from_slice(&frames::encode(op, payload));
     }
 
     /// Writes all queued frames. Cancel safe.
     async fn flush(&mut self) -> Result<(), SessionEnd> {
-        while !self.outbox.is_empty() {
-            let written = self.io.write(&self.outbox).await?;
-            if written == 0 {
-                return Err(SessionEnd::Disconnected);
-            }
-            self.outbox.advance(written);
-        }
-        self.io.flush().await?;
-        Ok(())
+        self.io.write_all_buf(&mut self.protocol.get_mut().outbox).await?;
+        Ok(self.io.flush().await?)
     }
 
-    async fn send(&mut self, op: Opcode, payload: &[u8]) -> Result<(), SessionEnd> {
-        self.queue(op, payload);
+    async fn send(&mut self, json: &[u8]) -> Result<(), SessionEnd> {
+        let message = Message::text(String::from_utf8_lossy(json).into_owned());
+        self.protocol.send(message).map_err(|_| SessionEnd::Closed)?;
         self.flush().await
     }
 }

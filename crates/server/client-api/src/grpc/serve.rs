@@ -129,7 +129,8 @@ fn check_request(
         })?),
     };
     let ok = |status| (StatusCode::OK, status);
-    let method = route(parts.uri.path()).map_err(|text| ok(Status::unimplemented(text)))?;
+    let method = route(parts.uri.path())
+        .map_err(|unknown| ok(Status::unimplemented(unknown.to_string())))?;
     let encoding = Encoding::of(headers).map_err(ok)?;
     if timeout == Some(Duration::ZERO) {
         return Err(ok(Status::deadline_exceeded()));

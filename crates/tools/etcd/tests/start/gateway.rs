@@ -70,7 +70,7 @@ fn unusable_flags_are_refused_and_help_names_every_flag() {
         command.args(args);
         let (code, stdout, stderr) = outcome(command);
         assert_eq!((code, stderr.as_str()), (0, ""));
-        assert!(stdout.contains("gateway start"), "{stdout}");
+        assert!(stdout.contains("etcd gateway") && stdout.contains("start"), "{stdout}");
         assert_eq!(stdout.contains("--retry-delay"), args.len() == 3, "{stdout}");
     }
 }

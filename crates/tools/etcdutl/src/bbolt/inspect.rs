@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
 
-use mainstay_cli::args::Line;
+use mainstay_cli::etcdutl::{BboltPage, DbFile};
 use mainstay_cli::quote::quote;
 
 use super::{KeyFormat, file, is_printable};
@@ -16,9 +16,9 @@ use crate::{Context, Failure};
 const DEPTH_MAX: usize = 64;
 
 /// Command `pages`: prints a line for each page. Pages that no tree reaches are free.
-pub(crate) fn pages(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
-    one_argument(line)?;
-    let pages = PageFile::open(run, file(line, run)?)?;
+pub(crate) fn pages(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure> {
+    one_argument(&line.args)?;
+    let pages = PageFile::open(run, file(&line.args, run)?)?;
     let mut walk = Walk::new(&pages);
     walk.all()?;
     run.print_line("ID       TYPE       ITEMS  OVRFLW");
@@ -43,20 +43,20 @@ pub(crate) fn pages(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
 }
 
 /// Command `page`: prints the content of pages.
-pub(crate) fn page(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn page(line: &BboltPage, run: &mut Context<'_>) -> Result<(), Failure> {
     let named = line.args.get(1..).unwrap_or_default();
-    let all = line.is("all");
+    let all = line.all;
     if named.is_empty() && !all {
         return Err(Failure::error("page id required"));
     }
     if all && !named.is_empty() {
         return Err(Failure::error("invalid args: either use '--all' or 'pageid...'"));
     }
-    let form = KeyFormat::read(line.text("format-value"))?;
+    let form = KeyFormat::read(line.format_value.as_str())?;
     let number = |id: &OsString| mainstay_cli::number::parse_uint(&id.to_string_lossy(), 10);
-    let ids: Result<Vec<u64>, String> = named.iter().map(number).collect();
+    let ids: Result<Vec<u64>, _> = named.iter().map(number).collect();
     let ids = ids.map_err(to_failure)?;
-    let pages = PageFile::open(run, file(line, run)?)?;
+    let pages = PageFile::open(run, file(&line.args, run)?)?;
     let mut failed = 0;
     let mut one = |run: &mut Context<'_>, id: u64, first: bool| -> Result<u64, Failure> {
         if !first {
@@ -157,9 +157,9 @@ fn key_text(key: &[u8]) -> String {
 }
 
 /// Command `stats`: prints how full the pages are.
-pub(crate) fn stats(line: &Line, run: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn stats(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure> {
     let prefix = line.args.get(1).map_or(&b""[..], |prefix| prefix.as_bytes());
-    let pages = PageFile::open(run, file(line, run)?)?;
+    let pages = PageFile::open(run, file(&line.args, run)?)?;
     let mut walk = Walk::new(&pages);
     walk.prefix = prefix.to_vec();
     walk.all()?;

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
-use std::io::Write;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use indicatif::{ProgressDrawTarget, TermLike};
 use mainstay_backend::{Backend, Batch, Bucket, KeyRow, OpenOptions, meta};
 use mainstay_env::Disk;
 use mainstay_env_os::OsDisk;
@@ -71,9 +72,44 @@ pub(crate) fn run_on(disk: Arc<dyn Disk>, called: &str, dir: &Path, line: &str) 
     run_with_screen(None, disk, called, dir, line)
 }
 
+/// A terminal that records all text, and ignores movements of the cursor.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Screen(pub(crate) Arc<Mutex<String>>);
+
+impl TermLike for Screen {
+    fn width(&self) -> u16 {
+        120
+    }
+    fn write_str(&self, text: &str) -> io::Result<()> {
+        self.0.lock().expect("nobody panics with it").push_str(text);
+        Ok(())
+    }
+    fn write_line(&self, text: &str) -> io::Result<()> {
+        self.write_str(text)
+    }
+    fn clear_line(&self) -> io::Result<()> {
+        self.write_str("\r")
+    }
+    fn move_cursor_up(&self, _: usize) -> io::Result<()> {
+        Ok(())
+    }
+    fn move_cursor_down(&self, _: usize) -> io::Result<()> {
+        Ok(())
+    }
+    fn move_cursor_right(&self, _: usize) -> io::Result<()> {
+        Ok(())
+    }
+    fn move_cursor_left(&self, _: usize) -> io::Result<()> {
+        Ok(())
+    }
+    fn flush(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Runs a command. With a `screen`, progress is shown as on a terminal.
 pub(crate) fn run_with_screen(
-    screen: Option<Box<dyn Write + Send>>,
+    screen: Option<Screen>,
     disk: Arc<dyn Disk>,
     called: &str,
     dir: &Path,
@@ -87,7 +123,8 @@ pub(crate) fn run_with_screen(
     let (mut out, mut log) = (Vec::new(), Vec::new());
     let mut run = Context::new(disk, &mut out, &mut log);
     if let Some(screen) = screen {
-        run.show_progress(screen, Duration::ZERO);
+        let terminal = move || ProgressDrawTarget::term_like(Box::new(screen.clone()));
+        run.show_progress(Box::new(terminal), Duration::ZERO);
     }
     let result = mainstay_etcdutl::run(called.as_ref(), &args, &mut run);
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();

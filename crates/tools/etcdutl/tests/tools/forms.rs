@@ -2,14 +2,13 @@
 //! snapshot file.
 
 use std::fs;
-use std::io::{self, Write};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use mainstay_env_os::OsDisk;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::fixture::{DirSpec, Folder, damaged, flip, run, run_with_screen};
+use crate::fixture::{DirSpec, Folder, Screen, damaged, flip, run, run_with_screen};
 
 fn object(text: &str) -> Value {
     assert_eq!(text.lines().count(), 1, "one object, one line: {text}");
@@ -65,20 +64,6 @@ fn recover_has_every_form() {
     assert_eq!(object(&made)["made"], json!(format!("{root}/new")));
 }
 
-/// Terminal that records its output.
-#[derive(Clone, Default)]
-struct Screen(Arc<Mutex<Vec<u8>>>);
-
-impl Write for Screen {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().expect("nobody panics with it").extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 #[test]
 fn a_restore_tells_a_terminal_what_is_left_to_do() {
     let folder = Folder::new();
@@ -87,7 +72,7 @@ fn a_restore_tells_a_terminal_what_is_left_to_do() {
         let line = format!("snapshot restore $S --skip-hash-check {flags}");
         run_with_screen(screen, Arc::new(OsDisk::new()), "etcdutl", &folder.0, &line).log
     };
-    let terminal = || Some(Box::new(Screen::default()) as Box<dyn Write + Send>);
+    let terminal = || Some(Screen::default());
     let plain = told(terminal(), "--data-dir $D/a");
     assert!(plain.contains("no member uses it yet") && plain.contains("Pending"), "{plain}");
     let raised = told(terminal(), "--data-dir $D/b --bump-revision 5 --mark-compacted");
@@ -101,10 +86,9 @@ fn long_work_shows_how_far_it_is() {
     DirSpec { entries: 400, applied: 400, value_bytes: 300, ..DirSpec::default() }.make(&folder.0);
     let shown = |line: &str| {
         let screen = Screen::default();
-        let to: Box<dyn Write + Send> = Box::new(screen.clone());
-        run_with_screen(Some(to), Arc::new(OsDisk::new()), "etcdutl", &folder.0, line).ok();
-        let bytes = screen.0.lock().expect("nobody panics with it").clone();
-        String::from_utf8(bytes).expect("text")
+        run_with_screen(Some(screen.clone()), Arc::new(OsDisk::new()), "etcdutl", &folder.0, line)
+            .ok();
+        screen.0.lock().expect("nobody panics with it").clone()
     };
     for (line, what) in [
         ("defrag --data-dir $D", "writing every row anew"),
@@ -120,11 +104,11 @@ fn long_work_shows_how_far_it_is() {
         ),
     ] {
         let shown = shown(line);
-        let steps = shown.matches(&format!("\r{what}: ")).count();
+        let steps = shown.matches(&format!("{what} ")).count();
         // The file is small enough for a single copy.
         let least = if what.starts_with("copying") { 1 } else { 4 };
         assert!(steps >= least, "{line} shows {steps} steps of {what}: {shown}");
-        assert!(shown.ends_with('\n'), "{line} leaves a half line: {shown:?}");
+        assert!(shown.ends_with('\r'), "{line} leaves a half line: {shown:?}");
         let percents = shown.split("(").skip(1).filter_map(|text| text.split_once("%)"));
         assert!(percents.clone().all(|(n, _)| n.parse::<u64>().is_ok_and(|n| n <= 100)));
     }

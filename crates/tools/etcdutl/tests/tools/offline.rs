@@ -20,7 +20,7 @@ fn versions_and_completions_are_told() {
         let script = run(&folder.0, &format!("completion {shell}")).ok();
         assert!(script.contains("etcdutl") && script.contains("hashkv"), "{script}");
     }
-    assert!(run(&folder.0, "").ok().contains("COMMANDS:"));
+    assert!(run(&folder.0, "").ok().contains("Commands:"));
     let (code, message, _) = run(&folder.0, "nonsense").failed();
     assert_eq!((code, message.as_str()), (1, "unknown command \"nonsense\" for \"etcdutl\""));
     let (code, message, _) = run(&folder.0, "defrag").failed();

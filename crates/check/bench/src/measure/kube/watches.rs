@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail};
 use mainstay_proto::etcdserverpb as pb;
 use prost::Message as _;
 use tokio::sync::watch;
@@ -17,7 +18,7 @@ use crate::measure::loads::revision;
 pub(crate) const API_SERVERS: usize = 3;
 
 /// Number of events that a watch has got, or the error that ended the watch.
-type Progress = Result<u64, String>;
+type Progress = anyhow::Result<u64>;
 
 /// Open watches. Dropping them closes their streams.
 #[derive(Default)]
@@ -53,9 +54,9 @@ impl Watches {
             let done = progress.wait_for(|now| !matches!(now, Ok(events) if *events < expected));
             // After a timeout the comparison below tells how many events are missing.
             let _ = timeout_at(deadline, done).await;
-            let events = progress.borrow().clone().map_err(|e| format!("{resource:?}: {e}"))?;
+            let events = *progress.borrow().as_ref().map_err(|e| anyhow!("{resource:?}: {e:#}"))?;
             if events != expected {
-                return Err(format!("{resource:?}: {events} events of {expected} arrived"));
+                bail!("{resource:?}: {events} events of {expected} arrived");
             }
             all += events;
         }
@@ -91,7 +92,7 @@ async fn next(call: &mut Call) -> Result<pb::WatchResponse, GrpcError> {
 async fn read(mut call: Call, mut revision: i64, progress: watch::Sender<Progress>) {
     let mut events = 0;
     loop {
-        let answer = next(&mut call).await.map_err(|e| e.to_string());
+        let answer = next(&mut call).await.map_err(anyhow::Error::from);
         match answer.and_then(|answer| check(&answer, &mut revision)) {
             Ok(more) => events += more,
             Err(error) => return progress.send_modify(|now| *now = Err(error)),
@@ -101,17 +102,17 @@ async fn read(mut call: Call, mut revision: i64, progress: watch::Sender<Progres
 }
 
 /// Checks and counts the events of a response. `revision` is that of the watch's last event.
-fn check(answer: &pb::WatchResponse, revision: &mut i64) -> Result<u64, String> {
+fn check(answer: &pb::WatchResponse, revision: &mut i64) -> anyhow::Result<u64> {
     if answer.canceled {
-        return Err(format!("the watcher was canceled: {}", answer.cancel_reason));
+        bail!("the watcher was canceled: {}", answer.cancel_reason);
     }
     for event in &answer.events {
-        let kv = event.kv.as_ref().ok_or("an event has no key")?;
+        let kv = event.kv.as_ref().context("an event has no key")?;
         if kv.mod_revision <= *revision {
-            return Err(format!("event {} follows event {revision}", kv.mod_revision));
+            bail!("event {} follows event {revision}", kv.mod_revision);
         }
         if kv.create_revision != kv.mod_revision && event.prev_kv.is_none() {
-            return Err(format!("event {} lacks the previous value", kv.mod_revision));
+            bail!("event {} lacks the previous value", kv.mod_revision);
         }
         *revision = kv.mod_revision;
     }
@@ -134,9 +135,9 @@ mod tests {
     #[test]
     fn events_need_their_order_and_previous_values() {
         let mut revision = 4;
-        assert_eq!(check(&response(5, false), &mut revision), Ok(1));
-        assert_eq!(check(&pb::WatchResponse::default(), &mut revision), Ok(0));
-        assert_eq!(check(&response(6, true), &mut revision), Ok(1));
+        assert_eq!(check(&response(5, false), &mut revision).unwrap(), 1);
+        assert_eq!(check(&pb::WatchResponse::default(), &mut revision).unwrap(), 0);
+        assert_eq!(check(&response(6, true), &mut revision).unwrap(), 1);
         assert!(check(&response(6, true), &mut revision).is_err());
         assert!(check(&response(7, false), &mut revision).is_err());
         let canceled = pb::WatchResponse { canceled: true, ..Default::default() };
@@ -147,11 +148,12 @@ mod tests {
     async fn missing_and_surplus_events_are_errors() {
         let objects = Objects::default();
         objects.changes[Resource::Pods as usize].store(2, Ordering::Relaxed);
-        for progress in [Ok(1), Ok(2), Ok(3), Err("ended".to_owned())] {
-            let (_sender, receiver) = watch::channel(progress.clone());
+        for progress in [Ok(1), Ok(2), Ok(3), Err(anyhow!("ended"))] {
+            let is_right = matches!(progress, Ok(2));
+            let (_sender, receiver) = watch::channel(progress);
             let mut watches = Watches::default();
             watches.progress.push((Resource::Pods, receiver));
-            assert_eq!(watches.verify(&objects, Duration::ZERO).await.is_ok(), progress == Ok(2));
+            assert_eq!(watches.verify(&objects, Duration::ZERO).await.is_ok(), is_right);
         }
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
+
 use super::record::{Failure, Read, Record, ReplyTimes, Write};
 use super::{PREFIX, STUCK};
 use crate::load::model::{Change, Row};
@@ -58,7 +60,7 @@ impl Report {
 }
 
 /// Checks that two histories are equal in all revisions that both have.
-pub(super) fn same_history(watched: &History, told: &History) -> Result<(), String> {
+pub(super) fn same_history(watched: &History, told: &History) -> anyhow::Result<()> {
     for (revision, changes) in told {
         if let Some(seen) = watched.get(revision)
             && seen != changes
@@ -70,7 +72,7 @@ pub(super) fn same_history(watched: &History, told: &History) -> Result<(), Stri
 }
 
 /// Checks a whole run.
-pub(super) fn check(record: &Record, watched: &History, revision: i64) -> Result<Report, String> {
+pub(super) fn check(record: &Record, watched: &History, revision: i64) -> anyhow::Result<Report> {
     let mut report = Report {
         reads: record.reads.len(),
         revisions: watched.len(),
@@ -79,7 +81,7 @@ pub(super) fn check(record: &Record, watched: &History, revision: i64) -> Result
     };
     let expected = record.from + 1..=revision;
     if !watched.keys().copied().eq(expected.clone()) {
-        return Err(format!("watched {} revisions of {expected:?}", watched.len()));
+        bail!("watched {} revisions of {expected:?}", watched.len());
     }
     let happened = check_history(record, watched, &mut report)?;
     check_failures(record, &happened, &mut report)?;
@@ -92,7 +94,7 @@ fn check_history(
     record: &Record,
     watched: &History,
     report: &mut Report,
-) -> Result<BTreeSet<(usize, Duration)>, String> {
+) -> anyhow::Result<BTreeSet<(usize, Duration)>> {
     let mut happened = BTreeSet::new();
     let mut by_value: BTreeMap<&str, &Write> =
         record.writes.iter().map(|write| (write.puts[0].1.as_str(), write)).collect();
@@ -142,7 +144,7 @@ fn explain<'a>(
     by_value: &mut BTreeMap<&str, &'a Write>,
     changes: &[&Change],
     revision: i64,
-) -> Result<&'a Write, String> {
+) -> anyhow::Result<&'a Write> {
     let value = changes.iter().find_map(|change| change.row.as_ref()).map(|row| &row.value);
     let value = value.and_then(|value| std::str::from_utf8(value).ok()).unwrap_or_default();
     let Some(write) = by_value.remove(value) else {
@@ -162,7 +164,7 @@ fn apply(
     write: &Write,
     found: &[&Change],
     revision: i64,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let mut expected = Vec::new();
     for (key, value) in &write.puts {
         let before = rows.get(key);
@@ -192,7 +194,7 @@ fn check_failures(
     record: &Record,
     happened: &BTreeSet<(usize, Duration)>,
     report: &mut Report,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let mut inexcusable = Vec::new();
     for failure in &record.failures {
         let why = if is_stopping(record, failure) {
@@ -218,7 +220,7 @@ fn check_failures(
     }
     let some: Vec<String> =
         inexcusable.iter().take(5).map(|failure| explain_failure(record, failure)).collect();
-    Err(format!("{} requests failed without an excuse:\n{}", inexcusable.len(), some.join("\n")))
+    Err(anyhow!("{} requests failed without an excuse:\n{}", inexcusable.len(), some.join("\n")))
 }
 
 fn explain_failure(record: &Record, failure: &Failure) -> String {
@@ -279,8 +281,8 @@ fn is_pre_voting(record: &Record, failure: &Failure) -> bool {
 }
 
 /// Shortens large values, which would make a message unreadable.
-fn shortened(text: &str) -> String {
-    text.replace("xxxxxxxx", "").chars().take(1_500).collect()
+fn shortened(text: &str) -> anyhow::Error {
+    anyhow!(text.replace("xxxxxxxx", "").chars().take(1_500).collect::<String>())
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::SplitMix64;
@@ -31,7 +32,7 @@ pub(super) struct Shared {
     /// Last revision for the watcher.
     pub(super) until: Cell<Option<i64>>,
     /// First failed check, which ends the load.
-    first_error: std::cell::RefCell<Option<String>>,
+    first_error: std::cell::RefCell<Option<anyhow::Error>>,
 }
 
 impl Shared {
@@ -40,7 +41,7 @@ impl Shared {
     }
 
     /// Ends the load with this error.
-    pub(super) fn fail(&self, why: String) {
+    pub(super) fn fail(&self, why: anyhow::Error) {
         self.quit.set(true);
         self.first_error.borrow_mut().get_or_insert(why);
     }
@@ -57,7 +58,7 @@ pub(super) async fn run(
     mut orders: mpsc::UnboundedReceiver<LoadCommand>,
     quiet: mpsc::UnboundedSender<()>,
     compacting: bool,
-) -> Result<History, String> {
+) -> anyhow::Result<History> {
     let shared = Rc::new(Shared {
         record,
         quit: Cell::new(false),
@@ -92,7 +93,7 @@ pub(super) async fn run(
             }
         }
     }
-    let watched = watching.await.map_err(|e| e.to_string())?;
+    let watched = watching.await?;
     match shared.first_error.borrow_mut().take() {
         Some(why) => Err(why),
         None => watched,
@@ -111,12 +112,12 @@ impl MemberClient {
         MemberClient { member, endpoint, client: None }
     }
 
-    async fn client(&mut self) -> Result<Client, String> {
+    async fn client(&mut self) -> anyhow::Result<Client> {
         if let Some(client) = &self.client {
             return Ok(client.clone());
         }
         let client = Client::connect(&self.endpoint, &crate::patient::options()).await;
-        let client = client.map_err(|e| format!("no connection: {e}"))?;
+        let client = client.map_err(|e| anyhow!("no connection: {e}"))?;
         Ok(self.client.insert(client).clone())
     }
 
@@ -129,11 +130,11 @@ impl MemberClient {
 /// Waits for a reply with a timeout.
 async fn with_timeout<T>(
     asked: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-) -> Result<T, String> {
+) -> anyhow::Result<T> {
     match tokio::time::timeout(REPLY_TIMEOUT, asked).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) => Err(format!("{:?}: {}", status.code(), status.message())),
-        Err(_) => Err(format!("no answer in {REPLY_TIMEOUT:?}")),
+        Ok(Err(status)) => Err(anyhow!("{:?}: {}", status.code(), status.message())),
+        Err(_) => Err(anyhow!("no answer in {REPLY_TIMEOUT:?}")),
     }
 }
 
@@ -176,13 +177,13 @@ fn record_result(
     what: &'static str,
     member: usize,
     (sent, floor): (Duration, i64),
-    answer: Result<(i64, u64), String>,
-) -> Result<(), String> {
+    answer: anyhow::Result<(i64, u64)>,
+) -> anyhow::Result<()> {
     match answer {
         // The revision of a write must be higher than any before, that of a read may be equal.
         Ok(told) => record.record_reply(member, sent, floor + i64::from(what == "write"), told),
-        Err(message) => {
-            let at = record.now();
+        Err(error) => {
+            let (at, message) = (record.now(), error.to_string());
             record.failures.push(Failure { member, sent, at, what, message });
             Ok(())
         }
@@ -215,7 +216,7 @@ async fn send(
     client: &Client,
     puts: &[(String, String)],
     deletes: Option<&str>,
-) -> Result<(i64, u64), String> {
+) -> anyhow::Result<(i64, u64)> {
     let put = |(key, value): &(String, String)| pb::PutRequest {
         key: key.clone().into(),
         value: value.clone().into(),
@@ -233,7 +234,7 @@ async fn send(
         let txn = pb::TxnRequest { success, ..Default::default() };
         with_timeout(client.kv().txn(txn)).await?.header
     };
-    let header = header.ok_or("an answer without a header")?;
+    let header = header.context("an answer without a header")?;
     Ok((header.revision, header.raft_term))
 }
 
@@ -248,10 +249,10 @@ async fn read(shared: Rc<Shared>, at: (usize, String), seed: u64) {
         let request = pb::RangeRequest { key: key.clone().into(), ..Default::default() };
         let asked = async {
             let told = with_timeout(line.client().await?.kv().range(request)).await?;
-            let header = told.header.as_ref().ok_or("an answer without a header")?;
+            let header = told.header.as_ref().context("an answer without a header")?;
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
             let found = told.kvs.first().map(|kv| (text(&kv.value), kv.mod_revision));
-            Ok::<_, String>(((header.revision, header.raft_term), found))
+            anyhow::Ok(((header.revision, header.raft_term), found))
         };
         let told = asked.await;
         let failed = told.is_err();

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
+
 /// Write and its result.
 #[derive(Clone, Debug)]
 pub(super) struct Write {
@@ -146,12 +148,12 @@ impl Record {
         sent: Duration,
         floor: i64,
         (revision, term): (i64, u64),
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         if revision < floor {
-            return Err(format!(
+            bail!(
                 "member {} answered at revision {revision}, and {floor} was acknowledged before",
                 member + 1
-            ));
+            );
         }
         self.floor = self.floor.max(revision);
         let at = self.now();

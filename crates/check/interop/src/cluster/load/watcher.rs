@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
@@ -23,9 +24,9 @@ const SILENCE_MAX: Duration = Duration::from_millis(1500);
 type Stream = (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>);
 
 /// Opens a watch on all keys from a revision on. The stream lasts as long as the sender.
-async fn open(endpoint: &str, from: i64) -> Result<Stream, String> {
+async fn open(endpoint: &str, from: i64) -> anyhow::Result<Stream> {
     let options = crate::patient::options();
-    let client = Client::connect(endpoint, &options).await.map_err(|e| e.to_string())?;
+    let client = Client::connect(endpoint, &options).await?;
     let (requests, stream) = mpsc::channel(1);
     let create = pb::WatchCreateRequest {
         key: "\0".into(),
@@ -34,9 +35,9 @@ async fn open(endpoint: &str, from: i64) -> Result<Stream, String> {
         ..Default::default()
     };
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    requests.try_send(create).map_err(|e| e.to_string())?;
+    requests.try_send(create)?;
     let answers = client.watch().watch(ReceiverStream::new(stream)).await;
-    let answers = answers.map_err(|e| e.to_string())?;
+    let answers = answers?;
     Ok((requests, answers.into_inner()))
 }
 
@@ -45,13 +46,13 @@ fn add_next_response(
     history: &mut History,
     from: i64,
     answer: &pb::WatchResponse,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let before = history.last_key_value().map_or(from - 1, |(revision, _)| *revision);
     let mut last = before;
     for event in &answer.events {
         let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         if revision != last + 1 && (revision != last || last == before) {
-            return Err(format!("revision {revision} comes after {last} (answer after {before})"));
+            bail!("revision {revision} comes after {last} (answer after {before})");
         }
         last = revision;
     }
@@ -59,14 +60,14 @@ fn add_next_response(
 }
 
 /// Watches until the last revision, which is set at the end of the load.
-pub(super) async fn watch(shared: Rc<Shared>) -> Result<History, String> {
+pub(super) async fn watch(shared: Rc<Shared>) -> anyhow::Result<History> {
     let from = shared.with(|record| record.from) + 1;
     let mut history = History::new();
     let mut turn = 0;
     let mut end: Option<Instant> = None;
     loop {
         if shared.has_failed() {
-            return Err("failed".to_owned());
+            bail!("failed");
         }
         let seen = history.last_key_value().map_or(from - 1, |(revision, _)| *revision);
         if let Some(until) = shared.until.get() {
@@ -75,7 +76,7 @@ pub(super) async fn watch(shared: Rc<Shared>) -> Result<History, String> {
             }
             let end = end.get_or_insert_with(|| Instant::now() + TIMEOUT);
             if Instant::now() > *end {
-                return Err(format!("watched up to {seen}, and the end is {until}"));
+                bail!("watched up to {seen}, and the end is {until}");
             }
         }
         turn += 1;
@@ -92,8 +93,8 @@ pub(super) async fn watch(shared: Rc<Shared>) -> Result<History, String> {
         };
         read_stream(&shared, &mut stream, &mut history, from)
             .await
-            .map_err(|why| format!("watching member {} from {}: {why}", n + 1, seen + 1))
-            .inspect_err(|why| shared.fail(why.clone()))?;
+            .map_err(|why| anyhow!("watching member {} from {}: {why}", n + 1, seen + 1))
+            .inspect_err(|why| shared.fail(anyhow!("{why}")))?;
         shared.with(|record| record.resumed += 1);
     }
 }
@@ -104,7 +105,7 @@ async fn read_stream(
     (_open, answers): &mut Stream,
     history: &mut History,
     from: i64,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let begun = Instant::now();
     while begun.elapsed() < STAY_TIME {
         let seen = history.last_key_value().map_or(0, |(revision, _)| *revision);
@@ -137,7 +138,7 @@ fn next_member(shared: &Shared, turn: usize) -> Option<(usize, String)> {
 }
 
 /// Reads all changes from revision `from` to `to` from one member.
-pub(super) async fn read_history(endpoint: &str, from: i64, to: i64) -> Result<History, String> {
+pub(super) async fn read_history(endpoint: &str, from: i64, to: i64) -> anyhow::Result<History> {
     let mut history = History::new();
     let all = async {
         if from > to {
@@ -145,11 +146,11 @@ pub(super) async fn read_history(endpoint: &str, from: i64, to: i64) -> Result<H
         }
         let (_open, mut answers) = open(endpoint, from).await?;
         while history.last_key_value().is_none_or(|(revision, _)| *revision < to) {
-            let answer = answers.message().await.map_err(|e| e.to_string())?;
-            add_next_response(&mut history, from, &answer.ok_or("the watch ended")?)?;
+            let answer = answers.message().await?;
+            add_next_response(&mut history, from, &answer.context("the watch ended")?)?;
         }
-        Ok::<(), String>(())
+        anyhow::Ok(())
     };
-    timeout(TIMEOUT, all).await.map_err(|_| "it does not come".to_owned())??;
+    timeout(TIMEOUT, all).await.map_err(|_| anyhow!("it does not come"))??;
     Ok(history)
 }

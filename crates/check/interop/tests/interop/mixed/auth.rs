@@ -8,7 +8,7 @@ use mainstay_interop::{RealProgram, real_program};
 use mainstay_proto::etcdserverpb as pb;
 
 /// Runs the real etcdctl as root through a member, and returns its output.
-fn ctl(cluster: &Cluster, via: usize, args: &[&str]) -> Result<String, String> {
+fn ctl(cluster: &Cluster, via: usize, args: &[&str]) -> anyhow::Result<String> {
     let told = Command::new(real_program(RealProgram::Etcdctl).expect("it comes with the etcd"))
         .arg(format!("--endpoints={}", cluster.nodes[via].endpoint()))
         // A login must fit into the dial timeout, also on a busy machine.
@@ -18,7 +18,11 @@ fn ctl(cluster: &Cluster, via: usize, args: &[&str]) -> Result<String, String> {
         .output()
         .expect("etcdctl runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    if told.status.success() { Ok(text(&told.stdout)) } else { Err(text(&told.stderr)) }
+    if told.status.success() {
+        Ok(text(&told.stdout))
+    } else {
+        Err(anyhow::Error::msg(text(&told.stderr)))
+    }
 }
 
 const ROOT: &str = "--user=root:canary-of-root";
@@ -33,17 +37,19 @@ fn enable(cluster: &mut Cluster, via: usize) {
     }
 }
 
-fn put(cluster: &Cluster, via: usize) -> Result<(), String> {
+fn put(cluster: &Cluster, via: usize) -> anyhow::Result<()> {
     let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
     cluster.query(via, |client| async move { client.kv().put(put).await.map(drop) })
 }
 
 fn check_authentication(cluster: &mut Cluster, n: usize) {
     cluster.eventually("nobody is let in", |cluster| {
-        put(cluster, n).is_err_and(|why| why.contains("user name is empty")).then_some(())
+        put(cluster, n)
+            .is_err_and(|why| why.to_string().contains("user name is empty"))
+            .then_some(())
     });
     let wrong = ctl(cluster, n, &["--user=root:wrong", "get", "k"]).expect_err("refused");
-    assert!(wrong.contains("authentication failed"), "{wrong}");
+    assert!(wrong.to_string().contains("authentication failed"), "{wrong}");
     ctl(cluster, n, &[ROOT, "get", "k"]).expect("root is let in");
     let health = cluster.http_get(n, "/health").expect("an answer");
     assert!(health.contains(r#""health":"true""#), "{health}");
@@ -116,7 +122,7 @@ fn ours_follows_and_leads_where_authentication_is_on() {
             ctl(cluster, via, &[alice, "put", "k", "v"]).ok()
         });
         let refused = ctl(&cluster, via, &[alice, "put", "other", "v"]).expect_err("not hers");
-        assert!(refused.contains("permission denied"), "{via}: {refused}");
+        assert!(refused.to_string().contains("permission denied"), "{via}: {refused}");
     }
     // After authentication is disabled, clients need no credentials.
     ctl(&cluster, 0, &[ROOT, "auth", "disable"]).expect("disabled");

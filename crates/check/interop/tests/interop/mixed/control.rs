@@ -30,7 +30,9 @@ fn a_cluster_that_forgets_is_caught() {
     let why = judged.expect_err("acknowledged writes are gone");
     eprintln!("{why}");
     assert!(
-        ["acknowledged before", "lost", "comes after", "watched"].iter().any(|w| why.contains(w)),
+        ["acknowledged before", "lost", "comes after", "watched"]
+            .iter()
+            .any(|w| why.to_string().contains(w)),
         "{why}"
     );
 }

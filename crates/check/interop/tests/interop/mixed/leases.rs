@@ -25,7 +25,7 @@ fn grant(cluster: &mut Cluster, via: usize, id: i64) {
 }
 
 /// Renews a lease, and returns the new time to live.
-fn keep_alive(cluster: &Cluster, via: usize, id: i64) -> Result<i64, String> {
+fn keep_alive(cluster: &Cluster, via: usize, id: i64) -> anyhow::Result<i64> {
     cluster.query(via, |client| async move {
         let once = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
         let mut answers = client.lease().lease_keep_alive(once).await?.into_inner();
@@ -34,7 +34,7 @@ fn keep_alive(cluster: &Cluster, via: usize, id: i64) -> Result<i64, String> {
     })
 }
 
-fn exists(cluster: &Cluster, via: usize, id: i64) -> Result<bool, String> {
+fn exists(cluster: &Cluster, via: usize, id: i64) -> anyhow::Result<bool> {
     cluster.query(via, |client| async move {
         let key = format!("lease/{id}").into();
         let range = pb::RangeRequest { key, ..Default::default() };
@@ -169,7 +169,7 @@ fn checkpoints_go_from_leader_to_leader_but_not_to_one_that_would_not_clear_them
             let request = pb::LeaseGrantRequest { id, ttl: 600 };
             client.lease().lease_grant(request).await.map(drop)
         });
-        granted.err().is_none_or(|why| why.contains("already exists")).then_some(())
+        granted.err().is_none_or(|why| why.to_string().contains("already exists")).then_some(())
     });
     let lower = |cluster: &mut Cluster, most: i64| {
         cluster.eventually("time passes", |cluster| {
@@ -217,7 +217,7 @@ fn alarm(cluster: &mut Cluster, via: usize, action: pb::alarm_request::AlarmActi
     });
 }
 
-fn put(cluster: &Cluster, via: usize) -> Result<(), String> {
+fn put(cluster: &Cluster, via: usize) -> anyhow::Result<()> {
     let put = pb::PutRequest { key: "full".into(), value: "x".into(), ..Default::default() };
     cluster.query(via, |client| async move { client.kv().put(put).await.map(drop) })
 }
@@ -232,7 +232,9 @@ fn an_alarm_of_one_make_is_one_of_the_other() {
         alarm(&mut cluster, raised, Activate, raised);
         for n in 0..3 {
             cluster.eventually("no member has room", |cluster| {
-                put(cluster, n).is_err_and(|why| why.contains("space exceeded")).then_some(())
+                put(cluster, n)
+                    .is_err_and(|why| why.to_string().contains("space exceeded"))
+                    .then_some(())
             });
             let health = cluster.http_get(n, "/health").expect("an answer");
             assert!(health.contains("NOSPACE"), "{health}");

@@ -24,7 +24,7 @@ fn check_removed_members(cluster: &mut Cluster, load: &Load, told: usize, away: 
             cluster.eventually("the member is removed", |cluster| {
                 match cluster.remove(via.expect("others run"), n) {
                     Ok(()) => Some(()),
-                    Err(why) if why.contains("member not found") => Some(()),
+                    Err(why) if why.to_string().contains("member not found") => Some(()),
                     Err(why) => {
                         eprintln!("member remove: {why}");
                         None

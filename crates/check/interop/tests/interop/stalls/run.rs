@@ -147,7 +147,7 @@ impl Run {
     fn change(
         &mut self,
         (via, n): (usize, usize),
-        request: impl Fn(&mut Cluster) -> Result<(), String>,
+        request: impl Fn(&mut Cluster) -> anyhow::Result<()>,
         is_done: fn(Option<&pb::Member>) -> bool,
     ) {
         let url = self.cluster.nodes[n].peer_url();

@@ -201,7 +201,7 @@ fn write_without_a_quorum(run: &mut Run, leader: usize) {
         let answer = tokio::time::timeout(Duration::from_secs(2), kv.put(request)).await;
         Ok(matches!(answer, Ok(Ok(_))))
     });
-    if written == Ok(true) {
+    if matches!(written, Ok(true)) {
         let (all, down) = (run.voters.len(), killed.len());
         let example = format!("by m{}, with {down} of {all} voters killed", leader + 1);
         run.clients.record().fault("a write was acknowledged without a quorum", &example);

@@ -1,156 +1,92 @@
-//! Decoding and encoding of websocket frames (RFC 6455).
+//! The websocket protocol of `tungstenite` on buffers in memory.
+//!
+//! The session moves bytes between these buffers and its connection, so that it can wait for the
+//! memory budget before each read.
+
+use std::io;
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use tungstenite::protocol::frame::coding::CloseCode;
+use tungstenite::protocol::{Role, WebSocketConfig};
+use tungstenite::{Error, Message, WebSocket};
 
-/// Opcode of a frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Opcode {
-    Continue = 0,
-    Text = 1,
-    Binary = 2,
-    Close = 8,
-    Ping = 9,
-    Pong = 10,
+/// Bytes that a session decodes at once. An idle session holds a buffer of this size.
+pub(super) const READ_BYTES: usize = 4096;
+
+/// Bytes from the client that are not decoded yet, and frames for it that are not sent yet.
+pub(crate) struct Buffers {
+    pub(crate) inbox: BytesMut,
+    pub(crate) outbox: BytesMut,
+    /// Bytes that were taken from the inbox for the next message.
+    pub(crate) unfinished: usize,
 }
 
-impl Opcode {
-    fn is_control(self) -> bool {
-        self as u8 >= Opcode::Close as u8
+impl io::Read for Buffers {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        let count = to.len().min(self.inbox.len());
+        if count == 0 {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        self.inbox.copy_to_slice(&mut to[..count]);
+        self.unfinished = self.unfinished.saturating_add(count);
+        Ok(count)
     }
 }
 
-/// A frame from a client.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Frame {
-    pub(crate) op: Opcode,
-    /// Whether the frame is the last one of its message.
-    pub(crate) last: bool,
-    pub(crate) payload: Bytes,
+impl io::Write for Buffers {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.outbox.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
-/// Protocol error that ends a connection. The number is the close code.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CloseReason {
-    /// The client violated the protocol.
-    Protocol = 1002,
-    /// The message is too long.
-    TooLong = 1009,
-    /// Too many unfinished messages are buffered.
-    TryAgainLater = 1013,
+/// Returns the server's side of a session with messages of up to `max` bytes.
+pub(crate) fn protocol(received: &[u8], max: usize) -> WebSocket<Buffers> {
+    let config = WebSocketConfig::default().read_buffer_size(READ_BYTES).write_buffer_size(0);
+    let config = config.max_message_size(Some(max)).max_frame_size(Some(max));
+    let buffers = Buffers { inbox: received.into(), outbox: BytesMut::new(), unfinished: 0 };
+    WebSocket::from_raw_socket(buffers, Role::Server, Some(config))
 }
 
-/// Takes the next frame of up to `max` bytes off `inbox`. Returns `None` if the frame is
-/// incomplete.
-pub(crate) fn take(inbox: &mut BytesMut, max: usize) -> Result<Option<Frame>, CloseReason> {
-    let Some((&[first, second], rest)) = inbox.split_first_chunk() else { return Ok(None) };
-    let op = match first & 0x0f {
-        0 => Opcode::Continue,
-        1 => Opcode::Text,
-        2 => Opcode::Binary,
-        8 => Opcode::Close,
-        9 => Opcode::Ping,
-        10 => Opcode::Pong,
-        _ => return Err(CloseReason::Protocol),
+/// Result of decoding the inbox.
+pub(crate) enum Decoded {
+    Message(Bytes),
+    /// A ping or a pong. The outbox has the response.
+    Control,
+    /// More bytes are needed.
+    Incomplete,
+    /// The client has closed the session. The outbox has the response.
+    Closed,
+    /// The client has violated the protocol.
+    Refused(CloseCode),
+}
+
+pub(crate) fn decode(protocol: &mut WebSocket<Buffers>) -> Decoded {
+    let read = protocol.read();
+    // Writing to memory fails only once the session is closed.
+    let _ = protocol.flush();
+    let control = |protocol: &mut WebSocket<Buffers>, payload: Bytes| {
+        // Two bytes of header and four of the mask.
+        let buffers = protocol.get_mut();
+        buffers.unfinished = buffers.unfinished.saturating_sub(6 + payload.len());
+        Decoded::Control
     };
-    let last = first & 0x80 != 0;
-    // Reserved bits must be zero, because no extension was negotiated. Clients must mask their
-    // frames.
-    if first & 0x70 != 0 || second & 0x80 == 0 {
-        return Err(CloseReason::Protocol);
-    }
-    let (len, long) = match second & 0x7f {
-        126 => {
-            let Some((len, _)) = rest.split_first_chunk() else { return Ok(None) };
-            (u64::from(u16::from_be_bytes(*len)), 2)
+    match read {
+        Ok(Message::Ping(payload) | Message::Pong(payload)) => control(protocol, payload),
+        Ok(Message::Close(_)) | Err(Error::ConnectionClosed | Error::AlreadyClosed) => {
+            Decoded::Closed
         }
-        127 => {
-            let Some((len, _)) = rest.split_first_chunk() else { return Ok(None) };
-            (u64::from_be_bytes(*len), 8)
+        Ok(message) => {
+            protocol.get_mut().unfinished = 0;
+            Decoded::Message(message.into_data())
         }
-        short => (u64::from(short), 0),
-    };
-    if op.is_control() && (!last || len > CONTROL_BYTES_MAX) {
-        return Err(CloseReason::Protocol);
-    }
-    let len = usize::try_from(len).ok().filter(|len| *len <= max).ok_or(CloseReason::TooLong)?;
-    let head = 2 + long;
-    if inbox.len() < head + MASK_BYTES + len {
-        return Ok(None);
-    }
-    inbox.advance(head);
-    let mut mask = [0; MASK_BYTES];
-    inbox.copy_to_slice(&mut mask);
-    let mut payload = inbox.split_to(len);
-    for (byte, mask) in payload.iter_mut().zip(mask.iter().cycle()) {
-        *byte ^= mask;
-    }
-    Ok(Some(Frame { op, last, payload: payload.freeze() }))
-}
-
-/// Maximum payload of a control frame.
-const CONTROL_BYTES_MAX: u64 = 125;
-const MASK_BYTES: usize = 4;
-
-/// Encodes a server frame: a complete message, not masked.
-pub(crate) fn encode(op: Opcode, payload: &[u8]) -> Vec<u8> {
-    let mut frame = Vec::with_capacity(payload.len() + 10);
-    frame.push(0x80 | op as u8);
-    match (u8::try_from(payload.len()), u16::try_from(payload.len())) {
-        (Ok(len), _) if len < 126 => frame.push(len),
-        (_, Ok(len)) => {
-            frame.push(126);
-            frame.extend_from_slice(&len.to_be_bytes());
-        }
-        (_, Err(_)) => {
-            frame.push(127);
-            frame.extend_from_slice(&(payload.len() as u64).to_be_bytes());
-        }
-    }
-    frame.extend_from_slice(payload);
-    frame
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn masked(first: u8, payload: &[u8]) -> BytesMut {
-        let mut frame = encode(Opcode::Text, payload);
-        frame[0] = first;
-        frame[1] |= 0x80;
-        let head = frame.len() - payload.len();
-        let mask = [1, 2, 3, 4];
-        let hidden = payload.iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask);
-        [&frame[..head], &mask].concat().into_iter().chain(hidden).collect()
-    }
-
-    #[test]
-    fn frames_of_every_length_come_in_any_pieces() {
-        for len in [0, 1, 125, 126, 127, 65_535, 65_536] {
-            let payload = vec![7; len];
-            let whole = masked(0x81, &payload);
-            for cut in [1, 2, 5, whole.len() - 1] {
-                let mut part = BytesMut::from(&whole[..cut]);
-                assert_eq!(take(&mut part, 70_000), Ok(None), "{len} {cut}");
-                part.extend_from_slice(&whole[cut..]);
-                let frame = take(&mut part, 70_000).expect("right").expect("whole");
-                assert_eq!((frame.op, frame.last), (Opcode::Text, true));
-                assert_eq!(frame.payload, payload);
-                assert!(part.is_empty());
-            }
-        }
-    }
-
-    #[test]
-    fn invalid_frames_are_refused() {
-        let refused = |bytes: &[u8]| take(&mut BytesMut::from(bytes), 1000).expect_err("refused");
-        assert_eq!(refused(&[0x81, 0x05]), CloseReason::Protocol, "not masked");
-        assert_eq!(refused(&[0xc1, 0x85]), CloseReason::Protocol, "compressed");
-        assert_eq!(refused(&[0x83, 0x85]), CloseReason::Protocol, "an unknown kind");
-        assert_eq!(refused(&[0x09, 0x80]), CloseReason::Protocol, "a ping in pieces");
-        assert_eq!(refused(&[0x89, 0xfe, 0, 126]), CloseReason::Protocol, "a long ping");
-        let endless = [0x82, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff];
-        assert_eq!(refused(&endless), CloseReason::TooLong);
-        assert_eq!(refused(&[0x82, 0xfe, 0x03, 0xe9]), CloseReason::TooLong);
+        Err(Error::Io(_)) => Decoded::Incomplete,
+        Err(Error::Capacity(_)) => Decoded::Refused(CloseCode::Size),
+        Err(Error::Utf8(_)) => Decoded::Refused(CloseCode::Invalid),
+        Err(_) => Decoded::Refused(CloseCode::Protocol),
     }
 }

@@ -1,0 +1,38 @@
+//! Reasons to refuse a client after its handshake, and to ignore a list of revoked certificates.
+
+use std::net::IpAddr;
+
+use mainstay_certificates::ParseError;
+
+/// A client whose chain is valid, and which is refused all the same. Most texts are etcd's.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each variant says what it is")]
+pub enum Rejection {
+    #[error(transparent)]
+    Malformed(#[from] ParseError),
+    #[error("transport: certificate serial {0} revoked")]
+    Revoked(String),
+    #[error("x509: certificate is valid for {named}, not {remote}")]
+    OtherAddress { named: String, remote: IpAddr },
+    #[error("tls: \"{remote}\" does not match any of DNSNames [{named}]{lookup_error}")]
+    OtherHost { named: String, remote: IpAddr, lookup_error: String },
+    #[error(
+        "client certificate authentication failed: certificate {certificate} is for clients alone \
+         and does not name {address}; if a member shows it, add its address to the certificate, or \
+         name the certificate in --peer-cert-allowed-cn"
+    )]
+    ClientOnly { certificate: String, address: String },
+}
+
+/// A file of revoked certificates that cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CrlError {
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+    #[error(transparent)]
+    Pem(#[from] rustls_pki_types::pem::Error),
+    #[error("no list of revoked certificates in it")]
+    Empty,
+    #[error("no list of revoked certificates: {0}")]
+    Malformed(Box<dyn std::error::Error + Send + Sync>),
+}

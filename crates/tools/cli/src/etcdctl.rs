@@ -1,0 +1,740 @@
+//! The commands and flags of `etcdctl`.
+//!
+//! Each command counts its arguments itself, because etcdctl has an exit code of its own for that.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Parser, Subcommand};
+
+use crate::args::{NoArguments, Program, Shell, duration};
+use crate::etcdutl::{Restore, SnapshotFile};
+
+/// Talk to etcd from the command line.
+#[derive(Debug, Parser)]
+#[command(name = "etcdctl")]
+#[command(after_help = "Every global option --x-y is also the variable ETCDCTL_X_Y.")]
+pub struct Etcdctl {
+    /// The selected command.
+    #[command(subcommand)]
+    pub command: Command,
+    /// Flags of every command.
+    #[command(flatten, next_help_heading = "Global options")]
+    pub global: Global,
+}
+
+impl Program for Etcdctl {
+    const ADDITIONS: &[&str] = &["upgrade", "snapshot status", "snapshot restore"];
+}
+
+/// Flags of every command.
+#[derive(Args, Clone, Debug)]
+pub struct Global {
+    /// Where to find etcd, separated by commas.
+    #[arg(
+        long,
+        global = true,
+        value_name = "LIST",
+        value_delimiter = ',',
+        default_value = "127.0.0.1:2379"
+    )]
+    pub endpoints: Vec<String>,
+    /// Log the client's actions to standard error.
+    #[arg(long, global = true)]
+    pub debug: bool,
+    /// Form of the output: fields, json, protobuf, simple or table.
+    #[arg(short = 'w', long, global = true, value_name = "FORM", default_value = "simple")]
+    pub write_out: String,
+    /// Print byte strings as hexadecimal.
+    #[arg(long, global = true)]
+    pub hex: bool,
+    /// Timeout of a connection attempt.
+    #[arg(long, global = true, value_name = "DURATION", default_value = "2s", value_parser = duration)]
+    pub dial_timeout: Duration,
+    /// Timeout of a short command.
+    #[arg(long, global = true, value_name = "DURATION", default_value = "5s", value_parser = duration)]
+    pub command_timeout: Duration,
+    /// Time without traffic before the connection is probed.
+    #[arg(long, global = true, value_name = "DURATION", default_value = "2s", value_parser = duration)]
+    pub keepalive_time: Duration,
+    /// Timeout of a probe.
+    #[arg(long, global = true, value_name = "DURATION", default_value = "6s", value_parser = duration)]
+    pub keepalive_timeout: Duration,
+    /// Largest request in bytes (0: 2 MiB).
+    #[arg(long, global = true, value_name = "N", default_value = "0")]
+    pub max_request_bytes: i64,
+    /// Largest response in bytes (0: 2 GiB).
+    #[arg(long, global = true, value_name = "N", default_value = "0")]
+    pub max_recv_bytes: i64,
+    /// No TLS unless certificates are given (default true).
+    #[arg(long, global = true, default_value = "true")]
+    pub insecure_transport: bool,
+    /// Accept cleartext endpoints from discovery (default true).
+    #[arg(long, global = true, default_value = "true")]
+    pub insecure_discovery: bool,
+    /// Accept any server certificate (for tests).
+    #[arg(long, global = true)]
+    pub insecure_skip_tls_verify: bool,
+    /// Client certificate, in PEM.
+    #[arg(long, global = true, value_name = "FILE")]
+    pub cert: Option<PathBuf>,
+    /// Key of the client certificate, in PEM.
+    #[arg(long, global = true, value_name = "FILE")]
+    pub key: Option<PathBuf>,
+    /// CA certificates that the server's must come from, in PEM.
+    #[arg(long, global = true, value_name = "FILE")]
+    pub cacert: Option<PathBuf>,
+    /// A JWT to authenticate with.
+    #[arg(long, global = true, value_name = "JWT", default_value = "")]
+    pub auth_jwt_token: String,
+    /// Name, or name:password.
+    #[arg(long, global = true, value_name = "NAME", default_value = "")]
+    pub user: String,
+    /// Password, when --user is only a name.
+    #[arg(long, global = true, value_name = "TEXT", default_value = "")]
+    pub password: String,
+    /// Domain whose SRV records name the endpoints.
+    #[arg(short = 'd', long, global = true, value_name = "DOMAIN", default_value = "")]
+    pub discovery_srv: String,
+    /// Service name to ask for with --discovery-srv.
+    #[arg(long, global = true, value_name = "NAME", default_value = "")]
+    pub discovery_srv_name: String,
+}
+
+/// The commands of `etcdctl`.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Read keys.
+    Get(Get),
+    /// Write a key.
+    Put(Put),
+    /// Delete keys.
+    Del(Del),
+    /// Run one transaction from standard input.
+    Txn(Txn),
+    /// Discard the history before a revision.
+    Compaction(Compaction),
+    /// Follow changes of keys.
+    Watch(Watch),
+    /// Grant, renew and revoke leases.
+    #[command(subcommand)]
+    Lease(Lease),
+    /// Hold a lock until stopped, or while a command runs.
+    Lock(Lock),
+    /// Lead under a name until stopped, or observe the election.
+    Elect(Elect),
+    /// Add, remove and list members.
+    #[command(subcommand)]
+    Member(Member),
+    /// Hand leadership over to another member.
+    MoveLeader(MemberId),
+    /// Lower the cluster's version.
+    #[command(subcommand)]
+    Downgrade(Downgrade),
+    /// Raise the cluster's version.
+    #[command(subcommand)]
+    Upgrade(Upgrade),
+    /// Ask each endpoint for its state.
+    #[command(subcommand)]
+    Endpoint(Endpoint),
+    /// List and end alarms.
+    #[command(subcommand)]
+    Alarm(Alarm),
+    /// Enable and disable authentication.
+    #[command(subcommand)]
+    Auth(Auth),
+    /// Manage users.
+    #[command(subcommand)]
+    User(User),
+    /// Manage roles and their permissions.
+    #[command(subcommand)]
+    Role(Role),
+    /// Give unused space of the db files back.
+    Defrag(Defrag),
+    /// Save a snapshot.
+    #[command(subcommand)]
+    Snapshot(Snapshot),
+    /// Keep keys the same in another cluster.
+    MakeMirror(MakeMirror),
+    /// Measure the cluster under a load.
+    #[command(subcommand)]
+    Check(Check),
+    /// Print a script for shell completion.
+    #[command(subcommand)]
+    Completion(Shell),
+    /// Print the versions of this program and the API.
+    Version,
+    /// Print the flags that every command takes.
+    Options,
+}
+
+/// Arguments of `get`.
+#[derive(Args, Debug)]
+pub struct Get {
+    /// The keys to read.
+    #[command(flatten)]
+    pub range: KeyRange,
+    /// Linearizable (l) or serializable (s).
+    #[arg(long, value_name = "l|s", default_value = "l")]
+    pub consistency: String,
+    /// ASCEND or DESCEND.
+    #[arg(long, value_name = "ORDER", default_value = "")]
+    pub order: String,
+    /// CREATE, KEY, MODIFY, VALUE or VERSION.
+    #[arg(long, value_name = "FIELD", default_value = "")]
+    pub sort_by: String,
+    /// Return at most so many keys.
+    #[arg(long, value_name = "N", default_value = "0")]
+    pub limit: i64,
+    /// Read at this revision.
+    #[arg(long, value_name = "N", default_value = "0")]
+    pub rev: i64,
+    /// Return no values.
+    #[arg(long)]
+    pub keys_only: bool,
+    /// Return only the count.
+    #[arg(long)]
+    pub count_only: bool,
+    /// Print only values.
+    #[arg(long)]
+    pub print_value_only: bool,
+    /// Least create revision.
+    #[arg(long, value_name = "N", default_value = "0")]
+    pub min_create_rev: i64,
+    /// Greatest create revision.
+    #[arg(long, value_name = "N", default_value = "0")]
+    pub max_create_rev: i64,
+    /// Least modification revision.
+    #[arg(long, value_name = "N", default_value = "0")]
+    pub min_mod_rev: i64,
+    /// Greatest modification revision.
+    #[arg(long, value_name = "N", default_value = "0")]
+    pub max_mod_rev: i64,
+    /// Receive the response in pieces.
+    #[arg(long)]
+    pub stream: bool,
+}
+
+/// A key, or a range of keys.
+#[derive(Args, Debug)]
+pub struct KeyRange {
+    /// A key, or the first key of a range and the key behind it.
+    #[arg(value_names = ["KEY", "RANGE_END"])]
+    pub args: Vec<OsString>,
+    /// All keys with this prefix.
+    #[arg(long)]
+    pub prefix: bool,
+    /// All keys from this one on, in byte order.
+    #[arg(long)]
+    pub from_key: bool,
+}
+
+/// Arguments of `put`.
+#[derive(Args, Debug)]
+pub struct Put {
+    /// Key and value. Without a value, standard input has it.
+    #[arg(value_names = ["KEY", "VALUE"])]
+    pub args: Vec<OsString>,
+    /// Attach the key to this lease, in hexadecimal.
+    #[arg(long, value_name = "ID", default_value = "0")]
+    pub lease: String,
+    /// Also print the pair that was replaced.
+    #[arg(long)]
+    pub prev_kv: bool,
+    /// Keep the value, change the lease.
+    #[arg(long)]
+    pub ignore_value: bool,
+    /// Keep the lease, change the value.
+    #[arg(long)]
+    pub ignore_lease: bool,
+}
+
+/// Arguments of `del`.
+#[derive(Args, Debug)]
+pub struct Del {
+    /// The keys to delete.
+    #[command(flatten)]
+    pub keys: KeyRange,
+    /// Also print the pairs that were deleted.
+    #[arg(long)]
+    pub prev_kv: bool,
+    /// The second argument is the end of a range.
+    #[arg(long)]
+    pub range: bool,
+}
+
+/// Arguments of `txn`.
+#[derive(Args, Debug)]
+pub struct Txn {
+    /// Arguments, which are refused.
+    #[command(flatten)]
+    pub surplus: NoArguments,
+    /// Prompt for each part.
+    #[arg(short = 'i', long)]
+    pub interactive: bool,
+}
+
+/// Arguments of `compaction`.
+#[derive(Args, Debug)]
+pub struct Compaction {
+    /// The oldest revision that stays.
+    #[arg(value_name = "REVISION")]
+    pub args: Vec<OsString>,
+    /// Wait until the old revisions are deleted from the db.
+    #[arg(long)]
+    pub physical: bool,
+}
+
+/// Arguments of `watch`, also in a line of `watch -i`.
+#[derive(Parser, Debug)]
+pub struct Watch {
+    /// A key, or the first key of a range and the key behind it.
+    #[arg(value_names = ["KEY", "RANGE_END"])]
+    pub args: Vec<OsString>,
+    /// A command to run for each event.
+    #[arg(last = true)]
+    pub command: Vec<OsString>,
+    /// Read watches from standard input.
+    #[arg(short = 'i', long)]
+    pub interactive: bool,
+    /// All keys with this prefix.
+    #[arg(long)]
+    pub prefix: bool,
+    /// Start at this revision.
+    #[arg(long, value_name = "N", default_value = "0")]
+    pub rev: i64,
+    /// Also print the pairs as they were before.
+    #[arg(long)]
+    pub prev_kv: bool,
+    /// Ask for periodic progress.
+    #[arg(long)]
+    pub progress_notify: bool,
+}
+
+impl Program for Watch {}
+
+/// The commands of `lease`.
+#[derive(Debug, Subcommand)]
+pub enum Lease {
+    /// Grant a lease.
+    Grant(LeaseGrant),
+    /// End a lease and delete its keys.
+    Revoke(LeaseId),
+    /// Print the remaining TTL of a lease.
+    Timetolive(LeaseTimeToLive),
+    /// List all leases.
+    List,
+    /// Renew a lease until stopped.
+    KeepAlive(LeaseKeepAlive),
+}
+
+/// Arguments of `lease grant`.
+#[derive(Args, Debug)]
+pub struct LeaseGrant {
+    /// Time to live, in seconds.
+    #[arg(value_name = "TTL")]
+    pub args: Vec<OsString>,
+}
+
+/// The argument that names a lease.
+#[derive(Args, Debug)]
+pub struct LeaseId {
+    /// Id of the lease, in hexadecimal.
+    #[arg(value_name = "LEASE")]
+    pub args: Vec<OsString>,
+}
+
+/// Arguments of `lease timetolive`.
+#[derive(Args, Debug)]
+pub struct LeaseTimeToLive {
+    /// The lease.
+    #[command(flatten)]
+    pub lease: LeaseId,
+    /// Also print the keys of the lease.
+    #[arg(long)]
+    pub keys: bool,
+}
+
+/// Arguments of `lease keep-alive`.
+#[derive(Args, Debug)]
+pub struct LeaseKeepAlive {
+    /// The lease.
+    #[command(flatten)]
+    pub lease: LeaseId,
+    /// Renew the lease once.
+    #[arg(long)]
+    pub once: bool,
+}
+
+/// Arguments of `lock`.
+#[derive(Args, Debug)]
+pub struct Lock {
+    /// Name of the lock, and optionally a command with its arguments.
+    #[arg(value_names = ["NAME", "COMMAND"])]
+    pub args: Vec<OsString>,
+    /// TTL of the lock's lease, in seconds.
+    #[arg(long, value_name = "N", default_value = "10")]
+    pub ttl: i64,
+}
+
+/// Arguments of `elect`.
+#[derive(Args, Debug)]
+pub struct Elect {
+    /// Name of the election, and the value to announce as its leader.
+    #[arg(value_names = ["NAME", "PROPOSAL"])]
+    pub args: Vec<OsString>,
+    /// Print each leader.
+    #[arg(short = 'l', long)]
+    pub listen: bool,
+}
+
+/// The commands of `member`.
+#[derive(Debug, Subcommand)]
+pub enum Member {
+    /// Let a member join the cluster.
+    Add(MemberAdd),
+    /// Let a member leave the cluster, for ever.
+    Remove(MemberId),
+    /// Give a member other peer URLs.
+    Update(MemberUpdate),
+    /// Give a learner a vote.
+    Promote(MemberId),
+    /// List the members of the cluster.
+    List(MemberList),
+}
+
+/// Arguments of `member add`.
+#[derive(Args, Debug)]
+pub struct MemberAdd {
+    /// Name of the new member.
+    #[arg(value_name = "NAME")]
+    pub args: Vec<OsString>,
+    /// Peer URLs of the member, separated by commas.
+    #[arg(long, value_name = "URLS", default_value = "")]
+    pub peer_urls: String,
+    /// Add the member without a vote, until it is promoted.
+    #[arg(long)]
+    pub learner: bool,
+    /// Add a learner, wait until it is in sync, and promote it.
+    #[arg(long)]
+    pub promote_when_ready: bool,
+}
+
+/// The argument that names a member.
+#[derive(Args, Debug)]
+pub struct MemberId {
+    /// Id of the member, in hexadecimal.
+    #[arg(value_name = "MEMBER")]
+    pub args: Vec<OsString>,
+}
+
+/// Arguments of `member update`.
+#[derive(Args, Debug)]
+pub struct MemberUpdate {
+    /// The member.
+    #[command(flatten)]
+    pub member: MemberId,
+    /// Peer URLs of the member, separated by commas.
+    #[arg(long, value_name = "URLS", default_value = "")]
+    pub peer_urls: String,
+}
+
+/// Arguments of `member list`.
+#[derive(Args, Debug)]
+pub struct MemberList {
+    /// Linearizable (l) or serializable (s).
+    #[arg(long, value_name = "l|s", default_value = "l")]
+    pub consistency: String,
+}
+
+/// The commands of `downgrade`.
+#[derive(Debug, Subcommand)]
+pub enum Downgrade {
+    /// Check whether the cluster could be downgraded.
+    Validate(TargetVersion),
+    /// Begin to downgrade the cluster.
+    Enable(TargetVersion),
+    /// End the downgrade under way.
+    Cancel,
+}
+
+/// The argument of a downgrade.
+#[derive(Args, Debug)]
+pub struct TargetVersion {
+    /// The version to go down to, as X.Y.
+    #[arg(value_name = "VERSION")]
+    pub args: Vec<OsString>,
+}
+
+/// The commands of `upgrade`.
+#[derive(Debug, Subcommand)]
+pub enum Upgrade {
+    /// Print the versions of the members, and obstacles to an upgrade.
+    Status,
+    /// Raise the cluster's version to its members'.
+    Finalize,
+}
+
+/// The commands of `endpoint`.
+#[derive(Debug, Subcommand)]
+pub enum Endpoint {
+    /// Check whether the endpoints are healthy.
+    Health(Endpoints),
+    /// Print the status of each endpoint.
+    Status(Endpoints),
+    /// Print the hash of the key-value history at each endpoint.
+    Hashkv(EndpointHashKv),
+}
+
+/// The flag that chooses the members to ask.
+#[derive(Args, Debug)]
+pub struct Endpoints {
+    /// Ask every member of the cluster.
+    #[arg(long)]
+    pub cluster: bool,
+}
+
+/// Arguments of `endpoint hashkv`.
+#[derive(Args, Debug)]
+pub struct EndpointHashKv {
+    /// The members to ask.
+    #[command(flatten)]
+    pub endpoints: Endpoints,
+    /// Up to this revision (0: the newest).
+    #[arg(long, value_name = "N", default_value = "0")]
+    pub rev: i64,
+}
+
+/// The commands of `alarm`.
+#[derive(Debug, Subcommand)]
+pub enum Alarm {
+    /// List the raised alarms.
+    List,
+    /// End all raised alarms.
+    Disarm,
+}
+
+/// The commands of `auth`.
+#[derive(Debug, Subcommand)]
+pub enum Auth {
+    /// Enable authentication.
+    Enable(NoArguments),
+    /// Disable authentication.
+    Disable(NoArguments),
+    /// Print whether authentication is enabled.
+    Status(NoArguments),
+}
+
+/// The commands of `user`.
+#[derive(Debug, Subcommand)]
+pub enum User {
+    /// Add a user.
+    Add(UserAdd),
+    /// Delete a user.
+    Delete(Name),
+    /// Print the roles of a user.
+    Get(UserGet),
+    /// List all users.
+    List(NoArguments),
+    /// Change a user's password.
+    Passwd(UserPasswd),
+    /// Give a user a role.
+    GrantRole(UserAndRole),
+    /// Take a role from a user.
+    RevokeRole(UserAndRole),
+}
+
+/// The argument that names a user or a role.
+#[derive(Args, Debug)]
+pub struct Name {
+    /// Name of the user or role.
+    #[arg(value_name = "NAME")]
+    pub args: Vec<OsString>,
+}
+
+/// Arguments of `user add`.
+#[derive(Args, Debug)]
+pub struct UserAdd {
+    /// Name of the user, or name:password.
+    #[arg(value_name = "NAME")]
+    pub args: Vec<OsString>,
+    /// Ask for the password (default true); else it is read from standard input.
+    #[arg(long, default_value = "true")]
+    pub interactive: bool,
+    /// The password, given here.
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    pub new_user_password: String,
+    /// Add a user whose certificate names it.
+    #[arg(long)]
+    pub no_password: bool,
+}
+
+/// Arguments of `user get`.
+#[derive(Args, Debug)]
+pub struct UserGet {
+    /// The user.
+    #[command(flatten)]
+    pub user: Name,
+    /// Also print the permissions of the roles.
+    #[arg(long)]
+    pub detail: bool,
+}
+
+/// Arguments of `user passwd`.
+#[derive(Args, Debug)]
+pub struct UserPasswd {
+    /// The user.
+    #[command(flatten)]
+    pub user: Name,
+    /// Ask for the password (default true); else it is read from standard input.
+    #[arg(long, default_value = "true")]
+    pub interactive: bool,
+}
+
+/// The arguments that name a user and a role.
+#[derive(Args, Debug)]
+pub struct UserAndRole {
+    /// Names of the user and of the role.
+    #[arg(value_names = ["USER", "ROLE"])]
+    pub args: Vec<OsString>,
+}
+
+/// The commands of `role`.
+#[derive(Debug, Subcommand)]
+pub enum Role {
+    /// Add a role.
+    Add(Name),
+    /// Delete a role, and take it from all users.
+    Delete(Name),
+    /// Print the permissions of a role.
+    Get(Name),
+    /// List all roles.
+    List(NoArguments),
+    /// Permit a key or a range.
+    GrantPermission(RoleGrant),
+    /// Take a permission back.
+    RevokePermission(RoleRevoke),
+}
+
+/// Arguments of `role grant-permission`.
+#[derive(Args, Debug)]
+pub struct RoleGrant {
+    /// The role; read, write or readwrite; a key or a range.
+    #[arg(value_names = ["ROLE", "TYPE", "KEY", "RANGE_END"])]
+    pub args: Vec<OsString>,
+    /// How the key is widened to a range.
+    #[command(flatten)]
+    pub extent: Extent,
+}
+
+/// Arguments of `role revoke-permission`.
+#[derive(Args, Debug)]
+pub struct RoleRevoke {
+    /// The role, and a key or a range.
+    #[arg(value_names = ["ROLE", "KEY", "RANGE_END"])]
+    pub args: Vec<OsString>,
+    /// How the key is widened to a range.
+    #[command(flatten)]
+    pub extent: Extent,
+}
+
+/// The flags that widen the key of a permission to a range.
+#[derive(Args, Debug)]
+pub struct Extent {
+    /// All keys with this prefix.
+    #[arg(long)]
+    pub prefix: bool,
+    /// All keys from this one on, in byte order.
+    #[arg(long)]
+    pub from_key: bool,
+}
+
+/// Arguments of `defrag`.
+#[derive(Args, Debug)]
+pub struct Defrag {
+    /// The members to defragment.
+    #[command(flatten)]
+    pub endpoints: Endpoints,
+    /// Deprecated: etcdutl defrag --data-dir.
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+}
+
+/// The commands of `snapshot`.
+#[derive(Debug, Subcommand)]
+pub enum Snapshot {
+    /// Write a snapshot of one endpoint to a file.
+    Save(SnapshotFile),
+    /// Deprecated: etcdutl snapshot status.
+    Status(SnapshotFile),
+    /// Deprecated: etcdutl snapshot restore.
+    Restore(Restore),
+}
+
+/// Arguments of `make-mirror`.
+#[derive(Args, Debug)]
+pub struct MakeMirror {
+    /// Endpoints of the other cluster.
+    #[arg(value_name = "DESTINATION")]
+    pub args: Vec<OsString>,
+    /// Only keys with this prefix.
+    #[arg(long, value_name = "KEY", default_value = "")]
+    pub prefix: OsString,
+    /// Only changes from this revision on.
+    #[arg(long, value_name = "N", default_value = "0")]
+    pub rev: i64,
+    /// Write at most so many changes at once.
+    #[arg(long, value_name = "N", default_value = "128")]
+    pub max_txn_ops: u64,
+    /// Prefix of the keys at the destination, in place of --prefix.
+    #[arg(long, value_name = "KEY", default_value = "")]
+    pub dest_prefix: OsString,
+    /// Write the keys without --prefix.
+    #[arg(long)]
+    pub no_dest_prefix: bool,
+    /// Client certificate for the destination, in PEM.
+    #[arg(long, value_name = "FILE", default_value = "")]
+    pub dest_cert: PathBuf,
+    /// Key of that certificate, in PEM.
+    #[arg(long, value_name = "FILE", default_value = "")]
+    pub dest_key: PathBuf,
+    /// CA certificates that the destination's must come from, in PEM.
+    #[arg(long, value_name = "FILE", default_value = "")]
+    pub dest_cacert: PathBuf,
+    /// No TLS unless certificates are given (default true).
+    #[arg(long, default_value = "true")]
+    pub dest_insecure_transport: bool,
+    /// Name, or name:password, at the destination.
+    #[arg(long, value_name = "NAME", default_value = "")]
+    pub dest_user: String,
+    /// Password, when --dest-user is only a name.
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    pub dest_password: String,
+}
+
+/// The commands of `check`.
+#[derive(Debug, Subcommand)]
+pub enum Check {
+    /// Check whether the cluster is fast enough for a load.
+    Perf(CheckLoad),
+    /// Measure how much memory an amount of keys takes.
+    Datascale(CheckLoad),
+}
+
+/// Arguments of `check perf` and `check datascale`.
+#[derive(Args, Debug)]
+pub struct CheckLoad {
+    /// Size of the load: s(mall), m(edium), l(arge) or xl (xLarge).
+    #[arg(long, value_name = "SIZE", default_value = "s")]
+    pub load: String,
+    /// Prefix of the keys (default /etcdctl-check-perf/ or /etcdctl-check-datascale/).
+    #[arg(long, value_name = "KEY")]
+    pub prefix: Option<OsString>,
+    /// Compact afterwards.
+    #[arg(long)]
+    pub auto_compact: bool,
+    /// Defragment afterwards.
+    #[arg(long)]
+    pub auto_defrag: bool,
+}

@@ -1,0 +1,352 @@
+//! The commands and flags of `etcdutl`.
+//!
+//! Each command counts its arguments itself, because etcdutl has an exit code of its own for that.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Parser, Subcommand};
+
+use crate::args::{NoArguments, Program, Shell, duration};
+
+/// Work on an etcd directory or db file, without a server.
+#[derive(Parser, Debug)]
+#[command(name = "etcdutl", next_help_heading = "Global options")]
+pub struct Etcdutl {
+    /// The selected command.
+    #[command(subcommand)]
+    pub command: Command,
+    /// Form of the output: fields, json, protobuf, simple or table.
+    #[arg(short = 'w', long, global = true, value_name = "FORM", default_value = "simple")]
+    pub write_out: String,
+    /// How long to wait for a file that is locked (0s: for ever).
+    #[arg(long, global = true, value_name = "DURATION", default_value = "10s", value_parser = duration)]
+    pub timeout: Duration,
+}
+
+impl Program for Etcdutl {
+    const ADDITIONS: &[&str] =
+        &["verify", "check", "repair", "recover", "dump-logs", "dump-db", "bbolt", "options"];
+}
+
+/// The commands of `etcdutl`.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Check and restore snapshot files.
+    #[command(subcommand)]
+    Snapshot(Snapshot),
+    /// Give unused space of a db file back.
+    Defrag(Defrag),
+    /// Print the hash of the key-value history of a db file.
+    Hashkv(HashKv),
+    /// Change the storage version of a data directory.
+    Migrate(Migrate),
+    /// Check log, snapshots and db file, and that they agree.
+    Verify(Directories),
+    /// Look for data that newer versions refuse.
+    #[command(subcommand)]
+    Check(Check),
+    /// Report damage and the losses of a repair; with --apply, repair.
+    Repair(Repair),
+    /// When the majority is lost: compare the survivors; with --apply, make a cluster of one.
+    Recover(Recover),
+    /// Print the entries of a log.
+    DumpLogs(DumpLogs),
+    /// Print the rows of a db file.
+    #[command(subcommand)]
+    DumpDb(DumpDb),
+    /// Look at the pages of a db file.
+    #[command(subcommand)]
+    Bbolt(Bbolt),
+    /// Print the versions of this program and the API.
+    Version,
+    /// Print a script for shell completion.
+    #[command(subcommand)]
+    Completion(Shell),
+    /// Print the flags that every command takes.
+    Options,
+}
+
+/// The commands of `snapshot`.
+#[derive(Debug, Subcommand)]
+pub enum Snapshot {
+    /// Print hash, revision, keys and size of a snapshot file.
+    Status(SnapshotFile),
+    /// Make a data directory from a snapshot file.
+    Restore(Restore),
+}
+
+/// The argument that names a snapshot file.
+#[derive(Args, Debug)]
+pub struct SnapshotFile {
+    /// The snapshot file.
+    #[arg(value_name = "FILE")]
+    pub args: Vec<OsString>,
+}
+
+/// Arguments of `snapshot restore`.
+#[derive(Args, Debug)]
+pub struct Restore {
+    /// The file to restore.
+    #[command(flatten)]
+    pub file: SnapshotFile,
+    /// Directory to make (default NAME.etcd).
+    #[arg(long, value_name = "DIR", default_value = "")]
+    pub data_dir: PathBuf,
+    /// Directory to make for the log (default in the data directory).
+    #[arg(long, value_name = "DIR", default_value = "")]
+    pub wal_dir: PathBuf,
+    /// Members of the new cluster.
+    #[arg(long, value_name = "MEMBERS", default_value = "default=http://localhost:2380")]
+    pub initial_cluster: String,
+    /// Token of the new cluster.
+    #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
+    pub initial_cluster_token: String,
+    /// Peer URLs of this member.
+    #[arg(long, value_name = "URLS", default_value = "http://localhost:2380")]
+    pub initial_advertise_peer_urls: String,
+    /// Name of this member.
+    #[arg(long, value_name = "NAME", default_value = "default")]
+    pub name: String,
+    /// Accept a file without its checksum (a copied db file).
+    #[arg(long)]
+    pub skip_hash_check: bool,
+    /// Ignored, because the db is not mapped into memory.
+    #[arg(long, value_name = "N", default_value = "10737418240")]
+    pub initial_memory_map_size: u64,
+    /// Raise the revision by so much; with --mark-compacted.
+    #[arg(long, value_name = "N", default_value = "0")]
+    pub bump_revision: u64,
+    /// Mark everything below the raised revision as compacted.
+    #[arg(long)]
+    pub mark_compacted: bool,
+    /// Storage version to write (default that of the snapshot).
+    #[arg(long, value_name = "X.Y", default_value = "")]
+    pub target_version: String,
+}
+
+/// Arguments of `defrag`.
+#[derive(Args, Debug)]
+pub struct Defrag {
+    /// Data directory that no server has open.
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: PathBuf,
+    /// Arguments, which are refused.
+    #[command(flatten)]
+    pub surplus: NoArguments,
+}
+
+/// Arguments of `hashkv`.
+#[derive(Args, Debug)]
+pub struct HashKv {
+    /// The db file.
+    #[arg(value_name = "FILE")]
+    pub args: Vec<OsString>,
+    /// Up to this revision (0: the newest).
+    #[arg(long, value_name = "N", default_value = "0")]
+    pub rev: i64,
+}
+
+/// Arguments of `migrate`.
+#[derive(Args, Debug)]
+pub struct Migrate {
+    /// Data directory that no server has open.
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: PathBuf,
+    /// Storage version to change to.
+    #[arg(long, value_name = "X.Y")]
+    pub target_version: String,
+    /// Write the version even where the log forbids it.
+    #[arg(long)]
+    pub force: bool,
+    /// Arguments, which are refused.
+    #[command(flatten)]
+    pub surplus: NoArguments,
+}
+
+/// The flags that name the directories of a member.
+#[derive(Args, Debug)]
+pub struct Directories {
+    /// Data directory that no server has open.
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: PathBuf,
+    /// Directory of the log, when it is not in the data directory.
+    #[arg(long, value_name = "DIR", default_value = "")]
+    pub wal_dir: PathBuf,
+    /// Arguments, which are refused.
+    #[command(flatten)]
+    pub surplus: NoArguments,
+}
+
+/// The commands of `check`.
+#[derive(Debug, Subcommand)]
+pub enum Check {
+    /// Check whether there is v2 data that newer versions refuse.
+    V2store(Directories),
+}
+
+/// Arguments of `repair`.
+#[derive(Args, Debug)]
+pub struct Repair {
+    /// The member to repair.
+    #[command(flatten)]
+    pub directories: Directories,
+    /// Make the repair; the damaged originals are kept.
+    #[arg(long)]
+    pub apply: bool,
+}
+
+/// Arguments of `recover`.
+#[derive(Args, Debug)]
+pub struct Recover {
+    /// The data directories of the survivors.
+    #[arg(value_name = "DATA_DIR")]
+    pub args: Vec<OsString>,
+    /// Directory to make; those of the survivors stay as they are.
+    #[arg(long, value_name = "DIR", default_value = "")]
+    pub to: PathBuf,
+    /// Make the directory.
+    #[arg(long)]
+    pub apply: bool,
+}
+
+/// Arguments of `dump-logs`. Flags may have a single dash, as with Go's flag package.
+#[derive(Args, Debug)]
+pub struct DumpLogs {
+    /// The data directory.
+    #[arg(value_name = "DATA_DIR")]
+    pub args: Vec<OsString>,
+    /// Base name of the .snap file to start from.
+    #[arg(long, value_name = "NAME")]
+    pub start_snap: Option<String>,
+    /// First index to show (default behind the newest snapshot).
+    #[arg(long, value_name = "N")]
+    pub start_index: Option<u64>,
+    /// Index to stop before.
+    #[arg(long, value_name = "N")]
+    pub end_index: Option<u64>,
+    /// Directory of the log, when it is not in the data directory.
+    #[arg(long, value_name = "DIR", default_value = "")]
+    pub wal_dir: PathBuf,
+    /// Types of entries to show, separated by commas (default Normal,ConfigChange).
+    #[arg(long, value_name = "TYPES")]
+    pub entry_type: Option<String>,
+    /// Program that decodes the entries: hex line in, STATUS|hex line out.
+    #[arg(long, value_name = "PROGRAM")]
+    pub stream_decoder: Option<PathBuf>,
+    /// Print every record of the log as it is stored.
+    #[arg(long)]
+    pub raw: bool,
+}
+
+/// The commands of `dump-db`.
+#[derive(Debug, Subcommand)]
+pub enum DumpDb {
+    /// List the buckets.
+    ListBucket(Db),
+    /// Print the rows of a bucket, from the last on.
+    IterateBucket(IterateBucket),
+    /// Print the revisions that are found on any page.
+    ScanKeys(ScanKeys),
+    /// Print the hash of all buckets.
+    Hash(Db),
+}
+
+/// The argument that names a db.
+#[derive(Args, Debug)]
+pub struct Db {
+    /// A data directory or a db file.
+    #[arg(value_name = "DB")]
+    pub args: Vec<OsString>,
+}
+
+/// Arguments of `dump-db iterate-bucket`.
+#[derive(Args, Debug)]
+pub struct IterateBucket {
+    /// A data directory or a db file, and the bucket.
+    #[arg(value_names = ["DB", "BUCKET"])]
+    pub args: Vec<OsString>,
+    /// Print at most so many rows (0: all).
+    #[arg(long, value_name = "N", default_value = "0")]
+    pub limit: u64,
+    /// Decode the rows.
+    #[arg(long)]
+    pub decode: bool,
+}
+
+/// Arguments of `dump-db scan-keys`.
+#[derive(Args, Debug)]
+pub struct ScanKeys {
+    /// A data directory or a db file, and the first revision.
+    #[arg(value_names = ["DB", "REVISION"])]
+    pub args: Vec<OsString>,
+}
+
+/// The commands of `bbolt`.
+#[derive(Debug, Subcommand)]
+pub enum Bbolt {
+    /// Check whether the pages are intact.
+    Check(DbFile),
+    /// Print the page size and the metas.
+    Info(DbFile),
+    /// List the buckets.
+    Buckets(DbFile),
+    /// List the keys of a bucket.
+    Keys(BboltKeys),
+    /// Print the value of a key.
+    Get(BboltGet),
+    /// List every page with its type.
+    Pages(DbFile),
+    /// Print the contents of pages.
+    Page(BboltPage),
+    /// Print how full the pages are.
+    Stats(DbFile),
+}
+
+/// The argument that names a db file.
+#[derive(Args, Debug)]
+pub struct DbFile {
+    /// The db file.
+    #[arg(value_name = "FILE")]
+    pub args: Vec<OsString>,
+}
+
+/// Arguments of `bbolt keys`.
+#[derive(Args, Debug)]
+pub struct BboltKeys {
+    /// The db file and the bucket.
+    #[arg(value_names = ["FILE", "BUCKET"])]
+    pub args: Vec<OsString>,
+    /// Form of keys and values: auto, ascii-encoded, hex, bytes or redacted.
+    #[arg(short = 'f', long, value_name = "FORM", default_value = "auto")]
+    pub format: String,
+}
+
+/// Arguments of `bbolt get`.
+#[derive(Args, Debug)]
+pub struct BboltGet {
+    /// The db file, the bucket and the key.
+    #[arg(value_names = ["FILE", "BUCKET", "KEY"])]
+    pub args: Vec<OsString>,
+    /// Form of keys and values: auto, ascii-encoded, hex, bytes or redacted.
+    #[arg(long, value_name = "FORM", default_value = "auto")]
+    pub format: String,
+    /// Form of the given key: ascii-encoded or hex.
+    #[arg(long, value_name = "FORM", default_value = "ascii-encoded")]
+    pub parse_format: String,
+}
+
+/// Arguments of `bbolt page`.
+#[derive(Args, Debug)]
+pub struct BboltPage {
+    /// The db file, and the numbers of pages.
+    #[arg(value_names = ["FILE", "PAGE"])]
+    pub args: Vec<OsString>,
+    /// Form of values: auto, ascii-encoded, hex, bytes or redacted.
+    #[arg(long, value_name = "FORM", default_value = "auto")]
+    pub format_value: String,
+    /// Print every page.
+    #[arg(long)]
+    pub all: bool,
+}
