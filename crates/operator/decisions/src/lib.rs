@@ -8,6 +8,7 @@
 mod encryption;
 mod host;
 mod members;
+mod obstacle;
 mod rollout;
 mod safety;
 mod view;
@@ -15,6 +16,7 @@ mod view;
 pub use encryption::{Cipher, EncryptionStep, Facts, Keyring, Provider};
 pub use host::{Step, next_step};
 pub use members::{Joining, MemberStep, joining, member_steps};
+pub use obstacle::Obstacle;
 pub use rollout::{abandoned_restart, next_status, progress};
 pub use safety::{may_stop, may_stop_member};
 pub use view::{

@@ -1,6 +1,6 @@
 //! Members of etcd: learners that are promoted, and lost members that are removed.
 
-use crate::{Component, Member, Periods, View};
+use crate::{Component, Member, Obstacle, Periods, View};
 
 /// Multiple of [`Periods::silence`] for a member that has never started. `kubeadm join` adds the
 /// member before it pulls the image and labels the Node.
@@ -58,19 +58,16 @@ pub enum Joining {
 ///
 /// # Errors
 /// The members are not known, or the host has lost the data of its member.
-pub fn joining(view: &View, host: &str, has_data: bool) -> Result<Joining, String> {
-    let members = view.members.as_ref().ok_or("etcd gives no linearizable answer")?;
+pub fn joining(view: &View, host: &str, has_data: bool) -> Result<Joining, Obstacle> {
+    let members = view.members.as_ref().ok_or(Obstacle::NoQuorum)?;
     // Without the Node, the host's own member would seem to be another host's.
     if !view.hosts.contains_key(host) {
-        return Err(format!("{host} has no Node"));
+        return Err(Obstacle::NoNode(host.to_owned()));
     }
     match members.iter().find(|member| member.host.as_deref() == Some(host)) {
         None => Ok(Joining::Join { add: true, set_aside: has_data }),
         Some(member) if !member.started => Ok(Joining::Join { add: false, set_aside: has_data }),
         Some(_) if has_data => Ok(Joining::Resume),
-        Some(member) => Err(format!(
-            "{host} has lost the data of member {id:x}: remove the member with `etcdctl member remove {id:x}`",
-            id = member.id
-        )),
+        Some(member) => Err(Obstacle::LostData(host.to_owned(), member.id)),
     }
 }

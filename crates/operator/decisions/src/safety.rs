@@ -1,6 +1,6 @@
 //! Safety check before a process of the control plane is stopped.
 
-use crate::{Component, View};
+use crate::{Component, Obstacle, View};
 
 /// Returns whether `host` may stop `component` now. The error names what to wait for.
 ///
@@ -11,46 +11,51 @@ use crate::{Component, View};
 ///
 /// # Errors
 /// Something is down, unknown, cordoned or restarting, or the only API server would go away.
-pub fn may_stop(view: &View, host: &str, component: Component, settle: u64) -> Result<(), String> {
+pub fn may_stop(
+    view: &View,
+    host: &str,
+    component: Component,
+    settle: u64,
+) -> Result<(), Obstacle> {
     if let Some(why) = &view.refusal {
-        return Err(why.clone());
+        return Err(Obstacle::UnsupportedCluster(why.clone()));
     }
     match &view.restart.holder {
         Some(holder) if holder.host != host => {
-            return Err(format!("{} restarts {}", holder.host, holder.component.name()));
+            return Err(Obstacle::OtherRestart(holder.host.clone(), holder.component));
         }
         None if view.now < view.restart.ended.saturating_add(settle) => {
-            return Err(format!("the last restart ended less than {settle} s ago"));
+            return Err(Obstacle::Settling(settle));
         }
         _ => {}
     }
-    let own = view.hosts.get(host).ok_or_else(|| format!("{host} has no Node"))?;
+    let own = view.hosts.get(host).ok_or_else(|| Obstacle::NoNode(host.to_owned()))?;
     // A kubelet that restarted without an API server can leave the old container running.
     if !own.ready && !own.lacks(Component::ApiServer) {
-        return Err(format!("the kubelet of {host} is not ready"));
+        return Err(Obstacle::KubeletNotReady(host.to_owned()));
     }
     if own.cordoned {
-        return Err(format!("{host} is cordoned"));
+        return Err(Obstacle::Cordoned(host.to_owned()));
     }
     for (name, other) in view.hosts.iter().filter(|(name, _)| *name != host) {
         if other.cordoned {
-            return Err(format!("{name} is cordoned"));
+            return Err(Obstacle::Cordoned(name.clone()));
         }
         // A human took the manifest away, and the kubelet of such a host has no API server.
         if other.lacks(Component::ApiServer) {
             continue;
         }
         if !other.ready {
-            return Err(format!("{name} is not ready"));
+            return Err(Obstacle::HostNotReady(name.clone()));
         }
         if !other.api_ready {
-            return Err(format!("kube-apiserver of {name} is not ready"));
+            return Err(Obstacle::ApiServerNotReady(name.clone()));
         }
     }
     may_stop_member(view, host)?;
     if matches!(component, Component::Etcd | Component::ApiServer) && view.has_only_api_server(host)
     {
-        return Err(format!("{host} has the only API server: patch kubeapiserver to start others"));
+        return Err(Obstacle::OnlyApiServer(host.to_owned()));
     }
     Ok(())
 }
@@ -59,25 +64,25 @@ pub fn may_stop(view: &View, host: &str, component: Component, settle: u64) -> R
 ///
 /// # Errors
 /// A member is down, unknown or no voter.
-pub fn may_stop_member(view: &View, host: &str) -> Result<(), String> {
-    let members = view.members.as_ref().ok_or("etcd gives no linearizable answer")?;
+pub fn may_stop_member(view: &View, host: &str) -> Result<(), Obstacle> {
+    let members = view.members.as_ref().ok_or(Obstacle::NoQuorum)?;
     if view.alarm {
-        return Err("etcd has an alarm".to_owned());
+        return Err(Obstacle::Alarm);
     }
     // A host runs one member, so a second one is dead and still counts for the quorum.
     if members.iter().filter(|member| member.host.as_deref() == Some(host)).count() > 1 {
-        return Err(format!("{host} has two members: remove the old one with etcdctl"));
+        return Err(Obstacle::TwoMembers(host.to_owned()));
     }
     for member in members.iter().filter(|member| member.host.as_deref() != Some(host)) {
         let name = member.host.clone().unwrap_or_else(|| format!("{:x}", member.id));
         if !member.started {
-            return Err(format!("member {name} has not started"));
+            return Err(Obstacle::MemberNotStarted(name));
         }
         if member.learner {
-            return Err(format!("member {name} is a learner"));
+            return Err(Obstacle::Learner(name));
         }
         if !member.healthy {
-            return Err(format!("member {name} does not answer"));
+            return Err(Obstacle::MemberSilent(name));
         }
     }
     Ok(())
@@ -120,8 +125,8 @@ mod tests {
             may_stop(&view, "a", Component::Scheduler, 0)
         };
         assert_eq!(check(true, true, false), Ok(()));
-        assert_eq!(check(false, true, false).unwrap_err(), "b is not ready");
-        assert_eq!(check(true, false, false).unwrap_err(), "member b does not answer");
-        assert_eq!(check(true, true, true).unwrap_err(), "b is cordoned");
+        assert_eq!(check(false, true, false).unwrap_err().to_string(), "b is not ready");
+        assert_eq!(check(true, false, false).unwrap_err().to_string(), "member b does not answer");
+        assert_eq!(check(true, true, true).unwrap_err().to_string(), "b is cordoned");
     }
 }

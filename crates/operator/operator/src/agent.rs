@@ -1,22 +1,25 @@
 //! Agent: changes files of its own host, and reports their state.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant, SystemTime};
 
+use k8s_openapi::api::core::v1::Namespace;
+use kube::api::{Patch, PostParams};
+use kube::{Api, ResourceExt as _};
 use mainstay_client::{Options, http_get};
 use mainstay_decisions::{
     Component, Holder, Installed, Joining, Provider, Report, Step, joining, may_stop_member,
     next_step,
 };
-use serde_json::{Value, json};
+use tracing::{info, warn};
 
-use crate::api::ApiError;
+use crate::api::{allow_conflict, as_owner};
 use crate::container::{self, Processes};
-use crate::context::{Context, DATA_PATH, RESTART, Round, is_fresh, lease_path, now};
+use crate::context::{Context, DATA_PATH, RESTART, Round, now};
+use crate::error::{Error, Result};
 use crate::etcd::OWN;
-use crate::kinds::{GROUP, NAMESPACE, arguments};
-use crate::{crash, kubeadm, manifest, member_flags, rewrite, say};
+use crate::kinds::{KINDS, NAMESPACE};
+use crate::{crash, kubeadm, leases, manifest, member_flags, rewrite};
 
 /// Age of a safety check from which its answers are too old to stop a process.
 const CHECK_AGE_MAX: Duration = Duration::from_secs(10);
@@ -33,12 +36,12 @@ type Components = BTreeMap<Component, Installed>;
 ///
 /// # Errors
 /// A file of this host cannot be read or written, or an object cannot be changed.
-pub(crate) async fn round(context: &Context) -> Result<(), String> {
-    if let Some(aside) = context.files.set_former_cluster_aside().map_err(|e| e.to_string())? {
-        say(&format!("the files of this host's former cluster are in {}", aside.display()));
+pub(crate) async fn round(context: &Context) -> Result<()> {
+    if let Some(aside) = context.files.set_former_cluster_aside()? {
+        info!("the files of this host's former cluster are in {}", aside.display());
     }
     if let Some(path) = context.files.unfinished_restore() {
-        return Err(format!("this host is left alone while {} exists", path.display()));
+        return Err(Error::UnfinishedRestore(path));
     }
     let mut installed = look_at_host(context).await?;
     let seen = look_at_cluster(context, &installed).await;
@@ -48,14 +51,14 @@ pub(crate) async fn round(context: &Context) -> Result<(), String> {
     if let Some((etcd, (round, _))) = installed.get_mut(&Component::Etcd).zip(round) {
         etcd.keeps_pod = keeps_pod(context, round, Component::Etcd);
     }
-    let step = next_step(view, &context.node, &installed, &context.flags.periods);
+    let step = next_step(view, &context.node, &installed, &context.flags.periods());
     if let Step::Revert(component, ..)
     | Step::Replace(component, _)
     | Step::Renumber(component, _)
     | Step::Record(component, _) = step
     {
         // The questions to the cluster may have taken long enough for a human to step in.
-        let found = context.files.look(component).map_err(|error| error.to_string())?;
+        let found = context.files.look(component)?;
         if installed.get(&component).is_none_or(|state| state.revision != found.revision) {
             return Ok(());
         }
@@ -64,7 +67,7 @@ pub(crate) async fn round(context: &Context) -> Result<(), String> {
         check_revert(context, round, &step, context.etcd.is_healthy(OWN)).await?;
     }
     take(context, step, round).await?;
-    seen?.0.view.refusal.map_or(Ok(()), |why| Err(format!("this host is left alone: {why}")))
+    seen?.0.view.refusal.map_or(Ok(()), |why| Err(Error::UnsupportedHost(why)))
 }
 
 /// Refuses to take back the revision of a member that `votes` while the others need it. A member
@@ -74,19 +77,18 @@ async fn check_revert(
     round: &Round,
     step: &Step,
     votes: impl Future<Output = bool>,
-) -> Result<(), String> {
+) -> Result<()> {
     let stops_member = matches!(step, Step::Revert(Component::Etcd, _, Some(_)));
     if stops_member && concerns(context, round) && votes.await {
-        may_stop_member(&round.view, &context.node)
-            .map_err(|why| format!("the failed revision of etcd stays for now: {why}"))?;
+        may_stop_member(&round.view, &context.node).map_err(Error::RevertWaits)?;
     }
     Ok(())
 }
 
-async fn look_at_host(context: &Context) -> Result<Components, String> {
+async fn look_at_host(context: &Context) -> Result<Components> {
     let mut installed = BTreeMap::new();
     for component in Component::ALL {
-        let failed = |error| format!("the files of {}: {error}", component.name());
+        let failed = |error| Error::Files(component, error);
         let mut state = context.files.look(component).map_err(failed)?;
         state.missing_at = context.files.note_missing(component, now()).map_err(failed)?;
         installed.insert(component, state);
@@ -105,16 +107,13 @@ async fn look_at_host(context: &Context) -> Result<Components, String> {
 }
 
 /// Reports, and returns the state of the cluster with the time at which the safety check began.
-async fn look_at_cluster(
-    context: &Context,
-    installed: &Components,
-) -> Result<(Round, Instant), String> {
-    let server = context.ready_server().await.ok_or("no API server is ready")?;
+async fn look_at_cluster(context: &Context, installed: &Components) -> Result<(Round, Instant)> {
+    let server = context.ready_server().await.ok_or(Error::NoApiServer)?;
     let checked = Instant::now();
     let mut round = context.look(server).await?;
     if round.view.refusal.is_none() {
         report(context, &round, installed).await?;
-        context.files.rename_own_pod().map_err(|error| error.to_string())?;
+        context.files.rename_own_pod()?;
         write_keys(context, &round)?;
         if concerns(context, &round) {
             context.look_around(&mut round).await;
@@ -123,32 +122,29 @@ async fn look_at_cluster(
     Ok((round, checked))
 }
 
-async fn take(
-    context: &Context,
-    step: Step,
-    seen: Option<&(Round, Instant)>,
-) -> Result<(), String> {
+async fn take(context: &Context, step: Step, seen: Option<&(Round, Instant)>) -> Result<()> {
     match (step, seen) {
         (Step::Wait, _) => Ok(()),
         (Step::Record(component, revision), _) => {
             let recorded = context.files.write_for_scripts();
             let recorded = recorded.and_then(|()| context.files.record(component, revision));
-            recorded.map_err(|error| error.to_string())
+            recorded.map_err(Error::from)
         }
         (Step::Prove(component, revision), _) => {
-            say(&format!("{} is healthy at revision {revision}", component.name()));
-            context.files.prove(component, revision).map_err(|error| error.to_string())
+            info!("{} is healthy at revision {revision}", component.name());
+            context.files.prove(component, revision).map_err(Error::from)
         }
         (Step::Revert(component, revision, former), _) => {
-            let limit = context.flags.periods.restart_timeout;
+            let limit = context.flags.periods().restart_timeout;
             let since = context.files.placed(component).unwrap_or(SystemTime::UNIX_EPOCH);
             let error = container::last_error(&context.flags.root, component, since);
             let error = error.map(|error| format!(", and logged: {error}")).unwrap_or_default();
             let why = format!("{} was not healthy within {limit} s{error}", component.name());
             let end = former.map_or("stays".to_owned(), |former| format!("goes back to {former}"));
-            say(&format!("{why}; revision {revision} {end}"));
+            warn!("{why}; revision {revision} {end}");
+            context.metrics.reverts.get_or_create(&[("component", component.name())]).inc();
             let reverted = context.files.revert(component, revision, former, &why);
-            reverted.map_err(|error| error.to_string())
+            reverted.map_err(Error::from)
         }
         (Step::Lock(holder), Some((round, _))) => lock(round, Some(&holder), false).await,
         (Step::Unlock { restarted }, Some((round, _))) => lock(round, None, restarted).await,
@@ -156,15 +152,15 @@ async fn take(
             replace(context, round, component, revision, *checked).await
         }
         (Step::Renumber(component, revision), Some((round, _))) => {
-            say(&format!("{} runs on as revision {revision}", component.name()));
+            info!("{} runs on as revision {revision}", component.name());
             let renumbered =
                 context.files.renumber(component, revision, requested_at(round, component));
-            renumbered.map_err(|error| error.to_string())
+            renumbered.map_err(Error::from)
         }
         (Step::Start(component, revision), Some((round, _))) => {
             start(context, round, component, revision).await
         }
-        (step, None) => Err(format!("{step:?} needs an API server")),
+        (_, None) => Err(Error::NoApiServer),
     }
 }
 
@@ -183,17 +179,18 @@ async fn replace(
     component: Component,
     revision: u32,
     checked: Instant,
-) -> Result<(), String> {
-    let old = context.files.manifest(component).map_err(|e| e.to_string())?.unwrap_or_default();
+) -> Result<()> {
+    let old = context.files.manifest(component)?.unwrap_or_default();
     let mut text = next_manifest(context, round, component, revision)?;
     let is_same_pod = manifest::is_same_pod(&old, &text);
     if component == Component::Etcd {
         let is_mainstay = is_same_pod || may_be_mainstay(&old).await;
         if let Err(wrong) = member_flags::check(&context.flags.root, &old, &text, is_mainstay) {
-            say(&format!("{wrong}; revision {revision} is not installed"));
+            warn!("{wrong}; revision {revision} is not installed");
+            context.metrics.reverts.get_or_create(&[("component", component.name())]).inc();
             let (asked, why) = (requested_at(round, component), wrong.to_string());
             let refused = context.files.refuse(component, revision, &text, asked, &why);
-            return refused.map_err(|error| error.to_string());
+            return refused.map_err(Error::from);
         }
         hand_over(context, round).await;
     }
@@ -203,18 +200,19 @@ async fn replace(
             false => None,
         };
     if checked.elapsed() > CHECK_AGE_MAX {
-        return Err("the safety check took too long, and is repeated".to_owned());
+        return Err(Error::StaleCheck);
     }
-    say(&format!("{} goes to revision {revision}", component.name()));
+    info!("{} goes to revision {revision}", component.name());
+    context.metrics.restarts.get_or_create(&[("component", component.name())]).inc();
     if is_same_pod && processes.is_none() {
         text = manifest::as_new_pod(&text, revision);
     }
     let staged = context.files.stage(component, revision, &text, requested_at(round, component));
-    let staged = staged.map_err(|error| error.to_string())?;
+    let staged = staged?;
     // The signal comes just before the manifest. A crash between them costs a second restart. In the
     // other order it would leave a revision that never starts.
     processes.into_iter().for_each(Processes::stop);
-    context.files.place_staged(&staged, component, revision, &text).map_err(|e| e.to_string())
+    context.files.place_staged(&staged, component, revision, &text).map_err(Error::from)
 }
 
 /// Returns false if the metrics of the member with this manifest are those of Go's etcd.
@@ -246,12 +244,6 @@ async fn is_healthy(context: &Context, component: Component, installed: &Compone
     let state = installed.get(&component).filter(|state| state.revision.is_some());
     let Some(state) = state else { return false };
     let text = context.files.manifest(component).ok().flatten().unwrap_or_default();
-    let local = Options {
-        skip_verify: true,
-        identity: context.options.identity.clone(),
-        receive_bytes_max: 16 << 20,
-        ..Options::default()
-    };
     let server = context.own_server();
     let port = |usual| manifest::flag(&text, "secure-port").unwrap_or(usual);
     let url = match component {
@@ -260,7 +252,7 @@ async fn is_healthy(context: &Context, component: Component, installed: &Compone
         Component::ControllerManager => format!("https://127.0.0.1:{}", port("10257")),
         Component::Scheduler => format!("https://127.0.0.1:{}", port("10259")),
     };
-    let (address, local) = (&url, &local);
+    let (address, local) = (&url, &context.options);
     let get = |path| async move {
         let options =
             if address.starts_with("http://") { Options::default() } else { local.clone() };
@@ -295,60 +287,48 @@ fn start_time(metrics: &str) -> Option<f64> {
 }
 
 /// Writes the report of this host into its Lease.
-async fn report(context: &Context, round: &Round, installed: &Components) -> Result<(), String> {
-    let name = format!("mainstay-operator-{}", context.node);
-    let report = Report { components: installed.clone() };
-    let report = serde_json::to_string(&report).map_err(|error| error.to_string())?;
-    let mut notes = context.errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
+async fn report(context: &Context, round: &Round, installed: &Components) -> Result<()> {
+    let name = &leases::of_host(&context.node);
+    let report = serde_json::to_string(&Report { components: installed.clone() })?;
+    let mut notes = context.errors.lock().clone();
     notes.extend([("report", report), ("address", context.own_address().unwrap_or_default())]);
     let etcd = context.files.manifest(Component::Etcd).ok().flatten().unwrap_or_default();
     notes.insert(DATA_PATH, manifest::data_path(&etcd).unwrap_or_default());
-    let notes: Value =
-        notes.into_iter().map(|(key, text)| (format!("{GROUP}/{key}"), text)).collect();
-    let old = round.leases.get(&name).filter(|lease| is_fresh(lease, REPORT_PERIOD));
-    if old.is_some_and(|lease| lease["metadata"]["annotations"] == notes) {
+    let mut lease = leases::new(name);
+    notes.into_iter().for_each(|(key, text)| leases::annotate(&mut lease, key, text));
+    let old = round.leases.get(name).filter(|lease| leases::is_fresh(lease, REPORT_PERIOD));
+    if old.is_some_and(|old| old.annotations() == lease.annotations()) {
         return Ok(());
     }
-    let lease = json!({
-        "apiVersion": "coordination.k8s.io/v1",
-        "kind": "Lease",
-        "metadata": {
-            "name": name,
-            "namespace": NAMESPACE,
-            "annotations": notes,
-        },
-        "spec": {"holderIdentity": context.node, "renewTime": micro_time()},
+    leases::renew(&mut lease, Some(context.node.clone()));
+    let applied = round.server.call(|client| async {
+        leases::api(client).patch(name, &as_owner(), &Patch::Apply(lease)).await
     });
-    match round.server.apply(&lease_path(&name), &lease).await {
-        Err(error) if error.is_missing() => {
-            // Pod Security would refuse the mirror of a pod with paths of the host.
-            let labels = json!({"pod-security.kubernetes.io/enforce": "privileged"});
-            let namespace = json!({"apiVersion": "v1", "kind": "Namespace",
-                "metadata": {"name": NAMESPACE, "labels": labels}});
-            let created = round.server.create("/api/v1/namespaces", &namespace).await;
-            created.map(drop).or_else(allow_conflict)
-        }
-        result => result.map(drop).map_err(|error| error.to_string()),
+    match applied.await {
+        Err(error) if error.is_missing() => create_namespace(round).await,
+        result => Ok(result.map(drop)?),
     }
 }
 
-/// Accepts that another host has done the same.
-pub(crate) fn allow_conflict(error: ApiError) -> Result<(), String> {
-    if error.is_conflict() { Ok(()) } else { Err(error.to_string()) }
-}
-
-/// Returns the time as Leases have it.
-pub(crate) fn micro_time() -> String {
-    jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%S.%6fZ").to_string()
+async fn create_namespace(round: &Round) -> Result<()> {
+    let mut namespace = Namespace::default();
+    namespace.metadata.name = Some(NAMESPACE.to_owned());
+    // Pod Security would refuse the mirror of a pod with paths of the host.
+    let (label, level) = ("pod-security.kubernetes.io/enforce", "privileged");
+    namespace.labels_mut().insert(label.to_owned(), level.to_owned());
+    let created = round.server.call(|client| async {
+        Api::<Namespace>::all(client).create(&PostParams::default(), &namespace).await
+    });
+    Ok(allow_conflict(created.await)?)
 }
 
 /// Writes the encryption file of this host, if it differs from the keyring.
-fn write_keys(context: &Context, round: &Round) -> Result<(), String> {
+fn write_keys(context: &Context, round: &Round) -> Result<()> {
     if round.encryption.keyring.file.is_empty() {
         return Ok(());
     }
     let manifest = context.files.newest_manifest(Component::ApiServer);
-    kubeadm::check_encryption_flag(&manifest.map_err(|e| e.to_string())?.unwrap_or_default())?;
+    kubeadm::check_encryption_flag(&manifest?.unwrap_or_default())?;
     let keyring = &round.encryption.keyring;
     let (text, hash) = match round.encryption.file(&context.files.kubernetes("pki/sa.key")) {
         Ok(file) => file,
@@ -356,51 +336,27 @@ fn write_keys(context: &Context, round: &Round) -> Result<(), String> {
         Err(_) if keyring.proved && keyring.file.first() == Some(&Provider::Identity) => {
             return Ok(());
         }
-        Err(why) => return Err(why),
+        Err(why) => return Err(why.into()),
     };
-    let old = context.files.encryption_file().map_err(|error| error.to_string())?;
+    let old = context.files.encryption_file()?;
     if old.as_ref() != Some(&text) {
-        say("the encryption file changes");
+        info!("the encryption file changes");
     }
-    context.files.write_encryption_file(&text, &hash).map_err(|error| error.to_string())
+    context.files.write_encryption_file(&text, &hash).map_err(Error::from)
 }
 
 /// Takes or releases the lock. Another writer in between makes the call fail. The next restart waits
 /// for a while if this one has `restarted` something.
-pub(crate) async fn lock(
-    round: &Round,
-    holder: Option<&Holder>,
-    restarted: bool,
-) -> Result<(), String> {
-    let mut lease = round.leases.get(RESTART).cloned().unwrap_or_else(|| {
-        json!({
-            "apiVersion": "coordination.k8s.io/v1",
-            "kind": "Lease",
-            "metadata": {"name": RESTART, "namespace": NAMESPACE},
-        })
-    });
-    lease["spec"]["renewTime"] = json!(micro_time());
-    match holder {
-        Some(holder) => {
-            let (host, component) = (&holder.host, holder.component.name());
-            let identity = format!("{host}/{component}/{}", holder.revision);
-            lease["spec"]["holderIdentity"] = json!(identity);
-        }
-        None => {
-            lease["spec"]["holderIdentity"] = Value::Null;
-            if restarted {
-                let ended = format!("{GROUP}/ended");
-                lease["metadata"]["annotations"][ended] = json!(now().to_string());
-            }
-        }
+pub(crate) async fn lock(round: &Round, holder: Option<&Holder>, restarted: bool) -> Result<()> {
+    let mut lease = round.leases.get(RESTART).cloned().unwrap_or_else(|| leases::new(RESTART));
+    let identity = |it: &Holder| format!("{}/{}/{}", it.host, it.component.name(), it.revision);
+    leases::renew(&mut lease, holder.map(identity));
+    if holder.is_none() && restarted {
+        leases::annotate(&mut lease, "ended", now().to_string());
     }
-    let written = if round.leases.contains_key(RESTART) {
-        round.server.replace(&lease_path(RESTART), &lease).await
-    } else {
-        round.server.create(&lease_path(""), &lease).await
-    };
-    crash::after(lease.to_string());
-    written.map(drop).or_else(allow_conflict)
+    let written = leases::write(&round.server, &lease).await;
+    crash::after(format!("{lease:?}"));
+    Ok(allow_conflict(written)?)
 }
 
 /// Gives etcd's leadership to another voter, so that the restart interrupts no write. The restart
@@ -414,7 +370,7 @@ async fn hand_over(context: &Context, round: &Round) {
     for heir in members.filter(|member| !member.leader && !member.learner && member.healthy) {
         match context.etcd.move_leader(OWN, heir.id).await {
             Ok(()) => return,
-            Err(why) => say(&format!("leadership stays for now: {why}")),
+            Err(why) => info!("leadership stays for now: {why}"),
         }
     }
 }
@@ -425,16 +381,14 @@ fn next_manifest(
     round: &Round,
     component: Component,
     revision: u32,
-) -> Result<String, String> {
-    let text = context.files.newest_manifest(component).map_err(|error| error.to_string())?;
-    let text = text.ok_or_else(|| {
-        format!("no manifest of kubeadm for {}: run `kubeadm init phase`", component.name())
-    })?;
+) -> Result<String> {
+    let text = context.files.newest_manifest(component)?;
+    let text = text.ok_or(Error::NoManifest(component))?;
     let mut text = manifest::with_revision(&text, revision);
-    let kind = crate::kinds::KINDS.iter().find(|kind| kind.component == Some(component));
-    if let Some(object) = kind.and_then(|kind| round.objects.get(kind.kind)) {
-        for (name, value) in arguments(object) {
-            text = manifest::with_flag(&text, &name, &value);
+    let kind = KINDS.iter().find(|kind| kind.component == Some(component));
+    if let Some(object) = kind.and_then(|kind| round.objects.get(kind.name)) {
+        for (name, value) in &object.spec.arguments {
+            text = manifest::with_flag(&text, name, value);
         }
     }
     if component == Component::ApiServer && !round.encryption.keyring.file.is_empty() {
@@ -455,7 +409,7 @@ async fn start(
     round: &Round,
     component: Component,
     revision: u32,
-) -> Result<(), String> {
+) -> Result<()> {
     let mut text = next_manifest(context, round, component, revision)?;
     let (flag, path) = kubeadm::FLAGS[0];
     if manifest::flag(&text, flag) == Some(path) && round.encryption.keyring.file.is_empty() {
@@ -468,21 +422,21 @@ async fn start(
     }
     if component == Component::Etcd {
         if manifest::data_path(&text).as_deref() != Some(kubeadm::DATA_DIR) {
-            return Err("etcd's hostPath is not /var/lib/etcd: add the member by hand".to_owned());
+            return Err(Error::OtherDataPath);
         }
         let joining = joining(&round.view, &context.node, context.files.has_data())?;
         if let Joining::Join { add, set_aside } = joining {
             let cluster = join(context, round, &text, add).await?;
             if set_aside {
-                let aside = context.files.set_data_aside().map_err(|error| error.to_string())?;
-                say(&format!("data of another cluster is in {}", aside.display()));
+                let aside = context.files.set_data_aside()?;
+                info!("data of another cluster is in {}", aside.display());
                 crash::after(aside);
             }
             text = manifest::with_flag(&text, "initial-cluster-state", "existing");
             text = manifest::with_flag(&text, "initial-cluster", &cluster);
         }
     }
-    say(&format!("{} starts at revision {revision}", component.name()));
+    info!("{} starts at revision {revision}", component.name());
     install(context, round, component, revision, &text)
 }
 
@@ -492,10 +446,10 @@ fn install(
     component: Component,
     revision: u32,
     text: &str,
-) -> Result<(), String> {
+) -> Result<()> {
     let installed =
         context.files.install(component, revision, text, requested_at(round, component));
-    installed.map_err(|error| error.to_string())
+    installed.map_err(Error::from)
 }
 
 fn requested_at(round: &Round, component: Component) -> u64 {
@@ -503,15 +457,13 @@ fn requested_at(round: &Round, component: Component) -> u64 {
 }
 
 /// Adds this host as a learner if necessary. Returns the value of `--initial-cluster`.
-async fn join(context: &Context, round: &Round, text: &str, add: bool) -> Result<String, String> {
-    let flag = |name| {
-        manifest::flag(text, name).ok_or_else(|| format!("the manifest of etcd lacks --{name}"))
-    };
+async fn join(context: &Context, round: &Round, text: &str, add: bool) -> Result<String> {
+    let flag = |name| manifest::flag(text, name).ok_or(Error::MissingFlag(name));
     let (own, peer_url) = (flag("name")?, flag("initial-advertise-peer-urls")?);
     let (endpoint, mut members) = context.member_list(&round.addresses).await?;
     if add {
         members = context.etcd.add_learner(&endpoint, peer_url).await?;
-        say(&format!("{own} is a learner now"));
+        info!("{own} is a learner now");
         crash::after(format!("{members:?}"));
     }
     let entries = members.iter().flat_map(|member| {
@@ -573,7 +525,7 @@ mod tests {
         let before = context.files.encryption_file().unwrap();
 
         fs::write(&sa_key, pem("BBBB")).unwrap();
-        assert!(write_keys(&context, &round).unwrap_err().contains("differs"));
+        assert!(write_keys(&context, &round).unwrap_err().to_string().contains("differs"));
         round.encryption.keyring.file.reverse();
         for proved in [false, true] {
             round.encryption.keyring.proved = proved;

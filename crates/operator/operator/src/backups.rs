@@ -9,12 +9,15 @@ use std::process::Command;
 use std::time::Duration;
 
 use aws_lc_rs::digest;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use tracing::info;
 
 use crate::context::{Context, now};
+use crate::error::{Error, Result};
 use crate::etcd::OWN;
 use crate::files::{self, Files};
-use crate::kinds::GROUP;
-use crate::{flags, say, tar};
+use crate::kinds::{CLUSTER, ETCD};
 
 /// Backups that are kept if `spec.backup.keep` is not set, as on OpenShift.
 const KEPT: usize = 15;
@@ -27,43 +30,67 @@ const UNFINISHED: &str = ".new";
 ///
 /// # Errors
 /// The member is unhealthy, the disk is too full, or the snapshot is damaged.
-pub(crate) async fn round(context: &Context) -> Result<(), String> {
+pub(crate) async fn round(context: &Context) -> Result<()> {
     let Some(server) = context.ready_server().await else { return Ok(()) };
+    let etcd = server.call(|client| async { ETCD.api(client).get(CLUSTER).await }).await;
     // The agent reports an API that does not answer.
-    let Ok(etcd) = server.get(&format!("/apis/{GROUP}/v1/etcds/cluster")).await else {
+    let Some(wanted) = etcd.ok().and_then(|etcd| etcd.spec.backup) else { return Ok(()) };
+    let every = mainstay_cli::duration::parse(&wanted.every).ok_or(Error::BackupSchedule)?;
+    let keep = wanted.keep.and_then(|keep| keep.try_into().ok()).unwrap_or(KEPT);
+    if context.refusal(&server).await?.is_some() {
         return Ok(());
-    };
-    let Some(wanted) = etcd.pointer("/spec/backup") else { return Ok(()) };
-    let every = wanted["every"].as_str().and_then(flags::duration);
-    let every = every.ok_or("spec.backup.every of etcd is no duration, such as 24h")?;
-    let keep = wanted["keep"].as_u64().and_then(|keep| keep.try_into().ok()).unwrap_or(KEPT);
+    }
     let folder = context.flags.root.join(files::BACKUPS);
-    let failed = |why: &dyn std::fmt::Display| format!("no backup in {}: {why}", folder.display());
-    if context.refusal(&server).await?.is_some()
-        || !is_due(&folder, every).map_err(|error| failed(&error))?
-    {
+    let made = back_up_if_due(context, &folder, every, keep).await;
+    made.map_err(|error| Error::Backup(folder, Box::new(error)))
+}
+
+async fn back_up_if_due(
+    context: &Context,
+    folder: &Path,
+    every: Duration,
+    keep: usize,
+) -> Result<()> {
+    let age = newest_age(folder)?;
+    let time = age.map_or(0, |age| now().saturating_sub(age.as_secs()));
+    context.metrics.last_backup.set(time.cast_signed());
+    if age.is_some_and(|age| age < every) {
         return Ok(());
     }
     // Old data of a member that is cut off must not replace good backups.
     if !context.etcd.is_healthy(OWN).await {
-        return Err(failed(&"the member of this host gives no linearizable answer"));
+        return Err(Error::OwnMemberUnhealthy);
     }
-    let size = context.etcd.status(OWN).await.map_err(|why| failed(&why))?.db_size.unsigned_abs();
-    let (files, to) = (context.files.clone(), folder.clone());
+    let size = context.etcd.status(OWN).await?.db_size.unsigned_abs();
+    let (files, to) = (context.files.clone(), folder.to_owned());
     let work = move || prune(&to, &back_up(&files, &to, size)?, keep);
-    let made = tokio::task::spawn_blocking(work).await;
-    made.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
+    Ok(tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??)
 }
 
-fn is_due(folder: &Path, every: Duration) -> io::Result<bool> {
+/// Returns the age of the newest backup.
+fn newest_age(folder: &Path) -> io::Result<Option<Duration>> {
     files::create_private(folder)?;
+    let mut ages = Vec::new();
     for backup in files::list_backups(folder)? {
         // A backup from the future, after a clock went back, must not end the schedule.
-        if fs::metadata(backup)?.modified()?.elapsed().is_ok_and(|age| age < every) {
-            return Ok(false);
-        }
+        ages.extend(fs::metadata(backup)?.modified()?.elapsed());
     }
-    Ok(true)
+    Ok(ages.into_iter().min())
+}
+
+/// Returns a `.tar.gz` of files that only root may read.
+fn pack(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
+    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
+    for (name, bytes) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(bytes.len() as u64);
+        header.set_mode(0o600);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mtime(now());
+        archive.append_data(&mut header, name, &bytes[..])?;
+    }
+    archive.into_inner()?.finish()
 }
 
 fn back_up(files: &Files, folder: &Path, size: u64) -> io::Result<PathBuf> {
@@ -76,7 +103,7 @@ fn back_up(files: &Files, folder: &Path, size: u64) -> io::Result<PathBuf> {
     }
     files::create_private(&new)?;
     let time = jiff::Timestamp::now().strftime(files::BACKUP_NAME).to_string();
-    let archive = tar::pack(&files.resources_to_back_up()?, now())?;
+    let archive = pack(&files.resources_to_back_up()?)?;
     files::write_bytes(&new, &format!("static_kuberesources_{time}.tar.gz"), &archive)?;
     let snapshot = new.join(format!("snapshot_{time}.db"));
     run(Command::new("etcdctl")
@@ -92,7 +119,7 @@ fn back_up(files: &Files, folder: &Path, size: u64) -> io::Result<PathBuf> {
     let done = folder.join(time);
     fs::rename(&new, &done)?;
     File::open(folder)?.sync_all()?;
-    say(&format!("a verified backup is in {}", done.display()));
+    info!("a verified backup is in {}", done.display());
     Ok(done)
 }
 
@@ -136,23 +163,22 @@ mod tests {
 
     #[test]
     fn retention_spares_the_new_backup_and_renamed_ones() {
-        let folder = std::env::temp_dir().join(format!("mainstay-backups-{}", std::process::id()));
+        let directory = tempfile::tempdir().unwrap();
+        let folder = directory.path();
         let names = ["01_000000", "02_000000", "02_000000-kept", "03_000000"];
         let paths = names.map(|name| folder.join(format!("2026-01-{name}")));
         paths.iter().for_each(|path| fs::create_dir_all(path).unwrap());
-        prune(&folder, &paths[0], 2).unwrap();
+        prune(folder, &paths[0], 2).unwrap();
         assert_eq!(paths.map(|path| path.exists()), [true, false, true, true]);
-        fs::remove_dir_all(&folder).unwrap();
     }
 
     #[test]
     fn damaged_snapshots_are_noticed() {
-        let path = std::env::temp_dir().join(format!("mainstay-verify-{}", std::process::id()));
+        let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         let sum = digest::digest(&digest::SHA256, b"pages");
         for (body, is_sound) in [("pages", true), ("paxes", false), ("", false)] {
             fs::write(&path, [body.as_bytes(), sum.as_ref()].concat()).unwrap();
             assert_eq!(verify(&path).is_ok(), is_sound);
         }
-        fs::remove_file(path).unwrap();
     }
 }

@@ -2,22 +2,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use jiff::Timestamp;
+use futures_util::future::{join_all, try_join_all};
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::api::ListParams;
+use kube::{Api, ResourceExt as _};
 use mainstay_client::Options;
 use mainstay_decisions::{Component, Holder, Host, Member, Restart, View, progress};
-use serde_json::Value;
-use tokio::task::JoinSet;
+use parking_lot::Mutex;
 
 use crate::api::Server;
+use crate::error::{Error, Result};
 use crate::etcd::{Etcd, OWN};
 use crate::files::Files;
 use crate::flags::Flags;
 use crate::keys::Encryption;
-use crate::kinds::{self, GROUP, KINDS, NAMESPACE};
+use crate::kinds::{ApiServer, CLUSTER, KINDS, KUBE_API_SERVER, Operand};
+use crate::leases::{self, annotation, is_fresh};
 use crate::manifest;
+use crate::metrics::Metrics;
 
 /// Age in seconds from which a report or the Lease of a kubelet counts as missing.
 const LEASE_AGE_MAX: u64 = 40;
@@ -36,8 +42,9 @@ pub(crate) struct Context {
     pub(crate) flags: Flags,
     pub(crate) files: Files,
     pub(crate) node: String,
-    /// TLS options for API servers.
+    /// TLS options for the probes of this host's components.
     pub(crate) options: Options,
+    pub(crate) metrics: Metrics,
     pub(crate) etcd: Etcd,
     servers: Mutex<BTreeMap<String, Server>>,
     /// URLs of API servers of other hosts.
@@ -59,20 +66,15 @@ pub(crate) struct Round {
     pub(crate) server: Server,
     pub(crate) view: View,
     /// Objects by kind.
-    pub(crate) objects: BTreeMap<&'static str, Value>,
+    pub(crate) objects: BTreeMap<&'static str, Operand>,
+    pub(crate) api_server: Option<ApiServer>,
     /// Leases of the operator by name.
-    pub(crate) leases: BTreeMap<String, Value>,
+    pub(crate) leases: BTreeMap<String, Lease>,
     /// Addresses of control plane Nodes.
     pub(crate) addresses: BTreeMap<String, String>,
     /// Client URL of each member that has one.
     pub(crate) clients: BTreeMap<u64, String>,
     pub(crate) encryption: Encryption,
-}
-
-/// Returns the path of a Lease of the operator, or of all of them.
-pub(crate) fn lease_path(name: &str) -> String {
-    let path = format!("/apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases");
-    if name.is_empty() { path } else { format!("{path}/{name}") }
 }
 
 /// Returns the time in seconds since the Unix epoch.
@@ -81,35 +83,20 @@ pub(crate) fn now() -> u64 {
     since.unwrap_or(Duration::ZERO).as_secs()
 }
 
-/// Returns whether the holder of a Lease has renewed it lately.
-pub(crate) fn is_fresh(lease: &Value, age_max: u64) -> bool {
-    let time = lease.pointer("/spec/renewTime").and_then(Value::as_str);
-    let time = time.and_then(|text| text.parse::<Timestamp>().ok());
-    let age = time.map(|time| Timestamp::now().as_second().abs_diff(time.as_second()));
-    age.is_some_and(|age| age < age_max)
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list["items"].as_array().into_iter().flatten()
-}
-
-fn name(object: &Value) -> String {
-    object.pointer("/metadata/name").and_then(Value::as_str).unwrap_or_default().to_owned()
-}
-
 impl Context {
     /// # Errors
     /// The name of this host's Node is not known.
-    pub(crate) fn new(flags: Flags) -> Result<Context, String> {
+    pub(crate) fn new(flags: Flags) -> Result<Context> {
         let files = Files::new(&flags.root);
         let node = flags.node_name.clone().or_else(|| node_name(&files));
-        let node = node.ok_or("no manifest of etcd names this Node: set --node-name")?;
+        let node = node.ok_or(Error::NoNodeName)?;
         let identity = |name: &str| {
             let file = |end| files.kubernetes(&format!("pki/{name}.{end}"));
             Some((file("crt"), file("key")))
         };
         let options = Options {
-            ca_file: Some(files.kubernetes("pki/ca.crt")),
+            skip_verify: true,
+            receive_bytes_max: 16 << 20,
             identity: identity("apiserver-kubelet-client"),
             ..Options::default()
         };
@@ -123,6 +110,7 @@ impl Context {
             files,
             node,
             options,
+            metrics: Metrics::default(),
             etcd,
             servers: Mutex::default(),
             others: Mutex::default(),
@@ -135,8 +123,8 @@ impl Context {
     }
 
     pub(crate) fn server(&self, url: &str) -> Server {
-        let mut servers = self.servers.lock().unwrap_or_else(PoisonError::into_inner);
-        let new = || Server::new(url, &self.options);
+        let mut servers = self.servers.lock();
+        let new = || Server::new(url, &self.files.kubernetes("pki"));
         servers.entry(url.to_owned()).or_insert_with(new).clone()
     }
 
@@ -171,18 +159,18 @@ impl Context {
     /// Returns the API server that answered last, or else the first one that is ready: this host's,
     /// or any other one. After a restore only one host has one.
     pub(crate) async fn ready_server(&self) -> Option<Server> {
-        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let current = self.current.lock().clone();
         if current.is_some() {
             return current;
         }
         let found = self.find_server().await;
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&found);
+        self.current.lock().clone_from(&found);
         found
     }
 
     /// Makes the next round choose an API server again.
     pub(crate) fn forget_server(&self) {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.current.lock() = None;
     }
 
     async fn find_server(&self) -> Option<Server> {
@@ -190,7 +178,7 @@ impl Context {
         if own.is_ready().await {
             return Some(own);
         }
-        let mut urls = self.others.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut urls = self.others.lock().clone();
         if let Ok(Some(etcd)) = self.files.newest_manifest(Component::Etcd) {
             let cluster = manifest::flag(&etcd, "initial-cluster").unwrap_or_default();
             let peers = cluster.split(',').filter_map(|member| member.split_once('='));
@@ -214,45 +202,49 @@ impl Context {
     ///
     /// # Errors
     /// The API server does not answer a call.
-    pub(crate) async fn look(&self, server: Server) -> Result<Round, String> {
+    pub(crate) async fn look(&self, server: Server) -> Result<Round> {
         let mut view = View { now: now(), ..View::default() };
-        let mut paths: Vec<String> =
-            KINDS.iter().map(|kind| format!("{}/cluster", kind.path())).collect();
-        paths.push(lease_path(""));
-        paths.push("/api/v1/nodes?labelSelector=node-role.kubernetes.io/control-plane".to_owned());
-        let mut answers = get_all(&server, &paths).await?;
-        let nodes = answers.pop().flatten().ok_or("the API has no Nodes")?;
-        let leases = answers.pop().flatten().unwrap_or_default();
-        let objects = KINDS.iter().map(|kind| kind.kind).zip(answers);
-        let objects: BTreeMap<&str, Value> =
-            objects.filter_map(|(kind, object)| Some((kind, object?))).collect();
-        let encryption = Encryption::read(objects.get("KubeAPIServer"))?;
+        let control_plane = &ListParams::default().labels("node-role.kubernetes.io/control-plane");
+        let operands = KINDS.iter().map(|kind| {
+            server.call(move |client| async move { kind.api(client).get_opt(CLUSTER).await })
+        });
+        let (operands, api_server, leases, nodes) = tokio::try_join!(
+            try_join_all(operands),
+            server.call(|client| async { Api::<ApiServer>::all(client).get_opt(CLUSTER).await }),
+            server.call(|client| async { leases::api(client).list(&ListParams::default()).await }),
+            server.call(|client| async { Api::<Node>::all(client).list(control_plane).await }),
+        )?;
+        let objects = KINDS.iter().zip(operands);
+        let objects: BTreeMap<&str, Operand> =
+            objects.filter_map(|(kind, object)| Some((kind.name, object?))).collect();
+        let encryption = objects.get(KUBE_API_SERVER.name);
+        let encryption = Encryption::read(encryption.and_then(|it| it.status.encryption.as_ref()))?;
         let has_keys = !encryption.keyring.file.is_empty();
         for kind in &KINDS {
-            if let (Some(component), Some(object)) = (kind.component, objects.get(kind.kind)) {
+            if let (Some(component), Some(object)) = (kind.component, objects.get(kind.name)) {
                 let has_keys = has_keys && component == Component::ApiServer;
-                view.rollouts.insert(component, kinds::rollout(object, has_keys));
+                view.rollouts.insert(component, object.rollout(has_keys));
             }
         }
-        let leases: BTreeMap<String, Value> =
-            items(&leases).map(|lease| (name(lease), lease.clone())).collect();
+        let leases: BTreeMap<String, Lease> =
+            leases.into_iter().map(|lease| (lease.name_any(), lease)).collect();
         view.restart = leases.get(RESTART).map(restart).unwrap_or_default();
         let mut addresses = BTreeMap::new();
-        for node in items(&nodes) {
-            let report = leases.get(&format!("mainstay-operator-{}", name(node)));
-            view.hosts.insert(name(node), host(node, report));
+        for node in &nodes {
+            let report = leases.get(&leases::of_host(&node.name_any()));
+            view.hosts.insert(node.name_any(), host(node, report));
             // On a host with several networks the kubelet may name another address than kubeadm.
             let advertised = report.and_then(|lease| annotation(lease, "address"));
             let advertised = advertised.filter(|address| !address.is_empty()).map(str::to_owned);
             if let Some(address) = advertised.or_else(|| internal_address(node)) {
-                addresses.insert(name(node), address);
+                addresses.insert(node.name_any(), address);
             }
-            if node.pointer("/metadata/annotations/cluster.x-k8s.io~1machine").is_some() {
+            if node.annotations().contains_key("cluster.x-k8s.io/machine") {
                 view.refusal = Some("the nodes belong to Cluster API".to_owned());
             }
         }
         let urls = addresses.values().map(|address| self.url(address)).collect();
-        *self.others.lock().unwrap_or_else(PoisonError::into_inner) = urls;
+        *self.others.lock() = urls;
         if let Some(why) = self.refusal(&server).await? {
             view.refusal = Some(why);
         }
@@ -262,28 +254,28 @@ impl Context {
             });
         self.is_idle.store(is_idle, Ordering::Relaxed);
         let clients = BTreeMap::new();
-        Ok(Round { server, view, objects, leases, addresses, clients, encryption })
+        Ok(Round { server, view, objects, api_server, leases, addresses, clients, encryption })
     }
 
     /// Returns why the operator must not act on this cluster.
-    pub(crate) async fn refusal(&self, server: &Server) -> Result<Option<String>, String> {
+    pub(crate) async fn refusal(&self, server: &Server) -> Result<Option<String>> {
         if self.is_accepted.load(Ordering::Relaxed) {
             return Ok(None);
         }
-        let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/\
-                    clusterversions.config.openshift.io";
-        match server.get(path).await {
-            Ok(_) => return Ok(Some("this is OpenShift, which has its own operators".to_owned())),
-            Err(error) if error.is_missing() => {}
-            Err(error) => return Err(error.to_string()),
+        let openshift = server.call(|client| async {
+            let definitions = Api::<CustomResourceDefinition>::all(client);
+            definitions.get_metadata_opt("clusterversions.config.openshift.io").await
+        });
+        if openshift.await?.is_some() {
+            return Ok(Some("this is OpenShift, which has its own operators".to_owned()));
         }
-        let text = self.files.newest_manifest(Component::ApiServer).map_err(|e| e.to_string())?;
+        let text = self.files.newest_manifest(Component::ApiServer)?;
         let Some(text) = text else {
             return Ok(Some("this host has no kube-apiserver.yaml of kubeadm".to_owned()));
         };
         let servers = manifest::flag(&text, "etcd-servers").unwrap_or("127.0.0.1");
         let is_local = ["127.0.0.1", "localhost", "[::1]"].iter().any(|own| servers.contains(own));
-        let etcd = self.files.newest_manifest(Component::Etcd).map_err(|e| e.to_string())?;
+        let etcd = self.files.newest_manifest(Component::Etcd)?;
         let is_local = is_local && etcd.is_some();
         self.is_accepted.store(is_local, Ordering::Relaxed);
         Ok((!is_local).then(|| format!("etcd is external ({servers})")))
@@ -291,17 +283,20 @@ impl Context {
 
     /// Asks every API server, kubelet and member. Only a look of this kind allows a restart.
     pub(crate) async fn look_around(&self, round: &mut Round) {
-        let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
         // The whole list has a Lease for each worker.
-        let paths: Vec<_> = round.view.hosts.keys().map(|node| format!("{path}/{node}")).collect();
+        let kubelets = round.view.hosts.keys().map(|node| {
+            round.server.call(move |client| async move {
+                Api::<Lease>::namespaced(client, "kube-node-lease").get_opt(node).await
+            })
+        });
         let (kubelets, ready, members) = tokio::join!(
-            get_all(&round.server, &paths),
+            try_join_all(kubelets),
             self.ready_hosts(&round.addresses),
             self.members(&round.addresses),
         );
         let kubelets = kubelets.unwrap_or_default();
         let alive = kubelets.iter().flatten().filter(|lease| is_fresh(lease, LEASE_AGE_MAX));
-        let alive: BTreeSet<String> = alive.map(name).collect();
+        let alive: BTreeSet<String> = alive.map(|lease| lease.name_any()).collect();
         for (node, host) in &mut round.view.hosts {
             host.ready &= alive.contains(node);
             host.api_ready = ready.contains(node);
@@ -313,45 +308,37 @@ impl Context {
 
     /// Returns the Nodes whose API servers are ready.
     async fn ready_hosts(&self, addresses: &BTreeMap<String, String>) -> BTreeSet<String> {
-        let mut asked = JoinSet::new();
-        for (node, address) in addresses {
-            let (node, server) = (node.clone(), self.server_at(address));
-            asked.spawn(async move { server.is_ready().await.then_some(node) });
-        }
-        let mut ready = BTreeSet::new();
-        while let Some(answer) = asked.join_next().await {
-            ready.extend(answer.ok().flatten());
-        }
-        ready
+        let asked = addresses.iter().map(|(node, address)| async move {
+            self.server_at(address).is_ready().await.then(|| node.clone())
+        });
+        join_all(asked).await.into_iter().flatten().collect()
     }
 
     /// Returns the endpoint of a member that knows the member list, with the list.
     pub(crate) async fn member_list(
         &self,
         addresses: &BTreeMap<String, String>,
-    ) -> Result<(String, Vec<mainstay_proto::etcdserverpb::Member>), String> {
-        let own = OWN.to_owned();
-        let others = addresses.values().map(|address| client_url(address));
-        let mut last = String::new();
-        for endpoint in std::iter::once(own).chain(others) {
+    ) -> Result<(String, Vec<mainstay_proto::etcdserverpb::Member>)> {
+        let mut others = addresses.values().map(|address| client_url(address));
+        let mut endpoint = OWN.to_owned();
+        loop {
             match self.etcd.members(&endpoint).await {
                 Ok(members) => return Ok((endpoint, members)),
-                Err(why) => last = format!("{endpoint}: {why}"),
+                Err(why) => endpoint = others.next().ok_or(Error::NoMemberList(endpoint, why))?,
             }
         }
-        Err(last)
     }
 
     /// Returns the members, their client URLs, and whether one has raised an alarm.
     async fn members(
         &self,
         addresses: &BTreeMap<String, String>,
-    ) -> Result<(Vec<Member>, BTreeMap<u64, String>, bool), String> {
+    ) -> Result<(Vec<Member>, BTreeMap<u64, String>, bool)> {
         let (endpoint, listed) = self.member_list(addresses).await?;
         let mut clients = BTreeMap::new();
         let alarm = self.etcd.has_alarm(&endpoint).await?;
         let leader = self.etcd.status(&endpoint).await?.leader;
-        let mut asked = JoinSet::new();
+        let mut asked = Vec::new();
         for member in listed {
             let address = member.peer_ur_ls.first().and_then(|url| address_of(url));
             let is_host = |(node, known): &(&String, &String)| {
@@ -362,8 +349,8 @@ impl Context {
             if let Some(client) = &client {
                 clients.insert(member.id, client.clone());
             }
-            let etcd = self.etcd.clone();
-            asked.spawn(async move {
+            let etcd = &self.etcd;
+            asked.push(async move {
                 let healthy = match &client {
                     // A learner refuses linearizable reads.
                     Some(client) if member.is_learner => etcd.status(client).await.is_ok(),
@@ -380,10 +367,7 @@ impl Context {
                 }
             });
         }
-        let mut members = Vec::new();
-        while let Some(member) = asked.join_next().await {
-            members.push(member.map_err(|error| error.to_string())?);
-        }
+        let mut members = join_all(asked).await;
         members.sort_by_key(|member| member.id);
         Ok((members, clients, alarm))
     }
@@ -393,24 +377,6 @@ impl Context {
 fn node_name(files: &Files) -> Option<String> {
     let text = files.newest_manifest(Component::Etcd).ok().flatten()?;
     manifest::flag(&text, "name").map(str::to_owned)
-}
-
-/// Reads several objects at once. `None`: the object does not exist.
-async fn get_all(server: &Server, paths: &[String]) -> Result<Vec<Option<Value>>, String> {
-    let mut asked = JoinSet::new();
-    for (at, path) in paths.iter().enumerate() {
-        let (server, path) = (server.clone(), path.clone());
-        asked.spawn(async move { (at, server.get(&path).await) });
-    }
-    let mut answers = vec![None; paths.len()];
-    while let Some(answer) = asked.join_next().await {
-        match answer.map_err(|error| error.to_string())? {
-            (at, Ok(object)) => answers[at] = Some(object),
-            (_, Err(error)) if error.is_missing() => {}
-            (_, Err(error)) => return Err(error.to_string()),
-        }
-    }
-    Ok(answers)
 }
 
 /// Returns the client URL of a kubeadm member.
@@ -429,35 +395,26 @@ fn address_of(url: &str) -> Option<String> {
     Some(address.trim_start_matches('[').trim_end_matches(']').to_owned())
 }
 
-fn internal_address(node: &Value) -> Option<String> {
-    let addresses = node.pointer("/status/addresses")?.as_array()?;
-    let internal = addresses.iter().find(|address| address["type"] == "InternalIP")?;
-    Some(internal["address"].as_str()?.to_owned())
+fn internal_address(node: &Node) -> Option<String> {
+    let mut addresses = node.status.as_ref()?.addresses.iter().flatten();
+    Some(addresses.find(|address| address.type_ == "InternalIP")?.address.clone())
 }
 
-fn host(node: &Value, lease: Option<&Value>) -> Host {
-    let conditions = node.pointer("/status/conditions").and_then(Value::as_array);
-    let mut conditions = conditions.into_iter().flatten();
+fn host(node: &Node, lease: Option<&Lease>) -> Host {
+    let mut conditions = node.status.iter().flat_map(|status| &status.conditions).flatten();
     let report = lease.filter(|lease| is_fresh(lease, LEASE_AGE_MAX));
     let report = report.and_then(|lease| annotation(lease, "report"));
     Host {
-        ready: conditions
-            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True"),
-        cordoned: node.pointer("/spec/unschedulable").and_then(Value::as_bool).unwrap_or(false),
+        ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
+        cordoned: node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or(false),
         api_ready: false,
         report: report.and_then(|text| serde_json::from_str(text).ok()),
     }
 }
 
-/// Returns an annotation of the operator.
-pub(crate) fn annotation<'a>(object: &'a Value, name: &str) -> Option<&'a str> {
-    object["metadata"]["annotations"][format!("{GROUP}/{name}")].as_str()
-}
-
 /// Reads the lock from its Lease: `NODE/COMPONENT/REVISION`.
-fn restart(lease: &Value) -> Restart {
-    let holder = lease.pointer("/spec/holderIdentity").and_then(Value::as_str);
-    let holder = holder.and_then(|text| {
+fn restart(lease: &Lease) -> Restart {
+    let holder = leases::holder(lease).and_then(|text| {
         let mut parts = text.split('/');
         let (host, component, revision) = (parts.next()?, parts.next()?, parts.next()?);
         let component = Component::ALL.into_iter().find(|known| known.name() == component)?;
@@ -469,19 +426,20 @@ fn restart(lease: &Value) -> Restart {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use serde_json::json;
+    use clap::Parser as _;
 
     use super::*;
 
     /// Returns host `a` without files, and a round without objects or members.
     pub(crate) fn offline(name: &str) -> (Context, Round) {
-        let mut flags = Flags::parse(&["--node-name=a".to_owned()]).unwrap();
+        let mut flags = Flags::parse_from(["operator", "--node-name=a"]);
         flags.root = mainstay_testing::temp_path(name);
         let context = Context::new(flags).unwrap();
         let round = Round {
             server: context.own_server(),
             view: View { members: Some(Vec::new()), ..View::default() },
             objects: BTreeMap::new(),
+            api_server: None,
             leases: BTreeMap::new(),
             addresses: BTreeMap::new(),
             clients: BTreeMap::new(),
@@ -505,10 +463,10 @@ pub(crate) mod tests {
 
     #[test]
     fn a_lock_names_host_component_and_revision() {
-        let lease = json!({
-            "metadata": {"annotations": {"mainstay.internal/ended": "12"}},
-            "spec": {"holderIdentity": "node-1/kube-apiserver/7"},
-        });
+        let mut lease = leases::new(RESTART);
+        assert_eq!(restart(&lease), Restart::default());
+        leases::annotate(&mut lease, "ended", "12".to_owned());
+        leases::renew(&mut lease, Some("node-1/kube-apiserver/7".to_owned()));
         let lock = restart(&lease);
         let holder = lock.holder.unwrap();
         assert_eq!(
@@ -516,6 +474,5 @@ pub(crate) mod tests {
             ("node-1", Component::ApiServer, 7)
         );
         assert_eq!(lock.ended, 12);
-        assert_eq!(restart(&json!({"spec": {}})), Restart::default());
     }
 }

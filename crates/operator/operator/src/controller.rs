@@ -1,21 +1,25 @@
 //! Controller: the operator that holds the Lease changes objects, members and keys, never a file.
 
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
+use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::api::{DeleteParams, Patch, PostParams};
+use kube::{Api, ResourceExt as _};
 use mainstay_decisions::{
     Component, EncryptionStep, Facts, MemberStep, Provider, Status, abandoned_restart, may_stop,
     member_steps, next_status, progress,
 };
-use serde_json::{Value, json};
+use serde_json::Value;
+use tracing::info;
 
-use crate::agent::{allow_conflict, lock, micro_time};
-use crate::api::Server;
-use crate::context::{
-    AGENT_ERROR, BACKUP_ERROR, Context, DATA_PATH, Round, annotation, is_fresh, lease_path, now,
-};
-use crate::kinds::{KINDS, Kind, NAMESPACE, RESOURCES, set_condition, set_status};
-use crate::{crash, kubeadm, rewrite, say};
+use crate::agent::lock;
+use crate::api::{Server, allow_conflict, as_owner};
+use crate::context::{AGENT_ERROR, BACKUP_ERROR, Context, DATA_PATH, Round, now};
+use crate::error::{EncryptionObstacle, Error, Result};
+use crate::kinds::{self, ApiServer, CLUSTER, KINDS, KUBE_API_SERVER, Kind, NAMESPACE, Operand};
+use crate::leases::{self, annotation, is_fresh};
+use crate::{crash, kubeadm, rewrite};
 
 /// Lease of the controller.
 const LEADER: &str = "mainstay-operator";
@@ -30,7 +34,7 @@ const ENCRYPTION_RETRY: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// An object or a member cannot be changed. The next round tries again.
-pub(crate) async fn round(context: &Context) -> Result<(), String> {
+pub(crate) async fn round(context: &Context) -> Result<()> {
     let Some(server) = context.ready_server().await else { return Ok(()) };
     // Only the controller looks at everything.
     if context.refusal(&server).await?.is_none() && !leads(context, &server).await? {
@@ -41,23 +45,23 @@ pub(crate) async fn round(context: &Context) -> Result<(), String> {
         loop {
             tokio::time::sleep(Duration::from_secs(RENEWAL)).await;
             // An error is expected while defragmentation blocks the member behind this server.
-            if leads(context, &server).await == Ok(false) {
+            if matches!(leads(context, &server).await, Ok(false)) {
                 break;
             }
         }
     };
     tokio::select! {
         result = control(context, server.clone()) => result,
-        () = renew => Err("another operator is the controller now".to_owned()),
+        () = renew => Err(Error::Deposed),
     }
 }
 
-async fn control(context: &Context, server: Server) -> Result<(), String> {
+async fn control(context: &Context, server: Server) -> Result<()> {
     let mut round = context.look(server).await?;
     if let Some(why) = round.view.refusal.clone() {
         return refuse(&round, &why).await;
     }
-    if round.objects.len() < KINDS.len() {
+    if round.objects.len() < KINDS.len() || round.api_server.is_none() {
         return create_kinds(&round).await;
     }
     context.look_around(&mut round).await;
@@ -74,26 +78,31 @@ async fn control(context: &Context, server: Server) -> Result<(), String> {
 
 /// Deletes the mirror pods that call a host ready which has no member. After a restore the kubelets
 /// of such hosts reach no API server, and the runbook waits until only one pod is listed.
-async fn delete_stale_pods(round: &Round) -> Result<(), String> {
+async fn delete_stale_pods(round: &Round) -> Result<()> {
     for (node, _) in round.view.hosts.iter().filter(|(_, host)| host.lacks(Component::Etcd)) {
-        let path = format!("/api/v1/namespaces/{NAMESPACE}/pods/etcd-{node}");
-        let pod = round.server.get(&path).await.unwrap_or_default();
-        if pod["status"]["containerStatuses"][0]["ready"] == true {
-            round.server.delete(&path).await.map_err(|error| error.to_string())?;
+        let (name, pods) = (&format!("etcd-{node}"), |c| Api::<Pod>::namespaced(c, NAMESPACE));
+        let pod = round.server.call(|client| async move { pods(client).get(name).await }).await;
+        let containers = pod.ok().and_then(|pod| pod.status?.container_statuses);
+        if containers.is_some_and(|all| all.first().is_some_and(|container| container.ready)) {
+            let at_once = &DeleteParams::default().grace_period(0);
+            round
+                .server
+                .call(|client| async move { pods(client).delete(name, at_once).await })
+                .await?;
         }
     }
     Ok(())
 }
 
 /// Reports why nothing is done, where the kinds exist already.
-async fn refuse(round: &Round, why: &str) -> Result<(), String> {
+async fn refuse(round: &Round, why: &str) -> Result<()> {
     for kind in KINDS.iter().filter(|kind| kind.component.is_some()) {
-        let Some(old) = round.objects.get(kind.kind) else { continue };
+        let Some(old) = round.objects.get(kind.name) else { continue };
         let mut object = old.clone();
-        set_condition(&mut object, "Degraded", (true, "ClusterNotSupported", why), &time());
+        object.set_condition("Degraded", (true, "ClusterNotSupported", why), &time());
         write(round, kind, old, &object).await?;
     }
-    Err(format!("this cluster is left alone: {why}"))
+    Err(Error::UnsupportedCluster(why.to_owned()))
 }
 
 fn time() -> String {
@@ -101,64 +110,56 @@ fn time() -> String {
 }
 
 /// Takes or renews the controller's Lease. Returns whether this operator is the controller.
-async fn leads(context: &Context, server: &Server) -> Result<bool, String> {
-    let old = match server.get(&lease_path(LEADER)).await {
-        Ok(lease) => Some(lease),
-        Err(error) if error.is_missing() => None,
-        Err(error) => return Err(error.to_string()),
-    };
-    let old = old.as_ref();
-    let holder = old.and_then(|lease| lease.pointer("/spec/holderIdentity")?.as_str());
-    let is_own = holder == Some(&context.node);
-    if !is_own && old.is_some_and(|lease| is_fresh(lease, LEADER_AGE_MAX)) {
+async fn leads(context: &Context, server: &Server) -> Result<bool> {
+    let old = server.call(|client| async { leases::api(client).get_opt(LEADER).await }).await?;
+    let mut lease = old.unwrap_or_else(|| leases::new(LEADER));
+    let is_own = leases::holder(&lease) == Some(&context.node);
+    context.metrics.is_controller.set(is_own.into());
+    if !is_own && is_fresh(&lease, LEADER_AGE_MAX) {
         return Ok(false);
     }
-    if old.is_some_and(|lease| is_fresh(lease, RENEWAL)) {
+    if is_fresh(&lease, RENEWAL) {
         return Ok(true);
     }
-    let mut lease = old.cloned().unwrap_or_else(|| {
-        json!({
-            "apiVersion": "coordination.k8s.io/v1",
-            "kind": "Lease",
-            "metadata": {"name": LEADER, "namespace": NAMESPACE},
-        })
-    });
-    lease["spec"]["holderIdentity"] = json!(context.node);
-    lease["spec"]["renewTime"] = json!(micro_time());
-    let written = match old {
-        Some(_) => server.replace(&lease_path(LEADER), &lease).await,
-        None => server.create(&lease_path(""), &lease).await,
-    };
+    leases::renew(&mut lease, Some(context.node.clone()));
+    let written = leases::write(server, &lease).await;
     match written {
         Ok(_) => {
             if !is_own {
-                say("this operator is the controller now");
+                info!("this operator is the controller now");
             }
             Ok(true)
         }
         // The agent creates the namespace.
         Err(error) if error.is_conflict() || error.is_missing() => Ok(false),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error.into()),
     }
 }
 
 /// Creates the kinds and their objects. Only what is missing is created.
-async fn create_kinds(round: &Round) -> Result<(), String> {
-    for kind in &KINDS {
-        let definition = kind.definition();
-        let name = definition["metadata"]["name"].as_str().unwrap_or_default();
-        let path = format!("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{name}");
-        round.server.apply(&path, &definition).await.map_err(|error| error.to_string())?;
+async fn create_kinds(round: &Round) -> Result<()> {
+    let (server, new) = (&round.server, &PostParams::default());
+    for definition in &kinds::definitions() {
+        let applied = server.call(|client| async move {
+            let (name, patch) = (definition.name_any(), Patch::Apply(definition));
+            Api::<CustomResourceDefinition>::all(client).patch(&name, &as_owner(), &patch).await
+        });
+        applied.await?;
     }
-    for kind in KINDS.iter().filter(|kind| !round.objects.contains_key(kind.kind)) {
-        match round.server.create(&kind.path(), &kind.object(&round.encryption.keyring)).await {
-            Ok(_) => {}
-            // A new kind is served after a moment.
-            Err(error) if error.is_missing() || error.is_conflict() => {}
-            Err(error) => return Err(error.to_string()),
-        }
+    let mut created = Vec::new();
+    for kind in KINDS.iter().filter(|kind| !round.objects.contains_key(kind.name)) {
+        let create = |client| async move { kind.api(client).create(new, &kind.object()).await };
+        created.push(allow_conflict(server.call(create).await));
     }
-    Ok(())
+    if round.api_server.is_none() {
+        let object = &ApiServer::with_cipher_of(&round.encryption.keyring);
+        let create =
+            |client| async move { Api::<ApiServer>::all(client).create(new, object).await };
+        created.push(allow_conflict(server.call(create).await));
+    }
+    // A new kind is served after a moment.
+    let error = created.into_iter().filter_map(Result::err).find(|error| !error.is_missing());
+    error.map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// Writes the status of one object.
@@ -166,9 +167,9 @@ async fn update(
     context: &Context,
     round: &Round,
     kind: &Kind,
-    encryption: &Result<Option<Value>, String>,
-) -> Result<(), String> {
-    let Some(old) = round.objects.get(kind.kind).filter(|_| kind.kind != "APIServer") else {
+    encryption: &EncryptionProgress,
+) -> Result<()> {
+    let Some(old) = round.objects.get(kind.name) else {
         return Ok(());
     };
     let mut object = old.clone();
@@ -176,19 +177,19 @@ async fn update(
     if let Some(component) = kind.component
         && let Some(status) = next_status(&round.view, component)
     {
-        set_status(&mut object, &status);
-        set_condition(&mut object, "Degraded", (false, "AsExpected", ""), &now);
+        object.set_status(&status);
+        object.set_condition("Degraded", (false, "AsExpected", ""), &now);
         let (is_progressing, reason, message) = progress(&status);
         let progressing = (is_progressing, reason, &*message);
-        set_condition(&mut object, "NodeInstallerProgressing", progressing, &now);
+        object.set_condition("NodeInstallerProgressing", progressing, &now);
         let failed = failures(&status);
         let reason = if failed.is_empty() { "AsExpected" } else { "InstallerPodFailed" };
         let degraded = (!failed.is_empty(), reason, &*failed);
-        set_condition(&mut object, "NodeInstallerDegraded", degraded, &now);
+        object.set_condition("NodeInstallerDegraded", degraded, &now);
         let waits = obstacle(context, round, component, &status);
         let reason = if waits.is_empty() { "AsExpected" } else { "Waiting" };
         let waiting = (!waits.is_empty(), reason, &*waits);
-        set_condition(&mut object, "RolloutWaiting", waiting, &now);
+        object.set_condition("RolloutWaiting", waiting, &now);
     }
     if kind.component == Some(Component::Etcd) {
         describe_members(&mut object, round, &now);
@@ -198,41 +199,42 @@ async fn update(
             describe_data_paths(&mut object, round, &data_dir, &now);
         }
     }
-    if let Some((_, resources)) = RESOURCES.iter().find(|(name, _)| *name == kind.kind) {
+    if let Some(resources) = kind.encrypted {
         let keyring = &round.encryption.keyring;
         let (is_done, reason, message) = keyring.condition(wanted_cipher(round), resources);
-        set_condition(&mut object, "Encrypted", (is_done, reason, &message), &now);
+        object.set_condition("Encrypted", (is_done, reason, &message), &now);
     }
     if kind.component == Some(Component::ApiServer) {
         let waiting = match encryption {
-            Err(why) => (true, "Waiting", &**why),
-            Ok(_) => (false, "AsExpected", ""),
+            EncryptionProgress::Waiting(why) => (true, "Waiting", &**why),
+            _ => (false, "AsExpected", ""),
         };
-        set_condition(&mut object, "EncryptionWaiting", waiting, &now);
-        if let Ok(Some(encryption)) = encryption {
-            object["status"]["encryption"] = encryption.clone();
+        object.set_condition("EncryptionWaiting", waiting, &now);
+        if let EncryptionProgress::Next(encryption) = encryption {
+            object.status.encryption = Some(encryption.clone());
         }
     }
     write(round, kind, old, &object).await
 }
 
-async fn write(round: &Round, kind: &Kind, old: &Value, object: &Value) -> Result<(), String> {
+async fn write(round: &Round, kind: &Kind, old: &Operand, object: &Operand) -> Result<()> {
     if old == object {
         return Ok(());
     }
-    let path = format!("{}/cluster/status", kind.path());
-    let known = old["status"]["conditions"].as_array();
-    for condition in object["status"]["conditions"].as_array().into_iter().flatten() {
-        let [name, message] = ["type", "message"].map(|key| condition[key].as_str().unwrap_or(""));
-        if !message.is_empty() && known.is_none_or(|known| !known.contains(condition)) {
-            say(&format!("{name} of {}: {message}", kind.kind));
+    for condition in object.status.conditions.iter().filter(|c| !old.status.conditions.contains(c))
+    {
+        if let Some(message) = condition.message.as_ref().filter(|message| !message.is_empty()) {
+            info!("{} of {}: {message}", condition.name, kind.name);
         }
     }
+    let written = round.server.call(|client| async {
+        kind.api(client).replace_status(CLUSTER, &PostParams::default(), object).await
+    });
     // Another writer was faster, and the next round sees the result.
-    round.server.replace(&path, object).await.map(drop).or_else(allow_conflict)?;
-    crash::after((
-        path,
-        ["nodeStatuses", "encryption"].map(|key| object["status"][key].to_string()),
+    allow_conflict(written.await)?;
+    crash::after(format!(
+        "{:?}",
+        (kind.name, &object.status.node_statuses, &object.status.encryption)
     ));
     Ok(())
 }
@@ -242,13 +244,13 @@ fn reported<'a>(round: &'a Round, node: &str, key: &str) -> Option<&'a str> {
     if round.view.hosts.get(node)?.report.is_none() {
         return Some("the operator does not report");
     }
-    let lease = round.leases.get(&format!("mainstay-operator-{node}"))?;
+    let lease = round.leases.get(&leases::of_host(node))?;
     annotation(lease, key).filter(|why| !why.is_empty())
 }
 
 /// Shows the errors of all hosts, which are otherwise only in their logs.
-fn describe_hosts(object: &mut Value, round: &Round, now: &str) {
-    let has_backups = object.pointer("/spec/backup").is_some();
+fn describe_hosts(object: &mut Operand, round: &Round, now: &str) {
+    let has_backups = object.spec.backup.is_some();
     for (name, key, applies) in
         [("AgentsDegraded", AGENT_ERROR, true), ("BackupsDegraded", BACKUP_ERROR, has_backups)]
     {
@@ -257,14 +259,14 @@ fn describe_hosts(object: &mut Value, round: &Round, now: &str) {
             nodes.filter_map(|node| Some(format!("{node}: {}", reported(round, node, key)?)));
         let message = errors.collect::<Vec<_>>().join("; ");
         let reason = if message.is_empty() { "AsExpected" } else { "HostFailed" };
-        set_condition(object, name, (!message.is_empty(), reason, &message), now);
+        object.set_condition(name, (!message.is_empty(), reason, &message), now);
     }
 }
 
 /// Names the hosts whose member kubeadm would point at other data.
-fn describe_data_paths(object: &mut Value, round: &Round, data_dir: &str, now: &str) {
+fn describe_data_paths(object: &mut Operand, round: &Round, data_dir: &str, now: &str) {
     let differs = |node: &String| {
-        let path = annotation(round.leases.get(&format!("mainstay-operator-{node}"))?, DATA_PATH)?;
+        let path = annotation(round.leases.get(&leases::of_host(node))?, DATA_PATH)?;
         (!path.is_empty() && path != data_dir).then(|| format!("{node} has its data in {path}; "))
     };
     let hosts: String = round.view.hosts.keys().filter_map(differs).collect();
@@ -276,7 +278,7 @@ fn describe_data_paths(object: &mut Value, round: &Round, data_dir: &str, now: &
         true => (false, "AsExpected", ""),
         false => (true, "KubeadmWouldUndoPath", &*message),
     };
-    set_condition(object, "DataPathDegraded", state, now);
+    object.set_condition("DataPathDegraded", state, now);
 }
 
 fn failures(status: &Status) -> String {
@@ -298,8 +300,8 @@ fn obstacle(context: &Context, round: &Round, component: Component, status: &Sta
     match (target, silent) {
         (Some((name, _)), _) => {
             let is_missing = round.view.hosts.get(name).is_some_and(|host| host.lacks(component));
-            let check = may_stop(&round.view, name, component, context.flags.periods.settle);
-            let why = check.err().filter(|_| !is_missing);
+            let check = may_stop(&round.view, name, component, context.flags.periods().settle);
+            let why = check.err().filter(|_| !is_missing).map(|why| why.to_string());
             let why = why.or_else(|| {
                 let needed = component.needs()?;
                 let state = round.view.hosts.get(name)?.installed(needed)?;
@@ -317,30 +319,30 @@ fn obstacle(context: &Context, round: &Round, component: Component, status: &Sta
     }
 }
 
-fn describe_members(object: &mut Value, round: &Round, now: &str) {
+fn describe_members(object: &mut Operand, round: &Round, now: &str) {
     let Some(members) = &round.view.members else {
         let unknown = (false, "NoQuorum", "etcd gives no linearizable answer");
-        return set_condition(object, "EtcdMembersAvailable", unknown, now);
+        return object.set_condition("EtcdMembersAvailable", unknown, now);
     };
     let healthy = members.iter().filter(|member| member.healthy && !member.learner).count();
     let voters = members.iter().filter(|member| !member.learner).count();
     let message = format!("{healthy} of {voters} members are available");
     let is_quorate = healthy > voters / 2;
     let reason = if is_quorate { "EtcdQuorate" } else { "NoQuorum" };
-    set_condition(object, "EtcdMembersAvailable", (is_quorate, reason, &message), now);
+    object.set_condition("EtcdMembersAvailable", (is_quorate, reason, &message), now);
     let has_unhealthy = healthy < voters;
     let reason = if has_unhealthy { "UnhealthyMembers" } else { "AsExpected" };
-    set_condition(object, "EtcdMembersDegraded", (has_unhealthy, reason, &message), now);
+    object.set_condition("EtcdMembersDegraded", (has_unhealthy, reason, &message), now);
 }
 
-async fn change_members(context: &Context, round: &Round) -> Result<(), String> {
-    let Some(step) = member_steps(&round.view, &context.flags.periods) else { return Ok(()) };
+async fn change_members(context: &Context, round: &Round) -> Result<()> {
+    let Some(step) = member_steps(&round.view, &context.flags.periods()) else { return Ok(()) };
     let (endpoint, members) = context.member_list(&round.addresses).await?;
     match step {
         MemberStep::Promote(id) => {
             // etcd refuses until the learner is in sync.
             if context.etcd.promote(&endpoint, id).await.is_ok() {
-                say(&format!("member {id:x} votes now"));
+                info!("member {id:x} votes now");
                 crash::after(("promoted", id));
             }
             Ok(())
@@ -348,12 +350,15 @@ async fn change_members(context: &Context, round: &Round) -> Result<(), String> 
         MemberStep::Remove(id) => {
             // The view lacks a Node that has only lost its label.
             if let Some(member) = members.iter().find(|m| m.id == id && !m.name.is_empty()) {
-                let node = round.server.get(&format!("/api/v1/nodes/{}", member.name)).await;
+                let node = round
+                    .server
+                    .call(|client| async { Api::<Node>::all(client).get(&member.name).await })
+                    .await;
                 if !node.is_err_and(|error| error.is_missing()) {
-                    return Err(format!("member {id:x} stays until Node {} is gone", member.name));
+                    return Err(Error::NodeRemains(id, member.name.clone()));
                 }
             }
-            say(&format!("member {id:x} is removed: its Node is gone, and it does not answer"));
+            info!("member {id:x} is removed: its Node is gone, and it does not answer");
             context.etcd.remove(&endpoint, id).await?;
             crash::after(("removed", id));
             Ok(())
@@ -362,28 +367,41 @@ async fn change_members(context: &Context, round: &Round) -> Result<(), String> 
 }
 
 fn wanted_cipher(round: &Round) -> Option<mainstay_decisions::Cipher> {
-    let object = round.objects.get("APIServer")?;
-    crate::keys::cipher(object.pointer("/spec/encryption/type")?.as_str()?)
+    round.api_server.as_ref()?.cipher()
+}
+
+/// What a round has done for encryption.
+enum EncryptionProgress {
+    /// `status.encryption` stays as it is.
+    Unchanged,
+    /// The new `status.encryption`.
+    Next(Value),
+    /// The message of the condition `EncryptionWaiting`.
+    Waiting(String),
 }
 
 /// Calls [`encrypt`], unless its last call has failed only a moment ago.
-async fn encrypt_or_wait(context: &Context, round: &Round) -> Result<Option<Value>, String> {
-    let wait = || context.encryption_wait.lock().unwrap_or_else(PoisonError::into_inner);
+async fn encrypt_or_wait(context: &Context, round: &Round) -> EncryptionProgress {
+    let wait = || context.encryption_wait.lock();
     let last = wait().clone();
     if let Some((_, why)) = last.filter(|(time, _)| time.elapsed() < ENCRYPTION_RETRY) {
-        return Err(why);
+        return EncryptionProgress::Waiting(why);
     }
     let next = encrypt(context, round).await;
-    *wait() = next.as_ref().err().map(|why| (Instant::now(), why.clone()));
-    next
+    *wait() = next.as_ref().err().map(|why| (Instant::now(), why.to_string()));
+    match next {
+        Ok(next) => next.map_or(EncryptionProgress::Unchanged, EncryptionProgress::Next),
+        Err(why) => EncryptionProgress::Waiting(why.to_string()),
+    }
 }
 
 /// Takes the next step of encryption. Returns the new field `status.encryption` of `KubeAPIServer`.
-async fn encrypt(context: &Context, round: &Round) -> Result<Option<Value>, String> {
-    let rotation = context.flags.periods.rotation;
+async fn encrypt(context: &Context, round: &Round) -> Result<Option<Value>> {
+    let rotation = context.flags.periods().rotation;
     let keyring = &round.encryption.keyring;
-    let reason = "/spec/unsupportedConfigOverrides/encryption/reason";
-    let reason = round.objects.get("KubeAPIServer").and_then(|object| object.pointer(reason));
+    let overrides = round.objects.get(KUBE_API_SERVER.name);
+    let overrides = overrides.and_then(|object| object.spec.unsupported_config_overrides.as_ref());
+    let reason = overrides.and_then(|overrides| overrides.pointer("/encryption/reason"));
     let mut facts = Facts {
         now: now(),
         wanted: wanted_cipher(round),
@@ -397,14 +415,12 @@ async fn encrypt(context: &Context, round: &Round) -> Result<Option<Value>, Stri
         return Ok(None);
     }
     if round.view.rollouts.get(&Component::ApiServer).is_none_or(|rollout| !rollout.managed) {
-        return Err("spec.managementState of kubeapiserver is Unmanaged".to_owned());
+        return Err(EncryptionObstacle::Unmanaged.into());
     }
     let manifest = context.files.newest_manifest(Component::ApiServer);
-    kubeadm::check_encryption_flag(&manifest.map_err(|e| e.to_string())?.unwrap_or_default())?;
-    if !keyring.file.is_empty()
-        && let Some(why) = rewrite::unloaded(context, round).await?
-    {
-        return Err(why);
+    kubeadm::check_encryption_flag(&manifest?.unwrap_or_default())?;
+    if !keyring.file.is_empty() {
+        rewrite::check_loaded(context, round).await?;
     }
     if step == EncryptionStep::Read {
         let writer = keyring.file.first().copied().unwrap_or(Provider::Identity);
@@ -413,7 +429,7 @@ async fn encrypt(context: &Context, round: &Round) -> Result<Option<Value>, Stri
         step = keyring.next_step(&facts, rotation);
         if step == EncryptionStep::Refuse {
             let key = stored.others.first().map_or("a value", String::as_str);
-            return Err(format!("{key} has a key that status.encryption lacks: decrypt by hand"));
+            return Err(EncryptionObstacle::UnknownKey(key.to_owned()).into());
         } else if step == EncryptionStep::Rewrite {
             rewrite::rewrite(&round.server, &stored.others).await?;
         } else if !keyring.encrypted && writer != Provider::Identity {
@@ -424,7 +440,7 @@ async fn encrypt(context: &Context, round: &Round) -> Result<Option<Value>, Stri
     if keyring.file.is_empty() {
         kubeadm::add_encryption(&round.server).await?;
     }
-    say(&format!("API servers read values with {:?}", next.file));
+    info!("API servers read values with {:?}", next.file);
     let next = round.encryption.with(next, &context.files.kubernetes("pki/sa.key"))?;
-    serde_json::to_value(next).map(Some).map_err(|error| error.to_string())
+    serde_json::to_value(next).map(Some).map_err(Error::from)
 }

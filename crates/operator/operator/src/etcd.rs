@@ -5,7 +5,7 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mainstay_client::{Client, Options};
+use mainstay_client::{Client, ConnectError, Options};
 use mainstay_proto::etcdserverpb as pb;
 
 /// Endpoint of this host's member.
@@ -27,8 +27,19 @@ pub(crate) struct Etcd {
     clients: Arc<Mutex<BTreeMap<String, Client>>>,
 }
 
-fn refused(status: tonic::Status) -> String {
-    status.message().to_owned()
+/// Reason why a call to a member has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EtcdError {
+    #[error(transparent)]
+    Connect(Box<ConnectError>),
+    #[error("{}", .0.message())]
+    Refused(tonic::Status),
+    #[error("etcd gave no answer in time")]
+    Timeout,
+}
+
+fn refused(status: tonic::Status) -> EtcdError {
+    EtcdError::Refused(status)
 }
 
 impl Etcd {
@@ -40,11 +51,12 @@ impl Etcd {
         self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn client(&self, endpoint: &str) -> Result<Client, String> {
+    async fn client(&self, endpoint: &str) -> Result<Client, EtcdError> {
         if let Some(known) = self.clients().get(endpoint) {
             return Ok(known.clone());
         }
-        let client = Client::connect(endpoint, &self.options).await.map_err(|e| e.to_string())?;
+        let client = Client::connect(endpoint, &self.options).await;
+        let client = client.map_err(|error| EtcdError::Connect(Box::new(error)))?;
         self.clients().insert(endpoint.to_owned(), client.clone());
         Ok(client)
     }
@@ -54,15 +66,15 @@ impl Etcd {
     async fn within<T>(
         &self,
         limit: Duration,
-        call: impl Future<Output = Result<T, String>>,
-    ) -> Result<T, String> {
+        call: impl Future<Output = Result<T, EtcdError>>,
+    ) -> Result<T, EtcdError> {
         let result = tokio::time::timeout(limit, call).await;
-        let result = result.unwrap_or_else(|_| Err("etcd gave no answer in time".to_owned()));
+        let result = result.unwrap_or(Err(EtcdError::Timeout));
         result.inspect_err(|_| self.clients().clear())
     }
 
     /// Returns the members by a linearizable read.
-    pub(crate) async fn members(&self, endpoint: &str) -> Result<Vec<pb::Member>, String> {
+    pub(crate) async fn members(&self, endpoint: &str) -> Result<Vec<pb::Member>, EtcdError> {
         self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberListRequest { linearizable: true };
@@ -73,7 +85,7 @@ impl Etcd {
     }
 
     /// Returns the status of the member at `endpoint`.
-    pub(crate) async fn status(&self, endpoint: &str) -> Result<pb::StatusResponse, String> {
+    pub(crate) async fn status(&self, endpoint: &str) -> Result<pb::StatusResponse, EtcdError> {
         self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let answer =
@@ -94,7 +106,7 @@ impl Etcd {
     }
 
     /// Returns whether a member has raised an alarm.
-    pub(crate) async fn has_alarm(&self, endpoint: &str) -> Result<bool, String> {
+    pub(crate) async fn has_alarm(&self, endpoint: &str) -> Result<bool, EtcdError> {
         self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let answer = client.maintenance().alarm(pb::AlarmRequest::default()).await;
@@ -104,7 +116,7 @@ impl Etcd {
     }
 
     /// Gives leadership to the member `id`. Only the leader accepts the call.
-    pub(crate) async fn move_leader(&self, endpoint: &str, id: u64) -> Result<(), String> {
+    pub(crate) async fn move_leader(&self, endpoint: &str, id: u64) -> Result<(), EtcdError> {
         self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MoveLeaderRequest { target_id: id };
@@ -118,7 +130,7 @@ impl Etcd {
         &self,
         endpoint: &str,
         peer_url: &str,
-    ) -> Result<Vec<pb::Member>, String> {
+    ) -> Result<Vec<pb::Member>, EtcdError> {
         self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let peer_ur_ls = vec![peer_url.to_owned()];
@@ -130,7 +142,7 @@ impl Etcd {
     }
 
     /// Promotes a learner that is in sync.
-    pub(crate) async fn promote(&self, endpoint: &str, id: u64) -> Result<(), String> {
+    pub(crate) async fn promote(&self, endpoint: &str, id: u64) -> Result<(), EtcdError> {
         self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberPromoteRequest { id };
@@ -140,7 +152,7 @@ impl Etcd {
     }
 
     /// Removes a member.
-    pub(crate) async fn remove(&self, endpoint: &str, id: u64) -> Result<(), String> {
+    pub(crate) async fn remove(&self, endpoint: &str, id: u64) -> Result<(), EtcdError> {
         self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberRemoveRequest { id };
@@ -155,7 +167,7 @@ impl Etcd {
         endpoint: &str,
         prefix: &str,
         mut visit: impl FnMut(&[u8], &[u8]),
-    ) -> Result<i64, String> {
+    ) -> Result<i64, EtcdError> {
         let client = self.within(TIMEOUT, self.client(endpoint)).await?;
         let mut end = prefix.as_bytes().to_vec();
         // The prefix ends with a slash, and the next byte ends the range.
@@ -186,14 +198,14 @@ impl Etcd {
     }
 
     /// Removes the history before `revision`, and waits until this member has deleted the rows.
-    pub(crate) async fn compact(&self, endpoint: &str, revision: i64) -> Result<(), String> {
+    pub(crate) async fn compact(&self, endpoint: &str, revision: i64) -> Result<(), EtcdError> {
         self.within(DEFRAGMENT_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::CompactionRequest { revision, physical: true };
             loop {
                 match client.kv().compact(request).await.map_err(refused) {
                     // Leases are renewed every few seconds, so the revision comes.
-                    Err(why) if why.contains("future revision") => {
+                    Err(EtcdError::Refused(why)) if why.message().contains("future revision") => {
                         tokio::time::sleep(REVISION_RETRY).await;
                     }
                     result => return result.map(drop),
@@ -204,7 +216,7 @@ impl Etcd {
     }
 
     /// Defragments the member at `endpoint`, so that its file has no free pages with old values.
-    pub(crate) async fn defragment(&self, endpoint: &str) -> Result<(), String> {
+    pub(crate) async fn defragment(&self, endpoint: &str) -> Result<(), EtcdError> {
         self.within(DEFRAGMENT_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::DefragmentRequest {};

@@ -5,7 +5,7 @@
 //! of etcd have key material.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use aws_lc_rs::{digest, hkdf, rand};
 use mainstay_decisions::{Cipher, Keyring, Provider};
@@ -15,9 +15,26 @@ use rustls_pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::kinds::{cipher_name, cipher_named, encrypted_resources};
+
 /// Purpose of the derived bytes, so that other uses of `sa.key` never meet them.
 const PURPOSE: &[u8] = b"mainstay operator: encryption of resources";
 const CHECK: &[u8] = b"mainstay operator: check of sa.key";
+
+/// Reason why this host has no encryption file.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum KeyError {
+    #[error("status.encryption of kubeapiserver is damaged: {0}")]
+    Status(serde_json::Error),
+    #[error("the salt of key {0} is missing or damaged")]
+    Salt(u32),
+    #[error("{path}: {1}", path = .0.display())]
+    SaKey(PathBuf, rustls_pki_types::pem::Error),
+    #[error("{} differs from that of other hosts", .0.display())]
+    OtherSaKey(PathBuf),
+    #[error("no key can be derived")]
+    Derivation(#[from] aws_lc_rs::error::Unspecified),
+}
 
 /// Field `status.encryption` of `KubeAPIServer`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,27 +54,23 @@ pub(crate) struct Salt {
 }
 
 impl Encryption {
-    /// Reads the field from the object.
+    /// Reads the field, if the object has one.
     ///
     /// # Errors
     /// The field has another form. Then no file may be written.
-    pub(crate) fn read(object: Option<&Value>) -> Result<Encryption, String> {
-        let Some(field) = object.and_then(|object| object.pointer("/status/encryption")) else {
-            return Ok(Encryption::default());
-        };
-        let read = Encryption::deserialize(field);
-        read.map_err(|error| format!("status.encryption of kubeapiserver is damaged: {error}"))
+    pub(crate) fn read(field: Option<&Value>) -> Result<Encryption, KeyError> {
+        field.map_or(Ok(Encryption::default()), Encryption::deserialize).map_err(KeyError::Status)
     }
 
     /// Returns the field with another keyring. A new key gets its salt.
     ///
     /// # Errors
     /// `sa.key` cannot be read.
-    pub(crate) fn with(&self, keyring: Keyring, sa_key: &Path) -> Result<Encryption, String> {
+    pub(crate) fn with(&self, keyring: Keyring, sa_key: &Path) -> Result<Encryption, KeyError> {
         let mut next = Encryption { keyring, salts: self.salts.clone() };
         if next.keyring.newest > self.keyring.newest {
             let mut salt = [0; 32];
-            rand::fill(&mut salt).map_err(|_| "no random bytes")?;
+            rand::fill(&mut salt)?;
             let check = hex::encode(&derive(&secret(sa_key)?, &salt, CHECK)?[..8]);
             next.salts.insert(next.keyring.newest, Salt { salt: hex::encode(salt), check });
         }
@@ -68,28 +81,25 @@ impl Encryption {
     ///
     /// # Errors
     /// `sa.key` cannot be read, or differs from that of the host that made a key.
-    pub(crate) fn file(&self, sa_key: &Path) -> Result<(String, String), String> {
+    pub(crate) fn file(&self, sa_key: &Path) -> Result<(String, String), KeyError> {
         let mut text = "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\n\
                         resources:\n- resources:\n"
             .to_owned();
-        for (_, resources) in crate::kinds::RESOURCES {
-            resources.split(", ").for_each(|resource| text += &format!("  - {resource}\n"));
-        }
+        encrypted_resources().for_each(|resource| text += &format!("  - {resource}\n"));
         text += "  providers:\n";
         for provider in &self.keyring.file {
             let Provider::Key(number, cipher) = provider else {
                 text += "  - identity: {}\n";
                 continue;
             };
-            let salt = self.salts.get(number).ok_or_else(|| format!("key {number} has no salt"))?;
+            let salt = self.salts.get(number).ok_or(KeyError::Salt(*number))?;
             let secret = secret(sa_key)?;
-            let bytes = hex::decode(&salt.salt)
-                .map_err(|_| format!("the salt of key {number} is damaged"))?;
+            let bytes = hex::decode(&salt.salt).map_err(|_| KeyError::Salt(*number))?;
             if hex::encode(&derive(&secret, &bytes, CHECK)?[..8]) != salt.check {
-                return Err(format!("{} differs from that of other hosts", sa_key.display()));
+                return Err(KeyError::OtherSaKey(sa_key.to_owned()));
             }
             let key = base64::encode(&derive(&secret, &bytes, PURPOSE)?);
-            let cipher = name(*cipher);
+            let cipher = cipher_name(*cipher);
             text += &format!(
                 "  - {cipher}:\n      keys:\n      - name: \"{number}\"\n        secret: {key}\n"
             );
@@ -99,41 +109,26 @@ impl Encryption {
     }
 }
 
-/// Returns the cipher's name in `EncryptionConfiguration` and in stored values.
-pub(crate) fn name(cipher: Cipher) -> &'static str {
-    match cipher {
-        Cipher::AesCbc => "aescbc",
-        Cipher::AesGcm => "aesgcm",
-        Cipher::SecretBox => "secretbox",
-    }
-}
-
-/// Parses `spec.encryption.type`. `None`: values are stored as they are.
-pub(crate) fn cipher(name_of_type: &str) -> Option<Cipher> {
-    let all = [Cipher::AesCbc, Cipher::AesGcm, Cipher::SecretBox];
-    all.into_iter().find(|cipher| name(*cipher) == name_of_type)
-}
-
 /// Returns the form of a stored value. Keys that the operator did not make have number 0.
 pub(crate) fn form(value: &[u8]) -> Provider {
     let Some(rest) = value.strip_prefix(b"k8s:enc:") else { return Provider::Identity };
     let head = String::from_utf8_lossy(&rest[..rest.len().min(64)]).into_owned();
     let mut parts = head.split(':');
-    let cipher = parts.next().and_then(cipher).unwrap_or(Cipher::AesCbc);
+    let cipher = parts.next().and_then(cipher_named).unwrap_or(Cipher::AesCbc);
     let number = parts.nth(1).and_then(|number| number.parse().ok()).unwrap_or(0);
     Provider::Key(number, cipher)
 }
 
-fn secret(sa_key: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    PrivateKeyDer::from_pem_file(sa_key).map_err(|error| format!("{}: {error}", sa_key.display()))
+fn secret(sa_key: &Path) -> Result<PrivateKeyDer<'static>, KeyError> {
+    PrivateKeyDer::from_pem_file(sa_key).map_err(|error| KeyError::SaKey(sa_key.to_owned(), error))
 }
 
-fn derive(secret: &PrivateKeyDer<'_>, salt: &[u8], purpose: &[u8]) -> Result<[u8; 32], String> {
+fn derive(secret: &PrivateKeyDer<'_>, salt: &[u8], purpose: &[u8]) -> Result<[u8; 32], KeyError> {
     let mut key = [0; 32];
     let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(secret.secret_der());
     let purpose = [purpose];
     let expanded = extracted.expand(&purpose, hkdf::HKDF_SHA256);
-    expanded.and_then(|bytes| bytes.fill(&mut key)).map_err(|_| "no key can be derived")?;
+    expanded.and_then(|bytes| bytes.fill(&mut key))?;
     Ok(key)
 }
 
@@ -151,9 +146,8 @@ mod tests {
 
     #[test]
     fn hosts_derive_the_same_file_and_objects_have_no_key() {
-        let folder = std::env::temp_dir().join(format!("mainstay-keys-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        let sa_key = sa_key(&folder);
+        let directory = tempfile::tempdir().unwrap();
+        let sa_key = sa_key(directory.path());
         let key = Provider::Key(1, Cipher::AesCbc);
         let file = vec![key, Provider::Identity];
         let keyring = Keyring { file, newest: 1, ..Keyring::default() };
@@ -162,14 +156,13 @@ mod tests {
         assert_eq!(encryption.file(&sa_key).unwrap(), (text.clone(), hash));
         let secret = text.lines().find_map(|line| line.trim().strip_prefix("secret: ")).unwrap();
         assert_eq!(secret.len(), 44);
-        let object = serde_json::json!({"status": {"encryption": encryption}});
+        let object = serde_json::json!(encryption);
         assert!(!object.to_string().contains(secret));
         assert_eq!(Encryption::read(Some(&object)).unwrap(), encryption);
 
         let pem = "-----BEGIN PRIVATE KEY-----\nAAECAwQFBgg=\n-----END PRIVATE KEY-----\n";
         std::fs::write(&sa_key, pem).unwrap();
-        assert!(encryption.file(&sa_key).unwrap_err().contains("differs"));
-        std::fs::remove_dir_all(&folder).unwrap();
+        assert!(encryption.file(&sa_key).unwrap_err().to_string().contains("differs"));
     }
 
     #[test]

@@ -1,137 +1,56 @@
-//! Kinds of the operator: their definitions, and their fields as Rust values.
+//! Kinds of the operator. Each has one object, `cluster`.
+//!
+//! Five kinds have the same fields, and are read as an [`Operand`]. Doc comments of fields are the
+//! texts of `kubectl explain`.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use mainstay_decisions::{Component, Keyring, NodeStatus, Provider, Rollout, Status};
-use serde_json::{Value, json};
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
+    CustomResourceDefinition, ValidationRule,
+};
+use kube::api::{ApiResource, GroupVersionKind};
+use kube::{Api, Client, CustomResource, CustomResourceExt as _};
+use mainstay_decisions::{Cipher, Component, Keyring, NodeStatus, Provider, Rollout, Status};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 /// API group of all kinds.
 pub(crate) const GROUP: &str = "mainstay.internal";
 /// Namespace of the operator's pods and Leases, as on OpenShift.
 pub(crate) const NAMESPACE: &str = "openshift-etcd";
+/// Name of the only object of each kind.
+pub(crate) const CLUSTER: &str = "cluster";
 
-/// Kind with one object, `cluster`.
+/// A kind whose object is an [`Operand`].
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Kind {
-    pub(crate) kind: &'static str,
-    pub(crate) plural: &'static str,
+    pub(crate) name: &'static str,
     pub(crate) component: Option<Component>,
+    /// Resources that are encrypted, in the words of the condition `Encrypted`.
+    pub(crate) encrypted: Option<&'static str>,
 }
 
-pub(crate) const KINDS: [Kind; 6] = [
-    Kind { kind: "Etcd", plural: "etcds", component: Some(Component::Etcd) },
-    Kind { kind: "KubeAPIServer", plural: "kubeapiservers", component: Some(Component::ApiServer) },
+pub(crate) const ETCD: Kind = Kind::of("Etcd", Component::Etcd);
+pub(crate) const KUBE_API_SERVER: Kind = Kind {
+    encrypted: Some("secrets, configmaps"),
+    ..Kind::of("KubeAPIServer", Component::ApiServer)
+};
+pub(crate) const KINDS: [Kind; 5] = [
+    ETCD,
+    KUBE_API_SERVER,
+    Kind::of("KubeControllerManager", Component::ControllerManager),
+    Kind::of("KubeScheduler", Component::Scheduler),
     Kind {
-        kind: "KubeControllerManager",
-        plural: "kubecontrollermanagers",
-        component: Some(Component::ControllerManager),
+        name: "OpenShiftAPIServer",
+        component: None,
+        encrypted: Some(
+            "routes.route.openshift.io, oauthaccesstokens.oauth.openshift.io, \
+             oauthauthorizetokens.oauth.openshift.io",
+        ),
     },
-    Kind { kind: "KubeScheduler", plural: "kubeschedulers", component: Some(Component::Scheduler) },
-    Kind { kind: "APIServer", plural: "apiservers", component: None },
-    Kind { kind: "OpenShiftAPIServer", plural: "openshiftapiservers", component: None },
 ];
-
-/// Resources that are encrypted, in the words of the two conditions.
-pub(crate) const RESOURCES: [(&str, &str); 2] = [
-    ("KubeAPIServer", "secrets, configmaps"),
-    (
-        "OpenShiftAPIServer",
-        "routes.route.openshift.io, oauthaccesstokens.oauth.openshift.io, \
-         oauthauthorizetokens.oauth.openshift.io",
-    ),
-];
-
-impl Kind {
-    /// Returns the path of the collection.
-    pub(crate) fn path(&self) -> String {
-        format!("/apis/{GROUP}/v1/{}", self.plural)
-    }
-
-    /// Returns the object that the operator creates.
-    pub(crate) fn object(&self, keyring: &Keyring) -> Value {
-        // The deletion of an object is no request to decrypt.
-        let cipher = match keyring.file.first() {
-            Some(Provider::Key(_, cipher)) => crate::keys::name(*cipher),
-            _ => "identity",
-        };
-        let spec = match self.kind {
-            // `kubectl edit` shows the field that the runbooks change.
-            "APIServer" => json!({"encryption": {"type": cipher}}),
-            _ => json!({"managementState": "Managed", "forceRedeploymentReason": ""}),
-        };
-        json!({
-            "apiVersion": format!("{GROUP}/v1"),
-            "kind": self.kind,
-            "metadata": {"name": "cluster"},
-            "spec": spec,
-        })
-    }
-
-    /// Returns the definition of the kind.
-    pub(crate) fn definition(&self) -> Value {
-        let mut properties = json!({"spec": self.spec_schema()});
-        let mut version = json!({"name": "v1", "served": true, "storage": true});
-        if self.kind != "APIServer" {
-            properties["status"] = status_schema();
-            version["subresources"] = json!({"status": {}});
-        }
-        version["schema"] =
-            json!({"openAPIV3Schema": {"type": "object", "properties": properties}});
-        json!({
-            "apiVersion": "apiextensions.k8s.io/v1",
-            "kind": "CustomResourceDefinition",
-            "metadata": {"name": format!("{}.{GROUP}", self.plural)},
-            "spec": {
-                "group": GROUP,
-                "scope": "Cluster",
-                "names": {
-                    "kind": self.kind,
-                    "listKind": format!("{}List", self.kind),
-                    "plural": self.plural,
-                    "singular": self.kind.to_lowercase(),
-                },
-                "versions": [version],
-            },
-        })
-    }
-
-    fn spec_schema(&self) -> Value {
-        if self.kind == "APIServer" {
-            let types = ["", "identity", "aescbc", "aesgcm", "secretbox"];
-            let encryption = json!({"type": "object", "properties": {
-                "type": {"type": "string", "enum": types},
-            }});
-            return json!({"type": "object", "properties": {"encryption": encryption}});
-        }
-        let mut schema = json!({"type": "object", "properties": {
-            "managementState": {"type": "string", "enum": ["Managed", "Unmanaged"]},
-            "forceRedeploymentReason": {"type": "string", "maxLength": 1024},
-            "arguments": {
-                "type": "object", "maxProperties": 64,
-                "additionalProperties": {"type": "string", "maxLength": 1024},
-            },
-            "unsupportedConfigOverrides": {
-                "type": "object", "x-kubernetes-preserve-unknown-fields": true,
-            },
-        }});
-        if self.component == Some(Component::Etcd) {
-            let rule = |flag| {
-                json!({
-                    "rule": format!("!('{flag}' in self)"),
-                    "message": format!("--{flag} can make a member start a new cluster: edit the manifest by hand"),
-                })
-            };
-            schema["properties"]["arguments"]["x-kubernetes-validations"] =
-                CLUSTER_IDENTITY_FLAGS.into_iter().map(rule).collect();
-            schema["properties"]["backup"] = json!({
-                "type": "object", "required": ["every"], "properties": {
-                    "every": {"type": "string", "pattern": "^[1-9][0-9]{0,5}[smh]$"},
-                    "keep": {"type": "integer", "minimum": 1, "maximum": 1000},
-                },
-            });
-        }
-        schema
-    }
-}
 
 /// Flags of etcd that `spec.arguments` refuses. A new, empty cluster would pass as healthy.
 const CLUSTER_IDENTITY_FLAGS: [&str; 7] = [
@@ -144,139 +63,342 @@ const CLUSTER_IDENTITY_FLAGS: [&str; 7] = [
     "wal-dir",
 ];
 
-fn status_schema() -> Value {
-    let text = json!({"type": "string"});
-    let number = json!({"type": "integer", "format": "int32"});
-    let condition = json!({"type": "object", "required": ["type", "status"], "properties": {
-        "type": text, "status": text, "reason": text, "message": text,
-        "lastTransitionTime": {"type": "string", "format": "date-time"},
-    }});
-    let node = json!({"type": "object", "required": ["nodeName"], "properties": {
-        "nodeName": text, "currentRevision": number, "targetRevision": number,
-        "lastFailedRevision": number, "lastFailedReason": text,
-        "lastFailedRevisionErrors": {"type": "array", "items": text},
-    }});
-    json!({
-        "type": "object",
-        "x-kubernetes-preserve-unknown-fields": true,
-        "properties": {
-            "latestAvailableRevision": number,
-            "observedRequest": text,
-            "requestedAt": {"type": "integer", "format": "int64"},
-            "conditions": {
-                "type": "array", "items": condition, "maxItems": 32,
-                "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["type"],
-            },
-            "nodeStatuses": {
-                "type": "array", "items": node, "maxItems": 15,
-                "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["nodeName"],
-                "x-kubernetes-validations": [{
-                    "rule": "self.filter(n, has(n.targetRevision)).size() <= 1",
-                    "message": "only one node may have a target revision",
-                }],
-            },
-        },
-    })
+/// Returns the names of all resources that are encrypted.
+pub(crate) fn encrypted_resources() -> impl Iterator<Item = &'static str> {
+    KINDS.iter().filter_map(|kind| kind.encrypted).flat_map(|names| names.split(", "))
 }
 
-fn text(value: &Value, path: &str) -> String {
-    value.pointer(path).and_then(Value::as_str).unwrap_or_default().to_owned()
+/// Returns the definitions of all kinds.
+pub(crate) fn definitions() -> Vec<CustomResourceDefinition> {
+    KINDS.iter().map(Kind::definition).chain([ApiServer::crd()]).collect()
 }
 
-fn number(value: &Value, path: &str) -> Option<u32> {
-    value.pointer(path).and_then(Value::as_u64).and_then(|number| number.try_into().ok())
+/// The object of a component.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Operand {
+    #[serde(flatten)]
+    types: kube::api::TypeMeta,
+    metadata: kube::api::ObjectMeta,
+    pub(crate) spec: OperandSpec,
+    pub(crate) status: OperandStatus,
 }
 
-/// Returns the flags that the next revision gets.
-pub(crate) fn arguments(object: &Value) -> BTreeMap<String, String> {
-    let all = object.pointer("/spec/arguments").and_then(Value::as_object);
-    let pair = |(name, value): (&String, &Value)| Some((name.clone(), value.as_str()?.to_owned()));
-    all.into_iter().flatten().filter_map(pair).collect()
+/// What the administrator wants of a component.
+#[derive(Clone, CustomResource, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[kube(group = "mainstay.internal", version = "v1", kind = "Etcd", status = "OperandStatus")]
+#[kube(doc = "A component of the control plane.")]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct OperandSpec {
+    /// With Unmanaged, the operator changes nothing of this component.
+    pub(crate) management_state: ManagementState,
+    /// Each new text restarts the component, on one host after the other.
+    #[schemars(length(max = 1024))]
+    pub(crate) force_redeployment_reason: String,
+    /// Flags of the component, without their dashes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 64))]
+    #[schemars(extend("additionalProperties" = {"type": "string", "maxLength": 1024}))]
+    pub(crate) arguments: BTreeMap<String, String>,
+    /// Each new text in encryption.reason of kubeapiserver rotates the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("type" = "object", "x-kubernetes-preserve-unknown-fields" = true))]
+    pub(crate) unsupported_config_overrides: Option<Value>,
+    /// Scheduled backups on each host.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) backup: Option<Backup>,
 }
 
-/// Reads the object of a component. `has_keys`: API servers need the flags of the encryption file.
-pub(crate) fn rollout(object: &Value, has_keys: bool) -> Rollout {
-    let mut wanted = text(object, "/spec/forceRedeploymentReason");
-    for (name, value) in arguments(object) {
-        wanted += &format!(" --{name}={value}");
-    }
-    if has_keys {
-        wanted += " encryption";
-    }
-    let nodes = object.pointer("/status/nodeStatuses").and_then(Value::as_array);
-    let node = |value: &Value| {
-        let why = text(value, "/lastFailedRevisionErrors/0");
-        let status = NodeStatus {
-            current: number(value, "/currentRevision").unwrap_or(0),
-            target: number(value, "/targetRevision"),
-            failed: number(value, "/lastFailedRevision").map(|revision| (revision, why)),
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub(crate) enum ManagementState {
+    #[default]
+    Managed,
+    Unmanaged,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Backup {
+    /// Time between two backups, such as 24h.
+    #[schemars(pattern(r"^[1-9][0-9]{0,5}[smh]$"))]
+    pub(crate) every: String,
+    /// Number of backups that each host keeps; 15 by default.
+    #[schemars(range(min = 1, max = 1000))]
+    pub(crate) keep: Option<i32>,
+}
+
+/// The state of a component. Fields of later versions of the operator stay.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+#[schemars(extend("x-kubernetes-preserve-unknown-fields" = true))]
+pub(crate) struct OperandStatus {
+    /// The newest revision of the component.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i32>")]
+    latest_available_revision: Option<u32>,
+    /// The request for which that revision was made.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    observed_request: Option<String>,
+    /// Time of that request, in seconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i64>")]
+    requested_at: Option<u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 32))]
+    #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
+    pub(crate) conditions: Vec<Condition>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 15))]
+    #[schemars(extend("x-kubernetes-list-type" = "map"))]
+    #[schemars(extend("x-kubernetes-list-map-keys" = ["nodeName"]))]
+    #[schemars(extend("x-kubernetes-validations" = [{
+        "rule": "self.filter(n, has(n.targetRevision)).size() <= 1",
+        "message": "only one node may have a target revision",
+    }]))]
+    pub(crate) node_statuses: Vec<Node>,
+    /// Time since which each member without a Node is silent, by its id in hexadecimal.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(skip)]
+    silent_members: BTreeMap<String, u64>,
+    /// The keyring, which `Encryption::read` checks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(skip)]
+    pub(crate) encryption: Option<Value>,
+    #[serde(flatten)]
+    #[schemars(skip)]
+    unknown: BTreeMap<String, Value>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Condition {
+    #[serde(rename = "type")]
+    pub(crate) name: String,
+    status: String,
+    reason: Option<String>,
+    pub(crate) message: Option<String>,
+    #[schemars(extend("format" = "date-time"))]
+    last_transition_time: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Node {
+    node_name: String,
+    #[schemars(with = "Option<i32>")]
+    current_revision: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i32>")]
+    target_revision: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i32>")]
+    last_failed_revision: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_failed_reason: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    last_failed_revision_errors: Vec<String>,
+}
+
+/// What the administrator wants of all API servers.
+#[derive(Clone, CustomResource, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[kube(group = "mainstay.internal", version = "v1", kind = "APIServer", root = "ApiServer")]
+#[kube(doc = "Settings of all API servers.")]
+pub(crate) struct ApiServerSpec {
+    encryption: Option<EncryptionSpec>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+struct EncryptionSpec {
+    /// Cipher of Secrets and ConfigMaps in etcd.
+    #[serde(rename = "type")]
+    #[schemars(extend("enum" = ["", "identity", "aescbc", "aesgcm", "secretbox"]))]
+    cipher: Option<String>,
+}
+
+impl ApiServer {
+    /// Returns the object that the operator creates. A deletion is no request to decrypt.
+    pub(crate) fn with_cipher_of(keyring: &Keyring) -> ApiServer {
+        let cipher = match keyring.file.first() {
+            Some(Provider::Key(_, cipher)) => cipher_name(*cipher),
+            _ => "identity",
         };
-        (text(value, "/nodeName"), status)
-    };
-    let silent = object.pointer("/status/silentMembers").and_then(Value::as_object);
-    let silent = silent.into_iter().flatten();
-    let status = Status {
-        observed: text(object, "/status/observedRequest"),
-        latest: number(object, "/status/latestAvailableRevision").unwrap_or(0),
-        requested_at: object["status"]["requestedAt"].as_u64().unwrap_or(0),
-        nodes: nodes.into_iter().flatten().map(node).collect(),
-        silent: silent
-            .filter_map(|(id, since)| Some((u64::from_str_radix(id, 16).ok()?, since.as_u64()?)))
-            .collect(),
-    };
-    let managed = text(object, "/spec/managementState") != "Unmanaged";
-    Rollout { wanted, managed, status }
-}
+        let encryption = Some(EncryptionSpec { cipher: Some(cipher.to_owned()) });
+        ApiServer::new(CLUSTER, ApiServerSpec { encryption })
+    }
 
-/// Writes a status into an object. Other fields of the status stay.
-pub(crate) fn set_status(object: &mut Value, status: &Status) {
-    let node = |(name, node): (&String, &NodeStatus)| {
-        let mut value = json!({"nodeName": name, "currentRevision": node.current});
-        if let Some(target) = node.target {
-            value["targetRevision"] = json!(target);
-        }
-        if let Some((revision, why)) = &node.failed {
-            value["lastFailedRevision"] = json!(revision);
-            value["lastFailedReason"] = json!("InstallerFailed");
-            value["lastFailedRevisionErrors"] = json!([why]);
-        }
-        value
-    };
-    object["status"]["observedRequest"] = json!(status.observed);
-    object["status"]["latestAvailableRevision"] = json!(status.latest);
-    object["status"]["requestedAt"] = json!(status.requested_at);
-    object["status"]["nodeStatuses"] = status.nodes.iter().map(node).collect();
-    if !status.silent.is_empty() || object.pointer("/status/silentMembers").is_some() {
-        let silent = status.silent.iter().map(|(id, since)| (format!("{id:x}"), json!(since)));
-        object["status"]["silentMembers"] = Value::Object(silent.collect());
+    /// Returns the wanted cipher. `None`: values are stored as they are.
+    pub(crate) fn cipher(&self) -> Option<Cipher> {
+        cipher_named(self.spec.encryption.as_ref()?.cipher.as_deref()?)
     }
 }
 
-/// Sets a condition. The time of its last change stays if the status is the same.
-pub(crate) fn set_condition(
-    object: &mut Value,
-    kind: &str,
-    (status, reason, message): (bool, &str, &str),
-    now: &str,
-) {
-    let status = if status { "True" } else { "False" };
-    let mut conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
-    let old = conditions.iter().position(|condition| condition["type"] == kind);
-    let time = old.filter(|at| conditions[*at]["status"] == status);
-    let time = time.map_or(json!(now), |at| conditions[at]["lastTransitionTime"].clone());
-    let new = json!({
-        "type": kind, "status": status, "reason": reason, "message": message,
-        "lastTransitionTime": time,
-    });
-    match old {
-        Some(at) => conditions[at] = new,
-        None => conditions.push(new),
+/// Returns the cipher's name in `EncryptionConfiguration` and in stored values.
+pub(crate) fn cipher_name(cipher: Cipher) -> &'static str {
+    match cipher {
+        Cipher::AesCbc => "aescbc",
+        Cipher::AesGcm => "aesgcm",
+        Cipher::SecretBox => "secretbox",
     }
-    object["status"]["conditions"] = Value::Array(conditions);
+}
+
+pub(crate) fn cipher_named(name: &str) -> Option<Cipher> {
+    let all = [Cipher::AesCbc, Cipher::AesGcm, Cipher::SecretBox];
+    all.into_iter().find(|cipher| cipher_name(*cipher) == name)
+}
+
+impl Kind {
+    const fn of(name: &'static str, component: Component) -> Kind {
+        Kind { name, component: Some(component), encrypted: None }
+    }
+
+    fn resource(&self) -> ApiResource {
+        ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, "v1", self.name))
+    }
+
+    pub(crate) fn api(&self, client: Client) -> Api<Operand> {
+        Api::all_with(client, &self.resource())
+    }
+
+    /// Returns the object that the operator creates.
+    pub(crate) fn object(&self) -> Operand {
+        let mut object = Operand::default();
+        let ApiResource { api_version, kind, .. } = self.resource();
+        object.types = kube::api::TypeMeta { api_version, kind };
+        object.metadata.name = Some(CLUSTER.to_owned());
+        object
+    }
+
+    /// Returns the definition of `Etcd` under this kind's names. Only etcd has backups, and flags
+    /// that are refused.
+    fn definition(&self) -> CustomResourceDefinition {
+        let (mut definition, plural) = (Etcd::crd(), self.resource().plural);
+        definition.metadata.name = Some(format!("{plural}.{GROUP}"));
+        let names = &mut definition.spec.names;
+        (names.kind, names.plural) = (self.name.to_owned(), plural);
+        names.singular = Some(self.name.to_lowercase());
+        let versions = definition.spec.versions.iter_mut();
+        for schema in versions.filter_map(|it| it.schema.as_mut()?.open_api_v3_schema.as_mut()) {
+            schema.title = None;
+            let spec = schema.properties.as_mut().and_then(|fields| fields.get_mut("spec"));
+            let fields = spec.and_then(|spec| spec.properties.as_mut()).expect("spec has fields");
+            if *self != ETCD {
+                fields.remove("backup");
+            } else if let Some(arguments) = fields.get_mut("arguments") {
+                arguments.x_kubernetes_validations = Some(CLUSTER_IDENTITY_FLAGS.map(ban).into());
+            }
+        }
+        definition
+    }
+}
+
+fn ban(flag: &str) -> ValidationRule {
+    let why = "can make a member start a new cluster: edit the manifest by hand";
+    let (rule, message) = (format!("!('{flag}' in self)"), Some(format!("--{flag} {why}")));
+    ValidationRule { rule, message, ..ValidationRule::default() }
+}
+
+/// The kind of an operand is known only at run time.
+impl kube::Resource for Operand {
+    type DynamicType = ApiResource;
+    type Scope = kube::core::DynamicResourceScope;
+
+    fn kind(resource: &ApiResource) -> Cow<'_, str> {
+        Cow::from(&resource.kind)
+    }
+    fn group(resource: &ApiResource) -> Cow<'_, str> {
+        Cow::from(&resource.group)
+    }
+    fn version(resource: &ApiResource) -> Cow<'_, str> {
+        Cow::from(&resource.version)
+    }
+    fn plural(resource: &ApiResource) -> Cow<'_, str> {
+        Cow::from(&resource.plural)
+    }
+    fn meta(&self) -> &kube::api::ObjectMeta {
+        &self.metadata
+    }
+    fn meta_mut(&mut self) -> &mut kube::api::ObjectMeta {
+        &mut self.metadata
+    }
+}
+
+impl Operand {
+    /// Returns the request and its state. `has_keys`: API servers need the flags of the encryption
+    /// file.
+    pub(crate) fn rollout(&self, has_keys: bool) -> Rollout {
+        let mut wanted = self.spec.force_redeployment_reason.clone();
+        for (name, value) in &self.spec.arguments {
+            wanted += &format!(" --{name}={value}");
+        }
+        if has_keys {
+            wanted += " encryption";
+        }
+        let node = |node: &Node| {
+            let why = node.last_failed_revision_errors.first().cloned().unwrap_or_default();
+            let status = NodeStatus {
+                current: node.current_revision.unwrap_or(0),
+                target: node.target_revision,
+                failed: node.last_failed_revision.map(|revision| (revision, why)),
+            };
+            (node.node_name.clone(), status)
+        };
+        let silent =
+            |(id, since): (&String, &u64)| Some((u64::from_str_radix(id, 16).ok()?, *since));
+        let status = Status {
+            observed: self.status.observed_request.clone().unwrap_or_default(),
+            latest: self.status.latest_available_revision.unwrap_or(0),
+            requested_at: self.status.requested_at.unwrap_or(0),
+            nodes: self.status.node_statuses.iter().map(node).collect(),
+            silent: self.status.silent_members.iter().filter_map(silent).collect(),
+        };
+        Rollout { wanted, managed: self.spec.management_state == ManagementState::Managed, status }
+    }
+
+    /// Sets the state of the rollout. Other fields of the status stay.
+    pub(crate) fn set_status(&mut self, status: &Status) {
+        let node = |(name, node): (&String, &NodeStatus)| Node {
+            node_name: name.clone(),
+            current_revision: Some(node.current),
+            target_revision: node.target,
+            last_failed_revision: node.failed.as_ref().map(|(revision, _)| *revision),
+            last_failed_reason: node.failed.as_ref().map(|_| "InstallerFailed".to_owned()),
+            last_failed_revision_errors: node.failed.iter().map(|(_, why)| why.clone()).collect(),
+        };
+        let silent = status.silent.iter().map(|(id, since)| (format!("{id:x}"), *since));
+        self.status.observed_request = Some(status.observed.clone());
+        self.status.latest_available_revision = Some(status.latest);
+        self.status.requested_at = Some(status.requested_at);
+        self.status.node_statuses = status.nodes.iter().map(node).collect();
+        self.status.silent_members = silent.collect();
+    }
+
+    /// Sets a condition. The time of its last change stays if the status is the same.
+    pub(crate) fn set_condition(
+        &mut self,
+        name: &str,
+        (status, reason, message): (bool, &str, &str),
+        now: &str,
+    ) {
+        let mut new = Condition {
+            name: name.to_owned(),
+            status: if status { "True" } else { "False" }.to_owned(),
+            reason: Some(reason.to_owned()),
+            message: Some(message.to_owned()),
+            last_transition_time: Some(now.to_owned()),
+        };
+        let Some(old) = self.status.conditions.iter_mut().find(|old| old.name == name) else {
+            return self.status.conditions.push(new);
+        };
+        if old.status == new.status {
+            new.last_transition_time = old.last_transition_time.take();
+        }
+        *old = new;
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -291,39 +413,52 @@ mod tests {
             nodes: [("a".to_owned(), failed), ("b".to_owned(), target)].into(),
             silent: [(0x8000_0000_0000_0001, 7)].into(),
         };
-        let mut object = KINDS[0].object(&Keyring::default());
-        set_status(&mut object, &status);
-        assert_eq!(rollout(&object, false).status, status);
+        let object = json!({"apiVersion": "v1", "kind": "Etcd", "status": {"later": 1}});
+        let mut object = Operand::deserialize(object).unwrap();
+        object.set_status(&status);
+        let written = serde_json::to_value(object).unwrap();
+        assert_eq!(written["status"]["later"], 1);
+        assert_eq!(Operand::deserialize(written).unwrap().rollout(false).status, status);
     }
 
     #[test]
     fn an_untouched_object_asks_for_nothing() {
-        let mut object = KINDS[0].object(&Keyring::default());
-        assert_eq!(rollout(&object, false).wanted, "");
-        object["spec"]["arguments"] = json!({"quota-backend-bytes": "7"});
-        assert_eq!(rollout(&object, false).wanted, " --quota-backend-bytes=7");
-        assert!(rollout(&object, true).managed);
+        let mut object = ETCD.object();
+        assert_eq!(object.rollout(false).wanted, "");
+        object.spec.arguments.insert("quota-backend-bytes".to_owned(), "7".to_owned());
+        assert_eq!(object.rollout(false).wanted, " --quota-backend-bytes=7");
+        assert!(object.rollout(true).managed);
     }
 
     #[test]
     fn a_deleted_apiserver_object_comes_back_with_the_cipher_in_use() {
-        let kind = KINDS.iter().find(|kind| kind.kind == "APIServer").unwrap();
-        let file = vec![Provider::Key(1, mainstay_decisions::Cipher::AesGcm), Provider::Identity];
-        let object = kind.object(&Keyring { file, ..Keyring::default() });
-        assert_eq!(object["spec"]["encryption"]["type"], "aesgcm");
+        let file = vec![Provider::Key(1, Cipher::AesGcm), Provider::Identity];
+        let object = ApiServer::with_cipher_of(&Keyring { file, ..Keyring::default() });
+        assert_eq!(serde_json::to_value(object).unwrap()["spec"]["encryption"]["type"], "aesgcm");
     }
 
     #[test]
     fn conditions_keep_the_time_of_their_last_change() {
-        let mut object = KINDS[0].object(&Keyring::default());
-        set_condition(&mut object, "Encrypted", (false, "A", "a"), "1");
-        set_condition(&mut object, "Encrypted", (false, "B", "b"), "2");
-        let condition = &object["status"]["conditions"][0];
+        let mut object = ETCD.object();
+        let mut set = |state, now| {
+            object.set_condition("Encrypted", state, now);
+            serde_json::to_value(&object.status.conditions).unwrap()
+        };
+        set((false, "A", "a"), "1");
+        let same = set((false, "B", "b"), "2");
         assert_eq!(
-            (&condition["lastTransitionTime"], &condition["reason"]),
+            (&same[0]["lastTransitionTime"], &same[0]["reason"]),
             (&json!("1"), &json!("B"))
         );
-        set_condition(&mut object, "Encrypted", (true, "C", "c"), "3");
-        assert_eq!(object["status"]["conditions"][0]["lastTransitionTime"], "3");
+        assert_eq!(set((true, "C", "c"), "3")[0]["lastTransitionTime"], "3");
+    }
+
+    #[test]
+    fn only_etcd_has_backups_and_refused_flags() {
+        for definition in definitions() {
+            let text = serde_json::to_string(&definition).unwrap();
+            let has = ["\"backup\"", "force-new-cluster"].map(|words| text.contains(words));
+            assert_eq!(has, [definition.spec.names.kind == "Etcd"; 2], "{text}");
+        }
     }
 }

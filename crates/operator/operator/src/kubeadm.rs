@@ -1,12 +1,16 @@
 //! kubeadm's own configuration: `kubeadm upgrade` and `join` write manifests anew from it, so the
 //! flags of the encryption file have to be there before anything is encrypted.
 
-use serde_json::json;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::PostParams;
+use kube::{Api, Client};
 
 use crate::api::{ApiError, Server};
+use crate::error::{EncryptionObstacle, Result};
 use crate::manifest;
 
-const PATH: &str = "/api/v1/namespaces/kube-system/configmaps/kubeadm-config";
+const NAME: &str = "kubeadm-config";
+const KEY: &str = "ClusterConfiguration";
 /// etcd's data directory, unless the configuration has another one.
 pub(crate) const DATA_DIR: &str = "/var/lib/etcd";
 /// Flags with which an API server reads the operator's encryption file.
@@ -20,17 +24,17 @@ pub(crate) const FLAGS: [(&str, &str); 2] = [
 /// # Errors
 /// The ConfigMap cannot be read.
 pub(crate) async fn data_dir(server: &Server) -> Result<String, ApiError> {
-    let map = server.get(PATH).await?;
-    let text = map["data"]["ClusterConfiguration"].as_str().unwrap_or_default();
+    let map = server.call(|client| async { maps(client).get(NAME).await }).await?;
+    let text = map.data.unwrap_or_default().remove(KEY).unwrap_or_default();
     let named = text.lines().find_map(|line| line.trim().strip_prefix("dataDir: "));
     Ok(named.unwrap_or(DATA_DIR).trim_matches(['"', '\'']).trim_end_matches('/').to_owned())
 }
 
 /// Refuses the manifest of an API server that has an encryption file of the administrator.
-pub(crate) fn check_encryption_flag(text: &str) -> Result<(), String> {
+pub(crate) fn check_encryption_flag(text: &str) -> Result<()> {
     let (name, ours) = FLAGS[0];
     match manifest::flag(text, name).filter(|path| *path != ours) {
-        Some(path) => Err(format!("kube-apiserver has --{name}={path}: decrypt, and remove it")),
+        Some(path) => Err(EncryptionObstacle::OtherFile(path.to_owned()).into()),
         None => Ok(()),
     }
 }
@@ -39,25 +43,23 @@ pub(crate) fn check_encryption_flag(text: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// The ConfigMap cannot be read or written, or has a form that is not known.
-pub(crate) async fn add_encryption(server: &Server) -> Result<(), String> {
-    let mut map = match server.get(PATH).await {
-        Ok(map) => map,
-        // Without it kubeadm cannot upgrade this cluster at all.
-        Err(error) if error.is_missing() => return Ok(()),
-        Err(error) => return Err(error.to_string()),
-    };
-    let old = map.pointer("/data/ClusterConfiguration").and_then(|text| text.as_str());
-    let old = old.ok_or("kubeadm-config has no ClusterConfiguration")?;
-    let new = with_encryption(old).ok_or(
-        "ClusterConfiguration in kubeadm-config has an unknown form or another encryption file: \
-         set the flags \
-         encryption-provider-config and encryption-provider-config-automatic-reload by hand",
-    )?;
-    if new == old {
+pub(crate) async fn add_encryption(server: &Server) -> Result<()> {
+    let map = server.call(|client| async { maps(client).get_opt(NAME).await }).await?;
+    // Without the ConfigMap, kubeadm cannot upgrade this cluster at all.
+    let Some(mut map) = map else { return Ok(()) };
+    let text = map.data.as_mut().and_then(|data| data.get_mut(KEY));
+    let text = text.ok_or(EncryptionObstacle::KubeadmConfiguration)?;
+    let new = with_encryption(text).ok_or(EncryptionObstacle::KubeadmConfiguration)?;
+    if new == *text {
         return Ok(());
     }
-    map["data"]["ClusterConfiguration"] = json!(new);
-    server.replace(PATH, &map).await.map(drop).map_err(|error| error.to_string())
+    *text = new;
+    let write = |client| async { maps(client).replace(NAME, &PostParams::default(), &map).await };
+    Ok(server.call(write).await.map(drop)?)
+}
+
+fn maps(client: Client) -> Api<ConfigMap> {
+    Api::namespaced(client, "kube-system")
 }
 
 /// Returns the configuration with the flags and the volume. `None`: the form is not known.

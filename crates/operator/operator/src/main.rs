@@ -11,27 +11,34 @@ mod container;
 mod context;
 mod controller;
 mod crash;
+mod error;
 mod etcd;
 mod files;
 mod flags;
 mod keys;
 mod kinds;
 mod kubeadm;
+mod leases;
 mod manifest;
 mod member_flags;
+mod metrics;
 mod rewrite;
-mod tar;
 
 use std::io::Write as _;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
+use clap::Parser as _;
 use mainstay_env_os::StopSignals;
+use tracing::{Level, error, info, warn};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use context::{AGENT_ERROR, BACKUP_ERROR, Context};
-use flags::{Flags, USAGE};
+use flags::{Command, Flags};
 
 /// Time between two looks at the age of the last backup.
 const BACKUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,73 +49,50 @@ const IDLE_FACTOR: u32 = 4;
 /// Characters of an error that go into the report of a host.
 const ERROR_CHARS_MAX: usize = 1000;
 
-/// Writes a line to the log, which is the standard error output.
-pub(crate) fn say(text: &str) {
-    // A closed output must not end the operator.
-    let _ = writeln!(std::io::stderr(), "{} {text}", agent::micro_time());
-}
-
 fn main() -> ExitCode {
     mainstay_env_os::prepare_process();
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    if args == ["crds"] {
-        let definitions: Vec<_> = kinds::KINDS.iter().map(kinds::Kind::definition).collect();
-        let list = serde_json::json!({"apiVersion": "v1", "kind": "List", "items": definitions});
-        let written = writeln!(std::io::stdout(), "{list:#}");
-        return if written.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
-    }
-    if args == ["--version"] {
-        let _ = writeln!(std::io::stdout(), "mainstay-operator {}", env!("CARGO_PKG_VERSION"));
-        return ExitCode::SUCCESS;
-    }
-    if args.iter().any(|arg| arg == "--help" || arg == "-h") {
-        let _ = writeln!(std::io::stdout(), "{USAGE}");
-        return ExitCode::SUCCESS;
-    }
-    let context = match Flags::parse(&args) {
-        Ok(flags) => Context::new(flags),
-        Err(why) => {
-            let _ = writeln!(std::io::stderr(), "mainstay-operator: {why}\n{USAGE}");
-            return ExitCode::from(2);
-        }
+    let flags = Flags::parse();
+    // kube logs responses that it cannot decode, and those may be Secrets.
+    let own = Targets::new().with_target(env!("CARGO_CRATE_NAME"), Level::INFO);
+    let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_target(false);
+    tracing_subscriber::registry().with(log.log_internal_errors(false)).with(own).init();
+    let ended = match flags.command {
+        Some(Command::Crds) => print_definitions(),
+        None => start(flags),
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match (context, runtime) {
-        (Ok(context), Ok(runtime)) => {
-            runtime.block_on(run(context));
-            // A backup under way must not delay the end.
-            runtime.shutdown_background();
-            ExitCode::SUCCESS
-        }
-        (Err(why), _) => {
-            say(&why);
-            ExitCode::FAILURE
-        }
-        (_, Err(error)) => {
-            say(&format!("no runtime: {error}"));
-            ExitCode::FAILURE
-        }
-    }
+    ended.inspect_err(|why| error!("{why}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-/// Runs agent and controller until SIGTERM or SIGINT.
-async fn run(context: Context) {
-    say(&format!("the operator of {} starts", context.node));
-    let context = Arc::new(context);
+fn print_definitions() -> error::Result<()> {
+    let items = kinds::definitions();
+    let list = serde_json::json!({"apiVersion": "v1", "kind": "List", "items": items});
+    Ok(writeln!(std::io::stdout(), "{list:#}")?)
+}
+
+fn start(flags: Flags) -> error::Result<()> {
+    let context = Arc::new(Context::new(flags)?);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let ended = runtime.block_on(run(context));
+    // A backup under way must not delay the end.
+    runtime.shutdown_background();
+    ended
+}
+
+/// Runs all roles until SIGTERM or SIGINT.
+async fn run(context: Arc<Context>) -> error::Result<()> {
+    info!("the operator of {} starts", context.node);
+    let mut signals = StopSignals::listen()?;
+    tokio::spawn(metrics::listen(context.flags.metrics_address, context.metrics.registry()));
     let agent = tokio::spawn(rounds(Arc::clone(&context), Role::Agent));
     let controller = tokio::spawn(rounds(Arc::clone(&context), Role::Controller));
     let backups = tokio::spawn(rounds(context, Role::Backups));
-    match StopSignals::listen() {
-        Ok(mut signals) => {
-            tokio::select! {
-                _ = signals.recv() => {}
-                _ = agent => say("the agent has ended"),
-                _ = controller => say("the controller has ended"),
-                _ = backups => say("the backups have ended"),
-            }
-        }
-        Err(_) => say("signals cannot be received"),
+    tokio::select! {
+        _ = signals.recv() => {}
+        _ = agent => error!("the agent has ended"),
+        _ = controller => error!("the controller has ended"),
+        _ = backups => error!("the backups have ended"),
     }
+    Ok(())
 }
 
 /// Task of the operator.
@@ -117,6 +101,16 @@ enum Role {
     Agent,
     Controller,
     Backups,
+}
+
+impl Role {
+    fn name(self) -> &'static str {
+        match self {
+            Role::Agent => "agent",
+            Role::Controller => "controller",
+            Role::Backups => "backups",
+        }
+    }
 }
 
 /// Repeats one role. An error is logged when it changes.
@@ -129,12 +123,15 @@ async fn rounds(context: Arc<Context>, role: Role) {
             Role::Controller => controller::round(&context).await,
             Role::Backups => backups::round(&context).await,
         };
-        let why = result.err().unwrap_or_default();
+        let labels =
+            [("role", role.name()), ("result", if result.is_ok() { "ok" } else { "error" })];
+        context.metrics.rounds.get_or_create(&labels).inc();
+        let why = result.err().map(|why| why.to_string()).unwrap_or_default();
         if !why.is_empty() {
             context.forget_server();
         }
         if !why.is_empty() && why != last {
-            say(&why);
+            warn!(role = role.name(), "{why}");
         }
         let annotation = match role {
             Role::Agent => Some(AGENT_ERROR),
@@ -142,17 +139,17 @@ async fn rounds(context: Arc<Context>, role: Role) {
             Role::Controller => None,
         };
         if let Some(annotation) = annotation {
-            let mut errors = context.errors.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut errors = context.errors.lock();
             errors.insert(annotation, why.chars().take(ERROR_CHARS_MAX).collect());
         }
         last = why;
-        let idle = context.flags.interval.saturating_mul(IDLE_FACTOR);
+        let idle = context.flags.interval().saturating_mul(IDLE_FACTOR);
         let pause = match role {
             Role::Backups if !last.is_empty() => BACKUP_RETRY,
             Role::Backups => BACKUP_INTERVAL,
             _ if context.is_idle.load(Ordering::Relaxed) => idle,
             // A slow API gets fewer requests.
-            _ => (begun.elapsed() * IDLE_FACTOR).clamp(context.flags.interval, idle),
+            _ => (begun.elapsed() * IDLE_FACTOR).clamp(context.flags.interval(), idle),
         };
         tokio::time::sleep(pause).await;
     }

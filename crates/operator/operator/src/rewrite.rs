@@ -2,13 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use mainstay_decisions::{Component, Provider};
-use tokio::task::JoinSet;
+use futures_util::stream::{self, StreamExt as _};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::Api;
+use kube::api::{GetParams, ListParams, PostParams};
+use mainstay_decisions::{Component, Obstacle, Provider};
+use tracing::info;
 
 use crate::api::{ApiError, Server};
 use crate::context::{Context, Round};
-use crate::kinds::RESOURCES;
-use crate::{crash, keys, say};
+use crate::error::{EncryptionObstacle, Result};
+use crate::{crash, keys, kinds};
 
 /// Values that are written at the same time.
 const PARALLEL: usize = 8;
@@ -24,55 +28,49 @@ pub(crate) struct Stored {
     pub(crate) revision: i64,
 }
 
-/// Returns which API server has not loaded the encryption file yet. `None`: each one shows the hash
-/// of exactly this file.
-pub(crate) async fn unloaded(context: &Context, round: &Round) -> Result<Option<String>, String> {
+/// Checks that each API server shows the hash of exactly this encryption file.
+pub(crate) async fn check_loaded(context: &Context, round: &Round) -> Result<()> {
     // Metrics are long, and the servers that remain during a restart have enough to do.
     let nodes = round.view.rollouts.get(&Component::ApiServer).map(|rollout| &rollout.status.nodes);
     if let Some((name, _)) = nodes.into_iter().flatten().find(|(_, node)| node.target.is_some()) {
-        return Ok(Some(format!("kube-apiserver of {name} gets a new revision")));
+        return Err(EncryptionObstacle::Rollout(name.clone()).into());
     }
     let (_, hash) = round.encryption.file(&context.files.kubernetes("pki/sa.key"))?;
-    let path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices\
-                ?labelSelector=kubernetes.io/service-name=kubernetes";
-    let slices = round.server.get(path).await.map_err(|error| error.to_string())?;
-    let endpoints = slices["items"].as_array().into_iter().flatten();
-    let endpoints = endpoints.filter_map(|slice| slice["endpoints"].as_array()).flatten();
-    for address in endpoints.filter_map(|endpoint| endpoint.pointer("/addresses/0")?.as_str()) {
-        if !round.addresses.values().any(|known| known == address) {
-            return Ok(Some(format!("the API server at {address} belongs to no Node")));
+    let slices = round.server.call(|client| async {
+        let of_api = ListParams::default().labels("kubernetes.io/service-name=kubernetes");
+        Api::<EndpointSlice>::namespaced(client, "default").list(&of_api).await
+    });
+    let endpoints = slices.await?.into_iter().flat_map(|slice| slice.endpoints);
+    for address in endpoints.filter_map(|endpoint| endpoint.addresses.into_iter().next()) {
+        if !round.addresses.values().any(|known| *known == address) {
+            return Err(EncryptionObstacle::UnknownApiServer(address).into());
         }
     }
     for node in round.view.hosts.keys() {
-        let address = round.addresses.get(node).ok_or_else(|| format!("{node} has no address"))?;
-        let metrics = context.server_at(address).text("/metrics").await;
-        let metrics = metrics.map_err(|error| error.to_string())?;
+        let address =
+            round.addresses.get(node).ok_or_else(|| EncryptionObstacle::NoAddress(node.clone()))?;
+        let metrics = context.server_at(address).text("/metrics").await?;
         let has_hash = metrics.lines().any(|line| {
             line.starts_with("apiserver_encryption_config_controller_last_config_info")
                 && line.contains(&format!("hash=\"sha256:{hash}\""))
         });
         if !has_hash {
-            return Ok(Some(format!("kube-apiserver of {node} has not loaded the new file")));
+            return Err(EncryptionObstacle::NotLoaded(node.clone()).into());
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 /// Returns the prefixes of the encrypted resources in etcd.
 fn prefixes() -> impl Iterator<Item = String> {
-    let resources = RESOURCES.iter().flat_map(|(_, names)| names.split(", "));
-    resources.map(|resource| match resource.split_once('.') {
+    kinds::encrypted_resources().map(|resource| match resource.split_once('.') {
         Some((plural, group)) => format!("/registry/{group}/{plural}/"),
         None => format!("/registry/{resource}/"),
     })
 }
 
 /// Reads the form of every value from etcd itself.
-pub(crate) async fn read(
-    context: &Context,
-    round: &Round,
-    writer: Provider,
-) -> Result<Stored, String> {
+pub(crate) async fn read(context: &Context, round: &Round, writer: Provider) -> Result<Stored> {
     let (endpoint, _) = context.member_list(&round.addresses).await?;
     let mut stored = Stored { forms: BTreeSet::new(), others: Vec::new(), revision: 0 };
     for prefix in prefixes() {
@@ -87,7 +85,7 @@ pub(crate) async fn read(
     }
     // Each cluster has ConfigMaps, so an empty answer proves nothing.
     if stored.forms.is_empty() {
-        return Err("etcd has no ConfigMap in /registry: --etcd-prefix is not supported".to_owned());
+        return Err(EncryptionObstacle::OtherPrefix.into());
     }
     Ok(stored)
 }
@@ -111,63 +109,66 @@ fn api_path(key: &str) -> Option<String> {
 ///
 /// # Errors
 /// An API server refuses or does not answer. The next round begins again.
-pub(crate) async fn rewrite(server: &Server, keys: &[String]) -> Result<(), String> {
-    say(&format!("{} values get another key", keys.len()));
-    let mut writes = JoinSet::new();
+pub(crate) async fn rewrite(server: &Server, keys: &[String]) -> Result<()> {
+    info!("{} values get another key", keys.len());
+    let writes: Vec<_> = keys.iter().map(|key| rewrite_one(server, key)).collect();
+    let mut writes = stream::iter(writes).buffer_unordered(PARALLEL);
     // An object that a webhook refuses must not keep the others in their old form.
     let mut refused = None;
-    for key in keys {
-        let path = api_path(key).ok_or_else(|| format!("{key} in etcd is no object"))?;
-        let server = server.clone();
-        if writes.len() >= PARALLEL
-            && let Some(written) = writes.join_next().await
-        {
-            refused = refused.or(written.map_err(|error| error.to_string())??);
-        }
-        writes.spawn(async move { rewrite_one(&server, &path).await });
-    }
-    while let Some(written) = writes.join_next().await {
-        refused = refused.or(written.map_err(|error| error.to_string())??);
+    while let Some(written) = writes.next().await {
+        refused = refused.or(written?);
     }
     crash::after(keys);
-    refused.map_or(Ok(()), Err)
+    refused.map_or(Ok(()), |why| Err(why.into()))
 }
 
 /// Returns the reason if the API refuses this object. An API that does not answer is an error.
-async fn rewrite_one(server: &Server, path: &str) -> Result<Option<String>, String> {
-    match async { server.replace(path, &server.get(path).await?).await }.await {
+async fn rewrite_one(server: &Server, key: &str) -> Result<Option<EncryptionObstacle>> {
+    let path = api_path(key).ok_or_else(|| EncryptionObstacle::NoObject(key.to_owned()))?;
+    let (collection, name) = path.rsplit_once('/').unwrap_or_default();
+    // The object stays text, so that no field is lost which our types lack.
+    let written = server.call(|client| async move {
+        let objects = kube::core::Request::new(collection);
+        let get = objects.get(name, &GetParams::default()).map_err(kube::Error::BuildRequest)?;
+        let put =
+            objects.replace(name, &PostParams::default(), client.request_text(get).await?.into());
+        client.request_text(put.map_err(kube::Error::BuildRequest)?).await
+    });
+    match written.await {
         Ok(_) => Ok(None),
         // Another writer has stored it in the new form already, or deleted it.
         Err(error) if error.is_conflict() || error.is_missing() => Ok(None),
-        Err(ApiError::Silent(why)) => Err(why),
-        Err(error) => Ok(Some(format!("{path}: {error}"))),
+        Err(error @ ApiError::Refused(..)) => {
+            Ok(Some(EncryptionObstacle::RewriteRefused(path, error)))
+        }
+        Err(error) => Err(error.into()),
     }
 }
 
 /// Removes plain values from etcd's history and from free pages, which every snapshot copies.
-pub(crate) async fn forget(context: &Context, round: &Round, revision: i64) -> Result<(), String> {
-    let members = round.view.members.as_ref().ok_or("etcd gives no linearizable answer")?;
+pub(crate) async fn forget(context: &Context, round: &Round, revision: i64) -> Result<()> {
+    let members = round.view.members.as_ref().ok_or(Obstacle::NoQuorum)?;
     if let Some(holder) = &round.view.restart.holder {
-        return Err(format!("defragmentation waits for the restart on {}", holder.host));
+        return Err(EncryptionObstacle::Restart(holder.host.clone()).into());
     }
     // A host with a target may take the lock at any moment. New targets wait for this controller.
     let nodes = round.view.rollouts.get(&Component::Etcd).map(|rollout| &rollout.status.nodes);
     if let Some((name, _)) = nodes.into_iter().flatten().find(|(_, node)| node.target.is_some()) {
-        return Err(format!("defragmentation waits for the new revision of etcd on {name}"));
+        return Err(EncryptionObstacle::EtcdRollout(name.clone()).into());
     }
     if members.iter().any(|member| !member.healthy || member.learner) {
-        return Err("defragmentation waits until all members answer and vote".to_owned());
+        return Err(EncryptionObstacle::MembersNotVoting.into());
     }
-    say("plain values leave etcd's history");
+    info!("plain values leave etcd's history");
     let (leader, others): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.leader);
     // A compaction waits only for the rows of the member that is asked, and needs a new revision.
     for (member, revision) in others.iter().chain(&leader).zip(revision..) {
-        let client = round.clients.get(&member.id).ok_or("a member has no client URL")?;
+        let client = round.clients.get(&member.id).ok_or(EncryptionObstacle::MembersNotVoting)?;
         context.etcd.compact(client, revision).await?;
         // Defragmentation blocks a member of Go's etcd, so the quorum needs all others.
         for other in round.clients.values() {
             if !context.etcd.is_healthy(other).await {
-                return Err(format!("defragmentation waits for the member at {other}"));
+                return Err(EncryptionObstacle::MemberUnhealthy(other.clone()).into());
             }
         }
         context.etcd.defragment(client).await?;
@@ -199,9 +200,9 @@ mod tests {
     #[tokio::test]
     async fn defragmentation_waits_for_a_host_that_may_take_the_lock() {
         let (context, mut round) = offline("defragmentation");
-        assert_eq!(forget(&context, &round, 1).await, Ok(()));
+        forget(&context, &round, 1).await.unwrap();
         with_target(&mut round, "b");
-        let why = forget(&context, &round, 1).await.unwrap_err();
+        let why = forget(&context, &round, 1).await.unwrap_err().to_string();
         assert!(why.contains("new revision of etcd on b"), "{why}");
     }
 }

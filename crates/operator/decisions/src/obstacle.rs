@@ -1,0 +1,44 @@
+//! Reasons why a host has to wait, in the words of the condition `RolloutWaiting`.
+
+use crate::Component;
+
+/// What keeps a host from stopping a component, or from joining. Strings are names of Nodes, or
+/// the id of a member that has none.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each variant says what it is")]
+pub enum Obstacle {
+    #[error("{0}")]
+    UnsupportedCluster(String),
+    #[error("{0} restarts {name}", name = .1.name())]
+    OtherRestart(String, Component),
+    #[error("the last restart ended less than {0} s ago")]
+    Settling(u64),
+    #[error("{0} has no Node")]
+    NoNode(String),
+    #[error("the kubelet of {0} is not ready")]
+    KubeletNotReady(String),
+    #[error("{0} is cordoned")]
+    Cordoned(String),
+    #[error("{0} is not ready")]
+    HostNotReady(String),
+    #[error("kube-apiserver of {0} is not ready")]
+    ApiServerNotReady(String),
+    #[error("{0} has the only API server: patch kubeapiserver to start others")]
+    OnlyApiServer(String),
+    #[error("etcd gives no linearizable answer")]
+    NoQuorum,
+    #[error("etcd has an alarm")]
+    Alarm,
+    #[error("{0} has two members: remove the old one with etcdctl")]
+    TwoMembers(String),
+    #[error("member {0} has not started")]
+    MemberNotStarted(String),
+    #[error("member {0} is a learner")]
+    Learner(String),
+    #[error("member {0} does not answer")]
+    MemberSilent(String),
+    #[error(
+        "{0} has lost the data of member {1:x}: remove the member with `etcdctl member remove {1:x}`"
+    )]
+    LostData(String, u64),
+}

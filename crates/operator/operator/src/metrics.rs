@@ -1,0 +1,104 @@
+//! The operator's own metrics, and the listener that serves them.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::header::CONTENT_TYPE;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tokio::net::TcpListener;
+
+/// Time for one scrape. Scrapes are served one after the other.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Counters<const N: usize> = Family<[(&'static str, &'static str); N], Counter>;
+
+#[derive(Default)]
+pub(crate) struct Metrics {
+    pub(crate) rounds: Counters<2>,
+    pub(crate) restarts: Counters<1>,
+    pub(crate) reverts: Counters<1>,
+    pub(crate) is_controller: Gauge,
+    pub(crate) last_backup: Gauge,
+}
+
+impl Metrics {
+    pub(crate) fn registry(&self) -> Registry {
+        let mut all = Registry::with_prefix("mainstay_operator");
+        all.register("rounds", "Rounds by role and result", self.rounds.clone());
+        all.register("restarts", "Restarts for a new revision on this host", self.restarts.clone());
+        all.register(
+            "failed_revisions",
+            "Revisions that failed on this host",
+            self.reverts.clone(),
+        );
+        all.register("is_controller", "1 on the controller", self.is_controller.clone());
+        let (name, help) = ("last_backup_timestamp_seconds", "Time of this host's newest backup");
+        all.register(name, help, self.last_backup.clone());
+        all
+    }
+}
+
+/// Serves `/metrics` for ever. The operator also works without a listener.
+pub(crate) async fn listen(address: SocketAddr, registry: Registry) {
+    match TcpListener::bind(address).await {
+        Ok(listener) => serve(listener, Arc::new(registry)).await,
+        Err(error) => tracing::warn!("no metrics at --metrics-address={address}: {error}"),
+    }
+}
+
+async fn serve(listener: TcpListener, registry: Arc<Registry>) {
+    loop {
+        let Ok((socket, _)) = listener.accept().await else {
+            tokio::time::sleep(SCRAPE_TIMEOUT).await;
+            continue;
+        };
+        let service = service_fn(|request: hyper::Request<_>| {
+            std::future::ready(Ok::<_, Infallible>(respond(request.uri().path(), &registry)))
+        });
+        let mut http = http1::Builder::new();
+        let connection = http.keep_alive(false).serve_connection(TokioIo::new(socket), service);
+        // A scraper that fails sees that itself.
+        let _ = tokio::time::timeout(SCRAPE_TIMEOUT, connection).await;
+    }
+}
+
+fn respond(path: &str, registry: &Registry) -> Response<String> {
+    let mut response = Response::new(String::new());
+    if path == "/metrics" {
+        prometheus_client::encoding::text::encode(response.body_mut(), registry)
+            .expect("a String takes all text");
+        let format = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+        response.headers_mut().insert(CONTENT_TYPE, format.parse().expect("the text is ASCII"));
+    } else {
+        *response.status_mut() = StatusCode::NOT_FOUND;
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_client::{Options, http_get};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn metrics_are_served() {
+        let (metrics, listener) = (Metrics::default(), TcpListener::bind("127.0.0.1:0").await);
+        let listener = listener.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(serve(listener, Arc::new(metrics.registry())));
+        metrics.restarts.get_or_create(&[("component", "etcd")]).inc();
+        let text = http_get(&url, &Options::default(), "/metrics").await.unwrap();
+        assert!(text.contains("mainstay_operator_restarts_total{component=\"etcd\"} 1"), "{text}");
+        assert!(http_get(&url, &Options::default(), "/").await.is_err());
+    }
+}
