@@ -27,24 +27,24 @@ wrong() {
   say "$*"
   cat >&2 <<'TEXT'
 usage: cluster-restore.sh [FLAG...] BACKUP
-  --patience SECONDS   time for each container to stop, and for the member to answer (600)
+  --timeout SECONDS    time for each container to stop, and for the member to answer (600)
   --endpoint URL       client URL of the member (that of the manifest, or https://localhost:2379)
   --data-dir DIR       kubeadm: etcd.local.dataDir of kubeadm-config (/var/lib/etcd)
   --bump-revision N    kubeadm: raises the revision by N (up to the microseconds since 1970)
   --restore-pod FILE   manifest of the restore-etcd pod (the host's own)
-  --root DIR           folder below which the files of the host are (/)
+  --root DIR           directory below which the files of the host are (/)
 TEXT
   exit 2
 }
 while [ $# -gt 0 ]; do
   case $1 in
-    --root | --endpoint | --restore-pod | --patience | --data-dir | --bump-revision)
+    --root | --endpoint | --restore-pod | --timeout | --patience | --data-dir | --bump-revision)
       [ $# -ge 2 ] || wrong "$1 needs a value"
       case $1 in
         --root) root=${2%/} ;;
         --endpoint) endpoint=$2 ;;
         --restore-pod) restore_pod=$2 ;;
-        --patience) patience=$2 ;;
+        --timeout | --patience) patience=$2 ;;
         --data-dir) data=${2%/} ;;
         --bump-revision) bump=$2 ;;
       esac
@@ -55,7 +55,7 @@ while [ $# -gt 0 ]; do
 done
 [ -n "$source" ] || wrong "the backup is missing"
 [ -z "$root" ] || root=$(realpath -m -- "$root")
-[[ $patience =~ ^[0-9]+$ ]] || wrong "--patience is a number of seconds, not $patience"
+[[ $patience =~ ^[0-9]+$ ]] || wrong "--timeout is a number of seconds, not $patience"
 [[ $bump =~ ^(0|[1-9][0-9]*)?$ ]] || wrong "--bump-revision is a number, not $bump"
 [[ $data =~ ^(/[A-Za-z0-9._/-]+)?$ ]] || wrong "--data-dir is an absolute path of letters, digits and ._/-"
 
@@ -123,7 +123,7 @@ running() {
 # Takes a comment, quotes and final slashes away, which an edit by hand may have added.
 plain() { sed -E "s/[[:space:]]+(#.*)?\$//; s/[\"']//g; s#/+\$##"; }
 flag() { sed -n "s/^ *- [\"']\{0,1\}--$1=//p" "$2" | plain; } # NAME MANIFEST
-# Copies this host's manifest to the scratch folder: the one in place, or the one that an unfinished
+# Copies this host's manifest to the scratch directory: the one in place, or the one that an unfinished
 # restore has stopped. With a backup of the operator, its newest healthy revision comes first.
 own_manifest() {
   local file found= marker
@@ -241,7 +241,7 @@ env_file=$root$resources/etcd-certs/configmaps/etcd-scripts/etcd.env
 for name in ETCDCTL_CACERT ETCDCTL_CERT ETCDCTL_KEY; do
   if [ -z "${!name:-}" ] && [ -r "$env_file" ]; then
     file=$(sed -n "s/^export $name=\"\{0,1\}\([^\"]*\)\"\{0,1\}\$/\1/p" "$env_file" | tail -n 1)
-    # Inside of the pod the folder is mounted under another name.
+    # Inside of the pod the directory is mounted under another name.
     file=${file/\/static-pod-certs\//\/static-pod-resources\/etcd-certs\/}
     [ -z "$file" ] || export "$name=$root$file"
   fi
@@ -253,7 +253,7 @@ if [ -z "$suffix" ] && [ -z "$(running etcd)" ] && "$ctl" --command-timeout=3s e
   fail "etcd answers at $endpoint, but its process is not visible: run this script on the host itself"
 fi
 
-# 2. The static pods stop when their manifests are gone. The folder is on the same file system,
+# 2. The static pods stop when their manifests are gone. The directory is on the same file system,
 # so that each is in one of the two places.
 stopped=$root$kubernetes/manifests-stopped/$time doing="making $stopped"
 mkdir -p -- "${stopped%/*}"

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Restores a snapshot file on a kubeadm host: docs/kubeadm.md says what comes before and after.
 #
-#   kubeadm-restore.sh [--data-dir DIR] [--patience SECONDS] [--bump-revision N] FILE
+#   kubeadm-restore.sh [--data-dir DIR] [--timeout SECONDS] [--bump-revision N] FILE
 #
 # The restored data ends where kubeadm expects it, and the old data in /var/lib/etcd-backup.
-# cluster-restore.sh, in the folder of this script, does the work and has the other flags.
+# cluster-restore.sh, in the directory of this script, does the work and has the other flags.
 set -euo pipefail
 for word; do
   [ "$word" != --to ] || {

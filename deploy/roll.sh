@@ -2,7 +2,7 @@
 # Replaces one member of a cluster, under load: docs/rolling.md says when and why.
 #
 #   roll.sh --member HOST:PORT --endpoints HOST:PORT,... --stop CMD --start CMD [--swap CMD]
-#           [--patience SECONDS]
+#           [--timeout SECONDS]
 #
 # The stop command returns once the member has ended, as systemctl's does.
 #
@@ -21,8 +21,8 @@ while [ $# -gt 0 ]; do
     --stop) stop=$2 ;;
     --start) start=$2 ;;
     --swap) swap=$2 ;;
-    --patience) patience=$2 ;;
-    *) echo "roll: $1 is none of --member --endpoints --stop --start --swap --patience" >&2; exit 2 ;;
+    --timeout | --patience) patience=$2 ;;
+    *) echo "roll: $1 is none of --member --endpoints --stop --start --swap --timeout" >&2; exit 2 ;;
   esac
   shift 2
 done

@@ -62,8 +62,8 @@ fail() { say "$*"; exit 1; }
 [ -r "$file" ] || fail "$file cannot be read"
 [ ! -e "$root$to" ] || fail "$root$to is there already; choose a new directory"
 files=()
-for folder in etc/systemd/system usr/lib/systemd/system lib/systemd/system; do
-  if [ -f "$root/$folder/$unit.service" ]; then files+=("$root/$folder/$unit.service"); break; fi
+for directory in etc/systemd/system usr/lib/systemd/system lib/systemd/system; do
+  if [ -f "$root/$directory/$unit.service" ]; then files+=("$root/$directory/$unit.service"); break; fi
 done
 [ ${#files[@]} -gt 0 ] || fail "there is no unit $unit.service"
 for path in "$root/etc/systemd/system/$unit.service.d"/*.conf; do

@@ -20,15 +20,15 @@ type Modules = BTreeMap<String, String>;
 pub(crate) fn check(sources: &[PathBuf], faults: &mut Vec<String>) {
     let mut crates: BTreeMap<String, Modules> = BTreeMap::new();
     for path in sources {
-        if let Some((folder, module)) = module_of(path) {
+        if let Some((directory, module)) = module_of(path) {
             let text = fs::read_to_string(path).unwrap_or_default();
-            crates.entry(folder).or_default().insert(module, text);
+            crates.entry(directory).or_default().insert(module, text);
         }
     }
-    for (folder, modules) in &crates {
+    for (directory, modules) in &crates {
         for circle in circles(modules) {
             faults.push(format!(
-                "{folder}: more than {CIRCLE_MODULES_MAX} modules import each other in a circle. \
+                "{directory}: more than {CIRCLE_MODULES_MAX} modules import each other in a circle. \
                  Move the types that they share into a file of their own: {}",
                 circle.join(", ")
             ));
@@ -36,10 +36,10 @@ pub(crate) fn check(sources: &[PathBuf], faults: &mut Vec<String>) {
     }
 }
 
-/// Returns the crate's folder and the module's path. Files with tests have none.
+/// Returns the crate's directory and the module's path. Files with tests have none.
 fn module_of(path: &Path) -> Option<(String, String)> {
     let path = path.to_str()?.strip_suffix(".rs")?;
-    let (folder, module) = path.split_once("/src/")?;
+    let (directory, module) = path.split_once("/src/")?;
     let mut names: Vec<&str> = module.split('/').collect();
     if names.contains(&"tests") {
         return None;
@@ -47,7 +47,7 @@ fn module_of(path: &Path) -> Option<(String, String)> {
     if let Some(&("lib" | "main" | "mod")) = names.last() {
         names.pop();
     }
-    Some((folder.to_owned(), names.join("::")))
+    Some((directory.to_owned(), names.join("::")))
 }
 
 /// Returns the groups of more than [`CIRCLE_MODULES_MAX`] modules in which each one imports all

@@ -77,7 +77,7 @@ impl Arch {
         }
     }
 
-    /// The name of the GNU tools for it, which is also that of Debian's library folders.
+    /// The name of the GNU tools for it, which is also that of Debian's library directories.
     fn gnu(self) -> &'static str {
         match self {
             Arch::Amd64 => "x86_64-linux-gnu",
@@ -107,7 +107,7 @@ struct PackageOptions {
     arch: Arch,
     /// Where the programs are.
     programs: PathBuf,
-    /// Replaces the `etcd` of that folder.
+    /// Replaces the `etcd` of that directory.
     etcd: Option<PathBuf>,
     to: PathBuf,
     /// Modification time of every file, in seconds since 1970.
@@ -133,7 +133,7 @@ pub(crate) fn deb(flags: PackageFlags) -> anyhow::Result<()> {
 
 /// `cargo xtask pgo`.
 pub(crate) fn pgo() -> anyhow::Result<()> {
-    let program = pgo::build(&target_folder()?)?;
+    let program = pgo::build(&target_directory()?)?;
     eprintln!("{}", program.display());
     Ok(())
 }
@@ -141,7 +141,7 @@ pub(crate) fn pgo() -> anyhow::Result<()> {
 impl PackageOptions {
     /// Builds the programs unless they are given.
     fn new(flags: PackageFlags) -> anyhow::Result<PackageOptions> {
-        let (target, arch, time) = (target_folder()?, flags.arch.unwrap_or(Arch::HOST), time()?);
+        let (target, arch, time) = (target_directory()?, flags.arch.unwrap_or(Arch::HOST), time()?);
         let programs = flags.programs.map_or_else(|| build(arch, &target), Ok)?;
         let to = flags.to.unwrap_or_else(|| target.join("packages"));
         fs::create_dir_all(&to).map_err(|e| stage::io_error(&to, &e))?;
@@ -174,11 +174,11 @@ fn version(between: &str) -> String {
     format!("{ETCD_VERSION}{between}mainstay{}", env!("CARGO_PKG_VERSION"))
 }
 
-/// Cargo's target folder: this program is in `target/PROFILE`.
-fn target_folder() -> anyhow::Result<PathBuf> {
+/// Cargo's target directory: this program is in `target/PROFILE`.
+fn target_directory() -> anyhow::Result<PathBuf> {
     let program = std::env::current_exe().context("this program")?;
     let target = program.parent().and_then(Path::parent);
-    target.map(Path::to_owned).context("this program lies in no target folder")
+    target.map(Path::to_owned).context("this program lies in no target directory")
 }
 
 fn time() -> anyhow::Result<u64> {
@@ -193,19 +193,19 @@ fn time() -> anyhow::Result<u64> {
         .map_err(|_| anyhow!("SOURCE_DATE_EPOCH is no number of seconds: {output}"))
 }
 
-/// Builds the programs, and returns their folder.
+/// Builds the programs, and returns their directory.
 fn build(arch: Arch, target: &Path) -> anyhow::Result<PathBuf> {
     let mut cargo = Command::new("cargo");
     cargo.args(["build", "--locked", "--release"]).arg("--target-dir").arg(target);
     cargo.args(["-p", "mainstay-etcd", "-p", "mainstay-etcdctl", "-p", "mainstay-etcdutl"]);
     cargo.args(["-p", OPERATOR]);
-    let mut folder = target.to_owned();
+    let mut directory = target.to_owned();
     if arch != Arch::HOST {
         cross(&mut cargo, arch)?;
-        folder.push(arch.target());
+        directory.push(arch.target());
     }
     run(&mut cargo)?;
-    Ok(folder.join("release"))
+    Ok(directory.join("release"))
 }
 
 /// Names the compilers for another architecture, where the environment names none.

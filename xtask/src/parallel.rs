@@ -23,11 +23,11 @@ const SUMMARY: &str = "xtask/missing";
 
 /// A compiled test program.
 struct Program {
-    /// `PACKAGE-FOLDER/TARGET`.
+    /// `PACKAGE-DIRECTORY/TARGET`.
     name: String,
     path: PathBuf,
-    /// Folder of the package, in which cargo would run the program.
-    folder: PathBuf,
+    /// Directory of the package, in which cargo would run the program.
+    directory: PathBuf,
 }
 
 /// Builds and runs all test programs. The error names those that failed.
@@ -77,9 +77,10 @@ fn build() -> anyhow::Result<Vec<Program>> {
 fn parse_artifact(line: &str) -> Option<Program> {
     let message: serde_json::Value = serde_json::from_str(line).ok()?;
     message["profile"]["test"].as_bool().filter(|is_test| *is_test)?;
-    let folder = PathBuf::from(message["manifest_path"].as_str()?).parent()?.to_owned();
-    let name = format!("{}/{}", folder.file_name()?.display(), message["target"]["name"].as_str()?);
-    Some(Program { name, path: message["executable"].as_str()?.into(), folder })
+    let directory = PathBuf::from(message["manifest_path"].as_str()?).parent()?.to_owned();
+    let name =
+        format!("{}/{}", directory.file_name()?.display(), message["target"]["name"].as_str()?);
+    Some(Program { name, path: message["executable"].as_str()?.into(), directory })
 }
 
 /// Returns one error for each program that failed.
@@ -100,7 +101,7 @@ fn run(program: &Program, args: &[&str]) -> std::io::Result<()> {
     let log = program.path.with_extension("log");
     let file = File::create(&log)?;
     let mut command = Command::new(&program.path);
-    command.args(args).args(["--test-threads", TESTS_AT_ONCE]).current_dir(&program.folder);
+    command.args(args).args(["--test-threads", TESTS_AT_ONCE]).current_dir(&program.directory);
     command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file.try_clone()?);
     if program.name == LONGEST {
         eprintln!("{LONGEST} takes minutes; its progress is in {}", log.display());
@@ -129,11 +130,11 @@ mod tests {
     #[test]
     fn every_failing_program_is_reported() {
         let directory = tempfile::tempdir().expect("a new directory");
-        let folder = directory.path().to_owned();
+        let directory = directory.path().to_owned();
         let programs = [("a", "false"), ("b", "true"), ("c", "echo")].map(|(name, program)| {
-            let path = folder.join(name);
+            let path = directory.join(name);
             std::os::unix::fs::symlink(format!("/bin/{program}"), &path).expect("a new link");
-            Program { name: name.to_owned(), path, folder: folder.clone() }
+            Program { name: name.to_owned(), path, directory: directory.clone() }
         });
         let mut failed = run_all(&programs, &["test result: ok. 0 passed"]);
         failed.sort();

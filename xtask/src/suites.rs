@@ -36,8 +36,8 @@ fn doctests() -> anyhow::Result<()> {
 /// was missing.
 pub(crate) fn missed() -> anyhow::Result<()> {
     let program = std::env::current_exe()?;
-    let folder = program.parent().context("xtask lies in no folder")?;
-    let notes = last_skipped_tests(folder)
+    let directory = program.parent().context("xtask lies in no directory")?;
+    let notes = last_skipped_tests(directory)
         .map_err(|e| anyhow!("no list of `cargo test --workspace` ({e}): run that first"))?;
     let mut names: Vec<&str> = notes.iter().map(|note| note.test.as_str()).collect();
     names.sort_unstable();

@@ -8,7 +8,8 @@ use anyhow::{Context as _, anyhow};
 
 use crate::{circles, citations};
 
-/// The folders of `crates/`, lowest first. A crate may depend only on its own layer and lower ones.
+/// The directories of `crates/`, lowest first. A crate may depend only on its own layer and lower
+/// ones.
 const LAYERS: &[&str] =
     &["base", "consensus", "storage", "state", "os", "net", "server", "tools", "operator", "check"];
 /// Number of layers that the simulator runs. They have no clock, thread or socket.
@@ -177,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_dependency_that_points_up_is_a_fault() {
-        // Tests run in xtask's folder; the rule looks at crates/ from the root.
+        // Tests run in xtask's directory; the rule looks at crates/ from the root.
         std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).expect("the root");
         let mut faults = Vec::new();
         check_dependency("base/types", 0, "mainstay-client-api", &mut faults);

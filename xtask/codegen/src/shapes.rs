@@ -26,6 +26,18 @@ impl<'a> Descriptors<'a> {
     }
 }
 
+/// Messages that the dump tools print. Their tables are public.
+const DUMPED: [&str; 8] = [
+    ".authpb.Permission",
+    ".authpb.UserAddOptions",
+    ".etcdserverpb.InternalRaftRequest",
+    ".etcdserverpb.Metadata",
+    ".etcdserverpb.Request",
+    ".raftpb.ConfChange",
+    ".raftpb.ConfChangeV2",
+    ".raftpb.HardState",
+];
+
 /// Returns the source of the tables: the calls of every service in `packages`, and all messages
 /// that they use.
 pub(crate) fn source(files: &FileDescriptorSet, packages: &[&str]) -> Result<String, String> {
@@ -39,8 +51,9 @@ pub(crate) fn source(files: &FileDescriptorSet, packages: &[&str]) -> Result<Str
             known.enums.insert(format!("{scope}.{}", outer.name()), outer);
         }
     }
-    let mut wanted = Vec::new();
-    let mut calls = String::from("pub static CALLS: &[Call] = &[\n");
+    let mut wanted = DUMPED.map(str::to_owned).to_vec();
+    let mut calls =
+        String::from("/// All calls of the client API.\npub static CALLS: &[Call] = &[\n");
     for file in files.file.iter().filter(|file| packages.contains(&file.package())) {
         for service in &file.service {
             for method in &service.method {
@@ -83,6 +96,9 @@ fn definition(
     let message = known.messages.get(name).ok_or_else(|| format!("{name}: not defined"))?;
     if message.field.len() > 64 {
         return Err(format!("{name}: more than 64 fields"));
+    }
+    if DUMPED.contains(&name) {
+        write!(out, "/// `{shown}`.\npub ").expect("into a string");
     }
     writeln!(out, "static {}: Shape = Shape {{ name: {shown:?}, fields: &[", ident(name))
         .expect("into a string");

@@ -84,24 +84,24 @@ pub(super) fn make(options: &PackageOptions, package: Package) -> anyhow::Result
 
 /// Adds the copyright and the changelog, which Debian wants of every package.
 fn documents(options: &PackageOptions, package: Package, files: &StagingDir) -> anyhow::Result<()> {
-    let folder = &format!("usr/share/doc/{}", package.name());
+    let directory = &format!("usr/share/doc/{}", package.name());
     let copyright = format!(
         "Mainstay: etcd, written in Rust.\n\nCopyright {} the authors of Mainstay\n\n\
          License: {license}, in full in /usr/share/common-licenses/{license}\n",
         options.date("%Y")?,
         license = env!("CARGO_PKG_LICENSE"),
     );
-    files.write(&format!("{folder}/copyright"), copyright.as_bytes(), 0o644)?;
+    files.write(&format!("{directory}/copyright"), copyright.as_bytes(), 0o644)?;
     let entry = format!(
         "mainstay ({}) unstable; urgency=medium\n\n  * CHANGELOG.md.gz says what has changed.\n\n \
          -- {MAINTAINER}  {}\n",
         version("+"),
         options.date("%a, %d %b %Y %T %z")?,
     );
-    files.write(&format!("{folder}/changelog"), entry.as_bytes(), 0o644)?;
-    files.copy(Path::new("CHANGELOG.md"), &format!("{folder}/CHANGELOG.md"), 0o644)?;
+    files.write(&format!("{directory}/changelog"), entry.as_bytes(), 0o644)?;
+    files.copy(Path::new("CHANGELOG.md"), &format!("{directory}/CHANGELOG.md"), 0o644)?;
     for file in ["changelog", "CHANGELOG.md"] {
-        gzip(&files.root().join(folder).join(file), "--best")?;
+        gzip(&files.root().join(directory).join(file), "--best")?;
     }
     Ok(())
 }
@@ -109,9 +109,9 @@ fn documents(options: &PackageOptions, package: Package, files: &StagingDir) -> 
 /// The size of all files in bytes, and the lines of `md5sums`.
 fn content(root: &Path) -> anyhow::Result<(u64, String)> {
     let (mut files, mut todo, mut size) = (Vec::new(), vec![root.to_owned()], 0);
-    while let Some(folder) = todo.pop() {
-        for entry in fs::read_dir(&folder).map_err(|e| io_error(&folder, &e))? {
-            let entry = entry.map_err(|e| io_error(&folder, &e))?;
+    while let Some(directory) = todo.pop() {
+        for entry in fs::read_dir(&directory).map_err(|e| io_error(&directory, &e))? {
+            let entry = entry.map_err(|e| io_error(&directory, &e))?;
             let about = entry.metadata().map_err(|e| io_error(&entry.path(), &e))?;
             if about.is_dir() {
                 todo.push(entry.path());

@@ -23,7 +23,7 @@ const COMMANDS: &str = "awk base64 basename cat chmod chown chroot clear cmp cp 
     mktemp mv nc netstat nslookup od printf ps pwd readlink realpath rm rmdir sed sh sha256sum sleep \
     sort stat strings sync tail tar tee test timeout top touch tr true uname uniq vi watch wc wget \
     which xargs";
-/// The authorities of this machine, for discovery over https.
+/// The CAs of this machine, for discovery over https.
 const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
 
 /// Writes the image, and returns its path.
@@ -59,7 +59,7 @@ fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> anyhow::Re
     }
     // Packages of Debian 13 and later have no files in `/bin`.
     let mut busybox =
-        ["bin", "usr/bin"].into_iter().map(|folder| root.join(folder).join("busybox"));
+        ["bin", "usr/bin"].into_iter().map(|directory| root.join(directory).join("busybox"));
     let busybox = busybox.find(|path| path.is_file());
     let busybox = busybox.with_context(|| format!("{} has no busybox", root.display()))?;
     needs.add(SharedLibraries::of(&busybox, options.arch)?);
@@ -68,7 +68,7 @@ fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> anyhow::Re
         files.link(&format!("bin/{command}"), "busybox")?;
     }
     // Every loader looks in one of the two.
-    files.folder("lib", 0o755)?;
+    files.directory("lib", 0o755)?;
     files.link("lib64", "lib")?;
     let mut todo = needs.libraries;
     while let Some(name) = todo.pop() {
@@ -91,27 +91,27 @@ fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> anyhow::Re
     files.write("etc/passwd", b"root:x:0:0:root:/root:/bin/sh\n", 0o644)?;
     files.write("etc/group", b"root:x:0:\n", 0o644)?;
     files.write("etc/nsswitch.conf", b"hosts: files dns\n", 0o644)?;
-    files.folder("root", 0o700)?;
-    files.folder("tmp", 0o1777)?;
-    files.folder("var/lib/etcd", 0o700)
+    files.directory("root", 0o700)?;
+    files.directory("tmp", 0o1777)?;
+    files.directory("var/lib/etcd", 0o700)
 }
 
-/// The path of a library below a root folder.
+/// The path of a library below a root directory.
 fn library(root: &Path, name: &str, arch: Arch) -> anyhow::Result<PathBuf> {
     let gnu = arch.gnu();
     let own = [format!("lib/{gnu}"), format!("usr/lib/{gnu}")];
-    let folders =
+    let directories =
         own.into_iter().chain(["lib64", "usr/lib64", "lib", "usr/lib"].map(str::to_owned));
-    let mut paths = folders.map(|folder| root.join(folder).join(name));
+    let mut paths = directories.map(|directory| root.join(directory).join(name));
     paths.find(|path| path.is_file()).with_context(|| format!("{} has no {name}", root.display()))
 }
 
 /// Unpacks Debian's current packages for the architecture, which the system itself may lack. The
 /// system's own lists and packages stay as they are.
 fn debian(arch: Arch, work: &Path) -> anyhow::Result<PathBuf> {
-    for folder in ["state/lists/partial", "cache/archives/partial", "packages", "root"] {
-        let folder = work.join(folder);
-        fs::create_dir_all(&folder).map_err(|e| io_error(&folder, &e))?;
+    for directory in ["state/lists/partial", "cache/archives/partial", "packages", "root"] {
+        let directory = work.join(directory);
+        fs::create_dir_all(&directory).map_err(|e| io_error(&directory, &e))?;
     }
     let work = fs::canonicalize(work).map_err(|e| io_error(work, &e))?;
     let status = work.join("status");
@@ -221,11 +221,11 @@ fn add_json(blobs: &StagingDir, value: &Value) -> anyhow::Result<Blob> {
     add(blobs, &blobs.root().join("new.json"))
 }
 
-/// Gives a file of the folder its name.
+/// Gives a file of the directory its name.
 fn add(blobs: &StagingDir, path: &Path) -> anyhow::Result<Blob> {
     let size = fs::metadata(path).map_err(|e| io_error(path, &e))?.len();
     let blob = Blob { sum: sum("sha256sum", path)?, size };
-    blobs.folder("blobs/sha256", 0o755)?;
+    blobs.directory("blobs/sha256", 0o755)?;
     fs::rename(path, blobs.root().join(blob.path())).map_err(|e| io_error(path, &e))?;
     Ok(blob)
 }

@@ -40,7 +40,7 @@ fn profdata_program() -> anyhow::Result<PathBuf> {
     Ok(program)
 }
 
-/// Builds `etcd` for this machine's architecture below the target folder, and returns its path.
+/// Builds `etcd` for this machine's architecture below the target directory, and returns its path.
 pub(super) fn build(target: &Path) -> anyhow::Result<PathBuf> {
     let profdata = profdata_program()?;
     let work = StagingDir::new(target.join("pgo"))?;

@@ -1,4 +1,4 @@
-//! A folder that becomes an archive whose bytes depend on its content alone.
+//! A directory that becomes an archive whose bytes depend on its content alone.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -7,13 +7,13 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, anyhow, bail};
 
-/// The folder. Modes are those that were asked for, whatever the umask is.
+/// The directory. Modes are those that were asked for, whatever the umask is.
 pub(super) struct StagingDir {
     root: PathBuf,
 }
 
 impl StagingDir {
-    /// An empty folder in place of what was there.
+    /// An empty directory in place of what was there.
     pub(super) fn new(root: PathBuf) -> anyhow::Result<StagingDir> {
         if root.exists() {
             fs::remove_dir_all(&root).map_err(|e| io_error(&root, &e))?;
@@ -28,8 +28,8 @@ impl StagingDir {
         &self.root
     }
 
-    /// A folder, and those above it with the mode 0755 where they are new.
-    pub(super) fn folder(&self, path: &str, mode: u32) -> anyhow::Result<()> {
+    /// A directory, and those above it with the mode 0755 where they are new.
+    pub(super) fn directory(&self, path: &str, mode: u32) -> anyhow::Result<()> {
         let mut parents: Vec<&Path> = Path::new(path).ancestors().skip(1).collect();
         parents.retain(|parent| !parent.as_os_str().is_empty() && !self.root.join(parent).exists());
         fs::create_dir_all(self.root.join(path))
@@ -59,7 +59,7 @@ impl StagingDir {
         symlink(target, self.root.join(path)).map_err(|e| io_error(&self.root.join(path), &e))
     }
 
-    /// Packs the folder: sorted, owned by root, and with the one time. Names begin with `./`.
+    /// Packs the directory: sorted, owned by root, and with the one time. Names begin with `./`.
     pub(super) fn pack(&self, to: &Path, time: u64) -> anyhow::Result<()> {
         let mut tar = Command::new("tar");
         tar.args(["--create", "--format=gnu", "--sort=name", "--numeric-owner"]);
@@ -70,7 +70,7 @@ impl StagingDir {
 
     fn parent(&self, path: &str) -> anyhow::Result<()> {
         match Path::new(path).parent().and_then(Path::to_str) {
-            Some(parent) if !self.root.join(parent).exists() => self.folder(parent, 0o755),
+            Some(parent) if !self.root.join(parent).exists() => self.directory(parent, 0o755),
             _ => Ok(()),
         }
     }
@@ -118,9 +118,9 @@ pub(super) fn io_error(path: &Path, error: &std::io::Error) -> anyhow::Error {
 mod tests {
     use super::*;
 
-    /// An archive of a file in a folder, which were made in this order.
+    /// An archive of a file in a directory, which were made in this order.
     fn packed(root: &Path, order: [&str; 2]) -> Vec<u8> {
-        let stage = StagingDir::new(root.join("files")).expect("a folder");
+        let stage = StagingDir::new(root.join("files")).expect("a directory");
         for name in order {
             stage.write(&format!("sub/{name}"), b"x", 0o640).expect("a file");
         }

@@ -1,4 +1,4 @@
-//! Tables with the structure of all messages in the client API.
+//! Tables with the structure of all messages in the client API and in the log.
 //!
 //! [`CALLS`] and the shapes in it are generated from the descriptors (`cargo xtask codegen`).
 //! Converters to other formats use these tables, so they need no code for each message.
@@ -8,7 +8,7 @@ mod generated {
     include!("generated/shapes.rs");
 }
 
-pub use generated::CALLS;
+pub use generated::*;
 
 /// A call of the client API, with the shapes of its messages.
 #[derive(Debug)]

@@ -75,7 +75,7 @@ fn pair(servers: &Servers, rounds: u16, keys: u64, value_bytes: usize) -> anyhow
         theirs: servers.theirs.as_ref().unwrap_or(&servers.ours).clone(),
         flags: [words(&servers.ours_flags), words(&servers.theirs_flags)],
         alone: servers.alone,
-        folder: servers.dir.clone(),
+        directory: servers.dir.clone(),
         ports: mainstay_testing::free_ports(),
         rounds: servers.rounds.unwrap_or(rounds).into(),
         keys: servers.size.keys.unwrap_or(keys),
@@ -83,7 +83,8 @@ fn pair(servers: &Servers, rounds: u16, keys: u64, value_bytes: usize) -> anyhow
         warm_up: servers.size.warm_up,
         time: servers.size.seconds.unwrap_or(ROW_TIME),
     };
-    std::fs::create_dir_all(&pair.folder).with_context(|| pair.folder.display().to_string())?;
+    std::fs::create_dir_all(&pair.directory)
+        .with_context(|| pair.directory.display().to_string())?;
     Ok(pair)
 }
 

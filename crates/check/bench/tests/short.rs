@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use mainstay_testing::{RealProgram, real_program};
-use servers::{Folder, our_etcd};
+use servers::{Directory, our_etcd};
 
 /// Rows with every kind of load and of loop.
 const ROWS: &str = "put@1,put@200/s,range@8,range-serializable@2,txn@4,page500@2,page500-pinned@2,\
@@ -39,7 +39,7 @@ fn table(lines: &[String]) -> Vec<Vec<String>> {
 }
 
 fn compare(theirs: &Path, transport: &str, rows: &str, seconds: f64) -> Vec<Vec<String>> {
-    let folder = Folder::new("bench");
+    let directory = Directory::new("bench");
     let ours = our_etcd();
     let output = bench(&[
         "compare",
@@ -48,7 +48,7 @@ fn compare(theirs: &Path, transport: &str, rows: &str, seconds: f64) -> Vec<Vec<
         "--theirs",
         &theirs.display().to_string(),
         "--dir",
-        &folder.path().display().to_string(),
+        &directory.path().display().to_string(),
         transport,
         "--rows",
         rows,
@@ -116,8 +116,8 @@ fn rows_run_against_the_real_etcd() {
 
 /// Runs one short turn of our side alone.
 fn alone(command: &str, more: &[&str]) -> Output {
-    let folder = Folder::new("bench-alone");
-    let (ours, dir) = (our_etcd().display().to_string(), folder.path().display().to_string());
+    let directory = Directory::new("bench-alone");
+    let (ours, dir) = (our_etcd().display().to_string(), directory.path().display().to_string());
     let place = [command, "--ours", &ours, "--dir", &dir, "--alone", "--plain"];
     bench(&[&place[..], &["--rounds", "1", "--seconds", "0.4", "--warm-up", "0"], more].concat())
 }
@@ -146,9 +146,9 @@ fn flags_reach_the_member_and_refused_requests_fail_the_command() {
 #[test]
 #[ignore = "soak: measures in windows of 0.2 s, and waits for an idle machine"]
 fn the_big_run_loads_kills_hashes_and_reads() {
-    let folder = Folder::new("bench-big");
+    let directory = Directory::new("bench-big");
     let ours = our_etcd().display().to_string();
-    let folder = folder.path().display().to_string();
+    let directory = directory.path().display().to_string();
     let output = bench(&[
         "big",
         "--ours",
@@ -156,7 +156,7 @@ fn the_big_run_loads_kills_hashes_and_reads() {
         "--theirs",
         &ours,
         "--dir",
-        &folder,
+        &directory,
         "--plain",
         "--keys",
         "3000",

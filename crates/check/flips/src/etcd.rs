@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use mainstay_env_sim::SimDisk;
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use crate::classify::{Flip, Kind, Outcome};
 use crate::fixture::{DATA, Fixture};
@@ -65,12 +66,13 @@ impl Etcd {
     }
 
     fn replies(&self, disk: &SimDisk) -> Result<Replies, String> {
-        let folder = Folder::with(disk).map_err(|error| error.to_string())?;
+        let directory = Directory::with(disk).map_err(|error| error.to_string())?;
         let (client, peer) = mainstay_testing::free_ports();
-        let log = fs::File::create(folder.0.join("log")).map_err(|error| error.to_string())?;
+        let log =
+            fs::File::create(directory.0.path().join("log")).map_err(|error| error.to_string())?;
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let child = Command::new(&self.program)
-            .arg(format!("--data-dir={}", folder.0.join("data").display()))
+            .arg(format!("--data-dir={}", directory.0.path().join("data").display()))
             .arg(format!("--listen-client-urls={}", url(client)))
             // The URL is constant, because the member list is among the compared replies.
             .arg("--advertise-client-urls=http://127.0.0.1:2379")
@@ -84,7 +86,7 @@ impl Etcd {
         let whole = json!({ "key": ALL, "range_end": ALL });
         let head = loop {
             if let Ok(Some(status)) = running.0.try_wait() {
-                return Err(format!("it ended with {status}: {}", folder.last_log_lines()));
+                return Err(format!("it ended with {status}: {}", directory.last_log_lines()));
             }
             match post(client, "/v3/kv/range", &whole) {
                 Ok(answer) if answer["header"].is_object() => break answer,
@@ -172,37 +174,29 @@ impl Drop for Running {
     }
 }
 
-/// Folder that is removed when dropped.
-struct Folder(PathBuf);
+/// Directory that is removed when dropped.
+struct Directory(TempDir);
 
-impl Folder {
-    fn with(disk: &SimDisk) -> io::Result<Folder> {
-        let name = format!("mainstay-flips-{}", std::process::id());
-        let folder = Folder(std::env::temp_dir().join(name));
+impl Directory {
+    fn with(disk: &SimDisk) -> io::Result<Directory> {
+        let directory = Directory(TempDir::with_prefix("mainstay-flips-")?);
         for path in disk.paths().iter().filter(|path| path.starts_with(DATA)) {
             let below = Path::new(path).strip_prefix(DATA).map_err(io::Error::other)?;
             // Skip Mainstay's own files, which etcd does not read.
             if below.starts_with("member/mainstay") {
                 continue;
             }
-            let to = folder.0.join("data").join(below);
-            fs::create_dir_all(to.parent().unwrap_or(&folder.0))?;
+            let to = directory.0.path().join("data").join(below);
+            fs::create_dir_all(to.parent().unwrap_or(directory.0.path()))?;
             fs::write(to, disk.contents(path).unwrap_or_default())?;
         }
-        Ok(folder)
+        Ok(directory)
     }
 
     fn last_log_lines(&self) -> String {
-        let log = fs::read_to_string(self.0.join("log")).unwrap_or_default();
+        let log = fs::read_to_string(self.0.path().join("log")).unwrap_or_default();
         let is_error = |line: &&str| line.contains("fatal") || line.contains("panic");
         let line = log.lines().rev().find(is_error).or(log.lines().last());
         line.unwrap_or_default().chars().take(300).collect()
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        // A folder that stays behind in the temporary one is harmless.
-        let _ = fs::remove_dir_all(&self.0);
     }
 }

@@ -15,7 +15,7 @@ pub mod test_machine;
 
 /// Fuzz target: a parser with its initial inputs.
 pub struct Target {
-    /// Name on the command line, and of the folder in `corpus`.
+    /// Name on the command line, and of the directory in `corpus`.
     pub name: &'static str,
     /// Returns valid inputs to start from.
     pub seeds: fn() -> Vec<Vec<u8>>,

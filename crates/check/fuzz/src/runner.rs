@@ -33,12 +33,12 @@ pub fn run(target: &Target, seed: u64, count: usize) {
     }
 }
 
-/// Returns the folder of inputs that once failed.
+/// Returns the directory of inputs that once failed.
 pub fn corpus() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus")
 }
 
-/// Returns the inputs in `corpus/TARGET/`, sorted by name; none if the folder is missing.
+/// Returns the inputs in `corpus/TARGET/`, sorted by name; none if the directory is missing.
 ///
 /// # Panics
 /// A file cannot be read.

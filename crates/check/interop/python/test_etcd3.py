@@ -15,12 +15,12 @@ from etcd3 import exceptions
 from etcd3.events import DeleteEvent, PutEvent
 
 HOST, PORT = os.environ["INTEROP_ENDPOINT"].split(":")
-PATIENCE = 240
+TIMEOUT = 240
 
 
 def wait_for(what, condition):
-    """Asks until it holds; fails after PATIENCE seconds."""
-    end = time.monotonic() + PATIENCE
+    """Asks until it holds; fails after TIMEOUT seconds."""
+    end = time.monotonic() + TIMEOUT
     while not condition():
         if time.monotonic() > end:
             raise AssertionError("waited in vain for " + what)
@@ -29,7 +29,7 @@ def wait_for(what, condition):
 
 class Client(unittest.TestCase):
     def setUp(self):
-        self.etcd = etcd3.client(host=HOST, port=int(PORT), timeout=PATIENCE)
+        self.etcd = etcd3.client(host=HOST, port=int(PORT), timeout=TIMEOUT)
         self.p = "/python/" + self._testMethodName + "/"
 
     def tearDown(self):
@@ -48,7 +48,7 @@ class Client(unittest.TestCase):
                 got.put(event)
 
         threading.Thread(target=read, daemon=True).start()
-        return [got.get(timeout=PATIENCE) for _ in range(n)]
+        return [got.get(timeout=TIMEOUT) for _ in range(n)]
 
     def test_put_get_delete(self):
         key = self.p + "a"
@@ -153,14 +153,14 @@ class Client(unittest.TestCase):
         ]
         for n in range(30):
             self.etcd.put("%s%d" % (self.p, n), str(n))
-        seen = {got.get(timeout=PATIENCE) for _ in range(30)}
+        seen = {got.get(timeout=TIMEOUT) for _ in range(30)}
         self.assertEqual(seen, {(n, str(n).encode()) for n in range(30)})
         for watch in ids:
             self.etcd.cancel_watch(watch)
         self.etcd.put(self.p + "0", "after")
         self.etcd.add_watch_callback(self.p + "z", lambda r: got.put("z"))
         self.etcd.put(self.p + "z", "")
-        self.assertEqual(got.get(timeout=PATIENCE), "z")
+        self.assertEqual(got.get(timeout=TIMEOUT), "z")
 
     def test_watch_of_what_is_compacted(self):
         for n in range(3):
@@ -169,7 +169,7 @@ class Client(unittest.TestCase):
         self.etcd.compact(here, physical=True)
         told = queue.Queue()
         self.etcd.add_watch_callback(self.p + "a", told.put, start_revision=here - 1)
-        error = told.get(timeout=PATIENCE)
+        error = told.get(timeout=TIMEOUT)
         self.assertIsInstance(error, exceptions.RevisionCompactedError)
         self.assertEqual(error.compacted_revision, here)
 
@@ -203,7 +203,7 @@ class Client(unittest.TestCase):
         guard = threading.Lock()
 
         def work(n):
-            with etcd3.client(host=HOST, port=int(PORT), timeout=PATIENCE) as client:
+            with etcd3.client(host=HOST, port=int(PORT), timeout=TIMEOUT) as client:
                 for _ in range(3):
                     lock = client.lock(name, ttl=600)
                     wait_for("the lock", lambda: lock.acquire(timeout=0))
@@ -217,17 +217,17 @@ class Client(unittest.TestCase):
 
         threads = [threading.Thread(target=work, args=(n,)) for n in range(4)]
         [t.start() for t in threads]
-        [t.join(PATIENCE) for t in threads]
+        [t.join(TIMEOUT) for t in threads]
         self.assertEqual((len(ours), most[0]), (12, 1))
 
     def test_a_lock_is_not_given_twice(self):
         one, two = self.etcd.lock(self.p + "l", ttl=600), self.etcd.lock(self.p + "l", ttl=600)
-        self.assertTrue(one.acquire(timeout=PATIENCE))
+        self.assertTrue(one.acquire(timeout=TIMEOUT))
         self.assertTrue(one.is_acquired())
         # With a time the client's own wait fails: its retry library changed under it.
         self.assertFalse(two.acquire(timeout=0))
         one.release()
-        self.assertTrue(two.acquire(timeout=PATIENCE))
+        self.assertTrue(two.acquire(timeout=TIMEOUT))
         two.release()
 
     def test_cluster_and_maintenance(self):

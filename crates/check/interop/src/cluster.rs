@@ -1,8 +1,8 @@
 //! Test clusters with members of Mainstay and of the real etcd.
 //!
 //! [`Cluster`] owns the processes and sends requests to them. [`Load`] writes, reads and watches
-//! through all members, and checks the results. [`Relays`] relays the connections between peers, and
-//! can block them.
+//! through all members, and checks the results. [`Relays`] relays the connections between peers,
+//! and can block them.
 
 mod implementation;
 mod load;
@@ -25,7 +25,7 @@ pub use relays::Relays;
 pub use requests::NodeStatus;
 
 use crate::signal::Signal;
-use crate::{Folder, missing};
+use crate::{Directory, missing};
 
 /// Number of additional hosts, for members that join later.
 const SPARE_HOSTS: usize = 2;
@@ -33,7 +33,7 @@ const SPARE_HOSTS: usize = 2;
 /// Settings of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
-    /// Part of the folder's name.
+    /// Part of the directory's name.
     pub name: &'static str,
     /// Implementation of each member.
     pub implementations: Vec<Implementation>,
@@ -105,7 +105,7 @@ impl Plan {
             true => Some(hosts(self.implementations.len() + SPARE_HOSTS)?),
             false => None,
         };
-        let folder = Folder::new(self.name);
+        let directory = Directory::new(self.name);
         let wire = self.with_relays.then(Relays::new).map(Arc::new);
         // The runtime has its own thread, because connections may close while no test waits for a
         // reply.
@@ -119,7 +119,7 @@ impl Plan {
             hosts,
             runtime,
             plan: self,
-            folder,
+            directory,
         };
         for make in cluster.plan.implementations.clone() {
             cluster.new_node(make);
@@ -169,7 +169,7 @@ pub struct Cluster {
     runtime: tokio::runtime::Runtime,
     plan: Plan,
     /// Last field, so that the processes end before their data is removed.
-    folder: Folder,
+    directory: Directory,
 }
 
 impl Cluster {
@@ -177,7 +177,7 @@ impl Cluster {
     pub fn new_node(&mut self, make: Implementation) -> usize {
         let n = self.nodes.len();
         let name = format!("m{}", n + 1);
-        let dir = self.folder.path().join(format!("{name}.etcd"));
+        let dir = self.directory.path().join(format!("{name}.etcd"));
         // A member that does not run yet does not hold its ports, so the system may return them
         // again.
         let of = |node: &Node| [node.client_port, node.peer_port, node.advertised_peer_port];
@@ -201,9 +201,9 @@ impl Cluster {
         n
     }
 
-    /// Returns the folder of the cluster.
-    pub fn folder(&self) -> &std::path::Path {
-        self.folder.path()
+    /// Returns the directory of the cluster.
+    pub fn directory(&self) -> &std::path::Path {
+        self.directory.path()
     }
 
     /// Returns `--initial-cluster` with all members that were not removed.

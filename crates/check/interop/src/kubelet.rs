@@ -1,8 +1,8 @@
-//! Fake kubelet for a simulated host: starts the pods in the folder of static manifests, and ends
-//! those that are removed from it.
+//! Fake kubelet for a simulated host: starts the pods in the directory of static manifests, and
+//! ends those that are removed from it.
 //!
 //! The parser supports only the YAML that kubeadm writes. Each container runs as a process of this
-//! machine, with folders of the host in place of mounts. Mainstay's programs are found in the
+//! machine, with directories of the host in place of mounts. Mainstay's programs are found in the
 //! `PATH`, as in an image.
 
 use std::collections::BTreeMap;
@@ -16,37 +16,37 @@ use std::time::{Duration, Instant};
 use crate::our_program;
 use crate::signal::{self, Signal};
 
-/// Interval at which the folder is read.
+/// Interval at which the directory is read.
 const TICK: Duration = Duration::from_millis(20);
 /// Shortest time between two starts of a container that keeps ending.
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
-/// Folder of a host's static manifests.
+/// Directory of a host's static manifests.
 const MANIFESTS: &str = "etc/kubernetes/manifests";
 
 /// Running fake kubelet, whose containers end when it is dropped.
 pub struct Kubelet {
     quit: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Kubelet {
     /// Watches `ROOT/etc/kubernetes/manifests`. Logs and the list of running containers are in
-    /// `folder`, which is created.
+    /// `directory`, which is created.
     ///
     /// # Panics
-    /// The folder cannot be created.
-    pub fn start(root: &Path, folder: &Path) -> Kubelet {
-        fs::create_dir_all(folder.join("running")).expect("a folder");
+    /// The directory cannot be created.
+    pub fn start(root: &Path, directory: &Path) -> Kubelet {
+        fs::create_dir_all(directory.join("running")).expect("a directory");
         let (quit, quits) = channel();
         let host = Host {
             root: root.to_owned(),
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             pods: BTreeMap::new(),
             ending: Vec::new(),
         };
         let thread = std::thread::spawn(move || host.run(&quits));
-        Kubelet { quit: Some(quit), thread: Some(thread), folder: folder.to_owned() }
+        Kubelet { quit: Some(quit), thread: Some(thread), directory: directory.to_owned() }
     }
 
     /// Returns the process id of a running container.
@@ -56,7 +56,7 @@ impl Kubelet {
 
     /// Returns the output of a container.
     pub fn log(&self, container: &str) -> String {
-        fs::read_to_string(self.folder.join(format!("{container}.log"))).unwrap_or_default()
+        fs::read_to_string(self.directory.join(format!("{container}.log"))).unwrap_or_default()
     }
 
     /// Writes a fake `crictl`, which replies to `ps [--label io.kubernetes.container.name=NAME] -q`
@@ -72,11 +72,11 @@ impl Kubelet {
              [ ! -e \"$file\" ] || cat \"$file\" 2>/dev/null || true\ndone\n",
             self.running().display()
         );
-        program(&self.folder.join("crictl"), &script)
+        program(&self.directory.join("crictl"), &script)
     }
 
     fn running(&self) -> PathBuf {
-        self.folder.join("running")
+        self.directory.join("running")
     }
 }
 
@@ -117,7 +117,7 @@ impl Running {
 /// State of the kubelet's thread.
 struct Host {
     root: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     /// Text and processes of each manifest, by file name.
     pods: BTreeMap<String, (String, Vec<Running>)>,
     /// Processes that have received SIGTERM.
@@ -158,7 +158,7 @@ impl Host {
                 self.ending.push(running);
             }
         }
-        let running = self.folder.join("running");
+        let running = self.directory.join("running");
         self.ending.retain_mut(|ended| {
             let lives = ended.lives();
             if !lives {
@@ -179,26 +179,27 @@ impl Host {
             });
             for container in &pod.containers {
                 if !all.iter().any(|running| running.name == container.name) {
-                    all.push(self.start(container, &pod.folders));
+                    all.push(self.start(container, &pod.directories));
                 }
             }
             self.pods.insert(name, (text, all));
         }
     }
 
-    fn start(&self, container: &Container, folders: &BTreeMap<String, String>) -> Running {
+    fn start(&self, container: &Container, directories: &BTreeMap<String, String>) -> Running {
         let mounts: Vec<(String, String)> = container
             .mounts
             .iter()
             .filter_map(|(path, volume)| {
-                let folder = folders.get(volume)?;
-                Some((path.clone(), format!("{}{folder}", self.root.display())))
+                let directory = directories.get(volume)?;
+                Some((path.clone(), format!("{}{directory}", self.root.display())))
             })
             .collect();
         let mut words = container.command.iter().map(|word| mapped(word, &mounts));
-        let programs = our_program("etcd").parent().expect("a program lies in a folder").to_owned();
+        let programs =
+            our_program("etcd").parent().expect("a program lies in a directory").to_owned();
         let search = std::env::var("PATH").unwrap_or_default();
-        let log = self.folder.join(format!("{}.log", container.name));
+        let log = self.directory.join(format!("{}.log", container.name));
         let log = fs::OpenOptions::new().create(true).append(true).open(log).expect("a log");
         let mut first = words.next().expect("a command");
         if programs.join(&first).is_file() {
@@ -212,15 +213,15 @@ impl Host {
             .stderr(log)
             .spawn();
         let child = child.unwrap_or_else(|e| panic!("{first}: {e}"));
-        let file = self.folder.join("running").join(&container.name);
+        let file = self.directory.join("running").join(&container.name);
         fs::write(file, format!("{}\n", child.id())).expect("a file");
         Running { name: container.name.clone(), child, started: Instant::now() }
     }
 }
 
 /// Reads the manifests by name. A file that disappears meanwhile is skipped.
-fn manifests(folder: &Path) -> BTreeMap<String, String> {
-    let files = fs::read_dir(folder).into_iter().flatten().flatten();
+fn manifests(directory: &Path) -> BTreeMap<String, String> {
+    let files = fs::read_dir(directory).into_iter().flatten().flatten();
     let named = files.map(|file| (file.file_name().to_string_lossy().into_owned(), file.path()));
     named
         .filter(|(name, _)| name.ends_with(".yaml") && !name.starts_with('.'))
@@ -240,7 +241,7 @@ struct Container {
 struct Pod {
     containers: Vec<Container>,
     /// Path on the host for each volume's name.
-    folders: BTreeMap<String, String>,
+    directories: BTreeMap<String, String>,
 }
 
 impl Pod {
@@ -290,7 +291,7 @@ impl Pod {
                 if let Some(host) = line.strip_prefix("      path: ") {
                     path = host;
                 } else if let Some(name) = line.strip_prefix("    name: ") {
-                    pod.folders.insert(name.to_owned(), path.to_owned());
+                    pod.directories.insert(name.to_owned(), path.to_owned());
                 }
             }
         }
@@ -298,7 +299,7 @@ impl Pod {
     }
 }
 
-/// Replaces the paths of mounts by the host's folders.
+/// Replaces the paths of mounts by the host's directories.
 fn mapped(text: &str, mounts: &[(String, String)]) -> String {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let mut out = String::new();
@@ -330,7 +331,7 @@ mod tests {
         assert_eq!(etcd.command[0], "etcd");
         assert!(etcd.command.iter().skip(1).all(|word| word.starts_with("--")), "{etcd:?}");
         assert_eq!(etcd.mounts[0], ("/var/lib/etcd".to_owned(), "etcd-data".to_owned()));
-        assert_eq!(pod.folders["etcd-data"], "/var/lib/etcd");
+        assert_eq!(pod.directories["etcd-data"], "/var/lib/etcd");
         let pod = Pod::read(include_str!("../../../../deploy/restore-etcd-pod.yaml"));
         let command = &pod.containers[0].command;
         assert_eq!(command[..2], ["/bin/sh", "-c"]);

@@ -15,7 +15,7 @@ use crate::realkube::{Realkube, SCRIPT, enter_network};
 use crate::restarts::{Away, Restarts};
 use crate::wait::eventually;
 
-/// Variable with the folder of the programs that `.ci/kubernetes` has unpacked.
+/// Variable with the directory of the programs that `.ci/kubernetes` has unpacked.
 const KUBERNETES: &str = "MAINSTAY_KUBERNETES";
 /// Address of the load balancer, which is that of the hosts' switch.
 const BALANCER: &str = "192.0.2.1";
@@ -38,8 +38,8 @@ pub struct Bed {
 }
 
 impl Bed {
-    /// Starts a cluster of `count` hosts by `kubeadm init` and `join`. The calling thread moves into
-    /// their network. Returns `None` after the test was recorded as one that did not run.
+    /// Starts a cluster of `count` hosts by `kubeadm init` and `join`. The calling thread moves
+    /// into their network. Returns `None` after the test was recorded as one that did not run.
     ///
     /// # Panics
     /// The cluster does not start.
@@ -130,9 +130,9 @@ impl Bed {
             .args(["-c", line])
             .env("KUBECONFIG", self.kubeconfig())
             .env("PATH", format!("{}/bin:{path}", self.realkube.tools.display()))
-            .env("KUBECACHEDIR", self.realkube.folder.join("cache"))
+            .env("KUBECACHEDIR", self.realkube.directory.join("cache"))
             .env("NO_PROXY", "*")
-            .current_dir(&self.realkube.folder)
+            .current_dir(&self.realkube.directory)
             .output()
             .expect("bash is there")
     }
@@ -169,7 +169,7 @@ impl Bed {
     }
 
     fn kubeconfig(&self) -> PathBuf {
-        self.realkube.folder.join("admin.conf")
+        self.realkube.directory.join("admin.conf")
     }
 }
 
@@ -189,13 +189,13 @@ impl Drop for Bed {
     }
 }
 
-/// Returns the folder that `realkube install` has filled, if this machine can run hosts.
+/// Returns the directory that `realkube install` has filled, if this machine can run hosts.
 fn tools() -> Option<PathBuf> {
     let programs = std::env::var_os(KUBERNETES).map(PathBuf::from);
     let tools = programs.as_deref().and_then(Path::parent);
     let Some(tools) = tools.filter(|tools| tools.join("complete").exists()) else {
         let what = format!("Kubernetes 1.34 with containerd ({KUBERNETES})");
-        missing(&what, "eval \"$(bash .ci/kubernetes FOLDER)\"");
+        missing(&what, "eval \"$(bash .ci/kubernetes DIRECTORY)\"");
         return None;
     };
     tool("ip").and(tool("busybox"))?;
@@ -210,7 +210,7 @@ fn socket(address: &str) -> SocketAddr {
     SocketAddr::new(address.parse().expect("an address"), PORT)
 }
 
-/// Returns whether a command has had its effect, perhaps in an attempt whose answer was lost.
+/// Returns whether a command has had its effect, perhaps in an attempt whose response was lost.
 fn is_done(told: &Output) -> bool {
     told.status.success() || String::from_utf8_lossy(&told.stderr).contains("already exists")
 }

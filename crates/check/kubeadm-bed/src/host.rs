@@ -35,7 +35,7 @@ impl Host {
         let args: Vec<&str> = ["boot", &self.number].into_iter().chain(files).collect();
         self.realkube.run(&args);
         if is_new {
-            let deploy = fs::read_dir(Path::new(REPOSITORY).join("deploy")).expect("a folder");
+            let deploy = fs::read_dir(Path::new(REPOSITORY).join("deploy")).expect("a directory");
             let scripts = deploy.flatten().map(|file| file.path());
             let scripts = scripts.filter(|path| path.extension().is_some_and(|end| end == "sh"));
             for path in scripts.chain(["etcdctl", "etcdutl"].map(|it| images.programs.join(it))) {
@@ -77,7 +77,9 @@ impl Host {
     /// Returns the output of a container, as far as the kubelet has kept it.
     pub fn log(&self, container: &str) -> String {
         let mut files = self.files("/var/log/pods");
-        files.retain(|path, _| path.parent().is_some_and(|folder| folder.ends_with(container)));
+        files.retain(|path, _| {
+            path.parent().is_some_and(|directory| directory.ends_with(container))
+        });
         files.values().map(|bytes| String::from_utf8_lossy(bytes)).collect()
     }
 
@@ -104,17 +106,17 @@ impl Host {
     /// Changes a manifest with a script of `sed`. The kubelet would take the temporary file of
     /// `sed -i` for a manifest.
     pub fn edit_manifest(&self, name: &str, script: &str) {
-        let folder = "/etc/kubernetes/manifests";
+        let directory = "/etc/kubernetes/manifests";
         self.run(&format!(
-            "cd {folder} && sed '{script}' {name}.yaml >.new && mv .new {name}.yaml"
+            "cd {directory} && sed '{script}' {name}.yaml >.new && mv .new {name}.yaml"
         ));
     }
 
-    /// Returns every file below a folder with its content, by path.
-    pub fn files(&self, folder: &str) -> BTreeMap<PathBuf, Vec<u8>> {
-        let (mut all, mut todo) = (BTreeMap::new(), vec![self.path(folder)]);
-        while let Some(folder) = todo.pop() {
-            for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+    /// Returns every file below a directory with its content, by path.
+    pub fn files(&self, directory: &str) -> BTreeMap<PathBuf, Vec<u8>> {
+        let (mut all, mut todo) = (BTreeMap::new(), vec![self.path(directory)]);
+        while let Some(directory) = todo.pop() {
+            for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
                 let path = entry.path();
                 if path.is_dir() {
                     todo.push(path);

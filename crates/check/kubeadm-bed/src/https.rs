@@ -124,16 +124,17 @@ impl Connection {
     /// Requests `path`.
     ///
     /// # Errors
-    /// The server cannot be reached, or its answer is no HTTP.
+    /// The server cannot be reached, or its response is no HTTP.
     pub fn get(&mut self, path: &str) -> io::Result<Answer> {
         self.request("GET", path, "application/json", "")
     }
 
-    /// Sends one request and reads the answer. After an error the next request opens a new
+    /// Sends one request and reads the response. After an error the next request opens a new
     /// connection.
     ///
     /// # Errors
-    /// The server cannot be reached, or its answer is no HTTP. The request may have had its effect.
+    /// The server cannot be reached, or its response is no HTTP. The request may have had its
+    /// effect.
     pub fn request(
         &mut self,
         method: &str,

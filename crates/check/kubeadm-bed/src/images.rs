@@ -25,7 +25,7 @@ pub(crate) struct Images {
     pub(crate) ours: String,
     /// The image with which the members begin.
     pub(crate) first: String,
-    /// Folder of our programs, as the image has them.
+    /// Directory of our programs, as the image has them.
     pub(crate) programs: PathBuf,
 }
 
@@ -33,10 +33,10 @@ impl Images {
     /// Builds our programs unless they are up to date, and makes the images.
     pub(crate) fn make(realkube: &Realkube, members: &Members) -> Images {
         let names = ["xtask", "etcd", "etcdctl", "etcdutl", "mainstay-operator"];
-        let built = own_programs::build_folder().expect("a running program has a path");
+        let built = own_programs::build_directory().expect("a running program has a path");
         own_programs::build(env!("CARGO"), &built, &names, &[]).expect("our own programs build");
-        let [programs, images] = ["programs", "images"].map(|name| realkube.folder.join(name));
-        fs::create_dir_all(&programs).expect("a folder");
+        let [programs, images] = ["programs", "images"].map(|name| realkube.directory.join(name));
+        fs::create_dir_all(&programs).expect("a directory");
         for name in &names[1..] {
             run(Command::new("strip").arg("-o").arg(programs.join(name)).arg(built.join(name)));
         }
@@ -50,7 +50,7 @@ impl Images {
             Members::Ours => ours.clone(),
             Members::Go(etcd) => go_image(realkube, etcd, &images.join("go.tar")),
         };
-        let files = fs::read_dir(images).expect("a folder").flatten();
+        let files = fs::read_dir(images).expect("a directory").flatten();
         let files = files.map(|file| file.path().display().to_string()).collect();
         Images { files, ours, first, programs }
     }

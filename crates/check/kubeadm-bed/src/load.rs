@@ -144,7 +144,7 @@ impl Shared {
         }
     }
 
-    /// Creates a Secret whose value contains its name. An answer may get lost after the effect, so
+    /// Creates a Secret whose value contains its name. A response may get lost after the effect, so
     /// a Secret that exists already is acknowledged.
     fn create(&self, api: &mut Connection, name: &str) -> io::Result<()> {
         let value = format!("plain value of {name}");

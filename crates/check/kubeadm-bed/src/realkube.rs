@@ -10,38 +10,38 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// Path of the script.
 pub(crate) const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/realkube/realkube");
-/// Beginning of the names of all folders, followed by the process id.
-const FOLDER: &str = "mainstay-bed-";
+/// Beginning of the names of all directories, followed by the process id.
+const DIRECTORY: &str = "mainstay-bed-";
 
-/// The folders of one cluster.
+/// The directories of one cluster.
 #[derive(Clone)]
 pub(crate) struct Realkube {
     /// Programs and images that `realkube install` has unpacked.
     pub(crate) tools: PathBuf,
     /// Files of the test, with the state of the hosts in `state`.
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
 }
 
 impl Realkube {
-    /// Creates a folder, and ends the clusters of processes that were killed.
+    /// Creates a directory, and ends the clusters of processes that were killed.
     pub(crate) fn new(tools: &Path) -> Realkube {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let all = std::env::temp_dir();
-        for entry in fs::read_dir(&all).expect("a folder for temporary files").flatten() {
+        for entry in fs::read_dir(&all).expect("a directory for temporary files").flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            let pid = name.strip_prefix(FOLDER).and_then(|rest| rest.split('-').next());
+            let pid = name.strip_prefix(DIRECTORY).and_then(|rest| rest.split('-').next());
             if pid.is_some_and(|pid| !Path::new("/proc").join(pid).exists()) {
-                Realkube { tools: tools.to_owned(), folder: entry.path() }.remove();
+                Realkube { tools: tools.to_owned(), directory: entry.path() }.remove();
             }
         }
         let n = COUNT.fetch_add(1, Ordering::Relaxed);
-        let folder = all.join(format!("{FOLDER}{}-{n}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a folder");
-        Realkube { tools: tools.to_owned(), folder }
+        let directory = all.join(format!("{DIRECTORY}{}-{n}", std::process::id()));
+        fs::create_dir_all(&directory).expect("a directory");
+        Realkube { tools: tools.to_owned(), directory }
     }
 
     pub(crate) fn state(&self) -> PathBuf {
-        self.folder.join("state")
+        self.directory.join("state")
     }
 
     pub(crate) fn command(&self, args: &[&str]) -> Command {
@@ -56,7 +56,7 @@ impl Realkube {
         succeeded(&format!("realkube {args:?}"), &self.command(args).output().expect("it runs"));
     }
 
-    /// Returns the folder in `/proc` of the first process of `switch` or of `host-N`.
+    /// Returns the directory in `/proc` of the first process of `switch` or of `host-N`.
     pub(crate) fn first_process(&self, name: &str) -> PathBuf {
         let pid = fs::read_to_string(self.state().join(format!("{name}.pid"))).expect("it runs");
         Path::new("/proc").join(pid.trim())
@@ -64,9 +64,9 @@ impl Realkube {
 
     /// Ends all hosts, and removes all files.
     pub(crate) fn remove(&self) {
-        // No host may have started, and another process may remove the folder at the same time.
+        // No host may have started, and another process may remove the directory at the same time.
         let _ = self.command(&["down"]).output();
-        let _ = fs::remove_dir_all(&self.folder);
+        let _ = fs::remove_dir_all(&self.directory);
     }
 }
 

@@ -55,7 +55,7 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
-    /// Starts the thread. `first` is the folder in `/proc` of the host's first process.
+    /// Starts the thread. `first` is the directory in `/proc` of the host's first process.
     pub(crate) fn start(host: &str, first: PathBuf, restarts: &Restarts) -> Observer {
         let (running, ended) = channel();
         let (host, restarts) = (host.to_owned(), Arc::clone(restarts));

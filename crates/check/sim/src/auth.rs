@@ -40,7 +40,8 @@ fn requests() -> Vec<pb::InternalRaftRequest> {
 }
 
 impl World {
-    /// Sends the next request, or repeats one that got no answer. Returns whether all are applied.
+    /// Sends the next request, or repeats one that got no response. Returns whether all are
+    /// applied.
     pub(crate) fn continue_auth_setup(&mut self) -> bool {
         if !self.ctx.plan.auth {
             return true;

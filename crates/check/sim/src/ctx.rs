@@ -37,7 +37,7 @@ pub(crate) struct Ctx {
     pub(crate) ended: Vec<(MemberId, NodeEnd)>,
     /// Replies of all peers to a member that starts after it has lost the end of its log.
     pub(crate) term_reports: Arc<PreparedReplies>,
-    /// The answer of each running member about itself.
+    /// The response of each running member about itself.
     pub(crate) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
     /// Whether faults are injected.
     pub(crate) faults: bool,

@@ -367,7 +367,7 @@ impl World {
         if node.disk.contents(&path).is_none() && node.disk.contents(&aside).is_some() {
             use mainstay_env::Disk as _;
             let moved = node.disk.rename(aside.as_ref(), path.as_ref());
-            moved.expect("both are in the same folder");
+            moved.expect("both are in the same directory");
             node.disk.sync_dir(&crate::node::snap_dir()).expect("a healthy disk");
         }
         if node.disk.contents(&path).is_some_and(|bytes| (bytes.len() as u64) > at) {

@@ -54,7 +54,7 @@ impl Hosts {
         static SERIAL: AtomicU32 = AtomicU32::new(0);
         // Another process must not choose the network before its bridge has the address.
         let lock = std::fs::File::open("/sys/class/net");
-        let _choosing = lock.and_then(|folder| folder.lock().map(|()| folder));
+        let _choosing = lock.and_then(|directory| directory.lock().map(|()| directory));
         remove_leftovers()?;
         let pid = std::process::id();
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed);

@@ -2,13 +2,14 @@
 //! ports, hosts in network namespaces, and waiting for conditions.
 //!
 //! Some tests need programs of others, or rights that some machines lack. A test requests them with
-//! [`real_program`], [`tool`] or [`namespace`]. If one is missing, the test, or a part of it, does not run,
-//! and [`missing`] records its name.
+//! [`real_program`], [`tool`] or [`namespace`]. If one is missing, the test, or a part of it, does
+//! not run, and [`missing`] records its name.
 //!
 //! The last program of `cargo test --workspace` prints these records with instructions for the
 //! installation (`xtask/tests/missing.rs`). If `MAINSTAY_REQUIRE_PEERS` is set, a missing program
 //! is a failure.
 
+mod directory;
 mod hosts;
 pub mod own_programs;
 mod ports;
@@ -23,6 +24,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
+pub use directory::Directory;
 pub use hosts::{Hosts, HostsError};
 pub use ports::free_ports;
 pub use skipped::{SkippedTest, last_skipped_tests, skipped_tests};
@@ -43,13 +45,13 @@ pub enum RealProgram {
     Etcd,
     /// `etcdctl` 3.5.16.
     Etcdctl,
-    /// `etcdutl` 3.5.16, from the folder of `etcdctl`.
+    /// `etcdutl` 3.5.16, from the directory of `etcdctl`.
     Etcdutl,
     /// An `etcdutl` of 3.5 that has `check v2store`: 3.5.17 or later.
     NewerEtcdutl,
     /// `etcdctl` 3.4.
     Etcdctl34,
-    /// `etcd` 3.4, from the folder of its `etcdctl`.
+    /// `etcd` 3.4, from the directory of its `etcdctl`.
     Etcd34,
 }
 
@@ -83,7 +85,7 @@ pub fn real_program(peer: RealProgram) -> Option<PathBuf> {
     let Some(path) = path.filter(|path| path.is_file()) else {
         missing(
             &format!("{} {wanted} ({variable})", beside.unwrap_or("real etcd")),
-            "eval \"$(bash .ci/peers FOLDER)\"",
+            "eval \"$(bash .ci/peers DIRECTORY)\"",
         );
         return None;
     };

@@ -8,8 +8,8 @@ use std::io::Write as _;
 use std::os::unix::process::parent_id;
 use std::path::{Path, PathBuf};
 
-/// Folder of the records in `target/PROFILE`.
-const RECORDS_FOLDER: &str = "not-run";
+/// Directory of the records in `target/PROFILE`.
+const RECORDS_DIRECTORY: &str = "not-run";
 /// File with the records of the last completed run.
 const LAST_RUN_FILE: &str = "last";
 
@@ -26,8 +26,8 @@ pub struct SkippedTest {
     pub test: String,
 }
 
-/// Returns the records of this `cargo test`, sorted, and moves them to the file that [`last_skipped_tests`]
-/// reads.
+/// Returns the records of this `cargo test`, sorted, and moves them to the file that
+/// [`last_skipped_tests`] reads.
 pub fn skipped_tests() -> Vec<SkippedTest> {
     let Some(file) = file() else { return Vec::new() };
     let text = fs::read_to_string(&file).unwrap_or_default();
@@ -41,13 +41,14 @@ pub fn skipped_tests() -> Vec<SkippedTest> {
     sorted(&text)
 }
 
-/// Returns the records of the last complete `cargo test` whose programs are in `folder`
+/// Returns the records of the last complete `cargo test` whose programs are in `directory`
 /// (`target/PROFILE`).
 ///
 /// # Errors
 /// No run has completed yet.
-pub fn last_skipped_tests(folder: &Path) -> std::io::Result<Vec<SkippedTest>> {
-    fs::read_to_string(folder.join(RECORDS_FOLDER).join(LAST_RUN_FILE)).map(|text| sorted(&text))
+pub fn last_skipped_tests(directory: &Path) -> std::io::Result<Vec<SkippedTest>> {
+    fs::read_to_string(directory.join(RECORDS_DIRECTORY).join(LAST_RUN_FILE))
+        .map(|text| sorted(&text))
 }
 
 fn sorted(text: &str) -> Vec<SkippedTest> {
@@ -63,8 +64,8 @@ pub(crate) fn add(what: &str, remedy: &str) {
     let test = std::thread::current().name().unwrap_or("a thread of a test").to_owned();
     let line = format!("{what}\t{remedy}\t{}\t{test}\n", program());
     let written = file().map(|file| {
-        if let Some(folder) = file.parent() {
-            fs::create_dir_all(folder)?;
+        if let Some(directory) = file.parent() {
+            fs::create_dir_all(directory)?;
         }
         OpenOptions::new().create(true).append(true).open(file)?.write_all(line.as_bytes())
     });
@@ -82,7 +83,7 @@ fn parse(line: &str) -> Option<SkippedTest> {
 /// Returns `target/PROFILE/not-run/PARENT`. Test programs are in `target/PROFILE/deps`.
 fn file() -> Option<PathBuf> {
     let program = std::env::current_exe().ok()?;
-    Some(program.parent()?.parent()?.join(RECORDS_FOLDER).join(parent_id().to_string()))
+    Some(program.parent()?.parent()?.join(RECORDS_DIRECTORY).join(parent_id().to_string()))
 }
 
 /// Returns the name of this test program, without the dash and the hash that cargo appends.

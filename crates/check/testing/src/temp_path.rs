@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Returns a path in the temporary folder that does not exist, and that no other call returns.
+/// Returns a path in the temporary directory that does not exist, and that no other call returns.
 /// `name` only identifies leftovers, so tests that run beside one another may use the same one.
 pub fn temp_path(name: &str) -> PathBuf {
     static COUNT: AtomicU32 = AtomicU32::new(0);

@@ -57,7 +57,7 @@ pub enum Input {
         /// The last index that the snapshot covers.
         index: Index,
     },
-    /// The answer to [`Effect::SendSnapshot`](crate::Effect::SendSnapshot).
+    /// The response to [`Effect::SendSnapshot`](crate::Effect::SendSnapshot).
     SnapshotReady {
         /// The follower.
         to: MemberId,

@@ -23,7 +23,7 @@ pub struct Memory {
     pub proposals: u64,
 }
 
-/// The newest unconfirmed read. An answer to it also confirms all earlier reads.
+/// The newest unconfirmed read. A response to it also confirms all earlier reads.
 #[derive(Clone, Copy, Debug)]
 struct PendingRead {
     ctx: u64,
@@ -285,14 +285,15 @@ impl MemberCore {
         self.may_take_forwarded() && !self.raft.is_backlog_full()
     }
 
-    /// Returns whether raft can take a follower's proposal now. A former leader only passes that on,
-    /// so its backlog does not matter.
+    /// Returns whether raft can take a follower's proposal now. A former leader only passes that
+    /// on, so its backlog does not matter.
     fn may_take_forwarded(&self) -> bool {
         let is_full = |leader| leader == self.config.raft.id && self.raft.is_backlog_full();
         self.raft.leader().is_some_and(|leader| !is_full(leader)) && !self.raft.is_transferring()
     }
 
-    /// Returns whether a new proposal has to wait, so that it does not overtake waiting ones either.
+    /// Returns whether a new proposal has to wait, so that it does not overtake waiting ones
+    /// either.
     fn must_wait(&self) -> bool {
         !self.may_propose() || self.queued.front().is_some() || self.next_forwarded().is_some()
     }

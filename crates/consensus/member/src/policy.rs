@@ -34,7 +34,7 @@ pub struct MemberConfig {
     /// How long the log in memory is kept for the receiver of a snapshot, which needs the entries
     /// after it (etcd: 30 s).
     pub compaction_hold_ticks: u64,
-    /// Added to read contexts on the wire. Should differ between starts, so that an answer to an
+    /// Added to read contexts on the wire. Should differ between starts, so that a response to an
     /// earlier run of this member confirms nothing.
     pub read_epoch: u64,
 }

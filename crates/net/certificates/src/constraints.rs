@@ -1,4 +1,4 @@
-//! Name constraints (RFC 5280, 4.2.1.10): the names for which an authority may sign.
+//! Name constraints (RFC 5280, 4.2.1.10): the names for which a CA may sign.
 //!
 //! Go searches a sorted list, from which constraints within other constraints were removed. For
 //! unusual constraints, such as a network with bits outside its mask, that search misses some
@@ -14,7 +14,7 @@ use crate::asn1::{NameConstraints, Subtree, general_name};
 use crate::errors::{ConstraintError, ParseError};
 use crate::names::{Address, Names, is_domain};
 
-/// Permitted and excluded names of an authority.
+/// Permitted and excluded names of a CA.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Constraints {
     permitted: Subtrees,

@@ -29,11 +29,11 @@ pub(crate) struct Extensions {
     pub(crate) policies: Policies,
 }
 
-/// Whether the certificate is an authority's, and the maximum number of intermediate certificates
+/// Whether the certificate is a CA's, and the maximum number of intermediate certificates
 /// below it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BasicConstraints {
-    pub(crate) is_authority: bool,
+    pub(crate) is_ca: bool,
     pub(crate) path_length: Option<u64>,
 }
 
@@ -169,7 +169,7 @@ impl Extensions {
     fn take_basic(&mut self, value: &[u8]) -> Option<()> {
         let asn1::BasicConstraints { is_ca, path_length } = first(value)?;
         let path_length = path_length.map(u64::try_from).transpose().ok()?;
-        self.basic = Some(BasicConstraints { is_authority: is_ca == Some(true), path_length });
+        self.basic = Some(BasicConstraints { is_ca: is_ca == Some(true), path_length });
         Some(())
     }
 

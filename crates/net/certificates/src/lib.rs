@@ -4,7 +4,7 @@
 //! with one program must work with the other. So all programs use this verifier: members on both
 //! sides of a connection, `etcdctl`, `etcd grpc-proxy` and discovery.
 //!
-//! - [`Authorities::verify`] verifies a chain. [`ClientVerifier`] and [`ServerVerifier`] do so for
+//! - [`CaPool::verify`] verifies a chain. [`ClientVerifier`] and [`ServerVerifier`] do so for
 //!   rustls.
 //! - [`reason`] returns the reason why a handshake failed.
 //! - [`certified_key`] combines a program's own certificate and key.
@@ -15,7 +15,7 @@
 //! `mainstay-interop` compares both verifiers on random chains.
 
 mod asn1;
-mod authorities;
+mod ca_pool;
 mod certificate;
 mod certified_key;
 mod constraints;
@@ -37,7 +37,7 @@ mod uri;
 mod verifiers;
 mod weakness;
 
-pub use authorities::Authorities;
+pub use ca_pool::CaPool;
 pub use certificate::Certificate;
 pub use certified_key::certified_key;
 pub use errors::{FileError, KeyError, ParseError};

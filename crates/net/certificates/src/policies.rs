@@ -1,7 +1,7 @@
 //! Certificate policies (RFC 5280, 6.1, with RFC 9618).
 //!
 //! Programs here ask for no policy, so all are good. A chain is refused only where one of its own
-//! authorities demands an explicit policy and the rest of the chain has none in common with it.
+//! CAs demands an explicit policy and the rest of the chain has none in common with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +73,7 @@ fn policy(id: AnyRef<'_>) -> Option<Policy> {
 /// acceptable in the end.
 type Level = BTreeMap<Policy, BTreeSet<Policy>>;
 
-/// Returns whether a chain, from the leaf to the trusted authority, satisfies its own policy
+/// Returns whether a chain, from the leaf to the trusted CA, satisfies its own policy
 /// constraints.
 pub(crate) fn are_satisfied(chain: &[&Certificate]) -> bool {
     let Some((_, signed)) = chain.split_last().filter(|(_, signed)| !signed.is_empty()) else {
@@ -149,7 +149,7 @@ fn next(above: &Level, own: &Policies, takes_any: bool) -> Level {
     level
 }
 
-/// Applies an authority's mappings to the policies below it. Returns `false` if a mapping contains
+/// Applies a CA's mappings to the policies below it. Returns `false` if a mapping contains
 /// the policy that stands for any.
 fn map(level: &mut Level, own: &Policies, is_allowed: bool) -> bool {
     if !is_allowed {

@@ -10,7 +10,7 @@ const REASON_CHARS_MAX: usize = 1_000;
 pub enum Fault {
     /// A certificate cannot be parsed.
     Malformed,
-    /// The chain does not lead to a trusted authority.
+    /// The chain does not lead to a trusted CA.
     UnknownAuthority,
     /// A certificate of the chain has expired or is not valid yet.
     Expired,

@@ -1,4 +1,4 @@
-//! Trusted authorities of this machine, from the files that Go uses.
+//! Trusted CAs of this machine, from the files that Go uses.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use crate::authorities::Authorities;
+use crate::ca_pool::CaPool;
 
-/// Files with all authorities. Only the first existing file is used.
+/// Files with all CAs. Only the first existing file is used.
 const BUNDLES: [&str; 6] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -19,24 +19,25 @@ const BUNDLES: [&str; 6] = [
 ];
 
 /// Directories with further files.
-const FOLDERS: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
+const DIRECTORIES: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
 
-impl Authorities {
-    /// Loads the authorities of this machine, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
+impl CaPool {
+    /// Loads the CAs of this machine, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
     /// Ignores certificates that cannot be parsed.
-    pub fn of_system() -> Authorities {
+    pub fn of_system() -> CaPool {
         let named = |variable: &str| std::env::var_os(variable).filter(|value| !value.is_empty());
         let bundles = named("SSL_CERT_FILE").map(|file| vec![PathBuf::from(file)]);
         let bundles = bundles.unwrap_or_else(|| BUNDLES.map(PathBuf::from).to_vec());
-        let folders = named("SSL_CERT_DIR")
-            .map(|folders: OsString| std::env::split_paths(&folders).collect());
-        let folders: Vec<PathBuf> = folders.unwrap_or_else(|| FOLDERS.map(PathBuf::from).to_vec());
-        let mut all = Authorities::default();
+        let directories = named("SSL_CERT_DIR")
+            .map(|directories: OsString| std::env::split_paths(&directories).collect());
+        let directories: Vec<PathBuf> =
+            directories.unwrap_or_else(|| DIRECTORIES.map(PathBuf::from).to_vec());
+        let mut all = CaPool::default();
         if let Some(bytes) = bundles.iter().find_map(|file| mainstay_env_os::read_file(file).ok()) {
             add(&mut all, &bytes);
         }
-        for folder in folders {
-            let Ok(entries) = std::fs::read_dir(&folder) else { continue };
+        for directory in directories {
+            let Ok(entries) = std::fs::read_dir(&directory) else { continue };
             for path in entries.flatten().map(|entry| entry.path()).filter(|path| !is_alias(path)) {
                 if let Ok(bytes) = std::fs::read(path) {
                     add(&mut all, &bytes);
@@ -47,7 +48,7 @@ impl Authorities {
     }
 }
 
-fn add(all: &mut Authorities, pem: &[u8]) {
+fn add(all: &mut CaPool, pem: &[u8]) {
     for certificate in CertificateDer::pem_slice_iter(pem).flatten() {
         all.add_readable(&certificate);
     }

@@ -44,14 +44,14 @@ fn try_certified_key(leaf: &Leaf) -> Result<Arc<rustls::sign::SingleCertAndKey>,
         .map_err(|e| e.to_string())
 }
 
-fn trusting(certificates: &[CertificateDer<'_>]) -> Authorities {
-    Authorities::new(Path::new("ca.crt"), certificates).unwrap()
+fn trusting(certificates: &[CertificateDer<'_>]) -> CaPool {
+    CaPool::new(Path::new("ca.crt"), certificates).unwrap()
 }
 
 /// Does a handshake. The error says which side refused the other, and why.
 fn shake(
-    (server, trusted_clients): (&Leaf, Authorities),
-    (client, trusted_servers): (&Leaf, Authorities),
+    (server, trusted_clients): (&Leaf, CaPool),
+    (client, trusted_servers): (&Leaf, CaPool),
 ) -> Result<(), String> {
     let own = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -85,7 +85,7 @@ fn shake(
     Ok(())
 }
 
-/// Self-signed certificates of `openssl req -x509` declare that they are authorities. With other
+/// Self-signed certificates of `openssl req -x509` declare that they are CAs. With other
 /// tools, they do not.
 #[test]
 fn a_certificate_that_is_trusted_itself_is_accepted() {
@@ -101,7 +101,7 @@ fn a_certificate_that_is_trusted_itself_is_accepted() {
 }
 
 #[test]
-fn an_expired_authority_vouches_for_nobody() {
+fn an_expired_ca_vouches_for_nobody() {
     let (key, mut authority) = (KeyPair::generate().unwrap(), params("ca"));
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let good = authority.self_signed(&key).unwrap().der().clone();

@@ -7,7 +7,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, PeerMisbehaved, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::authorities::Authorities;
+use crate::ca_pool::CaPool;
 use crate::certificate::Certificate;
 use crate::errors::NEW_KEY;
 use crate::extensions::Purpose;
@@ -31,13 +31,13 @@ const SCHEMES: [SignatureScheme; 10] = [
 /// Verifies the certificates of clients.
 #[derive(Debug)]
 pub struct ClientVerifier {
-    authorities: Authorities,
+    authorities: CaPool,
     subjects: Vec<DistinguishedName>,
 }
 
 /// Verifies the certificates of servers.
 #[derive(Debug)]
-pub struct ServerVerifier(OnceLock<Authorities>);
+pub struct ServerVerifier(OnceLock<CaPool>);
 
 /// Accepts any certificate of a server, but verifies that the server has its key. Used for
 /// `--insecure-skip-tls-verify` and self-signed certificates of members.
@@ -45,20 +45,20 @@ pub struct ServerVerifier(OnceLock<Authorities>);
 pub struct AcceptAnyServer;
 
 impl ClientVerifier {
-    /// Requires client certificates that lead to one of these authorities.
-    pub fn new(authorities: Authorities) -> ClientVerifier {
+    /// Requires client certificates that lead to one of these CAs.
+    pub fn new(authorities: CaPool) -> ClientVerifier {
         let subjects = authorities.certificates().iter().map(|one| one.subject.clone().into());
         ClientVerifier { subjects: subjects.collect(), authorities }
     }
 }
 
 impl ServerVerifier {
-    /// Requires server certificates that lead to one of these authorities.
-    pub fn new(authorities: Authorities) -> Arc<ServerVerifier> {
+    /// Requires server certificates that lead to one of these CAs.
+    pub fn new(authorities: CaPool) -> Arc<ServerVerifier> {
         Arc::new(ServerVerifier(authorities.into()))
     }
 
-    /// Trusts the authorities of this machine. As in Go, the first handshake reads them: most
+    /// Trusts the CAs of this machine. As in Go, the first handshake reads them: most
     /// members never need them.
     pub fn of_system() -> Arc<ServerVerifier> {
         Arc::new(ServerVerifier(OnceLock::new()))
@@ -167,12 +167,11 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let (chain, host) = (chain(end_entity, intermediates), server_name.to_str());
-        let verify =
-            |all: &Authorities| all.verify(&chain, Purpose::Server, Some(&host), seconds(now));
+        let verify = |all: &CaPool| all.verify(&chain, Purpose::Server, Some(&host), seconds(now));
         let verified = match self.0.get() {
             Some(authorities) => verify(authorities),
             None => {
-                let authorities = Authorities::of_system();
+                let authorities = CaPool::of_system();
                 let verified = verify(&authorities);
                 // A process without free descriptors reads no file. The next handshake tries again.
                 if !authorities.certificates().is_empty() {

@@ -12,8 +12,7 @@ use std::time::Duration;
 use http_body_util::{BodyExt as _, Limited};
 use hyper_util::rt::TokioIo;
 use mainstay_certificates::{
-    AcceptAnyServer, Authorities, ServerVerifier, certified_key, read_certificates,
-    read_private_key,
+    AcceptAnyServer, CaPool, ServerVerifier, certified_key, read_certificates, read_private_key,
 };
 use mainstay_dial::{Proxy, TcpDialer, deadline_after};
 use mainstay_types::url::split_authority;
@@ -307,7 +306,7 @@ fn tls_config(options: &Options, protocol: &[u8]) -> Result<ClientConfig, Connec
         _ if options.skip_verify => Arc::new(AcceptAnyServer),
         None => ServerVerifier::of_system(),
         Some(path) => {
-            let trusted = Authorities::new(path, &authorities(path)?);
+            let trusted = CaPool::new(path, &authorities(path)?);
             ServerVerifier::new(trusted.map_err(|why| file_error(path, &why))?)
         }
     };
@@ -329,7 +328,7 @@ fn tls_config(options: &Options, protocol: &[u8]) -> Result<ClientConfig, Connec
     Ok(config)
 }
 
-/// Reads the file of the trusted authorities. If that fails, its last content counts: Go reads the
+/// Reads the file of the trusted CAs. If that fails, its last content counts: Go reads the
 /// file once, so scripts remove a temporary one while a watch or a lock may still reconnect.
 fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
     static LAST: Mutex<BTreeMap<PathBuf, Vec<CertificateDer<'static>>>> =

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::resolve::resolve;
 
-/// Time without an answer after which the next address is tried too (Go's `FallbackDelay`).
+/// Time without a response after which the next address is tried too (Go's `FallbackDelay`).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(300);
 
 /// Go's default for the idle time after which TCP probes the other end, and between the probes.

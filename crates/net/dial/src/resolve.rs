@@ -62,7 +62,8 @@ pub fn resolve_blocking(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         Err(error) => (Vec::new(), go_text(&error)),
     };
     // The C library stops at the first line of a name, unless `/etc/host.conf` says `multi on`.
-    // Images rarely have that file. An answer from another source than `/etc/hosts` stays as it is.
+    // Images rarely have that file. A response from another source than `/etc/hosts` stays as it
+    // is.
     let listed = Hosts::from_machine().addresses(host);
     if found.iter().all(|address| listed.contains(&address.ip())) {
         for address in listed.into_iter().map(|address| SocketAddr::new(address, port)) {
@@ -84,8 +85,8 @@ fn literal(host: &str) -> Option<IpAddr> {
     if host.is_empty() { Some(Ipv4Addr::UNSPECIFIED.into()) } else { host.parse().ok() }
 }
 
-/// Returns the running lookup of a host, or starts one. Its thread is not of tokio's pool, for which
-/// the end of a runtime waits.
+/// Returns the running lookup of a host, or starts one. Its thread is not of tokio's pool, for
+/// which the end of a runtime waits.
 fn join_lookup(host: &str) -> io::Result<watch::Receiver<Outcome>> {
     let mut running = RUNNING.lock();
     if let Some(lookup) = running.get(host) {

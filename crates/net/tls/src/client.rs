@@ -19,7 +19,7 @@ pub struct ClientTls {
 impl ClientTls {
     /// Loads the files. The member presents the certificate of `files`. Trusted are servers that
     /// `trusted_ca_file` has signed and `allowed` accepts. Without a `trusted_ca_file`, the
-    /// authorities of the system are trusted. Certificates in `crl_file` are refused.
+    /// CAs of the system are trusted. Certificates in `crl_file` are refused.
     ///
     /// # Errors
     /// The flag whose file is invalid, and the reason.

@@ -22,7 +22,7 @@ const DAY: i64 = 24 * 3600;
 pub enum TlsMaterial {
     /// The certificate of this member, with its chain.
     Certificate,
-    /// Certificates of the trusted authorities.
+    /// Certificates of the trusted CAs.
     Authority,
     /// A revocation list, which should be replaced by its end.
     Revocations,
@@ -52,8 +52,8 @@ impl Validity {
         Some(known.filter(|known| known.until <= other.until).unwrap_or(other))
     }
 
-    /// Returns the period of the certificate that expires first. Expired authorities are left out
-    /// while another one is valid, because files often keep old authorities beside the new ones.
+    /// Returns the period of the certificate that expires first. Expired CAs are left out
+    /// while another one is valid, because files often keep old CAs beside the new ones.
     pub(super) fn of(certs: &[CertificateDer<'_>], what: TlsMaterial) -> Option<Validity> {
         let now = now();
         let mut terms: Vec<Validity> = certs.iter().filter_map(Validity::of_one).collect();

@@ -59,7 +59,7 @@ pub struct TlsSettings {
     pub allowlist: AllowList,
     /// Whether a certificate that is valid for clients only must contain the client's address.
     /// Members mostly use certificates that are valid for servers too. API servers and health
-    /// checks with the same authority do not, and must not pass as members.
+    /// checks with the same CA do not, and must not pass as members.
     pub servers_only: bool,
     /// Whether the client's address must match its certificate. Applies to peer listeners, unless
     /// `--peer-skip-client-san-verification` is set.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mainstay_certificates::{
-    AcceptAnyServer, Authorities, ClientVerifier, ServerVerifier, certified_key, read_certificates,
+    AcceptAnyServer, CaPool, ClientVerifier, ServerVerifier, certified_key, read_certificates,
     read_private_key,
 };
 use rustls::client::Resumption;
@@ -49,7 +49,7 @@ pub enum TlsError {
         /// Description of the problem.
         problem: String,
     },
-    /// Client certificates are required, but there is no authority that signs them.
+    /// Client certificates are required, but there is no CA that signs them.
     #[error(
         "--{0}client-cert-auth needs --{0}trusted-ca-file; to trust all authorities of this \
          machine, as etcd would, name their bundle, such as /etc/ssl/certs/ca-certificates.crt"
@@ -145,14 +145,14 @@ fn pair_error(files: &TlsSettings, problem: String) -> TlsError {
     }
 }
 
-/// Loads the authorities of `--trusted-ca-file`, if it is set, and their certificates.
-fn load_authorities(
+/// Loads the CAs of `--trusted-ca-file`, if it is set, and their certificates.
+fn load_cas(
     files: &TlsSettings,
-) -> Result<Option<(Authorities, Vec<CertificateDer<'static>>)>, TlsError> {
+) -> Result<Option<(CaPool, Vec<CertificateDer<'static>>)>, TlsError> {
     let Some(path) = &files.trusted_ca_file else { return Ok(None) };
     let flag = format!("{}trusted-ca-file", files.flag_prefix);
     let all = certificates(path, &flag)?;
-    let authorities = Authorities::new(path, &all);
+    let authorities = CaPool::new(path, &all);
     let wrong = |problem| TlsError::File { flag, path: path.clone(), problem };
     Ok(Some((authorities.map_err(|why| wrong(why.to_string()))?, all)))
 }
@@ -164,7 +164,7 @@ pub(super) fn server_config(files: &TlsSettings) -> Result<Arc<ServerConfig>, Tl
     let builder = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions(files)?)
         .map_err(|error| pair_error(files, error.to_string()))?;
-    let (builder, trusted) = match load_authorities(files)? {
+    let (builder, trusted) = match load_cas(files)? {
         None if files.client_cert_auth => return Err(TlsError::NoAuthority(files.flag_prefix)),
         None => (builder.with_no_client_auth(), Vec::new()),
         Some((authorities, all)) => {
@@ -197,7 +197,7 @@ pub(super) fn client_config(
         .with_protocol_versions(&versions(files)?)
         .map_err(|error| pair_error(files, error.to_string()))?
         .dangerous();
-    let (trusted, all) = match load_authorities(files)? {
+    let (trusted, all) = match load_cas(files)? {
         Some((authorities, all)) => (Some(authorities), all),
         None => (None, Vec::new()),
     };

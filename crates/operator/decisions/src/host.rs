@@ -9,7 +9,7 @@ use crate::{Component, Holder, Installed, Periods, View, may_stop};
 pub enum Step {
     /// Nothing has to be done.
     Wait,
-    /// Copies the manifest in place to the folder of its revision.
+    /// Copies the manifest in place to the directory of its revision.
     Record(Component, u32),
     /// Notes that the revision in place was healthy.
     Prove(Component, u32),
@@ -42,7 +42,7 @@ pub fn next_step(
 ) -> Step {
     let may_finish = |installed: &Installed| match view {
         Some(view) => view.refusal.is_none(),
-        // Folders show that the operator has been accepted on this cluster before.
+        // Directories show that the operator has been accepted on this cluster before.
         None => installed.newest > 0,
     };
     let unfinished = installed.iter().find_map(|(component, installed)| {

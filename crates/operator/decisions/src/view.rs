@@ -35,7 +35,7 @@ impl Component {
         }
     }
 
-    /// Returns the name of the container, of kubeadm's manifest and of the revision folders.
+    /// Returns the name of the container, of kubeadm's manifest and of the revision directories.
     pub fn name(self) -> &'static str {
         match self {
             Component::Etcd => "etcd",
@@ -55,7 +55,7 @@ pub struct Periods {
     pub restart_timeout: u64,
     /// Time between the end of one key rotation and the beginning of the next one.
     pub rotation: u64,
-    /// Time without an answer after which a member without a Node counts as lost.
+    /// Time without a response after which a member without a Node counts as lost.
     pub silence: u64,
 }
 
@@ -70,7 +70,7 @@ pub struct View {
     pub rollouts: BTreeMap<Component, Rollout>,
     /// The only restart of the cluster.
     pub restart: Restart,
-    /// Members of etcd by a linearizable read. `None` without an answer.
+    /// Members of etcd by a linearizable read. `None` without a response.
     pub members: Option<Vec<Member>>,
     /// Whether a member has raised an alarm.
     pub alarm: bool,
@@ -125,13 +125,14 @@ pub struct Report {
 pub struct Installed {
     /// Revision of the manifest in place. `None` if there is no manifest.
     pub revision: Option<u32>,
-    /// Highest revision that has a folder.
+    /// Highest revision that has a directory.
     pub newest: u32,
     /// [`Status::requested_at`] for which `newest` was installed. 0 for a manifest of kubeadm.
     pub requested_at: u64,
-    /// Time at which the agent first saw that the manifest is gone, in seconds since the Unix epoch.
+    /// Time at which the agent first saw that the manifest is gone, in seconds since the Unix
+    /// epoch.
     pub missing_at: Option<u64>,
-    /// Whether the folder of `revision` has a copy of the manifest in place.
+    /// Whether the directory of `revision` has a copy of the manifest in place.
     pub recorded: bool,
     /// Whether `revision` has been healthy at least once.
     pub proved: bool,

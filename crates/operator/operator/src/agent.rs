@@ -21,7 +21,7 @@ use crate::etcd::OWN;
 use crate::kinds::{KINDS, NAMESPACE};
 use crate::{crash, kubeadm, leases, manifest, member_flags, rewrite};
 
-/// Age of a safety check from which its answers are too old to stop a process.
+/// Age of a safety check from which its responses are too old to stop a process.
 const CHECK_AGE_MAX: Duration = Duration::from_secs(10);
 /// Time in which a process of this host has to answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -171,8 +171,8 @@ fn keeps_pod(context: &Context, round: &Round, component: Component) -> bool {
     old.zip(new).is_some_and(|(old, new)| manifest::is_same_pod(&old, &new))
 }
 
-/// Restarts a component with a new revision, unless its flags are known to be wrong. The safety check
-/// began at `checked`.
+/// Restarts a component with a new revision, unless its flags are known to be wrong. The safety
+/// check began at `checked`.
 async fn replace(
     context: &Context,
     round: &Round,
@@ -209,8 +209,8 @@ async fn replace(
     }
     let staged = context.files.stage(component, revision, &text, requested_at(round, component));
     let staged = staged?;
-    // The signal comes just before the manifest. A crash between them costs a second restart. In the
-    // other order it would leave a revision that never starts.
+    // The signal comes just before the manifest. A crash between them costs a second restart. In
+    // the other order it would leave a revision that never starts.
     processes.into_iter().for_each(Processes::stop);
     context.files.place_staged(&staged, component, revision, &text).map_err(Error::from)
 }
@@ -345,8 +345,8 @@ fn write_keys(context: &Context, round: &Round) -> Result<()> {
     context.files.write_encryption_file(&text, &hash).map_err(Error::from)
 }
 
-/// Takes or releases the lock. Another writer in between makes the call fail. The next restart waits
-/// for a while if this one has `restarted` something.
+/// Takes or releases the lock. Another writer in between makes the call fail. The next restart
+/// waits for a while if this one has `restarted` something.
 pub(crate) async fn lock(round: &Round, holder: Option<&Holder>, restarted: bool) -> Result<()> {
     let mut lease = round.leases.get(RESTART).cloned().unwrap_or_else(|| leases::new(RESTART));
     let identity = |it: &Holder| format!("{}/{}/{}", it.host, it.component.name(), it.revision);

@@ -1,6 +1,6 @@
 //! Scheduled backups: each host saves its own member, in the form that `cluster-restore.sh` takes.
 //!
-//! A backup is a folder that gets its name only after the snapshot is verified.
+//! A backup is a directory that gets its name only after the snapshot is verified.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -23,7 +23,7 @@ use crate::kinds::{CLUSTER, ETCD};
 const KEPT: usize = 15;
 /// Free space that a backup needs, as a multiple of the database. etcd often shares the disk.
 const ROOM_FACTOR: u64 = 4;
-/// Folder of the backup that is being written.
+/// Directory of the backup that is being written.
 const UNFINISHED: &str = ".new";
 
 /// Makes a backup if the last one on this host is old enough, and removes the oldest ones.
@@ -40,18 +40,18 @@ pub(crate) async fn round(context: &Context) -> Result<()> {
     if context.refusal(&server).await?.is_some() {
         return Ok(());
     }
-    let folder = context.flags.root.join(files::BACKUPS);
-    let made = back_up_if_due(context, &folder, every, keep).await;
-    made.map_err(|error| Error::Backup(folder, Box::new(error)))
+    let directory = context.flags.root.join(files::BACKUPS);
+    let made = back_up_if_due(context, &directory, every, keep).await;
+    made.map_err(|error| Error::Backup(directory, Box::new(error)))
 }
 
 async fn back_up_if_due(
     context: &Context,
-    folder: &Path,
+    directory: &Path,
     every: Duration,
     keep: usize,
 ) -> Result<()> {
-    let age = newest_age(folder)?;
+    let age = newest_age(directory)?;
     let time = age.map_or(0, |age| now().saturating_sub(age.as_secs()));
     context.metrics.last_backup.set(time.cast_signed());
     if age.is_some_and(|age| age < every) {
@@ -62,16 +62,16 @@ async fn back_up_if_due(
         return Err(Error::OwnMemberUnhealthy);
     }
     let size = context.etcd.status(OWN).await?.db_size.unsigned_abs();
-    let (files, to) = (context.files.clone(), folder.to_owned());
+    let (files, to) = (context.files.clone(), directory.to_owned());
     let work = move || prune(&to, &back_up(&files, &to, size)?, keep);
     Ok(tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??)
 }
 
 /// Returns the age of the newest backup.
-fn newest_age(folder: &Path) -> io::Result<Option<Duration>> {
-    files::create_private(folder)?;
+fn newest_age(directory: &Path) -> io::Result<Option<Duration>> {
+    files::create_private(directory)?;
     let mut ages = Vec::new();
-    for backup in files::list_backups(folder)? {
+    for backup in files::list_backups(directory)? {
         // A backup from the future, after a clock went back, must not end the schedule.
         ages.extend(fs::metadata(backup)?.modified()?.elapsed());
     }
@@ -93,10 +93,10 @@ fn pack(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
     archive.into_inner()?.finish()
 }
 
-fn back_up(files: &Files, folder: &Path, size: u64) -> io::Result<PathBuf> {
-    let new = folder.join(UNFINISHED);
+fn back_up(files: &Files, directory: &Path, size: u64) -> io::Result<PathBuf> {
+    let new = directory.join(UNFINISHED);
     files::optional(fs::remove_dir_all(&new))?;
-    let disk = rustix::fs::statvfs(folder)?;
+    let disk = rustix::fs::statvfs(directory)?;
     let (free, need) = (disk.f_bavail * disk.f_frsize, size.saturating_mul(ROOM_FACTOR));
     if free < need {
         return Err(io::Error::other(format!("{free} bytes are free: make room for {need}")));
@@ -116,9 +116,9 @@ fn back_up(files: &Files, folder: &Path, size: u64) -> io::Result<PathBuf> {
     run(Command::new("etcdutl").args(["snapshot", "status"]).arg(&snapshot))?;
     verify(&snapshot)?;
     File::open(&new)?.sync_all()?;
-    let done = folder.join(time);
+    let done = directory.join(time);
     fs::rename(&new, &done)?;
-    File::open(folder)?.sync_all()?;
+    File::open(directory)?.sync_all()?;
     info!("a verified backup is in {}", done.display());
     Ok(done)
 }
@@ -152,8 +152,8 @@ fn verify(snapshot: &Path) -> io::Result<()> {
 }
 
 /// Removes the oldest backups beyond `keep`. The backup `new` stays, whatever the clock has done.
-fn prune(folder: &Path, new: &Path, keep: usize) -> io::Result<()> {
-    let others = files::list_backups(folder)?.into_iter().rev().filter(|backup| backup != new);
+fn prune(directory: &Path, new: &Path, keep: usize) -> io::Result<()> {
+    let others = files::list_backups(directory)?.into_iter().rev().filter(|backup| backup != new);
     others.skip(keep.saturating_sub(1)).try_for_each(fs::remove_dir_all)
 }
 
@@ -164,11 +164,11 @@ mod tests {
     #[test]
     fn retention_spares_the_new_backup_and_renamed_ones() {
         let directory = tempfile::tempdir().unwrap();
-        let folder = directory.path();
+        let directory = directory.path();
         let names = ["01_000000", "02_000000", "02_000000-kept", "03_000000"];
-        let paths = names.map(|name| folder.join(format!("2026-01-{name}")));
+        let paths = names.map(|name| directory.join(format!("2026-01-{name}")));
         paths.iter().for_each(|path| fs::create_dir_all(path).unwrap());
-        prune(folder, &paths[0], 2).unwrap();
+        prune(directory, &paths[0], 2).unwrap();
         assert_eq!(paths.map(|path| path.exists()), [true, false, true, true]);
     }
 

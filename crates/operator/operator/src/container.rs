@@ -1,7 +1,7 @@
 //! The container of a static pod: its restart, and the error in its log.
 //!
 //! The kubelet replaces a changed pod only after it has asked the host's API server to delete the
-//! old mirror pod. Without its etcd that server gives no answer for 34 seconds. A container that
+//! old mirror pod. Without its etcd that server gives no response for 34 seconds. A container that
 //! ends is started again at once, so a signal is the quick way to a restart.
 
 use std::fs::{self, File};
@@ -97,8 +97,8 @@ pub(crate) fn has_long_backoff(root: &Path, component: Component) -> bool {
 fn logs(root: &Path, component: Component, since: SystemTime) -> Vec<PathBuf> {
     let name = component.name();
     let is_own = |pod: &PathBuf| {
-        let folder = pod.file_name().and_then(|folder| folder.to_str());
-        folder.is_some_and(|folder| folder.starts_with(&format!("kube-system_{name}-")))
+        let directory = pod.file_name().and_then(|directory| directory.to_str());
+        directory.is_some_and(|directory| directory.starts_with(&format!("kube-system_{name}-")))
     };
     let pods = entries(&root.join("var/log/pods")).filter(is_own);
     let logs = pods.flat_map(|pod| entries(&pod.join(name)));
@@ -114,8 +114,8 @@ pub(crate) fn last_error(root: &Path, component: Component, since: SystemTime) -
     logs(root, component, since).iter().rev().take(2).find_map(|log| error_in(&tail(log)?))
 }
 
-fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
+fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 fn tail(log: &Path) -> Option<String> {
@@ -164,10 +164,10 @@ mod tests {
     #[test]
     fn two_recent_restarts_make_a_long_backoff() {
         let root = mainstay_testing::temp_path("backoff");
-        let folder = root.join("var/log/pods/kube-system_etcd-a_1/etcd");
-        fs::create_dir_all(&folder).unwrap();
+        let directory = root.join("var/log/pods/kube-system_etcd-a_1/etcd");
+        fs::create_dir_all(&directory).unwrap();
         let with = |restarts: u32, minutes_ago: u64| {
-            let log = File::create(folder.join(format!("{restarts}.log"))).unwrap();
+            let log = File::create(directory.join(format!("{restarts}.log"))).unwrap();
             log.set_modified(SystemTime::now() - Duration::from_secs(60 * minutes_ago)).unwrap();
             has_long_backoff(&root, Component::Etcd)
         };

@@ -9,15 +9,17 @@ use std::path::Path;
 
 use rustix::process::{Signal, getpid, kill_process};
 
-/// Variable that names a folder with one file for each crash so far.
-const FOLDER: &str = "MAINSTAY_OPERATOR_CRASHES";
+/// Variable that names a directory with one file for each crash so far.
+const DIRECTORY: &str = "MAINSTAY_OPERATOR_CRASHES";
 
 /// Ends the process with SIGKILL if a test has asked for crashes and `change` is new.
 pub(crate) fn after(change: impl Hash) {
-    let Some(folder) = std::env::var_os(FOLDER).filter(|_| cfg!(debug_assertions)) else { return };
+    let Some(directory) = std::env::var_os(DIRECTORY).filter(|_| cfg!(debug_assertions)) else {
+        return;
+    };
     let mut hasher = DefaultHasher::new();
     change.hash(&mut hasher);
-    if File::create_new(Path::new(&folder).join(hasher.finish().to_string())).is_ok() {
+    if File::create_new(Path::new(&directory).join(hasher.finish().to_string())).is_ok() {
         kill_process(getpid(), Signal::KILL).expect("a process may signal itself");
     }
 }

@@ -1,8 +1,8 @@
-//! Files of the operator's own host: manifests, revision folders, and etcd's data directory.
+//! Files of the operator's own host: manifests, revision directories, and etcd's data directory.
 //!
-//! A manifest is renamed into place, and its folder gets its final name afterwards. So a folder
-//! always belongs to a revision that was in place or was refused, whatever a crash has interrupted.
-//! Nothing is deleted but markers.
+//! A manifest is renamed into place, and its directory gets its final name afterwards. So a
+//! directory always belongs to a revision that was in place or was refused, whatever a crash has
+//! interrupted. Nothing is deleted but markers.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -25,11 +25,11 @@ const FAILED: &str = "failed";
 const REQUESTED: &str = "requested";
 /// Copy of the encryption file in a revision of the API server, which backups contain.
 const KEYS: &str = "encryption-config.yaml";
-/// Copy of the certificate of the cluster's authority, which tells whose revisions a host has.
+/// Copy of the certificate of the cluster's CA, which tells whose revisions a host has.
 const AUTHORITY: &str = "ca.crt";
-/// Folder of the scheduled backups, below the root directory.
+/// Directory of the scheduled backups, below the root directory.
 pub(crate) const BACKUPS: &str = "var/lib/etcd-backups";
-/// Name of a backup's folder: the time in UTC.
+/// Name of a backup's directory: the time in UTC.
 pub(crate) const BACKUP_NAME: &str = "%Y-%m-%d_%H%M%S";
 
 const ETCD_ENV: &str = "export ETCDCTL_CACERT=\"/etc/kubernetes/pki/etcd/ca.crt\"
@@ -73,9 +73,11 @@ impl Files {
         if let Some(text) = self.manifest(component)?.filter(is_kubeadms) {
             return Ok(Some(text));
         }
-        let folders = self.folders(component)?;
-        for folder in folders.values().rev().filter(|folder| !folder.join(FAILED).exists()) {
-            let text = optional(fs::read_to_string(copy_in(folder, component)))?;
+        let directories = self.directories(component)?;
+        for directory in
+            directories.values().rev().filter(|directory| !directory.join(FAILED).exists())
+        {
+            let text = optional(fs::read_to_string(copy_in(directory, component)))?;
             if let Some(text) = text.filter(is_kubeadms) {
                 return Ok(Some(text));
             }
@@ -87,11 +89,11 @@ impl Files {
         self.kubernetes("static-pod-resources")
     }
 
-    fn folder(&self, component: Component, revision: u32) -> PathBuf {
+    fn directory(&self, component: Component, revision: u32) -> PathBuf {
         self.resources().join(format!("{}-pod-{revision}", component.name()))
     }
 
-    fn folders(&self, component: Component) -> io::Result<BTreeMap<u32, PathBuf>> {
+    fn directories(&self, component: Component) -> io::Result<BTreeMap<u32, PathBuf>> {
         let prefix = format!("{}-pod-", component.name());
         let mut found = BTreeMap::new();
         for entry in optional(fs::read_dir(self.resources()))?.into_iter().flatten() {
@@ -111,15 +113,15 @@ impl Files {
         attempts.map(|attempt| attempt.path().join("go-back.sh")).find(|path| path.exists())
     }
 
-    /// Moves the revisions, keys and backups aside that `kubeadm reset` has left of another cluster.
-    /// Returns their new folder, if there were any.
+    /// Moves the revisions, keys and backups aside that `kubeadm reset` has left of another
+    /// cluster. Returns their new directory, if there were any.
     pub(crate) fn set_former_cluster_aside(&self) -> io::Result<Option<PathBuf>> {
         let noted = optional(fs::read_to_string(self.resources().join(AUTHORITY)))?;
         let current = optional(fs::read_to_string(self.kubernetes("pki/ca.crt")))?;
         let Some((noted, current)) = noted.zip(current).filter(|(old, new)| old != new) else {
             return Ok(None);
         };
-        // A rotation has both authorities for a while, and a reset removes all manifests.
+        // A rotation has both CAs for a while, and a reset removes all manifests.
         let has_revision = |component| {
             self.manifest(component)
                 .is_ok_and(|text| text.as_deref().and_then(manifest::revision).is_some())
@@ -128,32 +130,33 @@ impl Files {
             return write(&self.resources(), AUTHORITY, &current).map(|()| None);
         }
         let name = format!("former-cluster-{}", Timestamp::now().as_second());
-        // Within their folder, which may be a file system of its own.
+        // Within their directory, which may be a file system of its own.
         let backups = self.root.join(BACKUPS);
         for backup in optional(list_backups(&backups))?.unwrap_or_default() {
             let aside = backups.join(&name);
             create_private(&aside)?;
             fs::rename(&backup, aside.join(backup.file_name().unwrap_or_default()))?;
         }
-        // The keys are in use after a join with a copy of them, or after a change of the authority.
+        // The keys are in use after a join with a copy of them, or after a change of the CA.
         let server = self.manifest(Component::ApiServer)?.unwrap_or_default();
         let are_keys_used = manifest::flag(&server, "encryption-provider-config").is_some();
         let keys = Some("encryption").filter(|_| !are_keys_used);
         let aside = self.kubernetes(&name);
         create_private(&aside)?;
-        // The folder with the noted authority goes last, so that a crash is made good.
-        for folder in keys.into_iter().chain(["manifests-stopped", "static-pod-resources"]) {
-            optional(fs::rename(self.kubernetes(folder), aside.join(folder)))?;
+        // The directory with the noted CA goes last, so that a crash is made good.
+        for directory in keys.into_iter().chain(["manifests-stopped", "static-pod-resources"]) {
+            optional(fs::rename(self.kubernetes(directory), aside.join(directory)))?;
         }
         Ok(Some(aside))
     }
 
-    /// Gives the operator's own pod the name that the pods of etcd have in OpenShift's runbooks. The
-    /// manifest is shipped with another name, because on OpenShift it would displace the member.
+    /// Gives the operator's own pod the name that the pods of etcd have in OpenShift's runbooks.
+    /// The manifest is shipped with another name, because on OpenShift it would displace the
+    /// member.
     pub(crate) fn rename_own_pod(&self) -> io::Result<()> {
-        let (folder, name) = (self.kubernetes("manifests"), "mainstay-operator.yaml");
-        let Some(text) = optional(fs::read_to_string(folder.join(name)))? else { return Ok(()) };
-        update(&folder, name, &text.replace("\n  name: etcd-operator\n", "\n  name: etcd\n"))
+        let (directory, name) = (self.kubernetes("manifests"), "mainstay-operator.yaml");
+        let Some(text) = optional(fs::read_to_string(directory.join(name)))? else { return Ok(()) };
+        update(&directory, name, &text.replace("\n  name: etcd-operator\n", "\n  name: etcd\n"))
     }
 
     /// Notes when a manifest was first seen to be gone, and returns this time. The note is on the
@@ -161,7 +164,7 @@ impl Files {
     pub(crate) fn note_missing(&self, component: Component, now: u64) -> io::Result<Option<u64>> {
         let name = missing_note(component);
         let path = self.resources().join(&name);
-        if self.manifest(component)?.is_some() || self.folders(component)?.is_empty() {
+        if self.manifest(component)?.is_some() || self.directories(component)?.is_empty() {
             return optional(fs::remove_file(path)).map(|_| None);
         }
         if number_in(&path)?.is_none() {
@@ -174,13 +177,14 @@ impl Files {
     pub(crate) fn resources_to_back_up(&self) -> io::Result<Vec<(String, Vec<u8>)>> {
         let mut all = Vec::new();
         for component in Component::ALL {
-            let (name, mut folders) = (component.name(), self.folders(component)?.into_iter());
-            let (revision, folder) = folders
-                .rfind(|(_, folder)| folder.join(HEALTHY).exists())
+            let (name, mut directories) =
+                (component.name(), self.directories(component)?.into_iter());
+            let (revision, directory) = directories
+                .rfind(|(_, directory)| directory.join(HEALTHY).exists())
                 .ok_or_else(|| io::Error::other(format!("{name} has no healthy revision yet")))?;
             for file in [&format!("{name}-pod.yaml"), HEALTHY, REQUESTED, KEYS] {
                 let entry = format!("static-pod-resources/{name}-pod-{revision}/{file}");
-                all.extend(optional(fs::read(folder.join(file)))?.map(|bytes| (entry, bytes)));
+                all.extend(optional(fs::read(directory.join(file)))?.map(|bytes| (entry, bytes)));
             }
         }
         Ok(all)
@@ -188,35 +192,35 @@ impl Files {
 
     /// Returns the state of a component's files. The processes are not asked.
     pub(crate) fn look(&self, component: Component) -> io::Result<Installed> {
-        let folders = self.folders(component)?;
-        let newest = folders.keys().next_back().copied().unwrap_or(0);
+        let directories = self.directories(component)?;
+        let newest = directories.keys().next_back().copied().unwrap_or(0);
         let text = self.manifest(component)?;
         let mut state = Installed { newest, ..Installed::default() };
         state.requested_at =
-            number_in(&self.folder(component, newest).join(REQUESTED))?.unwrap_or(0);
-        for (number, folder) in folders.iter().rev() {
+            number_in(&self.directory(component, newest).join(REQUESTED))?.unwrap_or(0);
+        for (number, directory) in directories.iter().rev() {
             if state.failed.is_none()
-                && let Some(why) = optional(fs::read_to_string(folder.join(FAILED)))?
+                && let Some(why) = optional(fs::read_to_string(directory.join(FAILED)))?
             {
                 (state.failed, state.failure) = (Some(*number), why);
             }
         }
         if let Some(text) = &text {
             let label = manifest::revision(text);
-            state.revision = Some(label.unwrap_or_else(|| adopted(&folders)));
+            state.revision = Some(label.unwrap_or_else(|| adopted(&directories)));
         }
         let revision = state.revision;
         let (Some(text), Some(revision)) = (text, revision) else { return Ok(state) };
-        if let Some(folder) = folders.get(&revision) {
-            let copy = optional(fs::read_to_string(copy_in(folder, component)))?;
+        if let Some(directory) = directories.get(&revision) {
+            let copy = optional(fs::read_to_string(copy_in(directory, component)))?;
             // The pod that restores etcd must not replace the copy of kubeadm's manifest.
             state.recorded =
                 copy.as_ref() == Some(&text) || !manifest::is_kubeadms(&text, component.name());
-            state.proved = folder.join(HEALTHY).exists();
+            state.proved = directory.join(HEALTHY).exists();
         }
         let placed = self.placed(component)?;
         state.age = placed.elapsed().unwrap_or(Duration::ZERO).as_secs();
-        state.former = self.former(component, revision, &text, &folders)?;
+        state.former = self.former(component, revision, &text, &directories)?;
         Ok(state)
     }
 
@@ -227,10 +231,10 @@ impl Files {
         component: Component,
         revision: u32,
         text: &str,
-        folders: &BTreeMap<u32, PathBuf>,
+        directories: &BTreeMap<u32, PathBuf>,
     ) -> io::Result<Option<u32>> {
-        for (number, folder) in folders.range(..revision).rev() {
-            let Some(copy) = optional(fs::read_to_string(copy_in(folder, component)))? else {
+        for (number, directory) in directories.range(..revision).rev() {
+            let Some(copy) = optional(fs::read_to_string(copy_in(directory, component)))? else {
                 continue;
             };
             // With the flags from before it joined, a member without data founds an empty cluster.
@@ -242,35 +246,35 @@ impl Files {
             // After a restore from before the encryption, only this host would have the keys.
             let encrypts = |text| manifest::flag(text, "encryption-provider-config").is_some();
             let adds_encryption = encrypts(&copy) && !encrypts(text);
-            if folder.join(HEALTHY).exists() && fits && !adds_encryption {
+            if directory.join(HEALTHY).exists() && fits && !adds_encryption {
                 return Ok(Some(*number));
             }
         }
         Ok(None)
     }
 
-    /// Copies the manifest in place to the folder of its revision. A manifest without a revision is
-    /// kubeadm's and runs already.
+    /// Copies the manifest in place to the directory of its revision. A manifest without a revision
+    /// is kubeadm's and runs already.
     pub(crate) fn record(&self, component: Component, revision: u32) -> io::Result<()> {
         let Some(text) = self.manifest(component)? else { return Ok(()) };
-        let folder = self.folder(component, revision);
-        if !folder.is_dir() {
+        let directory = self.directory(component, revision);
+        if !directory.is_dir() {
             let is_kubeadms = manifest::revision(&text).is_none();
             let new = self.prepare(component, revision, &text)?;
             if is_kubeadms {
                 write(&new, HEALTHY, "")?;
             }
-            return self.finish(&new, &folder);
+            return self.finish(&new, &directory);
         }
-        write(&folder, &format!("{}-pod.yaml", component.name()), &text)
+        write(&directory, &format!("{}-pod.yaml", component.name()), &text)
     }
 
     /// Notes that a revision was healthy.
     pub(crate) fn prove(&self, component: Component, revision: u32) -> io::Result<()> {
-        let folder = self.folder(component, revision);
+        let directory = self.directory(component, revision);
         // A revision without a former one stays in place after its timeout, and may come up late.
-        optional(fs::remove_file(folder.join(FAILED)))?;
-        write(&folder, HEALTHY, "")
+        optional(fs::remove_file(directory.join(FAILED)))?;
+        write(&directory, HEALTHY, "")
     }
 
     /// Notes that a revision has failed, and puts the former one back.
@@ -281,9 +285,9 @@ impl Files {
         former: Option<u32>,
         why: &str,
     ) -> io::Result<()> {
-        write(&self.folder(component, revision), FAILED, why)?;
+        write(&self.directory(component, revision), FAILED, why)?;
         let Some(former) = former else { return Ok(()) };
-        let copy = fs::read_to_string(copy_in(&self.folder(component, former), component))?;
+        let copy = fs::read_to_string(copy_in(&self.directory(component, former), component))?;
         self.place(component, &copy)
     }
 
@@ -299,7 +303,7 @@ impl Files {
         self.place_staged(&staged, component, revision, text)
     }
 
-    /// Writes the folder of a new revision, which has no effect yet, and returns it.
+    /// Writes the directory of a new revision, which has no effect yet, and returns it.
     pub(crate) fn stage(
         &self,
         component: Component,
@@ -326,7 +330,7 @@ impl Files {
     ) -> io::Result<()> {
         self.place(component, text)?;
         optional(fs::remove_file(self.resources().join(missing_note(component))))?;
-        self.finish(staged, &self.folder(component, revision))
+        self.finish(staged, &self.directory(component, revision))
     }
 
     /// Gives the manifest in place a new revision, which counts as healthy. The pod runs on.
@@ -354,14 +358,14 @@ impl Files {
     ) -> io::Result<()> {
         let staged = self.stage(component, revision, text, requested_at)?;
         write(&staged, FAILED, why)?;
-        self.finish(&staged, &self.folder(component, revision))
+        self.finish(&staged, &self.directory(component, revision))
     }
 
     fn place(&self, component: Component, text: &str) -> io::Result<()> {
         write(&self.kubernetes("manifests"), &format!("{}.yaml", component.name()), text)
     }
 
-    /// Writes the folder of a revision under a name that counts as none. Files of an earlier
+    /// Writes the directory of a revision under a name that counts as none. Files of an earlier
     /// attempt stay, because only they know the request.
     fn prepare(&self, component: Component, revision: u32, text: &str) -> io::Result<PathBuf> {
         let new = self.resources().join(format!(".{}-pod-{revision}.new", component.name()));
@@ -375,8 +379,8 @@ impl Files {
         Ok(new)
     }
 
-    fn finish(&self, new: &Path, folder: &Path) -> io::Result<()> {
-        fs::rename(new, folder)?;
+    fn finish(&self, new: &Path, directory: &Path) -> io::Result<()> {
+        fs::rename(new, directory)?;
         File::open(self.resources())?.sync_all()
     }
 
@@ -385,28 +389,28 @@ impl Files {
         optional(fs::read_to_string(self.kubernetes("encryption/config.yaml")))
     }
 
-    /// Writes the encryption file, and copies of it: one that stays, because no key may be lost, and
-    /// one for `cluster-backup.sh`.
+    /// Writes the encryption file, and copies of it: one that stays, because no key may be lost,
+    /// and one for `cluster-backup.sh`.
     pub(crate) fn write_encryption_file(&self, text: &str, hash: &str) -> io::Result<()> {
-        let folder = self.kubernetes("encryption");
-        create_private(&folder)?;
-        update(&folder, &format!("config-{}.yaml", hash.get(..16).unwrap_or(hash)), text)?;
+        let directory = self.kubernetes("encryption");
+        create_private(&directory)?;
+        update(&directory, &format!("config-{}.yaml", hash.get(..16).unwrap_or(hash)), text)?;
         // A backup takes the newest healthy revision.
-        for revision in self.folders(Component::ApiServer)?.values().rev() {
+        for revision in self.directories(Component::ApiServer)?.values().rev() {
             update(revision, KEYS, text)?;
             if revision.join(HEALTHY).exists() {
                 break;
             }
         }
-        update(&folder, "config.yaml", text)
+        update(&directory, "config.yaml", text)
     }
 
-    /// Notes the cluster's authority, and the paths of the certificates for `cluster-backup.sh`.
+    /// Notes the cluster's CA, and the paths of the certificates for `cluster-backup.sh`.
     pub(crate) fn write_for_scripts(&self) -> io::Result<()> {
-        let folder = self.resources().join("etcd-certs/configmaps/etcd-scripts");
-        create_private(&folder)?;
+        let directory = self.resources().join("etcd-certs/configmaps/etcd-scripts");
+        create_private(&directory)?;
         update(&self.resources(), AUTHORITY, &fs::read_to_string(self.kubernetes("pki/ca.crt"))?)?;
-        update(&folder, "etcd.env", ETCD_ENV)
+        update(&directory, "etcd.env", ETCD_ENV)
     }
 
     /// Returns whether etcd's data directory has a member.
@@ -425,10 +429,10 @@ impl Files {
     }
 }
 
-/// Returns the backups, oldest first. Folders with other names belong to a human.
-pub(crate) fn list_backups(folder: &Path) -> io::Result<Vec<PathBuf>> {
+/// Returns the backups, oldest first. Directories with other names belong to a human.
+pub(crate) fn list_backups(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if DateTime::strptime(BACKUP_NAME, entry.file_name().as_encoded_bytes()).is_ok() {
             found.push(entry.path());
@@ -440,8 +444,8 @@ pub(crate) fn list_backups(folder: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Returns the revision of a manifest that names none, which is kubeadm's: the newest one that has
 /// not failed.
-fn adopted(folders: &BTreeMap<u32, PathBuf>) -> u32 {
-    let newest = folders.iter().rfind(|(_, folder)| !folder.join(FAILED).exists());
+fn adopted(directories: &BTreeMap<u32, PathBuf>) -> u32 {
+    let newest = directories.iter().rfind(|(_, directory)| !directory.join(FAILED).exists());
     newest.map_or(1, |(number, _)| *number)
 }
 
@@ -459,8 +463,8 @@ fn number_in(path: &Path) -> io::Result<Option<u64>> {
     Ok(optional(fs::read_to_string(path))?.and_then(|text| text.parse().ok()))
 }
 
-fn copy_in(folder: &Path, component: Component) -> PathBuf {
-    folder.join(format!("{}-pod.yaml", component.name()))
+fn copy_in(directory: &Path, component: Component) -> PathBuf {
+    directory.join(format!("{}-pod.yaml", component.name()))
 }
 
 /// Returns `None` in place of the error that a file does not exist.
@@ -472,34 +476,34 @@ pub(crate) fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Creates a folder that only root may enter.
-pub(crate) fn create_private(folder: &Path) -> io::Result<()> {
+/// Creates a directory that only root may enter.
+pub(crate) fn create_private(directory: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt as _;
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
 /// Writes a file unless it has this text.
-fn update(folder: &Path, name: &str, text: &str) -> io::Result<()> {
-    let old = optional(fs::read(folder.join(name)))?;
-    if old.as_deref() == Some(text.as_bytes()) { Ok(()) } else { write(folder, name, text) }
+fn update(directory: &Path, name: &str, text: &str) -> io::Result<()> {
+    let old = optional(fs::read(directory.join(name)))?;
+    if old.as_deref() == Some(text.as_bytes()) { Ok(()) } else { write(directory, name, text) }
 }
 
-fn write(folder: &Path, name: &str, text: &str) -> io::Result<()> {
-    let named = |e| io::Error::other(format!("{}: {e}", folder.join(name).display()));
-    write_bytes(folder, name, text.as_bytes()).map_err(named)?;
-    crash::after((folder, name, text));
+fn write(directory: &Path, name: &str, text: &str) -> io::Result<()> {
+    let named = |e| io::Error::other(format!("{}: {e}", directory.join(name).display()));
+    write_bytes(directory, name, text.as_bytes()).map_err(named)?;
+    crash::after((directory, name, text));
     Ok(())
 }
 
 /// Replaces a file in one step. The kubelet ignores names that begin with a dot.
-pub(crate) fn write_bytes(folder: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let new = folder.join(format!(".{name}.new"));
+pub(crate) fn write_bytes(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let new = directory.join(format!(".{name}.new"));
     let mut options = fs::OpenOptions::new();
     let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&new, folder.join(name))?;
-    File::open(folder)?.sync_all()
+    fs::rename(&new, directory.join(name))?;
+    File::open(directory)?.sync_all()
 }
 
 #[cfg(test)]
@@ -508,7 +512,7 @@ mod tests {
 
     const ETCD: &str = include_str!("../../../../deploy/kubeadm-etcd.yaml");
 
-    /// Host of kubeadm in a folder of its own.
+    /// Host of kubeadm in a directory of its own.
     fn host(name: &str) -> (PathBuf, Files) {
         let root = mainstay_testing::temp_path(name);
         fs::create_dir_all(root.join("etc/kubernetes/manifests")).unwrap();
@@ -555,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_between_manifest_and_folder_is_made_good() {
+    fn a_crash_between_manifest_and_directory_is_made_good() {
         let (root, files) = host("crash");
         files.record(Component::Etcd, 1).unwrap();
         let text = manifest::with_revision(ETCD, 2);
@@ -623,8 +627,8 @@ mod tests {
         for are_keys_used in [false, true] {
             let (root, files) = host("reset");
             let backup = root.join(BACKUPS).join("2026-01-01_000000");
-            for folder in [&backup, &files.kubernetes("pki")] {
-                fs::create_dir_all(folder).unwrap();
+            for directory in [&backup, &files.kubernetes("pki")] {
+                fs::create_dir_all(directory).unwrap();
             }
             fs::write(files.kubernetes("pki/ca.crt"), "first").unwrap();
             files.write_for_scripts().unwrap();

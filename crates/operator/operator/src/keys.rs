@@ -136,8 +136,8 @@ fn derive(secret: &PrivateKeyDer<'_>, salt: &[u8], purpose: &[u8]) -> Result<[u8
 mod tests {
     use super::*;
 
-    fn sa_key(folder: &Path) -> std::path::PathBuf {
-        let path = folder.join("sa.key");
+    fn sa_key(directory: &Path) -> std::path::PathBuf {
+        let path = directory.join("sa.key");
         // Any bytes are good for the derivation.
         let pem = "-----BEGIN PRIVATE KEY-----\nAAECAwQFBgc=\n-----END PRIVATE KEY-----\n";
         std::fs::write(&path, pem).unwrap();

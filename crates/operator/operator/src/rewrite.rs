@@ -83,7 +83,7 @@ pub(crate) async fn read(context: &Context, round: &Round, writer: Provider) -> 
         };
         stored.revision = context.etcd.read_all(&endpoint, &prefix, visit).await?;
     }
-    // Each cluster has ConfigMaps, so an empty answer proves nothing.
+    // Each cluster has ConfigMaps, so an empty response proves nothing.
     if stored.forms.is_empty() {
         return Err(EncryptionObstacle::OtherPrefix.into());
     }

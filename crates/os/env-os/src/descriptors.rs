@@ -34,10 +34,10 @@ pub fn descriptor_limit() -> u64 {
 /// # Errors
 /// There is no `/proc`, or no descriptor is left to list it.
 pub fn open_descriptors() -> io::Result<u64> {
-    const FOLDER: &str = "/proc/self/fd";
+    const DIRECTORY: &str = "/proc/self/fd";
     // Since Linux 6.2 the size is the number. A long list takes a second to read.
-    match fs::metadata(FOLDER)?.len() {
-        0 => Ok(fs::read_dir(FOLDER)?.count() as u64),
+    match fs::metadata(DIRECTORY)?.len() {
+        0 => Ok(fs::read_dir(DIRECTORY)?.count() as u64),
         count => Ok(count),
     }
 }

@@ -37,8 +37,8 @@ fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<
             _ => continue,
         };
         for group in Path::new(group).ancestors() {
-            let folder = Path::new(CGROUP_ROOT).join(mount).join(group);
-            let texts = files.iter().filter_map(|file| read(&folder.join(file)));
+            let directory = Path::new(CGROUP_ROOT).join(mount).join(group);
+            let texts = files.iter().filter_map(|file| read(&directory.join(file)));
             // A group without a limit says "max".
             limits.extend(texts.filter_map(|text| text.trim().parse::<u64>().ok()));
         }

@@ -38,9 +38,10 @@ impl Sink {
             // Rust buffers standard output by line, and each write is a whole line.
             Output::Stdout => Sink::Writer(Box::new(Blocking(io::stdout()))),
             Output::File(path) => {
-                // With rotation etcd makes the folder. After a failure here, `open` names the path.
-                if let Some(folder) = path.parent().filter(|_| rotation.is_some()) {
-                    let _ = fs::create_dir_all(folder);
+                // With rotation etcd makes the directory. After a failure here, `open` names the
+                // path.
+                if let Some(directory) = path.parent().filter(|_| rotation.is_some()) {
+                    let _ = fs::create_dir_all(directory);
                 }
                 Sink::File(LogFile::open(path, rotation, SHARED)?)
             }

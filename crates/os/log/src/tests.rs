@@ -111,7 +111,7 @@ const TINY: Rotation =
     Rotation { bytes_max: 10, backups_max: 0, days_max: 0, compress: false, local_time: false };
 
 #[test]
-fn rotation_makes_the_folder_of_its_file() {
+fn rotation_makes_the_directory_of_its_file() {
     let dir = std::env::temp_dir().join(format!("mainstay-log-new-{}", std::process::id()));
     sink::Sink::open(&Output::File(dir.join("etcd/etcd.log")), Some(TINY)).unwrap();
     std::fs::remove_dir_all(&dir).unwrap();

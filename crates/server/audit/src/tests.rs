@@ -185,13 +185,11 @@ fn calls_that_are_never_recorded_are_known_in_advance() {
 }
 
 /// A directory that is removed at the end of the test.
-struct TempDir(PathBuf);
+struct TempDir(mainstay_testing::Directory);
 
 impl TempDir {
     fn new(name: &str) -> TempDir {
-        let path = mainstay_testing::temp_path(name);
-        fs::create_dir_all(&path).expect("a folder");
-        TempDir(path)
+        TempDir(mainstay_testing::Directory::new(name))
     }
 
     fn start_log(&self, rotation: Option<Rotation>) -> AuditLog {
@@ -200,18 +198,12 @@ impl TempDir {
     }
 
     fn file(&self) -> PathBuf {
-        self.0.join("audit.log")
+        self.0.path().join("audit.log")
     }
 
     fn lines(&self) -> Vec<Value> {
         let text = fs::read_to_string(self.file()).expect("the file");
         text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
-    }
-}
-
-impl Drop for TempDir {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
     }
 }
 
@@ -231,41 +223,41 @@ fn record(trail: &AuditLog, key: &[u8]) {
 
 #[test]
 fn lines_stand_in_the_file_in_order_and_for_its_owner_alone() {
-    let folder = TempDir::new("order");
-    let trail = folder.start_log(None);
+    let directory = TempDir::new("order");
+    let trail = directory.start_log(None);
     for n in 0..1000_u32 {
         record(&trail, n.to_string().as_bytes());
     }
     flush(&trail);
-    let lines = folder.lines();
+    let lines = directory.lines();
     assert_eq!(lines.len(), 1000);
     for (n, line) in lines.iter().enumerate() {
         assert_eq!(line["items"][0]["key"], n.to_string());
     }
     assert_eq!(trail.counts(), Counts { written: 1000, lost: 0 });
-    let mode = fs::metadata(folder.file()).expect("the file").permissions().mode();
+    let mode = fs::metadata(directory.file()).expect("the file").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 }
 
 #[test]
 fn a_file_that_somebody_moves_away_is_made_anew() {
-    let folder = TempDir::new("moved");
-    let trail = folder.start_log(None);
+    let directory = TempDir::new("moved");
+    let trail = directory.start_log(None);
     record(&trail, b"before");
     flush(&trail);
-    fs::rename(folder.file(), folder.0.join("old")).expect("moved");
-    while !folder.file().exists() {
+    fs::rename(directory.file(), directory.0.path().join("old")).expect("moved");
+    while !directory.file().exists() {
         record(&trail, b"behind");
         flush(&trail);
     }
     record(&trail, b"last");
     flush(&trail);
-    assert_eq!(folder.lines().last().expect("a line")["items"][0]["key"], "last");
+    assert_eq!(directory.lines().last().expect("a line")["items"][0]["key"], "last");
 }
 
 #[test]
 fn a_full_file_is_put_aside() {
-    let folder = TempDir::new("full");
+    let directory = TempDir::new("full");
     let rotation = Rotation {
         bytes_max: 1000,
         backups_max: 2,
@@ -273,20 +265,20 @@ fn a_full_file_is_put_aside() {
         compress: false,
         local_time: false,
     };
-    let trail = folder.start_log(Some(rotation));
+    let trail = directory.start_log(Some(rotation));
     for _ in 0..100 {
         record(&trail, b"k");
         flush(&trail);
     }
-    let files = fs::read_dir(&folder.0).expect("the folder").count();
+    let files = fs::read_dir(directory.0.path()).expect("the directory").count();
     assert_eq!(files, 3);
-    assert!(folder.lines().len() < 10);
+    assert!(directory.lines().len() < 10);
 }
 
 #[test]
 fn calls_wait_for_room_and_those_that_cannot_are_counted() {
-    let folder = TempDir::new("room");
-    let fifo = folder.0.join("audit.log");
+    let directory = TempDir::new("room");
+    let fifo = directory.0.path().join("audit.log");
     let made = std::process::Command::new("mkfifo").arg(&fifo).status().expect("mkfifo");
     assert!(made.success());
     // The pipe is opened but not read, so the writer blocks once the pipe is full.
@@ -294,7 +286,7 @@ fn calls_wait_for_room_and_those_that_cannot_are_counted() {
         let fifo = fifo.clone();
         move || fs::File::open(fifo).expect("opened")
     });
-    let trail = folder.start_log(None);
+    let trail = directory.start_log(None);
     let mut reader = reader.join().expect("opened");
     let mut sent = 0_u64;
     run(async {
@@ -329,41 +321,41 @@ fn calls_wait_for_room_and_those_that_cannot_are_counted() {
 
 #[test]
 fn a_file_that_cannot_be_written_is_told_of_once_it_can() {
-    let folder = TempDir::new("broken");
-    std::os::unix::fs::symlink("/dev/full", folder.file()).expect("a link");
-    let trail = folder.start_log(None);
+    let directory = TempDir::new("broken");
+    std::os::unix::fs::symlink("/dev/full", directory.file()).expect("a link");
+    let trail = directory.start_log(None);
     record(&trail, b"lost");
     flush(&trail);
     assert_eq!(trail.counts(), Counts { written: 0, lost: 1 });
-    fs::remove_file(folder.file()).expect("removed");
-    while !folder.file().exists() || folder.lines().is_empty() {
+    fs::remove_file(directory.file()).expect("removed");
+    while !directory.file().exists() || directory.lines().is_empty() {
         record(&trail, b"k");
         flush(&trail);
     }
-    let lines = folder.lines();
+    let lines = directory.lines();
     assert!(lines[0]["lost"].as_u64().expect("a count") >= 1, "{}", lines[0]);
     assert_eq!(lines[1]["items"][0]["key"], "k");
 }
 
 #[test]
 fn long_names_are_cut() {
-    let folder = TempDir::new("names");
-    let trail = folder.start_log(None);
+    let directory = TempDir::new("names");
+    let trail = directory.start_log(None);
     let mut long = put(b"k");
     long.request.as_mut().expect("a put").user = Some("€".repeat(500_000));
     trail.record(trail.try_reserve().expect("room"), long);
     flush(&trail);
-    assert_eq!(folder.lines()[0]["about_user"], "€".repeat(341) + "...");
+    assert_eq!(directory.lines()[0]["about_user"], "€".repeat(341) + "...");
 }
 
 #[test]
 fn large_records_fill_the_queue_by_their_bytes() {
-    let folder = TempDir::new("bytes");
-    let made = std::process::Command::new("mkfifo").arg(folder.file()).status().expect("mkfifo");
+    let directory = TempDir::new("bytes");
+    let made = std::process::Command::new("mkfifo").arg(directory.file()).status().expect("mkfifo");
     assert!(made.success());
     // The pipe is opened but not read, so the writer blocks once the pipe is full.
-    let pipe = fs::File::options().read(true).write(true).open(folder.file());
-    let (_pipe, trail) = (pipe.expect("opened"), folder.start_log(None));
+    let pipe = fs::File::options().read(true).write(true).open(directory.file());
+    let (_pipe, trail) = (pipe.expect("opened"), directory.start_log(None));
     let mut large = put(b"k");
     (0..3_000).for_each(|_| large.request.as_mut().expect("a put").push_item("range", b"", b""));
     assert!(large.shorten() <= mainstay_types::limits::AUDIT_RECORD_BYTES_MAX);

@@ -178,7 +178,7 @@ enum ConnectFailure {
 }
 
 /// Returns the options that the flags describe, as Go's client reads them: TLS is used if a file is
-/// given or if plain connections are refused. Without a CA file, the machine's authorities apply.
+/// given or if plain connections are refused. Without a CA file, the machine's CAs apply.
 fn options(settings: &DiscoveryConfig) -> Options {
     Options {
         dial_timeout: settings.dial_timeout,

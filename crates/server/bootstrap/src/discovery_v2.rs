@@ -1,7 +1,7 @@
 //! Discovery by the old keys API (`--discovery URL`, removed after etcd 3.5), which any etcd with
 //! v2 keys serves.
 //!
-//! The URL names a folder. `_config/size` in it holds the number of members, and each member
+//! The URL names a directory. `_config/size` in it holds the number of members, and each member
 //! registers beside it.
 
 use std::time::Duration;
@@ -51,14 +51,15 @@ pub(crate) async fn join(
     let proxy = Proxy::parse(proxy)?;
     let (target, path) =
         split(url).filter(|(_, path)| !path.contains('?')).ok_or_else(|| INVALID_URL.to_owned())?;
-    let folder = clean(&path);
+    let directory = clean(&path);
     let http = Http {
         tls: tls::discovery_tls(),
         dial_timeout: waits.discovery_dial,
         proxy,
         uses_proxy_variables: false,
     };
-    let mut discovery = Discovery { http, target, folder, me, url, timeouts: waits, failures: 0 };
+    let mut discovery =
+        Discovery { http, target, directory, me, url, timeouts: waits, failures: 0 };
     discovery.join(own).await
 }
 
@@ -95,7 +96,7 @@ struct Discovery<'a> {
     http: Http,
     target: Target,
     /// Path of the URL, under which the members register.
-    folder: String,
+    directory: String,
     me: MemberId,
     url: &'a str,
     timeouts: Timeouts,
@@ -228,7 +229,7 @@ impl Discovery<'_> {
     }
 
     async fn poll(&mut self) -> PollResult {
-        let size = clean(&format!("{}/_config/size", self.folder));
+        let size = clean(&format!("{}/_config/size", self.directory));
         let size = match self.keys(get(&size), self.timeouts.discovery).await {
             Ok((node, _)) => node.value.parse::<usize>().ok(),
             Err(Failure::Json) => return PollResult::Failed(BAD_ENDPOINT.to_owned()),
@@ -238,7 +239,7 @@ impl Discovery<'_> {
         let Some(size) = size.filter(|size| (1..=DISCOVERY_MEMBERS_MAX).contains(size)) else {
             return PollResult::Failed(BAD_SIZE.to_owned());
         };
-        match self.keys(get(&self.folder), self.timeouts.discovery).await {
+        match self.keys(get(&self.directory), self.timeouts.discovery).await {
             Ok((node, index)) => {
                 let others = node.nodes.into_iter().filter(|node| node.name() != "_config");
                 let mut members: Vec<Node> = others.collect();
@@ -277,7 +278,7 @@ impl Discovery<'_> {
                     "needed-peers" = found.size - found.members.len(),
                     "found peers from discovery server; waiting for more"
                 );
-                match self.next(&self.folder.clone(), at, true).await {
+                match self.next(&self.directory.clone(), at, true).await {
                     Ok(node) => {
                         info!(
                             "discovery-url" = self.url,
@@ -351,7 +352,7 @@ impl Discovery<'_> {
     }
 
     fn own_key(&self) -> String {
-        clean(&format!("{}/{}", self.folder, self.me))
+        clean(&format!("{}/{}", self.directory, self.me))
     }
 
     async fn back_off(&mut self, step: &str, why: &Failure) {

@@ -4,8 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mainstay_certificates::{
-    AcceptAnyServer, Authorities, ServerVerifier, certified_key, read_certificates,
-    read_private_key,
+    AcceptAnyServer, CaPool, ServerVerifier, certified_key, read_certificates, read_private_key,
 };
 use mainstay_config::{TlsFiles, TlsVersion};
 use rustls::client::Resumption;
@@ -17,7 +16,7 @@ use crate::Error;
 
 /// Returns the configuration for calls to peers. The member sends its client certificate, or else
 /// its server certificate. Peers are verified by `--peer-trusted-ca-file`, or by the machine's
-/// authorities.
+/// CAs.
 ///
 /// # Errors
 /// A file cannot be used.
@@ -27,11 +26,11 @@ pub(crate) fn peer_tls(
     max: Option<TlsVersion>,
 ) -> Result<Arc<ClientConfig>, Error> {
     let verifier: Arc<dyn ServerCertVerifier> = match &files.trusted_ca {
-        // No authority has signed the certificates of `--peer-auto-tls`.
+        // No CA has signed the certificates of `--peer-auto-tls`.
         _ if files.auto => Arc::new(AcceptAnyServer),
         None => ServerVerifier::of_system(),
         Some(path) => {
-            let trusted = Authorities::new(path, &certificates(path)?);
+            let trusted = CaPool::new(path, &certificates(path)?);
             ServerVerifier::new(trusted.map_err(|why| file_error(path, &why))?)
         }
     };
@@ -59,7 +58,7 @@ pub(crate) fn peer_tls(
     Ok(Arc::new(config))
 }
 
-/// Returns the configuration for discovery services: the machine's authorities, and no client
+/// Returns the configuration for discovery services: the machine's CAs, and no client
 /// certificate.
 pub(crate) fn discovery_tls() -> Arc<ClientConfig> {
     let verifier = ServerVerifier::of_system();

@@ -1,7 +1,7 @@
 //! Client-facing server of a member: gRPC, the JSON gateway, HTTP endpoints and metrics.
 //!
 //! A few single-threaded shards serve the connections, and a connection never leaves its shard. The
-//! folders, in the order in which a request passes them:
+//! directories, in the order in which a request passes them:
 //!
 //! 1. `serve` starts the shards, and serves connections that `mainstay-connections` has accepted.
 //! 2. `grpc`, `gateway`, `http` and `v2` each speak one protocol.

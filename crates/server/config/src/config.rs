@@ -194,7 +194,7 @@ pub struct DiscoveryConfig {
     pub cert: Option<PathBuf>,
     /// Private key of the client certificate, PEM.
     pub key: Option<PathBuf>,
-    /// Authorities for the service's certificate, PEM.
+    /// CAs for the service's certificate, PEM.
     pub ca: Option<PathBuf>,
     /// User name at the service. Empty for none.
     pub user: String,
@@ -295,7 +295,7 @@ pub struct TlsFiles {
     pub cert: Option<PathBuf>,
     /// Private key, PEM.
     pub key: Option<PathBuf>,
-    /// Authorities for the certificates of clients, PEM.
+    /// CAs for the certificates of clients, PEM.
     pub trusted_ca: Option<PathBuf>,
     /// Whether client certificates are required explicitly.
     pub cert_auth: bool,
@@ -319,7 +319,7 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
-    /// Returns whether clients must have a certificate, explicitly or because authorities are
+    /// Returns whether clients must have a certificate, explicitly or because CAs are
     /// configured.
     pub fn requires_caller_cert(&self) -> bool {
         self.cert_auth || self.trusted_ca.is_some()

@@ -216,9 +216,9 @@ fn new_combiner() -> (Arc<Combiner>, Receiver<Command>) {
 fn new_space_monitor(options: &Options, disk: &Arc<dyn Disk>) -> SpaceMonitor {
     let bytes = options.disk_reserve_mib.saturating_mul(1 << 20);
     let reserve = reserve::Reserve::open(disk, &options.member_dir(), bytes);
-    let folder = options.snap_path();
-    let log_folder = options.wal_dir.is_some().then(|| options.wal_path());
-    SpaceMonitor::new(MemberDirs { disk: Arc::clone(disk), reserve, folder, log_folder })
+    let directory = options.snap_path();
+    let log_directory = options.wal_dir.is_some().then(|| options.wal_path());
+    SpaceMonitor::new(MemberDirs { disk: Arc::clone(disk), reserve, directory, log_directory })
 }
 
 fn watch_deps(

@@ -68,7 +68,7 @@ fn encode_request<M: Message>(
 struct QueuedProposal {
     id: u64,
     answer: oneshot::Receiver<ProposalResult>,
-    /// Room in the window, which is free again when the caller has its answer or gives up.
+    /// Room in the window, which is free again when the caller has its response or gives up.
     _room: OwnedSemaphorePermit,
 }
 
@@ -460,7 +460,7 @@ impl Handle {
         self.shared.alarms.load_full()
     }
 
-    /// Proposals without an answer yet.
+    /// Proposals without a response yet.
     pub fn proposals_pending(&self) -> usize {
         self.shared.pending_proposals.len()
     }

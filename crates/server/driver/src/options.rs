@@ -160,7 +160,7 @@ impl Default for ByteLimits {
     }
 }
 
-/// How to create a member in a directory without a log. Made from the flags, and from the answers
+/// How to create a member in a directory without a log. Made from the flags, and from the responses
 /// of other members or a discovery service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Bootstrap {
@@ -229,12 +229,12 @@ impl Options {
         self.data_dir.join("member")
     }
 
-    /// Returns the folder of the WAL.
+    /// Returns the directory of the WAL.
     pub fn wal_path(&self) -> PathBuf {
         self.wal_dir.clone().unwrap_or_else(|| self.member_dir().join("wal"))
     }
 
-    /// Returns the folder of the `.snap` files and the db.
+    /// Returns the directory of the `.snap` files and the db.
     pub fn snap_path(&self) -> PathBuf {
         self.member_dir().join("snap")
     }

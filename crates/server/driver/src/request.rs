@@ -1,4 +1,4 @@
-//! Values that requests and their answers are made of.
+//! Values that requests and their responses are made of.
 
 use mainstay_apply::{ApplyError, Reply};
 use mainstay_types::{ClusterId, MemberId};
@@ -42,7 +42,7 @@ pub enum RequestError {
     /// There is no leader.
     #[error("etcdserver: no leader")]
     NoLeader,
-    /// No answer within the request timeout; the request may still take effect.
+    /// No response within the request timeout; the request may still take effect.
     #[error("etcdserver: request timed out")]
     Timeout,
     /// As `Timeout`; a leader had failed when the request came.
@@ -65,7 +65,7 @@ pub enum RequestError {
     Storage(String),
 }
 
-/// The answer to one proposal.
+/// The response to one proposal.
 pub(crate) type ProposalResult = Result<Reply, RequestError>;
 
 /// Converts the error of a full or closed queue into that of a request.

@@ -135,8 +135,8 @@ impl Shared {
         self.begin_read()?.blocking_recv().unwrap_or(Err(RequestError::Stopped))
     }
 
-    /// Begins a linearizable read. The answer comes when this member has applied everything that is
-    /// committed now.
+    /// Begins a linearizable read. The response comes when this member has applied everything that
+    /// is committed now.
     ///
     /// # Errors
     /// `TooManyRequests` or `Stopped`.
@@ -179,8 +179,8 @@ impl Shared {
         self.status.auth_enabled.store(auth.is_enabled(), Ordering::Release);
     }
 
-    /// Waits for the end of [`Shared::publish_auth_with_view`]. A read is checked again after it has
-    /// loaded its view, and then sees the users that belong to the view.
+    /// Waits for the end of [`Shared::publish_auth_with_view`]. A read is checked again after it
+    /// has loaded its view, and then sees the users that belong to the view.
     pub(crate) fn wait_for_installed_auth(&self) {
         // Orders the load of the view before that of the lock.
         fence(Ordering::Acquire);

@@ -152,7 +152,8 @@ pub struct ApplyStats {
 pub struct StuckThreads {
     /// Their names, as in ARCHITECTURE.md.
     pub names: Vec<String>,
-    /// Whether none of them has computed or waited for the disk for long. Only a restart helps then.
+    /// Whether none of them has computed or waited for the disk for long. Only a restart helps
+    /// then.
     pub is_deadlock: bool,
 }
 
@@ -282,7 +283,7 @@ impl Stats {
     ) {
         let Some(op) = op else { return };
         let outcomes = &self.apply[op as usize];
-        // A compacted revision is an answer, not a failure (etcd, `dispatch`).
+        // A compacted revision is a response, not a failure (etcd, `dispatch`).
         let success = matches!(outcome, Ok(_) | Err(ApplyError::Compacted));
         let histogram = if success { &outcomes.success } else { &outcomes.failure };
         histogram.observe(took);

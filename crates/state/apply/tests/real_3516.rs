@@ -214,7 +214,7 @@ fn compare_response(expected: &Expected, got: &Value) {
 fn program(variable: &str) -> Option<String> {
     let program = std::env::var(variable).ok();
     if program.is_none() {
-        missing(&format!("real etcd 3.5.16 ({variable})"), "eval \"$(bash .ci/peers FOLDER)\"");
+        missing(&format!("real etcd 3.5.16 ({variable})"), "eval \"$(bash .ci/peers DIRECTORY)\"");
     }
     program
 }

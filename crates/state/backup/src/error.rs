@@ -38,10 +38,10 @@ pub enum BackupError {
     /// The data directory holds a member already, or is no directory.
     #[error("data-dir {:?} not empty or could not be read", .0.display().to_string())]
     DataDirNotEmpty(PathBuf),
-    /// The folder for the log holds a log already, or is no folder.
+    /// The directory for the log holds a log already, or is no directory.
     #[error("wal-dir {:?} exists", .0.display().to_string())]
     WalDirExists(PathBuf),
-    /// The data directory would lie inside the folder of the log.
+    /// The data directory would lie inside the directory of the log.
     #[error("wal-dir {:?} must not hold the data-dir", .0.display().to_string())]
     WalDirHolds(PathBuf),
     /// Another restore into the same directory is under way.

@@ -8,9 +8,10 @@
 //! other buckets are checked before the directory gets its name. The pages are checked again after
 //! the rows of the old cluster were replaced.
 //!
-//! **Restore is atomic.** The directory is built in a temporary folder beside the data directory,
+//! **Restore is atomic.** The directory is built in a temporary directory beside the data
+//!           directory,
 //! or inside of an existing one. All files are synced, and one rename gives the directory its name.
-//! The next run removes the folders of an interrupted one, see `place.rs`.
+//! The next run removes the directories of an interrupted one, see `place.rs`.
 
 mod copy;
 mod db;

@@ -22,8 +22,8 @@ pub struct Restore<'a> {
     pub snapshot: &'a Path,
     /// The directory to make. An existing one must not hold a member; its other files stay.
     pub data_dir: &'a Path,
-    /// The folder for the log, or `None` for the usual one in the data directory. An existing one
-    /// must not hold a log; its other files stay.
+    /// The directory for the log, or `None` for the usual one in the data directory. An existing
+    /// one must not hold a log; its other files stay.
     pub wal_dir: Option<&'a Path>,
     /// The members of the new cluster, and which of them is restored.
     pub initial_members: &'a InitialMembers,

@@ -1,19 +1,19 @@
-//! Staging folder in which a restored directory is built, and the rename that gives it its name.
+//! Staging directory in which a restored directory is built, and the rename that gives it its name.
 //!
 //! | data directory | is built in | and gets its name by |
 //! | --- | --- | --- |
 //! | missing | `DATA-DIR.restore.tmp/data` | renaming that to `DATA-DIR` |
 //! | exists, without a member | `DATA-DIR/restore.tmp/data` | renaming `member` in it |
 //!
-//! An existing folder may be a mount point and hold other files, such as `lost+found`. Only data of
-//! a member prevents a restore.
+//! An existing directory may be a mount point and hold other files, such as `lost+found`. Only data
+//! of a member prevents a restore.
 //!
-//! A log folder outside of the data directory gets its name first. A member whose db is missing
+//! A log directory outside of the data directory gets its name first. A member whose db is missing
 //! does not start, while one whose log is missing would create a new cluster with old rows. Such a
-//! log is built in `WAL-DIR.restore.tmp/wal`. If its folder exists, the log is built in
+//! log is built in `WAL-DIR.restore.tmp/wal`. If its directory exists, the log is built in
 //! `WAL-DIR/restore.tmp/wal`, and its only segment is renamed.
 //!
-//! A note in the staging folder, synced before that rename, says that the log belongs to this
+//! A note in the staging directory, synced before that rename, says that the log belongs to this
 //! restore. So a run that finds a log without a data directory knows whether it may remove the log.
 //! A log to which anything was added is never removed. The note is locked while a restore runs.
 
@@ -25,17 +25,17 @@ use mainstay_wal::Metadata;
 use crate::error::{BackupError, IoContext};
 use crate::log;
 
-/// Suffix of a folder that is being built.
+/// Suffix of a directory that is being built.
 pub const STAGING_SUFFIX: &str = ".restore.tmp";
-/// Name of the folder that is being built inside of an existing folder.
+/// Name of the directory that is being built inside of an existing directory.
 pub const STAGING_DIR: &str = "restore.tmp";
 
-/// File in the staging folder that names the restore.
+/// File in the staging directory that names the restore.
 const OWNER_FILE: &str = "note";
-/// The future data directory, in the staging folder.
+/// The future data directory, in the staging directory.
 const DATA_DIR: &str = "data";
 
-/// Staging folder of one restore, which is locked until it is dropped.
+/// Staging directory of one restore, which is locked until it is dropped.
 pub(crate) struct StagingDir<'a> {
     disk: &'a dyn Disk,
     data_dir: PathBuf,
@@ -53,9 +53,9 @@ pub(crate) struct StagingDir<'a> {
 /// A log outside of the data directory.
 struct ExternalWal {
     wal_dir: PathBuf,
-    /// Whether the folder exists, without a log.
+    /// Whether the directory exists, without a log.
     exists: bool,
-    /// The staging folder of the log.
+    /// The staging directory of the log.
     staging: PathBuf,
 }
 
@@ -75,7 +75,7 @@ impl ExternalWal {
         self.staging.join("wal")
     }
 
-    /// Returns both staging folders that an earlier run may have used.
+    /// Returns both staging directories that an earlier run may have used.
     fn staging_dirs(&self) -> impl Iterator<Item = PathBuf> + use<> {
         with_staging_suffix(&self.wal_dir).ok().into_iter().chain([self.wal_dir.join(STAGING_DIR)])
     }
@@ -97,7 +97,7 @@ impl ExternalWal {
 /// Name of the only segment that a restore makes.
 const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
-/// Removes the log, and no other file in its folder.
+/// Removes the log, and no other file in its directory.
 fn remove_wal(disk: &dyn Disk, wal_dir: &Path) -> Result<(), BackupError> {
     let path = wal_dir.join(FIRST_SEGMENT);
     if disk.metadata(&path).context("stat", &path)?.is_some() {
@@ -108,7 +108,7 @@ fn remove_wal(disk: &dyn Disk, wal_dir: &Path) -> Result<(), BackupError> {
 
 impl<'a> StagingDir<'a> {
     /// Checks whether `data_dir` and `wal_dir` can be restored to, removes the files of an
-    /// interrupted run, and creates the staging folder. `metadata` names the member that the log
+    /// interrupted run, and creates the staging directory. `metadata` names the member that the log
     /// will belong to.
     pub(crate) fn prepare(
         disk: &'a dyn Disk,
@@ -131,7 +131,7 @@ impl<'a> StagingDir<'a> {
             Some(_) => None,
             None => Some(ExternalWal::find(disk, wal_dir)?),
         };
-        // An existing directory such as `.` or `/` has no name beside which a folder could be
+        // An existing directory such as `.` or `/` has no name beside which a directory could be
         // built.
         let outside = if is_inside {
             with_staging_suffix(data_dir).ok()
@@ -180,7 +180,7 @@ impl<'a> StagingDir<'a> {
         }
     }
 
-    /// Writes the note and creates the folders.
+    /// Writes the note and creates the directories.
     fn write_owner(&self, metadata: Metadata) -> Result<(), BackupError> {
         let path = self.staging.join(OWNER_FILE);
         let wal_dir = self.external_wal.as_ref().map(|elsewhere| elsewhere.wal_dir.as_path());
@@ -195,12 +195,12 @@ impl<'a> StagingDir<'a> {
         self.staging.join(DATA_DIR)
     }
 
-    /// Returns the folder for the db and the `.snap` file, which exists.
+    /// Returns the directory for the db and the `.snap` file, which exists.
     pub(crate) fn snap_dir(&self) -> PathBuf {
         self.data().join("member").join("snap")
     }
 
-    /// Returns the folder for the log, which does not exist yet. The parent folder exists.
+    /// Returns the directory for the log, which does not exist yet. The parent directory exists.
     pub(crate) fn wal_dir(&self) -> Result<PathBuf, BackupError> {
         let path = match &self.external_wal {
             Some(elsewhere) => elsewhere.staging_wal(),
@@ -238,8 +238,8 @@ impl<'a> StagingDir<'a> {
         sync_parent(self.disk, &to)
     }
 
-    /// Removes the staging folder, in which only the note is left after the rename. If that fails,
-    /// the next run removes it.
+    /// Removes the staging directory, in which only the note is left after the rename. If that
+    /// fails, the next run removes it.
     pub(crate) fn remove_staging(self) {
         let elsewhere = self.external_wal.iter().map(|elsewhere| &elsewhere.staging);
         for staging in elsewhere.chain([&self.staging]) {
@@ -282,8 +282,8 @@ impl<'a> StagingDir<'a> {
 
 /// Files that an interrupted run has left.
 struct Leftovers {
-    /// Staging folders.
-    folders: Vec<PathBuf>,
+    /// Staging directories.
+    directories: Vec<PathBuf>,
     /// A log that got its name, and to which nothing was added.
     log: Option<PathBuf>,
 }
@@ -295,7 +295,7 @@ impl Leftovers {
         elsewhere: Option<&ExternalWal>,
         metadata: Metadata,
     ) -> Result<Leftovers, BackupError> {
-        let mut left = Leftovers { folders: Vec::new(), log: None };
+        let mut left = Leftovers { directories: Vec::new(), log: None };
         for staging in stagings {
             if disk.metadata(staging).context("stat", staging)?.is_none() {
                 continue;
@@ -307,11 +307,11 @@ impl Leftovers {
             {
                 left.log = Some(wal_dir.clone());
             }
-            left.folders.push(staging.clone());
+            left.directories.push(staging.clone());
         }
         for staging in elsewhere.into_iter().flat_map(ExternalWal::staging_dirs) {
             if disk.metadata(&staging).context("stat", &staging)?.is_some() {
-                left.folders.push(staging);
+                left.directories.push(staging);
             }
         }
         Ok(left)
@@ -323,7 +323,7 @@ impl Leftovers {
         if let Some(wal_dir) = &self.log {
             remove_wal(disk, wal_dir)?;
         }
-        for path in self.folders.iter().rev() {
+        for path in self.directories.iter().rev() {
             disk.remove_dir_all(path).context("remove", path)?;
             sync_parent(disk, path)?;
         }
@@ -343,7 +343,7 @@ fn check_no_member(disk: &dyn Disk, data_dir: &Path) -> Result<(), BackupError> 
     if is_free && is_there(&proxy)?.is_none() { Ok(()) } else { Err(taken()) }
 }
 
-/// Returns the text of the note in a staging folder, or an empty text without a note.
+/// Returns the text of the note in a staging directory, or an empty text without a note.
 fn read_owner(disk: &dyn Disk, staging: &Path) -> Result<String, BackupError> {
     let path = staging.join(OWNER_FILE);
     if disk.metadata(&path).context("stat", &path)?.is_none() {
@@ -369,7 +369,7 @@ fn owner_text(metadata: Metadata, wal_dir: Option<&Path>) -> String {
 /// Appends [`STAGING_SUFFIX`] to the name of a path.
 fn with_staging_suffix(path: &Path) -> Result<PathBuf, BackupError> {
     let Some(name) = path.file_name() else {
-        // The root, or `..`: no folder can be built beside it, and it is not empty.
+        // The root, or `..`: no directory can be built beside it, and it is not empty.
         return Err(BackupError::DataDirNotEmpty(path.to_owned()));
     };
     let mut name = name.to_owned();
@@ -377,7 +377,7 @@ fn with_staging_suffix(path: &Path) -> Result<PathBuf, BackupError> {
     Ok(path.with_file_name(name))
 }
 
-/// Creates a folder and its missing parents, with durable names.
+/// Creates a directory and its missing parents, with durable names.
 fn make_dir(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
     let mut missing = Vec::new();
     for dir in path.ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
@@ -400,7 +400,7 @@ fn sync_parent(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
     disk.sync_dir(above).context("sync", above)
 }
 
-/// Makes all names in and below a folder durable.
+/// Makes all names in and below a directory durable.
 fn sync_tree(disk: &dyn Disk, dir: &Path) -> Result<(), BackupError> {
     for name in disk.list(dir).context("list", dir)? {
         let path = dir.join(name);

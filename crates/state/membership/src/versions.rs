@@ -1,7 +1,7 @@
 //! The next cluster version, after a downgrade request (semantics 12.3) or our own `upgrade
 //! finalize`.
 //!
-//! A member's version is its answer at `/version`. Cluster versions have no patch number.
+//! A member's version is its response at `/version`. Cluster versions have no patch number.
 
 use mainstay_types::{MemberId, Version};
 

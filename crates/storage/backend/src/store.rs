@@ -358,8 +358,8 @@ impl Backend {
         *writer = None;
         inner.remove_checksums()?;
         inner.disk.rename(received, &inner.path).map_err(|e| fail("rename", received, e))?;
-        let folder = folder_of(&inner.path);
-        inner.disk.sync_dir(folder).map_err(|e| fail("sync", folder, e))?;
+        let directory = directory_of(&inner.path);
+        inner.disk.sync_dir(directory).map_err(|e| fail("sync", directory, e))?;
         let (bolt, fresh) = open_file(&inner.disk, &inner.path, &inner.options, visit)?;
         inner.register_damage_callback(&bolt);
         inner.sizes.set(&fresh.reader);
@@ -377,7 +377,8 @@ impl Backend {
         self.0.sizes.file.load(Ordering::Relaxed)
     }
 
-    /// Returns the size that the quota sees: about that of the file once the pending rows are in it.
+    /// Returns the size that the quota sees: about that of the file once the pending rows are in
+    /// it.
     pub fn size_with_pending(&self) -> u64 {
         self.size().max(self.size_in_use() + self.0.new_bytes.load(Ordering::SeqCst))
     }
@@ -451,16 +452,16 @@ fn fail(doing: &'static str, path: &Path, source: std::io::Error) -> BackendErro
     BackendError::Disk { doing, path: path.to_owned(), source }
 }
 
-fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Removes the files of an interrupted defragmentation.
 fn remove_temporary_files(disk: &dyn Disk, path: &Path) -> Result<(), BackendError> {
-    let folder = folder_of(path);
-    let names = disk.list(folder).map_err(|e| fail("list", folder, e))?;
+    let directory = directory_of(path);
+    let names = disk.list(directory).map_err(|e| fail("list", directory, e))?;
     for name in names.iter().filter(|name| name.starts_with(TEMPORARY_PREFIX)) {
-        let left = folder.join(name);
+        let left = directory.join(name);
         disk.remove_file(&left).map_err(|e| fail("remove", &left, e))?;
     }
     Ok(())

@@ -460,23 +460,23 @@ impl ChecksumFile {
         if disk.metadata(path)?.is_some_and(|there| !there.is_dir) {
             disk.remove_file(path)?;
         }
-        match disk.metadata(self.folder())? {
-            Some(_) => disk.sync_dir(self.folder()),
+        match disk.metadata(self.directory())? {
+            Some(_) => disk.sync_dir(self.directory()),
             None => Ok(()),
         }
     }
 
-    fn folder(&self) -> &Path {
-        let folder = self.at.path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        folder.unwrap_or(Path::new("."))
+    fn directory(&self) -> &Path {
+        let directory = self.at.path.parent().filter(|directory| !directory.as_os_str().is_empty());
+        directory.unwrap_or(Path::new("."))
     }
 
     fn replace(&self, bytes: &[u8]) -> io::Result<Box<dyn File>> {
         let ChecksumLocation { disk, path, .. } = &self.at;
-        let folder = self.folder();
-        if disk.metadata(folder)?.is_none() {
-            disk.create_dir_all(folder)?;
-            disk.sync_dir(folder.parent().unwrap_or(Path::new(".")))?;
+        let directory = self.directory();
+        if disk.metadata(directory)?.is_none() {
+            disk.create_dir_all(directory)?;
+            disk.sync_dir(directory.parent().unwrap_or(Path::new(".")))?;
         }
         let temporary = path.with_extension("tmp");
         if disk.metadata(&temporary)?.is_some() {
@@ -486,7 +486,7 @@ impl ChecksumFile {
         file.write_at(0, bytes)?;
         file.sync()?;
         disk.rename(&temporary, path)?;
-        disk.sync_dir(folder)?;
+        disk.sync_dir(directory)?;
         Ok(file)
     }
 

@@ -113,7 +113,7 @@ fn address(endpoint: &str) -> String {
 }
 
 /// Returns the endpoints in the domain's SRV records. Unless `ca_file` is empty, only endpoints
-/// count whose certificate is from its authorities.
+/// count whose certificate is from its CAs.
 pub(crate) async fn discovered(
     line: &Cluster,
     ca_file: &OsStr,
@@ -155,7 +155,7 @@ pub(crate) async fn discovered(
     Ok(found)
 }
 
-/// Checks that an endpoint completes a TLS handshake, with a certificate from the authorities of
+/// Checks that an endpoint completes a TLS handshake, with a certificate from the CAs of
 /// `ca_file` if any are given. (etcd only reads the file and checks no certificate.)
 async fn check_secure_endpoint(endpoint: &str, ca_file: Option<&OsStr>) -> anyhow::Result<()> {
     let Some(address) = endpoint.strip_prefix("https://") else {

@@ -244,7 +244,7 @@ async fn settings(line: &GrpcProxy, files: Option<&TlsSettings>) -> anyhow::Resu
         wants_tls: files.is_some(),
         ca_file: files.and_then(|files| files.trusted_ca_file.clone()),
         identity: files.map(|files| (files.cert_file.clone(), files.key_file.clone())),
-        // No authority has signed a certificate that the proxy made itself.
+        // No CA has signed a certificate that the proxy made itself.
         skip_verify: path(&line.cert_file).is_none() && files.is_some(),
         ..usual
     };

@@ -170,7 +170,7 @@ fn local_addr(config: &Config) -> Option<IpAddr> {
     found
 }
 
-/// Returns the certificates and authorities for dialing peers.
+/// Returns the certificates and CAs for dialing peers.
 pub(crate) fn dialing_tls(
     config: &Config,
     expiry: &Arc<Expiry>,
@@ -182,7 +182,7 @@ pub(crate) fn dialing_tls(
         }
         _ => files.clone(),
     };
-    // No authority has signed the certificates of `--peer-auto-tls`.
+    // No CA has signed the certificates of `--peer-auto-tls`.
     let load = if files.auto { ClientTls::load_trusting_any_server } else { ClientTls::load };
     tls(config, &shown, "peer-", expiry).map(load).transpose()
 }

@@ -95,16 +95,16 @@ pub(crate) fn data_dir(dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Warns when other users may read or change the member's stored files, for instance a copied file
-/// or a mounted folder.
+/// or a mounted directory.
 ///
-/// The member starts all the same, as in etcd, because a parent folder often keeps other users out.
-/// The data directory itself is checked where it is opened.
+/// The member starts all the same, as in etcd, because a parent directory often keeps other users
+/// out. The data directory itself is checked where it is opened.
 pub(crate) fn check_permissions(options: &Options) {
     let mut dirs = vec![options.member_dir()];
     dirs.extend(options.wal_dir.clone().filter(|dir| !dir.starts_with(options.member_dir())));
     let mut open = AccessibleFiles::default();
     for root in dirs {
-        open.scan(&root, FOLDER_DEPTH_MAX);
+        open.scan(&root, DIRECTORY_DEPTH_MAX);
     }
     let Some((path, mode)) = open.first else { return };
     warn!(
@@ -112,15 +112,15 @@ pub(crate) fn check_permissions(options: &Options) {
         mode = %format!("{mode:o}"),
         count = open.count,
         "stored data may be read by others than the member's user; recommended are 0700 for \
-         folders and 0600 for files"
+         directories and 0600 for files"
     );
 }
 
-/// Depth of the deepest folder that a member creates, `member/mainstay/...`.
-const FOLDER_DEPTH_MAX: usize = 4;
+/// Depth of the deepest directory that a member creates, `member/mainstay/...`.
+const DIRECTORY_DEPTH_MAX: usize = 4;
 
-/// Files and folders that users other than their owner may access: the first one with its mode, and
-/// their number.
+/// Files and directories that users other than their owner may access: the first one with its mode,
+/// and their number.
 #[derive(Default)]
 struct AccessibleFiles {
     first: Option<(PathBuf, u32)>,
@@ -155,10 +155,11 @@ fn log_data_dir(dir: &Path, kind: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Lock of the folder `member/snap`, which lasts while the db and the log's segments are replaced.
+/// Lock of the directory `member/snap`, which lasts while the db and the log's segments are
+/// replaced.
 pub(crate) struct DataDirLock {
     path: PathBuf,
-    folder: Option<Box<dyn File>>,
+    directory: Option<Box<dyn File>>,
 }
 
 impl DataDirLock {
@@ -171,26 +172,27 @@ impl DataDirLock {
     ///
     /// Another process holds a lock.
     pub(crate) fn acquire(options: &Options) -> Result<DataDirLock, WalError> {
-        let folder = try_lock(options.snap_path(), LockKind::Flock)?;
+        let directory = try_lock(options.snap_path(), LockKind::Flock)?;
         // Go's etcd and etcdutl lock only files. The boot takes these locks again, and keeps them.
         let names = OsDisk.list(&options.wal_path()).unwrap_or_default();
         if let Some(newest) = names.iter().rfind(|name| name.ends_with(".wal")) {
             try_lock(options.wal_path().join(newest), LockKind::OpenFileDescription)?;
         }
         try_lock(options.db_path(), LockKind::Flock)?;
-        Ok(DataDirLock { path: options.snap_path(), folder })
+        Ok(DataDirLock { path: options.snap_path(), directory })
     }
 
-    /// Locks the folder if the boot has just created it. The boot's own locks suffice if that fails.
-    pub(crate) fn lock_new_folder(&mut self) {
-        if self.folder.is_none() {
-            self.folder = try_lock(self.path.clone(), LockKind::Flock).ok().flatten();
+    /// Locks the directory if the boot has just created it. The boot's own locks suffice if that
+    /// fails.
+    pub(crate) fn lock_new_directory(&mut self) {
+        if self.directory.is_none() {
+            self.directory = try_lock(self.path.clone(), LockKind::Flock).ok().flatten();
         }
     }
 }
 
-/// Locks a file or folder. Returns `None` if it cannot be opened or locked at all: the boot reports
-/// such files, and NFS locks no folders.
+/// Locks a file or directory. Returns `None` if it cannot be opened or locked at all: the boot
+/// reports such files, and NFS locks no directories.
 fn try_lock(path: PathBuf, kind: LockKind) -> Result<Option<Box<dyn File>>, WalError> {
     let mode = match kind {
         LockKind::Flock => OpenMode::Read,

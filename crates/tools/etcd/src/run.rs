@@ -62,7 +62,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let transport = PeerTransport::start(peer_options(config), dialing_tls(config, &expiry)?)?;
     let mut driver =
         Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), transport.clone())?;
-    data_dir_lock.lock_new_folder();
+    data_dir_lock.lock_new_directory();
     // Until here a signal ends the process at once, as in etcd: a long boot can be interrupted.
     let mut signals = StopSignals::listen()?;
     let handle = driver.handle();

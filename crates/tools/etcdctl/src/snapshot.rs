@@ -152,10 +152,10 @@ fn finish(part: &Path, path: &Path) -> Result<(), Failure> {
         let why = format!("rename {part} {path}: {}", go_text(&error));
         invalid_snapshot(format!("could not rename {part} to {path} ({why})"))
     })?;
-    let folder = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let synced = File::open(folder).and_then(|folder| folder.sync_all());
+    let directory = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let synced = File::open(directory).and_then(|directory| directory.sync_all());
     synced.map_err(|error| {
-        invalid_snapshot(format!("could not fsync {}: {}", folder.display(), go_text(&error)))
+        invalid_snapshot(format!("could not fsync {}: {}", directory.display(), go_text(&error)))
     })
 }
 

@@ -69,7 +69,7 @@ impl<'a> Context<'a> {
         self.progress.is_some()
     }
 
-    /// Starts the progress of work that reads a file, or all files of a folder, `times` times.
+    /// Starts the progress of work that reads a file, or all files of a directory, `times` times.
     pub(crate) fn start_progress(&self, what: &'static str, path: &Path, times: u64) {
         let Some(progress) = &self.progress else { return };
         let len = |path: &Path| self.disk.metadata(path).ok().flatten().map_or(0, |it| it.len);

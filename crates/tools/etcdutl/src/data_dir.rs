@@ -26,9 +26,9 @@ const LOCK_MESSAGE_DELAY: Duration = Duration::from_secs(1);
 /// Paths of a data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct DataDir {
-    /// Folder of the log.
+    /// Directory of the log.
     pub(crate) wal: PathBuf,
-    /// Folder of the snapshots and the db.
+    /// Directory of the snapshots and the db.
     pub(crate) snap: PathBuf,
     /// The db file.
     pub(crate) db: PathBuf,
@@ -119,14 +119,14 @@ pub(crate) fn lock_db(run: &mut Context<'_>, path: &Path) -> Result<Vec<Box<dyn 
 /// opens the file anew: the lock of a replaced file is free, and protects nothing.
 fn try_lock_db(run: &Context<'_>, path: &Path) -> Result<Option<Vec<Box<dyn File>>>, Failure> {
     let mut locks = Vec::new();
-    // Our members also lock the folder, where the file system allows that.
-    if let Some(folder) = path.parent().filter(|_| path.ends_with("snap/db"))
-        && let Ok(folder) = run.disk.open(folder, OpenMode::Read)
+    // Our members also lock the directory, where the file system allows that.
+    if let Some(directory) = path.parent().filter(|_| path.ends_with("snap/db"))
+        && let Ok(directory) = run.disk.open(directory, OpenMode::Read)
     {
-        if matches!(folder.try_lock(LockKind::Flock), Ok(false)) {
+        if matches!(directory.try_lock(LockKind::Flock), Ok(false)) {
             return Ok(None);
         }
-        locks.push(folder);
+        locks.push(directory);
     }
     let inode = || std::fs::metadata(path).ok().map(|found| found.ino());
     let opened = inode();
@@ -188,7 +188,7 @@ pub(crate) fn open_member_db_for_changes(run: &Context<'_>, path: &Path) -> Resu
 }
 
 fn checksum_path(db: &Path) -> PathBuf {
-    folder_of(folder_of(db)).join("mainstay").join("pages")
+    directory_of(directory_of(db)).join("mainstay").join("pages")
 }
 
 /// Removes the page checksums of a member's db, before another file replaces the db. Rewritten
@@ -199,8 +199,8 @@ pub(crate) fn remove_checksums(run: &Context<'_>, db: &Path) -> Result<(), Failu
         return Ok(());
     }
     run.disk.remove_file(&checksums).map_err(|e| path_error("remove", &checksums, &e))?;
-    let folder = folder_of(&checksums);
-    run.disk.sync_dir(folder).map_err(|e| path_error("sync", folder, &e))
+    let directory = directory_of(&checksums);
+    run.disk.sync_dir(directory).map_err(|e| path_error("sync", directory, &e))
 }
 
 /// Returns the only argument of a command.
@@ -227,9 +227,9 @@ pub(crate) fn no_arguments(name: &str, line: &NoArguments) -> Result<(), Failure
     }
 }
 
-/// Returns the folder that contains a file.
-pub(crate) fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+/// Returns the directory that contains a file.
+pub(crate) fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Gives a file the owner of another one, so that etcd can still use files that root has repaired.

@@ -8,8 +8,8 @@ use mainstay_cli::json::Object;
 use mainstay_types::format_bytes;
 
 use crate::data_dir::{
-    DataDir, copy_owner, folder_of, lock_db, open_db, open_member_db, path_error, remove_checksums,
-    to_failure,
+    DataDir, copy_owner, directory_of, lock_db, open_db, open_member_db, path_error,
+    remove_checksums, to_failure,
 };
 use crate::{Context, Failure};
 
@@ -51,8 +51,8 @@ fn defragment(run: &mut Context<'_>, dir: &DataDir) -> Result<(), Failure> {
     copy_owner(&dir.db, &next);
     remove_checksums(run, &dir.db)?;
     run.disk.rename(&next, &dir.db).map_err(|e| path_error("rename", &next, &e))?;
-    let folder = folder_of(&dir.db);
-    run.disk.sync_dir(folder).map_err(|e| path_error("sync", folder, &e))?;
+    let directory = directory_of(&dir.db);
+    run.disk.sync_dir(directory).map_err(|e| path_error("sync", directory, &e))?;
     let took = mainstay_env::Clock::now(&run.clock).saturating_sub(began);
     let sizes = Object::default()
         .text("path", &dir.db.display().to_string())

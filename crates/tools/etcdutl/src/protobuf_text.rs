@@ -1,46 +1,29 @@
 //! Formatter of protobuf messages as text, driven by a table of their fields. The output is that of
 //! etcd's dump tools from 3.4 to 3.6, the compact text form.
 
-mod schema;
-
 use std::fmt::Write as _;
 
-use mainstay_types::limits::TXN_DEPTH_MAX;
-
-pub(crate) use schema::{
-    CONF_CHANGE, CONF_CHANGE_V2, HARD_STATE, INTERNAL_RAFT_REQUEST, METADATA, PERMISSION, REQUEST,
-    USER_ADD_OPTIONS,
+pub(crate) use mainstay_proto::shape::{
+    AUTHPB_PERMISSION as PERMISSION, AUTHPB_USERADDOPTIONS as USER_ADD_OPTIONS,
+    ETCDSERVERPB_INTERNALRAFTREQUEST as INTERNAL_RAFT_REQUEST, ETCDSERVERPB_METADATA as METADATA,
+    ETCDSERVERPB_REQUEST as REQUEST, RAFTPB_CONFCHANGE as CONF_CHANGE,
+    RAFTPB_CONFCHANGEV2 as CONF_CHANGE_V2, RAFTPB_HARDSTATE as HARD_STATE,
 };
+use mainstay_proto::shape::{Field, Kind, Shape};
+use mainstay_types::limits::TXN_DEPTH_MAX;
 
 /// Maximum nesting. Each level of a transaction takes two messages.
 const DEPTH_MAX: usize = 2 * TXN_DEPTH_MAX + 8;
 
-/// Message type, described by its fields.
-pub(crate) struct Shape {
-    /// Full name.
-    #[cfg_attr(not(test), expect(dead_code, reason = "a test finds the declaration by it"))]
-    pub(crate) name: &'static str,
-    /// Fields in the order of the output.
-    pub(crate) fields: &'static [Field],
-}
-
-/// A field of a message.
-pub(crate) struct Field {
-    pub(crate) number: u64,
-    pub(crate) name: &'static str,
-    kind: Kind,
-}
-
-/// Type of a field's value.
-enum Kind {
-    Int,
-    Uint,
-    Bool,
-    Text,
-    Bytes,
-    Enum(&'static [(i64, &'static str)]),
-    Message(&'static Shape),
-}
+/// A field of an `InternalRaftRequest` in old logs, which etcd 3.7 only reserves.
+static V2: Field = Field {
+    number: 2,
+    name: "v2",
+    json: "v2",
+    kind: Kind::Message(&REQUEST),
+    repeated: false,
+    oneof: None,
+};
 
 /// Value of a field, as encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,13 +98,15 @@ fn write(shape: &Shape, bytes: &[u8], out: &mut String, depth: usize) -> Option<
         return None;
     }
     let found = fields(bytes)?;
-    for field in shape.fields {
-        for (_, value) in found.iter().filter(|(number, _)| *number == field.number) {
+    let known =
+        shape.fields.iter().chain(std::ptr::eq(shape, &INTERNAL_RAFT_REQUEST).then_some(&V2));
+    for field in known.clone() {
+        for (_, value) in found.iter().filter(|(number, _)| *number == u64::from(field.number)) {
             write_field(field, *value, out, depth)?;
         }
     }
     for (number, value) in &found {
-        if shape.fields.iter().any(|field| field.number == *number) {
+        if known.clone().any(|field| u64::from(field.number) == *number) {
             continue;
         }
         // Writing to a String cannot fail.
@@ -138,24 +123,24 @@ fn write_field(field: &Field, value: Value<'_>, out: &mut String, depth: usize) 
     let name = field.name;
     // Writing to a String cannot fail.
     let _ = match (&field.kind, value) {
-        (Kind::Int, Value::Number(n)) => write!(out, "{name}:{} ", n as i64),
-        (Kind::Uint, Value::Number(n)) => write!(out, "{name}:{n} "),
+        (Kind::Int32 | Kind::Int64, Value::Number(n)) => write!(out, "{name}:{} ", n as i64),
+        (Kind::Uint32 | Kind::Uint64, Value::Number(n)) => write!(out, "{name}:{n} "),
         (Kind::Bool, Value::Number(n)) => write!(out, "{name}:{} ", n != 0),
         (Kind::Enum(names), Value::Number(n)) => {
-            match names.iter().find(|(number, _)| *number == n as i64) {
-                Some((_, value)) => write!(out, "{name}:{value} "),
+            match names.values.iter().find(|(_, number)| i64::from(*number) == n as i64) {
+                Some((value, _)) => write!(out, "{name}:{value} "),
                 None => write!(out, "{name}:{} ", n as i64),
             }
         }
         // Repeated numbers may be packed.
-        (Kind::Int | Kind::Uint, Value::Bytes(mut packed)) => {
+        (Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64, Value::Bytes(mut packed)) => {
             while !packed.is_empty() {
                 let n = varint(&mut packed)?;
                 let _ = write!(out, "{name}:{n} ");
             }
             Ok(())
         }
-        (Kind::Text | Kind::Bytes, Value::Bytes(bytes)) => {
+        (Kind::String | Kind::Bytes, Value::Bytes(bytes)) => {
             write!(out, "{name}:{} ", escaped(bytes))
         }
         (Kind::Message(shape), Value::Bytes(bytes)) => {

@@ -2,7 +2,7 @@
 //! `--apply`, it repairs the directory, so that a member can start on it.
 //!
 //! Nothing is changed without `--apply`. With it, the damaged originals are kept in a separate
-//! folder. Each new file is written beside the old one and then renamed. No member starts on the
+//! directory. Each new file is written beside the old one and then renamed. No member starts on the
 //! directory before the last rename.
 //!
 //! - A **torn tail** of the log is cut off, as a normal start does.
@@ -45,7 +45,7 @@ struct Plan {
     /// Reasons why no repair is possible, with alternatives.
     refused: Vec<String>,
     steps: Vec<Step>,
-    /// Folder of the damaged originals, once the repair has begun.
+    /// Directory of the damaged originals, once the repair has begun.
     originals_dir: Option<PathBuf>,
 }
 

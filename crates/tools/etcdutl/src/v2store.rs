@@ -12,7 +12,7 @@ use crate::protobuf_text::{self, INTERNAL_RAFT_REQUEST, Value};
 use crate::{Context, Failure};
 
 const NOTHING: &str = "No custom content found in v2store.";
-/// Folder of members and version in the v2 store (etcd, `storePrefix`).
+/// Directory of members and version in the v2 store (etcd, `storePrefix`).
 const MEMBERSHIP: &str = "/0";
 /// Field of an InternalRaftRequest that holds a request of the v2 API.
 const V2: u64 = 2;

@@ -29,9 +29,9 @@ pub(crate) struct DiskProbe {
 }
 
 impl DiskProbe {
-    /// Starts to write to a file beside `folder`.
-    pub(crate) fn start(folder: &Path) -> io::Result<DiskProbe> {
-        let path = folder.with_extension("bare");
+    /// Starts to write to a file beside `directory`.
+    pub(crate) fn start(directory: &Path) -> io::Result<DiskProbe> {
+        let path = directory.with_extension("bare");
         let file = File::create(&path)?;
         file.write_all_at(&[1; BLOCK_BYTES], 0)?;
         file.sync_all()?;

@@ -50,11 +50,11 @@ pub(crate) fn read_all(pids: &[u32]) -> Reading {
     })
 }
 
-/// Returns the bytes written to the disk that holds `folder` since the machine started, by all
+/// Returns the bytes written to the disk that holds `directory` since the machine started, by all
 /// processes; 0 if the disk is unknown. The counter of a single process is less exact: it includes
 /// whole folios of the page cache, even if only a few bytes changed.
-pub(crate) fn disk_bytes_written(folder: &Path) -> u64 {
-    let Ok(there) = fs::metadata(folder) else { return 0 };
+pub(crate) fn disk_bytes_written(directory: &Path) -> u64 {
+    let Ok(there) = fs::metadata(directory) else { return 0 };
     let (major, minor) = (major(there.st_dev()), minor(there.st_dev()));
     let stat = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat"));
     sectors_written(&stat.unwrap_or_default()) * 512

@@ -16,24 +16,24 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use crate::measure::grpc_client::{Connection, Endpoint};
 use crate::measure::runner::Target;
 
-/// Certificates of one comparison: an authority, and one certificate for server and clients.
+/// Certificates of one comparison: a CA, and one certificate for server and clients.
 pub(crate) struct Certificates {
-    folder: PathBuf,
+    directory: PathBuf,
     client: Arc<ClientConfig>,
 }
 
 impl Certificates {
-    /// Makes the certificates in `folder`.
-    pub(crate) fn make(folder: &Path) -> anyhow::Result<Certificates> {
-        fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
-        write_certificates(folder).context("certificates")?;
-        let [ca, cert, key] = ["ca.pem", "leaf.pem", "leaf.key"].map(|name| folder.join(name));
+    /// Makes the certificates in `directory`.
+    pub(crate) fn make(directory: &Path) -> anyhow::Result<Certificates> {
+        fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
+        write_certificates(directory).context("certificates")?;
+        let [ca, cert, key] = ["ca.pem", "leaf.pem", "leaf.key"].map(|name| directory.join(name));
         let client = client_config(&ca, &cert, &key)?;
-        Ok(Certificates { folder: folder.to_owned(), client })
+        Ok(Certificates { directory: directory.to_owned(), client })
     }
 
     fn flags(&self) -> Vec<String> {
-        let path = |name: &str| self.folder.join(name).display().to_string();
+        let path = |name: &str| self.directory.join(name).display().to_string();
         vec![
             format!("--cert-file={}", path("leaf.pem")),
             format!("--key-file={}", path("leaf.key")),
@@ -43,7 +43,7 @@ impl Certificates {
     }
 }
 
-fn write_certificates(folder: &Path) -> anyhow::Result<()> {
+fn write_certificates(directory: &Path) -> anyhow::Result<()> {
     let ca_key = rcgen::KeyPair::generate()?;
     let mut ca = rcgen::CertificateParams::new(Vec::new())?;
     ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -59,9 +59,9 @@ fn write_certificates(folder: &Path) -> anyhow::Result<()> {
         rcgen::ExtendedKeyUsagePurpose::ClientAuth,
     ];
     let leaf_cert = leaf.signed_by(&leaf_key, &issuer)?;
-    fs::write(folder.join("ca.pem"), ca_cert.pem())?;
-    fs::write(folder.join("leaf.pem"), leaf_cert.pem())?;
-    fs::write(folder.join("leaf.key"), leaf_key.serialize_pem())?;
+    fs::write(directory.join("ca.pem"), ca_cert.pem())?;
+    fs::write(directory.join("leaf.pem"), leaf_cert.pem())?;
+    fs::write(directory.join("leaf.key"), leaf_key.serialize_pem())?;
     Ok(())
 }
 
@@ -104,11 +104,11 @@ pub(crate) fn version(binary: &Path) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("").to_owned())
 }
 
-/// Removes a data folder if it exists.
-pub(crate) fn remove(folder: &Path) -> anyhow::Result<()> {
-    match fs::remove_dir_all(folder) {
+/// Removes a data directory if it exists.
+pub(crate) fn remove(directory: &Path) -> anyhow::Result<()> {
+    match fs::remove_dir_all(directory) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-            Err(anyhow!("{}: {e}", folder.display()))
+            Err(anyhow!("{}: {e}", directory.display()))
         }
         _ => Ok(()),
     }

@@ -10,7 +10,7 @@ pub(crate) enum Side {
 }
 
 impl Side {
-    /// Returns the name for output and folders.
+    /// Returns the name for output and directories.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Side::Ours => "ours",

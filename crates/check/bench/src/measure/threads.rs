@@ -57,11 +57,11 @@ impl Threads {
     }
 }
 
-fn read_thread(folder: &Path, role: &'static str) -> Option<(u64, Thread)> {
-    let status = fs::read_to_string(folder.join("status")).ok()?;
+fn read_thread(directory: &Path, role: &'static str) -> Option<(u64, Thread)> {
+    let status = fs::read_to_string(directory.join("status")).ok()?;
     let name = status.lines().find_map(|line| line.strip_prefix("Name:"))?.trim();
     // `schedstat` begins with nanoseconds, while `stat` only has ticks. Some kernels lack the file.
-    let schedstat = fs::read_to_string(folder.join("schedstat")).unwrap_or_default();
+    let schedstat = fs::read_to_string(directory.join("schedstat")).unwrap_or_default();
     let thread = Thread {
         group: (role, name.to_owned()),
         cpu_ns: field(&schedstat, ""),

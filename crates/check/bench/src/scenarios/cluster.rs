@@ -69,7 +69,7 @@ pub(crate) struct RunningMember<'a> {
     pub(crate) recipe: Recipe<'a>,
 }
 
-/// Cluster of one side. Dropping it removes its folders.
+/// Cluster of one side. Dropping it removes its directories.
 pub(crate) struct Cluster<'a> {
     pub(crate) members: Vec<RunningMember<'a>>,
 }
@@ -97,7 +97,7 @@ impl<'a> Cluster<'a> {
         Cluster::start_members(recipe, None).await
     }
 
-    /// Starts the members. `like` is the recipe that they share, with their common folder.
+    /// Starts the members. `like` is the recipe that they share, with their common directory.
     async fn start_members(
         like: Recipe<'a>,
         hosts: Option<&'a Hosts>,
@@ -187,7 +187,7 @@ impl Drop for Cluster<'_> {
         for member in std::mem::take(&mut self.members) {
             let RunningMember { server, recipe } = member;
             server.kill();
-            // The next run removes a leftover folder.
+            // The next run removes a leftover directory.
             let _ = remove(&recipe.data_dir);
         }
     }

@@ -24,7 +24,7 @@ pub(crate) struct Pair {
     pub(crate) flags: [Vec<String>; 2],
     /// Whether only our side runs.
     pub(crate) alone: bool,
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
     /// Ports for clients and for peers.
     pub(crate) ports: (u16, u16),
     pub(crate) rounds: usize,
@@ -37,7 +37,7 @@ pub(crate) struct Pair {
 }
 
 impl Pair {
-    /// Returns the recipe for the server of `side`, with its own folder.
+    /// Returns the recipe for the server of `side`, with its own directory.
     pub(crate) fn recipe<'a>(
         &'a self,
         side: Side,
@@ -47,7 +47,7 @@ impl Pair {
         Recipe {
             name: side.name(),
             binary,
-            data_dir: self.folder.join(format!("{}.etcd", side.name())),
+            data_dir: self.directory.join(format!("{}.etcd", side.name())),
             ports: self.ports,
             certificates,
             host: ServerHost::default(),
@@ -74,7 +74,7 @@ impl Pair {
 
     /// Returns certificates if `tls` is set.
     pub(crate) fn certificates(&self, tls: bool) -> anyhow::Result<Option<Certificates>> {
-        tls.then(|| Certificates::make(&self.folder.join("certificates"))).transpose()
+        tls.then(|| Certificates::make(&self.directory.join("certificates"))).transpose()
     }
 }
 

@@ -64,7 +64,7 @@ pub(crate) async fn hostile(pair: &Pair, named: Option<&str>) -> anyhow::Result<
     let wanted = |name: &str| named.is_none_or(|named| named.split(',').any(|one| one == name));
     // Servers and attackers do not inherit this priority.
     schedule(&["--fifo", "--reset-on-fork"], 1).map_err(|e| anyhow!("{e}: this needs root"))?;
-    let certificates = Certificates::make(&pair.folder.join("certificates"))?;
+    let certificates = Certificates::make(&pair.directory.join("certificates"))?;
     let mut table = vec![
         "| attack | p99 before, during (ratio), failed: ours | theirs | RSS growth, MB: ours | theirs |"
             .to_owned(),

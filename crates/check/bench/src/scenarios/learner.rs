@@ -148,7 +148,7 @@ fn learner_recipe<'a>(
     flags.push("--initial-cluster-state=existing".to_owned());
     let recipe = Recipe {
         name: NAME,
-        data_dir: pair.folder.join(format!("{}-{NAME}.etcd", side.name())),
+        data_dir: pair.directory.join(format!("{}-{NAME}.etcd", side.name())),
         ports: mainstay_testing::free_ports(),
         others: others.map(|m| (m.recipe.name.to_owned(), m.recipe.peer_address())).collect(),
         flags,

@@ -53,7 +53,7 @@ pub(crate) async fn login(pair: &Pair, signed: bool) -> anyhow::Result<()> {
         ));
         let mut recipe = pair.recipe(side, None);
         if signed {
-            let key = pair.folder.join("login.key");
+            let key = pair.directory.join("login.key");
             std::fs::write(&key, "a secret of the benchmark, and nobody else's")
                 .with_context(|| key.display().to_string())?;
             let key = key.display();

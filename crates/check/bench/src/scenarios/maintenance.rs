@@ -130,8 +130,8 @@ async fn one_turn(recipe: &Recipe<'_>, pair: &Pair, chosen: &Selection) -> anyho
 }
 
 /// Probes the disk without a server. No server can be faster than the disk.
-async fn probe_disk_alone(folder: &Path, figures: &mut Figures) -> std::io::Result<()> {
-    let disk_probe = DiskProbe::start(folder)?;
+async fn probe_disk_alone(directory: &Path, figures: &mut Figures) -> std::io::Result<()> {
+    let disk_probe = DiskProbe::start(directory)?;
     let whole = during(tokio::time::sleep(DISK_PROBE_TIME)).await.1;
     add_disk_probe(figures, 0, "no server", &disk_probe.stop()?, whole);
     Ok(())
@@ -217,18 +217,18 @@ async fn measure(
 async fn compaction(
     server: &Server,
     connection: &Connection,
-    (folder, quiet): (&Path, f64),
+    (directory, quiet): (&Path, f64),
     figures: &mut Figures,
 ) -> Result<(), GrpcError> {
     let (probes, disk_probe) =
-        (ReadAndPutProbes::start(&server.endpoint).await?, DiskProbe::start(folder)?);
-    let before = process::disk_bytes_written(folder);
+        (ReadAndPutProbes::start(&server.endpoint).await?, DiskProbe::start(directory)?);
+    let before = process::disk_bytes_written(directory);
     let (compacted, span) = during(compact(&server.endpoint, connection)).await;
     compacted?;
-    let written = (process::disk_bytes_written(folder) - before) as f64 - quiet * seconds(span);
+    let written = (process::disk_bytes_written(directory) - before) as f64 - quiet * seconds(span);
     // The space that the compaction frees is reused or released in the following seconds.
     tokio::time::sleep(ROUND_TIME).await;
-    let whole = (process::disk_bytes_written(folder) - before) as f64;
+    let whole = (process::disk_bytes_written(directory) - before) as f64;
     let whole = whole - quiet * (seconds(span) + ROUND_TIME.as_secs_f64());
     let (seen, disk_probe) = (probes.stop().await?, disk_probe.stop()?);
     figures.add(40, "compaction, s", seconds(span));
@@ -256,12 +256,12 @@ struct Baseline {
 
 async fn run_baseline_rounds(
     server: &Server,
-    folder: &Path,
+    directory: &Path,
     rounds: usize,
 ) -> Result<Baseline, GrpcError> {
     let (mut found, mut waited) = (Vec::new(), 0.0_f64);
-    let (before, begun) = (process::disk_bytes_written(folder), Instant::now());
-    let disk_probe = DiskProbe::start(folder)?;
+    let (before, begun) = (process::disk_bytes_written(directory), Instant::now());
+    let disk_probe = DiskProbe::start(directory)?;
     for _ in 0..rounds {
         let probes = ReadAndPutProbes::start(&server.endpoint).await?;
         let span = during(tokio::time::sleep(ROUND_TIME)).await.1;
@@ -269,7 +269,7 @@ async fn run_baseline_rounds(
         found.push(quantile(&puts, span, 0.999).as_secs_f64() * 1e3);
         waited = waited.max(latency_max(&puts, span).as_secs_f64() * 1e3);
     }
-    let written = (process::disk_bytes_written(folder) - before) as f64;
+    let written = (process::disk_bytes_written(directory) - before) as f64;
     let disk_probe = latency_max(&disk_probe.stop()?, (begun, Instant::now()));
     let largest = found.iter().copied().fold(f64::MIN, f64::max);
     let smallest = found.iter().copied().fold(f64::MAX, f64::min);
@@ -296,14 +296,14 @@ fn keep_last_snapshot(saved: &[PathBuf], as_one: &Path) -> anyhow::Result<()> {
 /// Repeats a task until there are enough probes. Records the task's duration and the latency of the
 /// probes.
 async fn repeat_task(
-    (server, folder): (&Server, &Path),
+    (server, directory): (&Server, &Path),
     position: u8,
     name: &str,
     mut work: impl AsyncFnMut() -> Result<(), GrpcError>,
     figures: &mut Figures,
 ) -> Result<(), GrpcError> {
     let (probes, disk_probe) =
-        (ReadAndPutProbes::start(&server.endpoint).await?, DiskProbe::start(folder)?);
+        (ReadAndPutProbes::start(&server.endpoint).await?, DiskProbe::start(directory)?);
     let begun = Instant::now();
     let mut spans: Vec<Span> = Vec::new();
     while begun.elapsed() < ROUND_TIME && spans.len() < REPETITIONS_MAX {

@@ -1,10 +1,11 @@
 //! Target for certificates, which are parsed before any authentication, and for revocation lists.
 //!
-//! The first byte selects the parser. A certificate is also verified as a leaf, and trusted as a CA.
+//! The first byte selects the parser. A certificate is also verified as a leaf, and trusted as a
+//! CA.
 
 use std::path::Path;
 
-use mainstay_certificates::{Authorities, Certificate, Purpose, RevokedSerials, first_key_block};
+use mainstay_certificates::{CaPool, Certificate, Purpose, RevokedSerials, first_key_block};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CidrSubnet,
     CrlDistributionPoint, CustomExtension, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer,
@@ -92,10 +93,10 @@ fn certificate(der: &[u8], kind: &mut Kind) {
         Err(why) => return kind.add_text(&why.to_string()),
     };
     assert!(!certificate.to_string().contains(char::is_control), "a name reaches the log");
-    let trusted = Authorities::new(Path::new("ca.crt"), &chain).expect("it was parsed");
+    let trusted = CaPool::new(Path::new("ca.crt"), &chain).expect("it was parsed");
     for (purpose, host) in [(Purpose::Client, None), (Purpose::Server, Some("b.a.example"))] {
         kind.add(u64::from(trusted.verify(&chain, purpose, host, NOW).is_ok()));
-        assert!(Authorities::default().verify(&chain, purpose, host, NOW).is_err(), "no CA");
+        assert!(CaPool::default().verify(&chain, purpose, host, NOW).is_err(), "no CA");
     }
     // Another last byte makes a leaf of this CA, whose signature is verified with the CA's key.
     let mut leaf = der.to_vec();

@@ -53,16 +53,13 @@ fn issuers() -> &'static Issuers {
 }
 
 fn signer(method: &str, key: &[u8]) -> Jwt {
-    let name = format!("mainstay-fuzz-key-{}-{method}", std::process::id());
-    let path = std::env::temp_dir().join(name);
-    std::fs::write(&path, key).expect("the temporary folder takes a file");
+    let path = tempfile::NamedTempFile::new().expect("a temporary file").into_temp_path();
+    std::fs::write(&path, key).expect("the temporary directory takes a file");
     let text = format!("jwt,sign-method={method},priv-key={}", path.display());
     let Ok((TokenKind::Jwt(options), _)) = TokenKind::parse(&text, |_| None) else {
         panic!("{text} is understood")
     };
-    let jwt = Jwt::load(options).expect("a key");
-    std::fs::remove_file(&path).expect("our own file");
-    jwt
+    Jwt::load(options).expect("a key")
 }
 
 fn seeds() -> Vec<Vec<u8>> {

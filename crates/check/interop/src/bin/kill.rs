@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::time::Instant;
 
 use clap::Parser;
-use mainstay_interop::{CrashLoop, Folder, Kind, Start};
+use mainstay_interop::{CrashLoop, Directory, Kind, Start};
 
 /// Upper limit of the random number of acknowledgements before a kill.
 const COUNT_MAX: u64 = 3_000;
@@ -29,8 +29,8 @@ fn main() -> anyhow::Result<()> {
     mainstay_testing::enable_soak();
     let Flags { times, seed, real } = Flags::parse();
     let kind = if real { Kind::Real } else { Kind::Ours };
-    let folder = Folder::new("kill-long");
-    let start = Start::new(kind, &folder.path().join("m.etcd")).flag("--snapshot-count=1000");
+    let directory = Directory::new("kill-long");
+    let start = Start::new(kind, &directory.path().join("m.etcd")).flag("--snapshot-count=1000");
     let mut lives = CrashLoop::new(seed, start);
     let begun = Instant::now();
     let mut out = std::io::stdout();

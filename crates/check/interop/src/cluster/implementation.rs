@@ -117,14 +117,14 @@ fn newest() -> Option<PathBuf> {
     Some(path)
 }
 
-/// Builds the Go test that runs a member, as a program in our build folder.
+/// Builds the Go test that runs a member, as a program in our build directory.
 fn built(module: &str, version: &str) -> Option<PathBuf> {
     static BUILT: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
     let go = tool("go")?;
     let mut built = BUILT.lock().expect("nobody panics with it but who builds");
     let path = built.entry(version.to_owned()).or_insert_with(|| {
-        let folder = own_programs::build_folder().expect("a running test has a path");
-        let path = folder.join(format!("go-member-{version}"));
+        let directory = own_programs::build_directory().expect("a running test has a path");
+        let path = directory.join(format!("go-member-{version}"));
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("go-member").join(module);
         let mut build = Command::new(go);
         build.args(["test", "-c", "-o"]).arg(&path).current_dir(source);

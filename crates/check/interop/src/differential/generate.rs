@@ -32,8 +32,8 @@ impl Generator {
     /// Returns the generator of this seed.
     pub fn new(seed: u64) -> Generator {
         let mut keys: Vec<Bytes> = Vec::new();
-        for folder in ["a/", "b/", "b/c/"] {
-            keys.extend((0..8).map(|n| Bytes::from(format!("{folder}{n}"))));
+        for directory in ["a/", "b/", "b/c/"] {
+            keys.extend((0..8).map(|n| Bytes::from(format!("{directory}{n}"))));
         }
         for key in ["a", "b", "a/", "z"] {
             keys.push(Bytes::from_static(key.as_bytes()));

@@ -29,7 +29,7 @@ pub use shrink::shrink;
 pub use stream::Item;
 pub use tally::Tally;
 
-use crate::{Folder, Kind, Member, Start};
+use crate::{Directory, Kind, Member, Start};
 use side::MemberConnection;
 
 /// Number of operations that are sent before their replies are compared.
@@ -86,7 +86,7 @@ pub struct Verdict {
 pub struct Pair {
     pairing: Pairing,
     members: (Member, Member),
-    _folder: Folder,
+    _directory: Directory,
 }
 
 impl Pair {
@@ -95,15 +95,15 @@ impl Pair {
     /// # Panics
     /// A member does not start.
     pub fn start(pairing: Pairing) -> Option<Pair> {
-        let folder = Folder::new("differential");
+        let directory = Directory::new("differential");
         let run = |kind: Kind, name: &str| {
-            Start::new(kind, &folder.path().join(name))
+            Start::new(kind, &directory.path().join(name))
                 .flag("--unsafe-no-fsync")
                 .flag("--log-level=error")
                 .run()
         };
         let members = (run(pairing.left, "left.etcd")?, run(pairing.right, "right.etcd")?);
-        Some(Pair { pairing, members, _folder: folder })
+        Some(Pair { pairing, members, _directory: directory })
     }
 
     /// Sends these operations to both members and compares the replies. Must be called only once.

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use mainstay_certificates::{
-    Authorities, ClientVerifier, Purpose, ServerVerifier, certified_key, with_reason,
+    CaPool, ClientVerifier, Purpose, ServerVerifier, certified_key, with_reason,
 };
 use mainstay_interop::tool;
 use mainstay_testing::TIMEOUT;
@@ -40,7 +40,7 @@ fn is_old_key(kind: &Value, has_key: bool) -> bool {
 
 /// Verifies the chain of one case.
 fn check_case(case: &Value) -> Result<(), String> {
-    let trusted = Authorities::new(Path::new("ca.crt"), &certificates(case, "trusted"));
+    let trusted = CaPool::new(Path::new("ca.crt"), &certificates(case, "trusted"));
     let trusted = trusted.map_err(|error| error.to_string())?;
     let (purpose, host) = match case["purpose"].as_str() {
         Some("client") => (Purpose::Client, None),
@@ -103,7 +103,7 @@ fn greet(case: &Value) -> Result<(), Box<dyn Error>> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let key = PrivateKeyDer::try_from(der(&case["key"]))?;
     let own = certified_key(&provider, Path::new("own.crt"), certificates(case, "shown"), key)?;
-    let trusted = Authorities::new(Path::new("ca.crt"), &certificates(case, "trusted"));
+    let trusted = CaPool::new(Path::new("ca.crt"), &certificates(case, "trusted"));
     let trusted = trusted.map_err(|error| error.to_string())?;
     if case["serves"] == true {
         let config = ServerConfig::builder_with_provider(provider)

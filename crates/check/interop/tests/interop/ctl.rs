@@ -7,7 +7,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use mainstay_interop::{Folder, Kind, Member, Start};
+use mainstay_interop::{Directory, Kind, Member, Start};
 use mainstay_testing::TIMEOUT;
 
 use crate::patient;
@@ -58,7 +58,7 @@ pub(crate) struct StepOutput {
 pub(crate) struct Session {
     ctl: PathBuf,
     member: Member,
-    folder: Folder,
+    directory: Directory,
     lease: Option<u64>,
     revision: String,
 }
@@ -80,12 +80,12 @@ pub(crate) fn run(
 impl Session {
     /// Starts a new member.
     pub(crate) fn new(ctl: &Path, kind: Kind, ports: (u16, u16)) -> Option<Session> {
-        let folder = Folder::new("etcdctl");
-        let mut start = Start::new(kind, &folder.path().join("m.etcd")).flag("--bcrypt-cost=4");
+        let directory = Directory::new("etcdctl");
+        let mut start = Start::new(kind, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
         start.ports = ports;
         let member = start.run()?;
         let (lease, revision) = (None, String::new());
-        Some(Session { ctl: ctl.to_owned(), member, folder, lease, revision })
+        Some(Session { ctl: ctl.to_owned(), member, directory, lease, revision })
     }
 
     /// Returns the member's client port.
@@ -102,7 +102,7 @@ impl Session {
     /// Runs one command line.
     pub(crate) fn step(&mut self, step: &Step) -> StepOutput {
         let lease = self.lease.map(|id| format!("{id:x}")).unwrap_or_default();
-        let file = self.folder.path().join("file").display().to_string();
+        let file = self.directory.path().join("file").display().to_string();
         let line = step.line.replace("$LEASE", &lease).replace("$FILE", &file);
         let line = line.replace("$REV", &self.revision);
         let mut command = patient::etcdctl(&self.ctl);
@@ -177,7 +177,7 @@ impl Session {
     }
 
     fn masked(&self, text: &str) -> String {
-        let mut text = text.replace(&self.folder.path().display().to_string(), "FOLDER");
+        let mut text = text.replace(&self.directory.path().display().to_string(), "DIRECTORY");
         if let Some(id) = self.lease {
             text = text.replace(&format!("{id:016x}"), "LEASE").replace(&id.to_string(), "LEASE");
         }

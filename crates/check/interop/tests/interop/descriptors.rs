@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use crate::disk_slow::{event_loop, get, put};
 use crate::patient;
 use mainstay_client::Client;
-use mainstay_interop::{Folder, Kind, Start, our_program};
+use mainstay_interop::{Directory, Kind, Start, our_program};
 use mainstay_testing::until;
 
 /// Starts a member with few descriptors, some of which it reserves for its files.
@@ -41,8 +41,8 @@ impl Drop for Running {
 /// still open files, and waiting clients are served when others disconnect.
 #[test]
 fn a_crowd_of_connections_takes_no_descriptor_that_the_member_needs() {
-    let folder = Folder::new("crowd");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd")).flag("--snapshot-count=5");
+    let directory = Directory::new("crowd");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--snapshot-count=5");
     let _running = Running(start_with(300, &start));
     let address = ("127.0.0.1", start.ports.0);
     let endpoint = format!("http://{}:{}", address.0, address.1);

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use crate::fault::{Injection, Tmpfs};
 use crate::patient;
-use mainstay_interop::{Figures, Folder, Kind, Load, Member, RealProgram, Start, real_program};
+use mainstay_interop::{Directory, Figures, Kind, Load, Member, RealProgram, Start, real_program};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
 
@@ -43,7 +43,7 @@ impl LoadOnMember {
 enum FaultyFile {
     Log,
     Db,
-    Folder,
+    Directory,
 }
 
 impl FaultyFile {
@@ -51,7 +51,7 @@ impl FaultyFile {
         let path = match self {
             FaultyFile::Log => "member/wal/0000000000000000-0000000000000000.wal",
             FaultyFile::Db => "member/snap/db",
-            FaultyFile::Folder => "member/snap",
+            FaultyFile::Directory => "member/snap",
         };
         data_dir.join(path).display().to_string()
     }
@@ -60,8 +60,9 @@ impl FaultyFile {
 /// Writes data, makes `call` fail on the file, and expects the member to end with `words` in its
 /// log. Afterwards, all acknowledged data must be there.
 fn check_failing_call(name: &str, call: &str, place: FaultyFile, words: &str) {
-    let folder = Folder::new(name);
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd")).flag("--snapshot-count=500");
+    let directory = Directory::new(name);
+    let start =
+        Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--snapshot-count=500");
     let member = start.run().expect("ours is there");
     let mut world = LoadOnMember::new(7);
     world.write(&member, 100);
@@ -107,16 +108,21 @@ fn a_db_that_cannot_be_written_stops_the_member() {
 }
 
 #[test]
-fn a_folder_that_cannot_be_synced_stops_the_member() {
-    check_failing_call("folder-fsync", "fsync", FaultyFile::Folder, "failed to save snapshot");
+fn a_directory_that_cannot_be_synced_stops_the_member() {
+    check_failing_call(
+        "directory-fsync",
+        "fsync",
+        FaultyFile::Directory,
+        "failed to save snapshot",
+    );
 }
 
 /// If the db of a single member is damaged, reads of the damaged keys fail with `DataLoss`, also in
 /// etcd's client. All other reads succeed.
 #[test]
 fn a_damaged_page_is_data_loss_and_the_rest_is_served() {
-    let folder = Folder::new("rotten-page");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new("rotten-page");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.run().expect("ours is there");
     let world = LoadOnMember::new(1);
     let (endpoint, options) = (member.endpoint(), patient::options());
@@ -181,9 +187,9 @@ const NO_SPACE: &str = "etcdserver: no space left on device: the disk of a membe
 /// Fills the disk on which `place` puts some files, and expects refused writes but no exit. Then
 /// frees space, and expects accepted writes.
 fn check_full_disk(name: &str, megabytes: u64, place: impl Fn(Start, &Path) -> Start) {
-    let folder = Folder::new(name);
-    let Some(disk) = Tmpfs::new(folder.path(), megabytes) else { return };
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new(name);
+    let Some(disk) = Tmpfs::new(directory.path(), megabytes) else { return };
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let start = place(start, disk.path()).flag("--snapshot-count=500");
     let member = start.run().expect("ours is there");
     let mut world = LoadOnMember::new(11);

@@ -15,7 +15,7 @@ use crate::fault::Tmpfs;
 use crate::patient;
 use mainstay_client::Client;
 use mainstay_interop::cluster::{Cluster, Implementation, Load as Loads, Plan};
-use mainstay_interop::{Folder, Kind, Load, Member, Start};
+use mainstay_interop::{Directory, Kind, Load, Member, Start};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{TIMEOUT, until};
 
@@ -114,7 +114,7 @@ impl LoadOnMember {
 /// is on another disk.
 fn data_dir_on(disk: &Tmpfs, dir: &Path) -> PathBuf {
     let there = disk.path().join("m.etcd");
-    fs::create_dir_all(&there).expect("a folder");
+    fs::create_dir_all(&there).expect("a directory");
     symlink(there, dir).expect("a link");
     dir.to_owned()
 }
@@ -127,9 +127,9 @@ fn metric(member: &Member, name: &str) -> f64 {
 
 #[test]
 fn a_lone_member_goes_on_by_itself_when_there_is_room() {
-    let folder = Folder::new("disk-full");
-    let Some(disk) = Tmpfs::new(folder.path(), MEGABYTES) else { return };
-    let dir = data_dir_on(&disk, &folder.path().join("m.etcd"));
+    let directory = Directory::new("disk-full");
+    let Some(disk) = Tmpfs::new(directory.path(), MEGABYTES) else { return };
+    let dir = data_dir_on(&disk, &directory.path().join("m.etcd"));
     let start = Start::new(Kind::Ours, &dir).flag("--snapshot-count=500");
     let member = start.run().expect("ours is there");
     let mut world = LoadOnMember::new(11);
@@ -162,9 +162,9 @@ fn a_lone_member_goes_on_by_itself_when_there_is_room() {
 /// member then waits, and serves all requests that need no log entry.
 #[test]
 fn a_lone_member_whose_log_has_no_room_waits_and_loses_nothing() {
-    let folder = Folder::new("disk-brim");
-    let Some(disk) = Tmpfs::new(folder.path(), MEGABYTES) else { return };
-    let dir = data_dir_on(&disk, &folder.path().join("m.etcd"));
+    let directory = Directory::new("disk-brim");
+    let Some(disk) = Tmpfs::new(directory.path(), MEGABYTES) else { return };
+    let dir = data_dir_on(&disk, &directory.path().join("m.etcd"));
     let start = Start::new(Kind::Ours, &dir);
     let member = start.run().expect("ours is there");
     let mut world = LoadOnMember::new(12);
@@ -203,12 +203,15 @@ fn a_lone_member_whose_log_has_no_room_waits_and_loses_nothing() {
 
 /// Starts a cluster whose third member is ours and leads, with its files on a small disk. The disk
 /// has to be dropped last.
-fn start_with_small_disk(others: Implementation, folder: &Folder) -> Option<(Tmpfs, Cluster)> {
+fn start_with_small_disk(
+    others: Implementation,
+    directory: &Directory,
+) -> Option<(Tmpfs, Cluster)> {
     let mut cluster = Plan::new("disk-full-3", &[others, others, Implementation::Ours]).start()?;
     cluster.wait_all_healthy();
-    let disk = Tmpfs::new(folder.path(), MEGABYTES)?;
+    let disk = Tmpfs::new(directory.path(), MEGABYTES)?;
     cluster.stop(2);
-    let dir = cluster.folder().join("m3.etcd");
+    let dir = cluster.directory().join("m3.etcd");
     let there = disk.path().join("m3.etcd");
     let copied = Command::new("cp").arg("-a").arg(&dir).arg(&there).stdin(Stdio::null()).status();
     assert!(copied.expect("cp runs").success());
@@ -240,8 +243,8 @@ fn fill_and_step_aside(disk: &Tmpfs, cluster: &mut Cluster) {
 
 #[test]
 fn a_member_of_three_steps_aside_and_raises_the_alarm_only_while_it_is_needed() {
-    let folder = Folder::new("disk-full-of-3");
-    let Some((disk, mut cluster)) = start_with_small_disk(Implementation::Ours, &folder) else {
+    let directory = Directory::new("disk-full-of-3");
+    let Some((disk, mut cluster)) = start_with_small_disk(Implementation::Ours, &directory) else {
         return;
     };
     let load = Loads::start(5, &mut cluster, false);
@@ -267,8 +270,8 @@ fn a_member_of_three_steps_aside_and_raises_the_alarm_only_while_it_is_needed() 
 
 #[test]
 fn a_member_whose_log_has_no_room_sends_its_clients_to_go_members_and_comes_back() {
-    let folder = Folder::new("disk-full-beside-go");
-    let Some((disk, mut cluster)) = start_with_small_disk(Implementation::Go, &folder) else {
+    let directory = Directory::new("disk-full-beside-go");
+    let Some((disk, mut cluster)) = start_with_small_disk(Implementation::Go, &directory) else {
         return;
     };
     fill_and_step_aside(&disk, &mut cluster);
@@ -293,9 +296,9 @@ fn a_member_whose_log_has_no_room_sends_its_clients_to_go_members_and_comes_back
 /// then keep running, for example on the free pages of its db.
 #[test]
 fn etcd_ends_and_has_its_data_when_there_is_room() {
-    let folder = Folder::new("disk-full-etcd");
-    let Some(disk) = Tmpfs::new(folder.path(), MEGABYTES) else { return };
-    let dir = data_dir_on(&disk, &folder.path().join("m.etcd"));
+    let directory = Directory::new("disk-full-etcd");
+    let Some(disk) = Tmpfs::new(directory.path(), MEGABYTES) else { return };
+    let dir = data_dir_on(&disk, &directory.path().join("m.etcd"));
     let start = Start::new(Kind::Real, &dir);
     let Some(member) = start.run() else { return };
     let mut world = LoadOnMember::new(13);

@@ -1,6 +1,7 @@
 //! Members on a disk whose syncs take seconds, or never end.
 //!
-//! The tests of this module mostly wait. Tests start in the order of their names, so others run meanwhile.
+//! The tests of this module mostly wait. Tests start in the order of their names, so others run
+//! meanwhile.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use crate::fault::Injection;
 use crate::patient;
 use mainstay_client::Client;
 use mainstay_interop::cluster::{Cluster, Implementation, Plan};
-use mainstay_interop::{Folder, Kind, Load, Member, Start};
+use mainstay_interop::{Directory, Kind, Load, Member, Start};
 use mainstay_proto::etcdserverpb as pb;
 use tokio::runtime::Runtime;
 
@@ -45,17 +46,18 @@ pub(crate) async fn get(client: &Client, serializable: bool) -> pb::RangeRespons
 #[test]
 fn a_log_whose_syncs_take_seconds_loses_nothing_and_reads_as_ever() {
     const SYNC: Duration = Duration::from_secs(5);
-    let folder = Folder::new("slow-log");
+    let directory = Directory::new("slow-log");
     // The timeout of requests grows with the election timeout, and must be far above a sync.
     let start =
-        Start::new(Kind::Ours, &folder.path().join("m.etcd")).flag("--election-timeout=10000");
+        Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--election-timeout=10000");
     let member = start.run().expect("ours is there");
     let runtime = event_loop();
     let mut load = Load::new(13, 8);
     let mut write = |member: &Member, count, when: &str| {
         let ran = runtime.block_on(load.run(&member.endpoint(), count, || {}));
         ran.unwrap_or_else(|why| panic!("{when}: {why}; it logged:\n{}", member.log()));
-        // Writes that have timed out may still wait for the disk, and the check needs a quiet store.
+        // Writes that have timed out may still wait for the disk, and the check needs a quiet
+        // store.
         mainstay_testing::until("a later entry is applied", || {
             runtime.block_on(async {
                 let client = Client::connect(&member.endpoint(), &patient::options()).await;

@@ -1,14 +1,17 @@
 //! Our etcdctl and Debian's etcdctl 3.5.16, each with a new member of Mainstay. Equal command lines
 //! must have equal output, byte by byte.
 //!
-//! Where 3.7 differs from 3.5, our etcdctl follows 3.7. [`ACCEPTED_DIFFERENCES`] lists the differences.
+//! Where 3.7 differs from 3.5, our etcdctl follows 3.7. [`ACCEPTED_DIFFERENCES`] lists the
+//! differences.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
 use crate::ctl::{Session, Step, StepOutput, run, step, step_until_lines, step_with_input};
 use crate::patient;
-use mainstay_interop::{Folder, Kind, RealProgram, Start, free_ports, our_program, real_program};
+use mainstay_interop::{
+    Directory, Kind, RealProgram, Start, free_ports, our_program, real_program,
+};
 
 /// Accepted differences: command line, output of 3.5.16, our output, and the reason. Both outputs
 /// are only the relevant part.
@@ -417,8 +420,8 @@ fn flags_that_are_new_since_3_5_work() {
 /// `watch` and `lease keep-alive` continue after a member's restart.
 #[test]
 fn a_member_that_comes_back_finds_its_watchers_again() {
-    let folder = Folder::new("watchers");
-    let start = Start::new(Kind::Ours, &folder.path().join("m1"));
+    let directory = Directory::new("watchers");
+    let start = Start::new(Kind::Ours, &directory.path().join("m1"));
     let mut member = start.run().expect("ours is never missing");
     let endpoint = member.endpoint();
     let command = |line: &str| {

@@ -3,7 +3,9 @@
 
 use crate::ctl::{Step, StepOutput, run, step, step_with_input};
 use crate::patient;
-use mainstay_interop::{Folder, Kind, RealProgram, Start, free_ports, our_program, real_program};
+use mainstay_interop::{
+    Directory, Kind, RealProgram, Start, free_ports, our_program, real_program,
+};
 use mainstay_testing::gate_or_soak;
 
 /// Commands before authentication is enabled.
@@ -164,8 +166,8 @@ fn a_login_at_a_silent_server_times_out() {
     let err = String::from_utf8_lossy(&told.stderr);
     assert!(!told.status.success() && err.contains("context deadline exceeded"), "{err}");
     // The login continues with the next endpoint.
-    let folder = Folder::new("etcdctl-mute");
-    let member = Start::new(Kind::Ours, &folder.path().join("m.etcd")).run().expect("ours");
+    let directory = Directory::new("etcdctl-mute");
+    let member = Start::new(Kind::Ours, &directory.path().join("m.etcd")).run().expect("ours");
     let told = patient::etcdctl(&etcdctl)
         .args(["--endpoints", &format!("{endpoint},{}", member.endpoint())])
         .args(["--user=a:b", "put", "k", "v"])

@@ -8,17 +8,17 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use mainstay_interop::{Folder, InteractiveProcess, Kind, Member, Start, our_program};
+use mainstay_interop::{Directory, InteractiveProcess, Kind, Member, Start, our_program};
 use mainstay_testing::{TIMEOUT, until, until_some};
 
 use crate::patient;
 
-fn member(name: &str, flags: &[String]) -> (Folder, Member) {
-    let folder = Folder::new(name);
-    let mut start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+fn member(name: &str, flags: &[String]) -> (Directory, Member) {
+    let directory = Directory::new(name);
+    let mut start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     start.flags.extend_from_slice(flags);
     let member = start.run().expect("ours is never missing");
-    (folder, member)
+    (directory, member)
 }
 
 fn etcdctl(endpoint: &str) -> Command {
@@ -38,10 +38,10 @@ fn run_ok(command: &mut Command) -> Vec<u8> {
 /// A lock lasts longer than its token, because the client logs in again, as in etcd.
 #[test]
 fn a_lock_outlives_its_token() {
-    let keys = Folder::new("etcdctl-token-keys");
+    let keys = Directory::new("etcdctl-token-keys");
     let key = keys.path().join("key");
     std::fs::write(&key, "a secret of forty bytes or so, no newline").expect("written");
-    let (_folder, member) = member(
+    let (_directory, member) = member(
         "etcdctl-token",
         &[
             format!("--auth-token=jwt,sign-method=HS256,priv-key={},ttl=1s", key.display()),
@@ -111,7 +111,7 @@ fn the_reason_is_told_on_standard_error() {
 /// Runs `etcdctl watch k | head -1`.
 #[test]
 fn a_watch_ends_with_its_reader() {
-    let (_folder, member) = member("etcdctl-reader", &[]);
+    let (_directory, member) = member("etcdctl-reader", &[]);
     let ctl = || etcdctl(&member.endpoint());
     let mut watch = ctl();
     let watch = watch.args(["watch", "k", "--rev=1"]).stdout(Stdio::piped());
@@ -134,7 +134,7 @@ fn a_watch_ends_with_its_reader() {
 
 #[test]
 fn keys_are_bytes() {
-    let (_folder, member) = member("etcdctl-bytes", &[]);
+    let (_directory, member) = member("etcdctl-bytes", &[]);
     let ctl = || {
         let mut command = etcdctl(&member.endpoint());
         // Variable of another program.
@@ -180,7 +180,7 @@ fn proxy(to: String) -> (String, std::sync::mpsc::Receiver<String>) {
 
 #[test]
 fn a_cluster_is_reached_through_a_proxy() {
-    let (_folder, member) = member("etcdctl-proxy", &[]);
+    let (_directory, member) = member("etcdctl-proxy", &[]);
     let (address, requests) = proxy(member.endpoint());
     let ctl = |endpoint: &str, direct: &str| {
         let mut command = etcdctl(endpoint);
@@ -198,17 +198,17 @@ fn a_cluster_is_reached_through_a_proxy() {
 }
 
 /// Starts a member with authentication, and the user `root` with the password `canary-of-root`.
-fn member_with_root(name: &str, flag: &str) -> (Folder, Member) {
-    let (folder, member) = member(name, &["--bcrypt-cost=4", flag].map(str::to_owned));
+fn member_with_root(name: &str, flag: &str) -> (Directory, Member) {
+    let (directory, member) = member(name, &["--bcrypt-cost=4", flag].map(str::to_owned));
     for line in ["user add root:canary-of-root", "user grant-role root root", "auth enable"] {
         run_ok(etcdctl(&member.endpoint()).args(line.split(' ')));
     }
-    (folder, member)
+    (directory, member)
 }
 
 #[test]
 fn commands_for_single_endpoints_name_a_wrong_password_or_file() {
-    let (_folder, member) = member_with_root("etcdctl-reasons", "--auth-token=simple");
+    let (_directory, member) = member_with_root("etcdctl-reasons", "--auth-token=simple");
     for line in ["endpoint health", "endpoint status", "endpoint hashkv", "defrag", "move-leader 1"]
     {
         // A user of its own keeps each command below the limit of wrong logins.
@@ -226,18 +226,18 @@ fn commands_for_single_endpoints_name_a_wrong_password_or_file() {
 
 #[test]
 fn an_endpoint_needs_no_host_and_timeouts_may_be_zero() {
-    let (_folder, member) = member("etcdctl-short", &[]);
+    let (_directory, member) = member("etcdctl-short", &[]);
     let endpoint = format!(":{}", member.start().ports.0);
     run_ok(etcdctl(&endpoint).args(["--dial-timeout=0", "--keepalive-timeout=0", "get", "k"]));
 }
 
 #[test]
 fn an_interactive_watch_logs_in_again_for_a_later_line() {
-    let keys = Folder::new("etcdctl-later-keys");
+    let keys = Directory::new("etcdctl-later-keys");
     let key = keys.path().join("key");
     std::fs::write(&key, "a secret of forty bytes or so, no newline").expect("written");
     let jwt = format!("--auth-token=jwt,sign-method=HS256,priv-key={},ttl=2s", key.display());
-    let (_folder, member) = member_with_root("etcdctl-later", &jwt);
+    let (_directory, member) = member_with_root("etcdctl-later", &jwt);
     let root = |line: &str| {
         let mut command = etcdctl(&member.endpoint());
         command.arg("--user=root:canary-of-root").args(line.split(' '));
@@ -260,6 +260,6 @@ fn an_interactive_watch_logs_in_again_for_a_later_line() {
 
 #[test]
 fn every_one_of_repeated_endpoints_counts() {
-    let (_folder, member) = member("etcdctl-repeated", &[]);
+    let (_directory, member) = member("etcdctl-repeated", &[]);
     run_ok(etcdctl(&member.endpoint()).args(["--endpoints=127.0.0.1:1", "get", "k"]));
 }

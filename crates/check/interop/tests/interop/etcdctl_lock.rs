@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use mainstay_interop::signal::Signal;
 use mainstay_interop::{
-    Folder, InteractiveProcess, Kind, Member, RealProgram, Start, our_program, real_program,
+    Directory, InteractiveProcess, Kind, Member, RealProgram, Start, our_program, real_program,
 };
 use mainstay_testing::TIMEOUT;
 
@@ -19,17 +19,17 @@ struct Fixture {
     theirs: PathBuf,
     ours: PathBuf,
     #[expect(dead_code, reason = "the member's files are gone with it")]
-    folder: Folder,
+    directory: Directory,
 }
 
 impl Fixture {
     /// Starts a member. `None` when Debian's etcdctl is missing.
     fn new(name: &str) -> Option<Fixture> {
         let theirs = real_program(RealProgram::Etcdctl)?;
-        let folder = Folder::new(name);
-        let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+        let directory = Directory::new(name);
+        let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
         let member = start.run().expect("ours is never missing");
-        Some(Fixture { member, theirs, ours: our_program("etcdctl"), folder })
+        Some(Fixture { member, theirs, ours: our_program("etcdctl"), directory })
     }
 
     fn both(&self) -> [&PathBuf; 2] {

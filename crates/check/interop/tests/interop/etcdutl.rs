@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use mainstay_interop::cluster::{Implementation, Plan};
-use mainstay_interop::{Folder, Kind, Load, Member, RealProgram, Start, our_program, real_program};
+use mainstay_interop::{
+    Directory, Kind, Load, Member, RealProgram, Start, our_program, real_program,
+};
 
 use crate::patient;
 use crate::repair::last_byte_of_a_record;
@@ -52,8 +54,9 @@ impl LoadOnMember {
 }
 
 /// Writes a load to the real etcd, and returns its stopped directory with the load.
-fn go_directory(folder: &Folder, count: usize) -> Option<(Start, LoadOnMember)> {
-    let start = Start::new(Kind::Real, &folder.path().join("m.etcd")).flag("--snapshot-count=200");
+fn go_directory(directory: &Directory, count: usize) -> Option<(Start, LoadOnMember)> {
+    let start =
+        Start::new(Kind::Real, &directory.path().join("m.etcd")).flag("--snapshot-count=200");
     let member = start.run()?;
     let mut world = LoadOnMember::new(11);
     world.write(&member, count);
@@ -63,8 +66,8 @@ fn go_directory(folder: &Folder, count: usize) -> Option<(Start, LoadOnMember)> 
 }
 
 fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder");
-    for entry in fs::read_dir(from).expect("a folder") {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("a directory") {
         let path = entry.expect("an entry").path();
         let target = to.join(path.file_name().expect("a name"));
         match path.is_dir() {
@@ -77,8 +80,8 @@ fn copy(from: &Path, to: &Path) {
 #[test]
 fn commands_say_what_etcdutl_says() {
     let Some(real) = real_program(RealProgram::NewerEtcdutl) else { return };
-    let folder = Folder::new("etcdutl-same");
-    let Some((start, _)) = go_directory(&folder, 300) else { return };
+    let directory = Directory::new("etcdutl-same");
+    let Some((start, _)) = go_directory(&directory, 300) else { return };
     let lines: &[&str] = &[
         "check v2store --data-dir $D",
         "check v2store --data-dir /none",
@@ -93,7 +96,7 @@ fn commands_say_what_etcdutl_says() {
         let said: Vec<(Option<i32>, String, String)> = [real.clone(), our_program("etcdutl")]
             .iter()
             .map(|program| {
-                let dir = folder.path().join("copy");
+                let dir = directory.path().join("copy");
                 let _ = fs::remove_dir_all(&dir);
                 copy(&start.data_dir, &dir);
                 let line = line.replace("$D", &dir.to_string_lossy());
@@ -125,8 +128,8 @@ fn commands_say_what_etcdutl_says() {
 
 #[test]
 fn go_starts_after_our_defrag() {
-    let folder = Folder::new("etcdutl-defrag");
-    let start = Start::new(Kind::Real, &folder.path().join("m.etcd"));
+    let directory = Directory::new("etcdutl-defrag");
+    let start = Start::new(Kind::Real, &directory.path().join("m.etcd"));
     let (Some(ctl), Some(member)) = (real_program(RealProgram::Etcdctl), start.run()) else {
         return;
     };
@@ -158,8 +161,8 @@ fn go_starts_after_our_defrag() {
 /// Damages a directory of the real etcd and repairs it. Afterwards both implementations must be
 /// able to use it.
 fn check_repair(name: &str, damage: impl Fn(&Path)) {
-    let folder = Folder::new(name);
-    let Some((start, mut world)) = go_directory(&folder, 700) else { return };
+    let directory = Directory::new(name);
+    let Some((start, mut world)) = go_directory(&directory, 700) else { return };
     damage(&start.data_dir);
     let dir = start.data_dir.to_string_lossy().into_owned();
     let dry = call(&our_program("etcdutl"), &["repair", "--data-dir", &dir]);
@@ -192,7 +195,7 @@ fn go_starts_after_our_repair_of_its_log() {
 #[test]
 fn go_starts_after_our_repair_of_its_snap() {
     check_repair("etcdutl-snap", |dir| {
-        let names = fs::read_dir(dir.join("member/snap")).expect("a folder");
+        let names = fs::read_dir(dir.join("member/snap")).expect("a directory");
         let mut names: Vec<PathBuf> = names.map(|name| name.expect("an entry").path()).collect();
         names.retain(|path| path.extension().is_some_and(|e| e == "snap"));
         let newest = names.into_iter().max().expect("a snapshot");
@@ -205,8 +208,8 @@ fn go_starts_after_our_repair_of_its_snap() {
 
 #[test]
 fn a_log_of_go_is_decoded_whole() {
-    let folder = Folder::new("etcdutl-dump");
-    let start = Start::new(Kind::Real, &folder.path().join("m.etcd"));
+    let directory = Directory::new("etcdutl-dump");
+    let start = Start::new(Kind::Real, &directory.path().join("m.etcd"));
     let (Some(ctl), Some(member)) = (real_program(RealProgram::Etcdctl), start.run()) else {
         return;
     };
@@ -271,8 +274,8 @@ fn a_log_of_go_is_decoded_whole() {
 #[test]
 fn a_running_member_is_not_touched() {
     for kind in [Kind::Real, Kind::Ours] {
-        let folder = Folder::new("etcdutl-busy");
-        let start = Start::new(kind, &folder.path().join("m.etcd"));
+        let directory = Directory::new("etcdutl-busy");
+        let start = Start::new(kind, &directory.path().join("m.etcd"));
         let Some(member) = start.run() else { continue };
         let dir = start.data_dir.to_string_lossy().into_owned();
         for command in ["defrag", "repair", "verify", "migrate"] {
@@ -303,7 +306,7 @@ fn check_recovery(make: Implementation, successors: &[Kind]) {
     });
     world.runtime.block_on(killed).expect("the member was there");
     let dir = |n: usize| cluster.nodes[n].dir().to_string_lossy().into_owned();
-    let new = cluster.folder().join("recovered.etcd");
+    let new = cluster.directory().join("recovered.etcd");
     let to = new.to_string_lossy().into_owned();
     let dry = call(&our_program("etcdutl"), &["recover", &dir(0), &dir(1), "--to", &to]);
     let out = String::from_utf8_lossy(&dry.stdout).into_owned();

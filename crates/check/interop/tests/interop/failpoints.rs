@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use mainstay_interop::secrets::Outputs;
-use mainstay_interop::{Folder, Kind, Start, free_ports, our_program};
+use mainstay_interop::{Directory, Kind, Start, free_ports, our_program};
 use mainstay_testing::own_programs;
 use mainstay_testing::{TIMEOUT, pause};
 
@@ -33,16 +33,16 @@ fn failpoints_etcd() -> &'static Path {
         if let Some(path) = std::env::var_os("MAINSTAY_FAILPOINTS_ETCD") {
             return PathBuf::from(path);
         }
-        let folder = own_programs::build_folder().expect("a running test has a path");
+        let directory = own_programs::build_directory().expect("a running test has a path");
         let build = |more| {
-            own_programs::build(env!("CARGO"), &folder, &["etcd"], more)
+            own_programs::build(env!("CARGO"), &directory, &["etcd"], more)
                 .expect("our own etcd builds");
         };
-        // Build in the usual folder, so that the dependencies are shared with the normal program,
-        // and then restore the normal program.
-        let kept = folder.join("etcd-failpoints");
+        // Build in the usual directory, so that the dependencies are shared with the normal
+        // program, and then restore the normal program.
+        let kept = directory.join("etcd-failpoints");
         build(&["--features", "mainstay-etcd/failpoints"]);
-        std::fs::copy(folder.join("etcd"), &kept).expect("a copy");
+        std::fs::copy(directory.join("etcd"), &kept).expect("a copy");
         build(&[]);
         kept
     })
@@ -59,12 +59,12 @@ struct FailpointsMember {
 
 impl FailpointsMember {
     /// Starts a member with `points` set, and with additional flags.
-    fn start(folder: &Path, name: &str, points: &str, flags: &[String]) -> FailpointsMember {
+    fn start(directory: &Path, name: &str, points: &str, flags: &[String]) -> FailpointsMember {
         let (face, _) = free_ports();
-        let start = Start::new(Kind::Ours, &folder.join(format!("{name}.etcd")));
+        let start = Start::new(Kind::Ours, &directory.join(format!("{name}.etcd")));
         let (client, peer) = start.ports;
         let usual = start.command().expect("ours is there");
-        let log = folder.join(format!("{name}.log"));
+        let log = directory.join(format!("{name}.log"));
         let file = std::fs::File::create(&log).expect("a log file");
         let child = Command::new(failpoints_etcd())
             .args(usual.get_args())
@@ -181,7 +181,7 @@ fn pass_failpoints(member: &mut FailpointsMember) {
 #[test]
 #[ignore = "soak: builds a member with failure points"]
 fn every_point_is_passed_by_name() {
-    let folder = Folder::new("failpoints");
+    let directory = Directory::new("failpoints");
     let all = |terms: &str| {
         let names = names_of_a_build();
         names.iter().map(|name| format!("{name}={terms};")).collect::<String>()
@@ -191,7 +191,7 @@ fn every_point_is_passed_by_name() {
         same.iter().chain(more).map(ToString::to_string).collect()
     };
     let first = flags(&["--compaction-batch-limit=2"]);
-    let mut member = FailpointsMember::start(folder.path(), "m1", &all("off"), &first);
+    let mut member = FailpointsMember::start(directory.path(), "m1", &all("off"), &first);
     pass_failpoints(&mut member);
     member.until("every point of a lone member is passed", |member| {
         member.ctl_ok(&["put", "k", "v"]);
@@ -212,7 +212,7 @@ fn every_point_is_passed_by_name() {
         &format!("--initial-cluster={both}"),
         "--initial-cluster-state=existing",
     ]);
-    let mut late = FailpointsMember::start(folder.path(), "m2", &all("off"), &joins);
+    let mut late = FailpointsMember::start(directory.path(), "m2", &all("off"), &joins);
     late.until("every point of a follower is passed", |late| {
         let counts = late.counts();
         !OF_A_FOLLOWER.iter().any(|name| counts[*name] == 0)
@@ -223,8 +223,8 @@ fn every_point_is_passed_by_name() {
 fn names_of_a_build() -> &'static [String] {
     static NAMES: OnceLock<Vec<String>> = OnceLock::new();
     NAMES.get_or_init(|| {
-        let folder = Folder::new("failpoints-names");
-        let member = FailpointsMember::start(folder.path(), "m1", "", &[]);
+        let directory = Directory::new("failpoints-names");
+        let member = FailpointsMember::start(directory.path(), "m1", "", &[]);
         member.counts().into_keys().collect()
     })
 }
@@ -232,8 +232,8 @@ fn names_of_a_build() -> &'static [String] {
 #[test]
 #[ignore = "soak: builds a member with failure points"]
 fn the_face_answers_as_gofail_does() {
-    let folder = Folder::new("failpoints-face");
-    let mut member = FailpointsMember::start(folder.path(), "m1", "", &[]);
+    let directory = Directory::new("failpoints-face");
+    let mut member = FailpointsMember::start(directory.path(), "m1", "", &[]);
     assert_eq!(
         member.failpoints_request("PUT", "/beforeCommit", "1*sleep(5)->off"),
         (204, String::new())
@@ -287,14 +287,14 @@ fn the_face_answers_as_gofail_does() {
 #[test]
 #[ignore = "soak: builds a member with failure points"]
 fn a_panic_tells_no_secret() {
-    let folder = Folder::new("failpoints-secrets");
+    let directory = Directory::new("failpoints-secrets");
     for (secret, name, line) in [
         ("canary-value-of-a-panic", "put", "put key canary-value-of-a-panic"),
         ("canary-password-b1ff", "login", "--user=root:canary-password-b1ff get key"),
         ("canary-password-51ab", "user", "user add somebody:canary-password-51ab"),
     ] {
         let flags = ["--log-level=debug".to_owned(), "--bcrypt-cost=4".to_owned()];
-        let mut member = FailpointsMember::start(folder.path(), name, "", &flags);
+        let mut member = FailpointsMember::start(directory.path(), name, "", &flags);
         if name == "login" {
             member.ctl_ok(&["user", "add", &format!("root:{secret}")]);
             member.ctl_ok(&["user", "grant-role", "root", "root"]);

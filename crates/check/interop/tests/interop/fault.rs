@@ -81,13 +81,13 @@ pub(crate) struct Tmpfs {
 const MOUNT_SCRIPT: &str = r#"mount -t tmpfs -o "size=$2" tmpfs "$1" && echo mounted && cat"#;
 
 impl Tmpfs {
-    /// Mounts a disk of this size at `folder`. Returns `None` after recording that the system
+    /// Mounts a disk of this size at `directory`. Returns `None` after recording that the system
     /// allows no mounts.
     ///
     /// # Panics
     /// Mounting is not allowed although `MAINSTAY_REQUIRE_PEERS` is set.
-    pub(crate) fn new(folder: &Path, megabytes: u64) -> Option<Tmpfs> {
-        let at = folder.join("disk");
+    pub(crate) fn new(directory: &Path, megabytes: u64) -> Option<Tmpfs> {
+        let at = directory.join("disk");
         fs::create_dir_all(&at).unwrap_or_else(|e| panic!("{}: {e}", at.display()));
         for flags in ["-m", "-rm"] {
             let mut command = Command::new("unshare");

@@ -8,7 +8,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 
-use mainstay_interop::{Folder, Kind, Member, Start, tool};
+use mainstay_interop::{Directory, Kind, Member, Start, tool};
 use mainstay_testing::{TIMEOUT, until};
 use serde_json::{Value, json};
 
@@ -197,10 +197,10 @@ const REQUESTS: &[(&str, &str, Comparison)] = &[
 
 #[test]
 fn the_same_requests_get_the_same_answers() {
-    let folder = Folder::new("gateway");
-    let real = Start::new(Kind::Real, &folder.path().join("real.etcd")).run();
+    let directory = Directory::new("gateway");
+    let real = Start::new(Kind::Real, &directory.path().join("real.etcd")).run();
     let Some(real) = real else { return };
-    let ours = Start::new(Kind::Ours, &folder.path().join("ours.etcd"));
+    let ours = Start::new(Kind::Ours, &directory.path().join("ours.etcd"));
     let ours = ours.flag("--initial-cluster-version=3.5").run().expect("ours is always there");
     let mut wrong = Vec::new();
     for (path, body, how) in REQUESTS {
@@ -253,8 +253,8 @@ fn base64(text: &str) -> String {
 /// A client that gives up waiting for a lock leaves no key behind. A client that releases the lock
 /// lets the next one in.
 fn check_lock_handover(kind: Kind) {
-    let folder = Folder::new("gateway-locks");
-    let Some(member) = Start::new(kind, &folder.path().join("m.etcd")).run() else { return };
+    let directory = Directory::new("gateway-locks");
+    let Some(member) = Start::new(kind, &directory.path().join("m.etcd")).run() else { return };
     let lock = |member: &Member| {
         let (status, lines) = post(member, "/v3/lock/lock", r#"{"name":"bG9jaw=="}"#);
         assert_eq!(status, 200, "{lines:?}");
@@ -289,8 +289,8 @@ fn locks_are_handed_on_by_the_real_etcd() {
 
 /// Observers see every leader and value, and candidates become leader one after another.
 fn check_observed_leaders(kind: Kind) {
-    let folder = Folder::new("gateway-elections");
-    let Some(member) = Start::new(kind, &folder.path().join("m.etcd")).run() else { return };
+    let directory = Directory::new("gateway-elections");
+    let Some(member) = Start::new(kind, &directory.path().join("m.etcd")).run() else { return };
     for lease in ["16", "17"] {
         post(&member, "/v3/lease/grant", &format!(r#"{{"ID":"{lease}","TTL":"600"}}"#));
     }
@@ -371,8 +371,8 @@ socket.onerror = (event) => console.log('failed', event.message);
 
 fn check_browser_watch(kind: Kind) {
     let Some(node) = tool("node") else { return };
-    let folder = Folder::new("gateway-page");
-    let Some(member) = Start::new(kind, &folder.path().join("m.etcd")).run() else { return };
+    let directory = Directory::new("gateway-page");
+    let Some(member) = Start::new(kind, &directory.path().join("m.etcd")).run() else { return };
     let page = Command::new(node)
         .args(["--experimental-websocket", "--no-warnings", "-e", PAGE])
         .env("INTEROP_ENDPOINT", member.endpoint())

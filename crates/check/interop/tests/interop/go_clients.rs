@@ -2,10 +2,11 @@
 
 use std::process::Command;
 
-use mainstay_interop::{Folder, Kind, Start, tool};
+use mainstay_interop::{Directory, Kind, Start, tool};
 use mainstay_testing::gate_or_soak;
 
-/// Folders with Go tests. The tests of the lock and election services need etcd's server module.
+/// Directories with Go tests. The tests of the lock and election services need etcd's server
+/// module.
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go");
 const LOCK_TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go-member/v37/contests");
 
@@ -14,8 +15,8 @@ const OBJECTS: usize = 20_000;
 
 fn go_tests_pass_on(kind: Kind, tests_in: &str, objects: usize) {
     let Some(go) = tool("go") else { return };
-    let folder = Folder::new("go-clients");
-    let Some(member) = Start::new(kind, &folder.path().join("m.etcd")).run() else { return };
+    let directory = Directory::new("go-clients");
+    let Some(member) = Start::new(kind, &directory.path().join("m.etcd")).run() else { return };
     let mut tests = Command::new(go);
     if std::env::var_os("INTEROP_KUBE_OBJECTS").is_none() {
         tests.env("INTEROP_KUBE_OBJECTS", objects.to_string());

@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 
 use mainstay_interop::{
-    Folder, InteractiveProcess, Kind, Start, free_ports, namespace, our_program, tool,
+    Directory, InteractiveProcess, Kind, Start, free_ports, namespace, our_program, tool,
 };
 use tokio::net::TcpSocket;
 
@@ -32,7 +32,7 @@ fn start_until(command: &mut Command, line: &str) -> InteractiveProcess {
 /// Starts a member and lets a second one join. Both listen on `address` with `ports` for clients
 /// and peers, and know each other as `etcd.test`. `program` makes the command of a program.
 fn two_members(
-    folder: &Folder,
+    directory: &Directory,
     (address, ports): (&str, [(u16, u16); 2]),
     program: impl Fn(&str) -> Command,
 ) -> [InteractiveProcess; 2] {
@@ -42,7 +42,7 @@ fn two_members(
         command
             .arg(format!("--name=m{n}"))
             .arg("--data-dir")
-            .arg(folder.path().join(n.to_string()));
+            .arg(directory.path().join(n.to_string()));
         command.arg(format!("--listen-client-urls=http://{address}:{}", ports[n].0));
         command.arg(format!("--advertise-client-urls=http://etcd.test:{}", ports[n].0));
         command.arg(format!("--listen-peer-urls=http://{address}:{}", ports[n].1));
@@ -62,8 +62,8 @@ fn every_program_goes_on_when_the_first_address_of_a_name_is_silent() {
     if namespace(&["-rm"]).is_none() {
         return;
     }
-    let folder = Folder::new("silent-address");
-    let hosts = folder.path().join("hosts");
+    let directory = Directory::new("silent-address");
+    let hosts = directory.path().join("hosts");
     std::fs::write(&hosts, "127.0.0.2 etcd.test\n127.0.0.3 etcd.test\n").expect("written");
     let program = |name: &str| {
         let script = format!("mount --bind {} /etc/hosts && exec \"$0\" \"$@\"", hosts.display());
@@ -84,7 +84,7 @@ fn every_program_goes_on_when_the_first_address_of_a_name_is_silent() {
         socket.bind(address).expect("a free port");
         (socket.listen(0).expect("it listens"), TcpStream::connect(address).expect("room for one"))
     });
-    let _members = two_members(&folder, ("127.0.0.3", ports), program);
+    let _members = two_members(&directory, ("127.0.0.3", ports), program);
     for (name, ready) in [("gateway", "ready to proxy"), ("grpc-proxy", "started gRPC proxy")] {
         let address = format!("127.0.0.1:{}", free_ports().0);
         let mut command = program("etcd");
@@ -135,27 +135,33 @@ fn members_reach_each_other_through_the_proxy_of_the_environment() {
         command.env_clear().env(if name == "etcd" { "HTTP_PROXY" } else { "HTTPS_PROXY" }, &proxy);
         command
     };
-    two_members(&Folder::new("peer-proxy"), ("127.0.0.1", [free_ports(), free_ports()]), program);
+    two_members(
+        &Directory::new("peer-proxy"),
+        ("127.0.0.1", [free_ports(), free_ports()]),
+        program,
+    );
 }
 
 #[test]
 fn etcdctl_reads_its_files_once_for_all_connections() {
     let Some(bash) = tool("bash") else { return };
-    let folder = Folder::new("read-once");
+    let directory = Directory::new("read-once");
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
-    std::fs::write(folder.path().join("crt"), made.cert.pem()).expect("written");
-    std::fs::write(folder.path().join("key"), made.signing_key.serialize_pem()).expect("written");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    std::fs::write(directory.path().join("crt"), made.cert.pem()).expect("written");
+    std::fs::write(directory.path().join("key"), made.signing_key.serialize_pem())
+        .expect("written");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let url = format!("https://127.0.0.1:{}", start.ports.0);
     let mut member = start.command().expect("ours is there");
     member.args(["--listen-client-urls", &url, "--cert-file=crt", "--key-file=key"]);
-    let _member = start_until(member.current_dir(folder.path()), "ready to serve client requests");
+    let _member =
+        start_until(member.current_dir(directory.path()), "ready to serve client requests");
     let script = r#"exec "$0" "$@" --cacert <(cat crt) --cert <(cat crt) --key <(cat key) put k v"#;
     let mut put = Command::new(bash);
     put.args(["-c", script]).arg(our_program("etcdctl")).args(patient::flags());
-    output(put.arg(format!("--endpoints=https://127.0.0.1:1,{url}")).current_dir(folder.path()));
+    output(put.arg(format!("--endpoints=https://127.0.0.1:1,{url}")).current_dir(directory.path()));
 
-    let ca_file = folder.path().join("crt");
+    let ca_file = directory.path().join("crt");
     let options = mainstay_client::Options { ca_file: Some(ca_file.clone()), ..patient::options() };
     event_loop().block_on(async {
         mainstay_client::probe(&url, &options).await.expect("it is trusted");
@@ -166,8 +172,8 @@ fn etcdctl_reads_its_files_once_for_all_connections() {
 
 #[test]
 fn etcdctl_raises_its_limit_of_open_files_but_not_that_of_a_command() {
-    let folder = Folder::new("child-limit");
-    let member = Start::new(Kind::Ours, &folder.path().join("m.etcd")).run().expect("ours");
+    let directory = Directory::new("child-limit");
+    let member = Start::new(Kind::Ours, &directory.path().join("m.etcd")).run().expect("ours");
     let mut lock = Command::new("sh");
     lock.args(["-c", "ulimit -Sn 100 && ulimit -Hn 500 && exec \"$0\" \"$@\""]);
     lock.arg(our_program("etcdctl"))
@@ -184,8 +190,8 @@ fn etcdctl_raises_its_limit_of_open_files_but_not_that_of_a_command() {
 
 #[test]
 fn etcdctl_waits_for_standard_streams_that_do_not_block() {
-    let folder = Folder::new("non-blocking");
-    let member = Start::new(Kind::Ours, &folder.path().join("m.etcd")).run().expect("ours");
+    let directory = Directory::new("non-blocking");
+    let member = Start::new(Kind::Ours, &directory.path().join("m.etcd")).run().expect("ours");
     let run = |args: &[&str]| {
         let (ours, theirs) = UnixStream::pair().expect("two sockets");
         theirs.set_nonblocking(true).expect("a socket");

@@ -10,7 +10,7 @@ use crate::patient;
 use mainstay_client::{Client, Options};
 use mainstay_interop::signal::Signal;
 use mainstay_interop::{
-    Folder, InteractiveProcess, Kind, Member, RealProgram, Start, free_ports, our_program,
+    Directory, InteractiveProcess, Kind, Member, RealProgram, Start, free_ports, our_program,
     real_program,
 };
 use mainstay_proto::etcdserverpb as pb;
@@ -155,8 +155,8 @@ async fn metric(proxy: &Proxy, name: &str) -> u64 {
 
 #[tokio::test]
 async fn watchers_share_a_watch_and_outlive_the_member_behind_it() {
-    let folder = Folder::new("grpc-proxy-watch");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new("grpc-proxy-watch");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let proxy = ours(&member.endpoint(), &[]);
     let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
@@ -199,8 +199,8 @@ async fn watchers_share_a_watch_and_outlive_the_member_behind_it() {
 
 #[tokio::test]
 async fn requests_that_are_sent_together_are_answered_in_their_order() {
-    let folder = Folder::new("grpc-proxy-order");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new("grpc-proxy-order");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let proxy = ours(&member.endpoint(), &[]);
     let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
@@ -221,8 +221,8 @@ async fn requests_that_are_sent_together_are_answered_in_their_order() {
 
 #[tokio::test]
 async fn slow_watchers_miss_nothing_and_delay_no_others() {
-    let folder = Folder::new("grpc-proxy-late");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new("grpc-proxy-late");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let proxy = ours(&member.endpoint(), &[]);
     let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
@@ -258,8 +258,8 @@ fn gauge(member: &Member, name: &str) -> u64 {
 #[tokio::test]
 async fn thousands_of_watchers_come_back_with_the_member_and_leave_nothing_behind() {
     const COUNT: usize = 5_000;
-    let folder = Folder::new("grpc-proxy-many");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new("grpc-proxy-many");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let proxy = ours(&member.endpoint(), &[]);
     let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
@@ -300,8 +300,8 @@ async fn thousands_of_watchers_come_back_with_the_member_and_leave_nothing_behin
 #[tokio::test]
 async fn a_client_without_manners_ends_nobody_elses_calls() {
     const RENEWALS: usize = 10_000;
-    let folder = Folder::new("grpc-proxy-manners");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new("grpc-proxy-manners");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let Proxy { running, address } = ours(&member.endpoint(), &[]);
     let rude = Client::connect(&address, &patient::options()).await.expect("it listens");
@@ -342,8 +342,8 @@ async fn a_client_without_manners_ends_nobody_elses_calls() {
 
 #[tokio::test]
 async fn calls_that_time_out_while_the_member_pauses_keep_the_shared_connection() {
-    let folder = Folder::new("grpc-proxy-pause");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new("grpc-proxy-pause");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let Proxy { running, address } = ours(&member.endpoint(), &[]);
     let client = Client::connect(&address, &patient::options()).await.expect("it listens");
@@ -398,8 +398,8 @@ async fn refusal_in_gzip(
 #[tokio::test]
 async fn gzip_expands_as_far_as_in_a_member() {
     const WATCH: &str = "/etcdserverpb.Watch/Watch";
-    let folder = Folder::new("grpc-proxy-gzip");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new("grpc-proxy-gzip");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let proxy = ours(&member.endpoint(), &[]);
     let watch = |bytes| {
@@ -419,8 +419,8 @@ async fn gzip_expands_as_far_as_in_a_member() {
 
 #[tokio::test]
 async fn calls_wait_at_the_limit_of_a_proxy_and_refusals_are_counted() {
-    let folder = Folder::new("grpc-proxy-limits");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new("grpc-proxy-limits");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let limits = "--limits=proxy-calls=3,proxy-bytes=512KiB,proxy-watch-streams=1";
     let proxy = ours(&member.endpoint(), &[limits]);
@@ -452,8 +452,8 @@ async fn calls_wait_at_the_limit_of_a_proxy_and_refusals_are_counted() {
 
 #[tokio::test]
 async fn a_namespace_hides_all_other_keys() {
-    let folder = Folder::new("grpc-proxy-namespace");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new("grpc-proxy-namespace");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
     let proxy = ours(&member.endpoint(), &["--namespace=n/"]);
     let options = patient::options();
@@ -504,8 +504,8 @@ async fn set_up_users(client: &Client) {
 
 #[tokio::test]
 async fn cached_replies_are_not_shared_between_users() {
-    let folder = Folder::new("grpc-proxy-auth");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd")).flag("--bcrypt-cost=4");
+    let directory = Directory::new("grpc-proxy-auth");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
     let member = start.run().expect("ours is never missing");
     let proxy = ours(&member.endpoint(), &[]);
     let open = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
@@ -535,8 +535,8 @@ async fn cached_replies_are_not_shared_between_users() {
 
 #[tokio::test]
 async fn proxies_know_of_each_other_until_they_end() {
-    let folder = Folder::new("grpc-proxy-registry");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new("grpc-proxy-registry");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member: Member = start.run().expect("ours is never missing");
     let flags = ["--resolver-prefix=___proxies", "--resolver-ttl=600"];
     let (first, second) = (ours(&member.endpoint(), &flags), ours(&member.endpoint(), &flags));

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use mainstay_client::{Client, Login, Options};
-use mainstay_interop::{Folder, Kind, Member, Start};
+use mainstay_interop::{Directory, Kind, Member, Start};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 use serde_json::{Value, json};
@@ -85,9 +85,9 @@ fn set_up(member: &Member) {
 }
 
 /// Makes a private key that both support, and its public key.
-fn key_pair(folder: &Path, method: &str) -> [String; 2] {
+fn key_pair(directory: &Path, method: &str) -> [String; 2] {
     let [private, public] =
-        ["private", "public"].map(|half| folder.join(format!("{method}.{half}")));
+        ["private", "public"].map(|half| directory.join(format!("{method}.{half}")));
     let algorithm = match method {
         "ES256" => &rcgen::PKCS_ECDSA_P256_SHA256,
         "ES384" => &rcgen::PKCS_ECDSA_P384_SHA384,
@@ -110,14 +110,14 @@ fn flag(method: &str, keys: &str) -> String {
 
 #[test]
 fn tokens_are_good_on_both_sides() {
-    let folder = Folder::new("jwt-both");
+    let directory = Directory::new("jwt-both");
     let base = |kind| {
-        Start::new(kind, &folder.path().join(format!("{kind:?}.etcd"))).flag("--bcrypt-cost=4")
+        Start::new(kind, &directory.path().join(format!("{kind:?}.etcd"))).flag("--bcrypt-cost=4")
     };
     let (ours, theirs) = (base(Kind::Ours), base(Kind::Real));
     let mut fresh = true;
     for method in ["HS256", "HS512", "RS256", "RS512", "PS256", "PS384", "ES256", "ES384"] {
-        let [private, _] = key_pair(folder.path(), method);
+        let [private, _] = key_pair(directory.path(), method);
         let flag = flag(method, &format!("priv-key={private}"));
         let Some(real) = theirs.clone().flag(&flag).run() else { return };
         let own = ours.clone().flag(&flag).run().expect("ours is never missing");
@@ -143,10 +143,10 @@ fn tokens_are_good_on_both_sides() {
 
 #[test]
 fn a_change_makes_tokens_old_on_both_sides() {
-    let folder = Folder::new("jwt-old");
-    let [private, public] = key_pair(folder.path(), "ES256");
+    let directory = Directory::new("jwt-old");
+    let [private, public] = key_pair(directory.path(), "ES256");
     let start = |kind: Kind, keys: &str| {
-        let data = folder.path().join(format!("{kind:?}.etcd"));
+        let data = directory.path().join(format!("{kind:?}.etcd"));
         Start::new(kind, &data).flag("--bcrypt-cost=4").flag(&flag("ES256", keys))
     };
     let keys = format!("priv-key={private},pub-key={public}");
@@ -191,9 +191,9 @@ fn a_change_makes_tokens_old_on_both_sides() {
 
 #[test]
 fn options_that_are_wrong_stop_both() {
-    let folder = Folder::new("jwt-options");
-    let [private, _] = key_pair(folder.path(), "ES256");
-    let [other, public] = key_pair(folder.path(), "RS256");
+    let directory = Directory::new("jwt-options");
+    let [private, _] = key_pair(directory.path(), "ES256");
+    let [other, public] = key_pair(directory.path(), "RS256");
     for (n, (options, words)) in [
         ("jwt", "auth: invalid auth options"),
         ("jwt,sign-method=RS257", "auth: invalid auth options"),
@@ -213,7 +213,7 @@ fn options_that_are_wrong_stop_both() {
     .enumerate()
     {
         for kind in [Kind::Ours, Kind::Real] {
-            let data = folder.path().join(format!("{n}-{kind:?}"));
+            let data = directory.path().join(format!("{n}-{kind:?}"));
             let start = Start::new(kind, &data).flag(&format!("--auth-token={options}"));
             let Some(mut command) = start.command() else { return };
             let output = command.output().expect("it starts");
@@ -230,17 +230,17 @@ fn options_that_are_wrong_stop_both() {
 
 #[test]
 fn keys_change_while_it_runs() {
-    let folder = Folder::new("jwt-keys");
-    let [private, public] = key_pair(folder.path(), "ES256");
+    let directory = Directory::new("jwt-keys");
+    let [private, public] = key_pair(directory.path(), "ES256");
     let keys = format!("priv-key={private},pub-key={public}");
-    let member = Start::new(Kind::Ours, &folder.path().join("m.etcd"))
+    let member = Start::new(Kind::Ours, &directory.path().join("m.etcd"))
         .flag("--bcrypt-cost=4")
         .flag(&flag("ES256", &keys))
         .run()
         .expect("ours is never missing");
     set_up(&member);
     let old = token_of(&member, "root", "canary-of-root");
-    key_pair(folder.path(), "ES256");
+    key_pair(directory.path(), "ES256");
     let patience = Instant::now() + TIMEOUT;
     while !member.log().contains("the keys of tokens have changed") {
         assert!(Instant::now() < patience, "not read again:\n{}", member.log());
@@ -260,9 +260,9 @@ fn keys_change_while_it_runs() {
 
 #[test]
 fn logins_fail_without_a_token_provider() {
-    let folder = Folder::new("jwt-none");
+    let directory = Directory::new("jwt-none");
     for kind in [Kind::Ours, Kind::Real] {
-        let start = Start::new(kind, &folder.path().join(format!("{kind:?}.etcd")));
+        let start = Start::new(kind, &directory.path().join(format!("{kind:?}.etcd")));
         let start = start.flag("--auth-token=").flag("--bcrypt-cost=4");
         let Some(member) = start.run() else { return };
         set_up(&member);
@@ -282,8 +282,8 @@ fn logins_fail_without_a_token_provider() {
 /// refused. A change of the password invalidates the user's tokens.
 #[test]
 fn guessing_gets_nobody_in_and_locks_nobody_out() {
-    let folder = Folder::new("guessing");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd")).flag("--bcrypt-cost=4");
+    let directory = Directory::new("guessing");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
     let member = start.run().expect("ours is never missing");
     set_up(&member);
     let (token, alice) = (
@@ -371,9 +371,9 @@ fn a_lease_outlives_changes_of_users_but_not_the_rights_of_its_own() {
     const DENIED: &str = "etcdserver: permission denied";
     const INVALID: &str = "etcdserver: invalid auth token";
     const OLD: &str = "etcdserver: revision of auth store is old";
-    let folder = Folder::new("jwt-lease");
-    let [key, _] = key_pair(folder.path(), "HS256");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd")).flag("--bcrypt-cost=4");
+    let directory = Directory::new("jwt-lease");
+    let [key, _] = key_pair(directory.path(), "HS256");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
     let member = start.flag(&flag("HS256", &format!("priv-key={key}"))).run().expect("ours");
     set_up(&member);
     let as_root = |path: &str, body: Value| {

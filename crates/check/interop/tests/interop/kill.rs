@@ -1,13 +1,14 @@
 //! Kills a member repeatedly under load. All acknowledged operations must be there afterwards,
 //! others completely or not at all, and nothing else.
 
-use mainstay_interop::{CrashLoop, Folder, Kind, Start};
+use mainstay_interop::{CrashLoop, Directory, Kind, Start};
 use mainstay_testing::gate_or_soak;
 
 #[test]
 fn acknowledged_writes_survive_kills() {
-    let folder = Folder::new("kill");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd")).flag("--snapshot-count=200");
+    let directory = Directory::new("kill");
+    let start =
+        Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--snapshot-count=200");
     let mut lives = CrashLoop::new(1, start);
     // `cargo run -p mainstay-interop --bin kill` does more.
     let kills = gate_or_soak(8, 20);
@@ -22,8 +23,9 @@ fn acknowledged_writes_survive_kills() {
 #[test]
 #[ignore = "soak: validates a test against the real etcd, and runs no member of ours"]
 fn the_judge_itself_holds_on_the_real_etcd() {
-    let folder = Folder::new("kill-real");
-    let start = Start::new(Kind::Real, &folder.path().join("m.etcd")).flag("--snapshot-count=200");
+    let directory = Directory::new("kill-real");
+    let start =
+        Start::new(Kind::Real, &directory.path().join("m.etcd")).flag("--snapshot-count=200");
     if start.command().is_none() {
         return;
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
-use mainstay_interop::{Folder, Kubelet, free_ports, our_program, program};
+use mainstay_interop::{Directory, Kubelet, free_ports, our_program, program};
 use mainstay_testing::{TIMEOUT, until};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -15,7 +15,7 @@ use rcgen::{
 
 use crate::patient;
 
-/// kubeadm's folder for the certificates of etcd.
+/// kubeadm's directory for the certificates of etcd.
 const PKI: &str = "etc/kubernetes/pki/etcd";
 /// Path of kubeadm's manifest.
 const MANIFEST: &str = "etc/kubernetes/manifests/etcd.yaml";
@@ -27,14 +27,14 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Writes `ca.crt`, and a certificate with its key for each name.
-fn certificates(folder: &Path, names: &[&str]) {
-    fs::create_dir_all(folder).expect("a folder");
+fn certificates(directory: &Path, names: &[&str]) {
+    fs::create_dir_all(directory).expect("a directory");
     let key = KeyPair::generate().expect("a key");
     let mut params = CertificateParams::new(Vec::new()).expect("no names");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, "etcd-ca");
     let pem = params.self_signed(&key).expect("a certificate").pem();
-    fs::write(folder.join("ca.crt"), pem).expect("a file");
+    fs::write(directory.join("ca.crt"), pem).expect("a file");
     let issuer = Issuer::new(params, key);
     for name in names {
         let key = KeyPair::generate().expect("a key");
@@ -44,8 +44,8 @@ fn certificates(folder: &Path, names: &[&str]) {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.signed_by(&key, &issuer).expect("a certificate");
-        fs::write(folder.join(format!("{name}.crt")), certificate.pem()).expect("a file");
-        fs::write(folder.join(format!("{name}.key")), key.serialize_pem()).expect("a file");
+        fs::write(directory.join(format!("{name}.crt")), certificate.pem()).expect("a file");
+        fs::write(directory.join(format!("{name}.key")), key.serialize_pem()).expect("a file");
     }
 }
 
@@ -89,10 +89,10 @@ struct Node {
 }
 
 impl Node {
-    fn new(folder: &Path) -> Node {
-        let root = folder.join("node");
+    fn new(directory: &Path) -> Node {
+        let root = directory.join("node");
         for path in ["etc/kubernetes/manifests", "var/lib/etcd"] {
-            fs::create_dir_all(root.join(path)).expect("a folder");
+            fs::create_dir_all(root.join(path)).expect("a directory");
         }
         fs::set_permissions(root.join("var/lib/etcd"), fs::Permissions::from_mode(0o710))
             .expect("its mode");
@@ -105,7 +105,7 @@ impl Node {
             .replace("https://192.0.2.10:2380", &format!("https://127.0.0.1:{peer}"))
             .replace("http://127.0.0.1:2381", &format!("http://127.0.0.1:{metrics}"));
         fs::write(root.join(MANIFEST), manifest).expect("a manifest");
-        let kubelet = Kubelet::start(&root, &folder.join("kubelet"));
+        let kubelet = Kubelet::start(&root, &directory.join("kubelet"));
         Node { root, client, kubelet }
     }
 
@@ -165,13 +165,13 @@ const SECRET: &str = "/registry/secrets/kube-system/bootstrap";
 
 #[test]
 fn kubeadm_is_backed_up_over_mutual_tls_and_restored_in_place() {
-    let folder = Folder::new("kubeadm");
-    let node = Node::new(folder.path());
+    let directory = Directory::new("kubeadm");
+    let node = Node::new(directory.path());
     node.etcdctl(&["put", SECRET, "k8s\u{1}v1 Secret password=opensesame"]);
     node.etcdctl(&["put", "/registry/pods/default/web", "pod"]);
-    let file = folder.path().join("etcd.db");
+    let file = directory.path().join("etcd.db");
     let backup = || script("kubeadm-backup.sh", &node.root);
-    let strange = folder.path().join("strange");
+    let strange = directory.path().join("strange");
     certificates(&strange, &["server"]);
     let stranger = |name: &str| strange.join(name).display().to_string();
     run_refused(
@@ -189,7 +189,7 @@ fn kubeadm_is_backed_up_over_mutual_tls_and_restored_in_place() {
     let said = run_ok(backup().arg(&file));
     assert!(said.contains("Snapshot saved at") && said.contains("REVISION"), "{said}");
     run_refused(backup().arg(&file), "is there already");
-    let named = folder.path().join("named.db");
+    let named = directory.path().join("named.db");
     run_ok(
         backup()
             .args(["--endpoint", &node.client, "--cacert", &node.pki("ca.crt")])
@@ -202,7 +202,7 @@ fn kubeadm_is_backed_up_over_mutual_tls_and_restored_in_place() {
 
     node.etcdctl(&["put", "later", "1"]);
     node.etcdctl(&["del", SECRET]);
-    kubeadm_refusals(&node, folder.path(), &file);
+    kubeadm_refusals(&node, directory.path(), &file);
     let old = fs::metadata(node.root.join("var/lib/etcd")).expect("it is there");
     node.restore(&file);
     let new = fs::metadata(node.root.join("var/lib/etcd")).expect("it is there");
@@ -218,9 +218,9 @@ fn kubeadm_is_backed_up_over_mutual_tls_and_restored_in_place() {
 
 #[test]
 fn no_restore_gives_out_a_revision_again() {
-    let folder = Folder::new("kubeadm-revisions");
-    let node = Node::new(folder.path());
-    let [older, newer] = ["older.db", "newer.db"].map(|name| folder.path().join(name));
+    let directory = Directory::new("kubeadm-revisions");
+    let node = Node::new(directory.path());
+    let [older, newer] = ["older.db", "newer.db"].map(|name| directory.path().join(name));
     let mut seen = node.put();
     run_ok(script("kubeadm-backup.sh", &node.root).arg(&older));
     for file in [&older, &older, &newer, &older] {
@@ -237,8 +237,8 @@ fn no_restore_gives_out_a_revision_again() {
 /// The restore of the tutorials has left a member in kubeadm's directory, and uses another one.
 #[test]
 fn a_restore_brings_the_host_path_back_and_disarms_nospace() {
-    let folder = Folder::new("kubeadm-host-path");
-    let node = Node::new(folder.path());
+    let directory = Directory::new("kubeadm-host-path");
+    let node = Node::new(directory.path());
     node.put();
     let kubeadms = fs::read_to_string(node.root.join(MANIFEST)).expect("it is there");
     let edited = kubeadms
@@ -254,7 +254,7 @@ fn a_restore_brings_the_host_path_back_and_disarms_nospace() {
     run_ok(script("kubeadm-backup.sh", &node.root).arg(&file));
     let mut by_hand = Command::new(our_program("etcdutl"));
     by_hand.args(["snapshot", "restore"]).arg(&file).arg("--data-dir");
-    let warned = text(&run(by_hand.arg(folder.path().join("by-hand"))).stderr);
+    let warned = text(&run(by_hand.arg(directory.path().join("by-hand"))).stderr);
     assert!(warned.contains("warning: the snapshot has a NOSPACE alarm"), "{warned}");
     assert!(!warned.contains("no member uses it yet"), "only a terminal gets advice: {warned}");
 
@@ -271,10 +271,10 @@ fn a_restore_brings_the_host_path_back_and_disarms_nospace() {
 
 #[test]
 fn a_manifest_with_another_data_dir_needs_kubeadms() {
-    let folder = Folder::new("kubeadm-data-dir");
-    let node = Node::new(folder.path());
+    let directory = Directory::new("kubeadm-data-dir");
+    let node = Node::new(directory.path());
     node.etcdctl(&["put", "early", "1"]);
-    let file = folder.path().join("etcd.db");
+    let file = directory.path().join("etcd.db");
     run_ok(script("kubeadm-backup.sh", &node.root).arg(&file));
     let kubeadms = fs::read_to_string(node.root.join(MANIFEST)).expect("it is there");
     let edited = kubeadms.replace("/var/lib/etcd\n", "/var/lib/etcd-backup\n");
@@ -286,11 +286,14 @@ fn a_manifest_with_another_data_dir_needs_kubeadms() {
     run_ok(restore().args(["--data-dir", "/var/lib/etcd"]).arg(&file));
     assert_eq!(fs::read_to_string(node.root.join(MANIFEST)).expect("it is there"), kubeadms);
     assert_eq!(node.etcdctl(&["get", "early"]), "early\n1\n");
-    assert_eq!(fs::read_dir(node.root.join("var/lib/etcd-backup")).expect("a folder").count(), 3);
+    assert_eq!(
+        fs::read_dir(node.root.join("var/lib/etcd-backup")).expect("a directory").count(),
+        3
+    );
 }
 
 /// Each refused restore must leave everything unchanged.
-fn kubeadm_refusals(node: &Node, folder: &Path, file: &Path) {
+fn kubeadm_refusals(node: &Node, directory: &Path, file: &Path) {
     let pid = node.kubelet.pid("etcd");
     let manifest = fs::read_to_string(node.root.join(MANIFEST)).expect("it is there");
     let restore = || script("kubeadm-restore.sh", &node.root);
@@ -298,24 +301,24 @@ fn kubeadm_refusals(node: &Node, folder: &Path, file: &Path) {
     let mut flipped = fs::read(file).expect("a file");
     let at = flipped.len() - 40;
     flipped[at] ^= 1;
-    let damaged = folder.join("flipped.db");
+    let damaged = directory.join("flipped.db");
     fs::write(&damaged, flipped).expect("a file");
     run_refused(restore().arg(&damaged), "cannot be restored");
     for words in [&["--data-dir", "relative", "x"][..], &["--to", "/x", "x"], &["--what", "x"]] {
         let told = run(restore().args(words));
         assert_eq!(told.status.code(), Some(2), "{}", text(&told.stderr));
     }
-    assert_eq!(fs::read_dir(node.root.join("var/lib")).expect("a folder").count(), 1);
+    assert_eq!(fs::read_dir(node.root.join("var/lib")).expect("a directory").count(), 1);
     assert_eq!(fs::read_to_string(node.root.join(MANIFEST)).expect("it is there"), manifest);
     assert_eq!(node.kubelet.pid("etcd"), pid);
 }
 
 #[test]
 fn a_kubeadm_restore_whose_member_stays_away_says_how_to_go_back() {
-    let folder = Folder::new("kubeadm-back");
-    let node = Node::new(folder.path());
+    let directory = Directory::new("kubeadm-back");
+    let node = Node::new(directory.path());
     node.etcdctl(&["put", "early", "1"]);
-    let file = folder.path().join("etcd.db");
+    let file = directory.path().join("etcd.db");
     run_ok(script("kubeadm-backup.sh", &node.root).arg(&file));
     node.etcdctl(&["put", "later", "1"]);
     // Without a kubelet, changes of the manifest have no effect.
@@ -326,7 +329,7 @@ fn a_kubeadm_restore_whose_member_stays_away_says_how_to_go_back() {
     assert_eq!(told.status.code(), Some(1), "{err}");
     let (_, undo) = err.split_once("what was before, run:\n").expect("a way back");
     assert!(Command::new("bash").args(["-euc", undo]).status().expect("bash runs").success());
-    let kubelet = Kubelet::start(&root, &folder.path().join("second"));
+    let kubelet = Kubelet::start(&root, &directory.path().join("second"));
     let node = Node { root, client, kubelet };
     assert_eq!(node.etcdctl(&["get", "later"]), "later\n1\n");
 }
@@ -348,10 +351,10 @@ impl Drop for Systemd {
 
 impl Systemd {
     /// Writes the unit from `deploy/`, and an environment file with the host's addresses.
-    fn new(folder: &Path, name: &str) -> Systemd {
-        let root = folder.join(name);
+    fn new(directory: &Path, name: &str) -> Systemd {
+        let root = directory.join(name);
         for path in ["etc/systemd/system", "etc/default", "var/lib/etcd"] {
-            fs::create_dir_all(root.join(path)).expect("a folder");
+            fs::create_dir_all(root.join(path)).expect("a directory");
         }
         let unit = include_str!("../../../../../deploy/etcd.service")
             .replace("/usr/bin/etcd", &our_program("etcd").display().to_string());
@@ -365,8 +368,8 @@ impl Systemd {
              ETCD_INITIAL_CLUSTER=$ETCD_NAME={peer}\n"
         );
         fs::write(root.join("etc/default/etcd"), environment).expect("a file");
-        let pid_file = folder.join(format!("{name}.pid"));
-        let systemctl = program(&folder.join(format!("{name}.systemctl")), SYSTEMCTL);
+        let pid_file = directory.join(format!("{name}.pid"));
+        let systemctl = program(&directory.join(format!("{name}.systemctl")), SYSTEMCTL);
         let written = fs::read_to_string(&systemctl).expect("it is there");
         let written = written
             .replace("ROOT", &root.display().to_string())
@@ -436,10 +439,10 @@ esac
 
 #[test]
 fn a_unit_is_pointed_at_what_was_restored() {
-    let folder = Folder::new("systemd");
-    let host = Systemd::new(folder.path(), "host");
+    let directory = Directory::new("systemd");
+    let host = Systemd::new(directory.path(), "host");
     host.etcdctl(&["put", "early", "1"]);
-    let file = folder.path().join("etcd.db");
+    let file = directory.path().join("etcd.db");
     host.etcdctl(&["snapshot", "save", &file.display().to_string()]);
     host.etcdctl(&["put", "later", "1"]);
     let old = host.root.join("var/lib/etcd/default");
@@ -503,8 +506,8 @@ fn a_unit_is_pointed_at_what_was_restored() {
 
 #[test]
 fn processes_are_told_apart_by_where_they_listen() {
-    let folder = Folder::new("processes");
-    let hosts = [Systemd::new(folder.path(), "a"), Systemd::new(folder.path(), "b")];
+    let directory = Directory::new("processes");
+    let hosts = [Systemd::new(directory.path(), "a"), Systemd::new(directory.path(), "b")];
     let list = |args: &[&str]| {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/etcd-processes.sh");
         run(Command::new("bash").arg(path).args(args))

@@ -2,6 +2,7 @@
 //!
 //! All tests are in a single program, because linking each one takes long.
 
+mod attacks;
 mod bad_input;
 mod bootstrap;
 mod certificates;
@@ -24,7 +25,6 @@ mod gateway;
 mod go_clients;
 mod go_runtime;
 mod grpc_proxy;
-mod holes;
 mod jwt;
 mod kill;
 mod kubeadm;

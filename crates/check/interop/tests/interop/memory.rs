@@ -1,7 +1,7 @@
 //! The memory of a member whose one large key is overwritten again and again.
 
 use mainstay_client::Client;
-use mainstay_interop::{Folder, Kind, Member, Start};
+use mainstay_interop::{Directory, Kind, Member, Start};
 use mainstay_proto::etcdserverpb as pb;
 
 use crate::patient;
@@ -19,8 +19,8 @@ fn peak_mib(member: &Member) -> u64 {
 
 #[tokio::test]
 async fn a_member_stays_within_its_limit_and_starts_again_within_it() {
-    let folder = Folder::new("memory-limit");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new("memory-limit");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let start = start.variable("GOMEMLIMIT", &format!("{LIMIT_MIB}MiB"));
     let member = start.run().expect("ours is there");
     let client = Client::connect(&member.endpoint(), &patient::options()).await.expect("connects");

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use mainstay_interop::{Folder, Kind, Member, RealProgram, Start, real_program};
+use mainstay_interop::{Directory, Kind, Member, RealProgram, Start, real_program};
 
 use crate::patient;
 
@@ -54,10 +54,10 @@ fn families(text: &str) -> Families {
 
 /// Returns the metrics of a member of this kind, after some requests of each type.
 fn metrics_of_kind(kind: Kind) -> Option<Families> {
-    let folder = Folder::new("metrics");
+    let directory = Directory::new("metrics");
     let ctl = real_program(RealProgram::Etcdctl)?;
-    let member = Start::new(kind, &folder.path().join("m.etcd")).run()?;
-    let saved = folder.path().join("saved.db");
+    let member = Start::new(kind, &directory.path().join("m.etcd")).run()?;
+    let saved = directory.path().join("saved.db");
     let saved = saved.to_str().expect("a path of ours");
     for args in [
         &["put", "k", "v"][..],

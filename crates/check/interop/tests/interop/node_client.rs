@@ -10,21 +10,21 @@ use mainstay_interop::{Kind, tool};
 fn node_tests_pass_on(kind: Kind) {
     let Some(node) = tool("node") else { return };
     let Some(npm) = tool("npm") else { return };
-    let (sources, folder) = (third_party::sources("node"), third_party::installed("node"));
+    let (sources, directory) = (third_party::sources("node"), third_party::installed("node"));
     let pins = sources.join("package.json");
-    fs::create_dir_all(&folder).expect("a folder beside the build");
+    fs::create_dir_all(&directory).expect("a directory beside the build");
     // Node searches for modules beside the script. The source tree must stay unchanged, so copy the
     // script.
     for file in ["package.json", "etcd3.test.js"] {
-        fs::copy(sources.join(file), folder.join(file)).expect("a copy of our own file");
+        fs::copy(sources.join(file), directory.join(file)).expect("a copy of our own file");
     }
     let mut install = Command::new(npm);
     install.args(["install", "--no-audit", "--no-fund", "--ignore-scripts", "--no-package-lock"]);
-    if !third_party::install(&folder, &pins, &mut [install]) {
+    if !third_party::install(&directory, &pins, &mut [install]) {
         return;
     }
     let mut client = Command::new(node);
-    client.args(["--test", "etcd3.test.js"]).current_dir(&folder);
+    client.args(["--test", "etcd3.test.js"]).current_dir(&directory);
     third_party::check_client(kind, "node-client", client, " pass 14");
 }
 

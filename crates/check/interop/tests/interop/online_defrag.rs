@@ -8,7 +8,7 @@ use crate::member_state::read_state;
 use crate::patient;
 use anyhow::bail;
 use mainstay_client::Client;
-use mainstay_interop::{Folder, Kind, Member, Start};
+use mainstay_interop::{Directory, Kind, Member, Start};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
@@ -98,8 +98,8 @@ async fn live_keys(endpoint: &str) -> anyhow::Result<i64> {
 
 #[test]
 fn a_file_that_is_killed_while_it_shrinks_has_every_key_and_is_taken_by_etcd() {
-    let folder = Folder::new("space");
-    let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+    let directory = Directory::new("space");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let ours = start.clone().flag("--initial-cluster-version=3.5");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("an event loop");

@@ -1,5 +1,5 @@
 //! Tests of `deploy/cluster-backup.sh` and `deploy/cluster-restore.sh` on simulated control plane
-//! hosts. Each host is a folder with a fake kubelet and a real member of Mainstay.
+//! hosts. Each host is a directory with a fake kubelet and a real member of Mainstay.
 //!
 //! Every step is one that an operator takes. A refused command must change nothing.
 
@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use mainstay_client::Client;
 use mainstay_interop::patient::PATIENT_ELECTIONS;
 use mainstay_interop::signal::{self, Signal};
-use mainstay_interop::{Folder, InteractiveProcess, Kubelet, free_ports, our_program, program};
+use mainstay_interop::{Directory, InteractiveProcess, Kubelet, free_ports, our_program, program};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
 
@@ -23,9 +23,9 @@ use crate::patient;
 const STEP: &str = "10";
 /// Control plane pods other than etcd.
 const OTHERS: [&str; 3] = ["kube-apiserver", "kube-controller-manager", "kube-scheduler"];
-/// Folder of the manifests on the host.
+/// Directory of the manifests on the host.
 const MANIFESTS: &str = "etc/kubernetes/manifests";
-/// Folder of the pods' resources.
+/// Directory of the pods' resources.
 const RESOURCES: &str = "etc/kubernetes/static-pod-resources";
 /// Path of the pod that restores, within the resources.
 const RESTORE_POD: &str = "etcd-certs/configmaps/restore-etcd-pod/pod.yaml";
@@ -57,10 +57,10 @@ struct Host {
 
 impl Host {
     /// Creates a host with the resources and manifests of all pods except etcd's.
-    fn new(folder: &Path, name: &str, ports: (u16, u16)) -> Host {
-        let root = folder.join(name);
+    fn new(directory: &Path, name: &str, ports: (u16, u16)) -> Host {
+        let root = directory.join(name);
         for path in [MANIFESTS, "var/lib/etcd"] {
-            fs::create_dir_all(root.join(path)).expect("a folder");
+            fs::create_dir_all(root.join(path)).expect("a directory");
         }
         for other in OTHERS {
             for revision in [2, 9, 10] {
@@ -72,11 +72,11 @@ impl Host {
             )
             .expect("a manifest");
         }
-        let kubelet = Kubelet::start(&root, &folder.join(format!("{name}.kubelet")));
+        let kubelet = Kubelet::start(&root, &directory.join(format!("{name}.kubelet")));
         let crictl = kubelet.crictl();
         let host = Host { name: name.to_owned(), ports, root, kubelet, crictl };
         let restore = host.path(&format!("{RESOURCES}/{RESTORE_POD}"));
-        fs::create_dir_all(restore.parent().expect("a folder")).expect("a folder");
+        fs::create_dir_all(restore.parent().expect("a directory")).expect("a directory");
         fs::write(restore, host.restore_pod()).expect("a manifest");
         host
     }
@@ -178,8 +178,8 @@ impl Host {
     }
 
     /// Starts a cluster with only this host, and writes two keys.
-    fn single_host(folder: &Path) -> Host {
-        let host = Host::new(folder, "n1", free_ports());
+    fn single_host(directory: &Path) -> Host {
+        let host = Host::new(directory, "n1", free_ports());
         host.start_etcd(&format!("n1={}", host.peer()), "new");
         host.wait_for_pods();
         host.etcdctl(&["put", "early", "1"]);
@@ -189,13 +189,13 @@ impl Host {
     /// Returns every file below the host's root, with its length.
     fn files(&self) -> BTreeMap<PathBuf, u64> {
         let mut files = BTreeMap::new();
-        let mut folders = vec![self.path("etc"), self.path("var")];
-        while let Some(folder) = folders.pop() {
-            for entry in fs::read_dir(folder).expect("a folder").flatten() {
+        let mut directories = vec![self.path("etc"), self.path("var")];
+        while let Some(directory) = directories.pop() {
+            for entry in fs::read_dir(directory).expect("a directory").flatten() {
                 let path = entry.path();
                 // Skip the files of the running member, which change by themselves.
                 if entry.file_type().is_ok_and(|kind| kind.is_dir()) && !path.ends_with("member") {
-                    folders.push(path.clone());
+                    directories.push(path.clone());
                 }
                 let length =
                     entry.metadata().map_or(0, |of| if of.is_file() { of.len() } else { 0 });
@@ -207,10 +207,10 @@ impl Host {
 }
 
 fn resources(root: &Path, name: &str, revision: u32, manifest: &str) {
-    let folder = root.join(RESOURCES).join(format!("{name}-pod-{revision}"));
-    fs::create_dir_all(folder.join("secrets")).expect("a folder");
-    fs::write(folder.join("secrets/key"), format!("{name} {revision}")).expect("a file");
-    fs::write(folder.join(format!("{name}-pod.yaml")), manifest).expect("a file");
+    let directory = root.join(RESOURCES).join(format!("{name}-pod-{revision}"));
+    fs::create_dir_all(directory.join("secrets")).expect("a directory");
+    fs::write(directory.join("secrets/key"), format!("{name} {revision}")).expect("a file");
+    fs::write(directory.join(format!("{name}-pod.yaml")), manifest).expect("a file");
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -304,9 +304,9 @@ fn restore_lines() -> Vec<String> {
     lines
 }
 
-/// Returns the single file in the folder whose name ends with `end`.
+/// Returns the single file in the directory whose name ends with `end`.
 fn only(dir: &Path, end: &str) -> PathBuf {
-    let files = fs::read_dir(dir).expect("a folder").flatten().map(|file| file.path());
+    let files = fs::read_dir(dir).expect("a directory").flatten().map(|file| file.path());
     let found: Vec<PathBuf> = files.filter(|path| path.to_string_lossy().ends_with(end)).collect();
     assert_eq!(found.len(), 1, "{found:?}");
     found[0].clone()
@@ -328,9 +328,9 @@ fn join_host(first: &Host, host: &Host) {
     assert_eq!(adding.end().0, Some(0));
 }
 
-fn start_three_hosts(folder: &Folder) -> Vec<Host> {
+fn start_three_hosts(directory: &Directory) -> Vec<Host> {
     let hosts: Vec<Host> =
-        (1..=3).map(|n| Host::new(folder.path(), &format!("n{n}"), free_ports())).collect();
+        (1..=3).map(|n| Host::new(directory.path(), &format!("n{n}"), free_ports())).collect();
     let cluster: Vec<String> = hosts.iter().map(|h| format!("{}={}", h.name, h.peer())).collect();
     for host in &hosts {
         host.start_etcd(&cluster.join(","), "new");
@@ -343,9 +343,9 @@ fn start_three_hosts(folder: &Folder) -> Vec<Host> {
 
 #[test]
 fn a_cluster_of_three_comes_back_from_one_hosts_backup() {
-    let folder = Folder::new("openshift");
-    let hosts = start_three_hosts(&folder);
-    let dir = folder.path().join("backup");
+    let directory = Directory::new("openshift");
+    let hosts = start_three_hosts(&directory);
+    let dir = directory.path().join("backup");
     let load = Load { acknowledged: AtomicU64::new(0), quit: AtomicBool::new(false) };
     let (before, after, last) = std::thread::scope(|scope| {
         scope.spawn(|| load.run(&hosts[1].client()));
@@ -409,9 +409,9 @@ fn a_cluster_of_three_comes_back_from_one_hosts_backup() {
 
 #[test]
 fn a_backup_that_fails_leaves_nothing() {
-    let folder = Folder::new("openshift-backup");
-    let host = Host::single_host(folder.path());
-    let dir = folder.path().join("backup");
+    let directory = Directory::new("openshift-backup");
+    let host = Host::single_host(directory.path());
+    let dir = directory.path().join("backup");
     let refused = |told: Output, why: &str| {
         let err = text(&told.stderr);
         assert_eq!(told.status.code(), Some(1), "{err}");
@@ -441,18 +441,18 @@ fn a_backup_that_fails_leaves_nothing() {
 }
 
 /// Errors that are found before anything of the host is read.
-fn usage_and_rights(host: &Host, folder: &Path, dir: &Path) {
+fn usage_and_rights(host: &Host, directory: &Path, dir: &Path) {
     for name in ["cluster-backup.sh", "cluster-restore.sh"] {
-        let told = without_rights(folder, name, dir);
+        let told = without_rights(directory, name, dir);
         assert_eq!(told.status.code(), Some(1), "{}", text(&told.stderr));
         assert!(text(&told.stderr).contains("must be run as root"), "{}", text(&told.stderr));
     }
-    for words in [&["--patience", "x"][..], &["--what", "x"], &["a", "b"], &[]] {
+    for words in [&["--timeout", "x"][..], &["--what", "x"], &["a", "b"], &[]] {
         let told = host.script("cluster-restore.sh").args(words).output().expect("bash runs");
         assert_eq!(told.status.code(), Some(2), "{}", text(&told.stderr));
     }
-    let nothing = folder.join("nothing");
-    fs::create_dir_all(&nothing).expect("a folder");
+    let nothing = directory.join("nothing");
+    fs::create_dir_all(&nothing).expect("a directory");
     for name in ["cluster-backup.sh", "cluster-restore.sh"] {
         let told =
             host.script(name).arg("--root").arg(&nothing).arg(dir).output().expect("bash runs");
@@ -463,10 +463,10 @@ fn usage_and_rights(host: &Host, folder: &Path, dir: &Path) {
 
 /// Runs the script as a user without rights, on the real machine. The script must end at its first
 /// check.
-fn without_rights(folder: &Path, name: &str, dir: &Path) -> Output {
+fn without_rights(directory: &Path, name: &str, dir: &Path) -> Output {
     use std::os::unix::process::CommandExt as _;
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy").join(name);
-    let script = folder.join(name);
+    let script = directory.join(name);
     fs::copy(source, &script).expect("a copy");
     let mut command = Command::new("bash");
     command.arg(&script).arg(dir).current_dir("/").stdin(Stdio::null());
@@ -477,8 +477,8 @@ fn without_rights(folder: &Path, name: &str, dir: &Path) -> Output {
 }
 
 /// Returns a tarball with two of the three manifests.
-fn incomplete_tarball(host: &Host, folder: &Path) -> Vec<u8> {
-    let poor = folder.join("poor.tar.gz");
+fn incomplete_tarball(host: &Host, directory: &Path) -> Vec<u8> {
+    let poor = directory.join("poor.tar.gz");
     let packed = Command::new("tar")
         .arg("-C")
         .arg(host.path("etc/kubernetes"))
@@ -495,14 +495,14 @@ fn incomplete_tarball(host: &Host, folder: &Path) -> Vec<u8> {
 
 #[test]
 fn a_restore_that_cannot_begin_changes_nothing() {
-    let folder = Folder::new("openshift-refusals");
-    let host = Host::single_host(folder.path());
-    let good = folder.path().join("good");
+    let directory = Directory::new("openshift-refusals");
+    let host = Host::single_host(directory.path());
+    let good = directory.path().join("good");
     assert!(host.backup(&good).status.success());
     let (snapshot, tarball) = (only(&good, ".db"), only(&good, ".tar.gz"));
     let environment =
         host.path(&format!("{RESOURCES}/etcd-certs/configmaps/etcd-scripts/etcd.env"));
-    fs::create_dir_all(environment.parent().expect("a folder")).expect("a folder");
+    fs::create_dir_all(environment.parent().expect("a directory")).expect("a directory");
     let line = "export ETCDCTL_CACERT=\"/etc/kubernetes/static-pod-certs/ca.crt\"\n";
     fs::write(environment, line).expect("a file");
     let before = host.files();
@@ -516,8 +516,8 @@ fn a_restore_that_cannot_begin_changes_nothing() {
         assert_eq!((host.files(), pids()), (before.clone(), processes.clone()), "{why}");
     };
     let case = |name: &str, snapshots: &[&[u8]], tarballs: &[&[u8]]| {
-        let dir = folder.path().join(name);
-        fs::create_dir_all(&dir).expect("a folder");
+        let dir = directory.path().join(name);
+        fs::create_dir_all(&dir).expect("a directory");
         for (n, bytes) in snapshots.iter().enumerate() {
             fs::write(dir.join(format!("snapshot_{n}.db")), bytes).expect("a file");
         }
@@ -534,7 +534,7 @@ fn a_restore_that_cannot_begin_changes_nothing() {
     let restore = |dir: &Path| host.restore(dir, &[]);
     // The pod's path is translated to the host's.
     refused(restore(&good), "static-pod-resources/etcd-certs/ca.crt, which cannot be read");
-    refused(restore(&folder.path().join("missing")), "is not a directory");
+    refused(restore(&directory.path().join("missing")), "is not a directory");
     refused(restore(&case("no-db", &[], &[&tar])), "has 0 files snapshot_*.db");
     refused(restore(&case("two-dbs", &[&db, &db], &[&tar])), "has 2 files snapshot_*.db");
     refused(restore(&case("no-tar", &[&db], &[])), "has 0 files static_kuberesources_*.tar.gz");
@@ -542,19 +542,19 @@ fn a_restore_that_cannot_begin_changes_nothing() {
     refused(restore(&case("flipped", &[&flipped], &[&tar])), "cannot be restored");
     refused(restore(&case("cut", &[&db[..db.len() / 2]], &[&tar])), "cannot be restored");
     refused(restore(&case("cut-tar", &[&db], &[&tar[..tar.len() / 2]])), "is damaged");
-    let poor = incomplete_tarball(&host, folder.path());
+    let poor = incomplete_tarball(&host, directory.path());
     refused(restore(&case("poor", &[&db], &[&poor])), "has 0 manifests of kube-controller-manager");
     refused(
         host.restore(&good, &["--restore-pod", "/nowhere.yaml"]),
         "no manifest of the restore-etcd pod",
     );
-    let deaf = program(&folder.path().join("deaf"), "#!/bin/sh\nexit 1\n");
+    let deaf = program(&directory.path().join("deaf"), "#!/bin/sh\nexit 1\n");
     let told = host.script("cluster-restore.sh").arg(&good).env("CRICTL", deaf).output();
     refused(told.expect("bash runs"), "containers cannot be waited for");
     let told =
         host.script("cluster-restore.sh").arg(&good).env("ETCDCTL_CACERT", "/nowhere.crt").output();
     refused(told.expect("bash runs"), "cannot be read");
-    usage_and_rights(&host, folder.path(), &good);
+    usage_and_rights(&host, directory.path(), &good);
     assert_eq!((host.files(), pids()), (before.clone(), processes.clone()));
 }
 
@@ -577,7 +577,8 @@ fn check_killed_restore(host: &Host, dir: &Path) {
     until("etcd is stopped", || !etcd.exists());
     script.kill().expect("it waits");
     script.wait().expect("our own child");
-    let attempts = fs::read_dir(host.path("etc/kubernetes/manifests-stopped")).expect("a folder");
+    let attempts =
+        fs::read_dir(host.path("etc/kubernetes/manifests-stopped")).expect("a directory");
     let ways: Vec<PathBuf> = attempts
         .flatten()
         .map(|attempt| attempt.path().join("go-back.sh"))
@@ -601,7 +602,7 @@ fn a_container_that_does_not_end(host: &Host, dir: &Path) {
         })
     };
     until("it ignores the signal", is_deaf);
-    let told = host.restore(dir, &["--patience", STEP]);
+    let told = host.restore(dir, &["--timeout", STEP]);
     assert!(text(&told.stderr).contains("container kube-scheduler"), "{}", text(&told.stderr));
     assert!(
         text(&told.stdout).lines().last().is_some_and(|line| line.starts_with('.')),
@@ -620,20 +621,20 @@ fn a_container_that_does_not_end(host: &Host, dir: &Path) {
 
 #[test]
 fn a_restore_that_fails_half_way_says_how_to_go_back_and_on() {
-    let folder = Folder::new("openshift-half");
-    let host = Host::single_host(folder.path());
-    let dir = folder.path().join("backup");
+    let directory = Directory::new("openshift-half");
+    let host = Host::single_host(directory.path());
+    let dir = directory.path().join("backup");
     assert!(host.backup(&dir).status.success());
     host.etcdctl(&["put", "later", "1"]);
 
     a_container_that_does_not_end(&host, &dir);
 
     // The restored member does not start.
-    let broken = folder.path().join("broken.yaml");
+    let broken = directory.path().join("broken.yaml");
     let text_of = host.restore_pod().replace("exec etcd", "exec etcd --no-such-flag");
     fs::write(&broken, text_of).expect("a file");
     let told =
-        host.restore(&dir, &["--patience", STEP, "--restore-pod", &broken.display().to_string()]);
+        host.restore(&dir, &["--timeout", STEP, "--restore-pod", &broken.display().to_string()]);
     assert!(
         text(&told.stderr).contains("waiting for the restored member"),
         "{}",
@@ -648,12 +649,12 @@ fn a_restore_that_fails_half_way_says_how_to_go_back_and_on() {
 
     let fails = || {
         let pod = broken.display().to_string();
-        let told = host.restore(&dir, &["--patience", STEP, "--restore-pod", &pod]);
+        let told = host.restore(&dir, &["--timeout", STEP, "--restore-pod", &pod]);
         assert_eq!(told.status.code(), Some(1), "{}", text(&told.stderr));
         told
     };
-    // Two restores without an undo in between, followed by two undos, the newest first. Each failure
-    // waits for a timeout.
+    // Two restores without an undo in between, followed by two undos, the newest first. Each
+    // failure waits for a timeout.
     if mainstay_testing::is_soak() {
         let (first, second) = (fails(), fails());
         let warned = text(&second.stderr);

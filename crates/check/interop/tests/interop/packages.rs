@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use mainstay_interop::{Folder, InteractiveProcess, free_ports, namespace, our_program};
+use mainstay_interop::{Directory, InteractiveProcess, free_ports, namespace, our_program};
 use mainstay_testing::{tool, until};
 
 /// The root of the repository.
@@ -21,10 +21,10 @@ fn prints(command: &mut Command) -> String {
     String::from_utf8(told.stdout).expect("text")
 }
 
-/// Makes a package from the test build's programs; the folder that has it and nothing else.
-fn made(folder: &Folder, kind: &str, options: &[&str]) -> PathBuf {
-    let (programs, to) = (folder.path().join("programs"), folder.path().join("made"));
-    fs::create_dir_all(&programs).expect("a folder");
+/// Makes a package from the test build's programs; the directory that has it and nothing else.
+fn made(directory: &Directory, kind: &str, options: &[&str]) -> PathBuf {
+    let (programs, to) = (directory.path().join("programs"), directory.path().join("made"));
+    fs::create_dir_all(&programs).expect("a directory");
     for program in ["etcd", "etcdctl", "etcdutl", "mainstay-operator"] {
         // Without the lines for a debugger, which are most of a test build.
         prints(
@@ -38,17 +38,17 @@ fn made(folder: &Folder, kind: &str, options: &[&str]) -> PathBuf {
     to
 }
 
-/// The only file of a folder.
-fn only(folder: &Path) -> PathBuf {
+/// The only file of a directory.
+fn only(directory: &Path) -> PathBuf {
     let mut files =
-        fs::read_dir(folder).expect("a folder").map(|file| file.expect("a file").path());
+        fs::read_dir(directory).expect("a directory").map(|file| file.expect("a file").path());
     let file = files.next().expect("a file");
     assert_eq!(files.next(), None, "nothing is left beside {}", file.display());
     file
 }
 
 fn unpack(archive: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder");
+    fs::create_dir_all(to).expect("a directory");
     prints(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(to));
 }
 
@@ -59,9 +59,9 @@ fn json(path: &Path) -> serde_json::Value {
 #[test]
 fn an_image_is_named_by_the_manifest_and_serves_from_its_own_root() {
     let Some(_) = tool("busybox") else { return };
-    let folder = Folder::new("image");
-    let image = folder.path().join("image");
-    unpack(&only(&made(&folder, "image", &["--root", "/"])), &image);
+    let directory = Directory::new("image");
+    let image = directory.path().join("image");
+    unpack(&only(&made(&directory, "image", &["--root", "/"])), &image);
     let docker = &json(&image.join("manifest.json"))[0];
     let name = docker["RepoTags"][0].as_str().expect("a name");
     for manifest in ["kubeadm-etcd.yaml", "restore-etcd-pod.yaml", "mainstay-operator.yaml"] {
@@ -82,7 +82,7 @@ fn an_image_is_named_by_the_manifest_and_serves_from_its_own_root() {
     let layer = blob(&manifest["layers"][0]["digest"]);
     assert_eq!(image.join(docker["Layers"][0].as_str().expect("a path")), layer);
 
-    let root = folder.path().join("root");
+    let root = directory.path().join("root");
     unpack(&layer, &root);
     assert!(root.join("usr/local/bin/etcdutl").is_file() && root.join("tmp").is_dir());
     let (client, peer) = free_ports();
@@ -116,13 +116,14 @@ fn an_image_is_named_by_the_manifest_and_serves_from_its_own_root() {
     assert_eq!(listed, "etc/passwd\n");
 }
 
-/// Unpacks a package and compares its sums. Returns the folders of its control files and its files.
+/// Unpacks a package and compares its sums. Returns the directories of its control files and its
+/// files.
 fn unpack_package(made: &Path, name: &str) -> (PathBuf, PathBuf) {
-    let mut files = fs::read_dir(made).expect("a folder").map(|file| file.expect("a file"));
+    let mut files = fs::read_dir(made).expect("a directory").map(|file| file.expect("a file"));
     let package = files.find(|file| file.file_name().to_string_lossy().starts_with(name));
     let parts = made.with_file_name(name);
     let root = parts.join("root");
-    fs::create_dir_all(&parts).expect("a folder");
+    fs::create_dir_all(&parts).expect("a directory");
     prints(Command::new("ar").arg("x").arg(package.expect(name).path()).current_dir(&parts));
     assert_eq!(fs::read(parts.join("debian-binary")).expect("a file"), b"2.0\n");
     unpack(&parts.join("control.tar.gz"), &parts);
@@ -134,8 +135,8 @@ fn unpack_package(made: &Path, name: &str) -> (PathBuf, PathBuf) {
 #[test]
 fn debian_packages_hold_what_their_tables_and_sums_say() {
     let Some(_) = tool("dpkg-deb") else { return };
-    let folder = Folder::new("deb");
-    let made = made(&folder, "deb", &[]);
+    let directory = Directory::new("deb");
+    let made = made(&directory, "deb", &[]);
     let (parts, root) = unpack_package(&made, "etcd-client");
     prints(Command::new(root.join("usr/bin/etcdutl")).arg("version"));
     assert!(root.join("usr/bin/etcdctl").exists() && !root.join("usr/bin/etcd").exists());

@@ -4,7 +4,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use mainstay_interop::{Folder, Kind, Start, free_ports};
+use mainstay_interop::{Directory, Kind, Start, free_ports};
 use mainstay_testing::TIMEOUT;
 
 /// Method, path, additional headers, body.
@@ -100,8 +100,8 @@ fn read_response(socket: &mut TcpStream, only_head: bool) -> String {
 }
 
 fn responses_of(kind: Kind, ports: (u16, u16)) -> Option<Vec<TestResponse>> {
-    let folder = Folder::new("peer-face");
-    let mut start = Start::new(kind, &folder.path().join("m.etcd"));
+    let directory = Directory::new("peer-face");
+    let mut start = Start::new(kind, &directory.path().join("m.etcd"));
     start.ports = ports;
     let member = start.run()?;
     let listed = request(ports.1, &REQUESTS[0], "").body;

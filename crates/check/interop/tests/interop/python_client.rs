@@ -8,16 +8,16 @@ use mainstay_interop::{Kind, tool};
 
 fn python_tests_pass_on(kind: Kind, flags: &[&str], module: &str, ran: &str) {
     let Some(python) = tool("python3") else { return };
-    let (sources, folder) = (third_party::sources("python"), third_party::installed("python"));
+    let (sources, directory) = (third_party::sources("python"), third_party::installed("python"));
     let pins = sources.join("requirements.txt");
     let mut venv = Command::new(python);
     venv.args(["-m", "venv", "venv"]);
-    let mut install = Command::new(folder.join("venv/bin/pip"));
+    let mut install = Command::new(directory.join("venv/bin/pip"));
     install.args(["install", "--quiet", "--disable-pip-version-check", "-r"]).arg(&pins);
-    if !third_party::install(&folder, &pins, &mut [venv, install]) {
+    if !third_party::install(&directory, &pins, &mut [venv, install]) {
         return;
     }
-    let mut client = Command::new(folder.join("venv/bin/python"));
+    let mut client = Command::new(directory.join("venv/bin/python"));
     client
         .args(["-m", "unittest", module])
         .current_dir(sources)

@@ -180,7 +180,7 @@ fn a_db_that_is_damaged_missing_or_behind_comes_back() {
     let load = Load::start(21, &mut cluster, true);
     load.wait_for(&mut cluster, 150);
     let n = follower(&mut cluster);
-    let old = cluster.folder().join("old.db");
+    let old = cluster.directory().join("old.db");
     load.allow_failures(n);
     cluster.stop(n);
     fs::copy(db(cluster.nodes[n].dir()), &old).expect("copies");
@@ -310,7 +310,7 @@ fn where_nobody_may_give_it_the_member_says_so() {
     load.wait_for(&mut cluster, 100);
     load.allow_failures(0);
     cluster.stop(0);
-    let kept = cluster.folder().join("sound.db");
+    let kept = cluster.directory().join("sound.db");
     fs::copy(db(cluster.nodes[0].dir()), &kept).expect("copies");
     delete_db(cluster.nodes[0].dir());
     let said = check_refused_start(&mut cluster, 0, &[]);
@@ -375,14 +375,14 @@ fn a_lone_member_and_a_directory_without_a_log_are_refused() {
     };
     cluster.stop(0);
     let dir = cluster.nodes[0].dir().to_owned();
-    let (kept, wal) = (cluster.folder().join("sound.db"), dir.join("member/wal"));
+    let (kept, wal) = (cluster.directory().join("sound.db"), dir.join("member/wal"));
     fs::copy(db(&dir), &kept).expect("copies");
     flip_both_metas(&dir);
     let said = check_refused_start(&mut cluster, 0, &[]);
     assert!(said.contains("no usable meta page") && said.contains("the only one"), "{said}");
     assert!(said.contains("etcdutl repair --data-dir"), "{said}");
     fs::copy(&kept, db(&dir)).expect("copies");
-    let aside = cluster.folder().join("wal");
+    let aside = cluster.directory().join("wal");
     fs::rename(&wal, &aside).expect("renames");
     let no_log = |cluster: &mut Cluster, flags: &[String]| {
         let said = check_refused_start(cluster, 0, flags);
@@ -393,7 +393,7 @@ fn a_lone_member_and_a_directory_without_a_log_are_refused() {
     no_log(&mut cluster, &[]);
     fs::write(wal.join("0.tmp"), [0; 64]).expect("writes");
     no_log(&mut cluster, &[]);
-    let elsewhere = cluster.folder().join("elsewhere");
+    let elsewhere = cluster.directory().join("elsewhere");
     fs::create_dir(&elsewhere).expect("makes it");
     no_log(&mut cluster, &[format!("--wal-dir={}", elsewhere.display())]);
     fs::remove_dir_all(&wal).expect("removes it");

@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::process::Command;
 
-use mainstay_interop::{Folder, Kind, Start, free_ports, our_program};
+use mainstay_interop::{Directory, Kind, Start, free_ports, our_program};
 
 use crate::ctl::{Session, step};
 
 /// Such scripts set `ETCDCTL_API`, and often read standard error too.
 #[test]
 fn etcdctl_defragments_the_directory_of_a_stopped_member() {
-    let folder = Folder::new("runbook");
-    let data = folder.path().join("m.etcd");
+    let directory = Directory::new("runbook");
+    let data = directory.path().join("m.etcd");
     Start::new(Kind::Ours, &data).run().expect("ours is never missing").stop();
     let mut command = Command::new(our_program("etcdctl"));
     command.args(["defrag", "--data-dir"]).arg(&data).env("ETCDCTL_API", "3");

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use mainstay_interop::secrets::{Outputs, base64};
-use mainstay_interop::{Folder, Kind, Member, Start, our_program};
+use mainstay_interop::{Directory, Kind, Member, Start, our_program};
 use mainstay_testing::TIMEOUT;
 use serde_json::json;
 
@@ -181,8 +181,8 @@ const PAGES: &[&str] = &[
     "/config/local/log",
 ];
 
-fn files(folder: &Path, outputs: &mut Outputs) {
-    for entry in fs::read_dir(folder).expect("a folder").flatten() {
+fn files(directory: &Path, outputs: &mut Outputs) {
+    for entry in fs::read_dir(directory).expect("a directory").flatten() {
         let path = entry.path();
         if path.is_dir() {
             files(&path, outputs);
@@ -195,9 +195,9 @@ fn files(folder: &Path, outputs: &mut Outputs) {
     }
 }
 
-fn check_no_leaks(mode: &str, auth_token: &str, folder: &Folder) {
-    let data = folder.path().join(format!("{mode}.etcd"));
-    let audit = folder.path().join(format!("{mode}.audit"));
+fn check_no_leaks(mode: &str, auth_token: &str, directory: &Directory) {
+    let data = directory.path().join(format!("{mode}.etcd"));
+    let audit = directory.path().join(format!("{mode}.audit"));
     let start = Start::new(Kind::Ours, &data)
         .flag("--bcrypt-cost=4")
         .flag(auth_token)
@@ -242,24 +242,24 @@ fn check_no_leaks(mode: &str, auth_token: &str, folder: &Folder) {
 
 #[test]
 fn no_secret_comes_out_with_simple_tokens() {
-    let folder = Folder::new("canary-simple");
-    check_no_leaks("simple", "--auth-token=simple", &folder);
+    let directory = Directory::new("canary-simple");
+    check_no_leaks("simple", "--auth-token=simple", &directory);
 }
 
 #[test]
 fn no_secret_comes_out_with_signed_tokens() {
-    let folder = Folder::new("canary-jwt");
-    let key = folder.path().join("key");
+    let directory = Directory::new("canary-jwt");
+    let key = directory.path().join("key");
     fs::write(&key, SECRET).expect("written");
     let flag = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", key.display());
-    check_no_leaks("jwt", &flag, &folder);
+    check_no_leaks("jwt", &flag, &directory);
 }
 
 /// Proves that the search finds a leak: etcd 3.5.16 writes tokens to its log.
 #[test]
 fn the_real_etcd_tells_tokens() {
-    let folder = Folder::new("canary-real");
-    let data = folder.path().join("real.etcd");
+    let directory = Directory::new("canary-real");
+    let data = directory.path().join("real.etcd");
     let Some(member) = Start::new(Kind::Real, &data).flag("--bcrypt-cost=4").run() else { return };
     set_up(&member);
     let mut outputs = Outputs::default();

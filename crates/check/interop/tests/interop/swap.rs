@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::member_state::{MemberState, lower_alarm, raise_alarm, read_state};
-use mainstay_interop::{Folder, Kind, Load, Member, Start, tool};
+use mainstay_interop::{Directory, Kind, Load, Member, Start, tool};
 use mainstay_testing::gate_or_soak;
 
 /// Number of turns per directory in a soak run.
@@ -25,7 +25,7 @@ enum TurnEnd {
 }
 
 struct SharedDirectory {
-    folder: Folder,
+    directory: Directory,
     load: Load,
     runtime: tokio::runtime::Runtime,
     gobolt: Option<PathBuf>,
@@ -74,7 +74,7 @@ impl SharedDirectory {
     /// Starts both programs on equal files. Returns the state that both report, and the member of
     /// the other kind, which continues with the directory.
     fn switch_program(&mut self, start: &Start, from: Kind) -> (MemberState, Member) {
-        let copy = self.folder.path().join(format!("copy-{}.etcd", self.turn_number));
+        let copy = self.directory.path().join(format!("copy-{}.etcd", self.turn_number));
         copy_all(&start.data_dir, &copy);
         self.check_db(&copy);
         let again = Start { data_dir: copy, ..start.clone() };
@@ -98,7 +98,7 @@ impl SharedDirectory {
     fn check_db(&self, data_dir: &Path) {
         let Some(gobolt) = &self.gobolt else { return };
         let db = data_dir.join("member/snap/db");
-        let copy = self.folder.path().join("checked.db");
+        let copy = self.directory.path().join("checked.db");
         fs::copy(&db, &copy).unwrap_or_else(|e| panic!("{}: {e}", db.display()));
         let told = Command::new(gobolt).arg("check").arg(&copy).output().expect("gobolt runs");
         let errors = String::from_utf8_lossy(&told.stderr);
@@ -119,9 +119,9 @@ fn copy_all(from: &Path, to: &Path) {
 }
 
 /// Builds Go's bbolt as a program, from the tests of the bolt crate.
-fn gobolt(folder: &Path) -> Option<PathBuf> {
+fn gobolt(directory: &Path) -> Option<PathBuf> {
     let go = tool("go")?;
-    let program = folder.join("gobolt");
+    let program = directory.join("gobolt");
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../../storage/bolt/tests/gobolt");
     let mut build = Command::new(go);
     let built = build.args(["build", "-o"]).arg(&program).arg(".").current_dir(source).status();
@@ -131,8 +131,8 @@ fn gobolt(folder: &Path) -> Option<PathBuf> {
 
 /// Lets both programs take turns on a directory that `born` has created.
 fn check_turns(born: Kind, end: TurnEnd) {
-    let folder = Folder::new(&format!("swap-{born:?}-{end:?}"));
-    let start = Start::new(born, &folder.path().join("m.etcd"));
+    let directory = Directory::new(&format!("swap-{born:?}-{end:?}"));
+    let start = Start::new(born, &directory.path().join("m.etcd"));
     if start.with_kind(Kind::Real).command().is_none() {
         return;
     }
@@ -140,9 +140,9 @@ fn check_turns(born: Kind, end: TurnEnd) {
     let mut world = SharedDirectory {
         load: Load::new(HOPS as u64 + born as u64, 8),
         runtime: runtime.expect("an event loop"),
-        gobolt: gobolt(folder.path()),
+        gobolt: gobolt(directory.path()),
         turn_number: 0,
-        folder,
+        directory,
     };
     let mut kind = born;
     let mut member = SharedDirectory::start(&start, kind);
@@ -163,7 +163,7 @@ fn check_turns(born: Kind, end: TurnEnd) {
 }
 
 fn has_snap(data_dir: &Path) -> bool {
-    let names = fs::read_dir(data_dir.join("member/snap")).expect("the folder is there");
+    let names = fs::read_dir(data_dir.join("member/snap")).expect("the directory is there");
     names.flatten().any(|name| name.path().extension().is_some_and(|e| e == "snap"))
 }
 

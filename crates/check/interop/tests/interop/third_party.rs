@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
-use mainstay_interop::{Folder, Kind, Start, missing};
+use mainstay_interop::{Directory, Kind, Start, missing};
 
-/// Returns the folder in this crate with a client's tests.
+/// Returns the directory in this crate with a client's tests.
 pub(crate) fn sources(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(name)
 }
@@ -21,24 +21,24 @@ pub(crate) fn installed(name: &str) -> PathBuf {
     target.join("interop-clients").join(name)
 }
 
-/// Runs the install commands in `folder`, unless they have run there for equal `pins`. Returns
+/// Runs the install commands in `directory`, unless they have run there for equal `pins`. Returns
 /// false after recording that the client could not be installed.
 ///
 /// # Panics
 /// The installation fails although `MAINSTAY_REQUIRE_PEERS` is set.
-pub(crate) fn install(folder: &Path, pins: &Path, commands: &mut [Command]) -> bool {
+pub(crate) fn install(directory: &Path, pins: &Path, commands: &mut [Command]) -> bool {
     // The tests of one file share the installation.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _guard = ONE_AT_A_TIME.lock();
     let pinned = fs::read(pins).unwrap_or_else(|e| panic!("{}: {e}", pins.display()));
-    let stamp = folder.join("pins");
+    let stamp = directory.join("pins");
     if fs::read(&stamp).is_ok_and(|had| had == pinned) {
         return true;
     }
-    fs::create_dir_all(folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display()));
+    fs::create_dir_all(directory).unwrap_or_else(|e| panic!("{}: {e}", directory.display()));
     for command in commands {
         eprintln!("installing: {command:?}");
-        let why = match command.current_dir(folder).output() {
+        let why = match command.current_dir(directory).output() {
             Ok(told) if told.status.success() => continue,
             Ok(told) => String::from_utf8_lossy(&told.stderr).into_owned(),
             Err(error) => error.to_string(),
@@ -64,8 +64,8 @@ pub(crate) fn check_client_with_flags(
     mut client: Command,
     ran: &str,
 ) {
-    let folder = Folder::new(name);
-    let start = Start::new(kind, &folder.path().join("m.etcd"));
+    let directory = Directory::new(name);
+    let start = Start::new(kind, &directory.path().join("m.etcd"));
     let Some(member) = flags.iter().copied().fold(start, Start::flag).run() else { return };
     let told = client.env("INTEROP_ENDPOINT", member.endpoint()).output();
     let told = told.unwrap_or_else(|e| panic!("{client:?}: {e}"));

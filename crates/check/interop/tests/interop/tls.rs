@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use mainstay_interop::{
-    Folder, Kind, Member, RealProgram, Start, free_ports, our_program, real_program, tool,
+    Directory, Kind, Member, RealProgram, Start, free_ports, our_program, real_program, tool,
 };
 use mainstay_testing::TIMEOUT;
 use rcgen::{
@@ -17,7 +17,7 @@ use rcgen::{
 
 use crate::patient;
 
-/// A certificate authority.
+/// A CA.
 struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
@@ -35,7 +35,7 @@ impl Authority {
 
     /// Writes `NAME.crt` and `NAME.key` for this machine, valid until the start of the year
     /// `until`.
-    fn issue(&self, folder: &Path, name: &str, until: i32) {
+    fn issue(&self, directory: &Path, name: &str, until: i32) {
         let key = KeyPair::generate().expect("a key");
         let names = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
         let mut params = CertificateParams::new(names).expect("names");
@@ -45,39 +45,39 @@ impl Authority {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
-        write(folder, &format!("{name}.crt"), &certificate.pem());
-        write(folder, &format!("{name}.key"), &key.serialize_pem());
+        write(directory, &format!("{name}.crt"), &certificate.pem());
+        write(directory, &format!("{name}.key"), &key.serialize_pem());
     }
 }
 
 /// Replaces a file in one step, as tools do that renew certificates.
-fn write(folder: &Path, name: &str, text: &str) {
-    let part = folder.join(format!("{name}.part"));
+fn write(directory: &Path, name: &str, text: &str) {
+    let part = directory.join(format!("{name}.part"));
     fs::write(&part, text).expect("a file");
-    fs::rename(part, folder.join(name)).expect("a file");
+    fs::rename(part, directory.join(name)).expect("a file");
 }
 
 /// Member with TLS on its client port and a plain port for metrics, as in kubeadm.
 struct Secured {
     member: Member,
-    folder: Folder,
+    directory: Directory,
     port: u16,
 }
 
 impl Secured {
     fn start(mutual: bool) -> Secured {
-        let folder = Folder::new("tls");
+        let directory = Directory::new("tls");
         let ca = Authority::new("ca");
-        write(folder.path(), "ca.crt", &ca.pem);
-        ca.issue(folder.path(), "server", 2096);
-        ca.issue(folder.path(), "client", 2096);
-        ca.issue(folder.path(), "expired", 2021);
+        write(directory.path(), "ca.crt", &ca.pem);
+        ca.issue(directory.path(), "server", 2096);
+        ca.issue(directory.path(), "client", 2096);
+        ca.issue(directory.path(), "expired", 2021);
         let other = Authority::new("other");
-        write(folder.path(), "other-ca.crt", &other.pem);
-        other.issue(folder.path(), "stranger", 2096);
-        let path = |name: &str| folder.path().join(name).display().to_string();
+        write(directory.path(), "other-ca.crt", &other.pem);
+        other.issue(directory.path(), "stranger", 2096);
+        let path = |name: &str| directory.path().join(name).display().to_string();
         let (port, _) = free_ports();
-        let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+        let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
         let plain = start.ports.0;
         let mut start = start
             .flag(&format!("--listen-client-urls=https://127.0.0.1:{port}"))
@@ -91,11 +91,11 @@ impl Secured {
                 .flag(&format!("--trusted-ca-file={}", path("ca.crt")));
         }
         let member = start.run().expect("ours is never missing");
-        Secured { member, folder, port }
+        Secured { member, directory, port }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     /// Returns `put a 1` with this CA and this client certificate.
@@ -152,12 +152,12 @@ fn clients() -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_client_without_cacert_trusts_the_authorities_of_its_machine() {
+fn a_client_without_cacert_trusts_the_cas_of_its_machine() {
     let secured = Secured::start(false);
     let get = |authorities: &str, flags: &[&str]| {
         let mut command = patient::etcdctl(our_program("etcdctl"));
-        command.env("SSL_CERT_FILE", secured.folder.path().join(authorities));
-        command.env("SSL_CERT_DIR", secured.folder.path().join("none"));
+        command.env("SSL_CERT_FILE", secured.directory.path().join(authorities));
+        command.env("SSL_CERT_DIR", secured.directory.path().join("none"));
         command.arg(format!("--endpoints=https://127.0.0.1:{}", secured.port));
         command.args(["get", "a"]).args(flags).output().expect("etcdctl starts")
     };
@@ -212,8 +212,8 @@ fn certificates_are_read_again_while_it_runs() {
     let ctl = our_program("etcdctl");
     secured.check_accepted(&ctl, "ca.crt", None);
     let next = Authority::new("next");
-    write(secured.folder.path(), "next-ca.crt", &next.pem);
-    next.issue(secured.folder.path(), "server", 2096);
+    write(secured.directory.path(), "next-ca.crt", &next.pem);
+    next.issue(secured.directory.path(), "server", 2096);
     secured.check_accepted(&ctl, "next-ca.crt", None);
     secured.check_refused(&ctl, "ca.crt", None);
     secured.member.stop();

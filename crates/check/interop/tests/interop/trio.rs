@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use mainstay_interop::{Folder, Kind, RealProgram, free_ports, our_program, real_program};
+use mainstay_interop::{Directory, Kind, RealProgram, free_ports, our_program, real_program};
 use mainstay_testing::TIMEOUT;
 
 use crate::patient;
@@ -23,7 +23,7 @@ pub(crate) fn ports() -> Ports {
 /// Running cluster, killed on drop.
 pub(crate) struct Trio {
     kind: Kind,
-    folder: Folder,
+    directory: Directory,
     ports: Ports,
     members: BTreeMap<usize, Child>,
 }
@@ -31,8 +31,8 @@ pub(crate) struct Trio {
 impl Trio {
     /// Starts a new cluster; `None` when the real etcd is missing.
     pub(crate) fn start(kind: Kind, ports: Ports) -> Option<Trio> {
-        let folder = Folder::new("trio");
-        let mut trio = Trio { kind, folder, ports, members: BTreeMap::new() };
+        let directory = Directory::new("trio");
+        let mut trio = Trio { kind, directory, ports, members: BTreeMap::new() };
         let cluster: Vec<String> =
             (0..3).map(|n| format!("m{}={}", n + 1, trio.peer_url(n))).collect();
         let cluster = format!("--initial-cluster={}", cluster.join(","));
@@ -49,7 +49,7 @@ impl Trio {
             Kind::Ours => our_program("etcd"),
             Kind::Real => real_program(RealProgram::Etcd)?,
         };
-        let dir = self.folder.path().join(format!("m{}.etcd", n + 1));
+        let dir = self.directory.path().join(format!("m{}.etcd", n + 1));
         let log = File::create(dir.with_extension("log")).expect("a new file");
         let (client, peer) = (self.client_url(n), self.peer_url(n));
         let child = Command::new(binary)

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use mainstay_interop::{Folder, Kind, Member, RealProgram, Start, real_program};
+use mainstay_interop::{Directory, Kind, Member, RealProgram, Start, real_program};
 
 /// Runs etcdctl with the v2 API, and returns its exit code and all of its output.
 fn etcdctl(program: &Path, member: &Member, line: &str) -> (Option<i32>, String) {
@@ -38,8 +38,8 @@ const COMMANDS: &[(&str, i32, &str)] = &[
 fn etcdctl_3_4_gets_the_answers_of_etcd() {
     let Some(program) = real_program(RealProgram::Etcdctl34) else { return };
     for kind in [Kind::Ours, Kind::Real] {
-        let folder = Folder::new("v2-etcdctl");
-        let start = Start::new(kind, &folder.path().join("m.etcd")).flag("--enable-v2");
+        let directory = Directory::new("v2-etcdctl");
+        let start = Start::new(kind, &directory.path().join("m.etcd")).flag("--enable-v2");
         let Some(member) = start.run() else { return };
         for (line, code, part) in COMMANDS {
             let (ended, text) = etcdctl(&program, &member, line);
@@ -54,8 +54,8 @@ fn etcdctl_3_4_gets_the_answers_of_etcd() {
 /// With `--enable-v2`, etcd 3.5 writes a v2 read into its log for each request to `/health`.
 #[test]
 fn a_directory_with_v2_health_checks_starts() {
-    let folder = Folder::new("v2-health");
-    let start = Start::new(Kind::Real, &folder.path().join("m.etcd")).flag("--enable-v2");
+    let directory = Directory::new("v2-health");
+    let start = Start::new(Kind::Real, &directory.path().join("m.etcd")).flag("--enable-v2");
     // `run` asks `/health` until the member is healthy.
     let Some(real) = start.run() else { return };
     real.stop();
@@ -66,8 +66,8 @@ fn a_directory_with_v2_health_checks_starts() {
 #[test]
 fn a_directory_with_v2_keys_starts_after_a_snapshot_and_warns() {
     let Some(program) = real_program(RealProgram::Etcdctl34) else { return };
-    let folder = Folder::new("v2-keys");
-    let start = Start::new(Kind::Real, &folder.path().join("m.etcd"));
+    let directory = Directory::new("v2-keys");
+    let start = Start::new(Kind::Real, &directory.path().join("m.etcd"));
     let Some(real) = start.clone().flag("--enable-v2").run() else { return };
     assert_eq!(etcdctl(&program, &real, "set /old value").0, Some(0));
     real.stop();

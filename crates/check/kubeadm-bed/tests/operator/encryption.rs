@@ -130,8 +130,9 @@ pub(crate) fn kubeadm_writes_manifest(test: &mut Scenario) {
         );
         let manifest = first.read("/etc/kubernetes/manifests/kube-apiserver.yaml");
         assert!(manifest.contains(&format!("--encryption-provider-config={FILE}")), "{manifest}");
-        let folder = format!("/etc/kubernetes/static-pod-resources/kube-apiserver-pod-{revision}");
-        let copy = || first.read(&format!("{folder}/kube-apiserver-pod.yaml"));
+        let directory =
+            format!("/etc/kubernetes/static-pod-resources/kube-apiserver-pod-{revision}");
+        let copy = || first.read(&format!("{directory}/kube-apiserver-pod.yaml"));
         eventually("the adoption", copy, |copy| *copy == manifest);
         eventually("the restart", || test.bed.restarts().len(), |now| *now > before);
     });

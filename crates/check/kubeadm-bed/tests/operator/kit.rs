@@ -15,7 +15,7 @@ pub(crate) const KINDS: [(&str, &str); 4] = [
     ("kubecontrollermanager", "kube-controller-manager"),
     ("kubescheduler", "kube-scheduler"),
 ];
-/// Folder of the repository with the files that users copy.
+/// Directory of the repository with the files that users copy.
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy");
 /// Manifest of the operator on a host.
 const MANIFEST: &str = "/etc/kubernetes/manifests/mainstay-operator.yaml";
@@ -27,10 +27,11 @@ static TURN: Mutex<()> = Mutex::new(());
 const SKIP: &str = "MAINSTAY_BED_SKIP";
 /// Variable with an `etcd` of Go for the members of three hosts.
 const MEMBERS: &str = "MAINSTAY_BED_ETCD";
-/// The runbook's backup. Our etcdctl lowers its priority, and then connects slowly on a busy machine.
+/// The runbook's backup. Our etcdctl lowers its priority, and then connects slowly on a busy
+/// machine.
 pub(crate) const BACK_UP: &str = "ETCDCTL_DIAL_TIMEOUT=5m ETCDCTL_COMMAND_TIMEOUT=10m \
     ETCDCTL_KEEPALIVE_TIMEOUT=5m /usr/local/bin/cluster-backup.sh";
-/// Folder of a host in which its operator notes each crash.
+/// Directory of a host in which its operator notes each crash.
 const CRASHES: &str = "/var/lib/operator-crashes";
 
 /// Treatment of the operators in a test.
@@ -61,8 +62,8 @@ pub(crate) struct Scenario {
 }
 
 impl Scenario {
-    /// Starts three hosts without the operator. Returns `None` if the machine lacks something, which
-    /// is recorded.
+    /// Starts three hosts without the operator. Returns `None` if the machine lacks something,
+    /// which is recorded.
     pub(crate) fn start(operators: Operators) -> Option<Scenario> {
         let go = std::env::var_os(MEMBERS).map(|etcd| Members::Go(etcd.into()));
         Scenario::start_with(3, &go.unwrap_or(Members::Ours), operators)
@@ -104,7 +105,7 @@ impl Scenario {
             text = text.replace(program, &format!("{again}{program}"));
         }
         if self.operators == Operators::Killed {
-            fs::create_dir_all(host.path(CRASHES)).expect("a folder");
+            fs::create_dir_all(host.path(CRASHES)).expect("a directory");
             let variable = format!("    - {{name: MAINSTAY_OPERATOR_CRASHES, value: {CRASHES}}}\n");
             text = text.replace("    env:\n", &format!("    env:\n{variable}"));
         }
@@ -253,7 +254,7 @@ impl Scenario {
         self.bed.type_in(&format!("kubectl create secret generic {name} --from-literal=value=1"));
     }
 
-    /// Returns whether the API server of host `n` has a Secret, once it gives an answer.
+    /// Returns whether the API server of host `n` has a Secret, once it gives a response.
     pub(crate) fn has_secret(&self, n: usize, name: &str) -> bool {
         let path = format!("/api/v1/namespaces/default/secrets/{name}");
         let look = || self.bed.server(n).get(&path).ok().map(|answer| answer.status);

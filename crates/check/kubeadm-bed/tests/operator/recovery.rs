@@ -6,7 +6,7 @@ use mainstay_kubeadm_bed::{Host, eventually};
 
 use crate::kit::{BACK_UP, KINDS, Scenario, say};
 
-/// Folder of the backup on the recovery host, as in the runbook.
+/// Directory of the backup on the recovery host, as in the runbook.
 const BACKUP: &str = "/home/core/backup";
 const SCHEDULED: &str = "/var/lib/etcd-backups";
 
@@ -17,7 +17,7 @@ fn voters(test: &Scenario) -> Vec<String> {
     voters.filter_map(|line| line.split(',').next().map(str::to_owned)).collect()
 }
 
-/// Copies a folder from one host to another.
+/// Copies a directory from one host to another.
 fn copy(test: &Scenario, from: (usize, &str), to: (usize, &str)) {
     let [from, to] = [from, to].map(|(n, path)| test.bed.hosts[n].path(path));
     test.bed.type_in(&format!("cp -aT '{}' '{}'", from.display(), to.display()));

@@ -12,7 +12,7 @@ use crate::plan::{MS, SECOND, Time};
 #[derive(Debug)]
 struct Promise {
     ttl: Time,
-    /// Time at which the client got the answer to its grant.
+    /// Time at which the client got the response to its grant.
     granted_at: Time,
     until: Time,
     /// Whether a client has requested the revocation.
@@ -99,7 +99,7 @@ impl LeaseChecker {
         }
     }
 
-    /// Checks the answer that a lease does not exist, to a renewal that began at `invoked`.
+    /// Checks the response that a lease does not exist, to a renewal that began at `invoked`.
     pub(crate) fn not_found(&self, lease: i64, invoked: Time, now: Time) {
         let Some(promise) = self.promises.get(&lease) else { return };
         let lives = promise.granted_at <= invoked && now + promise.margin() < promise.until;

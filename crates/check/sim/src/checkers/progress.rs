@@ -3,7 +3,7 @@
 
 use mainstay_types::limits::WATCH_COMMANDS_WAITING_MAX;
 
-/// Revisions beyond the due one that the hub may reach while the answer is on its way.
+/// Revisions beyond the due one that the hub may reach while the response is on its way.
 const LATE_REVISIONS_MAX: usize = 3;
 
 /// State of the requests since the last progress notification.

@@ -62,7 +62,7 @@ pub(super) struct Observer {
     pub(super) observations: Mutex<Vec<Observation>>,
     pub(super) planted: Option<Mutex<PlantedBug>>,
     pub(super) rng: Mutex<SimRng>,
-    /// The answer of each running member about itself.
+    /// The response of each running member about itself.
     pub(super) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
     /// Parts whose stalled threads hold their locks.
     pub(super) locked_parts: Mutex<Vec<PartName>>,

@@ -10,7 +10,7 @@ pub(super) fn wal_dir() -> PathBuf {
     PathBuf::from("/m/member/wal")
 }
 
-/// Returns the folder of the `.snap` files and the db.
+/// Returns the directory of the `.snap` files and the db.
 pub(crate) fn snap_dir() -> PathBuf {
     PathBuf::from("/m/member/snap")
 }

@@ -33,10 +33,10 @@ use mainstay_types::{Index, MemberId, Term};
 
 #[test]
 fn scripts_say_what_they_said() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let mut paths: Vec<PathBuf> = std::fs::read_dir(&folder)
-        .expect("the folder of the scripts")
-        .map(|found| found.expect("an entry of the folder").path())
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
+    let mut paths: Vec<PathBuf> = std::fs::read_dir(&directory)
+        .expect("the directory of the scripts")
+        .map(|found| found.expect("an entry of the directory").path())
         .collect();
     paths.sort();
     assert!(paths.len() >= 20, "scripts got lost");

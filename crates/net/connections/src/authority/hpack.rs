@@ -109,7 +109,7 @@ impl Table {
                 }
                 _ => self.literal(&mut rest, 4)?,
             };
-            if field.name.is_authority() && !field.value.is_host() {
+            if field.name.is_ca() && !field.value.is_host() {
                 rewritten.replace_authority()?;
                 continue;
             }
@@ -186,7 +186,7 @@ impl Field {
 }
 
 impl Name {
-    fn is_authority(&self) -> bool {
+    fn is_ca(&self) -> bool {
         match self {
             Name::Static(index) => *index == AUTHORITY_INDEX,
             Name::Text(text) if text.huffman => decode(&text.bytes).is_some_and(|t| t == AUTHORITY),

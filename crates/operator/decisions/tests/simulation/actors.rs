@@ -7,7 +7,7 @@ use mainstay_decisions::{
     Step, abandoned_restart, joining, member_steps, next_status, next_step,
 };
 
-use crate::world::{Bug, Folder, PERIODS, Process, Voter, World};
+use crate::world::{Bug, Directory, PERIODS, Process, Voter, World};
 
 /// Decision that waits to be carried out.
 #[derive(Debug)]
@@ -172,18 +172,18 @@ impl World {
             Step::Wait => {}
             Step::Record(component, revision) => {
                 let disk = self.disk(host, component);
-                let proved = disk.folders.is_empty();
-                disk.folders.insert(
+                let proved = disk.directories.is_empty();
+                disk.directories.insert(
                     revision,
-                    Folder { proved, failed: false, requested_at: disk.prepared },
+                    Directory { proved, failed: false, requested_at: disk.prepared },
                 );
             }
             Step::Prove(component, revision) => {
-                let folder = self.disk(host, component).folders.entry(revision).or_default();
-                (folder.proved, folder.failed) = (true, false);
+                let directory = self.disk(host, component).directories.entry(revision).or_default();
+                (directory.proved, directory.failed) = (true, false);
             }
             Step::Revert(component, revision, former) => {
-                self.disk(host, component).folders.entry(revision).or_default().failed = true;
+                self.disk(host, component).directories.entry(revision).or_default().failed = true;
                 let is_in_place = self.disk(host, component).manifest == Some(revision);
                 if let Some(former) = former.filter(|_| !crashes && is_in_place) {
                     // A revision that never ran is not stopped.
@@ -203,7 +203,7 @@ impl World {
                 self.store.restart = (seen.restart + 1, restart);
             }
             Step::Replace(component, revision) => {
-                // The program discards an answer that is older than this.
+                // The program discards a response that is older than this.
                 if self.now > seen.time + 4 || self.disk(host, component).manifest.is_none() {
                     return Ok(());
                 }
@@ -229,16 +229,18 @@ impl World {
         let (disk, requested_at) =
             (self.disk(host, component), seen.requested_at[component as usize]);
         disk.manifest = Some(revision);
-        disk.folders.insert(revision, Folder { proved: true, failed: false, requested_at });
+        disk.directories.insert(revision, Directory { proved: true, failed: false, requested_at });
     }
 
-    /// Gives the folder of a new manifest its name, unless the agent crashes before.
+    /// Gives the directory of a new manifest its name, unless the agent crashes before.
     fn record(&mut self, host: &str, component: Component, seen: Seen, crashes: bool) {
         let disk = self.disk(host, component);
         disk.prepared = seen.requested_at[component as usize];
         if let Some(revision) = disk.manifest.filter(|_| !crashes) {
-            disk.folders
-                .insert(revision, Folder { requested_at: disk.prepared, ..Folder::default() });
+            disk.directories.insert(
+                revision,
+                Directory { requested_at: disk.prepared, ..Directory::default() },
+            );
         }
     }
 
@@ -263,9 +265,9 @@ impl World {
         let voters = self.members.iter().filter(|member| !member.learner).count();
         let is_blameless = self.faults != seen.faults;
         let disk = self.disk(host, component);
-        let folder = disk.manifest.and_then(|revision| disk.folders.get(&revision));
+        let directory = disk.manifest.and_then(|revision| disk.directories.get(&revision));
         // A revision that has never been healthy serves no client.
-        if component != Component::Etcd && folder.is_some_and(|folder| folder.failed) {
+        if component != Component::Etcd && directory.is_some_and(|directory| directory.failed) {
             return Ok(());
         }
         let belongs = |name: &String| {

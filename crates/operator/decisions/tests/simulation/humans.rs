@@ -183,7 +183,7 @@ impl World {
         machine.data = Some(self.cluster);
         machine.file.clone_from(&file);
         for (component, disk) in &mut machine.disks {
-            let newest = disk.folders.iter().rev().find(|(_, folder)| folder.proved);
+            let newest = disk.directories.iter().rev().find(|(_, directory)| directory.proved);
             let revision = newest.map_or(1, |(revision, _)| *revision);
             (disk.manifest, disk.taken, disk.missing_at) = (Some(revision), None, None);
             let process =
@@ -242,7 +242,7 @@ impl World {
         if !is_member || disk.manifest.is_some() || machine.data != Some(cluster) {
             return;
         }
-        let newest = disk.folders.iter().rev().find(|(_, folder)| folder.proved);
+        let newest = disk.directories.iter().rev().find(|(_, directory)| directory.proved);
         let revision = newest.map_or(1, |(revision, _)| *revision);
         (disk.manifest, disk.taken, disk.missing_at) = (Some(revision), None, None);
         machine.file.clone_from(&file);

@@ -75,9 +75,9 @@ impl Random {
     }
 }
 
-/// Folder of a revision.
+/// Directory of a revision.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Folder {
+pub(crate) struct Directory {
     pub(crate) proved: bool,
     pub(crate) failed: bool,
     pub(crate) requested_at: u64,
@@ -88,12 +88,12 @@ pub(crate) struct Folder {
 pub(crate) struct Disk {
     pub(crate) manifest: Option<u32>,
     pub(crate) placed: u64,
-    pub(crate) folders: BTreeMap<u32, Folder>,
+    pub(crate) directories: BTreeMap<u32, Directory>,
     /// Time at which a human took the manifest away.
     pub(crate) taken: Option<u64>,
     /// Time at which the agent noticed that.
     pub(crate) missing_at: Option<u64>,
-    /// Time of the request, in the folder that is written before the manifest.
+    /// Time of the request, in the directory that is written before the manifest.
     pub(crate) prepared: u64,
 }
 
@@ -257,30 +257,31 @@ impl World {
         let machine = &self.machines[host];
         let state = |(component, disk): (&Component, &Disk)| {
             let revision = disk.manifest;
-            let folder = revision.and_then(|revision| disk.folders.get(&revision));
+            let directory = revision.and_then(|revision| disk.directories.get(&revision));
             let process = machine.processes.get(component);
             let runs = process.is_some_and(|process| Some(process.revision) == revision);
-            let older = disk.folders.range(..revision.unwrap_or(0)).rev();
-            let mut failed = disk.folders.iter().rev().filter(|(_, folder)| folder.failed);
+            let older = disk.directories.range(..revision.unwrap_or(0)).rev();
+            let mut failed =
+                disk.directories.iter().rev().filter(|(_, directory)| directory.failed);
             let installed = Installed {
                 revision,
-                newest: disk.folders.keys().next_back().copied().unwrap_or(0),
+                newest: disk.directories.keys().next_back().copied().unwrap_or(0),
                 requested_at: disk
-                    .folders
+                    .directories
                     .values()
                     .next_back()
-                    .map_or(0, |folder| folder.requested_at),
+                    .map_or(0, |directory| directory.requested_at),
                 missing_at: if self.bug == Some(Bug::HandsAreForgotten) {
                     Some(0)
                 } else {
                     disk.missing_at
                 },
-                recorded: folder.is_some(),
-                proved: folder.is_some_and(|folder| folder.proved),
+                recorded: directory.is_some(),
+                proved: directory.is_some_and(|directory| directory.proved),
                 healthy: runs && self.is_ready(host, *component),
                 age: self.now - disk.placed,
                 keeps_pod: *component == Component::Etcd && self.keeps_pod(),
-                former: older.filter(|(_, folder)| folder.proved).map(|(r, _)| *r).next(),
+                former: older.filter(|(_, directory)| directory.proved).map(|(r, _)| *r).next(),
                 failed: failed.next().map(|(revision, _)| *revision),
                 failure: String::new(),
             };
@@ -295,7 +296,7 @@ impl World {
         latest.is_multiple_of(2) && !self.broken.contains(&(Component::Etcd, latest))
     }
 
-    /// Looks at the cluster as `actor` does. Returns the view, and whether an answer about another
+    /// Looks at the cluster as `actor` does. Returns the view, and whether a response about another
     /// host is missing. `None`: no API server answers.
     pub(crate) fn view(&mut self, actor: &str) -> Option<(View, bool)> {
         if !self.has_api() || self.random.one_in(30) {

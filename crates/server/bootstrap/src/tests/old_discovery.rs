@@ -25,7 +25,7 @@ fn node(name: &str, value: &str, index: u64) -> String {
     )
 }
 
-fn folder(service: &FakePeer, nodes: &[String], index: u64) {
+fn directory(service: &FakePeer, nodes: &[String], index: u64) {
     let body = format!(
         "{{\"action\":\"get\",\"node\":{{\"key\":\"/d\",\"dir\":true,\"nodes\":[{}]}}}}",
         nodes.join(",")
@@ -44,17 +44,17 @@ fn expect_registration(service: &FakePeer, me: &str, index: u64) {
 }
 
 #[test]
-fn members_come_from_the_folder_in_the_order_of_their_registration() {
+fn members_come_from_the_directory_in_the_order_of_their_registration() {
     let service = FakePeer::start();
     let url = format!("{}/v2/keys/d", service.url());
     let me = own_id(&url);
     size(&service, "{\"node\":{\"value\":\"3\"}}");
     let config = node("_config", "", 1);
     let first = node("a1", "a=http://a:1", 5);
-    folder(&service, &[config.clone(), first.clone()], 6);
+    directory(&service, &[config.clone(), first.clone()], 6);
     expect_registration(&service, &me, 7);
     let mine = node(&me, "default=http://localhost:2380", 7);
-    folder(&service, &[mine, config, first], 9);
+    directory(&service, &[mine, config, first], 9);
     // The first watch ends without a change, as etcd's does after a while.
     let wait = "GET /v2/keys/d?recursive=true&wait=true&waitIndex=10";
     service.on(wait, ok(""));
@@ -91,7 +91,7 @@ fn every_fault_of_the_service_has_its_text() {
             .iter()
             .map(|(name, index)| node(name, &format!("{name}=http://{name}:1"), *index))
             .collect();
-        folder(&service, &nodes, 9);
+        directory(&service, &nodes, 9);
         let url = format!("--discovery={}/v2/keys/d", service.url());
         let told = bootstrap_error(&[&url], FakeResolver::default());
         assert_eq!(told, format!("failed to join discovery cluster ({text})"), "{body}");
@@ -110,7 +110,7 @@ fn a_token_is_used_once() {
     let url = format!("{}/v2/keys/d", service.url());
     let me = own_id(&url);
     size(&service, "{\"node\":{\"value\":\"1\"}}");
-    folder(&service, &[], 4);
+    directory(&service, &[], 4);
     let exists =
         "{\"errorCode\":105,\"message\":\"Key already exists\",\"cause\":\"/d/x\",\"index\":9}";
     service.on(&format!("PUT /v2/keys/d/{me}?prevExist=false"), (412, vec![], exists.to_owned()));
@@ -137,9 +137,9 @@ fn two_members_of_one_name_are_refused_and_a_leaderless_service_is_asked_again()
     service.on(&format!("GET /v2/keys/d/_config/size?{GET}"), (500, vec![], "{}".to_owned()));
     size(&service, "{\"node\":{\"value\":\"2\"}}");
     let other = node("a1", "default=http://a:1", 5);
-    folder(&service, std::slice::from_ref(&other), 6);
+    directory(&service, std::slice::from_ref(&other), 6);
     expect_registration(&service, &me, 7);
-    folder(&service, &[node(&me, "default=http://localhost:2380", 7), other], 9);
+    directory(&service, &[node(&me, "default=http://localhost:2380", 7), other], 9);
     let told = bootstrap_error(&[&format!("--discovery={url}")], FakeResolver::default());
     assert_eq!(told, "failed to join discovery cluster (discovery: found duplicate name)");
 }
@@ -153,9 +153,9 @@ fn the_service_may_send_us_to_another_one() {
     let moved = (307, vec![("Location", to)], String::new());
     first.on(&format!("GET /v2/keys/d/_config/size?{GET}"), moved);
     size(&second, "{\"node\":{\"value\":\"1\"}}");
-    folder(&first, &[], 6);
+    directory(&first, &[], 6);
     expect_registration(&first, &me, 7);
-    folder(&first, &[node(&me, "default=http://localhost:2380", 7)], 9);
+    directory(&first, &[node(&me, "default=http://localhost:2380", 7)], 9);
     assert_eq!(initial_members(&[&format!("--discovery={url}")], FakeResolver::default()).len(), 1);
 
     // After ten redirections in a circle, the service is queried again.
@@ -185,16 +185,16 @@ fn a_proxy_is_asked_for_the_whole_url() {
     };
     on(&format!("GET /v2/keys/d/_config/size?{GET}"), ok("{\"node\":{\"value\":\"1\"}}"));
     let mine = node(&me, "default=http://localhost:2380", 7);
-    let folder = |nodes: &str| {
+    let directory = |nodes: &str| {
         format!(
             "{{\"action\":\"get\",\"node\":{{\"key\":\"/d\",\"dir\":true,\"nodes\":[{nodes}]}}}}"
         )
     };
-    on(&format!("GET /v2/keys/d?{GET}"), indexed(&folder(""), 6));
+    on(&format!("GET /v2/keys/d?{GET}"), indexed(&directory(""), 6));
     let made = format!("{{\"action\":\"create\",\"node\":{mine}}}");
     on(&format!("PUT /v2/keys/d/{me}?prevExist=false"), (201, vec![], made.clone()));
     on(&format!("GET /v2/keys/d/{me}?recursive=false&wait=true&waitIndex=7"), ok(&made));
-    on(&format!("GET /v2/keys/d?{GET}"), indexed(&folder(&mine), 9));
+    on(&format!("GET /v2/keys/d?{GET}"), indexed(&directory(&mine), 9));
     let flags = [format!("--discovery={url}"), format!("--discovery-proxy={}", proxy.url())];
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     assert_eq!(initial_members(&flags, FakeResolver::default()).len(), 1);

@@ -15,22 +15,22 @@ use crate::fakes::FakeResolver;
 
 type Issuer = CertifiedIssuer<'static, KeyPair>;
 
-/// Folder of certificates, removed at the end of the test.
+/// Directory of certificates, removed at the end of the test.
 struct Certificates {
-    folder: PathBuf,
+    directory: PathBuf,
     issuer: Issuer,
 }
 
 impl Certificates {
     fn new(name: &str) -> Certificates {
-        let folder = mainstay_testing::temp_path(name);
-        std::fs::create_dir_all(&folder).expect("a folder");
+        let directory = mainstay_testing::temp_path(name);
+        std::fs::create_dir_all(&directory).expect("a directory");
         let mut params = CertificateParams::new(Vec::new()).expect("no names");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().expect("a key");
         let issuer = CertifiedIssuer::self_signed(params, key).expect("signed");
-        std::fs::write(folder.join("ca.pem"), issuer.pem()).expect("written");
-        Certificates { folder, issuer }
+        std::fs::write(directory.join("ca.pem"), issuer.pem()).expect("written");
+        Certificates { directory, issuer }
     }
 
     /// Makes a certificate and key for 127.0.0.1, on disk and for a server.
@@ -44,13 +44,13 @@ impl Certificates {
     }
 
     fn at(&self, file: &str) -> PathBuf {
-        self.folder.join(file)
+        self.directory.join(file)
     }
 }
 
 impl Drop for Certificates {
     fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.folder);
+        let _ = std::fs::remove_dir_all(&self.directory);
     }
 }
 
@@ -129,7 +129,7 @@ fn members_know_each_other_by_their_certificates() {
     ];
     assert!(ask(&[std::slice::from_ref(&ca), &own[..]].concat()).is_ok(), "its own certificate");
     assert!(ask(&[std::slice::from_ref(&ca), &calling[..]].concat()).is_ok(), "one for calls");
-    // The test fails without a client certificate, and with an authority that the client does not
+    // The test fails without a client certificate, and with a CA that the client does not
     // trust.
     assert!(ask(&[ca]).is_err());
     assert!(ask(&own).is_err());

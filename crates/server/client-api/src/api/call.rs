@@ -49,7 +49,7 @@ pub struct Call {
 }
 
 impl Call {
-    /// Returns whether the client prefers an error to an answer while there is no leader
+    /// Returns whether the client prefers an error to a response while there is no leader
     /// (`hasleader: true`).
     pub fn requires_leader(&self) -> bool {
         self.metadata.get("hasleader").is_some_and(|value| value == "true")

@@ -16,7 +16,7 @@ use crate::authz::authorized::Authorized;
 /// Answer to a request that only the leader can serve.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IfLeader<T> {
-    /// The answer of this member, which leads.
+    /// The response of this member, which leads.
     Done(T),
     /// Another member leads, so the caller has to ask it.
     NotLeader,

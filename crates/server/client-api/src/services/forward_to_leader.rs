@@ -20,7 +20,7 @@ use crate::member::{IfLeader, MemberApi};
 /// Pause between two attempts. etcd throttles lease renewals by the same interval.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Reaction to an answer from the leader.
+/// Reaction to a response from the leader.
 enum LeaderReply<T> {
     Final(Result<T, Status>),
     /// No result. The asked member may have lost the leadership, so the request is repeated.
@@ -200,8 +200,8 @@ where
     }
 }
 
-/// Returns the answer of `leader`, or `None` once this member knows of another leader or of none. A
-/// leader that hangs would not answer before its successor has ended a short lease.
+/// Returns the response of `leader`, or `None` once this member knows of another leader or of none.
+/// A leader that hangs would not answer before its successor has ended a short lease.
 async fn ask_while_leading<M: MemberApi>(
     member: &M,
     leader: MemberId,
@@ -212,7 +212,7 @@ async fn ask_while_leading<M: MemberApi>(
     let is_repeatable = !matches!(question, PeerCall::Promote { .. });
     loop {
         match tokio::time::timeout(PAUSE, &mut answer).await {
-            // The answer is lost if the transport shuts down.
+            // The response is lost if the transport shuts down.
             Ok(answer) => return answer.ok(),
             Err(_) if is_repeatable && member.raft_status().leader != leader => return None,
             Err(_) => {}

@@ -21,8 +21,8 @@ use crate::member::MemberApi;
 use crate::metrics::Kind;
 use crate::services::forward_to_leader;
 
-/// How long a stream waits for one renewal, to answer in order. A lease that is unknown to a lagging
-/// applier must not let the other leases of its stream expire.
+/// How long a stream waits for one renewal, to answer in order. A lease that is unknown to a
+/// lagging applier must not let the other leases of its stream expire.
 const RENEWAL_PATIENCE: Duration = Duration::from_millis(100);
 
 impl<M: MemberApi> Services<M> {
@@ -104,7 +104,8 @@ impl<M: MemberApi> Services<M> {
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let (session, renewed_here) = (RefCell::new(session), RefCell::new(BTreeSet::new()));
-        // Slow renewals. No answer waits for them, because a client counts a TTL from its receipt.
+        // Slow renewals. No response waits for them, because a client counts a TTL from its
+        // receipt.
         let mut overdue = FuturesUnordered::new();
         loop {
             let has_room = overdue.len() < STREAM_RENEWALS_WAITING_MAX;

@@ -206,7 +206,7 @@ fn a_crowd_that_says_nothing_makes_room() {
 fn connections_without_a_login_are_closed_for_others() {
     let config = with_connections(6);
     let login = Login::new(4);
-    let member = RealMember::start_logging_in("lobby-auth", Options::default(), config, login);
+    let member = RealMember::start_logging_in("untrusted-auth", Options::default(), config, login);
     run(async {
         let root = Client::connect(&member.address).await;
         enable(&root).await;

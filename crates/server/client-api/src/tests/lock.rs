@@ -71,7 +71,7 @@ fn cancelled_lock_calls_leave_no_keys() {
         for turn in 0..60 {
             // Uses a new connection each time, because a connection with many resets is closed.
             let client = Client::connect(&member.address).await;
-            // After an answer the server is known to read this connection.
+            // After a response the server is known to read this connection.
             waiting_keys(&client, "l/").await;
             let (_gone, mut goes) = client.open(client.request(LOCK)).await;
             goes.send_data(frame(&named("l").encode_to_vec()), true).expect("sent");

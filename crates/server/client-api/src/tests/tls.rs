@@ -22,7 +22,7 @@ use super::fake::{Fake, Running, host};
 use super::net::scratch;
 use crate::serve::{BindError, Server, ServerConfig};
 
-/// A test's certificate authority.
+/// A test's CA.
 pub(super) struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pub(super) pem: String,
@@ -236,7 +236,7 @@ fn a_trusted_ca_alone_demands_client_certificates() {
         let ours = authority.leaf();
         let stream = connect(&address, client_config(roots(), Some(&ours), &["http/1.1"])).await;
         assert_eq!(http1(stream.expect("a handshake"), GET_HEALTH).await.0, 200);
-        // A client that trusts another authority ends the handshake itself.
+        // A client that trusts another CA ends the handshake itself.
         let wrong = client_config(stranger.roots(), Some(&ours), &["http/1.1"]);
         assert!(connect(&address, wrong).await.is_err());
     });

@@ -434,7 +434,7 @@ const CLUSTERING: &[Flag] = &[
         Text,
         "",
         "=",
-        "Folder of the cluster at a discovery service with v2 keys, as a URL. Last in etcd 3.5.",
+        "Directory of the cluster at a discovery service with v2 keys, as a URL. Last in etcd 3.5.",
     ),
     row(
         Works,
@@ -547,7 +547,7 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "client-transport-security.trusted-ca-file",
-        "Authorities that may vouch for clients.",
+        "CaPool that may vouch for clients.",
     ),
     row(
         Works,
@@ -603,7 +603,7 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "peer-transport-security.trusted-ca-file",
-        "Authorities that may vouch for other members.",
+        "CaPool that may vouch for other members.",
     ),
     row(
         Works,

@@ -1,8 +1,5 @@
 //! Tests for signed tokens of every method, valid and invalid.
 
-use std::path::PathBuf;
-use std::sync::atomic::AtomicUsize;
-
 use aws_lc_rs::encoding::{AsDer as _, EcPrivateKeyRfc5915Der, Pkcs8V1Der, PublicKeyX509Der};
 use aws_lc_rs::signature::{EcdsaKeyPair, Ed25519KeyPair, KeyPair as _};
 use aws_lc_rs::{hmac, rsa, signature};
@@ -14,30 +11,19 @@ use crate::options::TokenKind;
 const NOW: Duration = Duration::from_secs(1_795_000_000);
 
 /// A directory that is removed at the end of the test.
-struct TempDir(PathBuf);
+struct TempDir(mainstay_testing::Directory);
 
 impl TempDir {
     fn new() -> TempDir {
-        static NEXT: AtomicUsize = AtomicUsize::new(0);
-        let name =
-            format!("mainstay-jwt-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let path = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(&path).expect("a folder");
-        TempDir(path)
+        TempDir(mainstay_testing::Directory::new("jwt"))
     }
 
     fn put(&self, name: &str, text: impl AsRef<[u8]>) -> String {
-        let path = self.0.join(name);
+        let path = self.0.path().join(name);
         // Creates a new file each time, like tools that replace keys.
         let _ = std::fs::remove_file(&path);
         std::fs::write(&path, text).expect("written");
         path.display().to_string()
-    }
-}
-
-impl Drop for TempDir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
@@ -114,8 +100,8 @@ fn testdata(name: &str) -> String {
 
 #[test]
 fn tokens_of_golang_jwt_are_taken_and_no_changed_ones() {
-    let folder = TempDir::new();
-    let secret = folder.put("secret", "a secret of the tests of mainstay\n");
+    let directory = TempDir::new();
+    let secret = directory.put("secret", "a secret of the tests of mainstay\n");
     let tokens = std::fs::read_to_string(testdata("golang-jwt.txt")).expect("tokens");
     let tokens = tokens.lines().filter_map(|line| line.split_once(' '));
     let tokens: Vec<_> = tokens.filter(|(name, _)| *name != "#").collect();
@@ -163,9 +149,9 @@ fn own_tokens_are_valid() {
     // An RSA key takes long to generate, so its six methods share two.
     let rsa_pairs = [rsa_pair(), rsa_pair()];
     for method in Method::ALL {
-        let (folder, name) = (TempDir::new(), method.name());
+        let (directory, name) = (TempDir::new(), method.name());
         let [pair, stranger] = rsa_pairs.each_ref().map(|rsa| pair_for(method, rsa));
-        let private = folder.put("private", &pair.private);
+        let private = directory.put("private", &pair.private);
         let jwt = load(&format!("jwt,sign-method={name},priv-key={private},ttl=1m")).expect(name);
         let token = jwt.sign("älice \"&\"", 1 << 40, b"$2a$hash", NOW).expect(name);
         let claims = jwt.verify(&token, NOW).expect(name);
@@ -179,13 +165,13 @@ fn own_tokens_are_valid() {
         if pair.public.is_empty() {
             continue;
         }
-        let public = folder.put("public", &pair.public);
+        let public = directory.put("public", &pair.public);
         let other = load(&format!("jwt,sign-method={name},pub-key={public}")).expect(name);
         assert_eq!(other.verify(&token, NOW), Ok(claims), "{name}: where only the public half is");
         assert_eq!(other.sign("a", 1, b"", NOW), Err(JwtSignError::VerifyOnly));
         let both = format!("jwt,sign-method={name},pub-key={public},priv-key={private}");
         assert!(load(&both).expect(name).signs());
-        folder.put("public", &stranger.public);
+        directory.put("public", &stranger.public);
         let error = load(&both).expect_err("another one's half");
         assert_eq!(error, "auth: public and private keys don't match", "{name}");
     }
@@ -193,8 +179,8 @@ fn own_tokens_are_valid() {
 
 #[test]
 fn keys_that_are_none_are_refused() {
-    let folder = TempDir::new();
-    let path = |name: &str, text: &str| folder.put(name, text);
+    let directory = TempDir::new();
+    let path = |name: &str, text: &str| directory.put(name, text);
     let (rsa, ec, ed) = (rsa_pair(), ec_pair(Method::Es256), ed_pair());
     let refused = |text: String| load(&text).expect_err(&text);
     for method in Method::ALL.map(Method::name) {
@@ -242,8 +228,8 @@ const ALICE: &str = r#"{"username":"alice","revision":7,"exp":4102444800}"#;
 
 #[test]
 fn no_other_method_gets_to_the_key() {
-    let (folder, pair) = (TempDir::new(), rsa_pair());
-    let public = folder.put("public", &pair.public);
+    let (directory, pair) = (TempDir::new(), rsa_pair());
+    let public = directory.put("public", &pair.public);
     let rs = load(&format!("jwt,sign-method=RS256,pub-key={public}")).expect("a key");
     // Uses the public key as the secret of another method. Many libraries once accepted such
     // tokens.
@@ -252,7 +238,7 @@ fn no_other_method_gets_to_the_key() {
         let lying = signed(secret, r#"{"alg":"RS256"}"#, ALICE);
         assert_eq!(rs.verify(&lying, NOW), Err(JwtError::Signature));
     }
-    let secret = folder.put("secret", "s");
+    let secret = directory.put("secret", "s");
     let hs = load(&format!("jwt,sign-method=HS256,priv-key={secret}")).expect("a key");
     for alg in ["none", "None", "NONE", "nOnE", "hs256", "HS384", "", "HS256 "] {
         let header = format!(r#"{{"alg":"{alg}"}}"#);
@@ -281,8 +267,8 @@ fn hs_token(claims: &str) -> String {
 
 #[test]
 fn headers_and_claims_count_as_in_etcd() {
-    let folder = TempDir::new();
-    let secret = folder.put("secret", "s");
+    let directory = TempDir::new();
+    let secret = directory.put("secret", "s");
     let jwt = load(&format!("jwt,sign-method=HS256,priv-key={secret}")).expect("a key");
     for header in [
         r#"{"alg":"HS256"}"#,
@@ -332,8 +318,8 @@ fn headers_and_claims_count_as_in_etcd() {
 
 #[test]
 fn long_tokens_are_accepted_and_deep_ones_are_malformed() {
-    let folder = TempDir::new();
-    let secret = folder.put("secret", "s");
+    let directory = TempDir::new();
+    let secret = directory.put("secret", "s");
     let jwt = load(&format!("jwt,sign-method=HS256,priv-key={secret}")).expect("a key");
     let groups = "a".repeat(30_000);
     let long = hs_token(&format!(r#"{{"username":"a","revision":1,"groups":"{groups}"}}"#));
@@ -347,8 +333,8 @@ fn long_tokens_are_accepted_and_deep_ones_are_malformed() {
 
 #[test]
 fn cache_of_verified_tokens_is_bounded() {
-    let folder = TempDir::new();
-    let secret = folder.put("secret", "s");
+    let directory = TempDir::new();
+    let secret = directory.put("secret", "s");
     let jwt = load(&format!("jwt,sign-method=HS256,priv-key={secret}")).expect("a key");
     for n in 0..2 * JWTS_CACHED_MAX {
         let token = hs_token(&format!(r#"{{"username":"a","revision":{n}}}"#));
@@ -359,17 +345,18 @@ fn cache_of_verified_tokens_is_bounded() {
 
 #[test]
 fn keys_are_read_again_and_former_tokens_last_their_time() {
-    let (folder, first, second) = (TempDir::new(), ec_pair(Method::Es256), ec_pair(Method::Es256));
-    let private = folder.put("private", &first.private);
-    let public = folder.put("public", &first.public);
+    let (directory, first, second) =
+        (TempDir::new(), ec_pair(Method::Es256), ec_pair(Method::Es256));
+    let private = directory.put("private", &first.private);
+    let public = directory.put("public", &first.public);
     let text = format!("jwt,sign-method=ES256,pub-key={public},priv-key={private},ttl=1m");
     let jwt = load(&text).expect("keys");
     let second_on = |n| NOW + Duration::from_secs(n);
     let old = jwt.sign("alice", 7, b"", NOW).expect("signed");
     // With only one of the two files replaced, the old keys stay in use.
-    folder.put("private", &second.private);
+    directory.put("private", &second.private);
     assert!(jwt.verify(&old, second_on(1)).is_ok());
-    folder.put("public", &second.public);
+    directory.put("public", &second.public);
     let new = jwt.sign("alice", 8, b"", second_on(2)).expect("signed");
     assert!(jwt.verify(&old, second_on(3)).is_ok(), "tokens that were given stay good");
     assert_eq!(load(&text).expect("keys").verify(&old, second_on(3)), Err(JwtError::Signature));
@@ -378,7 +365,7 @@ fn keys_are_read_again_and_former_tokens_last_their_time() {
     assert_eq!(jwt.verify(&old, second_on(60)), Err(JwtError::Expired));
     // A token that is now signed with the previous key must not last longer than the tokens issued
     // with it.
-    let thief = folder.put("thief", &first.private);
+    let thief = directory.put("thief", &first.private);
     let thief = load(&format!("jwt,sign-method=ES256,priv-key={thief},ttl=1m")).expect("a key");
     let forged = thief.sign("root", 9, b"", second_on(30)).expect("signed");
     assert_eq!(jwt.verify(&forged, second_on(30)), Err(JwtError::Signature));
@@ -386,7 +373,7 @@ fn keys_are_read_again_and_former_tokens_last_their_time() {
     assert!(jwt.verify(&short, second_on(4)).is_ok());
     assert!(jwt.verify(&short, second_on(63)).is_err());
     // A rewritten file with the same content changes nothing.
-    folder.put("public", &second.public);
+    directory.put("public", &second.public);
     assert!(jwt.verify(&new, second_on(5)).is_ok());
     assert!(
         jwt.keys.load().former.as_ref().is_some_and(|(_, end)| *end == second_on(63).as_secs())

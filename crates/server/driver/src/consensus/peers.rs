@@ -29,18 +29,18 @@ impl Consensus {
         }
     }
 
-    /// Gives raft a snapshot, and removes its db if raft has no use for it. That file could take the
-    /// room of the next one, and a member that waits for a snapshot removes no files otherwise.
+    /// Gives raft a snapshot, and removes its db if raft has no use for it. That file could take
+    /// the room of the next one, and a member that waits for a snapshot removes no files otherwise.
     fn receive_snapshot(&mut self, index: Index, message: Message) {
-        let folder = self.shared.options.snap_path();
-        let path = received_db_path(&folder, index);
+        let directory = self.shared.options.snap_path();
+        let path = received_db_path(&directory, index);
         // An earlier message for the same index may have been refused since this one was queued.
         if !self.shared.disk.metadata(&path).is_ok_and(|found| found.is_some()) {
             return;
         }
         self.step(message);
         let disk = &*self.shared.disk;
-        if self.member.status().commit < index && !may_be_in_log(disk, &folder, index) {
+        if self.member.status().commit < index && !may_be_in_log(disk, &directory, index) {
             // If the file stays, a later snapshot or a start removes it.
             let _ = disk.remove_in_background(&path);
         }

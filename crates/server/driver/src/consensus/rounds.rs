@@ -2,7 +2,7 @@
 //!
 //! A round replicates new entries: one message to each follower, and one sync on each member. Most
 //! of its cost does not depend on the number of entries, so writes that share a round are cheaper.
-//! Clients that wait for each answer send less when answers come later. The pacer notices that,
+//! Clients that wait for each response send less when answers come later. The pacer notices that,
 //! and stops using an interval.
 
 #[cfg(test)]
@@ -14,7 +14,7 @@ use mainstay_types::Index;
 
 /// Time over which the rate of entries is measured, without an interval.
 const WINDOW: Duration = Duration::from_millis(100);
-/// Most windows between two attempts, while clients wait for their answers.
+/// Most windows between two attempts, while clients wait for their responses.
 const BACKOFF_WINDOWS_MAX: u32 = 40;
 /// Time with an interval, after which the rate is measured again.
 const PACING_TIME: Duration = Duration::from_secs(5);

@@ -56,7 +56,7 @@ impl Handle {
                 return Err(RequestError::NoLeader);
             }
             if self.may_be_deposed() {
-                // Only the answer needs a quorum. The lease must not expire during the wait.
+                // Only the response needs a quorum. The lease must not expire during the wait.
                 timers.renew(lease);
                 Box::pin(self.confirm_leader()).await?;
             }
@@ -132,8 +132,8 @@ impl Handle {
         }
     }
 
-    /// Clears the checkpoint of a lease that was just extended in `term`, and returns its TTL once the entry
-    /// is committed. Later checkpoints contain the extension. `proposed` is the number of
+    /// Clears the checkpoint of a lease that was just extended in `term`, and returns its TTL once
+    /// the entry is committed. Later checkpoints contain the extension. `proposed` is the number of
     /// [`Renewal::ClearCheckpoint`].
     async fn clear_checkpoint(
         &self,

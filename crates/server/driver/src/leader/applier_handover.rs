@@ -1,8 +1,8 @@
 //! Hands leadership over when this member's applier lags, and that of another voter does not.
 //!
-//! Raft does not wait for the applier, so such a leader would stay in office. No lease would expire,
-//! and its backlog would at last stop all writes. An entry that is slow on every member is no reason
-//! for an election, so the other voters are asked how far they are.
+//! Raft does not wait for the applier, so such a leader would stay in office. No lease would
+//! expire, and its backlog would at last stop all writes. An entry that is slow on every member is
+//! no reason for an election, so the other voters are asked how far they are.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -62,7 +62,7 @@ impl ApplierHandover {
         }
     }
 
-    /// Takes the answers that have arrived, and returns a voter that has applied `goal`.
+    /// Takes the responses that have arrived, and returns a voter that has applied `goal`.
     fn successor(&mut self, shared: &Shared, goal: Index) -> Option<MemberId> {
         let unapplied = u64::try_from(shared.stats.unapplied_bytes.get()).unwrap_or(0);
         let stops_writes = unapplied > shared.options.limits.backlog;

@@ -156,7 +156,7 @@ impl BackgroundTasks {
         let has_version = self.shared.membership.load().version().is_some();
         if published && has_version && self.is_up_to_date() {
             if self.shared.options.initial_corrupt_check {
-                // Waits for the other members, but no task has to run before their answers.
+                // Waits for the other members, but no task has to run before their responses.
                 CorruptionChecker::initial_check(&self.shared)?;
             }
             self.ready.send_replace(true);

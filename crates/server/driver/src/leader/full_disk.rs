@@ -19,8 +19,8 @@ use crate::peers::transport::{CallError, PeerAnswer, PeerCall, PeerFeatures, Pen
 use crate::request::DiskState;
 use crate::shared::Shared;
 
-/// Election timeouts for which a voter without a connection still counts as one with room. A restart
-/// of that voter must not stop the writes of the cluster.
+/// Election timeouts for which a voter without a connection still counts as one with room. A
+/// restart of that voter must not stop the writes of the cluster.
 const AWAY_ELECTIONS: u32 = 5;
 /// Election timeouts between two attempts to transfer leadership. Writes wait during an attempt.
 const TRANSFER_ELECTIONS: u32 = 5;
@@ -33,12 +33,12 @@ struct Voter {
     /// Time since which there is no connection to the voter.
     away_since: Option<Duration>,
     query: Option<PendingAnswer>,
-    /// The last answer, while this member asks.
+    /// The last response, while this member asks.
     features: Option<PeerFeatures>,
 }
 
 impl Voter {
-    /// Takes the answer if it has arrived, and keeps one query on its way.
+    /// Takes the response if it has arrived, and keeps one query on its way.
     fn ask(&mut self, shared: &Shared, id: MemberId) {
         match self.query.as_mut().map(PendingAnswer::try_recv) {
             Some(Err(TryRecvError::Empty)) => return,

@@ -2,7 +2,7 @@
 //! leases to the log, so that the next leader does not restart them in full.
 //!
 //! A leader that does not clear a checkpoint renews its lease only for the remaining time, but
-//! answers with the full TTL. A client that times its keep-alives by the answer then loses the
+//! answers with the full TTL. A client that times its keep-alives by the response then loses the
 //! lease. So a leader makes checkpoints only while every other member, learners included, has
 //! confirmed that it clears them before a renewal. The confirmation counts only for the current
 //! connection. A Go member never confirms, nor does a member that is away or new.
@@ -86,7 +86,7 @@ impl LeaseCheckpoints {
     }
 
     /// Returns whether all other members clear checkpoints. Asks every connected member whose
-    /// answer is missing. The answers count from the next turn on.
+    /// answer is missing. The responses count from the next turn on.
     fn cluster_support(&mut self, shared: &Shared, now: Duration) -> ClusterSupport {
         self.collect_replies();
         let membership = shared.membership.load_full();
@@ -114,7 +114,7 @@ impl LeaseCheckpoints {
         agreed
     }
 
-    /// Collects the answers that have arrived.
+    /// Collects the responses that have arrived.
     fn collect_replies(&mut self) {
         use tokio::sync::oneshot::error::TryRecvError;
         let words = &mut self.support;
@@ -167,8 +167,8 @@ impl LeaseCheckpoints {
     }
 }
 
-/// Returns whether an answer still counts. The connection must be older than the question: then the
-/// process is still the one that answered.
+/// Returns whether a response still counts. The connection must be older than the question: then
+/// the process is still the one that answered.
 fn is_current(word: &PeerSupport, connected: Option<Duration>, now: Duration) -> bool {
     connected.is_some_and(|connected| connected >= now.saturating_sub(word.asked_at))
 }

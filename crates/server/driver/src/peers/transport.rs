@@ -31,7 +31,7 @@ pub trait DbCopy: Send + Sync {
     fn read_at(&self, at: u64, out: &mut [u8]) -> std::io::Result<()>;
 }
 
-/// Receives the answer to [`Transport::call`]. A transport that ends drops the sender.
+/// Receives the response to [`Transport::call`]. A transport that ends drops the sender.
 pub type PendingAnswer = oneshot::Receiver<Result<PeerAnswer, CallError>>;
 
 /// Carries messages and queries to other members. Only [`Transport::fetch_db`] and
@@ -197,7 +197,7 @@ pub enum PeerCall {
     Features,
 }
 
-/// The answer to a [`PeerCall`] of the same kind.
+/// The response to a [`PeerCall`] of the same kind.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerAnswer {
     /// The versions of the member.
@@ -252,7 +252,7 @@ pub struct PeerHash {
     pub revision: i64,
 }
 
-/// Why a [`PeerCall`] has no answer.
+/// Why a [`PeerCall`] has no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// No peer of this id is known.

@@ -65,7 +65,7 @@ impl PendingProposals {
         self.shard(id).lock().remove(&id);
     }
 
-    /// Proposals without an answer yet.
+    /// Proposals without a response yet.
     pub(crate) fn len(&self) -> usize {
         self.shards.iter().map(|shard| shard.lock().len()).sum()
     }

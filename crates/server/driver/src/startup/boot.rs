@@ -133,9 +133,9 @@ fn make_directories(disk: &dyn Disk, options: &Options, is_new: bool) -> Result<
     }
     for ParentDir { dir, must_sync: needed } in &above {
         match disk.sync_dir(dir) {
-            // The folder existed before this start, which is not responsible for its durability.
+            // The directory existed before this start, which is not responsible for its durability.
             Err(error) if !needed => {
-                tracing::warn!(dir = %dir.display(), %error, "cannot sync a folder above the data or log directory");
+                tracing::warn!(dir = %dir.display(), %error, "cannot sync a directory above the data or log directory");
             }
             done => done.map_err(disk_error("sync", dir))?,
         }
@@ -154,27 +154,27 @@ fn make_directories(disk: &dyn Disk, options: &Options, is_new: bool) -> Result<
     Ok(())
 }
 
-/// A folder above the data or log directory.
+/// A directory above the data or log directory.
 struct ParentDir {
     dir: PathBuf,
-    /// Whether the next folder on the way to the directory is missing.
+    /// Whether the next directory on the way to the directory is missing.
     must_sync: bool,
 }
 
-/// Returns the folders above a new directory, the highest first. All must be synced, or a power cut
-/// may take away the name of a directory with acknowledged writes. Existing folders are included,
-/// because a start that was killed may have made them.
+/// Returns the directories above a new directory, the highest first. All must be synced, or a power
+/// cut may take away the name of a directory with acknowledged writes. Existing directories are
+/// included, because a start that was killed may have made them.
 fn parent_dirs(disk: &dyn Disk, new: &Path) -> Result<Vec<ParentDir>, BootError> {
-    let mut folders = Vec::new();
+    let mut directories = Vec::new();
     let mut below = new;
     for dir in new.ancestors().skip(1) {
         let needed = disk.metadata(below).map_err(disk_error("look at", below))?.is_none();
         let here = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-        folders.push(ParentDir { dir: here.to_owned(), must_sync: needed });
+        directories.push(ParentDir { dir: here.to_owned(), must_sync: needed });
         below = here;
     }
-    folders.reverse();
-    Ok(folders)
+    directories.reverse();
+    Ok(directories)
 }
 
 /// Refuses a directory that has no log but is not new: a db with applied entries and `.snap` files
@@ -184,7 +184,7 @@ fn parent_dirs(disk: &dyn Disk, new: &Path) -> Result<Vec<ParentDir>, BootError>
 /// # Errors
 /// The directory has data but no log (with advice), or the error of the disk. Nothing is changed.
 pub fn refuse_without_log(disk: &Arc<dyn Disk>, options: &Options) -> Result<(), BootError> {
-    let (path, folder) = (options.db_path(), options.snap_path());
+    let (path, directory) = (options.db_path(), options.snap_path());
     let found = disk.metadata(&path).map_err(disk_error("look at", &path))?;
     if found.is_some_and(|found| found.len > 0) {
         let file = OpenOptions { no_sync: options.no_fsync, ..OpenOptions::default() };
@@ -200,13 +200,13 @@ pub fn refuse_without_log(disk: &Arc<dyn Disk>, options: &Options) -> Result<(),
             return Err(missing_log_error(options, &path, &holds));
         }
     }
-    if disk.metadata(&folder).map_err(disk_error("look at", &folder))?.is_none() {
+    if disk.metadata(&directory).map_err(disk_error("look at", &directory))?.is_none() {
         return Ok(());
     }
-    match snap::list(&**disk, &folder)?.last() {
+    match snap::list(&**disk, &directory)?.last() {
         Some(name) => {
             let holds = format!("covers the log up to entry {}", name.index);
-            Err(missing_log_error(options, &folder.join(name.to_string()), &holds))
+            Err(missing_log_error(options, &directory.join(name.to_string()), &holds))
         }
         None => Ok(()),
     }
@@ -522,10 +522,14 @@ fn finish_install(
 }
 
 /// Removes received dbs that no start can need, because they take the space of the next one.
-fn remove_unused_received(disk: &dyn Disk, folder: &Path, applied: Index) -> Result<(), BootError> {
-    for index in list_received_dbs(disk, folder).map_err(disk_error("list", folder))? {
-        if index <= applied || !may_be_in_log(disk, folder, index) {
-            let path = received_db_path(folder, index);
+fn remove_unused_received(
+    disk: &dyn Disk,
+    directory: &Path,
+    applied: Index,
+) -> Result<(), BootError> {
+    for index in list_received_dbs(disk, directory).map_err(disk_error("list", directory))? {
+        if index <= applied || !may_be_in_log(disk, directory, index) {
+            let path = received_db_path(directory, index);
             disk.remove_file(&path).map_err(disk_error("remove", &path))?;
         }
     }

@@ -86,8 +86,8 @@ pub(crate) fn write_json_line(
     format: &str,
     json: &str,
 ) -> io::Result<()> {
-    let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    disk.create_dir_all(folder)?;
+    let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+    disk.create_dir_all(directory)?;
     let text = format!("{format} {:08x} {json}\n", crc32c::crc32c(json.as_bytes()));
     let temporary = path.with_extension("tmp");
     if disk.metadata(&temporary)?.is_some() {
@@ -97,8 +97,8 @@ pub(crate) fn write_json_line(
     file.write_at(0, text.as_bytes())?;
     file.sync()?;
     disk.rename(&temporary, path)?;
-    disk.sync_dir(folder)?;
-    match folder.parent() {
+    disk.sync_dir(directory)?;
+    match directory.parent() {
         Some(above) => disk.sync_dir(above),
         None => Ok(()),
     }

@@ -217,8 +217,8 @@ impl Repair<'_> {
         if self.exists(&checksums)? {
             // The checksums belong to the old db.
             self.disk.remove_file(&checksums).map_err(disk_error("remove", &checksums))?;
-            let folder = checksums.parent().expect("they lie in the member's folder");
-            self.disk.sync_dir(folder).map_err(disk_error("sync", folder))?;
+            let directory = checksums.parent().expect("they lie in the member's directory");
+            self.disk.sync_dir(directory).map_err(disk_error("sync", directory))?;
         }
         if self.exists(&db)? {
             self.rename(&db, &broken)?;
@@ -230,11 +230,11 @@ impl Repair<'_> {
         Ok(self.disk.metadata(path).map_err(disk_error("look at", path))?.is_some())
     }
 
-    /// Renames a file in the folder of the db.
+    /// Renames a file in the directory of the db.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), BootError> {
-        let folder = self.options.snap_path();
+        let directory = self.options.snap_path();
         self.disk.rename(from, to).map_err(disk_error("rename", from))?;
-        self.disk.sync_dir(&folder).map_err(disk_error("sync", &folder))
+        self.disk.sync_dir(&directory).map_err(disk_error("sync", &directory))
     }
 
     /// Returns the error for damage that is not repaired, with advice for the operator.

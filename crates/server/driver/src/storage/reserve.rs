@@ -29,8 +29,8 @@ pub(crate) struct Reserve {
 }
 
 impl Reserve {
-    /// Opens the reserve of the member with this `member/` folder, and fills it if there is space.
-    /// Errors are only logged, because a member starts without a reserve, too.
+    /// Opens the reserve of the member with this `member/` directory, and fills it if there is
+    /// space. Errors are only logged, because a member starts without a reserve, too.
     pub(crate) fn open(disk: &Arc<dyn Disk>, member_dir: &Path, configured_bytes: u64) -> Reserve {
         let reserve = Reserve {
             disk: Arc::clone(disk),
@@ -132,10 +132,10 @@ impl Reserve {
     }
 
     fn create(&self) -> io::Result<Box<dyn File>> {
-        let folder = self.path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-        self.disk.create_dir_all(folder)?;
+        let directory = self.path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+        self.disk.create_dir_all(directory)?;
         let file = self.disk.open(&self.path, OpenMode::CreateNew)?;
-        self.disk.sync_dir(folder)?;
+        self.disk.sync_dir(directory)?;
         Ok(file)
     }
 

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::storage::reserve::Reserve;
 
-/// File whose allocation tests whether a folder has room.
+/// File whose allocation tests whether a directory has room.
 const PROBE_FILE: &str = "tmp.room";
 /// Checks after which an allocation is tried although the statistics show no room for it. A failed
 /// allocation takes the last blocks for a moment, so it must be rare.
@@ -44,14 +44,14 @@ struct SpaceState {
     probing: Mutex<()>,
 }
 
-/// The folders of the member's files, with their disk.
+/// The directories of the member's files, with their disk.
 pub(crate) struct MemberDirs {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) reserve: Reserve,
-    /// The folder of the db, on the reserve's file system.
-    pub(crate) folder: PathBuf,
-    /// The folder of the log, if it may be on another file system.
-    pub(crate) log_folder: Option<PathBuf>,
+    /// The directory of the db, on the reserve's file system.
+    pub(crate) directory: PathBuf,
+    /// The directory of the log, if it may be on another file system.
+    pub(crate) log_directory: Option<PathBuf>,
 }
 
 /// The writer that found the disk full.
@@ -64,9 +64,9 @@ pub(crate) enum DiskUser {
 impl SpaceMonitor {
     /// Creates the state for a member that has just started, and checks the disk.
     pub(crate) fn new(dirs: MemberDirs) -> SpaceMonitor {
-        for folder in dirs.folders() {
+        for directory in dirs.directories() {
             // The file exists only after a crash during a probe.
-            let _ = dirs.disk.remove_file(&folder.join(PROBE_FILE));
+            let _ = dirs.disk.remove_file(&directory.join(PROBE_FILE));
         }
         let state = SpaceState { dirs: Some(dirs), ..SpaceState::default() };
         let space = SpaceMonitor(Arc::new(state));
@@ -130,7 +130,7 @@ impl SpaceMonitor {
     /// freed.
     pub(crate) fn release_reserve(&self, writing: DiskUser) -> bool {
         let Some(dirs) = &self.0.dirs else { return false };
-        if writing == DiskUser::Log && dirs.log_folder.is_some() {
+        if writing == DiskUser::Log && dirs.log_directory.is_some() {
             return false;
         }
         let freed = dirs.reserve.release();
@@ -144,14 +144,14 @@ impl SpaceMonitor {
         freed > 0
     }
 
-    /// Checks the room of a log whose last segment will soon end. Without a reserve, the disk has to
-    /// count as full while the alarm and deletions still fit into that segment.
+    /// Checks the room of a log whose last segment will soon end. Without a reserve, the disk has
+    /// to count as full while the alarm and deletions still fit into that segment.
     pub(crate) fn check_room_of_log(&self) {
         let Some(dirs) = &self.0.dirs else { return };
-        let has_reserve = dirs.log_folder.is_none() && dirs.reserve.reserved_bytes() > 0;
+        let has_reserve = dirs.log_directory.is_none() && dirs.reserve.reserved_bytes() > 0;
         if !has_reserve && !self.is_full() {
-            let folder = dirs.log_folder.as_ref().unwrap_or(&dirs.folder);
-            self.check_room(dirs, folder, DISK_FULL_RECOVERY_BYTES);
+            let directory = dirs.log_directory.as_ref().unwrap_or(&dirs.directory);
+            self.check_room(dirs, directory, DISK_FULL_RECOVERY_BYTES);
         }
     }
 
@@ -160,24 +160,26 @@ impl SpaceMonitor {
         let Some(dirs) = &self.0.dirs else { return };
         let distrusts =
             self.0.checks.fetch_add(1, Ordering::Relaxed).is_multiple_of(DISTRUST_EVERY);
-        let fs_stats = dirs.fs_stats(&dirs.folder);
+        let fs_stats = dirs.fs_stats(&dirs.directory);
         self.0.free.store(fs_stats.free, Ordering::Relaxed);
         if self.writer_waits() {
             return;
         }
-        let free = |folder: &Path| dirs.fs_stats(folder).free;
+        let free = |directory: &Path| dirs.fs_stats(directory).free;
         if self.0.is_short.load(Ordering::Acquire) {
-            let has_room = |folder: &Path| {
-                (distrusts || free(folder) >= DISK_FULL_RECOVERY_BYTES)
-                    && !self.lacks_room(dirs, folder, DISK_FULL_RECOVERY_BYTES)
+            let has_room = |directory: &Path| {
+                (distrusts || free(directory) >= DISK_FULL_RECOVERY_BYTES)
+                    && !self.lacks_room(dirs, directory, DISK_FULL_RECOVERY_BYTES)
             };
-            if !dirs.folders().all(has_room) {
+            if !dirs.directories().all(has_room) {
                 return;
             }
             self.0.is_short.store(false, Ordering::Release);
         } else {
-            for folder in dirs.folders().filter(|folder| free(folder) < DISK_FULL_BYTES) {
-                self.check_room(dirs, folder, DISK_FULL_BYTES);
+            for directory in
+                dirs.directories().filter(|directory| free(directory) < DISK_FULL_BYTES)
+            {
+                self.check_room(dirs, directory, DISK_FULL_BYTES);
             }
         }
         let was_used_up = dirs.reserve.is_used_up();
@@ -196,17 +198,17 @@ impl SpaceMonitor {
         }
     }
 
-    fn check_room(&self, dirs: &MemberDirs, folder: &Path, bytes: u64) {
-        if self.lacks_room(dirs, folder, bytes) {
+    fn check_room(&self, dirs: &MemberDirs, directory: &Path, bytes: u64) {
+        if self.lacks_room(dirs, directory, bytes) {
             self.0.is_short.store(true, Ordering::Release);
-            tracing::warn!(path = %folder.display(), "wanted-bytes" = bytes, "no space on the disk");
+            tracing::warn!(path = %directory.display(), "wanted-bytes" = bytes, "no space on the disk");
         }
     }
 
-    /// Returns whether a file of `bytes` does not fit into `folder`. Other errors, such as a lack of
-    /// file descriptors, say nothing about the disk.
-    fn lacks_room(&self, dirs: &MemberDirs, folder: &Path, bytes: u64) -> bool {
-        let (_probing, path) = (self.0.probing.lock(), folder.join(PROBE_FILE));
+    /// Returns whether a file of `bytes` does not fit into `directory`. Other errors, such as a
+    /// lack of file descriptors, say nothing about the disk.
+    fn lacks_room(&self, dirs: &MemberDirs, directory: &Path, bytes: u64) -> bool {
+        let (_probing, path) = (self.0.probing.lock(), directory.join(PROBE_FILE));
         let probe = dirs.disk.open(&path, OpenMode::CreateNew);
         let allocated = probe.and_then(|file| file.allocate(bytes));
         // The file may not exist. If it stays, the next probe or start removes it.
@@ -218,12 +220,15 @@ impl SpaceMonitor {
 }
 
 impl MemberDirs {
-    fn folders(&self) -> impl Iterator<Item = &Path> {
-        [Some(&self.folder), self.log_folder.as_ref()].into_iter().flatten().map(PathBuf::as_path)
+    fn directories(&self) -> impl Iterator<Item = &Path> {
+        [Some(&self.directory), self.log_directory.as_ref()]
+            .into_iter()
+            .flatten()
+            .map(PathBuf::as_path)
     }
 
     /// Returns the statistics of a file system. One without any is probed at each check.
-    fn fs_stats(&self, folder: &Path) -> FsStats {
-        self.disk.fs_stats(folder).unwrap_or(FsStats { total: 0, free: 0 })
+    fn fs_stats(&self, directory: &Path) -> FsStats {
+        self.disk.fs_stats(directory).unwrap_or(FsStats { total: 0, free: 0 })
     }
 }

@@ -209,7 +209,7 @@ fn events_published_without_streams_are_read_from_history() {
     stream.send(WatchCommand::Progress);
     let mut progress = next(&mut stream).unwrap();
     if (progress.revision, &progress.body) == (3_001, &Body::Progress) {
-        // The watcher had caught up before the first request, which therefore got an answer too.
+        // The watcher had caught up before the first request, which therefore got a response too.
         progress = next(&mut stream).unwrap();
     }
     assert_eq!((progress.watch_id, progress.revision, progress.body), (-1, 3_002, Body::Progress));

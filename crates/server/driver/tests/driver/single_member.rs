@@ -94,7 +94,7 @@ fn a_founding_that_was_cut_short_before_the_first_entry_is_finished() {
     driver.stop();
     // An empty log, as a power cut leaves it between creating the log and the first write.
     let wal = scratch.0.join("member/wal");
-    std::fs::remove_dir_all(&wal).expect("our own folder");
+    std::fs::remove_dir_all(&wal).expect("our own directory");
     let db = scratch.0.join("member/snap/db");
     std::fs::remove_file(&db).expect("our own file");
     let file = mainstay_backend::OpenOptions::default();
@@ -296,7 +296,7 @@ struct GatedDisk(Gate);
 
 impl Disk for GatedDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>> {
-        let is_of_log = path.parent().is_some_and(|folder| folder.ends_with("wal"));
+        let is_of_log = path.parent().is_some_and(|directory| directory.ends_with("wal"));
         let syncs_wait = self.0.blocks == BlockedCalls::LogSyncs && is_of_log;
         Ok(Box::new(GatedFile { file: OsDisk.open(path, mode)?, gate: self.0.clone(), syncs_wait }))
     }

@@ -72,7 +72,7 @@ struct Donor {
 /// Why a member does not answer a query.
 pub(crate) struct Refusal {
     pub(crate) why: String,
-    /// Whether the answer will never change.
+    /// Whether the response will never change.
     pub(crate) is_permanent: bool,
 }
 

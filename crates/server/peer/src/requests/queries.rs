@@ -79,7 +79,7 @@ fn request(shared: &Shared, origin: &Origin, call: &PeerCall) -> Request<Request
     request
 }
 
-/// Encodes the answer to [`PeerCall::Features`].
+/// Encodes the response to [`PeerCall::Features`].
 pub(crate) fn features_json(about: PeerFeatures) -> String {
     let PeerFeatures { lease_checkpoints, applied: Index(applied), is_disk_full } = about;
     format!(

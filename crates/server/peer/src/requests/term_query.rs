@@ -20,7 +20,7 @@ use crate::url::parse_peer_url;
 /// Timeout of the query at one URL. The other member first reads the newest state of the cluster.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The answers of all members.
+/// The responses of all members.
 pub(crate) type TermReports = Vec<(MemberId, Result<TermReport, FetchError>)>;
 
 /// Asks all members.
@@ -57,7 +57,7 @@ async fn query_url(caller: &QueryClient<'_>, origin: &Origin) -> Result<TermRepo
     from_json(&body).map_err(Refusal::temporary)
 }
 
-/// Encodes an answer as JSON.
+/// Encodes a response as JSON.
 pub(crate) fn to_json(answer: &TermReport) -> Vec<u8> {
     let mut json = format!(r#"{{"term":{},"members":["#, answer.term.0).into_bytes();
     for (at, member) in answer.members.iter().enumerate() {

@@ -103,7 +103,7 @@ fn strangers_and_removed_members_get_nothing() {
     assert!(matches!(&removed, FetchError::Never(why) if why.contains(words)), "{removed}");
 }
 
-/// Each member answers for itself, and the caller needs every answer.
+/// Each member answers for itself, and the caller needs every response.
 #[test]
 fn terms_come_from_members_that_are_sure_of_them() {
     let nodes = cluster(4);

@@ -19,7 +19,7 @@ use mainstay_types::{Index, LeaseId, MemberId, Term, Version};
 use crate::support::{FakeMember, Listener, Node, wait};
 use crate::tls::Authority;
 
-/// A Go member with its folder and its log, stopped and removed when dropped.
+/// A Go member with its directory and its log, stopped and removed when dropped.
 struct GoMember {
     child: Child,
     dir: PathBuf,
@@ -48,7 +48,7 @@ impl GoMember {
     /// With `tls`, both use certificates.
     fn start(program: &Path, name: &str, ours: &str, tls: Option<&TlsSettings>) -> GoMember {
         let dir = mainstay_testing::temp_path(name);
-        std::fs::create_dir_all(&dir).expect("a folder");
+        std::fs::create_dir_all(&dir).expect("a directory");
         let scheme = if tls.is_some() { "https" } else { "http" };
         let (client, peer) = (free_address(), format!("{scheme}://{}", free_address()));
         let log = std::fs::File::create(dir.join("log")).expect("a file");

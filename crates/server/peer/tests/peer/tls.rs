@@ -15,7 +15,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::support::{CLUSTER, FakeMember, Listener, Node, numbered, wait};
 
-/// A certificate authority, with a folder for the certificates that it signs; removed when dropped.
+/// A CA, with a directory for the certificates that it signs; removed when dropped.
 pub(crate) struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
@@ -35,7 +35,7 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let pem = params.self_signed(&key).expect("a certificate").pem();
         let dir = mainstay_testing::temp_path(name);
-        std::fs::create_dir_all(&dir).expect("a folder");
+        std::fs::create_dir_all(&dir).expect("a directory");
         std::fs::write(dir.join("ca.pem"), &pem).expect("written");
         Authority { issuer: Issuer::new(params, key), pem, dir }
     }
@@ -57,7 +57,7 @@ impl Authority {
     }
 
     /// Returns the settings of a listener with `files`, which requires a client certificate of this
-    /// authority.
+    /// CA.
     pub(crate) fn listen(&self, files: &TlsSettings) -> Arc<ServerConfig> {
         let pem = |path: &Path| std::fs::read(path).expect("written before");
         let mut roots = RootCertStore::empty();
@@ -131,7 +131,7 @@ fn a_certificate_for_another_host_is_refused() {
 }
 
 #[test]
-fn a_certificate_of_another_authority_is_refused() {
+fn a_certificate_of_another_ca_is_refused() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
     let a = ours.node(1, &ours.sign("a", "m1", "127.0.0.1"));
     let b = theirs.node(2, &theirs.sign("b", "m2", "127.0.0.1"));
@@ -163,7 +163,7 @@ fn only_allowed_names_are_dialled() {
 #[test]
 fn a_certificate_that_is_replaced_is_shown_from_then_on() {
     let (ours, theirs) = (Authority::new("before"), Authority::new("after"));
-    // `b` trusts only the other authority, so it refuses `a` until `a` presents a certificate of
+    // `b` trusts only the other CA, so it refuses `a` until `a` presents a certificate of
     // that one.
     let mut files = ours.sign("a", "m1", "127.0.0.1");
     std::fs::write(ours.dir.join("trusted.pem"), &theirs.pem).expect("written");

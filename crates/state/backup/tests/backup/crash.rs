@@ -20,7 +20,7 @@ struct Layout {
     /// Whether the data directory exists, like the root of a volume.
     data_dir_exists: bool,
     wal_dir: Option<&'static str>,
-    /// Whether the folder for the log exists.
+    /// Whether the directory for the log exists.
     wal_dir_exists: bool,
 }
 
@@ -81,7 +81,7 @@ impl Layout {
     }
 }
 
-/// Returns the files outside of staging folders.
+/// Returns the files outside of staging directories.
 fn without_staging(files: &Files) -> Files {
     let built =
         |path: &str| path.contains(STAGING_SUFFIX) || path.contains(&format!("/{STAGING_DIR}/"));

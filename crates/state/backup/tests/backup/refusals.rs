@@ -66,7 +66,7 @@ fn files_of_others_are_left_where_they_are() {
     open(&disk);
 }
 
-/// An existing directory may have no name beside which a folder could be built.
+/// An existing directory may have no name beside which a directory could be built.
 #[test]
 fn directories_without_a_name_are_taken() {
     let founders = initial_members();

@@ -50,7 +50,7 @@ fn new_member(is_learner: bool) -> Member {
 #[test]
 fn additions_need_started_and_connected_voters() {
     use Refusal::{NotEnoughStarted, Unhealthy};
-    // The existing members, then the answers for a new voter and for a new learner.
+    // The existing members, then the responses for a new voter and for a new learner.
     for (seen, voter, learner) in [
         (&[Long][..], Ok(()), Ok(())),
         // A single voter that has never published its attributes cannot add a voter.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mainstay_bolt::{Bolt, ChecksumLocation, ChecksumState, OnDamage, Scrubbed};
 use mainstay_env::Disk;
 
-use super::{Backend, BackendError, ChecksumConfig, Inner, OpenOptions, fail, folder_of};
+use super::{Backend, BackendError, ChecksumConfig, Inner, OpenOptions, directory_of, fail};
 
 impl OpenOptions {
     pub(super) fn checksum_location(&self, disk: &Arc<dyn Disk>) -> Option<ChecksumLocation> {
@@ -29,8 +29,8 @@ impl Inner {
             return Ok(());
         }
         self.disk.remove_file(path).map_err(|e| fail("remove", path, e))?;
-        let folder = folder_of(path);
-        self.disk.sync_dir(folder).map_err(|e| fail("sync", folder, e))
+        let directory = directory_of(path);
+        self.disk.sync_dir(directory).map_err(|e| fail("sync", directory, e))
     }
 }
 

@@ -5,7 +5,7 @@ use std::io;
 use mainstay_bolt::{Bolt, Goal, Options, ShrinkProgress, write_compacted};
 use mainstay_failpoints::{fail_point, fail_value};
 
-use super::{Backend, BackendError, CommitStats, bolt_options, fail, folder_of, key_bucket};
+use super::{Backend, BackendError, CommitStats, bolt_options, directory_of, fail, key_bucket};
 
 /// The temporary name of a rewritten file, as in etcd.
 const REWRITTEN_FILE: &str = "db.tmp.0";
@@ -83,8 +83,8 @@ impl Backend {
         inner.disk.rename(&next, &inner.path).map_err(|e| fail("rename", &next, e))?;
         // The old file has lost its name, so no further commit may go there.
         *writer = None;
-        let folder = folder_of(&inner.path);
-        inner.disk.sync_dir(folder).map_err(|e| fail("sync", folder, e))?;
+        let directory = directory_of(&inner.path);
+        inner.disk.sync_dir(directory).map_err(|e| fail("sync", directory, e))?;
         let (options, checksums) =
             (bolt_options(&inner.options), inner.options.checksum_location(&inner.disk));
         let visit = &mut |_: &[u8], _: &[u8]| {};

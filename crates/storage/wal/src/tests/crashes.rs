@@ -331,11 +331,11 @@ fn short_traces_of_many_seeds_survive_a_cut_at_every_step() {
 /// Tests a new directory, and an existing one that contains an unrelated file.
 #[test]
 fn a_log_is_created_whole_or_not_at_all() {
-    for shared_folder in [false, true] {
+    for shared_directory in [false, true] {
         for step in 1.. {
             let disk = SimDisk::new(step);
             let notes = dir().join("notes.txt");
-            if shared_folder {
+            if shared_directory {
                 disk.install(&notes, b"mine");
             }
             disk.cut_at(disk.steps() + step);
@@ -347,7 +347,7 @@ fn a_log_is_created_whole_or_not_at_all() {
                     false => drop(create(&after, small_segments(4096))),
                 }
                 let kept = after.contents(&notes);
-                assert_eq!(kept.as_deref(), shared_folder.then_some(b"mine".as_slice()));
+                assert_eq!(kept.as_deref(), shared_directory.then_some(b"mine".as_slice()));
             }
             if made.is_ok() {
                 break;

@@ -7,12 +7,12 @@ use std::path::Path;
 use std::process::Command;
 
 use super::http::get;
-use super::program::{Folder, Program, any_ports, line_with, member_flags, ours, outcome};
+use super::program::{Directory, Program, any_ports, line_with, member_flags, ours, outcome};
 use mainstay_testing::{RealProgram, real_program};
 
-fn create_member(folder: &Folder) {
+fn create_member(directory: &Directory) {
     let mut command = ours();
-    command.args(member_flags(folder));
+    command.args(member_flags(directory));
     let member = Program::start(command);
     member.client_url();
     member.stop();
@@ -20,26 +20,26 @@ fn create_member(folder: &Folder) {
 
 #[test]
 fn a_directory_has_one_member_at_a_time() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     let member = Program::start(command);
     member.client_url();
     let mut command = ours();
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     let (code, _, stderr) = outcome(command);
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains("is locked: another process, perhaps another etcd, is using it"));
     member.stop();
-    create_member(&folder);
+    create_member(&directory);
 }
 
-/// Paths are bytes: two names that differ in one byte that is not UTF-8 are two folders.
+/// Paths are bytes: two names that differ in one byte that is not UTF-8 are two directories.
 #[test]
 fn a_directory_may_have_any_name() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     for name in [&b"d\xe9"[..], b"d\xe8"] {
-        let path = folder.path().join(OsStr::from_bytes(name));
+        let path = directory.path().join(OsStr::from_bytes(name));
         let mut command = ours();
         command.args(any_ports()).arg("--data-dir").arg(&path).env("X", OsStr::from_bytes(b"\xff"));
         let member = Program::start(command);
@@ -51,23 +51,23 @@ fn a_directory_may_have_any_name() {
 
 #[test]
 fn directories_are_private_and_what_does_not_belong_there_is_named() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     let member = Program::start(command);
     let new = member.wait_line("Initialize and start etcd server");
     assert_eq!(new["dir-type"], "empty");
     member.client_url();
     member.stop();
     for dir in ["data", "data/member", "data/member/snap", "data/member/wal"] {
-        let mode = std::fs::metadata(folder.at(dir)).expect("it is there").permissions().mode();
+        let mode = std::fs::metadata(directory.at(dir)).expect("it is there").permissions().mode();
         assert_eq!(mode & 0o777, 0o700, "{dir}");
     }
-    std::fs::write(folder.at("data/notes.txt"), "mine").expect("written");
-    std::fs::set_permissions(folder.at("data"), std::fs::Permissions::from_mode(0o755))
-        .expect("our own folder");
+    std::fs::write(directory.at("data/notes.txt"), "mine").expect("written");
+    std::fs::set_permissions(directory.at("data"), std::fs::Permissions::from_mode(0o755))
+        .expect("our own directory");
     let mut command = ours();
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     let member = Program::start(command);
     member.client_url();
     let known = member.wait_line("server has already been initialized");
@@ -77,17 +77,17 @@ fn directories_are_private_and_what_does_not_belong_there_is_named() {
     let mode = member.wait_line("different file permission than the recommended");
     assert_eq!(mode["level"], "warn");
     member.stop();
-    assert!(Path::new(&folder.at("data/notes.txt")).exists());
+    assert!(Path::new(&directory.at("data/notes.txt")).exists());
 
-    std::fs::create_dir(folder.at("data/proxy")).expect("made");
+    std::fs::create_dir(directory.at("data/proxy")).expect("made");
     let mut command = ours();
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     let (code, _, stderr) = outcome(command);
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains("both member and proxy directories exist"), "{stderr}");
 }
 
-/// Lists the mode of a folder and of everything below it.
+/// Lists the mode of a directory and of everything below it.
 fn modes(path: &Path, found: &mut Vec<(String, bool, u32)>) {
     let data = std::fs::symlink_metadata(path).expect("it is there");
     let shown = path.display().to_string();
@@ -99,19 +99,19 @@ fn modes(path: &Path, found: &mut Vec<(String, bool, u32)>) {
     }
 }
 
-/// Folders get mode 0700 and files 0600, whatever the process's umask allows.
+/// Directories get mode 0700 and files 0600, whatever the process's umask allows.
 #[test]
 fn only_the_owner_may_read_stored_files() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let start = || {
         let mut command = Command::new("sh");
         command.env_clear().args(["-c", "umask 0 && exec \"$0\" \"$@\""]);
-        command.arg(ours().get_program()).args(member_flags(&folder)).args([
+        command.arg(ours().get_program()).args(member_flags(&directory)).args([
             "--snapshot-count=1",
             "--auto-tls",
             "--peer-auto-tls",
             "--listen-peer-urls=https://127.0.0.1:0",
-            &format!("--wal-dir={}", folder.at("log")),
+            &format!("--wal-dir={}", directory.at("log")),
         ]);
         Program::start(command)
     };
@@ -121,10 +121,10 @@ fn only_the_owner_may_read_stored_files() {
         member.stop();
     }
     let mut found = Vec::new();
-    modes(Path::new(&folder.at("data")), &mut found);
-    modes(Path::new(&folder.at("log")), &mut found);
+    modes(Path::new(&directory.at("data")), &mut found);
+    modes(Path::new(&directory.at("log")), &mut found);
     for name in ["data/member/snap/db", "data/fixtures/peer/key.pem", "data/member/mainstay"] {
-        let at = folder.at(name);
+        let at = directory.at(name);
         assert!(found.iter().any(|(path, ..)| *path == at), "no {name} among {found:#?}");
     }
     for (path, is_dir, mode) in &found {
@@ -132,7 +132,7 @@ fn only_the_owner_may_read_stored_files() {
     }
     // The log names a file that others may read, and the member starts all the same.
     for name in ["data/member/snap/db", "log"] {
-        let path = folder.at(name);
+        let path = directory.at(name);
         let before = std::fs::metadata(&path).expect("it is there").permissions();
         let open = std::fs::Permissions::from_mode(before.mode() | 0o044);
         std::fs::set_permissions(&path, open).expect("our own");
@@ -151,29 +151,29 @@ fn only_the_owner_may_read_stored_files() {
 
 #[test]
 fn a_data_directory_may_be_a_symbolic_link() {
-    let folder = Folder::new();
-    std::fs::create_dir(folder.at("disk")).expect("made");
-    std::os::unix::fs::symlink(folder.at("disk"), folder.at("data")).expect("made");
+    let directory = Directory::new();
+    std::fs::create_dir(directory.at("disk")).expect("made");
+    std::os::unix::fs::symlink(directory.at("disk"), directory.at("data")).expect("made");
     for _ in 0..2 {
-        create_member(&folder);
+        create_member(&directory);
     }
-    assert!(Path::new(&folder.at("disk/member/snap/db")).is_file());
+    assert!(Path::new(&directory.at("disk/member/snap/db")).is_file());
     // A symbolic link without a target is refused, and no member is created.
-    std::fs::rename(folder.at("disk"), folder.at("elsewhere")).expect("renamed");
+    std::fs::rename(directory.at("disk"), directory.at("elsewhere")).expect("renamed");
     let mut command = ours();
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     let (code, _, stderr) = outcome(command);
     assert_eq!(code, 1, "{stderr}");
-    assert!(!Path::new(&folder.at("disk")).exists(), "nothing was made behind the link");
+    assert!(!Path::new(&directory.at("disk")).exists(), "nothing was made behind the link");
 }
 
 /// An existing log decides the member's identity and cluster. Flags for the first start are ignored
 /// with a warning, as in etcd; so is a discovery service.
 #[test]
 fn flags_of_a_new_member_mean_nothing_to_one_that_has_data() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     let member = Program::start(command);
     member.client_url();
     let identity = |member: &Program| {
@@ -197,7 +197,7 @@ fn flags_of_a_new_member_mean_nothing_to_one_that_has_data() {
         (vec!["--initial-cluster-version=3.5"], false),
     ] {
         let mut command = ours();
-        command.args(member_flags(&folder)).args(&flags);
+        command.args(member_flags(&directory)).args(&flags);
         let member = Program::start(command);
         member.client_url();
         assert_eq!(identity(&member), born, "{flags:?}");
@@ -209,11 +209,11 @@ fn flags_of_a_new_member_mean_nothing_to_one_that_has_data() {
 
 #[test]
 fn a_log_that_is_gone_is_not_made_anew() {
-    let folder = Folder::new();
-    create_member(&folder);
-    std::fs::remove_dir_all(folder.at("data/member/wal")).expect("removed");
+    let directory = Directory::new();
+    create_member(&directory);
+    std::fs::remove_dir_all(directory.at("data/member/wal")).expect("removed");
     let mut command = ours();
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     let (code, _, stderr) = outcome(command);
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains("has no log: the log was removed or --wal-dir points elsewhere"));
@@ -247,10 +247,10 @@ fn a_directory_with_authentication_moves_both_ways() {
         "auth enable",
     ];
     for signal in [rustix::process::Signal::TERM, rustix::process::Signal::KILL] {
-        let folder = Folder::new();
-        change_with_real_etcd(&etcd, &etcdctl, &folder, &changes, signal);
+        let directory = Directory::new();
+        change_with_real_etcd(&etcd, &etcdctl, &directory, &changes, signal);
         let mut command = ours();
-        command.args(member_flags(&folder));
+        command.args(member_flags(&directory));
         let member = Program::start(command);
         let client = member.client_url();
         let expect = |endpoint: &str, words: &str, code: i32, part: &str| {
@@ -270,7 +270,7 @@ fn a_directory_with_authentication_moves_both_ways() {
         member.stop();
         // The real etcd accepts the changes that ours made.
         let mut command = Command::new(&etcd);
-        command.env_clear().args(member_flags(&folder));
+        command.env_clear().args(member_flags(&directory));
         let member = Program::start(command);
         member.wait_line("ready to serve client requests");
         let line = member.wait_line("serving client traffic insecurely");
@@ -289,12 +289,12 @@ fn a_directory_with_authentication_moves_both_ways() {
 fn change_with_real_etcd(
     etcd: &Path,
     etcdctl: &Path,
-    folder: &Folder,
+    directory: &Directory,
     changes: &[&str],
     signal: rustix::process::Signal,
 ) {
     let mut command = Command::new(etcd);
-    command.env_clear().args(member_flags(folder));
+    command.env_clear().args(member_flags(directory));
     let member = Program::start(command);
     member.wait_line("ready to serve client requests");
     let line = member.wait_line("serving client traffic insecurely");
@@ -310,16 +310,16 @@ fn change_with_real_etcd(
 /// The default directory is named after the member, below the working directory.
 #[test]
 fn the_default_directory_is_named_after_the_member() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.current_dir(folder.path()).arg("--name=node-7").args(any_ports());
-    command.arg(format!("--wal-dir={}", folder.at("log")));
+    command.current_dir(directory.path()).arg("--name=node-7").args(any_ports());
+    command.arg(format!("--wal-dir={}", directory.at("log")));
     let member = Program::start(command);
     member.client_url();
     let lines = member.stop();
     assert!(line_with(&lines, "'data-dir' was empty; using default node-7.etcd").is_some());
-    assert!(Path::new(&folder.at("node-7.etcd/member/snap/db")).is_file());
-    assert!(!Path::new(&folder.at("node-7.etcd/member/wal")).exists());
-    let segments = std::fs::read_dir(folder.at("log")).expect("the log").count();
+    assert!(Path::new(&directory.at("node-7.etcd/member/snap/db")).is_file());
+    assert!(!Path::new(&directory.at("node-7.etcd/member/wal")).exists());
+    let segments = std::fs::read_dir(directory.at("log")).expect("the log").count();
     assert!(segments >= 1, "the log is elsewhere");
 }

@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 
 use super::http::get;
-use super::program::{Folder, Program, member_flags, ours, outcome};
+use super::program::{Directory, Program, member_flags, ours, outcome};
 
 fn gateway(flags: &[&str]) -> Program {
     let mut command = ours();
@@ -19,9 +19,9 @@ fn url(gateway: &Program) -> String {
 
 #[test]
 fn connections_reach_the_members_that_are_up() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     let member = Program::start(command);
     let there = member.client_url();
     // An address that no other test uses, so that its port stays closed.

@@ -10,7 +10,7 @@ use rustix::fs::{CWD, FileType, Mode, mknodat};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::http::{Pki, request};
-use super::program::{Folder, Program, TIMEOUT, member_flags, ours};
+use super::program::{Directory, Program, TIMEOUT, member_flags, ours};
 use super::tls;
 
 const ETCD: &str = env!("CARGO_BIN_EXE_etcd");
@@ -22,13 +22,13 @@ fn after(mut shell: Command, script: &str) -> Command {
 }
 
 /// Starts a member, a gateway and a gRPC proxy after `script`. Returns each with its address.
-fn servers(folder: &Folder, script: &str) -> [(Program, String); 3] {
+fn servers(directory: &Directory, script: &str) -> [(Program, String); 3] {
     let start = |args: &[String]| {
         let mut command = after(Command::new("sh"), script);
         command.args(args).env_clear();
         Program::start(command)
     };
-    let member = start(&member_flags(folder));
+    let member = start(&member_flags(directory));
     let address = member.client_url().replace("http://", "");
     let before_member = |name: &str, ready: &str, key: &str| {
         let endpoints = format!("--endpoints={address}");
@@ -55,8 +55,8 @@ fn served(address: &str) -> Option<TcpStream> {
 /// The soft limit would refuse the start of a member, and leave the others 50 connections at most.
 #[test]
 fn servers_raise_the_soft_limit_of_open_files() {
-    let folder = Folder::new();
-    for (_server, address) in &servers(&folder, "ulimit -Sn 100 && ulimit -Hn 1000") {
+    let directory = Directory::new();
+    for (_server, address) in &servers(&directory, "ulimit -Sn 100 && ulimit -Hn 1000") {
         let _crowd: Vec<TcpStream> =
             (0..120).map(|_| served(address).expect("an answer")).collect();
     }
@@ -64,8 +64,8 @@ fn servers_raise_the_soft_limit_of_open_files() {
 
 #[test]
 fn servers_warn_when_connections_wait_for_descriptors() {
-    let folder = Folder::new();
-    for (server, address) in &servers(&folder, "ulimit -n 200") {
+    let directory = Directory::new();
+    for (server, address) in &servers(&directory, "ulimit -n 200") {
         // The clients ask nothing, because the member behind the gateway is at its limit first.
         let _crowd: Vec<TcpStream> =
             (0..120).map(|_| TcpStream::connect(address).expect("room in the backlog")).collect();
@@ -76,19 +76,19 @@ fn servers_warn_when_connections_wait_for_descriptors() {
 #[test]
 fn a_member_warns_near_the_limit_of_open_files() {
     let Some(bash) = tool("bash") else { return };
-    let folder = Folder::new();
+    let directory = Directory::new();
     let script = "ulimit -n 200 && for n in {1..150}; do exec {fd}</dev/null; done";
     let mut command = after(Command::new(bash), script);
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     let warning = Program::start(command).wait_line("80% of file descriptors are used");
     assert!(warning["limit"] == 200 && warning["used"].as_u64() >= Some(160), "{warning}");
 }
 
 #[test]
 fn quit_ends_a_member_without_a_core_file() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.args(member_flags(&folder)).current_dir(folder.path());
+    command.args(member_flags(&directory)).current_dir(directory.path());
     let member = Program::start(command);
     member.client_url();
     member.signal(Signal::QUIT);
@@ -98,8 +98,8 @@ fn quit_ends_a_member_without_a_core_file() {
 #[test]
 fn a_signal_ends_the_start_of_the_first_process_of_a_container() {
     let Some(mut command) = namespace(&["-r", "-p", "-f", "--kill-child"]) else { return };
-    let folder = Folder::new();
-    let pipe = folder.at("pipe");
+    let directory = Directory::new();
+    let pipe = directory.at("pipe");
     mknodat(CWD, &pipe, FileType::Fifo, Mode::RWXU, 0).expect("a named pipe");
     command.args([ETCD, "--config-file", &pipe]);
     let program = Program::start(command);
@@ -114,12 +114,12 @@ fn a_signal_ends_the_start_of_the_first_process_of_a_container() {
 #[test]
 fn the_unspecified_address_serves_ipv4_whatever_the_default_of_the_system() {
     let (Some(ip), Some(mut shell)) = (tool("ip"), namespace(&["-rn"])) else { return };
-    let folder = Folder::new();
+    let directory = Directory::new();
     shell.arg("sh");
     // A machine without IPv6 has no such setting.
     let only_v6 = "{ echo 1 >/proc/sys/net/ipv6/bindv6only || true; }";
     let mut command = after(shell, &format!("{} link set lo up && {only_v6}", ip.display()));
-    command.args(member_flags(&folder)).arg("--listen-client-urls=http://0.0.0.0:2379");
+    command.args(member_flags(&directory)).arg("--listen-client-urls=http://0.0.0.0:2379");
     // Only a listener that includes IPv4 keeps this one from the port.
     command.arg("--listen-metrics-urls=http://127.0.0.1:2379");
     Program::start(command).wait("a refusal", |lines| {
@@ -132,8 +132,8 @@ fn the_unspecified_address_serves_ipv4_whatever_the_default_of_the_system() {
 #[test]
 fn every_file_of_a_member_may_be_a_pipe() {
     let Some(bash) = tool("bash") else { return };
-    let folder = Folder::new();
-    let pki = Pki::new(&folder);
+    let directory = Directory::new();
+    let pki = Pki::new(&directory);
     pki.revoke("list.crl", &[&[7]]);
     let piped = [
         "--key-file <(cat server.key) --trusted-ca-file <(cat ca.crt)",
@@ -143,7 +143,7 @@ fn every_file_of_a_member_may_be_a_pipe() {
     ];
     let mut command = Command::new(bash);
     command.args(["-c", &format!("exec \"$0\" \"$@\" {}", piped.join(" ")), ETCD]);
-    command.args(tls::flags(&folder, &pki)).current_dir(folder.path());
+    command.args(tls::flags(&directory, &pki)).current_dir(directory.path());
     let member = Program::start(command);
     let (clients, peers) = (member.client_url(), member.serving("listen-peer-urls").remove(0));
     pki.write("server.crt", &std::fs::read(pki.at("server.crt")).expect("it is there"));
@@ -158,12 +158,13 @@ fn every_file_of_a_member_may_be_a_pipe() {
 #[test]
 fn a_peer_is_known_by_any_name_of_its_address() {
     let Some(mut shell) = namespace(&["-rm"]) else { return };
-    let folder = Folder::new();
-    let pki = Pki::new(&folder);
-    let hosts = folder.write("hosts", "127.0.0.1 localhost\n127.0.0.1 a.test m1.pods.etcd.test\n");
+    let directory = Directory::new();
+    let pki = Pki::new(&directory);
+    let hosts =
+        directory.write("hosts", "127.0.0.1 localhost\n127.0.0.1 a.test m1.pods.etcd.test\n");
     shell.arg("sh");
     let mut command = after(shell, &format!("mount --bind {hosts} /etc/hosts"));
-    command.args(tls::flags(&folder, &pki));
+    command.args(tls::flags(&directory, &pki));
     let member = Program::start(command);
     let url = member.serving("listen-peer-urls").remove(0);
     for (host, is_accepted) in [("*.etcd.test", true), ("*.other.test", false)] {
@@ -195,9 +196,9 @@ fn the_drift_of_a_peers_clock_is_logged() {
             let _ = write!(socket, "HTTP/1.0 {answer}");
         }
     });
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     command.arg(format!("--initial-cluster=m1=http://localhost:2380,m2={url}"));
     let warning = Program::start(command).wait_line("prober found high clock drift");
     assert_eq!(warning["remote-clock"], "behind", "{warning}");

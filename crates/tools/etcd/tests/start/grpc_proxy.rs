@@ -5,14 +5,14 @@ use mainstay_testing::until;
 use rcgen::DistinguishedName;
 
 use super::http::{Pki, get, request};
-use super::program::{Folder, Program, member_flags, ours, outcome};
+use super::program::{Directory, Program, member_flags, ours, outcome};
 
 const HEALTHY: &str = r#"{"health":"true","reason":""}"#;
 
 #[test]
 fn the_proxy_encrypts_on_both_sides_and_acts_as_no_user() {
-    let folder = Folder::new();
-    let pki = Pki::new(&folder);
+    let directory = Directory::new();
+    let pki = Pki::new(&directory);
     pki.issue("nobody", |params| params.distinguished_name = DistinguishedName::new());
     let files = |cert: &str, key: &str, ca: &str, name: &str| {
         let (crt, secret) = (pki.at(&format!("{name}.crt")), pki.at(&format!("{name}.key")));
@@ -24,10 +24,11 @@ fn the_proxy_encrypts_on_both_sides_and_acts_as_no_user() {
     };
     let listens = files("cert-file", "key-file", "trusted-ca-file", "server");
     let mut command = ours();
-    let flags = member_flags(&folder).into_iter().map(|flag| match flag.split_once("=http://") {
-        Some((name, rest)) if name.contains("client") => format!("{name}=https://{rest}"),
-        _ => flag,
-    });
+    let flags =
+        member_flags(&directory).into_iter().map(|flag| match flag.split_once("=http://") {
+            Some((name, rest)) if name.contains("client") => format!("{name}=https://{rest}"),
+            _ => flag,
+        });
     command.args(flags).args(&listens).arg("--client-cert-auth");
     let member = Program::start(command);
     let endpoint = member.client_url();

@@ -14,7 +14,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use super::program::{Folder, TIMEOUT};
+use super::program::{Directory, TIMEOUT};
 
 /// Status and body.
 pub(crate) type HttpReply = (u16, String);
@@ -91,27 +91,27 @@ fn unchunk(mut body: &str) -> String {
     out
 }
 
-/// An authority with a server's, a peer's and a client's certificate, as kubeadm lays them out.
+/// A CA with a server's, a peer's and a client's certificate, as kubeadm lays them out.
 pub(crate) struct Pki {
-    folder: String,
+    directory: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// The authority that a client trusts, and the certificate and key that it sends.
+/// The CA that a client trusts, and the certificate and key that it sends.
 pub(crate) struct Trust {
     ca: String,
     client_certificate: Option<(String, String)>,
 }
 
 impl Pki {
-    /// Writes `ca.crt` and `{server,peer,client}.{crt,key}` into `folder`.
-    pub(crate) fn new(folder: &Folder) -> Pki {
+    /// Writes `ca.crt` and `{server,peer,client}.{crt,key}` into `directory`.
+    pub(crate) fn new(directory: &Directory) -> Pki {
         let ca_key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(Vec::new()).expect("parameters");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, folder.at("ca"));
-        folder.write("ca.crt", &params.self_signed(&ca_key).expect("a certificate").pem());
-        let pki = Pki { folder: folder.at(""), issuer: Issuer::new(params, ca_key) };
+        params.distinguished_name.push(DnType::CommonName, directory.at("ca"));
+        directory.write("ca.crt", &params.self_signed(&ca_key).expect("a certificate").pem());
+        let pki = Pki { directory: directory.at(""), issuer: Issuer::new(params, ca_key) };
         for name in ["server", "peer", "client"] {
             pki.issue(name, |_| {});
         }
@@ -132,7 +132,7 @@ impl Pki {
     /// Replaces a file in one step, as tools do that renew certificates.
     pub(crate) fn write(&self, name: &str, bytes: &[u8]) {
         let part = self.at(&format!("{name}.part"));
-        std::fs::write(&part, bytes).expect("the folder takes files");
+        std::fs::write(&part, bytes).expect("the directory takes files");
         let mode = std::fs::Permissions::from_mode(0o600);
         std::fs::set_permissions(&part, mode).expect("our own");
         std::fs::rename(part, self.at(name)).expect("renamed");
@@ -158,9 +158,9 @@ impl Pki {
         self.write(name, list.signed_by(&self.issuer).expect("a list").der());
     }
 
-    /// Returns the path of a file in the folder.
+    /// Returns the path of a file in the directory.
     pub(crate) fn at(&self, name: &str) -> String {
-        format!("{}{name}", self.folder)
+        format!("{}{name}", self.directory)
     }
 
     /// Returns a client that sends the certificate `name`, or none.
@@ -171,7 +171,7 @@ impl Pki {
 }
 
 impl Trust {
-    /// Returns a client that trusts this authority and sends this certificate.
+    /// Returns a client that trusts this CA and sends this certificate.
     pub(crate) fn of(ca: String, shown: (String, String)) -> Trust {
         Trust { ca, client_certificate: Some(shown) }
     }

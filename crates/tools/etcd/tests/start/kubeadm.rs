@@ -6,7 +6,7 @@ use std::process::Command;
 use serde_json::Value as Json;
 
 use super::http::{Pki, get, request};
-use super::program::{Folder, Program, ours, outcome};
+use super::program::{Directory, Program, ours, outcome};
 use mainstay_testing::{RealProgram, real_program};
 
 /// Reads the manifest in `deploy/`.
@@ -16,9 +16,9 @@ fn manifest() -> Json {
     serde_saphyr::from_str(&text).expect("YAML")
 }
 
-/// The command of a manifest with certificates and data in `folder`, on any ports; kubeadm's two
+/// The command of a manifest with certificates and data in `directory`, on any ports; kubeadm's two
 /// addresses become two of the loopback's.
-fn command_of(manifest: &Json, folder: &Folder, pki: &Pki) -> Command {
+fn command_of(manifest: &Json, directory: &Directory, pki: &Pki) -> Command {
     let container = &manifest["spec"]["containers"][0];
     let words: Vec<String> = container["command"]
         .as_array()
@@ -27,15 +27,15 @@ fn command_of(manifest: &Json, folder: &Folder, pki: &Pki) -> Command {
         .map(|word| word.as_str().expect("a text").to_owned())
         .collect();
     assert_eq!(words[0], "etcd");
-    adapt(&words[1..], folder, pki)
+    adapt(&words[1..], directory, pki)
 }
 
-fn adapt(words: &[String], folder: &Folder, pki: &Pki) -> Command {
+fn adapt(words: &[String], directory: &Directory, pki: &Pki) -> Command {
     let mut command = ours();
     for word in words {
         let mut word = word
             .replace("/etc/kubernetes/pki/etcd/", &pki.at(""))
-            .replace("/var/lib/etcd", &folder.at("data"))
+            .replace("/var/lib/etcd", &directory.at("data"))
             .replace("192.0.2.10", "127.0.0.2");
         for port in [":2379", ":2380", ":2381"] {
             word = word.replace(port, ":0");
@@ -93,10 +93,10 @@ fn check(member: &Program, pki: &Pki) {
 
 #[test]
 fn the_manifest_we_hand_out_starts_a_member() {
-    let folder = Folder::new();
-    let pki = Pki::new(&folder);
+    let directory = Directory::new();
+    let pki = Pki::new(&directory);
     let manifest = manifest();
-    let member = Program::start(command_of(&manifest, &folder, &pki));
+    let member = Program::start(command_of(&manifest, &directory, &pki));
     check(&member, &pki);
     let metrics = member.serving("listen-metrics-urls").remove(0);
     // Probes of the manifest, and of older and newer kubeadms.
@@ -129,8 +129,8 @@ fn the_manifest_we_hand_out_starts_a_member() {
 /// kubeadm of Kubernetes before 1.34, for etcd 3.5.
 #[test]
 fn old_manifests_start_a_member_too() {
-    let folder = Folder::new();
-    let pki = Pki::new(&folder);
+    let directory = Directory::new();
+    let pki = Pki::new(&directory);
     let mut manifest = manifest();
     let words = manifest["spec"]["containers"][0]["command"].as_array_mut().expect("a command");
     for word in words.iter_mut() {
@@ -145,7 +145,7 @@ fn old_manifests_start_a_member_too() {
         };
         *word = old.into();
     }
-    let member = Program::start(command_of(&manifest, &folder, &pki));
+    let member = Program::start(command_of(&manifest, &directory, &pki));
     check(&member, &pki);
     assert_eq!(member.wait_line("tuning of")["watch-progress-notify-interval"], "5s");
     assert_eq!(
@@ -157,7 +157,7 @@ fn old_manifests_start_a_member_too() {
     }
     member.stop();
     // The next start finds the member that this one made.
-    let member = Program::start(command_of(&manifest, &folder, &pki));
+    let member = Program::start(command_of(&manifest, &directory, &pki));
     check(&member, &pki);
     member.stop();
 }
@@ -165,9 +165,9 @@ fn old_manifests_start_a_member_too() {
 #[test]
 fn the_real_etcdctl_talks_to_it() {
     let Some(etcdctl) = real_program(RealProgram::Etcdctl) else { return };
-    let folder = Folder::new();
-    let pki = Pki::new(&folder);
-    let member = Program::start(command_of(&manifest(), &folder, &pki));
+    let directory = Directory::new();
+    let pki = Pki::new(&directory);
+    let member = Program::start(command_of(&manifest(), &directory, &pki));
     for url in member.serving("listen-client-urls") {
         let run = |words: &str| {
             let mut command = Command::new(&etcdctl);

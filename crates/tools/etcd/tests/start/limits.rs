@@ -4,14 +4,14 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use super::http::{get, request};
-use super::program::{Folder, Program, member_flags, ours, outcome};
+use super::program::{Directory, Program, member_flags, ours, outcome};
 
 #[test]
 fn a_refusal_follows_the_flag_and_shows_in_log_and_metrics() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let with = |limits: &str| {
         let mut command = ours();
-        command.args(member_flags(&folder)).arg(format!("--limits={limits}"));
+        command.args(member_flags(&directory)).arg(format!("--limits={limits}"));
         command
     };
     let (code, _, stderr) = outcome(with("headers=1"));

@@ -8,14 +8,14 @@ use std::time::Duration;
 use serde_json::Value as Json;
 
 use super::http::{Pki, get, request};
-use super::program::{Folder, Program, member_flags, ours, outcome};
+use super::program::{Directory, Program, member_flags, ours, outcome};
 use mainstay_testing::{RealProgram, namespace, real_program};
 
 #[test]
 fn the_peer_listener_says_who_is_there() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     let member = Program::start(command);
     let client = member.client_url();
     let peer = member.serving("listen-peer-urls").remove(0);
@@ -47,9 +47,9 @@ fn the_peer_listener_says_who_is_there() {
 
 #[test]
 fn one_client_port_answers_everything() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.args(member_flags(&folder)).arg("--listen-metrics-urls=http://127.0.0.1:0");
+    command.args(member_flags(&directory)).arg("--listen-metrics-urls=http://127.0.0.1:0");
     let member = Program::start(command);
     let client = member.client_url();
     let metrics = member.serving("listen-metrics-urls").remove(0);
@@ -84,9 +84,9 @@ fn one_client_port_answers_everything() {
 /// probe is not answered.
 #[test]
 fn metrics_and_health_answer_before_there_is_a_quorum() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let start = |program: &mut std::process::Command| {
-        program.args(member_flags(&folder)).args([
+        program.args(member_flags(&directory)).args([
             "--listen-metrics-urls=http://127.0.0.1:0",
             "--initial-advertise-peer-urls=http://127.0.0.1:1",
             "--initial-cluster=m1=http://127.0.0.1:1,m2=http://127.0.0.1:2,m3=http://127.0.0.1:3",
@@ -123,9 +123,9 @@ fn metrics_and_health_answer_before_there_is_a_quorum() {
 /// `--listen-client-http-urls` takes the HTTP endpoints away from the gRPC listener.
 #[test]
 fn http_may_have_listeners_of_its_own() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.args(member_flags(&folder)).arg("--listen-client-http-urls=http://127.0.0.1:0");
+    command.args(member_flags(&directory)).arg("--listen-client-http-urls=http://127.0.0.1:0");
     let member = Program::start(command);
     let grpc = member.client_url();
     let http = member.serving("listen-client-http-urls").remove(0);
@@ -147,9 +147,9 @@ fn hosts_and_origins_are_held_against_their_lists() {
         (vec!["--cors=http://a:1"], "/version", "a", Some("http://a:1"), (200, Some("http://a:1"))),
         (vec!["--cors=http://a:1"], "/version", "a", Some("http://b:1"), (200, None)),
     ] {
-        let folder = Folder::new();
+        let directory = Directory::new();
         let mut command = ours();
-        command.args(member_flags(&folder)).args(&flags);
+        command.args(member_flags(&directory)).args(&flags);
         let member = Program::start(command);
         let mut headers = vec![("Host", host)];
         headers.extend(origin.map(|origin| ("Origin", origin)));
@@ -167,9 +167,9 @@ fn hosts_and_origins_are_held_against_their_lists() {
 #[test]
 fn extensive_metrics_time_the_calls() {
     for (flag, shown) in [("--metrics=basic", false), ("--metrics=extensive", true)] {
-        let folder = Folder::new();
+        let directory = Directory::new();
         let mut command = ours();
-        command.args(member_flags(&folder)).arg(flag);
+        command.args(member_flags(&directory)).arg(flag);
         let member = Program::start(command);
         let (_, text) = get(&member.client_url(), "/metrics");
         for line in [
@@ -189,10 +189,10 @@ fn extensive_metrics_time_the_calls() {
 /// member that listens on all addresses does so for IPv4 and IPv6, as with Go.
 #[test]
 fn localhost_is_ipv4_and_everywhere_is_both() {
-    let folder = Folder::new();
-    let hosts = folder.write("hosts", "::1 localhost\n127.0.0.1 localhost\n");
+    let directory = Directory::new();
+    let hosts = directory.write("hosts", "::1 localhost\n127.0.0.1 localhost\n");
     let listen = |url: &str| {
-        let mut flags = member_flags(&folder);
+        let mut flags = member_flags(&directory);
         flags.push(format!("--listen-client-urls={url}"));
         flags
     };
@@ -219,12 +219,12 @@ fn localhost_is_ipv4_and_everywhere_is_both() {
 
 #[test]
 fn unix_sockets_serve_clients_and_metrics() {
-    let folder = Folder::new();
-    let socket = format!("unix://{}", folder.at("clients"));
-    let metrics = format!("unix://{}", folder.at("metrics"));
+    let directory = Directory::new();
+    let socket = format!("unix://{}", directory.at("clients"));
+    let metrics = format!("unix://{}", directory.at("metrics"));
     let start = || {
         let mut command = ours();
-        command.arg("--name=m1").arg(format!("--data-dir={}", folder.at("data"))).args([
+        command.arg("--name=m1").arg(format!("--data-dir={}", directory.at("data"))).args([
             format!("--listen-client-urls={socket},http://127.0.0.1:0"),
             format!("--advertise-client-urls={socket}"),
             format!("--listen-metrics-urls={metrics}"),
@@ -246,7 +246,7 @@ fn unix_sockets_serve_clients_and_metrics() {
     // A socket that a killed member has left does not block the next start.
     member.signal(rustix::process::Signal::KILL);
     member.end();
-    assert!(Path::new(&folder.at("clients")).exists());
+    assert!(Path::new(&directory.at("clients")).exists());
     let member = Program::start(start());
     member.client_url();
     assert_eq!(get(&socket, "/livez").0, 200);
@@ -255,13 +255,13 @@ fn unix_sockets_serve_clients_and_metrics() {
 
 #[test]
 fn http_and_https_share_a_port() {
-    let folder = Folder::new();
-    let pki = Pki::new(&folder);
+    let directory = Directory::new();
+    let pki = Pki::new(&directory);
     // Both URLs have to name the port, so the test selects one first.
     let port = mainstay_testing::free_ports().0;
     let (plain, secure) = (format!("http://127.0.0.1:{port}"), format!("https://127.0.0.1:{port}"));
     let mut command = ours();
-    command.arg("--name=m1").arg(format!("--data-dir={}", folder.at("data"))).args([
+    command.arg("--name=m1").arg(format!("--data-dir={}", directory.at("data"))).args([
         format!("--listen-client-urls={plain},{secure}"),
         format!("--advertise-client-urls={plain},{secure}"),
         "--listen-peer-urls=http://127.0.0.1:0".to_owned(),
@@ -284,38 +284,38 @@ fn an_address_in_use_stops_the_start_before_it_founds_anything() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let taken = taken.local_addr().map(|address| (address, taken)).expect("bound");
     let wanted = format!("listen tcp {}: bind: address already in use", taken.0);
-    let flags = |folder: &Folder, which: &str| {
-        let mut flags = member_flags(folder);
+    let flags = |directory: &Directory, which: &str| {
+        let mut flags = member_flags(directory);
         flags.push(format!("--listen-{which}-urls=http://{}", taken.0));
         flags
     };
     for which in ["client", "peer", "metrics"] {
-        let folder = Folder::new();
+        let directory = Directory::new();
         let mut command = ours();
-        command.args(flags(&folder, which));
+        command.args(flags(&directory, which));
         let (code, _, stderr) = outcome(command);
         assert_eq!(code, 1, "{stderr}");
         assert!(stderr.contains(&wanted), "{stderr}");
-        assert!(!Path::new(&folder.at("data")).exists());
+        assert!(!Path::new(&directory.at("data")).exists());
     }
     let Some(real) = real_program(RealProgram::Etcd) else { return };
     for which in ["client", "peer"] {
-        let folder = Folder::new();
+        let directory = Directory::new();
         let mut command = std::process::Command::new(&real);
-        command.env_clear().args(flags(&folder, which));
+        command.env_clear().args(flags(&directory, which));
         let (code, _, stderr) = outcome(command);
         assert_eq!(code, 1, "{stderr}");
         assert!(stderr.contains(&wanted), "{stderr}");
-        assert!(!Path::new(&folder.at("data")).exists());
+        assert!(!Path::new(&directory.at("data")).exists());
     }
 }
 
 #[test]
 fn an_encrypted_listener_needs_its_certificate() {
-    let folder = Folder::new();
-    let pki = Pki::new(&folder);
-    let data = format!("--data-dir={}", folder.at("data"));
-    let missing = format!("--cert-file={}", folder.at("no.crt"));
+    let directory = Directory::new();
+    let pki = Pki::new(&directory);
+    let data = format!("--data-dir={}", directory.at("data"));
+    let missing = format!("--cert-file={}", directory.at("no.crt"));
     let pair = [pki.at("server.crt"), pki.at("peer.key")];
     let crossed = [format!("--cert-file={}", pair[0]), format!("--key-file={}", pair[1])];
     let https = ["--listen-client-urls=https://127.0.0.1:0", "--advertise-client-urls=https://a:1"];
@@ -341,6 +341,6 @@ fn an_encrypted_listener_needs_its_certificate() {
         command.arg(&data).args(args);
         let (code, _, stderr) = outcome(command);
         assert!(code == 1 && stderr.contains(gist), "{code}: no {gist} in {stderr}");
-        assert!(!Path::new(&folder.at("data")).exists());
+        assert!(!Path::new(&directory.at("data")).exists());
     }
 }

@@ -1,11 +1,10 @@
-//! A program under test: its folder, arguments, log lines and exit status.
+//! A program under test: its directory, arguments, log lines and exit status.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read};
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Instant;
 
@@ -14,42 +13,26 @@ use serde_json::Value as Json;
 
 pub(crate) use mainstay_testing::TIMEOUT;
 
-/// A fresh folder, removed at the end of a test that passes.
-pub(crate) struct Folder(PathBuf);
+/// A fresh directory, removed at the end of a test that passes.
+pub(crate) struct Directory(mainstay_testing::Directory);
 
-impl Folder {
-    pub(crate) fn new() -> Folder {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let n = COUNT.fetch_add(1, Ordering::Relaxed);
-        // The path stays short, because that of a unix socket has room for about a hundred bytes.
-        let path = std::env::temp_dir().join(format!("etcd-start-{}-{n}", std::process::id()));
-        std::fs::create_dir_all(&path).expect("a folder below the temporary one");
-        Folder(path)
+impl Directory {
+    pub(crate) fn new() -> Directory {
+        Directory(mainstay_testing::Directory::new("start"))
     }
 
     pub(crate) fn path(&self) -> &Path {
-        &self.0
+        self.0.path()
     }
 
-    /// Returns the path of `name` in the folder, as text.
+    /// Returns the path of `name` in the directory, as text.
     pub(crate) fn at(&self, name: &str) -> String {
-        self.0.join(name).to_str().expect("a temporary path is UTF-8").to_owned()
+        self.path().join(name).to_str().expect("a temporary path is UTF-8").to_owned()
     }
 
     pub(crate) fn write(&self, name: &str, text: &str) -> String {
-        std::fs::write(self.0.join(name), text).expect("the folder takes files");
+        std::fs::write(self.path().join(name), text).expect("the directory takes files");
         self.at(name)
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("kept: {}", self.0.display());
-        } else {
-            // A folder that stays behind in the temporary one is harmless.
-            let _ = std::fs::remove_dir_all(&self.0);
-        }
     }
 }
 
@@ -60,9 +43,9 @@ pub(crate) fn ours() -> Command {
     command
 }
 
-/// Flags of a member that listens on free ports, with its data in `folder`.
-pub(crate) fn member_flags(folder: &Folder) -> Vec<String> {
-    let mut flags = vec!["--name=m1".to_owned(), format!("--data-dir={}", folder.at("data"))];
+/// Flags of a member that listens on free ports, with its data in `directory`.
+pub(crate) fn member_flags(directory: &Directory) -> Vec<String> {
+    let mut flags = vec!["--name=m1".to_owned(), format!("--data-dir={}", directory.at("data"))];
     flags.extend(any_ports());
     flags
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use mainstay_testing::{RealProgram, real_program};
 
-use super::program::{Folder, any_ports, ours, outcome};
+use super::program::{Directory, any_ports, ours, outcome};
 
 /// Arguments, exit code, and a part of standard error.
 type Case = (&'static [&'static str], i32, &'static str);
@@ -136,52 +136,52 @@ const OURS: &[Case] = &[
     ),
 ];
 
-fn check(mut command: Command, case: &Case, folder: &Folder) {
+fn check(mut command: Command, case: &Case, directory: &Directory) {
     let (args, wanted, gist) = case;
-    command.env_clear().current_dir(folder.path()).args(*args);
+    command.env_clear().current_dir(directory.path()).args(*args);
     let (code, stdout, stderr) = outcome(command);
     assert_eq!((code, stdout.as_str()), (*wanted, ""), "{args:?}: {stderr}");
     assert!(stderr.contains(gist), "{args:?}: no {gist} in {stderr}");
     let usage = stderr.contains("Usage:");
     assert_eq!(usage, *wanted == 2, "{args:?}: {stderr}");
-    let left: Vec<_> = std::fs::read_dir(folder.path()).expect("our folder").collect();
+    let left: Vec<_> = std::fs::read_dir(directory.path()).expect("our directory").collect();
     assert!(left.is_empty(), "{args:?} left {left:?}");
 }
 
 #[test]
 fn a_command_line_is_refused_in_etcds_words() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     for case in AS_ETCD {
-        check(ours(), case, &folder);
+        check(ours(), case, &directory);
     }
     let Some(real) = real_program(RealProgram::Etcd) else { return };
     for case in AS_ETCD {
-        check(Command::new(&real), case, &folder);
+        check(Command::new(&real), case, &directory);
     }
 }
 
 #[test]
 fn unsupported_flags_are_refused_by_name() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     for case in OURS {
         let mut command = ours();
         let listens = case.0.iter().any(|arg| arg.starts_with("--listen"));
         command.args(if listens { Vec::new() } else { any_ports() });
-        check(command, case, &folder);
+        check(command, case, &directory);
     }
 }
 
 #[test]
 fn a_bad_variable_is_refused_and_an_empty_one_is_none() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.current_dir(folder.path()).env("ETCD_SNAPSHOT_COUNT", "many");
+    command.current_dir(directory.path()).env("ETCD_SNAPSHOT_COUNT", "many");
     let (code, _, stderr) = outcome(command);
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains("invalid value \\\"many\\\" for ETCD_SNAPSHOT_COUNT: parse error"));
 
     let mut command = ours();
-    command.current_dir(folder.path()).env("ETCD_NAME", "").arg("--election-timeout=0");
+    command.current_dir(directory.path()).env("ETCD_NAME", "").arg("--election-timeout=0");
     let (code, _, stderr) = outcome(command);
     assert!(code == 1 && stderr.contains("--election-timeout must be >0"), "{stderr}");
 }

@@ -11,7 +11,7 @@ use mainstay_testing::namespace;
 
 use super::http::get;
 use super::program::{
-    Folder, Program, TIMEOUT, line_with, member_flags, ours, outcome, warns_of_slowness,
+    Directory, Program, TIMEOUT, line_with, member_flags, ours, outcome, warns_of_slowness,
 };
 
 /// Waits for the readiness message. systemd gets it only once the member serves.
@@ -27,10 +27,10 @@ fn wait_ready(socket: &UnixDatagram, member: &Program) {
 
 #[test]
 fn systemd_is_told_once_the_member_serves() {
-    let folder = Folder::new();
-    let socket = UnixDatagram::bind(folder.at("notify")).expect("a socket");
+    let directory = Directory::new();
+    let socket = UnixDatagram::bind(directory.at("notify")).expect("a socket");
     let mut command = ours();
-    command.args(member_flags(&folder)).env("NOTIFY_SOCKET", folder.at("notify"));
+    command.args(member_flags(&directory)).env("NOTIFY_SOCKET", directory.at("notify"));
     let member = Program::start(command);
     wait_ready(&socket, &member);
     assert_eq!(get(&member.client_url(), "/readyz").0, 200);
@@ -52,13 +52,13 @@ fn the_unit_file_starts_a_member() {
         ["/usr/bin/etcd $DAEMON_ARGS"],
         "flags would clash with /etc/default/etcd"
     );
-    let folder = Folder::new();
-    let socket = UnixDatagram::bind(folder.at("notify")).expect("a socket");
+    let directory = Directory::new();
+    let socket = UnixDatagram::bind(directory.at("notify")).expect("a socket");
     let mut command = ours();
-    command.env("NOTIFY_SOCKET", folder.at("notify"));
+    command.env("NOTIFY_SOCKET", directory.at("notify"));
     for setting in values("Environment") {
         let (name, value) = setting.split_once('=').expect("NAME=value");
-        let value = value.replace("/var/lib/etcd", &folder.at("data")).replace("%H", "node-1");
+        let value = value.replace("/var/lib/etcd", &directory.at("data")).replace("%H", "node-1");
         command.env(name, value);
     }
     // Settings that an operator would write into /etc/default/etcd.
@@ -68,18 +68,18 @@ fn the_unit_file_starts_a_member() {
     let member = Program::start(command);
     wait_ready(&socket, &member);
     assert_eq!(member.wait_line("starting an etcd server")["name"], "node-1");
-    assert!(Path::new(&folder.at("data/default/member/snap/db")).is_file());
+    assert!(Path::new(&directory.at("data/default/member/snap/db")).is_file());
     let lines = member.stop();
     assert!(line_with(&lines, "unrecognized environment variable").is_none(), "{lines:#?}");
 }
 
 #[test]
 fn a_signal_ends_the_member_and_is_logged() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     for (signal, number, word) in [(Signal::TERM, 15, "terminated"), (Signal::INT, 2, "interrupt")]
     {
         let mut command = ours();
-        command.args(member_flags(&folder));
+        command.args(member_flags(&directory));
         let member = Program::start(command);
         member.client_url();
         member.signal(signal);
@@ -106,9 +106,9 @@ fn a_signal_ends_the_member_and_is_logged() {
 /// Scripts that rotate logs send `USR1` to every service.
 #[test]
 fn signals_without_a_meaning_do_not_end_a_member() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     let member = Program::start(command);
     let url = member.client_url();
     for signal in
@@ -125,9 +125,9 @@ fn signals_without_a_meaning_do_not_end_a_member() {
 /// No signal ends the first process of a container by default, so the member exits with 0.
 #[test]
 fn the_first_process_of_a_container_leaves_with_zero() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let Some(mut command) = namespace(&["-r", "-p", "-f", "--kill-child"]) else { return };
-    command.arg(env!("CARGO_BIN_EXE_etcd")).args(member_flags(&folder));
+    command.arg(env!("CARGO_BIN_EXE_etcd")).args(member_flags(&directory));
     let program = Program::start(command);
     program.client_url();
     // unshare waits for its child and passes its exit code on, but no signals.
@@ -144,12 +144,12 @@ fn the_first_process_of_a_container_leaves_with_zero() {
 /// Under this limit no descriptors remain for connections, so etcd refuses to start.
 #[test]
 fn too_few_descriptors_stop_the_start() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = std::process::Command::new("sh");
     command.args(["-c", "ulimit -n 150; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_etcd")]);
-    command.args(member_flags(&folder)).env_clear();
+    command.args(member_flags(&directory)).env_clear();
     let (code, _, stderr) = outcome(command);
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains("file descriptor limit of etcd process is too low; please set higher"));
-    assert!(!Path::new(&folder.at("data")).exists());
+    assert!(!Path::new(&directory.at("data")).exists());
 }

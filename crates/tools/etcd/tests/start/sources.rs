@@ -1,7 +1,7 @@
 //! Flags, environment variables and configuration files, and their precedence.
 
 use super::http::get;
-use super::program::{Folder, Program, any_ports, line_with, member_flags, ours, outcome};
+use super::program::{Directory, Program, any_ports, line_with, member_flags, ours, outcome};
 
 /// Waits for the log line with the whole configuration.
 fn configuration(member: &Program) -> serde_json::Value {
@@ -10,11 +10,11 @@ fn configuration(member: &Program) -> serde_json::Value {
 
 #[test]
 fn every_flag_is_a_variable() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
     command
         .env("ETCD_NAME", "from-env")
-        .env("ETCD_DATA_DIR", folder.at("data"))
+        .env("ETCD_DATA_DIR", directory.at("data"))
         .env("ETCD_LISTEN_CLIENT_URLS", "http://127.0.0.1:0")
         .env("ETCD_ADVERTISE_CLIENT_URLS", "http://127.0.0.1:0")
         .env("ETCD_LISTEN_PEER_URLS", "http://127.0.0.1:0")
@@ -25,7 +25,7 @@ fn every_flag_is_a_variable() {
     let line = configuration(&member);
     assert_eq!(line["name"], "from-env");
     assert_eq!(line["snapshot-count"], 7000);
-    assert_eq!(line["data-dir"], folder.at("data"));
+    assert_eq!(line["data-dir"], directory.at("data"));
     assert_eq!(line["initial-cluster"], "from-env=http://localhost:2380");
     let tuning = member.wait_line("tuning of this member");
     assert_eq!(tuning["watch-progress-notify-interval"], "7s");
@@ -42,16 +42,16 @@ fn every_flag_is_a_variable() {
 
 #[test]
 fn flags_and_variables_mix_but_never_say_the_same_thing_twice() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.args(member_flags(&folder)).env("ETCD_MAX_TXN_OPS", "9");
+    command.args(member_flags(&directory)).env("ETCD_MAX_TXN_OPS", "9");
     let member = Program::start(command);
     assert_eq!(member.wait_line("tuning of this member")["max-txn-ops"], 9);
     member.client_url();
     member.stop();
 
     let mut command = ours();
-    command.args(member_flags(&folder)).env("ETCD_NAME", "m1");
+    command.args(member_flags(&directory)).env("ETCD_NAME", "m1");
     let (code, _, stderr) = outcome(command);
     assert_eq!(code, 1);
     assert!(
@@ -65,9 +65,9 @@ fn flags_and_variables_mix_but_never_say_the_same_thing_twice() {
 
 #[test]
 fn a_file_is_all_that_counts() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     // Certificates are in nested maps, durations are nanoseconds, and keys ignore case.
-    let file = folder.write(
+    let file = directory.write(
         "etcd.yaml",
         &format!(
             "Name: from-file\n\
@@ -83,7 +83,7 @@ fn a_file_is_all_that_counts() {
              max-txn-ops: 10\n\
              log-level: info\n\
              unheard-of: true\n",
-            folder.at("data")
+            directory.at("data")
         ),
     );
     for by_variable in [false, true] {
@@ -116,7 +116,7 @@ fn a_file_is_all_that_counts() {
 
 #[test]
 fn a_file_that_cannot_be_used_stops_the_start() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     for (text, gist) in [
         ("name: 010\n", "name: expected a text"),
         ("name: m1\nsnapshot-count: many\n", "snapshot-count: expected a whole number"),
@@ -139,7 +139,7 @@ fn a_file_that_cannot_be_used_stops_the_start() {
             // A nested key outside of its map has no effect.
             continue;
         }
-        let file = folder.write("etcd.yaml", text);
+        let file = directory.write("etcd.yaml", text);
         let mut command = ours();
         command.arg(format!("--config-file={file}"));
         let (code, stdout, stderr) = outcome(command);
@@ -155,14 +155,14 @@ fn a_file_that_cannot_be_used_stops_the_start() {
 /// A password among the arguments or the variables reaches no log.
 #[test]
 fn passwords_stay_out_of_the_log() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     for (args, env) in [
         (vec!["--discovery-password=canary-4711"], None),
         (vec!["--discovery-password", "canary-4711"], None),
         (vec![], Some("canary-4711")),
     ] {
         let mut command = ours();
-        command.arg(format!("--data-dir={}", folder.at("data"))).args(any_ports()).args(args);
+        command.arg(format!("--data-dir={}", directory.at("data"))).args(any_ports()).args(args);
         command.arg("--discovery=nowhere");
         if let Some(password) = env {
             command.env("ETCD_DISCOVERY_PASSWORD", password);

@@ -6,29 +6,29 @@ use serde_json::Value as Json;
 use mainstay_testing::{namespace, tool, until};
 
 use super::http::get;
-use super::program::{Folder, Program, member_flags, ours, warns_of_slowness};
+use super::program::{Directory, Program, member_flags, ours, warns_of_slowness};
 
 /// Returns a start without any flag, in a network namespace of its own, because another member of
 /// this machine may use etcd's default ports. `None` where the machine allows no such namespace.
-fn start_without_flags(folder: &Folder) -> Option<std::process::Command> {
+fn start_without_flags(directory: &Directory) -> Option<std::process::Command> {
     tool("ip")?;
     let mut command = namespace(&["-rn"])?;
     command.args(["sh", "-c", "ip link set lo up && exec \"$0\"", env!("CARGO_BIN_EXE_etcd")]);
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
-    command.current_dir(folder.path());
+    command.current_dir(directory.path());
     Some(command)
 }
 
 #[test]
 fn a_bare_start_on_a_terminal_says_what_it_did_and_how_to_go_on() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     for made in ["just made", "as it was left"] {
-        let Some(command) = start_without_flags(&folder) else { return };
+        let Some(command) = start_without_flags(&directory) else { return };
         let member = Program::start_on_terminal(command);
         member.wait("invitation", |lines| {
             lines.iter().any(|line| line.contains("Ctrl-C stops it")).then_some(())
         });
-        assert!(folder.path().join("default.etcd/member/snap/db").is_file());
+        assert!(directory.path().join("default.etcd/member/snap/db").is_file());
         member.signal(Signal::INT);
         let (_, mut lines) = member.end();
         lines.retain(|line| !warns_of_slowness(line));
@@ -50,8 +50,8 @@ fn a_bare_start_on_a_terminal_says_what_it_did_and_how_to_go_on() {
 
 #[test]
 fn a_bare_start_elsewhere_logs_json() {
-    let folder = Folder::new();
-    let Some(command) = start_without_flags(&folder) else { return };
+    let directory = Directory::new();
+    let Some(command) = start_without_flags(&directory) else { return };
     let member = Program::start(command);
     let urls = member.serving("listen-client-urls");
     assert!(urls.iter().all(|url| url.ends_with(":2379")), "{urls:?}");
@@ -62,9 +62,9 @@ fn a_bare_start_elsewhere_logs_json() {
 /// A start with flags logs JSON, on a terminal too, and without colours.
 #[test]
 fn a_start_with_flags_on_a_terminal_logs_json() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut command = ours();
-    command.args(member_flags(&folder));
+    command.args(member_flags(&directory));
     let member = Program::start_on_terminal(command);
     member.client_url();
     let lines = member.stop();
@@ -86,10 +86,10 @@ fn check_shape(line: &str) {
 
 #[test]
 fn log_outputs_levels_and_forms() {
-    let folder = Folder::new();
-    let log = folder.at("etcd.log");
+    let directory = Directory::new();
+    let log = directory.at("etcd.log");
     let mut command = ours();
-    command.args(member_flags(&folder)).args([
+    command.args(member_flags(&directory)).args([
         &format!("--log-outputs=stderr,{log}"),
         "--log-format=console",
         "--enable-log-rotation",
@@ -105,11 +105,13 @@ fn log_outputs_levels_and_forms() {
     assert_eq!(kept.lines().collect::<Vec<_>>(), lines);
 
     let mut command = ours();
-    command.current_dir(folder.path()).args(member_flags(&folder));
+    command.current_dir(directory.path()).args(member_flags(&directory));
     command.args(["--log-level=error", "--listen-metrics-urls=unix://m"]);
     let member = Program::start(command);
     // The member logs nothing, so the test waits for the socket.
-    until("a metrics listener", || std::os::unix::net::UnixStream::connect(folder.at("m")).is_ok());
-    assert_eq!(get(&format!("unix://{}", folder.at("m")), "/livez").0, 200);
+    until("a metrics listener", || {
+        std::os::unix::net::UnixStream::connect(directory.at("m")).is_ok()
+    });
+    assert_eq!(get(&format!("unix://{}", directory.at("m")), "/livez").0, 200);
     assert_eq!(member.stop(), Vec::<String>::new());
 }

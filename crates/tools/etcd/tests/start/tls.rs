@@ -3,15 +3,15 @@
 use rcgen::{DnType, ExtendedKeyUsagePurpose, SerialNumber, date_time_ymd};
 
 use super::http::{Pki, Trust, get, request};
-use super::program::{Folder, Program, ours};
+use super::program::{Directory, Program, ours};
 
 /// Flags of a single member that encrypts all connections and requires certificates, with a plain
 /// listener for metrics.
-pub(crate) fn flags(folder: &Folder, pki: &Pki) -> Vec<String> {
+pub(crate) fn flags(directory: &Directory, pki: &Pki) -> Vec<String> {
     let at = |name: &str| pki.at(name);
     vec![
         "--name=m1".to_owned(),
-        format!("--data-dir={}", folder.at("data")),
+        format!("--data-dir={}", directory.at("data")),
         "--listen-client-urls=https://127.0.0.1:0".to_owned(),
         "--advertise-client-urls=https://127.0.0.1:0".to_owned(),
         "--listen-peer-urls=https://127.0.0.1:0".to_owned(),
@@ -29,9 +29,9 @@ pub(crate) fn flags(folder: &Folder, pki: &Pki) -> Vec<String> {
     ]
 }
 
-fn start(folder: &Folder, pki: &Pki, more: &[String]) -> Program {
+fn start(directory: &Directory, pki: &Pki, more: &[String]) -> Program {
     let mut command = ours();
-    command.args(flags(folder, pki)).args(more);
+    command.args(flags(directory, pki)).args(more);
     let member = Program::start(command);
     member.wait_line("ready to serve client requests");
     member
@@ -62,12 +62,12 @@ const OF_PEERS: [(&str, &str); 11] = [
     ("GET", "/downgrade/enabled"),
 ];
 
-/// The peer listener refuses clients without a certificate of the members' authority, and
+/// The peer listener refuses clients without a certificate of the members' CA, and
 /// certificates for clients alone.
 #[test]
 fn the_peer_listener_refuses_clients_that_are_no_members() {
-    let (folder, elsewhere) = (Folder::new(), Folder::new());
-    let (pki, theirs) = (Pki::new(&folder), Pki::new(&elsewhere));
+    let (directory, elsewhere) = (Directory::new(), Directory::new());
+    let (pki, theirs) = (Pki::new(&directory), Pki::new(&elsewhere));
     let usages = |all: &[ExtendedKeyUsagePurpose], name| {
         pki.issue(name, |params| params.extended_key_usages = all.to_vec());
     };
@@ -78,7 +78,7 @@ fn the_peer_listener_refuses_clients_that_are_no_members() {
         params.extended_key_usages = vec![ClientAuth];
         params.subject_alt_names.clear();
     });
-    let member = start(&folder, &pki, &[]);
+    let member = start(&directory, &pki, &[]);
     let peers = member.serving("listen-peer-urls").remove(0);
     let stranger = Trust::of(pki.at("ca.crt"), (theirs.at("peer.crt"), theirs.at("peer.key")));
     for (method, path) in OF_PEERS {
@@ -112,8 +112,8 @@ fn the_peer_listener_refuses_clients_that_are_no_members() {
 /// TLS on a plain listener, and plain HTTP on a TLS listener, cost one log line each.
 #[test]
 fn mistakes_with_encryption_cost_a_line() {
-    let folder = Folder::new();
-    let pki = Pki::new(&folder);
+    let directory = Directory::new();
+    let pki = Pki::new(&directory);
     let more = ["--client-cert-allowed-hostname=api.example,localhost".to_owned()];
     pki.issue("other", |params| {
         params.subject_alt_names.clear();
@@ -123,7 +123,7 @@ fn mistakes_with_encryption_cost_a_line() {
         params.not_before = date_time_ymd(2020, 1, 1);
         params.not_after = date_time_ymd(2021, 1, 1);
     });
-    let member = start(&folder, &pki, &more);
+    let member = start(&directory, &pki, &more);
     let client = member.client_url();
     let metrics = member.serving("listen-metrics-urls").remove(0);
     let plain = client.replace("https://", "http://");
@@ -139,7 +139,7 @@ fn mistakes_with_encryption_cost_a_line() {
     }
     let good = request(&client, "GET", "/health", Some(&pki.trust(Some("client"))));
     assert_eq!(good.expect("an answer").0, 200);
-    let elsewhere = Folder::new();
+    let elsewhere = Directory::new();
     let theirs = Pki::new(&elsewhere);
     assert!(request(&client, "GET", "/health", Some(&theirs.trust(None))).is_err());
     // The last error is logged when the client's alert arrives.
@@ -164,14 +164,14 @@ fn mistakes_with_encryption_cost_a_line() {
 /// The log names an unusable file once, and the member keeps its last good certificates.
 #[test]
 fn broken_files_are_told_once_and_change_nothing() {
-    let folder = Folder::new();
-    let pki = Pki::new(&folder);
+    let directory = Directory::new();
+    let pki = Pki::new(&directory);
     pki.revoke("list.crl", &[]);
     let more = [format!("--client-crl-file={}", pki.at("list.crl"))];
-    let member = start(&folder, &pki, &more);
+    let member = start(&directory, &pki, &more);
     let client = member.client_url();
     let metrics = member.serving("listen-metrics-urls").remove(0);
-    // The test breaks the authority's file, too, so the client keeps a copy.
+    // The test breaks the CA's file, too, so the client keeps a copy.
     let authority = std::fs::read(pki.at("ca.crt")).expect("it is there");
     pki.write("known.crt", &authority);
     let who = Trust::of(pki.at("known.crt"), (pki.at("client.crt"), pki.at("client.key")));
@@ -201,7 +201,7 @@ fn broken_files_are_told_once_and_change_nothing() {
         pki.write(name, &good);
     }
     let lines = member.stop();
-    // The peer side shares the authority, and sees the broken file only if a periodic check falls
+    // The peer side shares the CA, and sees the broken file only if a periodic check falls
     // into that moment.
     let of_clients = || lines.iter().filter(|line| !line.contains("--peer-"));
     let kept = |message: &str| of_clients().filter(|line| line.contains(message)).count();
@@ -216,8 +216,8 @@ fn broken_files_are_told_once_and_change_nothing() {
 /// Two members close their connections within seconds after one of them is revoked.
 #[test]
 fn a_revoked_member_is_cut_off() {
-    let folder = Folder::new();
-    let pki = Pki::new(&folder);
+    let directory = Directory::new();
+    let pki = Pki::new(&directory);
     pki.issue("peer2", |params| {
         params.serial_number = Some(SerialNumber::from_slice(&[0x99, 7, 7]));
     });
@@ -227,17 +227,19 @@ fn a_revoked_member_is_cut_off() {
     let begin = |n: usize| {
         let cert = ["peer", "peer2"][n];
         let mut command = ours();
-        command.arg(format!("--name=m{n}")).arg(format!("--data-dir={}", folder.at(cert))).args([
-            "--listen-client-urls=http://127.0.0.1:0".to_owned(),
-            "--advertise-client-urls=http://127.0.0.1:0".to_owned(),
-            format!("--listen-peer-urls=https://{}", peers[n]),
-            format!("--initial-advertise-peer-urls=https://{}", peers[n]),
-            format!("--initial-cluster=m0=https://{},m1=https://{}", peers[0], peers[1]),
-            format!("--peer-cert-file={}", pki.at(&format!("{cert}.crt"))),
-            format!("--peer-key-file={}", pki.at(&format!("{cert}.key"))),
-            format!("--peer-trusted-ca-file={}", pki.at("ca.crt")),
-            "--peer-client-cert-auth".to_owned(),
-        ]);
+        command.arg(format!("--name=m{n}")).arg(format!("--data-dir={}", directory.at(cert))).args(
+            [
+                "--listen-client-urls=http://127.0.0.1:0".to_owned(),
+                "--advertise-client-urls=http://127.0.0.1:0".to_owned(),
+                format!("--listen-peer-urls=https://{}", peers[n]),
+                format!("--initial-advertise-peer-urls=https://{}", peers[n]),
+                format!("--initial-cluster=m0=https://{},m1=https://{}", peers[0], peers[1]),
+                format!("--peer-cert-file={}", pki.at(&format!("{cert}.crt"))),
+                format!("--peer-key-file={}", pki.at(&format!("{cert}.key"))),
+                format!("--peer-trusted-ca-file={}", pki.at("ca.crt")),
+                "--peer-client-cert-auth".to_owned(),
+            ],
+        );
         if n == 0 {
             command.arg(format!("--peer-crl-file={}", pki.at("list.crl")));
         }

@@ -118,8 +118,9 @@ mod tests {
     /// Writes of odd lengths, with and without direct writes.
     #[test]
     fn the_file_has_the_bytes_however_they_come() {
-        let folder = std::env::temp_dir().join(format!("etcdctl-uncached-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).expect("a folder below the temporary one");
+        let directory =
+            std::env::temp_dir().join(format!("etcdctl-uncached-{}", std::process::id()));
+        std::fs::create_dir_all(&directory).expect("a directory below the temporary one");
         let bytes: Vec<u8> = (0..3 * PIECE_BYTES + 777).map(|n| (n / 7 % 251) as u8).collect();
         for (step, len, is_direct) in [
             (1000, bytes.len(), true),
@@ -129,7 +130,7 @@ mod tests {
             (1000, bytes.len(), false),
             (1, 0, false),
         ] {
-            let path = folder.join("file");
+            let path = directory.join("file");
             let mut file = Uncached::create(&path).expect("it is made");
             if !is_direct {
                 file.use_cache().expect("every file has it");
@@ -141,7 +142,7 @@ mod tests {
             file.end().expect("there is room").sync_all().expect("synced");
             assert!(std::fs::read(&path).expect("it is there") == bytes[..len], "{step} {len}");
         }
-        std::fs::remove_dir_all(&folder).expect("it is ours");
+        std::fs::remove_dir_all(&directory).expect("it is ours");
     }
 
     #[test]

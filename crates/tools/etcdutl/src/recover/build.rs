@@ -8,7 +8,7 @@ use mainstay_types::{Index, MemberId, Term};
 use mainstay_wal::{SnapshotMark, Wal};
 
 use super::Survivor;
-use crate::data_dir::{DataDir, copy_owner, folder_of, path_error, to_failure};
+use crate::data_dir::{DataDir, copy_owner, directory_of, path_error, to_failure};
 use crate::repair::copy;
 use crate::{Context, Failure};
 
@@ -30,12 +30,12 @@ pub(super) fn cluster_of_one(
     }
     let made = build(run, best, others, term, &building);
     if let Err(failure) = made {
-        // Best effort: the next run removes a leftover folder.
+        // Best effort: the next run removes a leftover directory.
         let _ = run.disk.remove_dir_all(&building);
         return Err(failure);
     }
     run.disk.rename(&building, to).map_err(|e| path_error("rename", &building, &e))?;
-    let parent = folder_of(to);
+    let parent = directory_of(to);
     run.disk.sync_dir(parent).map_err(|e| path_error("sync", parent, &e))
 }
 
@@ -55,7 +55,7 @@ fn build(
     let (from, target) = (DataDir::at(&best.root, ""), DataDir::at(building, ""));
     for (from, to) in [(&from.wal, &target.wal), (&from.snap, &target.snap)] {
         run.disk.create_dir_all(to).map_err(|e| path_error("mkdir", to, &e))?;
-        for made in [to, folder_of(to), building] {
+        for made in [to, directory_of(to), building] {
             copy_owner(from, made);
         }
         run.start_progress("copying", from, 1);
@@ -70,8 +70,8 @@ fn build(
         }
         run.disk.sync_dir(to).map_err(|e| path_error("sync", to, &e))?;
     }
-    for folder in [folder_of(&target.wal), building] {
-        run.disk.sync_dir(folder).map_err(|e| path_error("sync", folder, &e))?;
+    for directory in [directory_of(&target.wal), building] {
+        run.disk.sync_dir(directory).map_err(|e| path_error("sync", directory, &e))?;
     }
     mainstay_wal::snap::remove_after(&*run.disk, &target.snap, best.mark.index)
         .map_err(to_failure)?;

@@ -10,12 +10,12 @@ use mainstay_wal::{Wal, WalError};
 
 use super::wal::Restart;
 use super::{Plan, Step, db};
-use crate::data_dir::{DataDir, copy_owner, folder_of, path_error, to_failure};
+use crate::data_dir::{DataDir, copy_owner, directory_of, path_error, to_failure};
 use crate::{Context, Failure, wal_scan};
 
 /// Size of the copy buffer, in bytes.
 const CHUNK: usize = 1 << 20;
-/// Name of new files and folders in the log's folder until they are complete. Members ignore
+/// Name of new files and directories in the log's directory until they are complete. Members ignore
 /// `.tmp`.
 const TEMPORARY_NAME: &str = "repair.tmp";
 /// Name of the new db until it is complete. A member removes a leftover one.
@@ -37,11 +37,11 @@ pub(super) fn apply(run: &mut Context<'_>, dir: &DataDir, plan: &mut Plan) -> Re
     Ok(())
 }
 
-/// Creates the folder for the originals. Go's etcd warns about unknown names elsewhere in a data
+/// Creates the directory for the originals. Go's etcd warns about unknown names elsewhere in a data
 /// directory.
 fn create_originals_dir(run: &Context<'_>, dir: &DataDir) -> Result<PathBuf, Failure> {
     let stamp = crate::context::rfc3339(run.clock.wall().as_secs()).replace([':', '-'], "");
-    let own_dir = folder_of(&dir.snap).join("mainstay");
+    let own_dir = directory_of(&dir.snap).join("mainstay");
     let mut kept = own_dir.join(format!("damaged-{stamp}"));
     let mut n = 1;
     while run.disk.metadata(&kept).map_err(|e| path_error("stat", &kept, &e))?.is_some() {
@@ -50,14 +50,14 @@ fn create_originals_dir(run: &Context<'_>, dir: &DataDir) -> Result<PathBuf, Fai
     }
     run.disk.create_dir_all(&kept).map_err(|e| path_error("mkdir", &kept, &e))?;
     for made in [&own_dir, &kept] {
-        copy_owner(folder_of(&dir.snap), made);
-        sync(run, folder_of(made))?;
+        copy_owner(directory_of(&dir.snap), made);
+        sync(run, directory_of(made))?;
     }
     Ok(kept)
 }
 
-fn sync(run: &Context<'_>, folder: &Path) -> Result<(), Failure> {
-    run.disk.sync_dir(folder).map_err(|e| path_error("sync", folder, &e))
+fn sync(run: &Context<'_>, directory: &Path) -> Result<(), Failure> {
+    run.disk.sync_dir(directory).map_err(|e| path_error("sync", directory, &e))
 }
 
 fn rename(run: &Context<'_>, from: &Path, to: &Path) -> Result<(), Failure> {
@@ -82,7 +82,7 @@ pub(crate) fn copy(run: &Context<'_>, from: &Path, to: &Path, len: u64) -> Resul
     }
     target.sync().map_err(|e| path_error("sync", to, &e))?;
     copy_owner(from, to);
-    sync(run, folder_of(to))
+    sync(run, directory_of(to))
 }
 
 fn length(run: &Context<'_>, path: &Path) -> Result<u64, Failure> {
@@ -124,7 +124,7 @@ fn cut_tail(
     let next = segment.with_file_name(TEMPORARY_NAME);
     copy(run, segment, &next, offset)?;
     rename(run, &next, segment)?;
-    sync(run, folder_of(segment))
+    sync(run, directory_of(segment))
 }
 
 /// Replaces the log. The new segments are added first, with higher numbers than the old ones. While
@@ -142,21 +142,21 @@ fn restart_log(
         copy_owner(&dir.db, &made);
     }
     let (old, _) = wal_scan::names(run, &dir.wal)?;
-    let folder = dir.wal.join(TEMPORARY_NAME);
-    remove_folder(run, &folder)?;
-    write_log(run, &folder, restart).map_err(to_failure)?;
+    let directory = dir.wal.join(TEMPORARY_NAME);
+    remove_directory(run, &directory)?;
+    write_log(run, &directory, restart).map_err(to_failure)?;
     let next = 1 + old
         .last()
         .map_or(0, |name| u64::from_str_radix(name.get(..16).unwrap_or_default(), 16).unwrap_or(0));
-    let (new, _) = wal_scan::names(run, &folder)?;
+    let (new, _) = wal_scan::names(run, &directory)?;
     for (n, name) in new.iter().enumerate().rev() {
         let first = if n == 0 { restart.mark.index.0 } else { wal_scan::first_index(name) };
         let to = dir.wal.join(format!("{:016x}-{first:016x}.wal", next + n as u64));
-        let from = folder.join(name);
+        let from = directory.join(name);
         copy_owner(&dir.db, &from);
         rename(run, &from, &to)?;
     }
-    remove_folder(run, &folder)?;
+    remove_directory(run, &directory)?;
     sync(run, &dir.wal)?;
     let is_moved = kept.join("wal");
     run.disk.create_dir_all(&is_moved).map_err(|e| path_error("mkdir", &is_moved, &e))?;
@@ -164,7 +164,7 @@ fn restart_log(
     sync(run, kept)?;
     for name in &old {
         // Copy instead of renaming: the log may be on another disk. After a power failure, a rename
-        // between folders may also leave the file in neither.
+        // between directories may also leave the file in neither.
         let from = dir.wal.join(name);
         copy(run, &from, &is_moved.join(name), length(run, &from)?)?;
     }
@@ -175,15 +175,17 @@ fn restart_log(
     sync(run, &dir.wal)
 }
 
-fn remove_folder(run: &Context<'_>, folder: &Path) -> Result<(), Failure> {
-    match run.disk.metadata(folder).map_err(|e| path_error("stat", folder, &e))? {
-        Some(_) => run.disk.remove_dir_all(folder).map_err(|e| path_error("remove", folder, &e)),
+fn remove_directory(run: &Context<'_>, directory: &Path) -> Result<(), Failure> {
+    match run.disk.metadata(directory).map_err(|e| path_error("stat", directory, &e))? {
+        Some(_) => {
+            run.disk.remove_dir_all(directory).map_err(|e| path_error("remove", directory, &e))
+        }
         None => Ok(()),
     }
 }
 
-fn write_log(run: &Context<'_>, folder: &Path, restart: &Restart) -> Result<(), WalError> {
-    let mut wal = Wal::create(run.disk.clone(), folder, restart.metadata)?;
+fn write_log(run: &Context<'_>, directory: &Path, restart: &Restart) -> Result<(), WalError> {
+    let mut wal = Wal::create(run.disk.clone(), directory, restart.metadata)?;
     wal.save_snapshot(&restart.mark)?;
     wal.save(Some(&restart.state), &restart.entries, true)?;
     wal.close()

@@ -9,7 +9,7 @@ use mainstay_types::Index;
 use mainstay_wal::{SnapshotMark, read, valid_snapshots};
 
 use crate::fixture::{
-    CommandResult, DirSpec, Folder, find, flip, overwrite, run, run_on, segments, tree,
+    CommandResult, DirSpec, Directory, find, flip, overwrite, run, run_on, segments, tree,
 };
 
 const DIR: &str = "/nowhere/m.etcd";
@@ -18,10 +18,10 @@ fn on(disk: &SimDisk, line: &str) -> CommandResult {
     run_on(Arc::new(disk.clone()), "etcdutl", Path::new(DIR), line)
 }
 
-/// Returns a disk with the files of a folder.
-fn disk_with(folder: &Folder) -> SimDisk {
+/// Returns a disk with the files of a directory.
+fn disk_with(directory: &Directory) -> SimDisk {
     let disk = SimDisk::new(5);
-    for (path, bytes) in tree(&folder.0) {
+    for (path, bytes) in tree(&directory.0) {
         disk.install(Path::new(DIR).join(path), &bytes);
     }
     disk
@@ -50,8 +50,8 @@ fn starts(disk: &SimDisk) -> bool {
 }
 
 /// Cuts the power at each step of the repair of a directory.
-fn check_power_cuts(folder: &Folder) {
-    let damaged = disk_with(folder);
+fn check_power_cuts(directory: &Directory) {
+    let damaged = disk_with(directory);
     let originals: Vec<(String, Vec<u8>)> = damaged
         .paths()
         .into_iter()
@@ -91,7 +91,7 @@ fn check_power_cuts(folder: &Folder) {
 
 #[test]
 fn the_log() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     DirSpec {
         entries: 90,
         applied: 80,
@@ -99,28 +99,29 @@ fn the_log() {
         value_bytes: 300,
         ..DirSpec::default()
     }
-    .make(&folder.0);
-    let all = segments(&folder.0);
+    .make(&directory.0);
+    let all = segments(&directory.0);
     assert!(all.len() > 1, "more than one segment");
     overwrite(&all[0], find(&all[0], b"key00030").expect("it is there"), b"KEY");
-    check_power_cuts(&folder);
+    check_power_cuts(&directory);
 }
 
 #[test]
 fn the_pages_of_the_db() {
-    let folder = Folder::new();
-    DirSpec { entries: 120, applied: 120, value_bytes: 300, ..DirSpec::default() }.make(&folder.0);
-    let pages = run(&folder.0, "bbolt pages $S").ok();
+    let directory = Directory::new();
+    DirSpec { entries: 120, applied: 120, value_bytes: 300, ..DirSpec::default() }
+        .make(&directory.0);
+    let pages = run(&directory.0, "bbolt pages $S").ok();
     let leaf = |line: &&str| line.contains("leaf") && !line.contains("leaf       10 ");
     let line = pages.lines().find(leaf).expect("a leaf");
     let id: usize = line.split(' ').next().expect("an id").parse().expect("a number");
-    overwrite(&folder.0.join("member/snap/db"), id * 4096, &[0; 4096]);
-    check_power_cuts(&folder);
+    overwrite(&directory.0.join("member/snap/db"), id * 4096, &[0; 4096]);
+    check_power_cuts(&directory);
 }
 
 #[test]
 fn everything_at_once() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     DirSpec {
         entries: 90,
         applied: 80,
@@ -128,9 +129,9 @@ fn everything_at_once() {
         value_bytes: 300,
         ..DirSpec::default()
     }
-    .make(&folder.0);
-    let all = segments(&folder.0);
+    .make(&directory.0);
+    let all = segments(&directory.0);
     overwrite(&all[0], find(&all[0], b"key00030").expect("it is there"), b"KEY");
-    flip(&folder.0.join(format!("member/snap/{:016x}-{:016x}.snap", 2, 60)), 40, 5);
-    check_power_cuts(&folder);
+    flip(&directory.0.join(format!("member/snap/{:016x}-{:016x}.snap", 2, 60)), 40, 5);
+    check_power_cuts(&directory);
 }

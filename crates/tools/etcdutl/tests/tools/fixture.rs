@@ -20,20 +20,20 @@ use mainstay_raft::{ConfState, Entry, EntryKind, HardState, Snapshot};
 use mainstay_types::{ClusterId, Index, MemberId, Revision, Term, Version};
 use mainstay_wal::{Metadata, SnapshotMark, Wal, WalOptions, snap};
 
-/// Temporary folder, removed at the end of a test.
-pub(crate) struct Folder(pub(crate) PathBuf);
+/// Temporary directory, removed at the end of a test.
+pub(crate) struct Directory(pub(crate) PathBuf);
 
-impl Folder {
-    pub(crate) fn new() -> Folder {
+impl Directory {
+    pub(crate) fn new() -> Directory {
         let path = mainstay_testing::temp_path("etcdutl");
-        fs::create_dir_all(&path).expect("a folder");
-        Folder(path)
+        fs::create_dir_all(&path).expect("a directory");
+        Directory(path)
     }
 }
 
-impl Drop for Folder {
+impl Drop for Directory {
     fn drop(&mut self) {
-        // A folder that stays behind in the temporary one is harmless.
+        // A directory that stays behind in the temporary one is harmless.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
@@ -131,12 +131,12 @@ pub(crate) fn run_with_screen(
     CommandResult { out: text(out), log: text(log), result }
 }
 
-/// Returns every file of a folder with its bytes.
+/// Returns every file of a directory with its bytes.
 pub(crate) fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut open = vec![dir.to_owned()];
-    while let Some(folder) = open.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder") {
+    while let Some(directory) = open.pop() {
+        for entry in fs::read_dir(&directory).expect("a directory") {
             let path = entry.expect("an entry").path();
             match path.is_dir() {
                 true => open.push(path),
@@ -235,7 +235,7 @@ impl DirSpec {
     pub(crate) fn make(&self, dir: &Path) {
         let disk = Arc::new(OsDisk::new());
         let (wal_dir, snap_dir) = (dir.join("member/wal"), dir.join("member/snap"));
-        fs::create_dir_all(&snap_dir).expect("a folder");
+        fs::create_dir_all(&snap_dir).expect("a directory");
         let metadata = Metadata { member: MemberId(self.me), cluster: ClusterId(7) };
         let options = WalOptions { segment_bytes: 16 << 10, sync: false };
         let mut wal = Wal::create_with(disk.clone(), &wal_dir, metadata, options).expect("a log");
@@ -336,12 +336,13 @@ pub(crate) fn overwrite(path: &Path, at: usize, with: &[u8]) {
 }
 
 /// Makes a directory whose db has a damaged page of rows.
-pub(crate) fn damaged() -> Folder {
-    let folder = Folder::new();
-    DirSpec { entries: 100, applied: 100, value_bytes: 300, ..DirSpec::default() }.make(&folder.0);
-    let pages = run(&folder.0, "bbolt pages $S").ok();
+pub(crate) fn damaged() -> Directory {
+    let directory = Directory::new();
+    DirSpec { entries: 100, applied: 100, value_bytes: 300, ..DirSpec::default() }
+        .make(&directory.0);
+    let pages = run(&directory.0, "bbolt pages $S").ok();
     let leaf = pages.lines().find(|line| line.contains("leaf")).expect("a leaf");
     let page: usize = leaf.split(' ').next().expect("an id").parse().expect("a number");
-    flip(&folder.0.join("member/snap/db"), page * 4096, 3);
-    folder
+    flip(&directory.0.join("member/snap/db"), page * 4096, 3);
+    directory
 }

@@ -8,7 +8,7 @@ use mainstay_env_os::OsDisk;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::fixture::{DirSpec, Folder, Screen, damaged, flip, run, run_with_screen};
+use crate::fixture::{DirSpec, Directory, Screen, damaged, flip, run, run_with_screen};
 
 fn object(text: &str) -> Value {
     assert_eq!(text.lines().count(), 1, "one object, one line: {text}");
@@ -17,37 +17,37 @@ fn object(text: &str) -> Value {
 
 #[test]
 fn repair_has_every_form() {
-    let folder = damaged();
-    let (_, _, simple) = run(&folder.0, "repair --data-dir $D").failed();
-    let (_, _, text) = run(&folder.0, "repair --data-dir $D -w json").failed();
+    let directory = damaged();
+    let (_, _, simple) = run(&directory.0, "repair --data-dir $D").failed();
+    let (_, _, text) = run(&directory.0, "repair --data-dir $D -w json").failed();
     let told = object(&text);
     assert_eq!(told["repaired"], json!(false));
     assert_eq!(told["refused"], json!([]));
     let found = &told["damaged"][0];
-    let path = folder.0.join("member/snap/db").display().to_string();
+    let path = directory.0.join("member/snap/db").display().to_string();
     assert_eq!(found["path"], json!(path));
     assert!(found["offset"].as_u64().is_some_and(|at| at.is_multiple_of(4096)), "{text}");
     let lost = told["lost"][0].as_str().expect("a text");
     assert!(simple.contains(&format!("lost: {lost}\n")), "{simple}{text}");
-    let (_, _, fields) = run(&folder.0, "repair --data-dir $D -w fields").failed();
+    let (_, _, fields) = run(&directory.0, "repair --data-dir $D -w fields").failed();
     assert!(fields.contains(&format!("\"Lost\" : \"{lost}\"\n")), "{fields}");
-    let (_, _, table) = run(&folder.0, "repair --data-dir $D -w table").failed();
+    let (_, _, table) = run(&directory.0, "repair --data-dir $D -w table").failed();
     assert!(table.contains("FINDING") && table.contains(lost), "{table}");
-    assert_eq!(run(&folder.0, "repair --data-dir $D -w protobuf").failed().0, 4);
+    assert_eq!(run(&directory.0, "repair --data-dir $D -w protobuf").failed().0, 4);
 
-    let told = object(&run(&folder.0, "repair --data-dir $D --apply -w json").ok());
+    let told = object(&run(&directory.0, "repair --data-dir $D --apply -w json").ok());
     assert_eq!(told["repaired"], json!(true));
     assert!(fs::exists(told["kept"].as_str().expect("a path")).expect("looked at"));
-    let told = object(&run(&folder.0, "repair --data-dir $D -w json").ok());
+    let told = object(&run(&directory.0, "repair --data-dir $D -w json").ok());
     assert_eq!((&told["damaged"], &told["repaired"]), (&json!([]), &json!(false)));
 }
 
 #[test]
 fn recover_has_every_form() {
-    let folder = Folder::new();
-    DirSpec { voters: 3, applied: 35, ..DirSpec::default() }.make(&folder.0);
-    let told = object(&run(&folder.0, "recover $D -w json").failed().2);
-    let root = folder.0.display().to_string();
+    let directory = Directory::new();
+    DirSpec { voters: 3, applied: 35, ..DirSpec::default() }.make(&directory.0);
+    let told = object(&run(&directory.0, "recover $D -w json").failed().2);
+    let root = directory.0.display().to_string();
     let survivor = json!({
         "directory": root, "member": 1, "term": 2, "lastTerm": 2, "lastIndex": 40,
         "committed": 40, "applied": 35, "revision": 33
@@ -56,21 +56,21 @@ fn recover_has_every_form() {
     assert_eq!(told["longest"], json!(format!("{root}, up to index 40 of term 2")));
     assert!(told["missing"][0].as_str().is_some_and(|what| what.contains("2 of 3")), "{told}");
     assert_eq!(told.get("made"), None);
-    let (_, _, fields) = run(&folder.0, "recover $D -w fields").failed();
+    let (_, _, fields) = run(&directory.0, "recover $D -w fields").failed();
     assert!(fields.contains("\"Last index\" : 40\n"), "{fields}");
     assert!(fields.contains("\"Longest\" : \""), "{fields}");
-    assert_eq!(run(&folder.0, "recover $D -w protobuf").failed().0, 4);
-    let made = run(&folder.0, "recover $D --to $D/new --apply -w json").ok();
+    assert_eq!(run(&directory.0, "recover $D -w protobuf").failed().0, 4);
+    let made = run(&directory.0, "recover $D --to $D/new --apply -w json").ok();
     assert_eq!(object(&made)["made"], json!(format!("{root}/new")));
 }
 
 #[test]
 fn a_restore_tells_a_terminal_what_is_left_to_do() {
-    let folder = Folder::new();
-    DirSpec::default().make(&folder.0);
+    let directory = Directory::new();
+    DirSpec::default().make(&directory.0);
     let told = |screen, flags: &str| {
         let line = format!("snapshot restore $S --skip-hash-check {flags}");
-        run_with_screen(screen, Arc::new(OsDisk::new()), "etcdutl", &folder.0, &line).log
+        run_with_screen(screen, Arc::new(OsDisk::new()), "etcdutl", &directory.0, &line).log
     };
     let terminal = || Some(Screen::default());
     let plain = told(terminal(), "--data-dir $D/a");
@@ -82,12 +82,19 @@ fn a_restore_tells_a_terminal_what_is_left_to_do() {
 
 #[test]
 fn long_work_shows_how_far_it_is() {
-    let folder = Folder::new();
-    DirSpec { entries: 400, applied: 400, value_bytes: 300, ..DirSpec::default() }.make(&folder.0);
+    let directory = Directory::new();
+    DirSpec { entries: 400, applied: 400, value_bytes: 300, ..DirSpec::default() }
+        .make(&directory.0);
     let shown = |line: &str| {
         let screen = Screen::default();
-        run_with_screen(Some(screen.clone()), Arc::new(OsDisk::new()), "etcdutl", &folder.0, line)
-            .ok();
+        run_with_screen(
+            Some(screen.clone()),
+            Arc::new(OsDisk::new()),
+            "etcdutl",
+            &directory.0,
+            line,
+        )
+        .ok();
         screen.0.lock().expect("nobody panics with it").clone()
     };
     for (line, what) in [
@@ -112,27 +119,27 @@ fn long_work_shows_how_far_it_is() {
         let percents = shown.split("(").skip(1).filter_map(|text| text.split_once("%)"));
         assert!(percents.clone().all(|(n, _)| n.parse::<u64>().is_ok_and(|n| n <= 100)));
     }
-    let said = run(&folder.0, "verify --data-dir $D");
+    let said = run(&directory.0, "verify --data-dir $D");
     assert!(!said.log.contains("checking every page"), "nothing of it anywhere else: {}", said.log);
 }
 
 #[test]
 fn the_status_of_a_damaged_snapshot_says_so() {
-    let folder = Folder::new();
-    DirSpec::default().make(&folder.0);
-    let mut bytes = fs::read(folder.0.join("member/snap/db")).expect("a db");
+    let directory = Directory::new();
+    DirSpec::default().make(&directory.0);
+    let mut bytes = fs::read(directory.0.join("member/snap/db")).expect("a db");
     let sum = Sha256::digest(&bytes);
     bytes.extend_from_slice(&sum);
-    let file = folder.0.join("s.db");
+    let file = directory.0.join("s.db");
     fs::write(&file, &bytes).expect("written");
-    let sound = run(&folder.0, "snapshot status $D/s.db");
+    let sound = run(&directory.0, "snapshot status $D/s.db");
     assert!(!sound.log.contains("damaged"), "{}", sound.log);
     // Damage in an unreachable page does not change the rows.
     let last = bytes.len() - 40;
     flip(&file, last, 1);
-    let said = run(&folder.0, "snapshot status $D/s.db");
+    let said = run(&directory.0, "snapshot status $D/s.db");
     assert_eq!(said.out, sound.out, "what etcd prints stays");
     assert!(said.log.contains("s.db is damaged") && said.result.is_ok(), "{}", said.log);
-    let (_, message, _) = run(&folder.0, "snapshot restore $D/s.db --data-dir $D/r").failed();
+    let (_, message, _) = run(&directory.0, "snapshot restore $D/s.db --data-dir $D/r").failed();
     assert!(message.starts_with("expected sha256"), "{message}");
 }

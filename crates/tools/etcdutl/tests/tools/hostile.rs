@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use mainstay_testing::gate_or_soak;
 
-use crate::fixture::{DirSpec, Folder, run, tree};
+use crate::fixture::{DirSpec, Directory, run, tree};
 
 /// Commands that must not change the directory.
 const READING: &[&str] = &[
@@ -50,7 +50,7 @@ impl XorShift64 {
 fn copy(from: &Path, to: &Path) {
     for (path, bytes) in tree(from) {
         let path = to.join(path);
-        fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
+        fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
         fs::write(path, bytes).expect("written");
     }
 }
@@ -98,7 +98,7 @@ fn entries(dir: &Path) -> Vec<String> {
 
 #[test]
 fn no_command_falls_over_damaged_files() {
-    let sound = Folder::new();
+    let sound = Directory::new();
     DirSpec {
         entries: 60,
         applied: 57,
@@ -115,28 +115,28 @@ fn no_command_falls_over_damaged_files() {
     let asked = std::env::var("ETCDUTL_SEEDS").ok().and_then(|text| text.parse().ok());
     for seed in 1..=asked.unwrap_or(gate_or_soak(15, 40)) {
         let mut rng = XorShift64(0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(seed));
-        let folder = Folder::new();
-        copy(&sound.0, &folder.0);
-        let what = damage(&folder.0, &files, &mut rng);
-        let before = tree(&folder.0);
+        let directory = Directory::new();
+        copy(&sound.0, &directory.0);
+        let what = damage(&directory.0, &files, &mut rng);
+        let before = tree(&directory.0);
         for line in READING {
             // The command may fail, but it must end without a panic.
-            let _ = run(&folder.0, line);
-            assert!(tree(&folder.0) == before, "seed {seed}: {what}: {line} changed something");
+            let _ = run(&directory.0, line);
+            assert!(tree(&directory.0) == before, "seed {seed}: {what}: {line} changed something");
         }
-        let said = run(&folder.0, "repair --data-dir $D --apply");
+        let said = run(&directory.0, "repair --data-dir $D --apply");
         if said.result.is_err() {
             assert!(
-                tree(&folder.0) == before,
+                tree(&directory.0) == before,
                 "seed {seed}: {what}: changed, and failed: {}",
                 said.out
             );
         } else if said.out.ends_with("repaired\n") {
             repaired += 1;
-            let again = run(&folder.0, "repair --data-dir $D");
+            let again = run(&directory.0, "repair --data-dir $D");
             assert_eq!(again.out, "nothing is damaged\n", "seed {seed}: {what}: {}", said.out);
-            run(&folder.0, "verify --data-dir $D").ok();
-            let entries = entries(&folder.0);
+            run(&directory.0, "verify --data-dir $D").ok();
+            let entries = entries(&directory.0);
             let is_right = entries.iter().all(|entry| right.contains(entry));
             assert!(is_right, "seed {seed}: {what}: an entry is not what was written");
             // A cut within the last save looks like one by a crash.
@@ -147,8 +147,8 @@ fn no_command_falls_over_damaged_files() {
                 "seed {seed}: {what}: {last}"
             );
         }
-        let _ = run(&folder.0, "defrag --data-dir $D");
-        let _ = run(&folder.0, "migrate --data-dir $D --target-version 3.6");
+        let _ = run(&directory.0, "defrag --data-dir $D");
+        let _ = run(&directory.0, "migrate --data-dir $D --target-version 3.6");
     }
     assert!(repaired > gate_or_soak(2, 8), "only {repaired} were repaired");
 }

@@ -7,14 +7,14 @@ use mainstay_raft::EntryKind;
 use mainstay_types::Index;
 use mainstay_wal::{read, valid_snapshots};
 
-use crate::fixture::{DirSpec, Folder, run, tree};
+use crate::fixture::{DirSpec, Directory, run, tree};
 
 /// Makes directories of the members 1, 2, … with these numbers of entries.
-fn survivors(folder: &Folder, lengths: &[u64], plan: &DirSpec) -> Vec<String> {
+fn survivors(directory: &Directory, lengths: &[u64], plan: &DirSpec) -> Vec<String> {
     let one = |(n, entries): (usize, &u64)| {
         let me = n as u64 + 1;
-        let dir = folder.0.join(format!("m{me}"));
-        fs::create_dir_all(&dir).expect("a folder");
+        let dir = directory.0.join(format!("m{me}"));
+        fs::create_dir_all(&dir).expect("a directory");
         let applied = (*entries).min(plan.applied);
         DirSpec { entries: *entries, applied, me, ..plan.clone() }.make(&dir);
         dir.to_string_lossy().into_owned()
@@ -25,27 +25,27 @@ fn survivors(folder: &Folder, lengths: &[u64], plan: &DirSpec) -> Vec<String> {
 #[test]
 fn the_longest_log_is_gone_on_with() {
     for snapshots in [vec![], vec![20]] {
-        let folder = Folder::new();
+        let directory = Directory::new();
         let plan = DirSpec { voters: 3, applied: 35, snapshots, ..DirSpec::default() };
-        let dirs = survivors(&folder, &[40, 38], &plan);
+        let dirs = survivors(&directory, &[40, 38], &plan);
         // A crash has left the files of a leader's snapshot, which belong to the old history.
         let left = ["0000000000000002-0000000000000063.snap", "0000000000000063.snap.db"];
         left.iter()
             .for_each(|name| fs::write(format!("{}/member/snap/{name}", dirs[0]), "").unwrap());
-        let before = tree(&folder.0);
+        let before = tree(&directory.0);
         let line = format!("recover {} {} --to $D/new", dirs[0], dirs[1]);
-        let (code, message, out) = run(&folder.0, &line).failed();
+        let (code, message, out) = run(&directory.0, &line).failed();
         assert!(code == 1 && message.contains("nothing was changed"), "{message}");
         assert!(out.contains(&format!("{}, 1, 2, 2, 40, 40, 35, 33\n", dirs[0])), "{out}");
         assert!(out.contains(&format!("longest: {}, up to index 40 of term 2", dirs[0])), "{out}");
         assert!(out.contains("missing: nothing else that was acknowledged: 1 of 3"), "{out}");
-        assert!(tree(&folder.0) == before, "the dry run changed something");
+        assert!(tree(&directory.0) == before, "the dry run changed something");
 
-        let out = run(&folder.0, &format!("{line} --apply")).ok();
+        let out = run(&directory.0, &format!("{line} --apply")).ok();
         assert!(out.contains("/new and --name m1, and add members"), "{out}");
-        let after = tree(&folder.0);
+        let after = tree(&directory.0);
         assert!(before.iter().all(|(path, bytes)| after.get(path) == Some(bytes)));
-        let new = folder.0.join("new");
+        let new = directory.0.join("new");
         assert!(left.iter().all(|name| !new.join("member/snap").join(name).exists()));
         run(&new, "verify --data-dir $D").ok();
         let (disk, wal) = (OsDisk::new(), new.join("member/wal"));
@@ -65,34 +65,34 @@ fn the_longest_log_is_gone_on_with() {
         );
         let kinds = replay.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
         assert!(kinds.count() >= 2);
-        let (_, message, _) = run(&folder.0, &format!("{line} --apply")).failed();
+        let (_, message, _) = run(&directory.0, &format!("{line} --apply")).failed();
         assert!(message.ends_with("is there already"), "{message}");
     }
 }
 
 #[test]
 fn possibly_missing_entries_are_reported() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let plan = DirSpec { voters: 3, applied: 35, ..DirSpec::default() };
-    let dirs = survivors(&folder, &[40], &plan);
-    let (_, _, out) = run(&folder.0, &format!("recover {} -w table", dirs[0])).failed();
+    let dirs = survivors(&directory, &[40], &plan);
+    let (_, _, out) = run(&directory.0, &format!("recover {} -w table", dirs[0])).failed();
     assert!(out.contains("LAST INDEX"), "{out}");
     assert!(out.contains("missing: perhaps entries behind index 40: 2 of 3"), "{out}");
 }
 
 #[test]
 fn directories_that_do_not_belong_together_are_refused() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let plan = DirSpec { voters: 3, ..DirSpec::default() };
-    let dirs = survivors(&folder, &[40, 40], &plan);
-    let other = folder.0.join("other");
-    fs::create_dir_all(&other).expect("a folder");
+    let dirs = survivors(&directory, &[40, 40], &plan);
+    let other = directory.0.join("other");
+    fs::create_dir_all(&other).expect("a directory");
     plan.make(&other);
     let line = format!("recover {} {}", dirs[0], other.display());
-    assert!(run(&folder.0, &line).failed().1.contains("are of the same member"));
-    assert_eq!(run(&folder.0, "recover").failed().0, 128);
-    assert_eq!(run(&folder.0, &format!("recover {} --apply", dirs[0])).failed().0, 128);
-    fs::remove_dir_all(folder.0.join("m2/member/wal")).expect("removed");
+    assert!(run(&directory.0, &line).failed().1.contains("are of the same member"));
+    assert_eq!(run(&directory.0, "recover").failed().0, 128);
+    assert_eq!(run(&directory.0, &format!("recover {} --apply", dirs[0])).failed().0, 128);
+    fs::remove_dir_all(directory.0.join("m2/member/wal")).expect("removed");
     let line = format!("recover {} {}", dirs[0], dirs[1]);
-    assert!(run(&folder.0, &line).failed().1.contains("no such file or directory"));
+    assert!(run(&directory.0, &line).failed().1.contains("no such file or directory"));
 }

@@ -3,30 +3,32 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mainstay_interop::{Folder, Kind, Start};
+use mainstay_interop::{Directory, Kind, Start};
 use rcgen::generate_simple_self_signed;
 
 use crate::bad_input::stopped_member::refused;
 
 /// Writes a certificate and its key.
-fn pair(folder: &Path, name: &str) -> (PathBuf, PathBuf) {
+fn pair(directory: &Path, name: &str) -> (PathBuf, PathBuf) {
     let made = generate_simple_self_signed(vec!["localhost".to_owned()]).expect("a certificate");
-    let (cert, key) = (folder.join(format!("{name}.crt")), folder.join(format!("{name}.key")));
-    fs::write(&cert, made.cert.pem()).expect("a writable folder");
-    fs::write(&key, made.signing_key.serialize_pem()).expect("a writable folder");
+    let (cert, key) =
+        (directory.join(format!("{name}.crt")), directory.join(format!("{name}.key")));
+    fs::write(&cert, made.cert.pem()).expect("a writable directory");
+    fs::write(&key, made.signing_key.serialize_pem()).expect("a writable directory");
     (cert, key)
 }
 
 #[test]
 fn certificates_and_keys_that_do_not_fit_are_named() {
-    let folder = Folder::new("bad-certificates");
-    let (cert, key) = pair(folder.path(), "a");
-    let (_, other_key) = pair(folder.path(), "b");
-    let (garbage, empty) = (folder.path().join("garbage.pem"), folder.path().join("empty.pem"));
+    let directory = Directory::new("bad-certificates");
+    let (cert, key) = pair(directory.path(), "a");
+    let (_, other_key) = pair(directory.path(), "b");
+    let (garbage, empty) =
+        (directory.path().join("garbage.pem"), directory.path().join("empty.pem"));
     fs::write(&garbage, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
         .expect("written");
     fs::write(&empty, "").expect("written");
-    let missing = folder.path().join("missing.pem");
+    let missing = directory.path().join("missing.pem");
     for (n, (cert, key, ca, word)) in [
         (&cert, &other_key, None, "a.crt"),
         (&missing, &key, None, "missing.pem"),
@@ -42,7 +44,7 @@ fn certificates_and_keys_that_do_not_fit_are_named() {
     .into_iter()
     .enumerate()
     {
-        let data_dir = folder.path().join(format!("m{n}.etcd"));
+        let data_dir = directory.path().join(format!("m{n}.etcd"));
         let mut start = Start::new(Kind::Ours, &data_dir)
             .flag(&format!("--cert-file={}", cert.display()))
             .flag(&format!("--key-file={}", key.display()));
@@ -54,7 +56,7 @@ fn certificates_and_keys_that_do_not_fit_are_named() {
             start = start.flag(&format!("--trusted-ca-file={}", ca.display()));
         }
         let command = start.command().expect("ours is never missing");
-        let refusal = refused(command, &folder.path().join(format!("{n}.log")));
+        let refusal = refused(command, &directory.path().join(format!("{n}.log")));
         refusal.assert_log_contains(&[word]);
     }
 }

@@ -5,8 +5,8 @@
 //! memory, and continue to serve other clients.
 
 mod certificates;
+mod directory;
 mod first_boot;
-mod folder;
 mod raw;
 mod requests;
 mod stopped_member;

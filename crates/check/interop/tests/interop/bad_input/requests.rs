@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use mainstay_interop::{Folder, Kind, Member, Start};
+use mainstay_interop::{Directory, Kind, Member, Start};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 
 use crate::bad_input::raw::{Answer, RawClient, framed, with_timeout};
@@ -44,15 +44,15 @@ fn path(call: &str) -> String {
 
 struct TestMember {
     member: Member,
-    _folder: Folder,
+    _directory: Directory,
 }
 
 impl TestMember {
     fn start(name: &str) -> TestMember {
-        let folder = Folder::new(name);
-        let start = Start::new(Kind::Ours, &folder.path().join("m.etcd"));
+        let directory = Directory::new(name);
+        let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
         let member = start.run().expect("ours is never missing");
-        TestMember { member, _folder: folder }
+        TestMember { member, _directory: directory }
     }
 
     async fn connect(&self) -> RawClient {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use mainstay_interop::{Folder, Kind, Member, Start, free_ports};
+use mainstay_interop::{Directory, Kind, Member, Start, free_ports};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{TIMEOUT, pause, until};
 
@@ -63,15 +63,15 @@ pub(crate) const KEYS: usize = 40;
 
 /// Stopped member whose directory has [`KEYS`] keys and some snapshots.
 pub(crate) struct StoppedMember {
-    folder: Folder,
+    directory: Directory,
     start: Start,
 }
 
 impl StoppedMember {
     pub(crate) fn new(name: &str) -> StoppedMember {
-        let folder = Folder::new(name);
+        let directory = Directory::new(name);
         let start =
-            Start::new(Kind::Ours, &folder.path().join("m.etcd")).flag("--snapshot-count=10");
+            Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--snapshot-count=10");
         let member = start.run().expect("ours is never missing");
         with_timeout(async {
             let raw = RawClient::connect(&member.endpoint()).await;
@@ -83,17 +83,17 @@ impl StoppedMember {
         });
         until("a snapshot", || member.log().contains("saved snapshot"));
         member.stop();
-        StoppedMember { folder, start }
+        StoppedMember { directory, start }
     }
 
-    /// Returns the path of a file in the member's folder.
+    /// Returns the path of a file in the member's directory.
     pub(crate) fn path(&self, below: &str) -> PathBuf {
         self.start.data_dir.join("member").join(below)
     }
 
-    /// Returns the newest file in a folder of the member whose name ends with `end`.
+    /// Returns the newest file in a directory of the member whose name ends with `end`.
     pub(crate) fn newest(&self, below: &str, end: &str) -> PathBuf {
-        let entries = fs::read_dir(self.path(below)).expect("a folder");
+        let entries = fs::read_dir(self.path(below)).expect("a directory");
         let paths = entries.map(|entry| entry.expect("listed").path());
         let named = |path: &PathBuf| path.to_string_lossy().ends_with(end);
         paths.filter(named).max().unwrap_or_else(|| panic!("no {end} in {below}"))
@@ -109,7 +109,7 @@ impl StoppedMember {
     #[track_caller]
     pub(crate) fn assert_refused_with(&self, flags: &[&str], words: &[&str]) {
         let before = contents(&self.start.data_dir);
-        let log = self.folder.path().join("refused.log");
+        let log = self.directory.path().join("refused.log");
         let mut command = self.next_start().command().expect("ours is never missing");
         command.args(flags);
         let refusal = refused(command, &log);
@@ -145,14 +145,14 @@ impl StoppedMember {
     }
 }
 
-/// Returns every file and folder below `root`, with a hash of the content. The file with the page
-/// checksums is skipped: each start writes it anew if another program has changed the db.
+/// Returns every file and directory below `root`, with a hash of the content. The file with the
+/// page checksums is skipped: each start writes it anew if another program has changed the db.
 fn contents(root: &Path) -> BTreeMap<PathBuf, u64> {
     let mut found = BTreeMap::new();
     let mut todo = vec![root.to_owned()];
     while let Some(path) = todo.pop() {
         let sum = if path.is_dir() {
-            let entries = fs::read_dir(&path).expect("a folder");
+            let entries = fs::read_dir(&path).expect("a directory");
             todo.extend(entries.map(|entry| entry.expect("listed").path()));
             0
         } else if path.ends_with("mainstay/pages") {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mainstay_bootstrap::bootstrap;
 use mainstay_config::{Input, Loaded, load};
 use mainstay_driver::Bootstrap;
-use mainstay_interop::{Folder, RealProgram, free_ports, real_program};
+use mainstay_interop::{Directory, RealProgram, free_ports, real_program};
 use mainstay_testing::TIMEOUT;
 
 use crate::patient;
@@ -21,7 +21,7 @@ pub(crate) struct Etcd {
     log: PathBuf,
     pub(crate) client: u16,
     pub(crate) peer: u16,
-    _folder: Folder,
+    _directory: Directory,
 }
 
 impl Etcd {
@@ -38,15 +38,15 @@ impl Etcd {
         flags: &[String],
     ) -> Option<Etcd> {
         let program = real_program(RealProgram::Etcd)?;
-        let folder = Folder::new("bootstrap");
-        let log = folder.path().join("log");
-        let file = File::create(&log).expect("our folder");
+        let directory = Directory::new("bootstrap");
+        let log = directory.path().join("log");
+        let file = File::create(&log).expect("our directory");
         let mut command = Command::new(program);
         command
             .env_clear()
             .envs(mainstay_testing::jitter_variables())
             .arg(format!("--name={name}"))
-            .arg(format!("--data-dir={}", folder.path().join("data").display()))
+            .arg(format!("--data-dir={}", directory.path().join("data").display()))
             .arg(format!("--listen-client-urls=http://127.0.0.1:{client}"))
             .arg(format!("--advertise-client-urls=http://127.0.0.1:{client}"))
             .arg(format!("--listen-peer-urls=http://127.0.0.1:{port}"))
@@ -56,7 +56,7 @@ impl Etcd {
             .stdout(Stdio::null())
             .stderr(file);
         let child = command.spawn().expect("the peer starts");
-        Some(Etcd { child, log, client, peer: port, _folder: folder })
+        Some(Etcd { child, log, client, peer: port, _directory: directory })
     }
 
     pub(crate) fn peer_url(&self) -> String {

@@ -122,10 +122,10 @@ fn services(more: &str) -> Option<Etcd> {
 #[test]
 fn the_old_discovery_service_makes_one_cluster_of_ours_and_theirs() {
     let Some(service) = services("--enable-v2=true") else { return };
-    let folder = "/v2/keys/_etcd/registry/t1";
+    let directory = "/v2/keys/_etcd/registry/t1";
     // Without this flag, 3.5 would start as a proxy when the cluster is full.
     let url = format!(
-        "--discovery-fallback=exit --discovery=http://127.0.0.1:{}{folder}",
+        "--discovery-fallback=exit --discovery=http://127.0.0.1:{}{directory}",
         service.client
     );
     let with =
@@ -137,12 +137,12 @@ fn the_old_discovery_service_makes_one_cluster_of_ours_and_theirs() {
     assert_eq!(index(&our), index(&real));
     assert!(our.contains("100: Key not found"), "{our}");
     for bad in ["none", "-3"] {
-        service.http("PUT", &format!("{folder}/_config/size"), &format!("value={bad}"));
+        service.http("PUT", &format!("{directory}/_config/size"), &format!("value={bad}"));
         let (our, real) = both_errors(&url).expect("it is here");
         assert_eq!(our, real, "{bad}");
     }
 
-    service.http("PUT", &format!("{folder}/_config/size"), "value=3");
+    service.http("PUT", &format!("{directory}/_config/size"), "value=3");
     let theirs = Etcd::start("theirs", &flags(&url)).expect("it is here");
     theirs.wait("found peers from discovery server; waiting for more");
     let waiting = [11, 12].map(|n| {

@@ -20,7 +20,7 @@ fn a_cluster_that_forgets_is_caught() {
     load.remove_member(2);
     for n in [0, 1] {
         let dir = cluster.nodes[n].dir().to_owned();
-        std::fs::remove_dir_all(&dir).expect("a folder");
+        std::fs::remove_dir_all(&dir).expect("a directory");
         std::fs::rename(dir.with_extension("old"), &dir).expect("a copy");
         cluster.spawn(n, &[]);
     }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan};
-use mainstay_interop::{Folder, Kind, Start};
+use mainstay_interop::{Directory, Kind, Start};
 use mainstay_testing::TIMEOUT;
 use mainstay_testing::gate_or_soak;
 
@@ -105,8 +105,8 @@ fn theirs_that_were_removed_stay_out() {
 }
 
 pub(crate) fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a new folder");
-    for entry in fs::read_dir(from).expect("a folder") {
+    fs::create_dir_all(to).expect("a new directory");
+    for entry in fs::read_dir(from).expect("a directory") {
         let entry = entry.expect("an entry");
         let to = to.join(entry.file_name());
         if entry.path().is_dir() {
@@ -151,9 +151,9 @@ fn all_end_and_come_back_and_one_goes_on_alone() {
         cluster.stop(n);
     }
     // Each implementation continues alone on the other's data, and then the other one does again.
-    let folder = Folder::new("alone");
+    let directory = Directory::new("alone");
     for (from, kinds) in [(1, [Kind::Ours, Kind::Real]), (0, [Kind::Real, Kind::Ours])] {
-        let dir = folder.path().join(format!("{from}.etcd"));
+        let dir = directory.path().join(format!("{from}.etcd"));
         copy(cluster.nodes[from].dir(), &dir);
         let alone = Start::new(kinds[0], &dir).flag("--force-new-cluster");
         for start in [alone.clone(), alone.with_kind(kinds[0]), alone.with_kind(kinds[1])] {

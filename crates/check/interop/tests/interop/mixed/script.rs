@@ -41,7 +41,7 @@ fn start_line(cluster: &Cluster, n: usize, pid_file: &Path) -> String {
     let command = cluster.nodes[n].command(&[]).expect("the binary is there");
     let mut words = vec![command.get_program().to_string_lossy().into_owned()];
     words.extend(command.get_args().map(|arg| format!("'{}'", arg.to_string_lossy())));
-    let log = cluster.folder().join(format!("{n}.rolled.log"));
+    let log = cluster.directory().join(format!("{n}.rolled.log"));
     let (line, log, pid) = (words.join(" "), log.display(), pid_file.display());
     format!("{line} >'{log}' 2>&1 </dev/null & echo $! >'{pid}'")
 }
@@ -63,7 +63,7 @@ fn the_script_rolls_a_cluster() {
     cluster.move_leader(0);
     let mut started = Started(Vec::new());
     for n in 0..3 {
-        let pid_file = cluster.folder().join(format!("{n}.pid"));
+        let pid_file = cluster.directory().join(format!("{n}.pid"));
         cluster.nodes[n].implementation = Implementation::Ours;
         load.allow_failures(n);
         // The script refuses a cluster that does not answer at once.

@@ -1,6 +1,8 @@
 //! Tests snapshots of etcd 3.4.
 
-use mainstay_interop::{Folder, Kind, RealProgram, Start, free_ports, our_program, real_program};
+use mainstay_interop::{
+    Directory, Kind, RealProgram, Start, free_ports, our_program, real_program,
+};
 
 use crate::restore::files::are_same;
 use crate::restore::support::{Running, restore, run_ok};
@@ -17,12 +19,12 @@ fn snapshots_of_3_4_are_restored() {
     else {
         return;
     };
-    let folder = Folder::new("restore-34");
+    let directory = Directory::new("restore-34");
     let ports = free_ports();
     let endpoint = format!("--endpoints=127.0.0.1:{}", ports.0);
-    let file = folder.path().join("s.db");
+    let file = directory.path().join("s.db");
     {
-        let _member = Running::alone(&etcd, &folder.path().join("34.etcd"), ports, &[]);
+        let _member = Running::alone(&etcd, &directory.path().join("34.etcd"), ports, &[]);
         for n in 1..30 {
             run_ok(&ctl, &["put", &format!("k{}", n % 7), &format!("v{n}"), &endpoint]);
         }
@@ -32,10 +34,10 @@ fn snapshots_of_3_4_are_restored() {
     }
     let mut told = Vec::new();
     for kind in [Kind::Ours, Kind::Real] {
-        let start = Start::new(kind, &folder.path().join(format!("{kind:?}")));
+        let start = Start::new(kind, &directory.path().join(format!("{kind:?}")));
         restore(&our_program("etcdutl"), &file, &start, &[]);
         let theirs =
-            Start { data_dir: folder.path().join(format!("{kind:?}-ref")), ..start.clone() };
+            Start { data_dir: directory.path().join(format!("{kind:?}-ref")), ..start.clone() };
         restore(&utl, &file, &theirs, &[]);
         let member = start.run().expect("asked for before");
         let endpoint = format!("--endpoints={}", member.endpoint());
@@ -51,7 +53,7 @@ fn snapshots_of_3_4_are_restored() {
         // The rows differ only in the cluster version. Mainstay would keep a version below 3.5, so
         // our tool does not restore it.
         let again =
-            Start { data_dir: folder.path().join(format!("{kind:?}-again")), ..start.clone() };
+            Start { data_dir: directory.path().join(format!("{kind:?}-again")), ..start.clone() };
         restore(&our_program("etcdutl"), &file, &again, &["--target-version=3.5"]);
         let differs =
             std::panic::catch_unwind(|| are_same(&again.data_dir, &theirs.data_dir, "3.4"));

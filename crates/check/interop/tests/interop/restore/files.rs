@@ -35,10 +35,10 @@ fn log(dir: &Path) -> (mainstay_wal::Replay, Vec<SnapshotMark>) {
 fn snapshot(
     dir: &Path,
 ) -> ((mainstay_types::Index, mainstay_types::Term, mainstay_raft::ConfState), V2Snapshot) {
-    let (disk, folder) = (OsDisk::new(), dir.join("member/snap"));
-    let names = snap::list(&disk, &folder).expect("a folder");
+    let (disk, directory) = (OsDisk::new(), dir.join("member/snap"));
+    let names = snap::list(&disk, &directory).expect("a directory");
     let [name] = names.as_slice() else { panic!("one .snap file, not {names:?}") };
-    let snapshot = snap::load(&disk, &folder, *name).expect("a whole .snap file");
+    let snapshot = snap::load(&disk, &directory, *name).expect("a whole .snap file");
     let store = V2Snapshot::parse(&snapshot.data).expect("a v2 store");
     ((snapshot.index, snapshot.term, snapshot.conf_state), store)
 }

@@ -7,17 +7,17 @@ use mainstay_interop::{Kind, RealProgram, our_program, real_program};
 
 use crate::restore::support::{CommandOutput, run, save};
 
-/// Runs a command line, in which `$D` is the folder.
-fn run_line(program: &Path, folder: &Path, line: &str) -> CommandOutput {
+/// Runs a command line, in which `$D` is the directory.
+fn run_line(program: &Path, directory: &Path, line: &str) -> CommandOutput {
     let args: Vec<String> =
-        line.split(' ').map(|arg| arg.replace("$D", &folder.display().to_string())).collect();
+        line.split(' ').map(|arg| arg.replace("$D", &directory.display().to_string())).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     run(program, &args)
 }
 
-/// Command lines behind `snapshot`. `$D` is a folder with `s.db` (valid), `flipped.db`, `copy.db`,
-/// `full.etcd` with a member's data, and `log` with a log. (Other files in the last two would not
-/// make our tool refuse.)
+/// Command lines behind `snapshot`. `$D` is a directory with `s.db` (valid), `flipped.db`,
+/// `copy.db`, `full.etcd` with a member's data, and `log` with a log. (Other files in the last two
+/// would not make our tool refuse.)
 const REFUSED: &[&str] = &[
     "restore --data-dir=$D/new.etcd",
     "restore $D/s.db $D/s.db --data-dir=$D/new.etcd",
@@ -56,13 +56,13 @@ fn both_refuse_the_same_in_the_same_words() {
     for (theirs, ours) in [(&utl, our_program("etcdutl")), (&ctl, our_program("etcdctl"))] {
         for line in REFUSED {
             let one = |program: &Path, name: &str| {
-                let folder = saved.folder.path().join(name);
-                let _ = fs::remove_dir_all(&folder);
-                prepare(&folder, &saved.file);
-                let before = listed(&folder);
-                let said = run_line(program, &folder, &format!("snapshot {line}"));
-                let folder_name = folder.display().to_string();
-                (said, before, listed(&folder), folder_name)
+                let directory = saved.directory.path().join(name);
+                let _ = fs::remove_dir_all(&directory);
+                prepare(&directory, &saved.file);
+                let before = listed(&directory);
+                let said = run_line(program, &directory, &format!("snapshot {line}"));
+                let directory_name = directory.display().to_string();
+                (said, before, listed(&directory), directory_name)
             };
             let (a, ..) = one(theirs, "dir");
             let (b, before, after, _) = one(&ours, "dir");
@@ -74,11 +74,11 @@ fn both_refuse_the_same_in_the_same_words() {
     }
 }
 
-fn prepare(folder: &Path, file: &Path) {
-    fs::create_dir_all(folder.join("full.etcd/member")).expect("a new folder");
-    fs::create_dir_all(folder.join("log")).expect("a new folder");
+fn prepare(directory: &Path, file: &Path) {
+    fs::create_dir_all(directory.join("full.etcd/member")).expect("a new directory");
+    fs::create_dir_all(directory.join("log")).expect("a new directory");
     let write = |name: &str, bytes: &[u8]| {
-        fs::write(folder.join(name), bytes).unwrap_or_else(|e| panic!("{name}: {e}"));
+        fs::write(directory.join(name), bytes).unwrap_or_else(|e| panic!("{name}: {e}"));
     };
     let bytes = fs::read(file).expect("a snapshot");
     write("full.etcd/member/x", b"x");
@@ -90,9 +90,9 @@ fn prepare(folder: &Path, file: &Path) {
     write("flipped.db", &flipped);
 }
 
-/// Lists everything in a folder.
-fn listed(folder: &Path) -> Vec<String> {
-    let told = std::process::Command::new("find").arg(folder).output().expect("find runs");
+/// Lists everything in a directory.
+fn listed(directory: &Path) -> Vec<String> {
+    let told = std::process::Command::new("find").arg(directory).output().expect("find runs");
     let mut all: Vec<String> =
         String::from_utf8_lossy(&told.stdout).lines().map(str::to_owned).collect();
     all.sort();

@@ -33,7 +33,7 @@ fn snapshots_of_3_5_are_restored_by_our_tools() {
     let Some(saved) = save(Kind::Real, "real", &[]) else { return };
     check_both_serve(&saved, &our_program("etcdutl"), "etcdutl", &[]);
     check_both_serve(&saved, &our_program("etcdctl"), "etcdctl", &[]);
-    let wal = saved.folder.path().join("elsewhere/wal").display().to_string();
+    let wal = saved.directory.path().join("elsewhere/wal").display().to_string();
     let start = saved.start(Kind::Ours, "apart").flag(&format!("--wal-dir={wal}"));
     restore(&our_program("etcdutl"), &saved.file, &start, &[&format!("--wal-dir={wal}")]);
     saved.check_serves(&start, "wal elsewhere").stop();
@@ -67,7 +67,7 @@ fn our_snapshots_at_3_7_are_restored_for_3_5() {
 fn a_copy_of_a_db_is_restored_when_told_so() {
     for kind in [Kind::Ours, Kind::Real] {
         let Some(saved) = save(kind, &format!("copy-{kind:?}"), &[]) else { return };
-        let db = saved.folder.path().join("copy.db");
+        let db = saved.directory.path().join("copy.db");
         fs::copy(saved.data_dir.join("member/snap/db"), &db).expect("a db to copy");
         let start = saved.start(Kind::Ours, "copy");
         let args = restore_args(&db, &start);

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-use mainstay_interop::{Folder, Kind, Load, Member, RealProgram, Start, our_program, real_program};
+use mainstay_interop::{
+    Directory, Kind, Load, Member, RealProgram, Start, our_program, real_program,
+};
 pub(crate) use mainstay_testing::TIMEOUT;
 
 use crate::member_state::{MemberState, read_state};
@@ -71,7 +73,7 @@ pub(crate) fn restore(program: &Path, file: &Path, start: &Start, more: &[&str])
 
 /// Snapshot file, and the state of the member from which it was taken.
 pub(crate) struct Saved {
-    pub(crate) folder: Folder,
+    pub(crate) directory: Directory,
     pub(crate) file: PathBuf,
     /// Directory of the stopped member.
     pub(crate) data_dir: PathBuf,
@@ -108,7 +110,7 @@ impl Saved {
 
     /// Returns the settings of a member to restore.
     pub(crate) fn start(&self, kind: Kind, name: &str) -> Start {
-        Start::new(kind, &self.folder.path().join(name))
+        Start::new(kind, &self.directory.path().join(name))
     }
 
     /// Starts a restored member, and checks its data before and after a write.
@@ -130,8 +132,8 @@ pub(crate) fn save(kind: Kind, name: &str, flags: &[&str]) -> Option<Saved> {
         Kind::Ours => our_program("etcdctl"),
         Kind::Real => real_program(RealProgram::Etcdctl)?,
     };
-    let folder = Folder::new(&format!("restore-{name}"));
-    let mut start = Start::new(kind, &folder.path().join("source.etcd"));
+    let directory = Directory::new(&format!("restore-{name}"));
+    let mut start = Start::new(kind, &directory.path().join("source.etcd"));
     start.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     let member = start.run()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -140,7 +142,7 @@ pub(crate) fn save(kind: Kind, name: &str, flags: &[&str]) -> Option<Saved> {
     let ran = runtime.block_on(load.run(&member.endpoint(), 300, || {}));
     ran.unwrap_or_else(|why| panic!("{why}"));
     let told = runtime.block_on(read_state(&member)).unwrap_or_else(|why| panic!("{why}"));
-    let file = folder.path().join("s.db");
+    let file = directory.path().join("s.db");
     let path = file.display().to_string();
     let said =
         run_ok(&ctl, &["snapshot", "save", &path, &format!("--endpoints={}", member.endpoint())]);
@@ -148,7 +150,7 @@ pub(crate) fn save(kind: Kind, name: &str, flags: &[&str]) -> Option<Saved> {
     assert!(!file.with_extension("db.part").exists());
     member.stop();
     Some(Saved {
-        folder,
+        directory,
         file,
         data_dir: start.data_dir,
         state: told,

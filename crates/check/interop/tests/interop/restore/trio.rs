@@ -3,20 +3,20 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use mainstay_interop::{Folder, Kind, RealProgram, free_ports, our_program, real_program};
+use mainstay_interop::{Directory, Kind, RealProgram, free_ports, our_program, real_program};
 
 use crate::restore::files::are_same;
 use crate::restore::support::{Running, TIMEOUT, run, run_ok, save};
 
 struct Trio {
-    folder: Folder,
+    directory: Directory,
     ports: Vec<(u16, u16)>,
 }
 
 impl Trio {
     fn new(name: &str) -> Trio {
         let ports = (0..3).map(|_| free_ports()).collect();
-        Trio { folder: Folder::new(&format!("restore-{name}")), ports }
+        Trio { directory: Directory::new(&format!("restore-{name}")), ports }
     }
 
     fn peer_url(&self, n: usize) -> String {
@@ -29,7 +29,7 @@ impl Trio {
     }
 
     fn dir(&self, by: &str, n: usize) -> PathBuf {
-        self.folder.path().join(format!("{by}-m{n}.etcd"))
+        self.directory.path().join(format!("{by}-m{n}.etcd"))
     }
 
     /// Restores all three members with one program.

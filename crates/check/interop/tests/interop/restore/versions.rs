@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use mainstay_interop::cluster::RealVersion;
-use mainstay_interop::{Folder, RealProgram, free_ports, our_program, real_program};
+use mainstay_interop::{Directory, RealProgram, free_ports, our_program, real_program};
 
 use crate::restore::support::{Running, run_ok};
 
@@ -32,14 +32,14 @@ fn write(member: &Running) {
 /// Restores `file` with our tool for each of `starts` (a server, and the target version), and
 /// checks that the started member has the saved state.
 fn check_restores(
-    folder: &Folder,
+    directory: &Directory,
     file: &Path,
     before: &(serde_json::Value, serde_json::Value),
     starts: &[(&Path, &str)],
 ) {
     for (at, (etcd, target)) in starts.iter().enumerate() {
         let ports = free_ports();
-        let dir = folder.path().join(format!("restored-{at}"));
+        let dir = directory.path().join(format!("restored-{at}"));
         let peer = format!("http://127.0.0.1:{}", ports.1);
         let mut args = vec!["snapshot".to_owned(), "restore".to_owned()];
         args.push(file.display().to_string());
@@ -54,7 +54,7 @@ fn check_restores(
         let member = Running::alone(etcd, &dir, ports, &[]);
         assert_eq!(read_state(&member), *before, "{} for {target:?}", etcd.display());
         drop(member);
-        std::fs::remove_dir_all(&dir).expect("our own folder");
+        std::fs::remove_dir_all(&dir).expect("our own directory");
     }
 }
 
@@ -64,10 +64,10 @@ fn check_both_directions(real: RealVersion) {
     let flag = format!("--initial-cluster-version={version}");
     let ours = our_program("etcd");
     for (maker, flags) in [(&etcd, &[][..]), (&ours, &[flag.as_str()][..])] {
-        let folder = Folder::new(&format!("restore-{version}"));
-        let file = folder.path().join("s.db");
+        let directory = Directory::new(&format!("restore-{version}"));
+        let file = directory.path().join("s.db");
         let ports = free_ports();
-        let member = Running::alone(maker, &folder.path().join("source"), ports, flags);
+        let member = Running::alone(maker, &directory.path().join("source"), ports, flags);
         write(&member);
         let before = read_state(&member);
         assert!(before.0.as_array().is_some_and(|kvs| kvs.len() == 7), "{before:?}");
@@ -77,7 +77,7 @@ fn check_both_directions(real: RealVersion) {
         drop(member);
         let starts: [(&Path, &str); 5] =
             [(&ours, ""), (&etcd, ""), (&ours, "3.5"), (&old, "3.5"), (&etcd, "3.6")];
-        check_restores(&folder, &file, &before, &starts);
+        check_restores(&directory, &file, &before, &starts);
     }
 }
 

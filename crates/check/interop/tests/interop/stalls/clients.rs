@@ -24,7 +24,7 @@ use super::record::{Answer, DATA, LEASES, PREFIX, Record};
 
 /// Pause between two requests of a client, for each member. The load is the same at any size.
 const PAUSE: Duration = Duration::from_millis(60);
-/// Time after which a client sends its next request although the last one has no answer.
+/// Time after which a client sends its next request although the last one has no response.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Interval of progress requests, and of renewals through one member.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -21,7 +21,7 @@ use std::time::{Duration, SystemTime};
 
 use mainstay_client::Login;
 use mainstay_interop::cluster::{Cluster, Implementation, Plan};
-use mainstay_interop::{Folder, missing};
+use mainstay_interop::{Directory, missing};
 use mainstay_proto::{authpb, etcdserverpb as pb};
 use mainstay_testing::{TIMEOUT, until};
 
@@ -91,7 +91,7 @@ fn seed_from_the_clock() -> u64 {
 fn check(schedule: &Schedule, seed: u64) {
     let seed = std::env::var("MAINSTAY_SEED").map_or(seed, |seed| seed.parse().expect("a number"));
     eprintln!("MAINSTAY_SEED={seed}");
-    let keys = Folder::new("stalls-key");
+    let keys = Directory::new("stalls-key");
     let Some(mut cluster) = plan(&keys).start() else { return };
     if !may_trace(&cluster) {
         return;
@@ -120,9 +120,9 @@ fn check(schedule: &Schedule, seed: u64) {
 
 /// Returns the settings of the first member. A learner refuses logins and may miss a simple token
 /// in a snapshot, so tokens are signed.
-fn plan(keys: &Folder) -> Plan {
+fn plan(keys: &Directory) -> Plan {
     let key = keys.path().join("key");
-    std::fs::write(&key, "k".repeat(64)).expect("a file in a new folder");
+    std::fs::write(&key, "k".repeat(64)).expect("a file in a new directory");
     Plan::new("stalls", &[Implementation::Ours])
         .short_logs()
         // The check refuses changes for five seconds after each new connection.

@@ -156,7 +156,7 @@ impl Record {
         }
     }
 
-    /// Records the answer to a progress request, which must name the revision of the last event.
+    /// Records the response to a progress request, which must name the revision of the last event.
     pub(super) fn progress(&mut self, n: usize, revision: i64) {
         let last = self.watched.get(&n).copied().unwrap_or(1);
         if revision != last {

@@ -143,7 +143,7 @@ impl Run {
     }
 
     /// Repeats a membership change until the entry of member `n` in the list `is_done`. A change
-    /// without an answer may have happened.
+    /// without a response may have happened.
     fn change(
         &mut self,
         (via, n): (usize, usize),

@@ -36,7 +36,7 @@ struct Audited {
 /// Starts a member that records all calls.
 fn audited(name: &str) -> Audited {
     let dir = scratch(&format!("{name}-log"));
-    std::fs::create_dir_all(&dir).expect("a folder");
+    std::fs::create_dir_all(&dir).expect("a directory");
     let path = dir.join("audit.log");
     let calls: Vec<&str> = RPCS.iter().map(|path| &path[1..]).collect();
     let policy = Policy::read("rules: []", &calls).expect("a policy");
@@ -59,7 +59,7 @@ impl Audited {
 
 impl Drop for Audited {
     fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(self.path.parent().expect("in a folder"));
+        let _ = std::fs::remove_dir_all(self.path.parent().expect("in a directory"));
     }
 }
 

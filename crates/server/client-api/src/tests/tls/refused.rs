@@ -50,7 +50,7 @@ fn a_client_is_let_in_by_a_certificate_without_fault() {
             let config = client_config(authority.roots(), Some(&leaf), &["http/1.1"]);
             assert_eq!(is_refused_now(&address, config).await, !good, "{name}");
         }
-        // Certificates of another authority with the same name, and a self-signed one.
+        // Certificates of another CA with the same name, and a self-signed one.
         let stranger = Authority::new().leaf();
         let config = client_config(authority.roots(), Some(&stranger), &["http/1.1"]);
         assert!(is_refused_now(&address, config).await);
@@ -76,10 +76,10 @@ async fn is_refused_now(address: &str, config: ClientConfig) -> bool {
     answer.is_empty()
 }
 
-/// After an authority was removed, its certificates are refused for new connections. Open
+/// After a CA was removed, its certificates are refused for new connections. Open
 /// connections stay.
 #[test]
-fn authorities_are_read_again_when_they_change() {
+fn cas_are_read_again_when_they_change() {
     let (dir, before, after) = (scratch("tls-new-ca"), Authority::new(), Authority::new());
     let mut files = files(&dir, &before.leaf());
     files.trusted_ca_file = Some(write(&dir, "ca.pem", &before.pem));
@@ -97,7 +97,7 @@ fn authorities_are_read_again_when_they_change() {
             let config = client_config(before.roots(), Some(leaf), &["http/1.1"]);
             assert!(!is_refused_now(&address, config).await);
         }
-        // The file is first invalid, and then no longer contains the first authority.
+        // The file is first invalid, and then no longer contains the first CA.
         write(&dir, "ca.pem", "-----BEGIN CERTIFICATE-----\n");
         let both = client_config(before.roots(), Some(&new), &["http/1.1"]);
         assert!(!is_refused_now(&address, both).await);
@@ -108,7 +108,7 @@ fn authorities_are_read_again_when_they_change() {
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
-/// With kubeadm, one authority signs the certificates of members and of clients. So a certificate
+/// With kubeadm, one CA signs the certificates of members and of clients. So a certificate
 /// that is valid for clients only counts as a member's only if it contains the client's address.
 /// Members with `--peer-client-cert-file` have such certificates.
 #[test]
@@ -162,9 +162,9 @@ fn a_certificate_for_clients_alone_is_a_members_where_it_names_its_place() {
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
-/// An expired authority makes all its certificates invalid, even those that have not expired.
+/// An expired CA makes all its certificates invalid, even those that have not expired.
 #[test]
-fn an_expired_authority_lets_nobody_in() {
+fn an_expired_ca_lets_nobody_in() {
     let dir = scratch("tls-expired-ca");
     let key = KeyPair::generate().expect("a key");
     let mut params = CertificateParams::new(Vec::new()).expect("parameters");

@@ -19,7 +19,7 @@ struct Outcome {
     longest_wait: Duration,
 }
 
-/// Runs a leader whose rounds take a millisecond. With `think`, each answer causes the next write
+/// Runs a leader whose rounds take a millisecond. With `think`, each response causes the next write
 /// after about that time.
 fn run(interval_max: Duration, arrivals: Vec<Duration>, think: Option<Duration>) -> Outcome {
     let mut rng = SimRng::new(1);

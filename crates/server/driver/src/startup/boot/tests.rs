@@ -93,7 +93,7 @@ fn a_member_without_snap_files_starts_from_the_record_in_its_log() {
     cut_at_every_step(&disk, &options, 60);
     let disk = disk.crash_with(Unsynced::Lost, 1);
     let before = start(&disk.crash_with(Unsynced::Lost, 1), &options);
-    let files = snap::list(&disk, &options.snap_path()).expect("a folder");
+    let files = snap::list(&disk, &options.snap_path()).expect("a directory");
     assert!(!files.is_empty(), "there is a snapshot");
     for name in &files {
         disk.remove_file(&options.snap_path().join(name.to_string())).expect("removes it");
@@ -176,7 +176,7 @@ fn a_db_ahead_of_its_log_is_not_forced_into_a_new_cluster() {
 
 /// `--wal-dir` may be a mount point with other files in it.
 #[test]
-fn a_log_in_a_folder_that_is_there_survives_a_power_cut_at_any_step() {
+fn a_log_in_a_directory_that_is_there_survives_a_power_cut_at_any_step() {
     let disk = SimDisk::new(1);
     let (options, notes) = (options("/m"), Path::new("/log/notes.txt"));
     let options = Options { wal_dir: Some("/log".into()), ..options };
@@ -228,7 +228,7 @@ fn a_full_disk_has_no_room_to_defragment_and_the_member_starts() {
     disk.set_capacity(Some(disk.used()));
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     boot(&shared, &options, 1, &mut AlwaysDefragment).expect("starts");
-    let left = disk.list(&options.snap_path()).expect("a folder");
+    let left = disk.list(&options.snap_path()).expect("a directory");
     assert!(!left.iter().any(|name| name.starts_with("db.tmp")), "{left:?}");
 }
 
@@ -238,18 +238,20 @@ fn a_full_disk_has_no_room_to_defragment_and_the_member_starts() {
 fn a_start_removes_received_dbs_that_the_log_cannot_need() {
     let (disk, options) = (SimDisk::new(1), options("/m"));
     TestMember::start(&disk, &options).stop();
-    let (folder, applied) = (options.snap_path(), start(&disk, &options).applied);
-    let paths = [applied, Index(500), Index(600)].map(|index| received_db_path(&folder, index));
+    let (directory, applied) = (options.snap_path(), start(&disk, &options).applied);
+    let paths = [applied, Index(500), Index(600)].map(|index| received_db_path(&directory, index));
     paths.iter().for_each(|path| disk.install(path, b"a db"));
     // The log may have a record of this snapshot, which counts once its index is committed.
     let recorded = Snapshot { index: Index(600), term: Term(2), ..Snapshot::default() };
-    snap::save(&disk, &folder, &recorded).expect("saves");
+    snap::save(&disk, &directory, &recorded).expect("saves");
     start(&disk, &options);
     assert_eq!(paths.each_ref().map(|path| disk.contents(path).is_some()), [false, false, true]);
     // A forced new cluster reaches that index with another history.
     start(&disk, &Options { force_new_cluster: true, ..options });
     assert!(disk.contents(&paths[2]).is_none());
-    assert!(snap::list(&disk, &folder).expect("a folder").iter().all(|name| name.index.0 != 600));
+    assert!(
+        snap::list(&disk, &directory).expect("a directory").iter().all(|name| name.index.0 != 600)
+    );
 }
 
 /// The data directory and all above it that a start has made have durable names.

@@ -18,7 +18,7 @@ fn damage() -> Damage {
 fn a_note_comes_back() {
     let disk = SimDisk::new(1);
     let path = marker_path(Path::new("/m/member"));
-    disk.create_dir_all(Path::new("/m/member")).expect("a folder");
+    disk.create_dir_all(Path::new("/m/member")).expect("a directory");
     assert_eq!(read_marker(&disk, &path).expect("reads"), Marker::None);
     clear_marker(&disk, &path).expect("nothing to clear");
     write_marker(&disk, &path, &damage()).expect("writes");

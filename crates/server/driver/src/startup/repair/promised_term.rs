@@ -5,8 +5,8 @@
 //! in which it can have made a promise that still counts. Only another member can rely on a
 //! promise, and that member has had the term itself: as the leader whose entries were acknowledged,
 //! or as the candidate that got the vote. A member that does not answer may be such a candidate, so
-//! the repair needs every answer. Each member answers after a read that a quorum has confirmed, so
-//! its list of members is complete.
+//! the repair needs every response. Each member answers after a read that a quorum has confirmed,
+//! so its list of members is complete.
 //!
 //! F is written to the disk (`forgotten`), and then the log starts anew after a db: the member's
 //! own, or another's. The term becomes F + 1, so that a leader that may rely on lost entries steps
@@ -30,7 +30,7 @@ use crate::startup::lost_log_marker;
 /// Members and their peer URLs.
 type Urls = BTreeMap<MemberId, Vec<String>>;
 
-/// Most rounds in a row in which the answers may name members that were not asked.
+/// Most rounds in a row in which the responses may name members that were not asked.
 const DISCOVERY_ROUNDS_MAX: usize = 8;
 
 impl Repair<'_> {
@@ -81,7 +81,7 @@ impl Repair<'_> {
         Err(FetchError::NotYet("the others name ever more members".to_owned()))
     }
 
-    /// Returns the highest term of `others`. If the answers name members that were not asked,
+    /// Returns the highest term of `others`. If the responses name members that were not asked,
     /// replaces `others` by the named members and returns `None`.
     fn highest_term_of(
         &self,
@@ -110,7 +110,7 @@ impl Repair<'_> {
             return Ok(None);
         }
         // A member that is no longer named has left the cluster. Promises to it do not count, so
-        // its answer is not needed.
+        // its response is not needed.
         refused.retain(|id, _| named.is_empty() || named.contains_key(id));
         let never = |no: &FetchError| matches!(no, FetchError::Never(_));
         refused.into_values().max_by_key(never).map_or(Ok(Some(highest)), Err)

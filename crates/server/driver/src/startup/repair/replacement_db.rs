@@ -213,13 +213,13 @@ impl Repair<'_> {
     /// Returns a db that a leader has sent or that was fetched, and that a crash has kept from its
     /// place.
     fn earlier_db(&self, surviving: &SurvivingLog) -> Result<Option<VerifiedDb>, BootError> {
-        let folder = self.options.snap_path();
-        let received = list_received_dbs(&**self.disk, &folder);
-        let newest = received.map_err(disk_error("list", &folder))?.into_iter().max();
+        let directory = self.options.snap_path();
+        let received = list_received_dbs(&**self.disk, &directory);
+        let newest = received.map_err(disk_error("list", &directory))?.into_iter().max();
         let Some(index) = newest.filter(|index| *index >= min_index(surviving.min_index())) else {
             return Ok(None);
         };
-        let path = received_db_path(&folder, index);
+        let path = received_db_path(&directory, index);
         match self.verify(surviving, path, DbSource::EarlierStart) {
             Ok(found) if surviving.fit(found.index, found.term).is_ok() => Ok(Some(found)),
             Ok(_) => Ok(None),

@@ -324,7 +324,7 @@ fn a_db_that_lags_does_not_replace_a_log_that_ends_with_a_snapshot() {
 fn members_that_joined_before_the_damage_are_asked() {
     let disk = SimDisk::new(1);
     run_member(&disk, 5);
-    let snaps = disk.list(&options().snap_path()).expect("a folder");
+    let snaps = disk.list(&options().snap_path()).expect("a directory");
     assert!(!snaps.iter().any(|name| name.ends_with(".snap")), "{snaps:?}");
     let (before, giver) = (state_of(&disk), donor(&disk));
     flip_in_log(&disk, "k2");

@@ -112,8 +112,8 @@ pub(crate) struct LogWriter {
 }
 
 impl LogWriter {
-    /// Creates a writer for `wal`, with the state of its disk, the folder of `.snap` files, and the
-    /// number of segments to keep.
+    /// Creates a writer for `wal`, with the state of its disk, the directory of `.snap` files, and
+    /// the number of segments to keep.
     pub(crate) fn new(
         mut wal: Wal,
         (space, snap_dir, max_wals): (SpaceMonitor, PathBuf, usize),
@@ -150,8 +150,8 @@ impl LogWriter {
     /// Makes a batch durable.
     ///
     /// # Errors
-    /// After an error that [allows a retry](WalError::may_retry), the batch must be saved again before any
-    /// other. Every other error is final.
+    /// After an error that [allows a retry](WalError::may_retry), the batch must be saved again
+    /// before any other. Every other error is final.
     pub(super) fn save(&mut self, batch: &mut PersistBatch) -> Result<(), WalError> {
         if self.failed {
             return Err(WalError::Stopped);

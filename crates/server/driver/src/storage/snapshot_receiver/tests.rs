@@ -13,7 +13,7 @@ use super::*;
 
 fn receiving(disk: &SimDisk) -> SnapshotReceiver {
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    shared.create_dir_all(Path::new("/snap")).expect("a folder");
+    shared.create_dir_all(Path::new("/snap")).expect("a directory");
     SnapshotReceiver::create(shared, "/snap".into(), Index(9), 1)
         .expect("a file")
         .expecting(Index(9))
@@ -26,7 +26,7 @@ fn a_file_that_is_no_db_gets_no_name() {
         let mut db = receiving(&disk);
         db.write(rubbish).expect("it is taken");
         db.finish().expect_err("and looked at");
-        assert!(disk.list(Path::new("/snap")).expect("a folder").is_empty(), "nothing is left");
+        assert!(disk.list(Path::new("/snap")).expect("a directory").is_empty(), "nothing is left");
     }
 }
 
@@ -39,7 +39,7 @@ fn a_sound_db_of_another_entry_gets_no_name() {
     db.write(&bytes).expect("it is taken");
     let refused = db.finish().expect_err("it is of no entry");
     assert_eq!(refused.kind(), io::ErrorKind::InvalidData, "{refused}");
-    assert!(disk.list(Path::new("/snap")).expect("a folder").is_empty(), "nothing is left");
+    assert!(disk.list(Path::new("/snap")).expect("a directory").is_empty(), "nothing is left");
 }
 
 #[test]

@@ -7,12 +7,12 @@ use super::*;
 const MIB: u64 = 1 << 20;
 const RESERVE: u64 = MIB;
 
-fn space_on(disk: &SimDisk, log_folder: Option<&str>) -> SpaceMonitor {
+fn space_on(disk: &SimDisk, log_directory: Option<&str>) -> SpaceMonitor {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     ["/m", "/log"].iter().for_each(|dir| disk.create_dir_all(dir.as_ref()).expect("made"));
     let reserve = Reserve::open(&disk, Path::new("/m"), RESERVE);
-    let log_folder = log_folder.map(PathBuf::from);
-    SpaceMonitor::new(MemberDirs { disk, reserve, folder: "/m".into(), log_folder })
+    let log_directory = log_directory.map(PathBuf::from);
+    SpaceMonitor::new(MemberDirs { disk, reserve, directory: "/m".into(), log_directory })
 }
 
 /// Leaves `free` bytes on a disk, whose other files take the rest.
@@ -77,15 +77,15 @@ fn a_writer_that_waits_keeps_the_disk_full_whatever_a_probe_finds() {
 
 #[test]
 fn only_a_log_without_a_reserve_keeps_the_end_of_its_segment_free() {
-    for log_folder in [None, Some("/log")] {
+    for log_directory in [None, Some("/log")] {
         let disk = SimDisk::new(1);
-        let space = space_on(&disk, log_folder);
+        let space = space_on(&disk, log_directory);
         leave(&disk, DISK_FULL_RECOVERY_BYTES);
         space.check_room_of_log();
         assert!(!space.is_full(), "the log can grow");
         leave(&disk, DISK_FULL_RECOVERY_BYTES - 1);
         space.check_room_of_log();
-        assert_eq!(space.is_full(), log_folder.is_some());
-        assert_eq!(space.release_reserve(DiskUser::Log), log_folder.is_none());
+        assert_eq!(space.is_full(), log_directory.is_some());
+        assert_eq!(space.release_reserve(DiskUser::Log), log_directory.is_none());
     }
 }

@@ -130,7 +130,7 @@ fn hash_of(handle: &Handle, revision: i64) -> Result<PeerAnswer, CallError> {
     }))
 }
 
-/// A cluster whose data lies in a temporary folder.
+/// A cluster whose data lies in a temporary directory.
 pub(crate) struct Cluster {
     pub(crate) network: Arc<Network>,
     root: PathBuf,

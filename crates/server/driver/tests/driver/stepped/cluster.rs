@@ -32,7 +32,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 struct Network {
     handles: BTreeMap<MemberId, Handle>,
     messages: Vec<(Message, Option<Arc<dyn DbCopy>>)>,
-    /// Whether queries get no answer.
+    /// Whether queries get no response.
     drops_queries: bool,
 }
 
@@ -210,7 +210,7 @@ impl Cluster {
         answer.expect("the wait has ended")
     }
 
-    /// Returns the answer to `request`, if it has come.
+    /// Returns the response to `request`, if it has come.
     pub(super) fn poll<F: Future>(&self, request: std::pin::Pin<&mut F>) -> Option<F::Output> {
         let _entered = self.runtime.enter();
         match request.poll(&mut Context::from_waker(Waker::noop())) {
@@ -269,7 +269,7 @@ impl Drop for Cluster {
     }
 }
 
-/// A proposal without its answer.
+/// A proposal without its response.
 pub(super) trait Request: Future<Output = Result<Reply, RequestError>> {}
 
 impl<F: Future<Output = Result<Reply, RequestError>>> Request for F {}

@@ -118,19 +118,19 @@ fn an_old_leader_that_has_joined_unnoticed_meets_the_barrier_too() {
 fn the_db_of_a_snapshot_that_raft_ignores_is_removed_unless_the_log_may_name_it() {
     let (mut cluster, leader) = Cluster::serving(3, &Options::default());
     let n = (leader + 1) % 3;
-    let (folder, term, disk) =
+    let (directory, term, disk) =
         (Path::new("/m/member/snap"), Term(1), cluster.nodes[n].disk.clone());
     let (kind, from, to) = (MessageKind::Snap, cluster.nodes[leader].id, cluster.nodes[n].id);
     let snapshot = |index| Snapshot { index, term, ..Snapshot::default() };
     let (before_crash, unused) = (Index(400), Index(500));
-    mainstay_wal::snap::save(&disk, folder, &snapshot(before_crash)).expect("saved");
+    mainstay_wal::snap::save(&disk, directory, &snapshot(before_crash)).expect("saved");
     for index in [before_crash, unused] {
-        disk.install(received_db_path(folder, index), b"the db of a deposed leader");
+        disk.install(received_db_path(directory, index), b"the db of a deposed leader");
         let snapshot = Some(Box::new(snapshot(index)));
         let message = Message { kind, from, to, term, snapshot, ..Message::default() };
         cluster.handle(n).receive(message).expect("queued");
     }
-    let exists = |index| disk.contents(received_db_path(folder, index)).is_some();
+    let exists = |index| disk.contents(received_db_path(directory, index)).is_some();
     cluster.run_until("the file is gone", |_| !exists(unused));
     assert!(exists(before_crash));
 }

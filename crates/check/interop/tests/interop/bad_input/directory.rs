@@ -8,7 +8,7 @@ use std::process::Command;
 use bytes::Bytes;
 use mainstay_bolt::{Bolt, Options, WriteBatch};
 use mainstay_env_os::OsDisk;
-use mainstay_interop::{Folder, InteractiveProcess, Kind, Member, Start, our_program};
+use mainstay_interop::{Directory, InteractiveProcess, Kind, Member, Start, our_program};
 
 use crate::bad_input::stopped_member::{StoppedMember, refused};
 use crate::repair::last_byte_of_a_record;
@@ -74,11 +74,11 @@ fn flipped_in_the_log(name: &str, place: impl Fn(&[u8]) -> usize) {
 #[test]
 fn a_segment_of_garbage_is_named_and_other_files_are_passed_over() {
     let rest = StoppedMember::new("log-garbage");
-    fs::write(rest.path("wal/notes.txt"), "not a segment").expect("a writable folder");
-    fs::write(rest.path("snap/notes.txt"), "not a snapshot").expect("a writable folder");
+    fs::write(rest.path("wal/notes.txt"), "not a segment").expect("a writable directory");
+    fs::write(rest.path("snap/notes.txt"), "not a snapshot").expect("a writable directory");
     rest.assert_serves().stop();
     let garbage = rest.path("wal/0000000000000001-0000000000000100.wal");
-    fs::write(&garbage, [0x5a; 4096]).expect("a writable folder");
+    fs::write(&garbage, [0x5a; 4096]).expect("a writable directory");
     rest.assert_refused(&["0000000000000001-0000000000000100.wal", "is damaged at offset 0"]);
     fs::rename(&garbage, rest.path("wal/0000000000000009-0000000000000100.wal")).expect("there");
     rest.assert_refused(&["0000000000000009-0000000000000100.wal", "no segment follows"]);
@@ -140,7 +140,7 @@ fn assert_second_start_is_refused(running: &Member) {
     let data_dir = &running.start().data_dir;
     let temporary = ["tmp.1.snap", "db.tmp.1"].map(|name| data_dir.join("member/snap").join(name));
     for path in &temporary {
-        fs::write(path, "in progress").expect("a writable folder");
+        fs::write(path, "in progress").expect("a writable directory");
     }
     let second = Start::new(Kind::Ours, data_dir).command().expect("ours is never missing");
     let refusal = refused(second, &data_dir.with_extension("second.log"));
@@ -160,8 +160,8 @@ fn a_directory_in_use_is_not_opened_twice() {
 #[test]
 fn a_directory_in_use_since_its_creation_is_left_alone() {
     for kind in [Kind::Ours, Kind::Real] {
-        let folder = Folder::new("in-first-use");
-        let Some(member) = Start::new(kind, &folder.path().join("m.etcd")).run() else { return };
+        let directory = Directory::new("in-first-use");
+        let Some(member) = Start::new(kind, &directory.path().join("m.etcd")).run() else { return };
         assert_second_start_is_refused(&member);
     }
 }
@@ -174,21 +174,21 @@ fn defrag(data_dir: &Path, timeout: &str) -> InteractiveProcess {
 /// A member's new db has no lock for a moment after it is renamed.
 #[test]
 fn etcdutl_leaves_the_unlocked_db_of_a_running_member_alone() {
-    let folder = Folder::new("unlocked-db");
-    let data_dir = folder.path().join("m.etcd");
+    let directory = Directory::new("unlocked-db");
+    let data_dir = directory.path().join("m.etcd");
     let _member = Start::new(Kind::Ours, &data_dir).run().expect("ours is never missing");
-    let (db, copy) = (data_dir.join("member/snap/db"), folder.path().join("copy"));
-    fs::copy(&db, &copy).and_then(|_| fs::rename(&copy, &db)).expect("a writable folder");
+    let (db, copy) = (data_dir.join("member/snap/db"), directory.path().join("copy"));
+    fs::copy(&db, &copy).and_then(|_| fs::rename(&copy, &db)).expect("a writable directory");
     let (code, errors) = defrag(&data_dir, "--timeout=1ms").end();
     assert!(code == Some(1) && errors.contains("another process"), "{errors}");
 }
 
-/// Go's etcd locks no folder, and replaces its db in each defragmentation.
+/// Go's etcd locks no directory, and replaces its db in each defragmentation.
 #[test]
 fn a_waiting_etcdutl_does_not_take_the_lock_of_a_replaced_db() {
     let rest = StoppedMember::new("replaced-db");
     let (db, copy) = (rest.path("snap/db"), rest.path("snap/copy"));
-    fs::copy(&db, &copy).expect("a writable folder");
+    fs::copy(&db, &copy).expect("a writable directory");
     let [old, _new] = [&db, &copy].map(|path| {
         let file = fs::File::open(path).expect("a db");
         file.lock().expect("a free lock");
@@ -198,7 +198,7 @@ fn a_waiting_etcdutl_does_not_take_the_lock_of_a_replaced_db() {
     // After a stall, the first line is already the timeout.
     let first = waiting.error();
     assert!(first.contains("another process"), "{first}");
-    fs::rename(&copy, &db).expect("a writable folder");
+    fs::rename(&copy, &db).expect("a writable directory");
     drop(old);
     assert_eq!(waiting.end().0, Some(1));
 }
@@ -208,6 +208,6 @@ fn a_path_that_is_no_directory_is_named() {
     let rest = StoppedMember::new("no-dir");
     let data_dir = &rest.start().data_dir;
     fs::remove_dir_all(data_dir).expect("at rest");
-    fs::write(data_dir, "a file").expect("a writable folder");
+    fs::write(data_dir, "a file").expect("a writable directory");
     rest.assert_refused(&["m.etcd", "directory"]);
 }

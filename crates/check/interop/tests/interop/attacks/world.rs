@@ -3,12 +3,12 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use mainstay_interop::{Folder, Kind, Member, Start};
+use mainstay_interop::{Directory, Kind, Member, Start};
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb as pb;
 
-use crate::holes::client::{Client, put, with_timeout};
+use crate::attacks::client::{Client, put, with_timeout};
 
 /// Value of the key [`HIDDEN`], which only root may read.
 pub(crate) const SECRET: &str = "the-hidden-value";
@@ -19,22 +19,22 @@ pub(crate) const LEASE: i64 = 77;
 /// Key of root.
 pub(crate) const LEASED: &str = "k9leased";
 
-/// Running member with its folder.
+/// Running member with its directory.
 pub(crate) struct World {
     pub(crate) member: Member,
-    pub(crate) folder: Folder,
+    pub(crate) directory: Directory,
 }
 
 impl World {
     /// Starts a member without users. The caller has checked that the real etcd is there.
     pub(crate) fn open(kind: Kind, name: &str, flags: &[&str]) -> World {
-        let folder = Folder::new(&format!("holes-{name}"));
-        let mut start = Start::new(kind, &folder.path().join("m.etcd"));
+        let directory = Directory::new(&format!("holes-{name}"));
+        let mut start = Start::new(kind, &directory.path().join("m.etcd"));
         for flag in flags {
             start = start.flag(flag);
         }
         let member = start.run().expect("the binary is there");
-        World { member, folder }
+        World { member, directory }
     }
 
     /// Starts a member with authentication and these users:

@@ -10,10 +10,10 @@ use mainstay_testing::TIMEOUT;
 use mainstay_testing::gate_or_soak;
 
 use super::record_hole;
-use crate::holes::Holes;
-use crate::holes::client::{framed, put, with_timeout};
-use crate::holes::raw::{self, END_HEADERS, END_STREAM, frame, kind as frames};
-use crate::holes::world::World;
+use crate::attacks::Holes;
+use crate::attacks::client::{framed, put, with_timeout};
+use crate::attacks::raw::{self, END_HEADERS, END_STREAM, frame, kind as frames};
+use crate::attacks::world::World;
 
 /// Maximum growth of a member's memory through unauthenticated clients.
 const GROWTH_MAX: u64 = 64 << 20;

@@ -1,4 +1,4 @@
-//! Trusted authorities, and the search for certificate chains.
+//! Trusted CAs, and the search for certificate chains.
 //!
 //! The search is that of Go's `x509.Certificate.Verify`. Trusted certificates are tried first, and
 //! then the certificates of the other side. Certificates with a matching key identifier come first.
@@ -27,7 +27,7 @@ struct Pool {
 
 /// Set of trusted certificates.
 #[derive(Clone, Debug, Default)]
-pub struct Authorities {
+pub struct CaPool {
     pool: Pool,
     /// File of the certificates, for error messages.
     file: Option<PathBuf>,
@@ -65,13 +65,13 @@ impl Pool {
     }
 }
 
-impl Authorities {
+impl CaPool {
     /// Trusts all certificates in a file.
     ///
     /// # Errors
     /// A certificate cannot be parsed.
-    pub fn new(file: &Path, certificates: &[CertificateDer<'_>]) -> Result<Authorities, FileError> {
-        let mut all = Authorities { pool: Pool::default(), file: Some(file.to_owned()) };
+    pub fn new(file: &Path, certificates: &[CertificateDer<'_>]) -> Result<CaPool, FileError> {
+        let mut all = CaPool { pool: Pool::default(), file: Some(file.to_owned()) };
         for (position, der) in certificates.iter().enumerate() {
             let certificate =
                 Certificate::read(der).map_err(|why| FileError::Certificate(position + 1, why))?;
@@ -151,7 +151,7 @@ fn parse_presented(der: &CertificateDer<'_>) -> Result<Certificate, Refusal> {
 
 /// One search for a chain.
 struct Search<'a> {
-    trusted: &'a Authorities,
+    trusted: &'a CaPool,
     purpose: Purpose,
     now: i64,
     /// Number of candidates that were tried.
@@ -260,7 +260,7 @@ impl<'a> Search<'a> {
             return Err(Refusal::new(Fault::Expired, why));
         }
         if position == ChainPosition::Intermediate
-            && !extensions.basic.is_some_and(|basic| basic.is_authority)
+            && !extensions.basic.is_some_and(|basic| basic.is_ca)
         {
             let why = "certificate is not authorized to sign other certificates";
             return Err(Refusal::new(Fault::Invalid, why));
@@ -322,7 +322,7 @@ impl<'a> Search<'a> {
 }
 
 fn unknown_authority(
-    trusted: &Authorities,
+    trusted: &CaPool,
     child: &Certificate,
     hint: Option<(SignatureError, &Certificate)>,
 ) -> Refusal {
@@ -356,15 +356,15 @@ fn check_host(leaf: &Certificate, host: &str) -> Result<(), Refusal> {
 /// Checks that `parent` may sign certificates, and that it has signed `child`.
 fn check_signature(child: &Certificate, parent: &Certificate) -> Result<(), SignatureError> {
     let extensions = &parent.extensions;
-    // Certificates before version 3 cannot declare that they are authorities.
-    let is_authority = extensions.basic.map_or(parent.version < 3, |basic| basic.is_authority);
-    if !is_authority || extensions.may_sign == Some(false) {
+    // Certificates before version 3 cannot declare that they are CAs.
+    let is_ca = extensions.basic.map_or(parent.version < 3, |basic| basic.is_ca);
+    if !is_ca || extensions.may_sign == Some(false) {
         return Err(SignatureError::NoCa);
     }
     parent.key.verify(child.scheme, &child.signed, &child.signature)
 }
 
-/// Returns whether a chain already contains this key with this name. Otherwise, authorities that
+/// Returns whether a chain already contains this key with this name. Otherwise, CAs that
 /// sign each other would cause endless chains.
 fn chain_contains(chain: &[&Certificate], candidate: &Certificate) -> bool {
     let same = |one: &&&Certificate| {

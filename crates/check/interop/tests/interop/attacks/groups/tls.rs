@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_interop::{Folder, Kind, Member, Start, free_ports};
+use mainstay_interop::{Directory, Kind, Member, Start, free_ports};
 use mainstay_testing::TIMEOUT;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
@@ -22,15 +22,15 @@ use rustls::{
 };
 
 use super::record_hole;
-use crate::holes::Holes;
-use crate::holes::raw;
+use crate::attacks::Holes;
+use crate::attacks::raw;
 
 const USES: [ExtendedKeyUsagePurpose; 2] =
     [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
 /// Serial number of the revoked certificate.
 const REVOKED: u64 = 4711;
 
-/// A certificate authority.
+/// A CA.
 struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
@@ -60,7 +60,7 @@ impl Authority {
     }
 
     /// Writes `NAME.crt` and `NAME.key`.
-    fn issue(&self, folder: &Path, wish: &CertificateSpec<'_>) {
+    fn issue(&self, directory: &Path, wish: &CertificateSpec<'_>) {
         let key = KeyPair::generate().expect("a key");
         let names = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
         let mut params = CertificateParams::new(names).expect("names");
@@ -71,9 +71,9 @@ impl Authority {
         params.extended_key_usages = wish.uses.to_vec();
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
         let write = |end: &str, text: String| {
-            let part = folder.join(format!("{}.part", wish.name));
+            let part = directory.join(format!("{}.part", wish.name));
             fs::write(&part, text).expect("a file");
-            fs::rename(part, folder.join(format!("{}.{end}", wish.name))).expect("a file");
+            fs::rename(part, directory.join(format!("{}.{end}", wish.name))).expect("a file");
         };
         write("key", key.serialize_pem());
         write("crt", certificate.pem());
@@ -103,35 +103,35 @@ impl Authority {
 /// Member with TLS on its client port.
 struct Secured {
     member: Member,
-    folder: Folder,
+    directory: Directory,
     ca: Authority,
     port: u16,
     http_port: u16,
 }
 
-/// Returns additional flags, given the folder and a free port.
+/// Returns additional flags, given the directory and a free port.
 type More = fn(&Path, u16) -> Vec<String>;
 
-fn nothing_more(_folder: &Path, _port: u16) -> Vec<String> {
+fn nothing_more(_directory: &Path, _port: u16) -> Vec<String> {
     Vec::new()
 }
 
 impl Secured {
     fn start(kind: Kind, name: &str, more: More) -> Secured {
-        let folder = Folder::new(&format!("holes-{name}"));
+        let directory = Directory::new(&format!("holes-{name}"));
         let ca = Authority::new("ca");
-        fs::write(folder.path().join("ca.crt"), &ca.pem).expect("a file");
-        ca.issue(folder.path(), &certificate_spec("server"));
-        ca.issue(folder.path(), &certificate_spec("client"));
+        fs::write(directory.path().join("ca.crt"), &ca.pem).expect("a file");
+        ca.issue(directory.path(), &certificate_spec("server"));
+        ca.issue(directory.path(), &certificate_spec("client"));
         ca.issue(
-            folder.path(),
+            directory.path(),
             &CertificateSpec { serial: REVOKED, ..certificate_spec("revoked") },
         );
-        ca.revoke(&folder.path().join("crl"));
+        ca.revoke(&directory.path().join("crl"));
         let (port, http_port) = free_ports();
-        let start = Start::new(kind, &folder.path().join("m.etcd"));
+        let start = Start::new(kind, &directory.path().join("m.etcd"));
         let plain = start.ports.0;
-        let path = |name: &str| folder.path().join(name).display().to_string();
+        let path = |name: &str| directory.path().join(name).display().to_string();
         let mut flags = vec![
             format!("--listen-client-urls=https://127.0.0.1:{port}"),
             format!("--advertise-client-urls=https://127.0.0.1:{port}"),
@@ -141,14 +141,14 @@ impl Secured {
             format!("--trusted-ca-file={}", path("ca.crt")),
             "--client-cert-auth=true".to_owned(),
         ];
-        flags.extend(more(folder.path(), http_port));
+        flags.extend(more(directory.path(), http_port));
         let start = flags.iter().fold(start, |start, flag| start.flag(flag));
         let member = start.run().expect("the binary is there");
-        Secured { member, folder, ca, port, http_port }
+        Secured { member, directory, ca, port, http_port }
     }
 
     fn tls_client(&self, name: Option<&str>) -> TlsClient {
-        TlsClient::new(self.folder.path(), name, &[&TLS12, &TLS13])
+        TlsClient::new(self.directory.path(), name, &[&TLS12, &TLS13])
     }
 }
 
@@ -157,12 +157,12 @@ struct TlsClient(Arc<ClientConfig>);
 
 impl TlsClient {
     fn new(
-        folder: &Path,
+        directory: &Path,
         name: Option<&str>,
         versions: &[&'static SupportedProtocolVersion],
     ) -> TlsClient {
         let mut roots = RootCertStore::empty();
-        let ca = CertificateDer::from_pem_file(folder.join("ca.crt")).expect("a certificate");
+        let ca = CertificateDer::from_pem_file(directory.join("ca.crt")).expect("a certificate");
         roots.add(ca).expect("an authority");
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ClientConfig::builder_with_provider(provider);
@@ -171,9 +171,9 @@ impl TlsClient {
         let mut config = match name {
             None => builder.with_no_client_auth(),
             Some(name) => {
-                let cert = folder.join(format!("{name}.crt"));
+                let cert = directory.join(format!("{name}.crt"));
                 let cert = CertificateDer::from_pem_file(cert).expect("a certificate");
-                let key = folder.join(format!("{name}.key"));
+                let key = directory.join(format!("{name}.key"));
                 let key = PrivateKeyDer::from_pem_file(key).expect("a key");
                 builder.with_client_auth_cert(vec![cert], key).expect("they fit")
             }
@@ -212,12 +212,12 @@ impl TlsClient {
     }
 }
 
-fn crl(folder: &Path, _port: u16) -> Vec<String> {
-    vec![format!("--client-crl-file={}", folder.join("crl").display())]
+fn crl(directory: &Path, _port: u16) -> Vec<String> {
+    vec![format!("--client-crl-file={}", directory.join("crl").display())]
 }
 
-fn split_with_crl(folder: &Path, port: u16) -> Vec<String> {
-    let mut flags = crl(folder, port);
+fn split_with_crl(directory: &Path, port: u16) -> Vec<String> {
+    let mut flags = crl(directory, port);
     flags.push(format!("--listen-client-http-urls=https://127.0.0.1:{port}"));
     flags
 }
@@ -247,14 +247,19 @@ pub(crate) fn revoked(kind: Kind) -> Holes {
 
 pub(crate) fn wrong(kind: Kind) -> Holes {
     let world = Secured::start(kind, "wrong-cert", nothing_more);
-    let folder = world.folder.path();
+    let directory = world.directory.path();
     let server_only = [ExtendedKeyUsagePurpose::ServerAuth];
+    world.ca.issue(
+        directory,
+        &CertificateSpec { uses: &server_only, ..certificate_spec("for-servers") },
+    );
     world
         .ca
-        .issue(folder, &CertificateSpec { uses: &server_only, ..certificate_spec("for-servers") });
-    world.ca.issue(folder, &CertificateSpec { years: (2020, 2021), ..certificate_spec("expired") });
-    world.ca.issue(folder, &CertificateSpec { years: (2095, 2096), ..certificate_spec("not-yet") });
-    Authority::new("ca").issue(folder, &certificate_spec("stranger"));
+        .issue(directory, &CertificateSpec { years: (2020, 2021), ..certificate_spec("expired") });
+    world
+        .ca
+        .issue(directory, &CertificateSpec { years: (2095, 2096), ..certificate_spec("not-yet") });
+    Authority::new("ca").issue(directory, &certificate_spec("stranger"));
     let mut holes = Vec::new();
     assert!(world.tls_client(Some("client")).is_accepted(world.port));
     for name in [None, Some("for-servers"), Some("expired"), Some("not-yet"), Some("stranger")] {
@@ -264,11 +269,11 @@ pub(crate) fn wrong(kind: Kind) -> Holes {
     holes
 }
 
-fn only_tls13(_folder: &Path, _port: u16) -> Vec<String> {
+fn only_tls13(_directory: &Path, _port: u16) -> Vec<String> {
     vec!["--tls-min-version=TLS1.3".to_owned()]
 }
 
-fn only_tls12(_folder: &Path, _port: u16) -> Vec<String> {
+fn only_tls12(_directory: &Path, _port: u16) -> Vec<String> {
     vec!["--tls-min-version=TLS1.2".to_owned(), "--tls-max-version=TLS1.2".to_owned()]
 }
 
@@ -276,7 +281,7 @@ pub(crate) fn versions(kind: Kind) -> Holes {
     let mut holes = Vec::new();
     for (more, good, bad) in [(only_tls13 as More, &TLS13, &TLS12), (only_tls12, &TLS12, &TLS13)] {
         let world = Secured::start(kind, "tls-versions", more);
-        let visitor = |version| TlsClient::new(world.folder.path(), Some("client"), &[version]);
+        let visitor = |version| TlsClient::new(world.directory.path(), Some("client"), &[version]);
         assert!(visitor(good).is_accepted(world.port), "{good:?}");
         record_hole(&mut holes, visitor(bad).is_accepted(world.port), || {
             format!("{bad:?} is spoken")
@@ -290,7 +295,7 @@ pub(crate) fn replaced(kind: Kind) -> Holes {
     // Use a new client each time, because a resumed session may not include the certificate.
     let shown = || world.tls_client(Some("client")).server_certificate(world.port);
     let before = shown().expect("a certificate");
-    world.ca.issue(world.folder.path(), &certificate_spec("server"));
+    world.ca.issue(world.directory.path(), &certificate_spec("server"));
     let patience = Instant::now() + TIMEOUT;
     while Instant::now() < patience {
         if shown().is_some_and(|shown| shown != before) {
@@ -300,11 +305,11 @@ pub(crate) fn replaced(kind: Kind) -> Holes {
     vec![format!("{TIMEOUT:?} after it was replaced the old certificate is shown")]
 }
 
-fn secured_peers(folder: &Path, port: u16) -> Vec<String> {
+fn secured_peers(directory: &Path, port: u16) -> Vec<String> {
     let ca = Authority::new("peers");
-    fs::write(folder.join("peers.crt"), &ca.pem).expect("a file");
-    ca.issue(folder, &certificate_spec("peer"));
-    let path = |name: &str| folder.join(name).display().to_string();
+    fs::write(directory.join("peers.crt"), &ca.pem).expect("a file");
+    ca.issue(directory, &certificate_spec("peer"));
+    let path = |name: &str| directory.join(name).display().to_string();
     let url = format!("https://127.0.0.1:{port}");
     vec![
         format!("--listen-peer-urls={url}"),
@@ -320,9 +325,9 @@ fn secured_peers(folder: &Path, port: u16) -> Vec<String> {
 /// A client's certificate must not be accepted on the peer port.
 pub(crate) fn peers(kind: Kind) -> Holes {
     let world = Secured::start(kind, "peer-port", secured_peers);
-    let folder = world.folder.path();
+    let directory = world.directory.path();
     // The client must trust the certificate of the peer port.
-    fs::copy(folder.join("peers.crt"), folder.join("ca.crt")).expect("a file");
+    fs::copy(directory.join("peers.crt"), directory.join("ca.crt")).expect("a file");
     let mut holes = Vec::new();
     assert!(world.tls_client(Some("peer")).is_accepted(world.http_port), "a peer is let in");
     for name in [None, Some("client")] {

@@ -14,10 +14,10 @@ use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 
 use super::record_hole;
-use crate::holes::Holes;
-use crate::holes::client::{Client, framed, put, with_timeout};
-use crate::holes::raw;
-use crate::holes::world::World;
+use crate::attacks::Holes;
+use crate::attacks::client::{Client, framed, put, with_timeout};
+use crate::attacks::raw;
+use crate::attacks::world::World;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 

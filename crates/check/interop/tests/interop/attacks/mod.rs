@@ -3,7 +3,7 @@
 //! vulnerabilities. So the tests are known to find vulnerabilities.
 //!
 //! A group's number is that in the project's list of faults (section 4). Attacks that need access
-//! to internals are separate tests, listed in docs/holes.md. `MAINSTAY_GROUPS=7,12` selects the
+//! to internals are separate tests, listed in docs/attacks.md. `MAINSTAY_GROUPS=7,12` selects the
 //! groups for the real etcd.
 
 mod client;

@@ -9,10 +9,10 @@ use mainstay_testing::{TIMEOUT, is_soak};
 use rcgen::KeyPair;
 
 use super::record_hole;
-use crate::holes::Holes;
-use crate::holes::client::{Client, with_timeout};
-use crate::holes::raw;
-use crate::holes::world::{HIDDEN, World, add_user, log_in, password};
+use crate::attacks::Holes;
+use crate::attacks::client::{Client, with_timeout};
+use crate::attacks::raw;
+use crate::attacks::world::{HIDDEN, World, add_user, log_in, password};
 
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
@@ -44,9 +44,9 @@ fn hmac(secret: &str, text: &str) -> Vec<u8> {
 
 /// Forged tokens, against a member that signs with a private key.
 pub(crate) fn signed(kind: Kind) -> Holes {
-    let folder = mainstay_interop::Folder::new("holes-keys");
+    let directory = mainstay_interop::Directory::new("holes-keys");
     let pair = KeyPair::generate().expect("a key");
-    let (public, private) = (folder.path().join("pub.pem"), folder.path().join("priv.pem"));
+    let (public, private) = (directory.path().join("pub.pem"), directory.path().join("priv.pem"));
     fs::write(&public, pair.public_key_pem()).expect("a file");
     fs::write(&private, pair.serialize_pem()).expect("a file");
     let flag = format!(

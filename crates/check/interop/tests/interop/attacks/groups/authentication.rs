@@ -11,10 +11,10 @@ use mainstay_testing::TIMEOUT;
 use pb::watch_request::RequestUnion;
 
 use super::record_hole;
-use crate::holes::Holes;
-use crate::holes::client::{Client, Stream, with_timeout};
-use crate::holes::raw::{self, END_HEADERS, END_STREAM, kind};
-use crate::holes::world::{HIDDEN, LEASE, SECRET, World};
+use crate::attacks::Holes;
+use crate::attacks::client::{Client, Stream, with_timeout};
+use crate::attacks::raw::{self, END_HEADERS, END_STREAM, kind};
+use crate::attacks::world::{HIDDEN, LEASE, SECRET, World};
 
 /// Time within which a stream must end after its permission was revoked (etcd never ends it).
 const REVOCATION_TIME_MAX: Duration = Duration::from_secs(2);
@@ -30,7 +30,7 @@ fn for_root() -> Vec<(&'static str, Vec<u8>)> {
     let add = pb::AuthUserAddRequest { name: "mallory".into(), ..Default::default() };
     vec![
         ("KV/Range", pb::RangeRequest { key: hidden(), ..Default::default() }.encode_to_vec()),
-        ("KV/Put", crate::holes::client::put(HIDDEN, "changed").encode_to_vec()),
+        ("KV/Put", crate::attacks::client::put(HIDDEN, "changed").encode_to_vec()),
         (
             "KV/DeleteRange",
             pb::DeleteRangeRequest { key: bytes("k3"), ..Default::default() }.encode_to_vec(),
@@ -104,7 +104,7 @@ pub(crate) fn calls(kind: Kind) -> Holes {
 
 async fn try_call(holes: &mut Holes, client: &Client, who: &str, call: &str, message: Vec<u8>) {
     let path = format!("/etcdserverpb.{call}");
-    let answer = client.send(&path, crate::holes::client::framed(&message)).await;
+    let answer = client.send(&path, crate::attacks::client::framed(&message)).await;
     record_hole(holes, answer.is_ok(), || format!("{call} is done for {who}"));
 }
 
@@ -132,7 +132,7 @@ pub(crate) fn paths(kind: Kind) -> Holes {
         let hello = [
             raw::preface(),
             raw::frame(kind::HEADERS, END_HEADERS, 1, &raw::call_headers(path)),
-            raw::frame(kind::DATA, END_STREAM, 1, &crate::holes::client::framed(&range)),
+            raw::frame(kind::DATA, END_STREAM, 1, &crate::attacks::client::framed(&range)),
         ];
         // The member may refuse the request before it is sent.
         let _ = std::io::Write::write_all(&mut socket, &hello.concat());
@@ -199,7 +199,7 @@ pub(crate) fn revoked(kind: Kind) -> Holes {
             ("frank", "the user is deleted"),
             ("grace", "a permission is revoked"),
         ] {
-            crate::holes::world::add_user(&root, name).await;
+            crate::attacks::world::add_user(&root, name).await;
             let give = pb::AuthUserGrantRoleRequest { user: name.into(), role: "alice".into() };
             let path = "/etcdserverpb.Auth/UserGrantRole";
             let _: pb::AuthUserGrantRoleResponse = root.request_ok(path, &give).await;
@@ -277,7 +277,7 @@ pub(crate) fn old_tokens(kind: Kind) -> Holes {
 pub(crate) fn restarts(kind: Kind) -> Holes {
     let world = World::guarded(kind, "restarts", &[]);
     let mut holes = Vec::new();
-    let World { member, folder } = world;
+    let World { member, directory } = world;
     let mut start = member.start().clone();
     member.kill();
     for flag in ["", "--force-new-cluster"] {
@@ -292,13 +292,13 @@ pub(crate) fn restarts(kind: Kind) -> Holes {
             record_hole(&mut holes, answer.is_ok(), || {
                 format!("nobody reads after a start {flag}")
             });
-            let alice = crate::holes::world::log_in(&client, "alice").await;
+            let alice = crate::attacks::world::log_in(&client, "alice").await;
             let answer = alice.get(HIDDEN).await;
             record_hole(&mut holes, answer.is_ok(), || format!("alice reads after a start {flag}"));
         });
         member.kill();
     }
-    drop(folder);
+    drop(directory);
     holes
 }
 

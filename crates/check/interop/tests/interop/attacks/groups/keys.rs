@@ -11,9 +11,9 @@ use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 
 use super::record_hole;
-use crate::holes::Holes;
-use crate::holes::client::{Client, put, with_timeout};
-use crate::holes::world::{HIDDEN, LEASE, LEASED, SECRET, World};
+use crate::attacks::Holes;
+use crate::attacks::client::{Client, put, with_timeout};
+use crate::attacks::world::{HIDDEN, LEASE, LEASED, SECRET, World};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
