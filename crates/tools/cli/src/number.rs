@@ -39,22 +39,28 @@ pub fn parse_uint(text: &str, radix: u32) -> Result<u64, NumberError> {
 /// Parses the value of an integer flag, which may have one of Go's base prefixes.
 pub fn parse_flag_int(text: &str) -> Result<i64, NumberError> {
     let (digits, radix) = based(text);
-    parse_int(digits, radix).or_else(|_| parse_int(text, 10))
+    parse_int(&digits, radix).map_err(|error| NumberError { text: text.to_owned(), ..error })
 }
 
 /// Parses the value of an unsigned flag, which may have one of Go's base prefixes.
 pub fn parse_flag_uint(text: &str) -> Result<u64, NumberError> {
     let (digits, radix) = based(text);
-    parse_uint(digits, radix).or_else(|_| parse_uint(text, 10))
+    parse_uint(&digits, radix).map_err(|error| NumberError { text: text.to_owned(), ..error })
 }
 
-fn based(text: &str) -> (&str, u32) {
-    match text.get(..2) {
-        Some("0x" | "0X") => (&text[2..], 16),
-        Some("0o" | "0O") => (&text[2..], 8),
-        Some("0b" | "0B") => (&text[2..], 2),
-        _ => (text, 10),
+/// Returns sign and digits of a number in Go's syntax, and its base. A leading 0 means octal.
+fn based(text: &str) -> (String, u32) {
+    let (sign, number) = text.split_at(usize::from(text.starts_with(['+', '-'])));
+    let (digits, radix) = match number.get(..2) {
+        Some("0x" | "0X") => (&number[2..], 16),
+        Some("0o" | "0O") => (&number[2..], 8),
+        Some("0b" | "0B") => (&number[2..], 2),
+        _ => (number, if number.starts_with('0') { 8 } else { 10 }),
+    };
+    if number.split('_').any(str::is_empty) || digits.starts_with(['+', '-']) {
+        return (text.to_owned(), 10);
     }
+    (format!("{sign}{}", digits.replace('_', "")), radix)
 }
 
 #[cfg(test)]
@@ -63,7 +69,11 @@ mod tests {
 
     #[test]
     fn numbers_are_gos() {
-        assert_eq!(parse_flag_int("0x10"), Ok(16));
+        for (text, number) in [("0x10", 16), ("-0x10", -16), ("010", 8), ("1_000", 1000), ("0", 0)]
+        {
+            assert_eq!(parse_flag_int(text), Ok(number));
+        }
+        assert!(["08", "_1", "1_", "0x-1"].iter().all(|text| parse_flag_int(text).is_err()));
         assert_eq!(parse_flag_uint("18446744073709551615"), Ok(u64::MAX));
         let error = parse_flag_uint("18446744073709551616").expect_err("too large");
         let want = "strconv.ParseUint: parsing \"18446744073709551616\": value out of range";
