@@ -547,7 +547,7 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "client-transport-security.trusted-ca-file",
-        "CaPool that may vouch for clients.",
+        "CAs that may vouch for clients.",
     ),
     row(
         Works,
@@ -603,7 +603,7 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "peer-transport-security.trusted-ca-file",
-        "CaPool that may vouch for other members.",
+        "CAs that may vouch for other members.",
     ),
     row(
         Works,
