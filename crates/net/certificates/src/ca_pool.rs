@@ -330,7 +330,7 @@ fn unknown_authority(
     match hint {
         Some((reason, candidate)) => {
             let candidate = trusted.describe(candidate);
-            why += &format!(" (possibly because of {reason:?} with the authority {candidate})");
+            why += &format!(" (possibly because of \"{reason}\" with the authority {candidate})");
         }
         None => why += &format!(" {:?}", name::format_name(&child.issuer)),
     }

@@ -97,6 +97,8 @@ fn a_certificate_that_is_trusted_itself_is_accepted() {
         let refused = shake((&own, trusted()), (&other, trusted())).unwrap_err();
         assert!(refused.starts_with("server: "), "{refused}");
         assert!(refused.contains("signed by unknown authority"), "{refused}");
+        // The trusted certificate has the issuer's name.
+        assert!(refused.contains("possibly because of \""), "{refused}");
     }
 }
 
