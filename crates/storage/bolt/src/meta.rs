@@ -130,7 +130,8 @@ pub(crate) fn read_other(file: &dyn File, meta: &Meta) -> Option<Meta> {
     let mut buf = [0; HEADER + META_BYTES];
     let at = (1 - meta.slot()) * u64::from(meta.page_size);
     let n = file.read_at(at, &mut buf).ok()?;
-    Meta::read(&buf[..n]).ok()
+    // A file has one page size. Another one would decide how much memory a page takes.
+    Meta::read(&buf[..n]).ok().filter(|other| other.page_size == meta.page_size)
 }
 
 /// Reads both metas and returns the valid one with the larger transaction id (disk.md 4.2).

@@ -93,7 +93,7 @@ fn run(input: &[u8]) -> u64 {
         Err(error) => kind.add_text(&error.to_string()),
     }
     let revision = bed.machine.view().revision();
-    if bed.machine.applied().0.0 == u64::MAX {
+    if bed.machine.applied().0.0 > u64::MAX / 2 {
         // No real log has such an index. A boot compares log and db, and refuses.
         return kind.end();
     }
