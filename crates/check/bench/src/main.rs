@@ -13,7 +13,7 @@ use measure::loads::Space;
 use measure::report::{Line, print_line};
 use measure::rows::Row;
 use measure::stats::Side;
-use measure::{fill, grpc_client, loads, process, report, rows, runner, servers};
+use measure::{charts, fill, grpc_client, loads, process, report, rows, runner, servers};
 use options::{Command, Comparison, Rows, Run, Servers, Transports};
 use scenarios::compare::Pair;
 use scenarios::{
@@ -99,7 +99,8 @@ async fn compare(options: &Comparison) -> anyhow::Result<()> {
     }
     let how = "Closed loops have 1 connection for 1 client, 4 for 4, 9 for 64 and 30 for 1000; open loops 9; \
                watch streams share at most 10 and the puts have 1 of their own.";
-    print_rows(&options.rows, &pair, how, &tables)
+    print_rows(&options.rows, &pair, how, &tables)?;
+    draw_charts(options, "one member", &tables)
 }
 
 async fn proxies(servers: &Servers, chosen: &Rows) -> anyhow::Result<()> {
@@ -122,7 +123,19 @@ async fn cluster(options: &Comparison) -> anyhow::Result<()> {
     }
     let how = "Three members of each on one disk; connections are spread over the members, CPU, memory \
                and bytes are summed over them.";
-    print_rows(&options.rows, &pair, how, &tables)
+    print_rows(&options.rows, &pair, how, &tables)?;
+    draw_charts(options, "three members", &tables)
+}
+
+fn draw_charts(
+    options: &Comparison,
+    members: &str,
+    tables: &[(bool, Vec<Line>)],
+) -> anyhow::Result<()> {
+    let (Some(directory), Some((tls, lines))) = (&options.charts, tables.last()) else {
+        return Ok(());
+    };
+    charts::draw(directory, &format!("{members}, {}", transport(*tls)), lines)
 }
 
 async fn big(servers: &Servers, transports: &Transports) -> anyhow::Result<()> {

@@ -162,6 +162,9 @@ pub(crate) struct Comparison {
     pub(crate) rows: Rows,
     #[command(flatten)]
     pub(crate) transports: Transports,
+    /// Draw cpu.svg and latency.svg of the last table into this directory.
+    #[arg(long, value_name = "DIR", conflicts_with = "alone")]
+    pub(crate) charts: Option<PathBuf>,
 }
 
 #[derive(Args)]

@@ -15,7 +15,7 @@ const THREAD_SHARE_MIN: f64 = 0.001;
 
 /// Results of one row for both sides, with a value for each turn.
 pub(crate) struct Line {
-    row: Row,
+    pub(crate) row: Row,
     ours: Vec<RowResult>,
     theirs: Vec<RowResult>,
 }
@@ -33,7 +33,8 @@ impl Line {
         }
     }
 
-    fn medians(&self, of: fn(&RowResult) -> f64) -> [f64; 2] {
+    /// Returns the median of the turns of each side, ours first.
+    pub(crate) fn medians(&self, of: fn(&RowResult) -> f64) -> [f64; 2] {
         [&self.ours, &self.theirs].map(|turns| median(turns.iter().map(of)))
     }
 
