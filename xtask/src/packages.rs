@@ -23,9 +23,7 @@ use shared_libraries::SharedLibraries;
 use stage::run;
 
 /// The programs of the image and of `etcd-server`.
-const PROGRAMS: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
-/// The operator runs as a static pod, so only the image has this program.
-const OPERATOR: &str = "mainstay-operator";
+const PROGRAMS: [&str; 4] = ["etcd", "etcdctl", "etcdutl", "mainstay-operator"];
 
 /// The flags of `image` and `deb`.
 #[derive(Args)]
@@ -198,7 +196,7 @@ fn build(arch: Arch, target: &Path) -> anyhow::Result<PathBuf> {
     let mut cargo = Command::new("cargo");
     cargo.args(["build", "--locked", "--release"]).arg("--target-dir").arg(target);
     cargo.args(["-p", "mainstay-etcd", "-p", "mainstay-etcdctl", "-p", "mainstay-etcdutl"]);
-    cargo.args(["-p", OPERATOR]);
+    cargo.args(["-p", "mainstay-operator"]);
     let mut directory = target.to_owned();
     if arch != Arch::HOST {
         cross(&mut cargo, arch)?;

@@ -147,8 +147,8 @@ fn header(options: &PackageOptions, package: Package, size: u64) -> anyhow::Resu
         Package::Client => format!(
             "Depends: {needs}\n\
              Description: etcd, written in Rust (Mainstay): etcdctl and etcdutl\n \
-             The client and the tools for snapshots and data directories. This package\n \
-             starts no member.\n"
+             The client, the tools for snapshots and data directories, and backup and\n \
+             restore for control plane hosts. This package starts no member.\n"
         ),
     };
     Ok(format!(

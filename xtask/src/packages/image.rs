@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::shared_libraries::SharedLibraries;
 use super::stage::{StagingDir, gzip, io_error, run, sum};
-use super::{Arch, OPERATOR, PROGRAMS, PackageOptions, version};
+use super::{Arch, PROGRAMS, PackageOptions, version};
 
 /// Debian's packages with the libraries that the programs need, and with a shell.
 const PACKAGES: [&str; 3] = ["libc6", "libgcc-s1", "busybox"];
@@ -52,8 +52,7 @@ pub(super) fn make(
 /// Adds every file that a container sees.
 fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> anyhow::Result<()> {
     let mut needs = options.shared_libraries()?;
-    needs.add(SharedLibraries::of(&options.program(OPERATOR), options.arch)?);
-    for program in PROGRAMS.into_iter().chain([OPERATOR]) {
+    for program in PROGRAMS {
         let path = format!("usr/local/bin/{program}");
         files.copy(&options.program(program), &path, 0o755)?;
     }

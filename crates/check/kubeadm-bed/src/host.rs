@@ -38,7 +38,8 @@ impl Host {
             let deploy = fs::read_dir(Path::new(REPOSITORY).join("deploy")).expect("a directory");
             let scripts = deploy.flatten().map(|file| file.path());
             let scripts = scripts.filter(|path| path.extension().is_some_and(|end| end == "sh"));
-            for path in scripts.chain(["etcdctl", "etcdutl"].map(|it| images.programs.join(it))) {
+            let programs = ["etcdctl", "etcdutl", "mainstay-operator"];
+            for path in scripts.chain(programs.map(|it| images.programs.join(it))) {
                 let name = path.file_name().expect("a file");
                 fs::copy(&path, self.path("/local/bin").join(name)).expect("a copy");
             }

@@ -18,15 +18,15 @@ use mainstay_decisions::{Component, Installed};
 use crate::{crash, manifest};
 
 /// Marker of a revision that has been healthy.
-const HEALTHY: &str = "healthy";
+pub(crate) const HEALTHY: &str = "healthy";
 /// Marker of a revision that has failed, with the reason.
 const FAILED: &str = "failed";
 /// File of a revision with the time of the request for which it was installed.
 const REQUESTED: &str = "requested";
 /// Copy of the encryption file in a revision of the API server, which backups contain.
-const KEYS: &str = "encryption-config.yaml";
+pub(crate) const KEYS: &str = "encryption-config.yaml";
 /// Copy of the certificate of the cluster's CA, which tells whose revisions a host has.
-const AUTHORITY: &str = "ca.crt";
+const CA: &str = "ca.crt";
 /// Directory of the scheduled backups, below the root directory.
 pub(crate) const BACKUPS: &str = "var/lib/etcd-backups";
 /// Name of a backup's directory: the time in UTC.
@@ -116,7 +116,7 @@ impl Files {
     /// Moves the revisions, keys and backups aside that `kubeadm reset` has left of another
     /// cluster. Returns their new directory, if there were any.
     pub(crate) fn set_former_cluster_aside(&self) -> io::Result<Option<PathBuf>> {
-        let noted = optional(fs::read_to_string(self.resources().join(AUTHORITY)))?;
+        let noted = optional(fs::read_to_string(self.resources().join(CA)))?;
         let current = optional(fs::read_to_string(self.kubernetes("pki/ca.crt")))?;
         let Some((noted, current)) = noted.zip(current).filter(|(old, new)| old != new) else {
             return Ok(None);
@@ -127,7 +127,7 @@ impl Files {
                 .is_ok_and(|text| text.as_deref().and_then(manifest::revision).is_some())
         };
         if share_certificate(&noted, &current) || Component::ALL.into_iter().any(has_revision) {
-            return write(&self.resources(), AUTHORITY, &current).map(|()| None);
+            return write(&self.resources(), CA, &current).map(|()| None);
         }
         let name = format!("former-cluster-{}", Timestamp::now().as_second());
         // Within their directory, which may be a file system of its own.
@@ -409,7 +409,7 @@ impl Files {
     pub(crate) fn write_for_scripts(&self) -> io::Result<()> {
         let directory = self.resources().join("etcd-certs/configmaps/etcd-scripts");
         create_private(&directory)?;
-        update(&self.resources(), AUTHORITY, &fs::read_to_string(self.kubernetes("pki/ca.crt"))?)?;
+        update(&self.resources(), CA, &fs::read_to_string(self.kubernetes("pki/ca.crt"))?)?;
         update(&directory, "etcd.env", ETCD_ENV)
     }
 

@@ -8,9 +8,12 @@ use clap::{Parser, Subcommand};
 use mainstay_cli::args::duration;
 use mainstay_decisions::Periods;
 
+use crate::runbooks::Runbook;
+
 /// Looks after the static pods of a kubeadm control plane.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "mainstay-operator", version, args_override_self = true)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Flags {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
@@ -41,6 +44,8 @@ pub(crate) struct Flags {
 pub(crate) enum Command {
     /// Print the definitions of the operator's kinds.
     Crds,
+    #[command(flatten)]
+    Runbook(Runbook),
 }
 
 impl Flags {

@@ -23,6 +23,7 @@ mod manifest;
 mod member_flags;
 mod metrics;
 mod rewrite;
+mod runbooks;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -58,6 +59,7 @@ fn main() -> ExitCode {
     tracing_subscriber::registry().with(log.log_internal_errors(false)).with(own).init();
     let ended = match flags.command {
         Some(Command::Crds) => print_definitions(),
+        Some(Command::Runbook(runbook)) => return runbook.run(),
         None => start(flags),
     };
     ended.inspect_err(|why| error!("{why}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)

@@ -56,22 +56,65 @@ fn is_command_key(line: &str) -> bool {
     matches!(line, "  - command:" | "    command:")
 }
 
+/// Returns a value without the comment, quotes and final slashes that an edit by hand may add.
+fn plain(value: &str) -> Option<&str> {
+    Some(value.split_whitespace().next()?.trim_matches(['"', '\'']).trim_end_matches('/'))
+}
+
+/// The line that separates the containers from the volumes.
+const VOLUMES: &str = "\n  volumes:\n";
+
+/// Returns the item of a list that is about the volume `etcd-data`, and the value of its `key`.
+fn of_data_volume<'a>(part: &'a str, key: &str) -> Option<(&'a str, &'a str)> {
+    let is_name =
+        |line: &str| line.trim().strip_prefix("name: ").and_then(plain) == Some("etcd-data");
+    let item = part.split("  - ").find(|item| item.lines().any(is_name))?;
+    Some((item, item.lines().find_map(|line| line.trim().strip_prefix(key))?))
+}
+
 /// Returns the directory of the host that has etcd's data. `--data-dir` may lie below its mount.
 pub(crate) fn data_path(text: &str) -> Option<String> {
-    fn plain(value: &str) -> Option<&str> {
-        Some(value.split_whitespace().next()?.trim_matches(['"', '\'']).trim_end_matches('/'))
-    }
-    let of_volume = |part: &'_ str, key| {
-        let item = part.split("  - ").find(|item| item.contains("name: etcd-data\n"))?;
-        item.lines().find_map(|line| plain(line.trim().strip_prefix(key)?)).map(str::to_owned)
-    };
-    let (container, volumes) = text.split_once("\n  volumes:\n")?;
-    let (mount, path) = (of_volume(container, "mountPath: ")?, of_volume(volumes, "path: ")?);
-    let named = plain(flag(text, "data-dir")?)?;
-    Some(match named.strip_prefix(&mount).filter(|rest| rest.is_empty() || rest.starts_with('/')) {
+    let (container, volumes) = text.split_once(VOLUMES)?;
+    let mount = plain(of_data_volume(container, "mountPath: ")?.1)?;
+    let path = plain(of_data_volume(volumes, "path: ")?.1)?;
+    let named = setting(text, "data-dir")?;
+    Some(match named.strip_prefix(mount).filter(|rest| rest.is_empty() || rest.starts_with('/')) {
         Some(rest) => format!("{path}{rest}"),
         None => format!("{named} of its container"),
     })
+}
+
+/// Returns the manifest of etcd with its data in `path`, on the host and in the container.
+pub(crate) fn with_data_path(text: &str, path: &str) -> Option<String> {
+    let edit = |part: &str, key: &str| {
+        let (item, old) = of_data_volume(part, key)?;
+        let new = item.replacen(&format!("{key}{old}"), &format!("{key}{path}"), 1);
+        Some(part.replacen(item, &new, 1))
+    };
+    let (container, volumes) = text.split_once(VOLUMES)?;
+    let text = [edit(container, "mountPath: ")?, edit(volumes, "path: ")?].join(VOLUMES);
+    Some(with_flag(&text, "data-dir", path))
+}
+
+/// Returns the manifest of an API server for the host with this address.
+pub(crate) fn with_address(text: &str, address: &str) -> String {
+    let Some(old) = setting(text, "advertise-address") else { return text.to_owned() };
+    let marks = ["advertise-address", "bind-address", "host: "];
+    let edit = |line: &str| {
+        let count = usize::from(marks.iter().any(|mark| line.contains(mark)));
+        line.replacen(old, address, count)
+    };
+    text.split_inclusive('\n').map(edit).collect()
+}
+
+/// Returns the first URL at which etcd serves clients.
+pub(crate) fn client_url(text: &str) -> Option<&str> {
+    setting(text, "listen-client-urls")?.split(',').next()
+}
+
+/// Returns the value of a flag that has no spaces, also from a line that was edited by hand.
+pub(crate) fn setting<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    plain(flag(text, name)?)
 }
 
 /// Returns the value of the flag `--name`.
@@ -160,8 +203,20 @@ mod tests {
         assert_eq!(data_path(MANIFEST).as_deref(), Some("/var/lib/etcd"));
         let edited = MANIFEST.replace(" path: /var/lib/etcd\n", " path: /srv/new/  # changed\n");
         assert_eq!(data_path(&edited).as_deref(), Some("/srv/new"));
+        assert_eq!(with_data_path(&edited, "/var/lib/etcd").as_deref(), Some(MANIFEST));
         let below = with_flag(MANIFEST, "data-dir", "/var/lib/etcd/restored");
         assert_eq!(data_path(&below).as_deref(), Some("/var/lib/etcd/restored"));
+    }
+
+    #[test]
+    fn only_the_own_address_of_an_api_server_is_replaced() {
+        let text = |address| {
+            format!(
+                "    - --advertise-address={address}\n    - --etcd-servers=https://192.0.2.1:2379\n        \
+                 host: {address}\n"
+            )
+        };
+        assert_eq!(with_address(&text("192.0.2.1"), "192.0.2.7"), text("192.0.2.7"));
     }
 
     #[test]

@@ -468,7 +468,12 @@ fn without_rights(directory: &Path, name: &str, dir: &Path) -> Output {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy").join(name);
     let script = directory.join(name);
     fs::copy(source, &script).expect("a copy");
+    // That user may have no access to the build directory.
+    let operator = directory.join("mainstay-operator");
+    let mut copy = Command::new("install");
+    assert!(copy.arg(our_program("mainstay-operator")).arg(operator).status().unwrap().success());
     let mut command = Command::new("bash");
+    command.env("ETCDCTL", directory.join("etcdctl"));
     command.arg(&script).arg(dir).current_dir("/").stdin(Stdio::null());
     if fs::metadata("/proc/self").is_ok_and(|of| std::os::unix::fs::MetadataExt::uid(&of) == 0) {
         command.uid(65534).gid(65534);

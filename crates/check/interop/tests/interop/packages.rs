@@ -139,6 +139,9 @@ fn debian_packages_hold_what_their_tables_and_sums_say() {
     let made = made(&directory, "deb", &[]);
     let (parts, root) = unpack_package(&made, "etcd-client");
     prints(Command::new(root.join("usr/bin/etcdutl")).arg("version"));
+    prints(
+        Command::new(root.join("usr/bin/mainstay-operator")).args(["kubeadm-restore", "--help"]),
+    );
     assert!(root.join("usr/bin/etcdctl").exists() && !root.join("usr/bin/etcd").exists());
     assert!(!parts.join("postinst").exists() && !root.join("usr/lib/systemd").exists());
 

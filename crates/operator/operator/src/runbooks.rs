@@ -1,0 +1,150 @@
+//! Backup and restore on a control plane host, which an administrator runs by hand.
+//!
+//! The scripts of the same names in `deploy/` only call these commands. Their output follows the
+//! runbooks of OpenShift. `docs/kubeadm.md` and `docs/openshift.md` have the whole procedures.
+
+mod backup;
+mod host;
+mod resources;
+mod restore;
+mod restore_plan;
+mod rollback;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{bail, ensure};
+use clap::{Args, Subcommand};
+
+use host::{Host, Layout, warn};
+
+const ENVIRONMENT: &str = "ETCDCTL, ETCDUTL and CRICTL name programs that are not on the path.";
+
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum Runbook {
+    /// Back up etcd and the static pods of this host.
+    ///
+    /// Writes DIR/snapshot_TIME.db and DIR/static_kuberesources_TIME.tar.gz, both or none.
+    /// Certificates are those of ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY, or else the host's.
+    #[command(after_help = ENVIRONMENT)]
+    ClusterBackup(ClusterBackup),
+    /// Save and check a snapshot of kubeadm's etcd on this host.
+    #[command(after_help = ENVIRONMENT)]
+    KubeadmBackup(KubeadmBackup),
+    /// Make a cluster of one member from a backup, on this host.
+    ///
+    /// Everything is checked before anything is stopped, and old data is only moved. After a
+    /// failure the command prints how to go back. Certificates are those of ETCDCTL_CACERT,
+    /// ETCDCTL_CERT and ETCDCTL_KEY, or else the host's.
+    #[command(visible_alias = "kubeadm-restore", after_help = ENVIRONMENT)]
+    ClusterRestore(Restore),
+    /// Wait until no process of kubeadm's etcd runs. The rollback of a restore calls this.
+    #[command(hide = true)]
+    WaitForEtcdToStop(Root),
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Root {
+    /// Directory below which the files of the host are.
+    #[arg(long, value_name = "DIR", default_value = "/")]
+    root: PathBuf,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ClusterBackup {
+    /// Directory to write to. Each backup needs its own.
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+    /// Client URL of the member.
+    #[arg(long, value_name = "URL", default_value = host::ENDPOINT)]
+    endpoint: String,
+    #[command(flatten)]
+    host: Root,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct KubeadmBackup {
+    /// File to write, which must not exist.
+    file: PathBuf,
+    /// Client URL of the member (default: the first of --listen-client-urls in etcd.yaml).
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// CA of the member (default: --trusted-ca-file in etcd.yaml).
+    #[arg(long, value_name = "FILE")]
+    cacert: Option<PathBuf>,
+    /// Client certificate (default: --cert-file in etcd.yaml).
+    #[arg(long, value_name = "FILE")]
+    cert: Option<PathBuf>,
+    /// Key of the client certificate (default: --key-file in etcd.yaml).
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+    #[command(flatten)]
+    host: Root,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Restore {
+    /// Directory that cluster-backup has written. Under kubeadm also a snapshot file.
+    backup: PathBuf,
+    /// Time for each container to stop, and for the member to answer.
+    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 600)]
+    timeout: u32,
+    /// Client URL of the member (default: that of etcd.yaml, or https://localhost:2379).
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// Under kubeadm: etcd.local.dataDir of kubeadm-config (default: /var/lib/etcd).
+    #[arg(long, value_name = "DIR", value_parser = plain_path)]
+    data_dir: Option<String>,
+    /// Under kubeadm: raise the revision by N (default: up to the microseconds since 1970).
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(0..))]
+    bump_revision: Option<i64>,
+    /// Manifest of the restore-etcd pod (default: the host's own).
+    #[arg(long, value_name = "FILE")]
+    restore_pod: Option<PathBuf>,
+    #[arg(long, hide = true, value_parser = other_directory)]
+    to: Option<String>,
+    #[command(flatten)]
+    host: Root,
+}
+
+/// Accepts a path that needs no quotes in a manifest.
+fn plain_path(text: &str) -> anyhow::Result<String> {
+    let path = text.trim_end_matches('/');
+    let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "._/-".contains(c));
+    ensure!(path.starts_with('/') && is_plain, "give an absolute path of letters, digits and ._/-");
+    Ok(path.to_owned())
+}
+
+fn other_directory(_: &str) -> anyhow::Result<String> {
+    bail!("leave --to out: kubeadm upgrade would go back from another directory to the old data")
+}
+
+impl Runbook {
+    /// Runs the command. The exit code is 1 after a failure, and 130 after SIGINT or SIGTERM.
+    pub(crate) fn run(&self) -> ExitCode {
+        // The files hold every Secret of the cluster.
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+        let (Runbook::ClusterBackup(ClusterBackup { host, .. })
+        | Runbook::KubeadmBackup(KubeadmBackup { host, .. })
+        | Runbook::ClusterRestore(Restore { host, .. })
+        | Runbook::WaitForEtcdToStop(host)) = self;
+        let host = match Host::new(&host.root) {
+            Ok(host) => host,
+            Err(error) => {
+                warn(format_args!("{error:#}"));
+                return ExitCode::FAILURE;
+            }
+        };
+        let result = match self {
+            Runbook::ClusterBackup(options) => backup::cluster(&host, options),
+            Runbook::KubeadmBackup(options) => backup::kubeadm(&host, options),
+            Runbook::ClusterRestore(options) => restore::run(&host, options),
+            Runbook::WaitForEtcdToStop(_) => {
+                restore::wait_for_stop(&host, Layout::Kubeadm, "etcd", u32::MAX)
+            }
+        };
+        let Err(error) = result else { return ExitCode::SUCCESS };
+        warn(format_args!("{error:#}"));
+        ExitCode::from(if host.check_signals().is_err() { 130 } else { 1 })
+    }
+}
