@@ -8,9 +8,10 @@
 //! Go members before 3.7 always write all scalar fields of these messages. So all scalar fields
 //! must be set explicitly in messages for the disk or for other members.
 
-pub mod shape;
+pub mod descriptors;
 
 pub use prost::{self, Message};
+pub use prost_reflect as reflect;
 
 /// The v3 client API, and the content of raft entries.
 pub mod etcdserverpb {

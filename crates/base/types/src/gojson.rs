@@ -12,9 +12,13 @@ use serde_json::ser::{Formatter, Serializer};
 /// Returns `value` as `json.Marshal` would write it. The type determines the order of the fields
 /// and which ones are omitted.
 pub fn to_vec(value: &impl Serialize) -> Vec<u8> {
+    encode(value, GoFormatter { space: "" })
+}
+
+fn encode(value: &impl Serialize, formatter: GoFormatter) -> Vec<u8> {
     let mut out = Vec::with_capacity(128);
     value
-        .serialize(&mut Serializer::with_formatter(&mut out, GoFormatter))
+        .serialize(&mut Serializer::with_formatter(&mut out, formatter))
         .expect("a vector takes every write, and our types have string keys only");
     out
 }
@@ -24,9 +28,37 @@ pub fn to_string(value: &impl Serialize) -> String {
     String::from_utf8(to_vec(value)).expect("JSON is written from strings and ASCII")
 }
 
-struct GoFormatter;
+/// Returns the text with a space behind each comma and colon, as zap's console encoder writes it.
+pub fn to_spaced_string(value: &impl Serialize) -> String {
+    let bytes = encode(value, GoFormatter { space: " " });
+    String::from_utf8(bytes).expect("JSON is written from strings and ASCII")
+}
+
+struct GoFormatter {
+    space: &'static str,
+}
 
 impl Formatter for GoFormatter {
+    fn begin_array_value<W: ?Sized + io::Write>(
+        &mut self,
+        to: &mut W,
+        first: bool,
+    ) -> io::Result<()> {
+        if first { Ok(()) } else { write!(to, ",{}", self.space) }
+    }
+
+    fn begin_object_key<W: ?Sized + io::Write>(
+        &mut self,
+        to: &mut W,
+        first: bool,
+    ) -> io::Result<()> {
+        self.begin_array_value(to, first)
+    }
+
+    fn begin_object_value<W: ?Sized + io::Write>(&mut self, to: &mut W) -> io::Result<()> {
+        write!(to, ":{}", self.space)
+    }
+
     fn write_string_fragment<W: ?Sized + io::Write>(
         &mut self,
         writer: &mut W,

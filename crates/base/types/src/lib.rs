@@ -4,6 +4,7 @@
 //! index. Every limit for data that clients can cause to grow is a constant in [`limits`].
 
 pub mod base64;
+pub mod gojson;
 mod ids;
 mod key;
 pub mod limits;

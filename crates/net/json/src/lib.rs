@@ -1,8 +1,8 @@
 //! Conversion between JSON and the messages of the client API, compatible with etcd's gateway.
 //!
-//! The code uses the tables of [`mainstay_proto::shape`] and has no message types. JSON is
-//! converted directly to the bytes of a message, and back, without a tree of values in between. The
-//! format is protobuf's JSON mapping with the original field names:
+//! The code uses [`mainstay_proto::descriptors`] and has no message types. JSON is converted
+//! directly to the bytes of a message, and back. A tree of values in between would take many times
+//! the memory that the budgets count. The format is protobuf's JSON mapping with the original field names:
 //!
 //! - 64-bit integers are strings, bytes are base64, and enumerations are names.
 //! - Zero values are left out.

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use mainstay_proto::prost::encoding::{encode_varint, encoded_len_varint};
-use mainstay_proto::shape::{Field, Kind, Shape};
+use mainstay_proto::reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use mainstay_types::base64;
 use serde::Deserializer as _;
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
@@ -29,10 +29,10 @@ pub enum ReadError {
 ///
 /// # Errors
 /// The text is not a valid message.
-pub fn read(shape: &'static Shape, text: &[u8], max: usize) -> Result<Vec<u8>, ReadError> {
+pub fn read(descriptor: &MessageDescriptor, text: &[u8], max: usize) -> Result<Vec<u8>, ReadError> {
     let mut out = Out { bytes: Vec::new(), max };
     let mut json = serde_json::Deserializer::from_slice(text);
-    let body = MessageVisitor { shape, out: &mut out };
+    let body = MessageVisitor { descriptor, out: &mut out };
     match json.deserialize_map(body).and_then(|()| json.end()) {
         Ok(()) => Ok(out.bytes),
         Err(_) if out.bytes.len() > max => Err(ReadError::TooLong { max }),
@@ -46,14 +46,14 @@ struct Out {
 }
 
 impl Out {
-    fn number(&mut self, field: &Field, value: u64) {
-        encode_varint(u64::from(field.number) << 3, &mut self.bytes);
+    fn number(&mut self, field: &FieldDescriptor, value: u64) {
+        encode_varint(u64::from(field.number()) << 3, &mut self.bytes);
         encode_varint(value, &mut self.bytes);
     }
 
     /// Begins a field with bytes. [`Out::end`] inserts the length.
-    fn begin(&mut self, field: &Field) -> usize {
-        encode_varint(u64::from(field.number) << 3 | 2, &mut self.bytes);
+    fn begin(&mut self, field: &FieldDescriptor) -> usize {
+        encode_varint(u64::from(field.number()) << 3 | 2, &mut self.bytes);
         self.bytes.len()
     }
 
@@ -71,7 +71,7 @@ impl Out {
 
 /// Reads the fields of a message.
 struct MessageVisitor<'a> {
-    shape: &'static Shape,
+    descriptor: &'a MessageDescriptor,
     out: &'a mut Out,
 }
 
@@ -79,58 +79,56 @@ impl<'de> Visitor<'de> for MessageVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "an object ({})", self.shape.name)
+        write!(f, "an object ({})", self.descriptor.full_name())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let (mut seen, mut oneofs) = (0u64, 0u64);
-        while let Some(found) = map.next_key_seed(FieldNameVisitor(self.shape))? {
-            let Some(at) = found else {
+        let (mut seen, mut oneofs) = (Vec::new(), Vec::new());
+        while let Some(found) = map.next_key_seed(FieldNameVisitor(self.descriptor))? {
+            let Some(field) = &found else {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
-            let field = &self.shape.fields[at];
             let value = Value { field, out: self.out, position: ValuePosition::of(field) };
             if !map.next_value_seed(value)? {
                 continue;
             }
             self.out.check()?;
-            let twice = |bits: &mut u64, at: usize| {
-                let bit = 1 << at;
-                std::mem::replace(bits, *bits | bit) & bit != 0
-            };
-            if twice(&mut seen, at) {
-                return Err(A::Error::custom(format_args!("duplicate field {:?}", field.name)));
+            if seen.contains(&field.number()) {
+                return Err(A::Error::custom(format_args!("duplicate field {:?}", field.name())));
             }
-            if field.oneof.is_some_and(|oneof| twice(&mut oneofs, usize::from(oneof))) {
-                let text = format_args!("{:?}: another of its oneof is already set", field.name);
+            let oneof = field.field_descriptor_proto().oneof_index;
+            if oneof.is_some() && oneofs.contains(&oneof) {
+                let text = format_args!("{:?}: another of its oneof is already set", field.name());
                 return Err(A::Error::custom(text));
             }
+            seen.push(field.number());
+            oneofs.push(oneof);
         }
         Ok(())
     }
 }
 
 /// Finds a field by one of its names.
-struct FieldNameVisitor(&'static Shape);
+struct FieldNameVisitor<'a>(&'a MessageDescriptor);
 
-impl<'de> DeserializeSeed<'de> for FieldNameVisitor {
-    type Value = Option<usize>;
+impl<'de> DeserializeSeed<'de> for FieldNameVisitor<'_> {
+    type Value = Option<FieldDescriptor>;
 
     fn deserialize<D: serde::Deserializer<'de>>(self, from: D) -> Result<Self::Value, D::Error> {
         from.deserialize_str(self)
     }
 }
 
-impl Visitor<'_> for FieldNameVisitor {
-    type Value = Option<usize>;
+impl Visitor<'_> for FieldNameVisitor<'_> {
+    type Value = Option<FieldDescriptor>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a field's name")
     }
 
     fn visit_str<E: Error>(self, name: &str) -> Result<Self::Value, E> {
-        Ok(self.0.fields.iter().position(|field| field.name == name || field.json == name))
+        Ok(self.0.get_field_by_name(name).or_else(|| self.0.get_field_by_json_name(name)))
     }
 }
 
@@ -146,15 +144,15 @@ enum ValuePosition {
 }
 
 impl ValuePosition {
-    fn of(field: &Field) -> ValuePosition {
-        if field.repeated { ValuePosition::List } else { ValuePosition::Single }
+    fn of(field: &FieldDescriptor) -> ValuePosition {
+        if field.is_list() { ValuePosition::List } else { ValuePosition::Single }
     }
 }
 
 /// Reads the value of a field. Returns whether the field is set. Null does not set a field, nor
 /// does an unknown name of an enumeration.
 struct Value<'a> {
-    field: &'static Field,
+    field: &'a FieldDescriptor,
     out: &'a mut Out,
     position: ValuePosition,
 }
@@ -169,15 +167,13 @@ impl<'de> DeserializeSeed<'de> for Value<'_> {
 
 impl Value<'_> {
     fn integer<E: Error>(self, value: i128, shown: Unexpected<'_>) -> Result<bool, E> {
-        let range = match self.field.kind {
+        let range = match self.field.kind() {
             _ if self.position == ValuePosition::List => return Err(E::invalid_type(shown, &self)),
             Kind::Int32 | Kind::Enum(_) => i128::from(i32::MIN)..=i128::from(i32::MAX),
             Kind::Uint32 => 0..=i128::from(u32::MAX),
             Kind::Int64 => i128::from(i64::MIN)..=i128::from(i64::MAX),
             Kind::Uint64 => 0..=i128::from(u64::MAX),
-            Kind::Bool | Kind::String | Kind::Bytes | Kind::Message(_) => {
-                return Err(E::invalid_type(shown, &self));
-            }
+            _ => return Err(E::invalid_type(shown, &self)),
         };
         if !range.contains(&value) {
             return Err(E::invalid_value(shown, &self));
@@ -216,16 +212,16 @@ impl<'de> Visitor<'de> for Value<'_> {
     type Value = bool;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = match self.field.kind {
+        let kind = match self.field.kind() {
             Kind::Bool => "a bool",
-            Kind::Int32 | Kind::Uint32 | Kind::Int64 | Kind::Uint64 => "an integer in its range",
             Kind::String => "a string",
             Kind::Bytes => "bytes in base64",
             Kind::Enum(_) => "a name or number",
             Kind::Message(_) => "an object",
+            _ => "an integer in its range",
         };
         let list = if self.position == ValuePosition::List { "a list, each " } else { "" };
-        write!(f, "{list}{kind} for field {:?}", self.field.name)
+        write!(f, "{list}{kind} for field {:?}", self.field.name())
     }
 
     fn visit_unit<E: Error>(self) -> Result<bool, E> {
@@ -236,7 +232,7 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<bool, E> {
-        match self.field.kind {
+        match self.field.kind() {
             Kind::Bool if self.position != ValuePosition::List => {
                 self.out.number(self.field, u64::from(value));
                 Ok(true)
@@ -259,7 +255,7 @@ impl<'de> Visitor<'de> for Value<'_> {
 
     fn visit_str<E: Error>(self, text: &str) -> Result<bool, E> {
         let shown = Unexpected::Str("…");
-        match self.field.kind {
+        match self.field.kind() {
             _ if self.position == ValuePosition::List => Err(E::invalid_type(shown, &self)),
             Kind::String => {
                 let begun = self.out.begin(self.field);
@@ -279,23 +275,23 @@ impl<'de> Visitor<'de> for Value<'_> {
                 Ok(true)
             }
             Kind::Enum(listed) => {
-                let found = listed.values.iter().find(|(name, _)| *name == text);
-                found.map_or(Ok(false), |(_, number)| self.integer((*number).into(), shown))
+                let found = listed.get_value_by_name(text);
+                found.map_or(Ok(false), |value| self.integer(value.number().into(), shown))
             }
             Kind::Int32 | Kind::Uint32 | Kind::Int64 | Kind::Uint64 => self.quoted(text),
-            Kind::Bool | Kind::Message(_) => Err(E::invalid_type(shown, &self)),
+            _ => Err(E::invalid_type(shown, &self)),
         }
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<bool, A::Error> {
-        let Kind::Message(shape) = self.field.kind else {
+        let Kind::Message(descriptor) = &self.field.kind() else {
             return Err(A::Error::invalid_type(Unexpected::Map, &self));
         };
         if self.position == ValuePosition::List {
             return Err(A::Error::invalid_type(Unexpected::Map, &self));
         }
         let begun = self.out.begin(self.field);
-        MessageVisitor { shape, out: self.out }.visit_map(map)?;
+        MessageVisitor { descriptor, out: self.out }.visit_map(map)?;
         self.out.end(begun);
         Ok(true)
     }

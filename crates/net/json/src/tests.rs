@@ -1,18 +1,19 @@
 //! Tests for compatibility with the JSON of etcd's gateway.
 
+use mainstay_proto::descriptors::call;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::KeyValue;
-use mainstay_proto::shape::{Shape, call};
+use mainstay_proto::reflect::MessageDescriptor;
 use prost::Message;
 
 use crate::{NextObject, ObjectSplitter, ReadError, read, write};
 
-fn request_shape(path: &str) -> &'static Shape {
-    call(path).expect("a call").request
+fn request_type(path: &str) -> MessageDescriptor {
+    call(path).expect("a call").input()
 }
 
-fn response_shape(path: &str) -> &'static Shape {
-    call(path).expect("a call").response
+fn response_type(path: &str) -> MessageDescriptor {
+    call(path).expect("a call").output()
 }
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -21,7 +22,7 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 fn message<T: Message + Default>(path: &str, text: &str) -> Result<T, ReadError> {
-    let bytes = read(request_shape(path), text.as_bytes(), 1 << 20)?;
+    let bytes = read(&request_type(path), text.as_bytes(), 1 << 20)?;
     Ok(T::decode(&bytes[..]).expect("what was read is a message"))
 }
 
@@ -71,7 +72,7 @@ fn integers_are_numbers_or_strings() {
     for text in bad {
         assert!(limit(text).is_err(), "{text}");
     }
-    let hash = response_shape("/etcdserverpb.Maintenance/HashKV");
+    let hash = &response_type("/etcdserverpb.Maintenance/HashKV");
     assert!(read(hash, b"{\"hash\":4294967295}", 100).is_ok());
     assert!(read(hash, b"{\"hash\":4294967296}", 100).is_err());
     assert!(read(hash, b"{\"hash\":-1}", 100).is_err());
@@ -186,7 +187,7 @@ fn other_texts_are_refused() {
         assert!(!refused(TXN, text).is_empty(), "{text}");
     }
     let not_utf8 = b"{\"key\":\"\xff\"}";
-    assert!(read(request_shape(RANGE), not_utf8, 100).is_err());
+    assert!(read(&request_type(RANGE), not_utf8, 100).is_err());
 }
 
 #[test]
@@ -199,21 +200,24 @@ fn nesting_and_length_are_bounded() {
     assert!(refused(TXN, &nested(50)).contains("recursion"));
     assert!(refused(TXN, &nested(100_000)).contains("recursion"));
     let long = format!("{{\"key\":\"{}\"}}", "QUFB".repeat(100));
-    let shape = request_shape(RANGE);
-    let len = read(shape, long.as_bytes(), 1000).expect("short enough").len();
+    let descriptor = &request_type(RANGE);
+    let len = read(descriptor, long.as_bytes(), 1000).expect("short enough").len();
     assert_eq!(len, 303);
-    assert!(read(shape, long.as_bytes(), len).is_ok());
-    assert_eq!(read(shape, long.as_bytes(), len - 1), Err(ReadError::TooLong { max: len - 1 }));
+    assert!(read(descriptor, long.as_bytes(), len).is_ok());
+    assert_eq!(
+        read(descriptor, long.as_bytes(), len - 1),
+        Err(ReadError::TooLong { max: len - 1 })
+    );
     // A short JSON text can become a long message.
     let filters = vec!["-1"; 1000].join(",");
     let text = format!("{{\"create_request\":{{\"filters\":[{filters}]}}}}");
-    let read = read(request_shape(WATCH), text.as_bytes(), text.len());
+    let read = read(&request_type(WATCH), text.as_bytes(), text.len());
     assert_eq!(read, Err(ReadError::TooLong { max: text.len() }));
 }
 
 fn to_json(path: &str, message: &impl Message) -> String {
     let mut out = Vec::new();
-    write(response_shape(path), &message.encode_to_vec(), &mut out).expect("a message");
+    write(&response_type(path), &message.encode_to_vec(), &mut out).expect("a message");
     String::from_utf8(out).expect("text")
 }
 
@@ -268,7 +272,7 @@ fn answers_leave_zeros_out_and_quote_long_integers() {
     let text = to_json("/etcdserverpb.Cluster/MemberList", &members);
     assert!(text.ends_with(r#""members":[{"ID":"5","peerURLs":["http://a"]}]}"#), "{text}");
     let cut = &kv.encode_to_vec()[..4];
-    assert!(write(response_shape(RANGE), cut, &mut Vec::new()).is_err());
+    assert!(write(&response_type(RANGE), cut, &mut Vec::new()).is_err());
 }
 
 #[test]
@@ -280,9 +284,9 @@ fn written_messages_are_read_back() {
         prev_kv: true,
         ..Default::default()
     };
-    let (mut text, shape) = (Vec::new(), request_shape(PUT));
-    write(shape, &put.encode_to_vec(), &mut text).expect("a message");
-    assert_eq!(read(shape, &text, 1000).expect("what was written"), put.encode_to_vec());
+    let (mut text, descriptor) = (Vec::new(), &request_type(PUT));
+    write(descriptor, &put.encode_to_vec(), &mut text).expect("a message");
+    assert_eq!(read(descriptor, &text, 1000).expect("what was written"), put.encode_to_vec());
 }
 
 #[test]

@@ -3,35 +3,40 @@
 use std::io::Write as _;
 
 use mainstay_proto::prost::encoding::decode_varint;
-use mainstay_proto::shape::{Enum, Field, Kind, Shape};
+use mainstay_proto::reflect::{EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
 use mainstay_types::base64;
 
 /// The bytes are not a valid message of the expected type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{shape}: the message's bytes cannot be read")]
+#[error("{name}: the message's bytes cannot be read")]
 pub struct Malformed {
     /// Name of the message type.
-    pub shape: &'static str,
+    pub name: String,
 }
 
-/// Appends `message` as JSON, with the fields in the order of their declaration. If a field occurs
+/// Appends `message` as JSON, with the fields in the order of their numbers. If a field occurs
 /// twice, the last value counts.
 ///
 /// # Errors
 /// The bytes are not a valid message. In that case, a part of the JSON was appended.
-pub fn write(shape: &'static Shape, message: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
-    let malformed = Malformed { shape: shape.name };
+pub fn write(
+    descriptor: &MessageDescriptor,
+    message: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<(), Malformed> {
+    let malformed = || Malformed { name: descriptor.full_name().to_owned() };
     out.push(b'{');
     let empty = out.len();
-    for field in shape.fields {
+    for field in descriptor.fields() {
+        let field = &field;
         let begun = out.len();
         if begun != empty {
             out.push(b',');
         }
         name(field, out);
         let written =
-            if field.repeated { many(field, message, out) } else { one(field, message, out) };
-        if !written.ok_or_else(|| malformed.clone())? {
+            if field.is_list() { many(field, message, out) } else { one(field, message, out) };
+        if !written.ok_or_else(malformed)? {
             out.truncate(begun);
         }
     }
@@ -39,48 +44,49 @@ pub fn write(shape: &'static Shape, message: &[u8], out: &mut Vec<u8>) -> Result
     Ok(())
 }
 
-fn name(field: &Field, out: &mut Vec<u8>) {
+fn name(field: &FieldDescriptor, out: &mut Vec<u8>) {
     out.push(b'"');
-    out.extend_from_slice(field.name.as_bytes());
+    out.extend_from_slice(field.name().as_bytes());
     out.extend_from_slice(b"\":");
 }
 
 /// Appends the value of a field that is not repeated. Returns false if the field is not set or
 /// zero. Like the functions below, returns `None` if the message is malformed.
-fn one(field: &Field, message: &[u8], out: &mut Vec<u8>) -> Option<bool> {
+fn one(field: &FieldDescriptor, message: &[u8], out: &mut Vec<u8>) -> Option<bool> {
     let mut last = None;
     for found in Fields(message) {
         let (number, value) = found?;
-        if number == field.number {
+        if number == field.number() {
             last = Some(value);
         }
     }
     let Some(last) = last else { return Some(false) };
     let zero = match last {
         Wire::Number(value) => value == 0,
-        Wire::Bytes(value) => value.is_empty() && !matches!(field.kind, Kind::Message(_)),
+        Wire::Bytes(value) => value.is_empty() && !matches!(field.kind(), Kind::Message(_)),
         Wire::Other => return None,
     };
-    if zero && field.oneof.is_none() {
+    if zero && field.containing_oneof().is_none() {
         return Some(false);
     }
-    value(field.kind, last, out)?;
+    value(&field.kind(), last, out)?;
     Some(true)
 }
 
-fn many(field: &Field, message: &[u8], out: &mut Vec<u8>) -> Option<bool> {
+fn many(field: &FieldDescriptor, message: &[u8], out: &mut Vec<u8>) -> Option<bool> {
     out.push(b'[');
     let empty = out.len();
+    let kind = field.kind();
     let add = |wire, out: &mut Vec<u8>| {
         if out.len() != empty {
             out.push(b',');
         }
-        value(field.kind, wire, out)
+        value(&kind, wire, out)
     };
-    let packable = !matches!(field.kind, Kind::String | Kind::Bytes | Kind::Message(_));
+    let packable = !matches!(kind, Kind::String | Kind::Bytes | Kind::Message(_));
     for found in Fields(message) {
         match found? {
-            (number, _) if number != field.number => {}
+            (number, _) if number != field.number() => {}
             (_, Wire::Bytes(mut packed)) if packable => {
                 while !packed.is_empty() {
                     add(Wire::Number(decode_varint(&mut packed).ok()?), out)?;
@@ -94,7 +100,7 @@ fn many(field: &Field, message: &[u8], out: &mut Vec<u8>) -> Option<bool> {
     Some(some)
 }
 
-fn value(kind: Kind, wire: Wire<'_>, out: &mut Vec<u8>) -> Option<()> {
+fn value(kind: &Kind, wire: Wire<'_>, out: &mut Vec<u8>) -> Option<()> {
     match (kind, wire) {
         (Kind::Bool, Wire::Number(value)) => {
             out.extend_from_slice(if value == 0 { b"false" } else { b"true" });
@@ -110,7 +116,7 @@ fn value(kind: Kind, wire: Wire<'_>, out: &mut Vec<u8>) -> Option<()> {
             base64::encode_into(value, out);
             out.push(b'"');
         }
-        (Kind::Message(shape), Wire::Bytes(value)) => write(shape, value, out).ok()?,
+        (Kind::Message(inner), Wire::Bytes(value)) => write(inner, value, out).ok()?,
         _ => return None,
     }
     Some(())
@@ -121,9 +127,9 @@ fn digits(out: &mut Vec<u8>, value: impl std::fmt::Display) {
 }
 
 /// Appends the name of a value, or its number if it has no name.
-fn enumeration(listed: &Enum, value: i32, out: &mut Vec<u8>) {
-    match listed.values.iter().find(|(_, number)| *number == value) {
-        Some((name, _)) => digits(out, format_args!("\"{name}\"")),
+fn enumeration(listed: &EnumDescriptor, value: i32, out: &mut Vec<u8>) {
+    match listed.get_value(value) {
+        Some(known) => digits(out, format_args!("\"{}\"", known.name())),
         None => digits(out, value),
     }
 }

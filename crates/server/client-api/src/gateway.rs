@@ -74,7 +74,7 @@ impl<S: Service> Gateway<S> {
         let (verb, body) = (asked.request.method(), asked.body.take());
         let admitted = route(path, verb).and_then(|route| {
             let metadata = metadata::metadata(headers);
-            Ok((route, call(route, headers, metadata, &asked.client)?))
+            Ok((route.clone(), call(&route, headers, metadata, &asked.client)?))
         });
         // Every request that gets here still has its body, so the second case does not occur.
         let ((route, call), body) = match admitted.map(|admitted| body.map(|body| (admitted, body)))
@@ -108,28 +108,28 @@ impl<S: Service> Gateway<S> {
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
-        let (method, shapes) = (route.method, route.call);
+        let (method, types) = (route.method, route.call);
         let held = call.client.reservation();
         if method.kind == Kind::BidiStream {
             let call_metrics = CallMetrics::start(&self.counters, method);
             let requests =
-                JsonRequests::new(&self.limits, method, shapes.request, &self.counters, body, held);
+                JsonRequests::new(&self.limits, method, types.input(), &self.counters, body, held);
             let streaming = grpc::streaming(self.services.clone(), call, requests, call_metrics);
-            return Ok(StartedCall::Stream(JsonStream::new(streaming, shapes.response)));
+            return Ok(StartedCall::Stream(JsonStream::new(streaming, types.output())));
         }
         let message =
-            requests::read_single(&self.limits, shapes.request, body, whole, held).await?;
+            requests::read_single(&self.limits, &types.input(), body, whole, held).await?;
         let mut call_metrics = CallMetrics::start(&self.counters, method);
         call_metrics.received(message.len());
         if method.kind == Kind::ServerStream {
             let only = SingleMessage(Some(message));
             let streaming = grpc::streaming(self.services.clone(), call, only, call_metrics);
-            return Ok(StartedCall::Stream(JsonStream::new(streaming, shapes.response)));
+            return Ok(StartedCall::Stream(JsonStream::new(streaming, types.output())));
         }
         let mut out = BytesMut::new();
         grpc::unary(&self.services, &call, message, &mut out, &mut call_metrics).await?;
         let mut text = Vec::with_capacity(out.len() * 2);
-        json::write(shapes.response, &out, &mut text).map_err(json_stream::encode_error)?;
+        json::write(&types.output(), &out, &mut text).map_err(json_stream::encode_error)?;
         Ok(StartedCall::Unary(text, call.reservation.take()))
     }
 }
@@ -143,7 +143,7 @@ fn route(path: &str, verb: &Verb) -> Result<Route, Status> {
 }
 
 fn call(
-    route: Route,
+    route: &Route,
     headers: &HeaderMap,
     metadata: HeaderMap,
     peer: &Rc<ClientConn>,

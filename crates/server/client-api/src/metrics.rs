@@ -1,7 +1,6 @@
 //! Prometheus metrics: the server's counters, and the table of all metrics.
 
 mod client_versions;
-mod encode;
 pub(crate) mod grpc;
 pub(crate) mod health;
 pub(crate) mod process;
@@ -12,7 +11,7 @@ use std::sync::Arc;
 
 use mainstay_audit::AuditLog;
 use mainstay_driver::peer_stats::NetworkStats;
-use mainstay_driver::stats::Counter;
+use mainstay_metrics::Counter;
 use mainstay_tls::Expiry;
 
 use crate::member::MemberApi;
@@ -91,6 +90,6 @@ impl Registry {
         self.scrapes.inc();
         // A stopping member has no alarms to report, but all other metrics.
         let alarms = member.alarms().await.unwrap_or_default();
-        encode::text(table::families(self, member, &alarms))
+        table::families(self, member, &alarms).text()
     }
 }

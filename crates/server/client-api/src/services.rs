@@ -122,11 +122,7 @@ impl<M: MemberApi> Services<M> {
             }
         }
         let calls = self.version_counters(call)?;
-        if unary {
-            calls.unary.inc()
-        } else {
-            calls.stream.inc()
-        }
+        if unary { &calls.unary } else { &calls.stream }.inc();
         if raft_status.leader == MemberId::NONE && call.requires_leader() {
             return Err(errors::NO_LEADER.status());
         }
@@ -340,8 +336,8 @@ impl<M: MemberApi> Services<M> {
         let [watch, keep_alive] = &self.registry().stream_failures;
         let unreadable = matches!(&result, Err(status) if status.code == Code::Internal);
         match rpc {
-            Rpc::Watch if unreadable => watch.1.inc(),
-            Rpc::LeaseKeepAlive if unreadable => keep_alive.1.inc(),
+            Rpc::Watch if unreadable => _ = watch.1.inc(),
+            Rpc::LeaseKeepAlive if unreadable => _ = keep_alive.1.inc(),
             _ => {}
         }
         result

@@ -363,9 +363,9 @@ impl Applier {
         );
         let received = received_db_path(&shared.options.snap_path(), snapshot.index);
         fail_point!("applyBeforeOpenSnapshot");
-        shared.stats.snapshots_applying.add(1);
+        shared.stats.snapshots_applying.inc();
         let installed = self.machine.install(&received);
-        shared.stats.snapshots_applying.add(-1);
+        shared.stats.snapshots_applying.dec();
         fail_point!("applyAfterOpenSnapshot");
         if let Err(error) = installed {
             let file = received.display();

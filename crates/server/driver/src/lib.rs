@@ -97,8 +97,8 @@ impl Driver {
         };
         let environment = Environment { disk, clock, transport, hooks: Arc::new(()), seed };
         let driver = start_threads(options.clone(), environment, booted).map_err(threads)?;
-        driver.handle.stats().refetched_dbs.add(repairs.dbs);
-        driver.handle.stats().restarted_logs.add(repairs.logs);
+        driver.handle.stats().refetched_dbs.inc_by(repairs.dbs);
+        driver.handle.stats().restarted_logs.inc_by(repairs.logs);
         Ok(driver)
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use mainstay_types::MemberId;
 use parking_lot::Mutex;
 
-use crate::stats::{Counter, Gauge, Histogram};
+use mainstay_metrics::{Counter, Gauge, Histogram};
 
 /// Counters about one other member.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ impl SnapshotStats {
     /// Counts a snapshot as in progress until the returned value is dropped. The snapshot has
     /// failed unless [`TransferGuard::done`] was called.
     pub fn begin(&self) -> TransferGuard<'_> {
-        self.in_flight.add(1);
+        self.in_flight.inc();
         TransferGuard { stats: self, done: false }
     }
 }
@@ -78,7 +78,7 @@ impl Drop for TransferGuard<'_> {
         if !self.done {
             self.stats.failed.inc();
         }
-        self.stats.in_flight.add(-1);
+        self.stats.in_flight.dec();
     }
 }
 

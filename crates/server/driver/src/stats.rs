@@ -1,39 +1,17 @@
 //! Metrics that the member's threads record, for `/metrics`.
 //!
-//! Frequent values are atomics, so that a thread records without a lock. Names, labels and the text
-//! format belong to the server. Each field names the metric that it feeds (reference: etcd's metric
-//! names, 3.7.1).
+//! Frequent values are atomics, so that a thread records without a lock. The names are those of etcd
+//! 3.7.1, where some gauges end in `_total` and some counters do not.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use mainstay_apply::{ApplyError, LeaseChange, Op, Reply};
+use mainstay_metrics::{Gauge, Histogram};
 use mainstay_mvcc::Counts;
 use mainstay_types::limits::METRIC_REASONS_MAX;
 use parking_lot::Mutex;
-
-/// A number that only grows.
-#[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
-
-impl Counter {
-    /// Adds one.
-    pub fn inc(&self) {
-        self.add(1);
-    }
-
-    /// Adds `n`.
-    pub fn add(&self, n: u64) {
-        self.0.fetch_add(n, Ordering::Relaxed);
-    }
-
-    /// The sum so far.
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
 
 /// Counts of rare events, by reason.
 #[derive(Debug, Default)]
@@ -54,90 +32,6 @@ impl Reasons {
     }
 }
 
-/// A number that goes up and down.
-#[derive(Debug, Default)]
-pub struct Gauge(AtomicI64);
-
-impl Gauge {
-    /// Replaces the value.
-    pub fn set(&self, value: i64) {
-        self.0.store(value, Ordering::Relaxed);
-    }
-
-    /// Adds `n`, which may be negative.
-    pub fn add(&self, n: i64) {
-        self.0.fetch_add(n, Ordering::Relaxed);
-    }
-
-    /// The value.
-    pub fn get(&self) -> i64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// A Prometheus histogram: counts per bucket, and the sum of all values.
-///
-/// Bounds are inclusive upper bounds that grow by a constant factor, as etcd's
-/// are: `start * factor^i`.
-#[derive(Debug)]
-pub struct Histogram {
-    /// Upper bounds, growing; values past the last land in one more bucket.
-    bounds: Vec<f64>,
-    /// Not cumulative; the reader adds up.
-    counts: Vec<AtomicU64>,
-    /// The bits of an f64.
-    sum: AtomicU64,
-}
-
-impl Histogram {
-    /// `count` buckets, the first at `start`, each `factor` times the one before.
-    pub fn exponential(start: f64, factor: f64, count: usize) -> Histogram {
-        let mut bounds = Vec::with_capacity(count);
-        let mut bound = start;
-        for _ in 0..count {
-            bounds.push(bound);
-            bound *= factor;
-        }
-        Histogram::with_bounds(bounds)
-    }
-
-    /// Buckets with these inclusive upper bounds, which must grow.
-    pub fn with_bounds(bounds: Vec<f64>) -> Histogram {
-        assert!(bounds.is_sorted(), "bucket bounds grow");
-        let counts = (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
-        Histogram { bounds, counts, sum: AtomicU64::new(0f64.to_bits()) }
-    }
-
-    /// Records a duration, in seconds.
-    pub fn observe(&self, elapsed: Duration) {
-        self.observe_value(elapsed.as_secs_f64());
-    }
-
-    /// Records a value in the histogram's own unit.
-    pub fn observe_value(&self, value: f64) {
-        let bucket = self.bounds.partition_point(|bound| *bound < value);
-        self.counts[bucket].fetch_add(1, Ordering::Relaxed);
-        let add = |bits| Some((f64::from_bits(bits) + value).to_bits());
-        // The closure always gives a value, so this cannot fail.
-        let _ = self.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
-    }
-
-    /// The bucket bounds.
-    pub fn bounds(&self) -> &[f64] {
-        &self.bounds
-    }
-
-    /// Counts per bucket, not cumulative; one more than there are bounds.
-    pub fn counts(&self) -> Vec<u64> {
-        self.counts.iter().map(|count| count.load(Ordering::Relaxed)).collect()
-    }
-
-    /// The sum of all values.
-    pub fn sum(&self) -> f64 {
-        f64::from_bits(self.sum.load(Ordering::Relaxed))
-    }
-}
-
 /// Duration of applying one kind of request.
 #[derive(Debug)]
 pub struct ApplyStats {
@@ -145,6 +39,13 @@ pub struct ApplyStats {
     pub success: Histogram,
     /// Durations of failed requests.
     pub failure: Histogram,
+}
+
+impl Default for ApplyStats {
+    fn default() -> ApplyStats {
+        let durations = || Histogram::exponential(1e-4, 2.0, 20);
+        ApplyStats { success: durations(), failure: durations() }
+    }
 }
 
 /// Threads that have had work and made no progress for seconds.
@@ -157,118 +58,121 @@ pub struct StuckThreads {
     pub is_deadlock: bool,
 }
 
-/// Everything the member's threads record.
-#[derive(Debug)]
-pub struct Stats {
-    /// `etcd_disk_wal_fsync_duration_seconds`.
-    pub wal_fsync: Histogram,
-    /// `etcd_disk_wal_write_duration_seconds`.
-    pub wal_write: Histogram,
-    /// `etcd_disk_wal_write_bytes_total` (a gauge despite its name).
-    pub wal_write_bytes: Gauge,
-    /// `etcd_disk_backend_commit_duration_seconds`.
-    pub backend_commit: Histogram,
-    /// `etcd_disk_backend_defrag_duration_seconds`.
-    pub backend_defrag: Histogram,
-    /// `etcd_disk_backend_snapshot_duration_seconds`.
-    pub backend_snapshot: Histogram,
-    /// `etcd_disk_defrag_inflight`.
-    pub defrag_inflight: Gauge,
-    /// `etcd_snap_fsync_duration_seconds`.
-    pub snap_fsync: Histogram,
-    /// `etcd_debugging_snap_save_total_duration_seconds`.
-    pub snap_save: Histogram,
-    /// `etcd_snap_db_save_total_duration_seconds`: a leader's db received and stored.
-    pub snap_db_save: Histogram,
-    /// `etcd_snap_db_fsync_duration_seconds`.
-    pub snap_db_fsync: Histogram,
-    /// `etcd_server_snapshot_apply_in_progress_total`.
-    pub snapshots_applying: Gauge,
-    /// `etcd_server_learner_promote_successes`.
-    pub learners_promoted: Counter,
-    /// `etcd_server_learner_promote_failures`, by reason.
-    pub learners_not_promoted: Reasons,
-    /// `etcd_server_apply_duration_seconds`, by the number of the [`Op`].
-    pub apply: [ApplyStats; Op::ALL.len()],
-    /// `etcd_server_slow_apply_total`.
-    pub slow_apply: Counter,
-    /// `etcd_server_slow_read_indexes_total`.
-    pub slow_read_indexes: Counter,
-    /// `etcd_server_read_indexes_failed_total`.
-    pub read_indexes_failed: Counter,
-    /// `etcd_server_heartbeat_send_failures_total`.
-    pub heartbeat_failures: Counter,
-    /// `mainstay_db_damaged_pages_total`: damaged pages of the db, each counted once.
-    pub damaged_pages: Counter,
-    /// `mainstay_db_scrubbed_pages_total`: pages that the scrub thread has checked.
-    pub scrubbed_pages: Counter,
-    /// `mainstay_raft_round_interval_seconds`: interval after the last round, in microseconds.
-    pub round_interval_micros: Gauge,
-    /// `mainstay_stuck_threads`, and the health endpoints.
-    pub stuck: ArcSwap<StuckThreads>,
-    /// `mainstay_raft_unapplied_bytes`: entries of the log that are not applied yet.
-    pub unapplied_bytes: Gauge,
-    /// `mainstay_db_scrubs_total`: complete passes of the scrub thread.
-    pub scrub_passes: Counter,
-    /// `mainstay_db_scrub_last_end_seconds`: end of the last pass, since 1970; 0 before.
-    pub scrub_ended: Gauge,
-    /// `mainstay_databases_refetched_total`: dbs that starts have fetched from other members.
-    pub refetched_dbs: Counter,
-    /// `mainstay_logs_restarted_total`: damaged logs that starts have begun anew.
-    pub restarted_logs: Counter,
-    /// `etcd_mvcc_put_total`: keys put, those of transactions included.
-    pub puts: Counter,
-    /// `etcd_mvcc_delete_total`: keys deleted, those of transactions included.
-    pub deletes: Counter,
-    /// `etcd_mvcc_txn_total`: transactions with more than one operation.
-    pub txns: Counter,
-    /// `etcd_mvcc_range_total`: range reads.
-    pub ranges: Counter,
-    /// `etcd_mvcc_hash_duration_seconds`.
-    pub hash: Histogram,
-    /// `etcd_mvcc_hash_rev_duration_seconds`.
-    pub hash_rev: Histogram,
-    /// `etcd_debugging_mvcc_events_total`: events sent to watchers.
-    pub events: Counter,
-    /// `etcd_debugging_mvcc_watch_stream_total`.
-    pub watch_streams: Gauge,
-    /// `etcd_debugging_mvcc_watcher_total`.
-    pub watchers: Gauge,
-    /// `etcd_debugging_mvcc_slow_watcher_total`: watchers that read history.
-    pub slow_watchers: Gauge,
-    /// `etcd_debugging_mvcc_pending_events_total`.
-    pub pending_events: Gauge,
-    /// `etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds`; this and the
-    /// next three are recorded by the server.
-    pub watch_send: Histogram,
-    /// `etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds`.
-    pub watch_send_per_event: Histogram,
-    /// `etcd_debugging_server_watch_send_loop_control_stream_duration_seconds`.
-    pub watch_send_control: Histogram,
-    /// `etcd_debugging_server_watch_send_loop_progress_duration_seconds`.
-    pub watch_send_progress: Histogram,
-    /// `etcd_debugging_mvcc_total_put_size_in_bytes`.
-    pub put_bytes: Gauge,
-    /// `etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds`.
-    pub compaction_pause_ms: Histogram,
-    /// `etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds`.
-    pub index_compaction_pause_ms: Histogram,
-    /// `etcd_debugging_mvcc_db_compaction_total_duration_milliseconds`.
-    pub compaction_total_ms: Histogram,
-    /// `etcd_debugging_mvcc_db_compaction_last`: unix seconds.
-    pub compaction_last: Gauge,
-    /// `etcd_debugging_mvcc_db_compaction_keys_total`.
-    pub compaction_keys: Counter,
-    /// `etcd_debugging_lease_granted_total`.
-    pub leases_granted: Counter,
-    /// `etcd_debugging_lease_revoked_total`.
-    pub leases_revoked: Counter,
-    /// `etcd_debugging_lease_renewed_total`.
-    pub leases_renewed: Counter,
-    /// `etcd_debugging_server_lease_expired_total`.
-    pub leases_expired: Counter,
-    /// `etcd_debugging_lease_ttl_total`: granted TTLs in seconds.
-    pub lease_ttl: Histogram,
+mainstay_metrics::declare! {
+    /// Everything that the member's threads record.
+    #[derive(Debug)]
+    pub struct Stats {
+        /// How long syncs of the WAL took.
+        wal_fsync: Histogram(0.001, 2.0, 14) = "etcd_disk_wal_fsync_duration_seconds",
+        /// How long writes to the WAL took.
+        wal_write: Histogram(0.001, 2.0, 14) = "etcd_disk_wal_write_duration_seconds",
+        /// Bytes written to the WAL.
+        wal_write_bytes: Gauge = "etcd_disk_wal_write_bytes_total",
+        /// How long commits of the backend took.
+        backend_commit: Histogram(0.001, 2.0, 14) = "etcd_disk_backend_commit_duration_seconds",
+        /// How long defragmentations took.
+        backend_defrag: Histogram(0.1, 2.0, 13) = "etcd_disk_backend_defrag_duration_seconds",
+        /// How long snapshots of the backend took.
+        backend_snapshot: Histogram(0.01, 2.0, 17) = "etcd_disk_backend_snapshot_duration_seconds",
+        /// Whether a defragmentation runs.
+        defrag_inflight: Gauge = "etcd_disk_defrag_inflight",
+        /// How long syncs of .snap files took.
+        snap_fsync: Histogram(0.001, 2.0, 14) = "etcd_snap_fsync_duration_seconds",
+        /// How long saving .snap files took.
+        snap_save: Histogram(0.001, 2.0, 14) = "etcd_debugging_snap_save_total_duration_seconds",
+        /// How long receiving and storing a db that a leader sent took.
+        snap_db_save: Histogram(0.1, 2.0, 10) = "etcd_snap_db_save_total_duration_seconds",
+        /// How long syncs of a db that a leader sent took.
+        snap_db_fsync: Histogram(0.001, 2.0, 14) = "etcd_snap_db_fsync_duration_seconds",
+        /// 1 while a leader's snapshot is installed.
+        snapshots_applying: Gauge = "etcd_server_snapshot_apply_in_progress_total",
+        /// Learners promoted while this member led.
+        learners_promoted: Counter = "etcd_server_learner_promote_successes",
+        /// Entries that took longer than --warning-apply-duration.
+        slow_apply: Counter = "etcd_server_slow_apply_total",
+        /// Read rounds that took too long.
+        slow_read_indexes: Counter = "etcd_server_slow_read_indexes_total",
+        /// Read rounds that failed.
+        read_indexes_failed: Counter = "etcd_server_read_indexes_failed_total",
+        /// Heartbeats that a leader sent late.
+        heartbeat_failures: Counter = "etcd_server_heartbeat_send_failures_total",
+        /// Pages of the db that were found to be damaged, each counted once.
+        damaged_pages: Counter = "mainstay_db_damaged_pages_total",
+        /// Pages of the db that were compared with their checksums without being asked for.
+        scrubbed_pages: Counter = "mainstay_db_scrubbed_pages_total",
+        /// Bytes of the log entries that this member has not applied yet.
+        unapplied_bytes: Gauge = "mainstay_raft_unapplied_bytes",
+        /// Passes over all pages of the db.
+        scrub_passes: Counter = "mainstay_db_scrubs_total",
+        /// When the last pass over all pages of the db ended, since 1970; 0 before the first.
+        scrub_ended: Gauge = "mainstay_db_scrub_last_end_seconds",
+        /// Dbs that a start has fetched from another member, for one that was damaged or behind.
+        refetched_dbs: Counter = "mainstay_databases_refetched_total",
+        /// Logs that a start has begun anew, because part of them was damaged.
+        restarted_logs: Counter = "mainstay_logs_restarted_total",
+        /// Keys put.
+        puts: Counter = "etcd_mvcc_put_total",
+        /// Keys deleted.
+        deletes: Counter = "etcd_mvcc_delete_total",
+        /// Transactions of more than one operation.
+        txns: Counter = "etcd_mvcc_txn_total",
+        /// Reads of a range.
+        ranges: Counter = "etcd_mvcc_range_total",
+        /// How long hashing the db took.
+        hash: Histogram(0.01, 2.0, 15) = "etcd_mvcc_hash_duration_seconds",
+        /// How long hashing the key space took.
+        hash_rev: Histogram(0.01, 2.0, 15) = "etcd_mvcc_hash_rev_duration_seconds",
+        /// Events sent.
+        events: Counter = "etcd_debugging_mvcc_events_total",
+        /// Watch streams.
+        watch_streams: Gauge = "etcd_debugging_mvcc_watch_stream_total",
+        /// Watchers.
+        watchers: Gauge = "etcd_debugging_mvcc_watcher_total",
+        /// Watchers that read history.
+        slow_watchers: Gauge = "etcd_debugging_mvcc_slow_watcher_total",
+        /// Events that wait to be sent.
+        pending_events: Gauge = "etcd_debugging_mvcc_pending_events_total",
+        /// How long sending events to a watcher took.
+        watch_send: Histogram(0.001, 2.0, 14) = "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
+        /// How long sending events to a watcher took, by event.
+        watch_send_per_event: Histogram(0.001, 2.0, 14) = "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
+        /// How long sending that a watcher was created or cancelled took.
+        watch_send_control: Histogram(0.001, 2.0, 14) = "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
+        /// How long sending a progress notification took.
+        watch_send_progress: Histogram(0.001, 2.0, 14) = "etcd_debugging_server_watch_send_loop_progress_duration_seconds",
+        /// Bytes of keys and values put.
+        put_bytes: Gauge = "etcd_debugging_mvcc_total_put_size_in_bytes",
+        /// How long a slice of a compaction took.
+        compaction_pause_ms: Histogram(1.0, 2.0, 13) = "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
+        /// How long compactions held the index.
+        index_compaction_pause_ms: Histogram(0.5, 2.0, 14) = "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
+        /// How long compactions took.
+        compaction_total_ms: Histogram(100.0, 2.0, 14) = "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
+        /// When the last compaction ended, in unix seconds.
+        compaction_last: Gauge = "etcd_debugging_mvcc_db_compaction_last",
+        /// Revisions removed by compactions.
+        compaction_keys: Counter = "etcd_debugging_mvcc_db_compaction_keys_total",
+        /// Leases granted.
+        leases_granted: Counter = "etcd_debugging_lease_granted_total",
+        /// Leases revoked.
+        leases_revoked: Counter = "etcd_debugging_lease_revoked_total",
+        /// Leases renewed.
+        leases_renewed: Counter = "etcd_debugging_lease_renewed_total",
+        /// Leases expired.
+        leases_expired: Counter = "etcd_debugging_server_lease_expired_total",
+        /// TTLs granted, in seconds.
+        lease_ttl: Histogram(1.0, 2.0, 24) = "etcd_debugging_lease_ttl_total",
+    }
+    others {
+        /// `etcd_server_learner_promote_failures`, by reason.
+        pub learners_not_promoted: Reasons,
+        /// `etcd_server_apply_duration_seconds`, by the number of the [`Op`].
+        pub apply: [ApplyStats; Op::ALL.len()],
+        /// `mainstay_raft_round_interval_seconds`: interval after the last round, in microseconds.
+        pub round_interval_micros: Gauge,
+        /// `mainstay_stuck_threads`, and the health endpoints.
+        pub stuck: ArcSwap<StuckThreads>,
+    }
 }
 
 impl Stats {
@@ -294,7 +198,9 @@ impl Stats {
                     self.leases_granted.inc();
                     self.lease_ttl.observe_value(lease.ttl as f64);
                 }
-                LeaseChange::Revoked(_) => self.leases_revoked.inc(),
+                LeaseChange::Revoked(_) => {
+                    self.leases_revoked.inc();
+                }
                 LeaseChange::Checkpointed(..) => {}
             }
         }
@@ -310,89 +216,11 @@ impl Stats {
             (&self.txns, txns),
         ] {
             if n > 0 {
-                counter.add(n);
+                counter.inc_by(n);
             }
         }
         if put_bytes > 0 {
-            self.put_bytes.add(i64::try_from(put_bytes).unwrap_or(i64::MAX));
+            self.put_bytes.inc_by(i64::try_from(put_bytes).unwrap_or(i64::MAX));
         }
-    }
-}
-
-impl Default for Stats {
-    fn default() -> Stats {
-        let exp = Histogram::exponential;
-        let apply = || ApplyStats { success: exp(1e-4, 2.0, 20), failure: exp(1e-4, 2.0, 20) };
-        Stats {
-            wal_fsync: exp(0.001, 2.0, 14),
-            wal_write: exp(0.001, 2.0, 14),
-            wal_write_bytes: Gauge::default(),
-            backend_commit: exp(0.001, 2.0, 14),
-            backend_defrag: exp(0.1, 2.0, 13),
-            backend_snapshot: exp(0.01, 2.0, 17),
-            defrag_inflight: Gauge::default(),
-            snap_fsync: exp(0.001, 2.0, 14),
-            snap_save: exp(0.001, 2.0, 14),
-            snap_db_save: exp(0.1, 2.0, 10),
-            snap_db_fsync: exp(0.001, 2.0, 14),
-            snapshots_applying: Gauge::default(),
-            learners_promoted: Counter::default(),
-            learners_not_promoted: Reasons::default(),
-            apply: std::array::from_fn(|_| apply()),
-            slow_apply: Counter::default(),
-            slow_read_indexes: Counter::default(),
-            read_indexes_failed: Counter::default(),
-            heartbeat_failures: Counter::default(),
-            damaged_pages: Counter::default(),
-            scrubbed_pages: Counter::default(),
-            round_interval_micros: Gauge::default(),
-            stuck: ArcSwap::default(),
-            unapplied_bytes: Gauge::default(),
-            scrub_passes: Counter::default(),
-            scrub_ended: Gauge::default(),
-            refetched_dbs: Counter::default(),
-            restarted_logs: Counter::default(),
-            puts: Counter::default(),
-            deletes: Counter::default(),
-            txns: Counter::default(),
-            ranges: Counter::default(),
-            hash: exp(0.01, 2.0, 15),
-            hash_rev: exp(0.01, 2.0, 15),
-            events: Counter::default(),
-            watch_streams: Gauge::default(),
-            watchers: Gauge::default(),
-            slow_watchers: Gauge::default(),
-            pending_events: Gauge::default(),
-            watch_send: exp(0.001, 2.0, 14),
-            watch_send_per_event: exp(0.001, 2.0, 14),
-            watch_send_control: exp(0.001, 2.0, 14),
-            watch_send_progress: exp(0.001, 2.0, 14),
-            put_bytes: Gauge::default(),
-            compaction_pause_ms: exp(1.0, 2.0, 13),
-            index_compaction_pause_ms: exp(0.5, 2.0, 14),
-            compaction_total_ms: exp(100.0, 2.0, 14),
-            compaction_last: Gauge::default(),
-            compaction_keys: Counter::default(),
-            leases_granted: Counter::default(),
-            leases_revoked: Counter::default(),
-            leases_renewed: Counter::default(),
-            leases_expired: Counter::default(),
-            lease_ttl: exp(1.0, 2.0, 24),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_value_on_a_bound_lies_in_its_bucket() {
-        let histogram = Histogram::exponential(1.0, 2.0, 3);
-        for value in [0.5, 1.0, 1.5, 4.0, 4.1] {
-            histogram.observe_value(value);
-        }
-        assert_eq!(histogram.counts(), [2, 1, 1, 1]);
-        assert!((histogram.sum() - 11.1).abs() < 1e-9);
     }
 }

@@ -344,8 +344,8 @@ impl WatchStream {
     fn count_taken(&self) {
         let events: u64 = self.taken.iter().map(events_of).sum();
         let stats = &self.handle.front.stats;
-        stats.events.add(events);
-        stats.pending_events.add(-(events as i64));
+        stats.events.inc_by(events);
+        stats.pending_events.dec_by(events as i64);
     }
 }
 
@@ -377,7 +377,7 @@ impl HubPort {
     /// the task that takes them subtracts them.
     fn adjust_pending(&self, events: u64, sign: i64) {
         if events > 0 {
-            self.stats.pending_events.add(sign * events as i64);
+            self.stats.pending_events.inc_by(sign * events as i64);
         }
     }
 

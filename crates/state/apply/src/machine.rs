@@ -6,9 +6,10 @@ use std::sync::Arc;
 use mainstay_auth::{Auth, AuthInfo};
 use mainstay_backend::{Backend, Batch, Bucket, meta};
 use mainstay_lease::LeaseTable;
-use mainstay_membership::{Change, Membership, ValidateError, gojson};
+use mainstay_membership::{Change, Membership, ValidateError};
 use mainstay_mvcc::{Counts, Event, Slice, Store, TxnEnd, View};
 use mainstay_raft::{ConfChange, ConfState, Entry};
+use mainstay_types::gojson;
 use mainstay_types::{Index, MemberId, Term, Version};
 use serde::Serialize;
 

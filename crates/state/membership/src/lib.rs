@@ -2,9 +2,8 @@
 //!
 //! [`Membership`] is replicated state. The state is loaded from rows, and only applied entries
 //! change it. The JSON of rows, configuration changes and `.snap` files is byte for byte that of
-//! Go's `encoding/json` ([`gojson`]).
+//! Go's `encoding/json` ([`mainstay_types::gojson`]).
 
-pub mod gojson;
 mod id;
 mod member;
 mod membership;

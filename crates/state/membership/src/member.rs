@@ -4,7 +4,7 @@ use mainstay_proto::raftpb::{ConfChange, ConfChangeType};
 use mainstay_types::MemberId;
 use serde::{Deserialize, Serialize};
 
-use crate::gojson;
+use mainstay_types::gojson;
 
 /// A member of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

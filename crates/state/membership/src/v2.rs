@@ -11,7 +11,9 @@ use mainstay_types::{MemberId, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::member::{AttributesJson, RaftAttributesJson};
-use crate::{Member, Membership, gojson, parse_member_id};
+use mainstay_types::gojson;
+
+use crate::{Member, Membership, parse_member_id};
 
 /// Go's zero time, the expiry of a node that does not expire.
 const NEVER: &str = "0001-01-01T00:00:00Z";

@@ -1,125 +1,76 @@
-//! JSON of etcd's messages, with the fields and tags of Go's structs.
-
-use mainstay_proto::{etcdserverpb as pb, mainstaypb, mvccpb};
+//! JSON of etcd's responses, as `encoding/json` writes Go's structs.
+//!
+//! Most are the generated structs of protobuf, which [`message`] covers. Go's client has structs of
+//! its own for watches and leases.
 
 use mainstay_cli::json::{Json, Object};
+use mainstay_proto::prost::Name;
+use mainstay_proto::reflect::{DynamicMessage, Value};
+use mainstay_proto::{descriptors, etcdserverpb as pb};
 
-/// Builds `"header":{…}`, which some commands also flatten.
-pub(crate) fn header(header: Option<&pb::ResponseHeader>) -> Json {
-    header_fields(Object::default(), header).end()
+/// Fields that `--hex` shows in hexadecimal, in responses about members.
+const IDS: [&str; 3] = ["cluster_id", "member_id", "ID"];
+
+/// Converts a message: fields have the names of the `.proto` file, and zero values are left out.
+pub(crate) fn message<M: Name>(message: &M) -> Json {
+    object(message, false).end()
 }
 
-pub(crate) fn header_fields(object: Object, header: Option<&pb::ResponseHeader>) -> Object {
-    let Some(h) = header else { return object };
-    object
-        .opt_number("cluster_id", h.cluster_id)
-        .opt_number("member_id", h.member_id)
-        .opt_number("revision", h.revision)
-        .opt_number("raft_term", h.raft_term)
+/// Converts a response about members.
+pub(crate) fn members<M: Name>(message: &M, hex: bool) -> Json {
+    object(message, hex).end()
 }
 
-fn with_header(h: Option<&pb::ResponseHeader>) -> Object {
-    Object::default().opt("header", h.map(|h| header(Some(h))))
+fn object<M: Name>(message: &M, hex: bool) -> Object {
+    let mut dynamic = DynamicMessage::new(descriptors::of::<M>());
+    dynamic.transcode_from(message).expect("the message has this type, and was decoded before");
+    fields(&dynamic, hex)
 }
 
-pub(crate) fn key_value(kv: &mvccpb::KeyValue) -> Json {
-    Object::default()
-        .opt_bytes("key", &kv.key)
-        .opt_number("create_revision", kv.create_revision)
-        .opt_number("mod_revision", kv.mod_revision)
-        .opt_number("version", kv.version)
-        .opt_bytes("value", &kv.value)
-        .opt_number("lease", kv.lease)
-        .end()
-}
-
-pub(crate) fn header_only(header: Option<&pb::ResponseHeader>) -> Json {
-    with_header(header).end()
-}
-
-pub(crate) fn auth_status(r: &pb::AuthStatusResponse) -> Json {
-    with_header(r.header.as_ref())
-        .opt_true("enabled", r.enabled)
-        .opt_number("authRevision", r.auth_revision)
-        .end()
-}
-
-/// Builds a list of users or roles.
-pub(crate) fn names(
-    header: Option<&pb::ResponseHeader>,
-    name: &'static str,
-    names: &[String],
-) -> Json {
-    let names = names.iter().map(|name| Json::Text(name.clone())).collect();
-    with_header(header).opt_list(name, names).end()
-}
-
-pub(crate) fn role(r: &pb::AuthRoleGetResponse) -> Json {
-    let perm = r.perm.iter().map(|perm| {
-        Object::default()
-            .opt_number("permType", perm.perm_type)
-            .opt_bytes("key", &perm.key)
-            .opt_bytes("range_end", &perm.range_end)
-            .end()
-    });
-    with_header(r.header.as_ref()).opt_list("perm", perm.collect()).end()
-}
-
-fn key_values(kvs: &[mvccpb::KeyValue]) -> Vec<Json> {
-    kvs.iter().map(key_value).collect()
-}
-
-pub(crate) fn put(r: &pb::PutResponse) -> Json {
-    with_header(r.header.as_ref()).opt("prev_kv", r.prev_kv.as_ref().map(key_value)).end()
-}
-
-pub(crate) fn range(r: &pb::RangeResponse) -> Json {
-    with_header(r.header.as_ref())
-        .opt_list("kvs", key_values(&r.kvs))
-        .opt_true("more", r.more)
-        .opt_number("count", r.count)
-        .end()
-}
-
-pub(crate) fn delete(r: &pb::DeleteRangeResponse) -> Json {
-    with_header(r.header.as_ref())
-        .opt_number("deleted", r.deleted)
-        .opt_list("prev_kvs", key_values(&r.prev_kvs))
-        .end()
-}
-
-pub(crate) fn txn(r: &pb::TxnResponse) -> Json {
-    use pb::response_op::Response as R;
-    let responses = r.responses.iter().map(|op| {
-        let inner = match &op.response {
-            Some(R::ResponseRange(r)) => Object::default().with("response_range", range(r)).end(),
-            Some(R::ResponsePut(r)) => Object::default().with("response_put", put(r)).end(),
-            Some(R::ResponseDeleteRange(r)) => {
-                Object::default().with("response_delete_range", delete(r)).end()
-            }
-            Some(R::ResponseTxn(r)) => Object::default().with("response_txn", txn(r)).end(),
-            None => Json::Null,
+fn fields(message: &DynamicMessage, hex: bool) -> Object {
+    message.fields().fold(Object::default(), |object, (field, content)| {
+        let json = match content {
+            Value::U64(id) if hex && IDS.contains(&field.name()) => Json::Text(format!("{id:x}")),
+            _ => value(content, hex),
         };
-        Object::default().with("Response", inner).end()
-    });
-    let responses = responses.collect();
-    with_header(r.header.as_ref())
-        .opt_true("succeeded", r.succeeded)
-        .opt_list("responses", responses)
-        .end()
+        match field.containing_oneof() {
+            // Only `ResponseOp` has one. In Go it is a field that holds a struct.
+            Some(_) => object.with("Response", Object::default().with(field.name(), json).end()),
+            None => object.with(field.name(), json),
+        }
+    })
+}
+
+fn value(content: &Value, hex: bool) -> Json {
+    match content {
+        Value::Bool(value) => Json::Bool(*value),
+        Value::I32(number) | Value::EnumNumber(number) => Json::Number((*number).into()),
+        Value::I64(number) => Json::Number((*number).into()),
+        Value::U32(number) => Json::Number((*number).into()),
+        Value::U64(number) => Json::Number((*number).into()),
+        Value::String(text) => Json::Text(text.clone()),
+        Value::Bytes(bytes) => Json::bytes(bytes),
+        Value::Message(inner) => fields(inner, hex).end(),
+        Value::List(items) => Json::List(items.iter().map(|item| value(item, hex)).collect()),
+        // No message of etcd has these types.
+        Value::F32(_) | Value::F64(_) | Value::Map(_) => Json::Null,
+    }
+}
+
+/// Converts the response of one of several endpoints, which gets the field `name`.
+pub(crate) fn of_endpoint(endpoint: &str, name: &str, response: &impl Name) -> Json {
+    Object::default().text("Endpoint", endpoint).with(name, message(response)).end()
+}
+
+/// Begins an object with the fields of a header.
+fn header(header: Option<pb::ResponseHeader>) -> Object {
+    object(&header.unwrap_or_default(), false)
 }
 
 pub(crate) fn watch(r: &pb::WatchResponse) -> Json {
-    let events = r.events.iter().map(|e| {
-        Object::default()
-            .opt_number("type", e.r#type)
-            .opt("kv", e.kv.as_ref().map(key_value))
-            .opt("prev_kv", e.prev_kv.as_ref().map(key_value))
-            .end()
-    });
     Object::default()
-        .with("Header", header(r.header.as_ref()))
-        .with("Events", Json::List(events.collect()))
+        .with("Header", header(r.header).end())
+        .with("Events", Json::List(r.events.iter().map(message).collect()))
         .number("CompactRevision", r.compact_revision)
         .with("Canceled", Json::Bool(r.canceled))
         .with("Created", Json::Bool(r.created))
@@ -128,27 +79,16 @@ pub(crate) fn watch(r: &pb::WatchResponse) -> Json {
 }
 
 pub(crate) fn grant(r: &pb::LeaseGrantResponse) -> Json {
-    header_fields(Object::default(), r.header.as_ref())
-        .number("ID", r.id)
-        .number("TTL", r.ttl)
-        .text("Error", &r.error)
-        .end()
-}
-
-pub(crate) fn revoke(r: &pb::LeaseRevokeResponse) -> Json {
-    with_header(r.header.as_ref()).end()
+    header(r.header).number("ID", r.id).number("TTL", r.ttl).text("Error", &r.error).end()
 }
 
 pub(crate) fn keep_alive(r: &pb::LeaseKeepAliveResponse) -> Json {
-    header_fields(Object::default(), r.header.as_ref())
-        .number("ID", r.id)
-        .number("TTL", r.ttl)
-        .end()
+    header(r.header).number("ID", r.id).number("TTL", r.ttl).end()
 }
 
 pub(crate) fn time_to_live(r: &pb::LeaseTimeToLiveResponse) -> Json {
-    let keys: Vec<Json> = r.keys.iter().map(|k| Json::bytes(k)).collect();
-    header_fields(Object::default(), r.header.as_ref())
+    let keys: Vec<Json> = r.keys.iter().map(|key| Json::bytes(key)).collect();
+    header(r.header)
         .number("id", r.id)
         .number("ttl", r.ttl)
         .number("granted-ttl", r.granted_ttl)
@@ -158,119 +98,5 @@ pub(crate) fn time_to_live(r: &pb::LeaseTimeToLiveResponse) -> Json {
 
 pub(crate) fn leases(r: &pb::LeaseLeasesResponse) -> Json {
     let leases = r.leases.iter().map(|l| Object::default().number("id", l.id).end()).collect();
-    header_fields(Object::default(), r.header.as_ref()).with("leases", Json::List(leases)).end()
-}
-
-/// Builds header and members, which all replies about the membership contain.
-pub(crate) fn members(h: Option<&pb::ResponseHeader>, members: &[pb::Member], hex: bool) -> Json {
-    with_members(Object::default().with("header", member_header(h, hex)), members, hex)
-}
-
-pub(crate) fn member_add(r: &pb::MemberAddResponse, hex: bool) -> Json {
-    let object = Object::default()
-        .with("header", member_header(r.header.as_ref(), hex))
-        .opt("member", r.member.as_ref().map(|m| member(m, hex)));
-    with_members(object, &r.members, hex)
-}
-
-fn with_members(object: Object, members: &[pb::Member], hex: bool) -> Json {
-    object.opt_list("members", members.iter().map(|m| member(m, hex)).collect()).end()
-}
-
-fn member_header(header: Option<&pb::ResponseHeader>, hex: bool) -> Json {
-    let h = header.copied().unwrap_or_default();
-    let object = id(Object::default(), "cluster_id", h.cluster_id, hex);
-    id(object, "member_id", h.member_id, hex)
-        .opt_number("revision", h.revision)
-        .opt_number("raft_term", h.raft_term)
-        .end()
-}
-
-fn member(m: &pb::Member, hex: bool) -> Json {
-    id(Object::default(), "ID", m.id, hex)
-        .opt_text("name", &m.name)
-        .opt_list("peerURLs", texts(&m.peer_ur_ls))
-        .opt_list("clientURLs", texts(&m.client_ur_ls))
-        .opt_true("isLearner", m.is_learner)
-        .end()
-}
-
-fn id(object: Object, name: &'static str, id: u64, hex: bool) -> Object {
-    if hex { object.text(name, &format!("{id:x}")) } else { object.opt_number(name, id) }
-}
-
-fn texts(list: &[String]) -> Vec<Json> {
-    list.iter().cloned().map(Json::Text).collect()
-}
-
-pub(crate) fn move_leader(r: &pb::MoveLeaderResponse) -> Json {
-    with_header(r.header.as_ref()).end()
-}
-
-pub(crate) fn downgrade(r: &pb::DowngradeResponse) -> Json {
-    with_header(r.header.as_ref()).opt_text("version", &r.version).end()
-}
-
-pub(crate) fn upgrade(r: &mainstaypb::StatusResponse) -> Json {
-    let members = r.members.iter().map(|m| {
-        Object::default()
-            .opt_number("ID", m.id)
-            .opt_text("name", &m.name)
-            .opt_true("isLearner", m.is_learner)
-            .opt_text("serverVersion", &m.server_version)
-            .opt_text("clusterVersion", &m.cluster_version)
-            .end()
-    });
-    with_header(r.header.as_ref())
-        .opt_text("clusterVersion", &r.cluster_version)
-        .opt_text("storageVersion", &r.storage_version)
-        .opt_list("members", members.collect())
-        .opt_list("holds", texts(&r.holds))
-        .opt_text("targetVersion", &r.target_version)
-        .end()
-}
-
-pub(crate) fn finalized(r: &mainstaypb::FinalizeResponse) -> Json {
-    with_header(r.header.as_ref())
-        .opt_text("clusterVersion", &r.cluster_version)
-        .opt_text("previousVersion", &r.previous_version)
-        .end()
-}
-
-pub(crate) fn status(endpoint: &str, r: &pb::StatusResponse) -> Json {
-    let downgrade = r.downgrade_info.as_ref().map(|d| {
-        Object::default()
-            .opt_true("enabled", d.enabled)
-            .opt_text("targetVersion", &d.target_version)
-            .end()
-    });
-    let status = with_header(r.header.as_ref())
-        .opt_text("version", &r.version)
-        .opt_number("dbSize", r.db_size)
-        .opt_number("leader", r.leader)
-        .opt_number("raftIndex", r.raft_index)
-        .opt_number("raftTerm", r.raft_term)
-        .opt_number("raftAppliedIndex", r.raft_applied_index)
-        .opt_list("errors", texts(&r.errors))
-        .opt_number("dbSizeInUse", r.db_size_in_use)
-        .opt_true("isLearner", r.is_learner)
-        .opt_text("storageVersion", &r.storage_version)
-        .opt_number("dbSizeQuota", r.db_size_quota)
-        .opt("downgradeInfo", downgrade);
-    Object::default().text("Endpoint", endpoint).with("Status", status.end()).end()
-}
-
-pub(crate) fn hash_kv(endpoint: &str, r: &pb::HashKvResponse) -> Json {
-    let hash = with_header(r.header.as_ref())
-        .opt_number("hash", r.hash)
-        .opt_number("compact_revision", r.compact_revision)
-        .opt_number("hash_revision", r.hash_revision);
-    Object::default().text("Endpoint", endpoint).with("HashKV", hash.end()).end()
-}
-
-pub(crate) fn alarms(r: &pb::AlarmResponse) -> Json {
-    let alarms = r.alarms.iter().map(|a| {
-        Object::default().opt_number("memberID", a.member_id).opt_number("alarm", a.alarm).end()
-    });
-    with_header(r.header.as_ref()).opt_list("alarms", alarms.collect::<Vec<_>>()).end()
+    header(r.header).with("leases", Json::List(leases)).end()
 }

@@ -71,7 +71,7 @@ impl Printer {
                 }
                 Ok(())
             }
-            _ => self.print_encoded(r, json::put),
+            _ => self.print_encoded(r, json::message),
         }
     }
 
@@ -88,7 +88,7 @@ impl Printer {
                 print_line(&format!("\"Count\" : {}", r.count));
                 Ok(())
             }
-            _ => self.print_encoded(r, json::range),
+            _ => self.print_encoded(r, json::message),
         }
     }
 
@@ -105,7 +105,7 @@ impl Printer {
                 r.prev_kvs.iter().for_each(|kv| self.fields_kv("Prev", kv));
                 Ok(())
             }
-            _ => self.print_encoded(r, json::delete),
+            _ => self.print_encoded(r, json::message),
         }
     }
 
@@ -117,7 +117,7 @@ impl Printer {
                 self.header(r.header.as_ref());
                 print_line(&format!("\"Succeeded\" : {}", r.succeeded));
             }
-            _ => return self.print_encoded(r, json::txn),
+            _ => return self.print_encoded(r, json::message),
         }
         for op in &r.responses {
             if self.format == OutputFormat::Simple {
@@ -171,8 +171,8 @@ impl Printer {
     pub(crate) fn revoke(&self, id: i64, r: &pb::LeaseRevokeResponse) -> PrintResult {
         let simple = format!("lease {id:016x} revoked");
         match self.format {
-            OutputFormat::Protobuf => self.print_encoded(r, json::revoke),
-            _ => self.lease_reply(&simple, r.header.as_ref(), &[], || json::revoke(r)),
+            OutputFormat::Protobuf => self.print_encoded(r, json::message),
+            _ => self.lease_reply(&simple, r.header.as_ref(), &[], || json::message(r)),
         }
     }
 
@@ -238,9 +238,7 @@ impl Printer {
 
     pub(crate) fn member_list(&self, r: &pb::MemberListResponse) -> PrintResult {
         match self.format {
-            OutputFormat::Json => {
-                print_line(&json::members(r.header.as_ref(), &r.members, self.hex).line())
-            }
+            OutputFormat::Json => print_line(&json::members(r, self.hex).line()),
             OutputFormat::Protobuf => write(&r.encode_to_vec()),
             OutputFormat::Fields => {
                 self.header(r.header.as_ref());
@@ -329,7 +327,7 @@ impl Printer {
     pub(crate) fn status(&self, all: &[(String, pb::StatusResponse)]) -> PrintResult {
         match self.format {
             OutputFormat::Json => {
-                let list = all.iter().map(|(e, r)| json::status(e, r)).collect();
+                let list = all.iter().map(|(e, r)| json::of_endpoint(e, "Status", r)).collect();
                 print_line(&Json::List(list).line());
             }
             OutputFormat::Fields => all.iter().for_each(|(e, r)| self.status_fields(e, r)),
@@ -369,7 +367,7 @@ impl Printer {
     pub(crate) fn hash_kv(&self, all: &[(String, pb::HashKvResponse)]) -> PrintResult {
         match self.format {
             OutputFormat::Json => {
-                let list = all.iter().map(|(e, r)| json::hash_kv(e, r)).collect();
+                let list = all.iter().map(|(e, r)| json::of_endpoint(e, "HashKV", r)).collect();
                 print_line(&Json::List(list).line());
             }
             OutputFormat::Fields => {
@@ -410,7 +408,7 @@ impl Printer {
                 }
                 Ok(())
             }
-            _ => self.print_encoded(r, json::alarms),
+            _ => self.print_encoded(r, json::message),
         }
     }
 

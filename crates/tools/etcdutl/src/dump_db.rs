@@ -110,7 +110,7 @@ fn decoded(bucket: &str, key: &[u8], value: &[u8]) -> Result<String, Failure> {
             let permissions: Option<Vec<String>> = role
                 .key_permission
                 .iter()
-                .map(|one| protobuf_text::text(&protobuf_text::PERMISSION, &one.encode_to_vec()))
+                .map(|one| protobuf_text::text::<authpb::Permission>(&one.encode_to_vec()))
                 .collect();
             let permissions = permissions.ok_or_else(bad)?.join(" ");
             format!("role={}, keyPermission=[{permissions}]", quote(&role.name))
@@ -121,7 +121,7 @@ fn decoded(bucket: &str, key: &[u8], value: &[u8]) -> Result<String, Failure> {
             let option = match &user.options {
                 None => "<nil>".to_owned(),
                 Some(option) => {
-                    protobuf_text::text(&protobuf_text::USER_ADD_OPTIONS, &option.encode_to_vec())
+                    protobuf_text::text::<authpb::UserAddOptions>(&option.encode_to_vec())
                         .ok_or_else(bad)?
                 }
             };

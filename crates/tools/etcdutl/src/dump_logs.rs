@@ -9,13 +9,13 @@ use std::path::Path;
 use mainstay_cli::etcdutl::DumpLogs;
 use mainstay_cli::json::{Json, Object};
 use mainstay_cli::quote::quote;
-use mainstay_proto::{Message as _, raftpb};
+use mainstay_proto::{Message as _, etcdserverpb as pb, raftpb};
 use mainstay_raft::{ConfState, Snapshot};
 use mainstay_types::MemberId;
 use mainstay_wal::{WalError, snap};
 
 use crate::data_dir::{DataDir, path_error, to_failure};
-use crate::protobuf_text::{self, CONF_CHANGE, INTERNAL_RAFT_REQUEST, REQUEST};
+use crate::protobuf_text;
 use crate::wal_scan::{self, LogContent};
 use crate::{Context, Failure};
 use decoder::Decoder;
@@ -225,9 +225,9 @@ impl EntryType {
         match entry.r#type.unwrap_or(0) {
             1 => EntryType::ConfChange,
             2 => EntryType::ConfChangeV2,
-            0 => match protobuf_text::has(&INTERNAL_RAFT_REQUEST, data) {
+            0 => match protobuf_text::has::<pb::InternalRaftRequest>(data) {
                 Some(fields) => EntryType::Internal(fields),
-                None if protobuf_text::has(&REQUEST, data).is_some() => EntryType::V2,
+                None if protobuf_text::has::<pb::Request>(data).is_some() => EntryType::V2,
                 None => EntryType::Unknown,
             },
             _ => EntryType::Unknown,
@@ -290,11 +290,11 @@ fn format_entry(entry: &raftpb::Entry, what: &EntryType) -> String {
     match what {
         EntryType::ConfChange => format!("conf\t{}", conf_change(data)),
         EntryType::ConfChangeV2 => {
-            let text = protobuf_text::text(&protobuf_text::CONF_CHANGE_V2, data);
+            let text = protobuf_text::text::<raftpb::ConfChangeV2>(data);
             format!("conf\t{}", text.as_deref().map_or("???", str::trim_end))
         }
         EntryType::Internal(_) => {
-            let text = protobuf_text::text(&INTERNAL_RAFT_REQUEST, data).unwrap_or_default();
+            let text = protobuf_text::text::<pb::InternalRaftRequest>(data).unwrap_or_default();
             format!("norm\t{}", without_password(&text))
         }
         EntryType::V2 => format!("norm\t{}", v2_request(data)),
@@ -303,7 +303,9 @@ fn format_entry(entry: &raftpb::Entry, what: &EntryType) -> String {
 }
 
 fn conf_change(data: &[u8]) -> String {
-    let Some(text) = protobuf_text::text(&CONF_CHANGE, data) else { return "???".to_owned() };
+    let Some(text) = protobuf_text::text::<raftpb::ConfChange>(data) else {
+        return "???".to_owned();
+    };
     let change = raftpb::ConfChange::decode(data).unwrap_or_default();
     let kind = match change.r#type.unwrap_or(0) {
         0 => "ConfChangeAddNode".to_owned(),

@@ -1,29 +1,15 @@
-//! Formatter of protobuf messages as text, driven by a table of their fields. The output is that of
+//! Formatter of protobuf messages as text, driven by their descriptors. The output is that of
 //! etcd's dump tools from 3.4 to 3.6, the compact text form.
 
 use std::fmt::Write as _;
 
-pub(crate) use mainstay_proto::shape::{
-    AUTHPB_PERMISSION as PERMISSION, AUTHPB_USERADDOPTIONS as USER_ADD_OPTIONS,
-    ETCDSERVERPB_INTERNALRAFTREQUEST as INTERNAL_RAFT_REQUEST, ETCDSERVERPB_METADATA as METADATA,
-    ETCDSERVERPB_REQUEST as REQUEST, RAFTPB_CONFCHANGE as CONF_CHANGE,
-    RAFTPB_CONFCHANGEV2 as CONF_CHANGE_V2, RAFTPB_HARDSTATE as HARD_STATE,
-};
-use mainstay_proto::shape::{Field, Kind, Shape};
+use mainstay_proto::prost::Name;
+use mainstay_proto::reflect::{Kind, MessageDescriptor};
+use mainstay_proto::{descriptors, etcdserverpb as pb};
 use mainstay_types::limits::TXN_DEPTH_MAX;
 
 /// Maximum nesting. Each level of a transaction takes two messages.
 const DEPTH_MAX: usize = 2 * TXN_DEPTH_MAX + 8;
-
-/// A field of an `InternalRaftRequest` in old logs, which etcd 3.7 only reserves.
-static V2: Field = Field {
-    number: 2,
-    name: "v2",
-    json: "v2",
-    kind: Kind::Message(&REQUEST),
-    repeated: false,
-    oneof: None,
-};
 
 /// Value of a field, as encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,34 +65,44 @@ pub(crate) fn varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Formats a message, with a space after each field. Fields that are missing from the table follow
-/// the others, by number. Returns `None` if the bytes are not a message of this type.
-pub(crate) fn text(shape: &Shape, bytes: &[u8]) -> Option<String> {
+/// Formats a message, with a space after each field. Unknown fields follow the others, by number.
+/// Returns `None` if the bytes are not a message of this type.
+pub(crate) fn text<M: Name>(bytes: &[u8]) -> Option<String> {
     let mut out = String::new();
-    write(shape, bytes, &mut out, 0)?;
+    write(&descriptors::of::<M>(), bytes, &mut out, 0)?;
     Some(out)
 }
 
 /// Returns the numbers of the present fields; `None` if the bytes are not a message of this type.
-pub(crate) fn has(shape: &Shape, bytes: &[u8]) -> Option<Vec<u64>> {
-    text(shape, bytes)?;
+pub(crate) fn has<M: Name>(bytes: &[u8]) -> Option<Vec<u64>> {
+    text::<M>(bytes)?;
     Some(fields(bytes)?.into_iter().map(|(number, _)| number).collect())
 }
 
-fn write(shape: &Shape, bytes: &[u8], out: &mut String, depth: usize) -> Option<()> {
+/// Returns number, name and type of each field, in the order of their declaration.
+fn known_fields(message: &MessageDescriptor) -> Vec<(u64, &str, Kind)> {
+    let declared = message.descriptor_proto().field.iter().filter_map(|field| {
+        let number = field.number().cast_unsigned();
+        Some((number.into(), field.name(), message.get_field(number)?.kind()))
+    });
+    // Old logs have this field, which etcd 3.7 only reserves.
+    let v2 = (message.name() == pb::InternalRaftRequest::NAME)
+        .then(|| (2, "v2", Kind::Message(descriptors::of::<pb::Request>())));
+    declared.chain(v2).collect()
+}
+
+fn write(message: &MessageDescriptor, bytes: &[u8], out: &mut String, depth: usize) -> Option<()> {
     if depth > DEPTH_MAX {
         return None;
     }
-    let found = fields(bytes)?;
-    let known =
-        shape.fields.iter().chain(std::ptr::eq(shape, &INTERNAL_RAFT_REQUEST).then_some(&V2));
-    for field in known.clone() {
-        for (_, value) in found.iter().filter(|(number, _)| *number == u64::from(field.number)) {
-            write_field(field, *value, out, depth)?;
+    let (found, known) = (fields(bytes)?, known_fields(message));
+    for (wanted, name, kind) in &known {
+        for (_, value) in found.iter().filter(|(number, _)| number == wanted) {
+            write_field(name, kind, *value, out, depth)?;
         }
     }
     for (number, value) in &found {
-        if known.clone().any(|field| u64::from(field.number) == *number) {
+        if known.iter().any(|(known, ..)| known == number) {
             continue;
         }
         // Writing to a String cannot fail.
@@ -119,16 +115,21 @@ fn write(shape: &Shape, bytes: &[u8], out: &mut String, depth: usize) -> Option<
     Some(())
 }
 
-fn write_field(field: &Field, value: Value<'_>, out: &mut String, depth: usize) -> Option<()> {
-    let name = field.name;
+fn write_field(
+    name: &str,
+    kind: &Kind,
+    value: Value<'_>,
+    out: &mut String,
+    depth: usize,
+) -> Option<()> {
     // Writing to a String cannot fail.
-    let _ = match (&field.kind, value) {
+    let _ = match (kind, value) {
         (Kind::Int32 | Kind::Int64, Value::Number(n)) => write!(out, "{name}:{} ", n as i64),
         (Kind::Uint32 | Kind::Uint64, Value::Number(n)) => write!(out, "{name}:{n} "),
         (Kind::Bool, Value::Number(n)) => write!(out, "{name}:{} ", n != 0),
         (Kind::Enum(names), Value::Number(n)) => {
-            match names.values.iter().find(|(_, number)| i64::from(*number) == n as i64) {
-                Some((value, _)) => write!(out, "{name}:{value} "),
+            match i32::try_from(n as i64).ok().and_then(|number| names.get_value(number)) {
+                Some(value) => write!(out, "{name}:{} ", value.name()),
                 None => write!(out, "{name}:{} ", n as i64),
             }
         }
@@ -143,9 +144,9 @@ fn write_field(field: &Field, value: Value<'_>, out: &mut String, depth: usize) 
         (Kind::String | Kind::Bytes, Value::Bytes(bytes)) => {
             write!(out, "{name}:{} ", escaped(bytes))
         }
-        (Kind::Message(shape), Value::Bytes(bytes)) => {
+        (Kind::Message(inner), Value::Bytes(bytes)) => {
             let _ = write!(out, "{name}:<");
-            write(shape, bytes, out, depth + 1)?;
+            write(inner, bytes, out, depth + 1)?;
             out.push_str("> ");
             Ok(())
         }

@@ -8,7 +8,7 @@ use mainstay_raft::{Entry, EntryKind};
 use mainstay_wal::{SnapshotMark, WalError, snap, valid_snapshots};
 
 use crate::data_dir::{DataDir, no_arguments, to_failure};
-use crate::protobuf_text::{self, INTERNAL_RAFT_REQUEST, Value};
+use crate::protobuf_text::{self, Value};
 use crate::{Context, Failure};
 
 const NOTHING: &str = "No custom content found in v2store.";
@@ -67,7 +67,7 @@ fn writes_v2_key(entry: &Entry) -> bool {
         return false;
     }
     // 3.5 writes the request itself, other versions wrap it.
-    let request = match protobuf_text::has(&INTERNAL_RAFT_REQUEST, &entry.data) {
+    let request = match protobuf_text::has::<etcdserverpb::InternalRaftRequest>(&entry.data) {
         None => etcdserverpb::Request::decode(entry.data.clone()).ok(),
         Some(_) => {
             protobuf_text::fields(&entry.data).unwrap_or_default().iter().find_map(|field| {

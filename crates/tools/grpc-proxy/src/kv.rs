@@ -15,7 +15,7 @@ use pb::request_op::Request;
 
 use crate::cache::{Cache, CacheKey};
 use crate::grpc::{Refusal, read};
-use crate::metrics::{Metrics, count};
+use crate::metrics::Metrics;
 use crate::namespace::Namespace;
 use crate::upstream::Upstream;
 
@@ -138,10 +138,10 @@ impl Kv {
         if serializable {
             let known = self.cache.borrow_mut().get(&question, Instant::now());
             if let Some(answer) = known.filter(|answer| least == 0 || revision(answer) >= least) {
-                count(&self.counts.cache_hits);
+                self.counts.cache_hits.inc();
                 return Ok(answer);
             }
-            count(&self.counts.cache_misses);
+            self.counts.cache_misses.inc();
         }
         let copied = |key: Bytes| Bytes::copy_from_slice(&key);
         let range = KeyRange::from_wire(copied(request.key), copied(request.range_end));
@@ -231,7 +231,7 @@ impl Kv {
     }
 
     fn count_keys(&self) {
-        self.counts.cache_keys.set(self.cache.borrow().len());
+        self.counts.cache_keys.set(self.cache.borrow().len() as i64);
     }
 }
 

@@ -1,40 +1,40 @@
 //! Metrics of the proxy, as in etcd (`server/proxy/grpcproxy/metrics.go`).
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::rc::Rc;
 
 use http::HeaderMap;
 use mainstay_grpc::Code;
 use mainstay_grpc::method::Method;
+use mainstay_metrics::{Sample, Table, Type};
 use mainstay_protection::{Limit, METRIC, METRIC_HELP};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Values for `/proxy/metrics`.
-#[derive(Default)]
-pub(crate) struct Metrics {
-    /// Watchers that share an upstream watch with another.
-    pub(crate) watchers_coalescing: Cell<usize>,
-    /// Responses with events that the cluster did not have to send, because watchers share a watch.
-    pub(crate) events_coalescing: Cell<u64>,
-    /// Number of cached replies.
-    pub(crate) cache_keys: Cell<usize>,
-    pub(crate) cache_hits: Cell<u64>,
-    pub(crate) cache_misses: Cell<u64>,
-    /// Started calls and their status codes, by path.
-    calls: RefCell<BTreeMap<&'static str, Calls>>,
+mainstay_metrics::declare! {
+    /// Values for `/proxy/metrics`. As in etcd, hits and misses are gauges.
+    pub(crate) struct Metrics {
+        /// Watchers that share an upstream watch with another.
+        watchers_coalescing: Gauge = "etcd_grpc_proxy_watchers_coalescing_total",
+        /// Responses that the cluster did not have to send, because watchers share a watch.
+        events_coalescing: Counter = "etcd_grpc_proxy_events_coalescing_total",
+        /// Responses in the cache.
+        cache_keys: Gauge = "etcd_grpc_proxy_cache_keys_total",
+        /// Reads that the cache has answered.
+        cache_hits: Gauge = "etcd_grpc_proxy_cache_hits_total",
+        /// Reads that the cache could not answer.
+        cache_misses: Gauge = "etcd_grpc_proxy_cache_misses_total",
+    }
+    others {
+        /// Started calls and their status codes, by path.
+        calls: RefCell<BTreeMap<&'static str, Calls>>,
+    }
 }
 
 struct Calls {
     method: &'static Method,
     started: u64,
     ended: [u64; Code::ALL.len()],
-}
-
-/// Adds one to the counter.
-pub(crate) fn count(cell: &Cell<u64>) {
-    cell.set(cell.get() + 1);
 }
 
 impl Metrics {
@@ -54,57 +54,29 @@ impl Metrics {
 
     /// Formats all metrics in Prometheus' text format.
     pub(crate) fn text(&self) -> String {
-        let mut out = String::new();
-        let mut family = |name: &str, kind: &str, help: &str, value: u64| {
-            let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
-        };
-        let keys = self.cache_keys.get() as u64;
-        let (hits, misses) = (self.cache_hits.get(), self.cache_misses.get());
-        let help = "Total number of cache hits";
-        family("etcd_grpc_proxy_cache_hits_total", "gauge", help, hits);
-        let help = "Total number of keys/ranges cached";
-        family("etcd_grpc_proxy_cache_keys_total", "gauge", help, keys);
-        let help = "Total number of cache misses";
-        family("etcd_grpc_proxy_cache_misses_total", "gauge", help, misses);
-        let (name, help) =
-            ("etcd_grpc_proxy_events_coalescing_total", "Total number of events coalescing");
-        family(name, "counter", help, self.events_coalescing.get());
-        let (name, help) = (
-            "etcd_grpc_proxy_watchers_coalescing_total",
-            "Total number of current watchers coalescing",
-        );
-        family(name, "gauge", help, self.watchers_coalescing.get() as u64);
-        self.calls_text(&mut out);
-        let _ = writeln!(out, "# HELP {METRIC} {METRIC_HELP}\n# TYPE {METRIC} counter");
-        for limit in Limit::ALL {
-            let _ = writeln!(out, "{METRIC}{{reason=\"{}\"}} {}", limit.name(), limit.refusals());
-        }
-        out
-    }
-
-    fn calls_text(&self, out: &mut String) {
-        let calls = self.calls.borrow();
-        let labels = |method: &Method| {
-            let (name, service, kind) = (method.name(), method.service(), method.kind.label());
-            format!("grpc_method=\"{name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")
-        };
-        let name = "grpc_server_handled_total";
-        let help =
-            "Total number of RPCs completed on the server, regardless of success or failure.";
-        let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} counter");
-        for Calls { method, ended, .. } in calls.values() {
-            let some = Code::ALL.iter().zip(ended).filter(|(_, count)| **count > 0);
-            for (code, count) in some {
-                let (code, labels) = (code.name(), labels(method));
-                let _ = writeln!(out, "{name}{{grpc_code=\"{code}\",{labels}}} {count}");
+        let mut table = Table::default();
+        self.report(&mut table);
+        let (mut started, mut handled) = (Vec::new(), Vec::new());
+        for calls in self.calls.borrow().values() {
+            let method = calls.method;
+            let labels = [
+                ("grpc_method", method.name().to_owned()),
+                ("grpc_service", method.service().to_owned()),
+                ("grpc_type", method.kind.label().to_owned()),
+            ];
+            started.push(Sample::Value(labels.to_vec(), calls.started as f64));
+            for (code, count) in Code::ALL.iter().zip(calls.ended).filter(|(_, count)| *count > 0) {
+                let labels = [&[("grpc_code", code.name().to_owned())][..], &labels].concat();
+                handled.push(Sample::Value(labels, count as f64));
             }
         }
-        let name = "grpc_server_started_total";
-        let help = "Total number of RPCs started on the server.";
-        let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} counter");
-        for Calls { method, started, .. } in calls.values() {
-            let _ = writeln!(out, "{name}{{{}}} {started}", labels(method));
-        }
+        table.add(Type::Counter, "grpc_server_started_total", "Calls started.", started);
+        table.add(Type::Counter, "grpc_server_handled_total", "Calls ended, by code.", handled);
+        let refusals = |limit: &Limit| {
+            Sample::Value(vec![("reason", limit.name().to_owned())], limit.refusals() as f64)
+        };
+        table.add(Type::Counter, METRIC, METRIC_HELP, Limit::ALL.iter().map(refusals).collect());
+        table.text()
     }
 }
 

@@ -329,11 +329,9 @@ impl Watches {
                 resting.entry(client).or_insert_with(|| coalescer.remove_client(client));
             }
         }
-        let events = &self.counts.events_coalescing;
-        events.set(events.get() + sent.saturating_sub(1));
-        let shared = |(watchers, upstream_ids): (usize, usize)| watchers - upstream_ids;
-        let all = &self.counts.watchers_coalescing;
-        all.set(all.get() + shared(coalescer.counts()) - shared(before));
+        self.counts.events_coalescing.inc_by(sent.saturating_sub(1));
+        let shared = |(watchers, upstream_ids): (usize, usize)| (watchers - upstream_ids) as i64;
+        self.counts.watchers_coalescing.inc_by(shared(coalescer.counts()) - shared(before));
         result
     }
 }

@@ -12,8 +12,28 @@ pub struct MemberVersion {
     #[prost(string, tag = "5")]
     pub cluster_version: ::prost::alloc::string::String,
 }
+impl ::prost::Name for MemberVersion {
+    const NAME: &'static str = "MemberVersion";
+    const PACKAGE: &'static str = "mainstaypb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mainstaypb.MemberVersion".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mainstaypb.MemberVersion".into()
+    }
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusRequest {}
+impl ::prost::Name for StatusRequest {
+    const NAME: &'static str = "StatusRequest";
+    const PACKAGE: &'static str = "mainstaypb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mainstaypb.StatusRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mainstaypb.StatusRequest".into()
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StatusResponse {
     #[prost(message, optional, tag = "1")]
@@ -29,8 +49,28 @@ pub struct StatusResponse {
     #[prost(string, tag = "6")]
     pub target_version: ::prost::alloc::string::String,
 }
+impl ::prost::Name for StatusResponse {
+    const NAME: &'static str = "StatusResponse";
+    const PACKAGE: &'static str = "mainstaypb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mainstaypb.StatusResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mainstaypb.StatusResponse".into()
+    }
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinalizeRequest {}
+impl ::prost::Name for FinalizeRequest {
+    const NAME: &'static str = "FinalizeRequest";
+    const PACKAGE: &'static str = "mainstaypb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mainstaypb.FinalizeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mainstaypb.FinalizeRequest".into()
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinalizeResponse {
     #[prost(message, optional, tag = "1")]
@@ -39,4 +79,14 @@ pub struct FinalizeResponse {
     pub cluster_version: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub previous_version: ::prost::alloc::string::String,
+}
+impl ::prost::Name for FinalizeResponse {
+    const NAME: &'static str = "FinalizeResponse";
+    const PACKAGE: &'static str = "mainstaypb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mainstaypb.FinalizeResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mainstaypb.FinalizeResponse".into()
+    }
 }

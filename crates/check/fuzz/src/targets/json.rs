@@ -5,7 +5,8 @@
 //! equal.
 
 use mainstay_json::{NextObject, ObjectSplitter, read, write};
-use mainstay_proto::shape::{Shape, call};
+use mainstay_proto::descriptors::call;
+use mainstay_proto::reflect::MessageDescriptor;
 
 use crate::Target;
 use crate::pieces::Kind;
@@ -56,7 +57,7 @@ fn seeds() -> Vec<Vec<u8>> {
 fn run(input: &[u8]) -> u64 {
     let Some((&[which, piece], text)) = input.split_first_chunk() else { return 0 };
     let which = usize::from(which) % CALLS.len();
-    let shape = call(CALLS[which]).expect("a call of the API").request;
+    let descriptor = &call(CALLS[which]).expect("a call of the API").input();
     let mut kind = Kind::default();
     kind.add(which as u64);
     let objects = cut(text, text.len().max(1));
@@ -64,7 +65,7 @@ fn run(input: &[u8]) -> u64 {
     for object in &objects {
         match object {
             None => kind.add(1),
-            Some(object) => one(shape, object, &mut kind),
+            Some(object) => one(descriptor, object, &mut kind),
         }
     }
     kind.end()
@@ -90,15 +91,16 @@ fn cut(text: &[u8], piece: usize) -> Vec<Option<Vec<u8>>> {
     found
 }
 
-fn one(shape: &'static Shape, text: &[u8], kind: &mut Kind) {
-    match read(shape, text, MESSAGE_BYTES_MAX) {
+fn one(descriptor: &MessageDescriptor, text: &[u8], kind: &mut Kind) {
+    match read(descriptor, text, MESSAGE_BYTES_MAX) {
         Err(error) => kind.add_text(&error.to_string()),
         Ok(message) => {
             assert!(message.len() <= MESSAGE_BYTES_MAX);
             let (mut once, mut twice) = (Vec::new(), Vec::new());
-            write(shape, &message, &mut once).expect("what was read is a message");
-            let again = read(shape, &once, MESSAGE_BYTES_MAX).expect("what was written is read");
-            write(shape, &again, &mut twice).expect("what was read is a message");
+            write(descriptor, &message, &mut once).expect("what was read is a message");
+            let again =
+                read(descriptor, &once, MESSAGE_BYTES_MAX).expect("what was written is read");
+            write(descriptor, &again, &mut twice).expect("what was read is a message");
             assert_eq!(once, twice);
             kind.add_size(message.len());
         }

@@ -7,7 +7,7 @@ use bytes::Buf as _;
 use http::StatusCode;
 use mainstay_grpc::{Code, Status};
 use mainstay_json as json;
-use mainstay_proto::shape::Shape;
+use mainstay_proto::reflect::MessageDescriptor;
 
 use super::http_status;
 use crate::grpc::{Frame, HandlerOutput, Lines, Streaming};
@@ -16,13 +16,13 @@ use crate::grpc::{Frame, HandlerOutput, Lines, Streaming};
 /// line when the call fails.
 pub(crate) struct JsonStream {
     streaming: Streaming,
-    shape: &'static Shape,
+    descriptor: MessageDescriptor,
     ended: bool,
 }
 
 impl JsonStream {
-    pub(crate) fn new(streaming: Streaming, shape: &'static Shape) -> JsonStream {
-        JsonStream { streaming, shape, ended: false }
+    pub(crate) fn new(streaming: Streaming, descriptor: MessageDescriptor) -> JsonStream {
+        JsonStream { streaming, descriptor, ended: false }
     }
 
     /// Runs the call until it has sent a message or ended. If it ended without a message, returns
@@ -40,7 +40,7 @@ impl JsonStream {
         message.skip_prefix();
         let mut line = b"{\"result\":".to_vec();
         let message = message.copy_to_bytes(message.remaining());
-        json::write(self.shape, &message, &mut line).map_err(encode_error)?;
+        json::write(&self.descriptor, &message, &mut line).map_err(encode_error)?;
         line.extend_from_slice(b"}\n");
         Ok(line)
     }

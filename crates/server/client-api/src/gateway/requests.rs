@@ -12,7 +12,7 @@ use mainstay_grpc::method::Method;
 use mainstay_grpc::{Code, Status};
 use mainstay_json::{NextObject, ObjectSplitter, ReadError, read};
 use mainstay_protection::Limit;
-use mainstay_proto::shape::Shape;
+use mainstay_proto::reflect::MessageDescriptor;
 use mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX;
 
 use crate::api::{IntoStatus, RequestMessages};
@@ -35,8 +35,8 @@ impl BodyLimits {
         BodyLimits { message, text: message.saturating_mul(2) }
     }
 
-    fn message(&self, shape: &'static Shape, text: &[u8]) -> Result<Bytes, Status> {
-        match read(shape, text, self.message) {
+    fn message(&self, descriptor: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
+        match read(descriptor, text, self.message) {
             Ok(message) => Ok(message.into()),
             Err(ReadError::TooLong { .. }) => Err(too_long(text.len(), self.message)),
             Err(error) => Err(Status::new(Code::InvalidArgument, error.to_string())),
@@ -80,7 +80,7 @@ async fn next_chunk<B: Body<Data = Bytes> + Unpin>(body: &mut B) -> Result<Optio
 /// `whole`, waits for the rest of the body and discards it, as etcd does.
 pub(crate) async fn read_single<B: Body<Data = Bytes> + Unpin>(
     bounds: &BodyLimits,
-    shape: &'static Shape,
+    descriptor: &MessageDescriptor,
     mut body: B,
     whole: bool,
     mut held: MessageReservation,
@@ -115,7 +115,7 @@ pub(crate) async fn read_single<B: Body<Data = Bytes> + Unpin>(
     }
     held.finish();
     match object {
-        Some(object) => bounds.message(shape, &object),
+        Some(object) => bounds.message(descriptor, &object),
         None if values.buffered_bytes() > 0 => {
             Err(Status::new(Code::InvalidArgument, "unexpected EOF"))
         }
@@ -127,7 +127,7 @@ pub(crate) async fn read_single<B: Body<Data = Bytes> + Unpin>(
 pub(crate) struct JsonRequests<B> {
     limits: BodyLimits,
     method: &'static Method,
-    shape: &'static Shape,
+    descriptor: MessageDescriptor,
     counters: Rc<GrpcCounters>,
     values: ObjectSplitter,
     reservation: MessageReservation,
@@ -140,7 +140,7 @@ impl<B> JsonRequests<B> {
     pub(crate) fn new(
         bounds: &BodyLimits,
         method: &'static Method,
-        shape: &'static Shape,
+        descriptor: MessageDescriptor,
         counters: &Rc<GrpcCounters>,
         body: B,
         reservation: MessageReservation,
@@ -148,7 +148,7 @@ impl<B> JsonRequests<B> {
         JsonRequests {
             limits: bounds.clone(),
             method,
-            shape,
+            descriptor,
             counters: Rc::clone(counters),
             values: ObjectSplitter::default(),
             reservation,
@@ -168,7 +168,7 @@ impl<B> JsonRequests<B> {
             }
         };
         self.reservation.finish();
-        let message = self.limits.message(self.shape, &object);
+        let message = self.limits.message(&self.descriptor, &object);
         if let Ok(message) = &message {
             self.counters.received(self.method, message.len());
         }

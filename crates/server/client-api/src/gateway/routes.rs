@@ -1,18 +1,19 @@
 //! Mapping of the gateway's paths to calls.
 //!
 //! The paths are etcd's, which are annotations in its `rpc.proto`, `v3lock.proto` and
-//! `v3election.proto`. The shapes of the messages come from the generated tables.
+//! `v3election.proto`.
 
 use mainstay_grpc::method::{Method, Rpc};
-use mainstay_proto::shape::{self, Call};
+use mainstay_proto::descriptors;
+use mainstay_proto::reflect::MethodDescriptor;
 
 /// The call for a path.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Route {
     /// Row in the table of methods.
     pub(crate) method: &'static Method,
-    /// Shapes of its messages.
-    pub(crate) call: &'static Call,
+    /// Types of its messages.
+    pub(crate) call: MethodDescriptor,
 }
 
 /// All paths. Each accepts only POST.
@@ -85,7 +86,7 @@ pub(crate) fn gateway_path(path: &str) -> Option<String> {
 pub(crate) fn find(path: &str) -> Option<Route> {
     let (rpc, _) = PATHS.iter().find(|(_, known)| *known == path)?;
     let method = rpc.method();
-    Some(Route { method, call: shape::call(method.path)? })
+    Some(Route { method, call: descriptors::call(method.path)? })
 }
 
 /// Decodes the escapes of a path. Returns `None` if an escape is invalid.

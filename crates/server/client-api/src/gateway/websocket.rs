@@ -67,7 +67,7 @@ pub(super) fn upgrade<S: Service>(
     let subprotocol = headers.get(SEC_WEBSOCKET_PROTOCOL);
     let bearer = subprotocol.is_some_and(|value| value.as_bytes().starts_with(b"Bearer"));
     let made = route(&path, &Verb::POST).and_then(|route| {
-        Ok((route, call(route, &HeaderMap::new(), metadata(headers), &asked.client)?))
+        Ok((route.clone(), call(&route, &HeaderMap::new(), metadata(headers), &asked.client)?))
     });
     let (gateway, max) = (gateway.clone(), gateway.limits.text);
     let held = asked.client.reservation();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mainstay_driver::stats::Counter;
+use mainstay_metrics::Counter;
 use mainstay_types::limits::CLIENT_API_VERSIONS_MAX;
 use parking_lot::RwLock;
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use mainstay_driver::stats::Histogram;
 use mainstay_grpc::method::{METHODS, Method};
 use mainstay_grpc::{Code, Status};
+use mainstay_metrics::Histogram;
 
 /// The counters of one call.
 #[derive(Debug, Default)]

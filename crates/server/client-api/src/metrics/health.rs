@@ -1,6 +1,6 @@
 //! Health of the server: the status of the health service, and the counters of the HTTP endpoints.
 
-use mainstay_driver::stats::{Counter, Gauge};
+use mainstay_metrics::{Counter, Gauge};
 use mainstay_proto::health::health_check_response::ServingStatus;
 use tokio::sync::watch;
 

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use mainstay_driver::stats::Histogram;
+use mainstay_metrics::Histogram;
 
 /// Kinds of requests, by the value of the label `type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Table of all metrics, with their names, types and sources.
+//! The metrics that a scrape reads from the member, the shards and the process.
 //!
 //! Alerts and dashboards rely on the names and labels of etcd 3.7.1, so they are kept. Some of its
 //! gauges end in `_total`.
@@ -10,67 +10,35 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use mainstay_apply::Op;
 use mainstay_audit::AuditLog;
 use mainstay_driver::DiskState;
-use mainstay_driver::stats::{Histogram, Stats};
+use mainstay_driver::stats::Stats;
 use mainstay_grpc::Code;
 use mainstay_grpc::method::{METHODS, Method};
+use mainstay_metrics::{Labels, Sample, Table, Type};
 use mainstay_protection::Limit;
 use mainstay_proto::etcdserverpb::AlarmMember;
 use mainstay_tls::{Expiry, ExpiryEntry};
 use mainstay_types::{ETCD_VERSION, MemberId};
 
-use super::encode::{Family, Labels, Sample, Type};
 use super::grpc::MethodCounters;
 use super::{Registry, process};
 use crate::member::MemberApi;
-
-/// Collects the metric families.
-#[derive(Default)]
-struct Table(Vec<Family>);
-
-impl Table {
-    fn add(&mut self, kind: Type, name: &'static str, help: &'static str, samples: Vec<Sample>) {
-        self.0.push(Family { name, help, kind, samples });
-    }
-
-    fn counter(&mut self, name: &'static str, help: &'static str, value: u64) {
-        let sample = Sample::Value(Vec::new(), value as f64);
-        self.add(Type::Counter, name, help, vec![sample]);
-    }
-
-    fn gauge(&mut self, name: &'static str, help: &'static str, value: f64) {
-        let sample = Sample::Value(Vec::new(), value);
-        self.add(Type::Gauge, name, help, vec![sample]);
-    }
-
-    fn histogram(&mut self, name: &'static str, help: &'static str, histogram: &Histogram) {
-        let sample = Sample::of(Vec::new(), histogram);
-        self.add(Type::Histogram, name, help, vec![sample]);
-    }
-
-    /// Adds a gauge that is always 1 and has its information in a label.
-    fn info(&mut self, name: &'static str, help: &'static str, label: &'static str, is: String) {
-        let sample = Sample::Value(vec![(label, is)], 1.0);
-        self.add(Type::Gauge, name, help, vec![sample]);
-    }
-}
 
 /// Returns all metric families.
 pub(super) fn families<M: MemberApi>(
     registry: &Registry,
     member: &M,
     alarms: &[AlarmMember],
-) -> Vec<Family> {
+) -> Table {
     let mut table = Table::default();
+    member.stats().report(&mut table);
     server(&mut table, member);
     features(&mut table, registry);
     requests(&mut table, registry);
     audit(&mut table, registry);
     refusals(&mut table);
     applied(&mut table, member.stats());
-    disk(&mut table, member.stats());
     queues(&mut table, member);
     mvcc(&mut table, member);
-    debugging(&mut table, member.stats());
     active_alarms(&mut table, alarms);
     health(&mut table, registry);
     grpc(&mut table, registry);
@@ -78,7 +46,7 @@ pub(super) fn families<M: MemberApi>(
     peers::show(&mut table, member, &registry.network);
     certificates(&mut table, &registry.expiry);
     operating_system(&mut table);
-    table.0
+    table
 }
 
 fn server<M: MemberApi>(t: &mut Table, member: &M) {
@@ -105,16 +73,6 @@ fn server<M: MemberApi>(t: &mut Table, member: &M) {
         "Leaders gained after another or none.",
         sizes.leader_changes,
     );
-    t.counter(
-        "etcd_server_heartbeat_send_failures_total",
-        "Heartbeats that a leader sent late.",
-        stats.heartbeat_failures.get(),
-    );
-    t.counter(
-        "etcd_server_learner_promote_successes",
-        "Learners promoted while this member led.",
-        stats.learners_promoted.get(),
-    );
     let failures = stats.learners_not_promoted.get();
     let by_reason = |(reason, count)| Sample::Value(vec![("Reason", reason)], count as f64);
     t.add(
@@ -122,11 +80,6 @@ fn server<M: MemberApi>(t: &mut Table, member: &M) {
         "etcd_server_learner_promote_failures",
         "Learners that were not promoted while this member led.",
         failures.into_iter().map(by_reason).collect(),
-    );
-    t.gauge(
-        "etcd_server_snapshot_apply_in_progress_total",
-        "1 while a leader's snapshot is installed.",
-        stats.snapshots_applying.get() as f64,
     );
     proposals(t, member);
     build_info(t, member);
@@ -159,16 +112,6 @@ fn proposals<M: MemberApi>(t: &mut Table, member: &M) {
         "Proposals that failed or were given up.",
         sizes.proposals_failed,
     );
-    t.counter(
-        "etcd_server_slow_read_indexes_total",
-        "Read rounds that took too long.",
-        stats.slow_read_indexes.get(),
-    );
-    t.counter(
-        "etcd_server_read_indexes_failed_total",
-        "Read rounds that failed.",
-        stats.read_indexes_failed.get(),
-    );
     let quota = member.settings().quota_bytes.unwrap_or(0) as f64;
     t.gauge("etcd_server_quota_backend_bytes", "Quota of the backend in bytes.", quota);
     let sizes = member.sizes();
@@ -196,11 +139,6 @@ fn queues<M: MemberApi>(t: &mut Table, member: &M) {
         "mainstay_proposals_blocked_bytes",
         "Bytes of the writes that wait because too many others are unanswered.",
         sizes.proposals_blocked_bytes as f64,
-    );
-    t.gauge(
-        "mainstay_raft_unapplied_bytes",
-        "Bytes of the log entries that this member has not applied yet.",
-        member.stats().unapplied_bytes.get() as f64,
     );
     t.gauge(
         "mainstay_db_pending_bytes",
@@ -353,68 +291,10 @@ fn applied(t: &mut Table, stats: &Stats) {
         "How long entries took to apply.",
         samples,
     );
-    t.counter(
-        "etcd_server_slow_apply_total",
-        "Entries that took longer than --warning-apply-duration.",
-        stats.slow_apply.get(),
-    );
-}
-
-fn disk(t: &mut Table, stats: &Stats) {
-    t.histogram(
-        "etcd_disk_wal_fsync_duration_seconds",
-        "How long syncs of the WAL took.",
-        &stats.wal_fsync,
-    );
-    t.histogram(
-        "etcd_disk_wal_write_duration_seconds",
-        "How long writes to the WAL took.",
-        &stats.wal_write,
-    );
-    t.gauge(
-        "etcd_disk_wal_write_bytes_total",
-        "Bytes written to the WAL.",
-        stats.wal_write_bytes.get() as f64,
-    );
-    t.histogram(
-        "etcd_disk_backend_commit_duration_seconds",
-        "How long commits of the backend took.",
-        &stats.backend_commit,
-    );
-    t.histogram(
-        "etcd_disk_backend_defrag_duration_seconds",
-        "How long defragmentations took.",
-        &stats.backend_defrag,
-    );
-    t.histogram(
-        "etcd_disk_backend_snapshot_duration_seconds",
-        "How long snapshots of the backend took.",
-        &stats.backend_snapshot,
-    );
-    t.gauge(
-        "etcd_disk_defrag_inflight",
-        "Whether a defragmentation runs.",
-        stats.defrag_inflight.get() as f64,
-    );
-    t.histogram(
-        "etcd_snap_fsync_duration_seconds",
-        "How long syncs of .snap files took.",
-        &stats.snap_fsync,
-    );
-    t.histogram(
-        "etcd_snap_db_fsync_duration_seconds",
-        "How long syncs of a db that a leader sent took.",
-        &stats.snap_db_fsync,
-    );
-    t.histogram(
-        "etcd_snap_db_save_total_duration_seconds",
-        "How long receiving and storing a db that a leader sent took.",
-        &stats.snap_db_save,
-    );
 }
 
 fn mvcc<M: MemberApi>(t: &mut Table, member: &M) {
-    let (sizes, stats) = (member.sizes(), member.stats());
+    let sizes = member.sizes();
     t.gauge(
         "etcd_mvcc_db_total_size_in_bytes",
         "Bytes of the db that are allocated.",
@@ -430,46 +310,6 @@ fn mvcc<M: MemberApi>(t: &mut Table, member: &M) {
         "Read transactions open on the db.",
         sizes.open_readers as f64,
     );
-    t.counter(
-        "mainstay_db_damaged_pages_total",
-        "Pages of the db that were found to be damaged, each counted once.",
-        stats.damaged_pages.get(),
-    );
-    t.counter(
-        "mainstay_db_scrubbed_pages_total",
-        "Pages of the db that were compared with their checksums without being asked for.",
-        stats.scrubbed_pages.get(),
-    );
-    t.counter(
-        "mainstay_db_scrubs_total",
-        "Passes over all pages of the db.",
-        stats.scrub_passes.get(),
-    );
-    t.gauge(
-        "mainstay_db_scrub_last_end_seconds",
-        "When the last pass over all pages of the db ended, since 1970; 0 before the first.",
-        stats.scrub_ended.get() as f64,
-    );
-    t.counter(
-        "mainstay_databases_refetched_total",
-        "Databases that a start has fetched from another member, because its own was damaged, missing or behind.",
-        stats.refetched_dbs.get(),
-    );
-    t.counter(
-        "mainstay_logs_restarted_total",
-        "Logs that a start has begun anew, because part of them was damaged.",
-        stats.restarted_logs.get(),
-    );
-    t.counter("etcd_mvcc_range_total", "Reads of a range.", stats.ranges.get());
-    t.counter("etcd_mvcc_put_total", "Keys put.", stats.puts.get());
-    t.counter("etcd_mvcc_delete_total", "Keys deleted.", stats.deletes.get());
-    t.counter("etcd_mvcc_txn_total", "Transactions of more than one operation.", stats.txns.get());
-    t.histogram("etcd_mvcc_hash_duration_seconds", "How long hashing the db took.", &stats.hash);
-    t.histogram(
-        "etcd_mvcc_hash_rev_duration_seconds",
-        "How long hashing the key space took.",
-        &stats.hash_rev,
-    );
     t.gauge("etcd_debugging_mvcc_keys_total", "Live keys.", sizes.keys as f64);
     t.gauge("etcd_debugging_mvcc_current_revision", "The store's revision.", sizes.revision as f64);
     t.gauge(
@@ -482,98 +322,6 @@ fn mvcc<M: MemberApi>(t: &mut Table, member: &M) {
         "The revision of the auth store.",
         member.auth().revision() as f64,
     );
-}
-
-fn debugging(t: &mut Table, stats: &Stats) {
-    t.gauge(
-        "etcd_debugging_mvcc_watch_stream_total",
-        "Watch streams.",
-        stats.watch_streams.get() as f64,
-    );
-    t.gauge("etcd_debugging_mvcc_watcher_total", "Watchers.", stats.watchers.get() as f64);
-    t.gauge(
-        "etcd_debugging_mvcc_slow_watcher_total",
-        "Watchers that read history.",
-        stats.slow_watchers.get() as f64,
-    );
-    t.gauge(
-        "etcd_debugging_mvcc_pending_events_total",
-        "Events that wait to be sent.",
-        stats.pending_events.get() as f64,
-    );
-    t.counter("etcd_debugging_mvcc_events_total", "Events sent.", stats.events.get());
-    t.gauge(
-        "etcd_debugging_mvcc_total_put_size_in_bytes",
-        "Bytes of keys and values put.",
-        stats.put_bytes.get() as f64,
-    );
-    t.histogram(
-        "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
-        "How long compactions held the index.",
-        &stats.index_compaction_pause_ms,
-    );
-    t.histogram(
-        "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
-        "How long a slice of a compaction took.",
-        &stats.compaction_pause_ms,
-    );
-    t.histogram(
-        "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
-        "How long compactions took.",
-        &stats.compaction_total_ms,
-    );
-    t.gauge(
-        "etcd_debugging_mvcc_db_compaction_last",
-        "When the last compaction ended, in unix seconds.",
-        stats.compaction_last.get() as f64,
-    );
-    t.counter(
-        "etcd_debugging_mvcc_db_compaction_keys_total",
-        "Revisions removed by compactions.",
-        stats.compaction_keys.get(),
-    );
-    t.counter("etcd_debugging_lease_granted_total", "Leases granted.", stats.leases_granted.get());
-    t.counter("etcd_debugging_lease_revoked_total", "Leases revoked.", stats.leases_revoked.get());
-    t.counter("etcd_debugging_lease_renewed_total", "Leases renewed.", stats.leases_renewed.get());
-    t.histogram("etcd_debugging_lease_ttl_total", "TTLs granted, in seconds.", &stats.lease_ttl);
-    t.counter(
-        "etcd_debugging_server_lease_expired_total",
-        "Leases expired.",
-        stats.leases_expired.get(),
-    );
-    t.histogram(
-        "etcd_debugging_snap_save_total_duration_seconds",
-        "How long saving .snap files took.",
-        &stats.snap_save,
-    );
-    watch_send_loop(t, stats);
-}
-
-fn watch_send_loop(t: &mut Table, stats: &Stats) {
-    for (name, help, histogram) in [
-        (
-            "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
-            "How long sending events to a watcher took.",
-            &stats.watch_send,
-        ),
-        (
-            "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
-            "How long sending events to a watcher took, by event.",
-            &stats.watch_send_per_event,
-        ),
-        (
-            "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
-            "How long sending that a watcher was created or cancelled took.",
-            &stats.watch_send_control,
-        ),
-        (
-            "etcd_debugging_server_watch_send_loop_progress_duration_seconds",
-            "How long sending a progress notification took.",
-            &stats.watch_send_progress,
-        ),
-    ] {
-        t.histogram(name, help, histogram);
-    }
 }
 
 fn active_alarms(t: &mut Table, alarms: &[AlarmMember]) {

@@ -240,8 +240,8 @@ impl<M: MemberApi> Services<M> {
         };
         if let Ok(reply) = &reply {
             let ranges = compares + reply.responses.len();
-            self.member().stats().ranges.add(ranges as u64);
-            self.member().stats().txns.add(u64::from(ranges > 1));
+            self.member().stats().ranges.inc_by(ranges as u64);
+            self.member().stats().txns.inc_by(u64::from(ranges > 1));
         }
         reply
     }

@@ -53,7 +53,7 @@ fn calls_are_counted_by_method_and_code() {
     has("etcd_server_health_success 1");
     has(r#"etcd_server_healthcheck{name="linearizable_read",type="readyz"} 1"#);
     has("etcd_mvcc_db_total_size_in_bytes 20480");
-    has("etcd_server_quota_backend_bytes 2.147483648e+09");
+    has("etcd_server_quota_backend_bytes 2147483648");
     has("# TYPE etcd_disk_wal_write_bytes_total gauge");
     has(r#"etcd_disk_wal_fsync_duration_seconds_bucket{le="0.001"} 0"#);
     has(r#"etcd_disk_wal_fsync_duration_seconds_bucket{le="8.192"} 0"#);

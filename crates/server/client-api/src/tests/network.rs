@@ -15,7 +15,7 @@ fn only_peers_with_counts_are_shown() {
     let network = Arc::new(NetworkStats::default());
     let peer = network.of(MemberId(0xb));
     peer.active.set(1);
-    peer.sent_bytes.add(100);
+    peer.sent_bytes.inc_by(100);
     peer.round_trip.observe(Duration::from_micros(150));
     drop(peer.snapshots_sent.begin());
     network.of(MemberId::NONE).snapshots_received.failed.inc();

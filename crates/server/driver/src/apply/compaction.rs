@@ -130,7 +130,7 @@ impl Applier {
         let Some(running) = self.compaction.take() else { return };
         let took = self.shared.clock.now().saturating_sub(running.begun);
         let stats = &self.shared.stats;
-        stats.compaction_keys.add(running.deleted);
+        stats.compaction_keys.inc_by(running.deleted);
         stats.compaction_total_ms.observe_value(millis(took));
         stats.index_compaction_pause_ms.observe_value(millis(running.index_time));
         let wall = self.shared.clock.wall().as_secs();

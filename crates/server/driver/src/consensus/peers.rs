@@ -214,7 +214,7 @@ impl Consensus {
         let peers = self.member.peers();
         let followers: Vec<MemberId> =
             peers.iter().map(|peer| peer.id).filter(|id| *id != me).collect();
-        self.shared.stats.heartbeat_failures.add(followers.len() as u64);
+        self.shared.stats.heartbeat_failures.inc_by(followers.len() as u64);
         if self.warned_late.is_some_and(|warned| now < warned + LATE_HEARTBEAT_WARN_INTERVAL) {
             return;
         }

@@ -31,7 +31,7 @@ pub(crate) fn register_handler(shared: &Arc<Shared>) {
         if let Error::Damaged { path, page, offset, expected } = error {
             let mut met = met.lock();
             if met.len() < LOGGED_PAGES_MAX && met.insert(*page) {
-                shared.stats.damaged_pages.add(1);
+                shared.stats.damaged_pages.inc();
                 drop(met);
                 report_damage(&shared, path, (*page, *offset), expected);
             }

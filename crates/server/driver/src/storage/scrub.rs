@@ -52,7 +52,7 @@ impl Scrub {
             let scrubbed = match shared.backend.scrub(at, slice) {
                 Ok(done) => {
                     pages += done.pages;
-                    shared.stats.scrubbed_pages.add(done.pages);
+                    shared.stats.scrubbed_pages.inc_by(done.pages);
                     let Some(next) = done.next else { break };
                     at = next;
                     done.pages
@@ -73,7 +73,7 @@ impl Scrub {
                 return false;
             }
         }
-        shared.stats.scrub_passes.add(1);
+        shared.stats.scrub_passes.inc();
         let wall = shared.clock.wall().as_secs();
         shared.stats.scrub_ended.set(i64::try_from(wall).unwrap_or(i64::MAX));
         let took = shared.clock.now().saturating_sub(begun);

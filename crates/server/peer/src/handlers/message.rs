@@ -73,7 +73,7 @@ where
         }
     };
     if let Some(peer) = shared.table.load().find(message.from) {
-        peer.stats.received_bytes.add(length);
+        peer.stats.received_bytes.inc_by(length);
     }
     let result = shared.receive(message);
     shared.local().process_enqueued();

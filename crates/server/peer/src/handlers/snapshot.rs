@@ -120,7 +120,7 @@ where
             return error_response(StatusCode::INTERNAL_SERVER_ERROR, &text);
         }
     };
-    stats.received_bytes.add(bytes);
+    stats.received_bytes.inc_by(bytes);
     tracing::info!(
         "local-member-id" = %me,
         "remote-snapshot-sender-id" = %from,

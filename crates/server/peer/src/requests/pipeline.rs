@@ -75,7 +75,7 @@ async fn post(shared: &Shared, peer: &Peer, message: &Message) -> Result<(), NoR
         Err(error) => Err(error),
     };
     match &result {
-        Ok(()) => peer.stats.sent_bytes.add(encoded.len() as u64),
+        Ok(()) => _ = peer.stats.sent_bytes.inc_by(encoded.len() as u64),
         Err(_) => peer.picker.unreachable(&origin),
     }
     result

@@ -74,7 +74,7 @@ pub(crate) async fn send(
     match &result {
         Ok(()) => {
             transfer.done(began.elapsed());
-            peer.stats.sent_bytes.add(bytes);
+            peer.stats.sent_bytes.inc_by(bytes);
             peer.status.activate();
             tracing::info!(
                 "snapshot-index" = index.0,

@@ -92,7 +92,7 @@ impl Output {
             }
         }
         let bytes = self.encoded.len() - before;
-        self.peer.stats.sent_bytes.add(bytes as u64);
+        self.peer.stats.sent_bytes.inc_by(bytes as u64);
         bytes
     }
 

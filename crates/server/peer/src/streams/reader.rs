@@ -263,7 +263,7 @@ impl<'a> StreamReader<'a> {
 
     /// Passes every complete message to the member.
     fn decode_chunk(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
-        self.peer.stats.received_bytes.add(chunk.len() as u64);
+        self.peer.stats.received_bytes.inc_by(chunk.len() as u64);
         self.input.push_copy(chunk);
         let mut handed = false;
         let read = loop {

@@ -295,8 +295,8 @@ fn a_scrub_finds_what_nobody_reads() {
     let mut generator = Generator::new(5);
     for _ in 0..10 {
         bolt.commit(generator.batch(&mut state)).unwrap();
-        assert_eq!(all(&reader).1, []);
-        assert_eq!(all(&bolt.reader()).1, []);
+        assert!(all(&reader).1.is_empty());
+        assert!(all(&bolt.reader()).1.is_empty());
     }
     drop(reader);
     bolt.commit(generator.batch(&mut state)).unwrap();

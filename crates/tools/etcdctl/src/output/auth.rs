@@ -4,7 +4,7 @@ use mainstay_cli::quote::quote;
 use mainstay_proto::authpb::Permission;
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_proto::prost::Message;
+use mainstay_proto::prost::Name;
 
 use super::{OutputFormat, PrintResult, Printer, print_line, unsupported};
 use crate::json;
@@ -12,7 +12,7 @@ use crate::kv::prefix_end;
 
 impl Printer {
     /// Prints the result of a change that has no data.
-    pub(crate) fn auth_done<M: Message>(
+    pub(crate) fn auth_done<M: Name>(
         &self,
         reply: &M,
         header: Option<&pb::ResponseHeader>,
@@ -21,7 +21,7 @@ impl Printer {
         match self.format {
             OutputFormat::Simple => print_line(done),
             OutputFormat::Fields => self.header(header),
-            _ => return self.print_encoded(reply, |_| json::header_only(header)),
+            _ => return self.print_encoded(reply, json::message),
         }
         Ok(())
     }
@@ -34,7 +34,7 @@ impl Printer {
                 Ok(())
             }
             OutputFormat::Fields => Err(unsupported("fields")),
-            _ => self.print_encoded(r, json::auth_status),
+            _ => self.print_encoded(r, json::message),
         }
     }
 
@@ -47,7 +47,7 @@ impl Printer {
                 Ok(())
             }
             OutputFormat::Fields => Err(unsupported("fields")),
-            _ => self.print_encoded(r, |r| json::names(r.header.as_ref(), "roles", &r.roles)),
+            _ => self.print_encoded(r, json::message),
         }
     }
 
@@ -58,7 +58,7 @@ impl Printer {
                 Ok(())
             }
             OutputFormat::Fields => Err(unsupported("fields")),
-            _ => self.print_encoded(r, |r| json::names(r.header.as_ref(), "users", &r.users)),
+            _ => self.print_encoded(r, json::message),
         }
     }
 
@@ -74,7 +74,7 @@ impl Printer {
                 print_line(&format!("\"Roles\" :{}", roles.collect::<String>()));
                 Ok(())
             }
-            _ => self.print_encoded(r, |r| json::names(r.header.as_ref(), "roles", &r.roles)),
+            _ => self.print_encoded(r, json::message),
         }
     }
 
@@ -94,7 +94,7 @@ impl Printer {
                 }
                 Ok(())
             }
-            _ => self.print_encoded(r, json::role),
+            _ => self.print_encoded(r, json::message),
         }
     }
 }
@@ -138,7 +138,7 @@ mod tests {
         };
         let reply = pb::AuthRoleGetResponse { header: None, perm: vec![perm] };
         assert_eq!(
-            json::role(&reply).line(),
+            json::message(&reply).line(),
             r#"{"perm":[{"permType":2,"key":"aw==","range_end":"bA=="}]}"#
         );
     }

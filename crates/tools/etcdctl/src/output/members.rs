@@ -11,22 +11,22 @@ impl Printer {
     pub(crate) fn member_add(&self, r: &pb::MemberAddResponse) -> PrintResult {
         let member = r.member.clone().unwrap_or_default();
         let word = if member.is_learner { "added as learner to" } else { "added to" };
-        let json = || json::member_add(r, self.hex);
+        let json = || json::members(r, self.hex);
         self.member_changed(member.id, word, r.header.as_ref(), r, json)
     }
 
     pub(crate) fn member_remove(&self, id: u64, r: &pb::MemberRemoveResponse) -> PrintResult {
-        let json = || json::members(r.header.as_ref(), &r.members, self.hex);
+        let json = || json::members(r, self.hex);
         self.member_changed(id, "removed from", r.header.as_ref(), r, json)
     }
 
     pub(crate) fn member_update(&self, id: u64, r: &pb::MemberUpdateResponse) -> PrintResult {
-        let json = || json::members(r.header.as_ref(), &r.members, self.hex);
+        let json = || json::members(r, self.hex);
         self.member_changed(id, "updated in", r.header.as_ref(), r, json)
     }
 
     pub(crate) fn member_promote(&self, id: u64, r: &pb::MemberPromoteResponse) -> PrintResult {
-        let json = || json::members(r.header.as_ref(), &r.members, self.hex);
+        let json = || json::members(r, self.hex);
         self.member_changed(id, "promoted in", r.header.as_ref(), r, json)
     }
 
@@ -72,12 +72,12 @@ impl Printer {
         r: &pb::MoveLeaderResponse,
     ) -> PrintResult {
         let line = format!("Leadership transferred from {from:x} to {to:x}");
-        self.print_message(&line, r, || json::move_leader(r))
+        self.print_message(&line, r, || json::message(r))
     }
 
     pub(crate) fn downgrade(&self, action: &str, r: &pb::DowngradeResponse) -> PrintResult {
         let line = format!("Downgrade {action} success, cluster version {}", r.version);
-        self.print_message(&line, r, || json::downgrade(r))
+        self.print_message(&line, r, || json::message(r))
     }
 
     pub(crate) fn finalized(&self, r: &mainstaypb::FinalizeResponse) -> PrintResult {
@@ -87,7 +87,7 @@ impl Printer {
         } else {
             format!("Cluster version raised from {} to {to}", or_none(from))
         };
-        self.print_message(&line, r, || json::finalized(r))
+        self.print_message(&line, r, || json::message(r))
     }
 
     /// Prints one line, JSON or protobuf. Other forms are not supported.
@@ -114,7 +114,7 @@ impl Printer {
             OutputFormat::Simple | OutputFormat::Table => self.upgrade_lines(r),
             OutputFormat::Fields => self.upgrade_fields(r),
             OutputFormat::Json | OutputFormat::Protobuf => {
-                return self.print_encoded(r, json::upgrade);
+                return self.print_encoded(r, json::message);
             }
         }
         Ok(())

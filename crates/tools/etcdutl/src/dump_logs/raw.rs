@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use mainstay_proto::{Message as _, raftpb, walpb};
+use mainstay_proto::{Message as _, etcdserverpb as pb, raftpb, walpb};
 
-use crate::protobuf_text::{self, HARD_STATE};
+use crate::protobuf_text;
 use crate::wal_scan::{self, CRC, ENTRY, Frame, METADATA, SNAPSHOT, STATE, ScanEnd};
 use crate::{Context, Failure};
 
@@ -70,7 +70,7 @@ fn print_record(run: &mut Context<'_>, frame: &Frame, from: Option<u64>) {
     let unreadable = |kind: &str| format!("{kind}: ??? at offset {}", frame.offset);
     match frame.kind {
         METADATA => {
-            let text = protobuf_text::text(&protobuf_text::METADATA, data);
+            let text = protobuf_text::text::<pb::Metadata>(data);
             run.print_line(
                 &text.map_or_else(|| unreadable("Metadata"), |text| format!("Metadata: {text}")),
             );
@@ -95,8 +95,10 @@ fn print_record(run: &mut Context<'_>, frame: &Frame, from: Option<u64>) {
             Err(_) => run.print_line(&unreadable("Snapshot")),
         },
         STATE => {
-            match (raftpb::HardState::decode(data.clone()), protobuf_text::text(&HARD_STATE, data))
-            {
+            match (
+                raftpb::HardState::decode(data.clone()),
+                protobuf_text::text::<raftpb::HardState>(data),
+            ) {
                 (Ok(state), Some(text)) => {
                     if wanted(state.commit.unwrap_or(0)) {
                         run.print_line(&format!("HardState: {text}"));

@@ -18,17 +18,17 @@ fn requests_print_as_in_etcd() {
         ..Default::default()
     };
     let want = "ID:6 put:<key:\"foo1\" value:\"bar1\" lease:1 ignore_lease:true > ";
-    assert_eq!(text(&INTERNAL_RAFT_REQUEST, &put.encode_to_vec()).as_deref(), Some(want));
-    assert_eq!(text(&INTERNAL_RAFT_REQUEST, &[]).as_deref(), Some(""));
-    assert_eq!(text(&INTERNAL_RAFT_REQUEST, b"?"), None);
-    let v2 = text(&INTERNAL_RAFT_REQUEST, b"\x12\x05\x12\x03PUT");
+    assert_eq!(text::<pb::InternalRaftRequest>(&put.encode_to_vec()).as_deref(), Some(want));
+    assert_eq!(text::<pb::InternalRaftRequest>(&[]).as_deref(), Some(""));
+    assert_eq!(text::<pb::InternalRaftRequest>(b"?"), None);
+    let v2 = text::<pb::InternalRaftRequest>(b"\x12\x05\x12\x03PUT");
     assert_eq!(v2.as_deref(), Some("v2:<Method:\"PUT\" > "));
     let empty = pb::InternalRaftRequest {
         auth_enable: Some(pb::AuthEnableRequest {}),
         ..Default::default()
     };
     assert_eq!(
-        text(&INTERNAL_RAFT_REQUEST, &empty.encode_to_vec()).as_deref(),
+        text::<pb::InternalRaftRequest>(&empty.encode_to_vec()).as_deref(),
         Some("auth_enable:<> ")
     );
 }
@@ -57,7 +57,7 @@ fn endless_nesting_is_not_followed() {
         }
     }
     assert_eq!(
-        text(&INTERNAL_RAFT_REQUEST, &[&[0x32, 0xc0, 0xb8, 0x02][..], &bytes].concat()),
+        text::<pb::InternalRaftRequest>(&[&[0x32, 0xc0, 0xb8, 0x02][..], &bytes].concat()),
         None
     );
 }

@@ -3,12 +3,10 @@
 use std::sync::Arc;
 
 use mainstay_driver::peer_stats::{NetworkStats, PeerStats, SnapshotStats};
-use mainstay_driver::stats::Histogram;
+use mainstay_metrics::{Histogram, Labels, Sample, Table, Type};
 use mainstay_types::MemberId;
 
-use super::Table;
 use crate::member::MemberApi;
-use crate::metrics::encode::{Labels, Sample, Type};
 
 type Peers = [(MemberId, Arc<PeerStats>)];
 

@@ -256,7 +256,7 @@ fn metrics_say_when_certificates_end() {
     run(async {
         let shown = async || get(&host(&server.metrics[0]), "/metrics").await.2;
         let text = shown().await;
-        let first = line(&files.cert_file, "certificate", "1.924992e+09");
+        let first = line(&files.cert_file, "certificate", "1924992000");
         assert!(text.contains(&first), "no {first} in {text}");
         assert!(text.contains("what=\"authority\""), "{text}");
         assert!(text.contains("mainstay_tls_reload_failures_total{side=\"client\"} 0\n"), "{text}");

@@ -293,7 +293,7 @@ impl LogWriter {
                 Step::Sync(bytes) => {
                     fail_point!("walBeforeSync");
                     stats.wal_write.observe(took);
-                    stats.wal_write_bytes.add(i64::try_from(bytes).unwrap_or(i64::MAX));
+                    stats.wal_write_bytes.inc_by(i64::try_from(bytes).unwrap_or(i64::MAX));
                 }
                 Step::Done => {
                     fail_point!("walAfterSync");

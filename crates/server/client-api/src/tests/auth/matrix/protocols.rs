@@ -4,7 +4,7 @@
 use http::Uri;
 use http::uri::PathAndQuery;
 use mainstay_grpc::Code;
-use mainstay_proto::shape;
+use mainstay_proto::descriptors;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -16,8 +16,8 @@ use crate::gateway::PATHS;
 
 /// Converts a request to the gateway's JSON.
 fn json(path: &str, message: &[u8]) -> Vec<u8> {
-    let (mut text, shape) = (Vec::new(), shape::call(path).expect("a call").request);
-    mainstay_json::write(shape, message, &mut text).expect("a message");
+    let (mut text, request) = (Vec::new(), descriptors::call(path).expect("a call").input());
+    mainstay_json::write(&request, message, &mut text).expect("a message");
     text
 }
 
