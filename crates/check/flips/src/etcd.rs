@@ -1,13 +1,14 @@
 //! Runs the flips against a real etcd, to test that the checker recognizes wrong replies.
 
 use std::fs;
-use std::io::{self, Read as _, Write as _};
-use std::net::TcpStream;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use mainstay_env_sim::SimDisk;
+use mainstay_testing::http::Client;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -61,15 +62,14 @@ impl Etcd {
         match self.replies(&disk) {
             Ok(found) if found == *right => Outcome::Harmless,
             Ok(found) => Outcome::Wrong(format!("answered wrongly: {}", found.differ_from(right))),
-            Err(why) => Outcome::Refused(why),
+            Err(why) => Outcome::Refused(format!("{why:#}")),
         }
     }
 
-    fn replies(&self, disk: &SimDisk) -> Result<Replies, String> {
-        let directory = Directory::with(disk).map_err(|error| error.to_string())?;
+    fn replies(&self, disk: &SimDisk) -> anyhow::Result<Replies> {
+        let directory = Directory::with(disk)?;
         let (client, peer) = mainstay_testing::free_ports();
-        let log =
-            fs::File::create(directory.0.path().join("log")).map_err(|error| error.to_string())?;
+        let log = fs::File::create(directory.0.path().join("log"))?;
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let child = Command::new(&self.program)
             .arg(format!("--data-dir={}", directory.0.path().join("data").display()))
@@ -79,19 +79,18 @@ impl Etcd {
             .arg(format!("--listen-peer-urls={}", url(peer)))
             .stdout(Stdio::null())
             .stderr(log)
-            .spawn()
-            .map_err(|error| error.to_string())?;
+            .spawn()?;
         let mut running = Running(child);
         let begun = Instant::now();
         let whole = json!({ "key": ALL, "range_end": ALL });
         let head = loop {
             if let Ok(Some(status)) = running.0.try_wait() {
-                return Err(format!("it ended with {status}: {}", directory.last_log_lines()));
+                bail!("it ended with {status}: {}", directory.last_log_lines());
             }
             match post(client, "/v3/kv/range", &whole) {
                 Ok(answer) if answer["header"].is_object() => break answer,
                 _ if begun.elapsed() > START_TIMEOUT => {
-                    return Err("it does not come up".to_owned());
+                    bail!("it does not come up");
                 }
                 _ => std::thread::sleep(START_CHECK_INTERVAL),
             }
@@ -100,7 +99,7 @@ impl Etcd {
     }
 }
 
-fn read_replies(port: u16, head: &Value) -> Result<Replies, String> {
+fn read_replies(port: u16, head: &Value) -> anyhow::Result<Replies> {
     let mut all = Replies::default();
     let revision: i64 =
         head["header"]["revision"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0);
@@ -131,36 +130,10 @@ fn digest(answer: &Value) -> u64 {
     u64::from(crc32c::crc32c(answer.to_string().as_bytes()))
 }
 
-fn post(port: u16, path: &str, body: &Value) -> Result<Value, String> {
-    let text = exchange(port, path, &body.to_string()).map_err(|error| error.to_string())?;
-    let (head, body) = text.split_once("\r\n\r\n").ok_or("no answer")?;
-    let chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
-    let body = if chunked { unchunked(body) } else { body.to_owned() };
-    serde_json::from_str(&body).map_err(|error| error.to_string())
-}
-
-fn exchange(port: u16, path: &str, body: &str) -> io::Result<String> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(START_TIMEOUT))?;
-    let len = body.len();
-    write!(
-        stream,
-        "POST {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {len}\r\n\r\n{body}"
-    )?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
-    Ok(text)
-}
-
-fn unchunked(mut rest: &str) -> String {
-    let mut out = String::new();
-    while let Some((size, after)) = rest.split_once("\r\n") {
-        let size = usize::from_str_radix(size.trim(), 16).unwrap_or(0);
-        let Some((chunk, after)) = after.split_at_checked(size).filter(|_| size > 0) else { break };
-        out.push_str(chunk);
-        rest = after.trim_start_matches("\r\n");
-    }
-    out
+fn post(port: u16, path: &str, body: &Value) -> anyhow::Result<Value> {
+    let client = Client::tcp(&format!("127.0.0.1:{port}"), START_TIMEOUT);
+    let response = client.request_once("POST", path, &[], body.to_string().as_bytes())?;
+    Ok(serde_json::from_slice(&response.body)?)
 }
 
 /// Process that is killed when dropped.

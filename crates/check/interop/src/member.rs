@@ -1,13 +1,11 @@
 //! Starts and stops a single etcd: Mainstay or the real one.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use mainstay_testing::{TIMEOUT, pause_since, until_some};
+use mainstay_testing::{TIMEOUT, http, pause_since, until_some};
 
 use crate::cluster::Implementation;
 use crate::signal::{self, Signal};
@@ -228,11 +226,6 @@ impl Drop for Member {
 }
 
 pub(crate) fn http_get(endpoint: &str, path: &str) -> anyhow::Result<String> {
-    let mut socket = TcpStream::connect(endpoint)?;
-    socket.set_read_timeout(Some(Duration::from_secs(60)))?;
-    let request = format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n");
-    socket.write_all(request.as_bytes())?;
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer)?;
-    Ok(answer.split_once("\r\n\r\n").map(|(_, body)| body.to_owned()).unwrap_or_default())
+    let client = http::Client::tcp(endpoint, Duration::from_secs(60));
+    Ok(client.request_once("GET", path, &[], b"")?.text())
 }

@@ -2,20 +2,18 @@
 //!
 //! A connection is used again until a request fails. No request is sent twice.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_testing::http::{Client, Stream};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore, StreamOwned};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use serde_json::Value;
-
-/// Longest answer that is read. A list of 10,000 Secrets has 10 MB.
-const BODY_MAX: usize = 256 << 20;
 
 /// Answer of a server.
 #[derive(Debug)]
@@ -33,46 +31,18 @@ impl Answer {
     }
 }
 
-/// Stream of a connection, with or without TLS.
-enum Stream {
-    Plain(TcpStream),
-    Tls(Box<StreamOwned<ClientConnection, TcpStream>>),
-}
-
-impl Read for Stream {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self {
-            Stream::Plain(stream) => stream.read(buffer),
-            Stream::Tls(stream) => stream.read(buffer),
-        }
-    }
-}
-
-impl Write for Stream {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match self {
-            Stream::Plain(stream) => stream.write(bytes),
-            Stream::Tls(stream) => stream.write(bytes),
-        }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        match self {
-            Stream::Plain(stream) => stream.flush(),
-            Stream::Tls(stream) => stream.flush(),
-        }
-    }
-}
-
 /// Connection to one server, which is opened by the first request.
 pub struct Connection {
     address: SocketAddr,
-    tls: Option<Arc<ClientConfig>>,
-    patience: Duration,
-    open: Option<BufReader<Stream>>,
+    client: Client,
 }
 
 impl Connection {
+    fn new(address: SocketAddr, tls: Option<Arc<ClientConfig>>, patience: Duration) -> Connection {
+        let client = Client::new(move || connect(address, tls.as_ref(), patience));
+        Connection { address, client }
+    }
+
     /// Returns a connection for probes: the certificate of the server is not checked, as in a
     /// kubelet.
     pub fn probe(address: SocketAddr, tls: bool, patience: Duration) -> Connection {
@@ -85,7 +55,7 @@ impl Connection {
                 .with_custom_certificate_verifier(Arc::new(Unchecked(provider)));
             Arc::new(builder.with_no_client_auth())
         });
-        Connection { address, tls, patience, open: None }
+        Connection::new(address, tls, patience)
     }
 
     /// Returns a connection to `address` for the user of a kubeconfig file.
@@ -118,7 +88,7 @@ impl Connection {
             .with_client_auth_cert(chain.map_err(io::Error::other)?, key.map_err(io::Error::other)?)
             .map_err(io::Error::other)?;
         let patience = Duration::from_secs(10);
-        Ok(Connection { address, tls: Some(Arc::new(tls)), patience, open: None })
+        Ok(Connection::new(address, Some(Arc::new(tls)), patience))
     }
 
     /// Requests `path`.
@@ -142,87 +112,27 @@ impl Connection {
         kind: &str,
         body: &str,
     ) -> io::Result<Answer> {
-        let mut open = match self.open.take() {
-            Some(open) => open,
-            None => BufReader::new(self.connect()?),
-        };
-        let request = format!(
-            "{method} {path} HTTP/1.1\r\nHost: {}\r\nAccept: application/json\r\n\
-             Content-Type: {kind}\r\nContent-Length: {}\r\n\r\n{body}",
-            self.address,
-            body.len()
-        );
-        open.get_mut().write_all(request.as_bytes())?;
-        open.get_mut().flush()?;
-        let (answer, goes_on) = read_answer(&mut open)?;
-        self.open = goes_on.then_some(open);
-        Ok(answer)
-    }
-
-    fn connect(&self) -> io::Result<Stream> {
-        let stream = TcpStream::connect_timeout(&self.address, self.patience)?;
-        stream.set_read_timeout(Some(self.patience))?;
-        stream.set_write_timeout(Some(self.patience))?;
-        stream.set_nodelay(true)?;
-        let Some(tls) = &self.tls else { return Ok(Stream::Plain(stream)) };
-        let name = ServerName::from(self.address.ip());
-        let session = ClientConnection::new(Arc::clone(tls), name).map_err(io::Error::other)?;
-        Ok(Stream::Tls(Box::new(StreamOwned::new(session, stream))))
+        let host = self.address.to_string();
+        let headers = [("Host", &*host), ("Accept", "application/json"), ("Content-Type", kind)];
+        let response = self.client.request(method, path, &headers, body.as_bytes())?;
+        Ok(Answer { status: response.status, body: response.body })
     }
 }
 
-/// Reads one answer. Returns also whether the connection can be used again.
-fn read_answer(from: &mut impl BufRead) -> io::Result<(Answer, bool)> {
-    let bad = |what: &str| io::Error::other(format!("the answer is no HTTP: {what}"));
-    let first = line(from)?;
-    let status = first.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let status = status.ok_or_else(|| bad(&first))?;
-    let (mut length, mut chunked, mut goes_on) = (None, false, true);
-    loop {
-        let header = line(from)?.to_ascii_lowercase();
-        match header.split_once(':').map(|(name, value)| (name, value.trim())) {
-            None => break,
-            Some(("content-length", value)) => length = value.parse::<usize>().ok(),
-            Some(("transfer-encoding", "chunked")) => chunked = true,
-            Some(("connection", "close")) => goes_on = false,
-            Some(_) => {}
-        }
-    }
-    let mut body = Vec::new();
-    let mut piece = |from: &mut dyn BufRead, length: usize| {
-        if length > BODY_MAX - body.len() {
-            return Err(bad("too long"));
-        }
-        let at = body.len();
-        body.resize(at + length, 0);
-        from.read_exact(&mut body[at..])
-    };
-    if chunked {
-        loop {
-            let size = line(from)?;
-            let size = usize::from_str_radix(&size, 16).map_err(|_| bad(&size))?;
-            piece(from, size)?;
-            line(from)?;
-            if size == 0 {
-                break;
-            }
-        }
-    } else if let Some(length) = length {
-        piece(from, length)?;
-    } else if !matches!(status, 204 | 304) {
-        from.take(BODY_MAX as u64).read_to_end(&mut body)?;
-        goes_on = false;
-    }
-    Ok((Answer { status, body }, goes_on))
-}
-
-/// Reads a line without its end.
-fn line(from: &mut impl BufRead) -> io::Result<String> {
-    let mut line = String::new();
-    if from.take(65536).read_line(&mut line)? == 0 {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    Ok(line.trim_end().to_owned())
+/// Connects from the network namespace of the calling thread.
+fn connect(
+    address: SocketAddr,
+    tls: Option<&Arc<ClientConfig>>,
+    patience: Duration,
+) -> io::Result<Box<dyn Stream>> {
+    let stream = TcpStream::connect_timeout(&address, patience)?;
+    stream.set_read_timeout(Some(patience))?;
+    stream.set_write_timeout(Some(patience))?;
+    stream.set_nodelay(true)?;
+    let Some(tls) = tls else { return Ok(Box::new(stream)) };
+    let name = ServerName::from(address.ip());
+    let session = ClientConnection::new(Arc::clone(tls), name).map_err(io::Error::other)?;
+    Ok(Box::new(StreamOwned::new(session, stream)))
 }
 
 /// Decodes base64 with the usual alphabet.
@@ -289,15 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_read_to_their_end() {
-        let told =
-            b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n1\r\nd\r\n0\r\n\r\n\
-                     HTTP/1.1 404 Not Found\r\nContent-Length: 2\r\nConnection: close\r\n\r\nno";
-        let mut from = &told[..];
-        let (first, goes_on) = read_answer(&mut from).expect("HTTP");
-        assert_eq!((first.status, &first.body[..], goes_on), (200, &b"abcd"[..], true));
-        let (second, goes_on) = read_answer(&mut from).expect("HTTP");
-        assert_eq!((second.status, &second.body[..], goes_on), (404, &b"no"[..], false));
+    fn base64_is_decoded() {
         assert_eq!(base64("aGVsbG8=").expect("base64"), b"hello");
     }
 }

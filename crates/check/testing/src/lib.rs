@@ -1,5 +1,5 @@
 //! Helpers that the tests of several crates share: access to optional programs and rights, free
-//! ports, hosts in network namespaces, and waiting for conditions.
+//! ports, hosts in network namespaces, an HTTP client, and waiting for conditions.
 //!
 //! Some tests need programs of others, or rights that some machines lack. A test requests them with
 //! [`real_program`], [`tool`] or [`namespace`]. If one is missing, the test, or a part of it, does
@@ -11,6 +11,7 @@
 
 mod directory;
 mod hosts;
+pub mod http;
 pub mod own_programs;
 mod ports;
 pub mod signal;

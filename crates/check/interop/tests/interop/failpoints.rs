@@ -2,8 +2,6 @@
 //! the HTTP server replies like gofail. A normal build contains none of them.
 
 use std::collections::BTreeMap;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::OnceLock;
@@ -11,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use mainstay_interop::secrets::Outputs;
 use mainstay_interop::{Directory, Kind, Start, free_ports, our_program};
+use mainstay_testing::http::Client;
 use mainstay_testing::own_programs;
 use mainstay_testing::{TIMEOUT, pause};
 
@@ -136,17 +135,9 @@ impl Drop for FailpointsMember {
 
 /// Sends a request on a new connection, and returns status and body.
 fn http(port: u16, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
-    let mut socket = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    socket.set_read_timeout(Some(Duration::from_secs(60))).ok()?;
-    let request = format!(
-        "{method} {path} HTTP/1.1\r\nHost: m\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    socket.write_all(request.as_bytes()).ok()?;
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).ok()?;
-    let (head, body) = answer.split_once("\r\n\r\n")?;
-    Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
+    let client = Client::tcp(&format!("127.0.0.1:{port}"), Duration::from_secs(60));
+    let response = client.request_once(method, path, &[], body.as_bytes()).ok()?;
+    Some((response.status, response.text()))
 }
 
 /// Makes a single member pass all of its failure points.

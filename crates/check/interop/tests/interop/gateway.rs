@@ -9,7 +9,7 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use mainstay_interop::{Directory, Kind, Member, Start, tool};
-use mainstay_testing::{TIMEOUT, until};
+use mainstay_testing::{TIMEOUT, http, until};
 use serde_json::{Value, json};
 
 /// Sends a POST on a new connection. Returns the status, and each line of the body.
@@ -18,24 +18,19 @@ fn post(member: &Member, path: &str, body: &str) -> (u16, Vec<String>) {
 }
 
 fn send_request(member: &Member, verb: &str, path: &str, body: &str) -> (u16, Vec<String>) {
-    let mut socket = open(member, verb, path, body);
-    let mut answer = Vec::new();
-    socket.read_to_end(&mut answer).expect("the answer ends");
-    let text = String::from_utf8(answer).expect("UTF-8");
-    let (head, body) = text.split_once("\r\n\r\n").expect("a head");
-    let status = head.split(' ').nth(1).expect("a status").parse().expect("a number");
-    let chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
-    // In a chunked response, some lines are the lengths of chunks and not JSON.
-    let lines = body.lines().filter(|line| !chunked || line.contains(['{', ' ']));
-    (status, lines.map(str::to_owned).collect())
+    let response = http::request(&member.endpoint(), verb, path, &[], body.as_bytes());
+    let response = response.expect("an answer");
+    let text = String::from_utf8(response.body).expect("UTF-8");
+    (response.status, text.lines().map(str::to_owned).collect())
 }
 
-fn open(member: &Member, verb: &str, path: &str, body: &str) -> TcpStream {
+/// Sends a POST whose response does not end. The caller hangs up by dropping the socket.
+fn open(member: &Member, path: &str, body: &str) -> TcpStream {
     let mut socket = TcpStream::connect(member.endpoint()).expect("it listens");
     socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     let len = body.len();
     let request = format!(
-        "{verb} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\
+        "POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\
          Content-Length: {len}\r\n\r\n{body}"
     );
     socket.write_all(request.as_bytes()).expect("sent");
@@ -262,7 +257,7 @@ fn check_lock_handover(kind: Kind) {
         answer["key"].as_str().expect("a key").to_owned()
     };
     let held = lock(&member);
-    let waiting = open(&member, "POST", "/v3/lock/lock", r#"{"name":"bG9jaw=="}"#);
+    let waiting = open(&member, "/v3/lock/lock", r#"{"name":"bG9jaw=="}"#);
     until("the second waits", || keys_below(&member, "lock/").len() == 2);
     drop(waiting);
     until("it has gone", || keys_below(&member, "lock/") == [held.clone()]);
@@ -294,7 +289,7 @@ fn check_observed_leaders(kind: Kind) {
     for lease in ["16", "17"] {
         post(&member, "/v3/lease/grant", &format!(r#"{{"ID":"{lease}","TTL":"600"}}"#));
     }
-    let mut seen = open(&member, "POST", "/v3/election/observe", r#"{"name":"ZQ=="}"#);
+    let mut seen = open(&member, "/v3/election/observe", r#"{"name":"ZQ=="}"#);
     let mut text = String::new();
     let mut value = |wanted: &str| {
         let mut bytes = [0; 4096];
@@ -327,7 +322,7 @@ fn check_observed_leaders(kind: Kind) {
     });
     value("Mw==");
     // A candidate that disconnects leaves the election.
-    let waiting = open(&member, "POST", "/v3/election/campaign", r#"{"name":"ZQ==","lease":"16"}"#);
+    let waiting = open(&member, "/v3/election/campaign", r#"{"name":"ZQ==","lease":"16"}"#);
     until("the first stands again", || keys_below(&member, "e/").len() == 2);
     drop(waiting);
     until("it has gone", || keys_below(&member, "e/") == ["ZS8xMQ=="]);

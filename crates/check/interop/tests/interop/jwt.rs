@@ -1,15 +1,13 @@
 //! Signed tokens: Mainstay and etcd 3.5.16 accept each other's tokens with equal keys, and refuse
 //! the same options. Also tests changes of passwords and keys.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::path::Path;
 use std::time::Instant;
 
 use mainstay_client::{Client, Login, Options};
 use mainstay_interop::{Directory, Kind, Member, Start};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{TIMEOUT, http};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -19,22 +17,11 @@ use crate::patient;
 
 /// Sends a POST, with a token unless it is empty. Returns status and body.
 fn post(member: &Member, token: &str, path: &str, body: &Value) -> (u16, Value) {
-    let body = body.to_string();
-    let token =
-        if token.is_empty() { String::new() } else { format!("Authorization: {token}\r\n") };
-    let request = format!(
-        "POST /v3/{path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n{token}\
-         Content-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    let mut socket = TcpStream::connect(member.endpoint()).expect("it listens");
-    socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
-    socket.write_all(request.as_bytes()).expect("sent");
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).expect("text");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
-    let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status");
-    let mut answer = serde_json::from_str(body).unwrap_or(Value::Null);
+    let headers = if token.is_empty() { vec![] } else { vec![("Authorization", token)] };
+    let (path, body) = (format!("/v3/{path}"), body.to_string());
+    let response = http::request(&member.endpoint(), "POST", &path, &headers, body.as_bytes());
+    let response = response.expect("an answer");
+    let mut answer = serde_json::from_slice(&response.body).unwrap_or(Value::Null);
     // Debian's build of 3.5 has the text of an error once, Mainstay and the etcd project's build
     // twice.
     if let Some(fields) = answer.as_object_mut()
@@ -42,7 +29,7 @@ fn post(member: &Member, token: &str, path: &str, body: &Value) -> (u16, Value) 
     {
         fields.remove("error");
     }
-    (status, answer)
+    (response.status, answer)
 }
 
 fn post_ok(member: &Member, token: &str, path: &str, body: &Value) -> Value {

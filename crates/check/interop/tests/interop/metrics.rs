@@ -2,10 +2,8 @@
 //! must be equal, except for the listed differences.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 
-use mainstay_interop::{Directory, Kind, Member, RealProgram, Start, real_program};
+use mainstay_interop::{Directory, Kind, RealProgram, Start, real_program};
 
 use crate::patient;
 
@@ -80,18 +78,9 @@ fn metrics_of_kind(kind: Kind) -> Option<Families> {
         let error = String::from_utf8_lossy(&told.stderr);
         assert!(told.status.success(), "{kind:?} {args:?}: {error}\n{}", member.log());
     }
-    let text = metrics_of(&member);
+    let text = member.http_get("/metrics").expect("it answers");
     member.stop();
     Some(families(&text))
-}
-
-/// Reads the metrics over HTTP/1.0, so that the response has no chunks.
-fn metrics_of(member: &Member) -> String {
-    let mut socket = TcpStream::connect(member.endpoint()).expect("the member listens");
-    socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").expect("it takes a request");
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).expect("it answers");
-    answer.split_once("\r\n\r\n").expect("a head and a body").1.to_owned()
 }
 
 fn explained(name: &str, list: &[(&str, &str)]) -> bool {

@@ -1,102 +1,67 @@
 //! Compares the replies on the peer listener, apart from raft's messages, with those of etcd
 //! 3.5.16. Both run on equal ports, so that their ids are equal.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
-
 use mainstay_interop::{Directory, Kind, Start, free_ports};
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::http;
 
 /// Method, path, additional headers, body.
-type TestRequest = (&'static str, &'static str, &'static str, &'static [u8]);
+type TestRequest = (&'static str, &'static str, http::Headers<'static>, &'static [u8]);
 
 const REQUESTS: &[TestRequest] = &[
-    ("GET", "/members", "", b""),
-    ("POST", "/members", "", b""),
-    ("HEAD", "/members", "", b""),
-    ("GET", "/members/promote/1", "", b""),
-    ("POST", "/members/promote/1", "", b""),
-    ("POST", "/members/promote/x", "", b""),
-    ("POST", "/members/promote/+1", "", b""),
-    ("POST", "/members/promote/18446744073709551616", "", b""),
-    ("POST", "/members/promote/", "", b""),
-    ("POST", "/members/promote/$ID", "", b""),
-    ("GET", "/leases", "", b""),
-    ("POST", "/leases", "", b"\xff"),
-    ("POST", "/leases", "", b""),
-    ("POST", "/leases", "", b"\x08\x07"),
-    ("POST", "/leases/internal", "", b"\xff"),
-    ("POST", "/leases/internal", "", b"\x0a\x02\x08\x07"),
-    ("PUT", "/leases/internal", "", b""),
-    ("POST", "/leases/x", "", b""),
-    ("GET", "/members/hashkv", "", b""),
-    ("GET", "/members/hashkv", "", b"x"),
-    ("GET", "/members/hashkv", "", b"{\"revision\":99}"),
-    ("GET", "/members/hashkv", "X-Etcd-Cluster-ID: 1\r\n", b"{}"),
-    ("POST", "/members/hashkv", "", b"{}"),
-    ("GET", "/downgrade/enabled", "", b""),
-    ("POST", "/downgrade/enabled", "", b""),
-    ("GET", "/nope", "", b""),
-    ("GET", "/", "", b""),
-    ("GET", "/metrics", "", b""),
-    ("GET", "/health", "", b""),
-    ("POST", "/version", "", b""),
+    ("GET", "/members", &[], b""),
+    ("POST", "/members", &[], b""),
+    ("HEAD", "/members", &[], b""),
+    ("GET", "/members/promote/1", &[], b""),
+    ("POST", "/members/promote/1", &[], b""),
+    ("POST", "/members/promote/x", &[], b""),
+    ("POST", "/members/promote/+1", &[], b""),
+    ("POST", "/members/promote/18446744073709551616", &[], b""),
+    ("POST", "/members/promote/", &[], b""),
+    ("POST", "/members/promote/$ID", &[], b""),
+    ("GET", "/leases", &[], b""),
+    ("POST", "/leases", &[], b"\xff"),
+    ("POST", "/leases", &[], b""),
+    ("POST", "/leases", &[], b"\x08\x07"),
+    ("POST", "/leases/internal", &[], b"\xff"),
+    ("POST", "/leases/internal", &[], b"\x0a\x02\x08\x07"),
+    ("PUT", "/leases/internal", &[], b""),
+    ("POST", "/leases/x", &[], b""),
+    ("GET", "/members/hashkv", &[], b""),
+    ("GET", "/members/hashkv", &[], b"x"),
+    ("GET", "/members/hashkv", &[], b"{\"revision\":99}"),
+    ("GET", "/members/hashkv", &[("X-Etcd-Cluster-ID", "1")], b"{}"),
+    ("POST", "/members/hashkv", &[], b"{}"),
+    ("GET", "/downgrade/enabled", &[], b""),
+    ("POST", "/downgrade/enabled", &[], b""),
+    ("GET", "/nope", &[], b""),
+    ("GET", "/", &[], b""),
+    ("GET", "/metrics", &[], b""),
+    ("GET", "/health", &[], b""),
+    ("POST", "/version", &[], b""),
 ];
 
 /// Headers that clients evaluate.
 const COMPARED_HEADERS: &[&str] =
-    &["content-type:", "x-etcd-cluster-id:", "x-content-type-options:", "allow:"];
+    &["content-type", "x-etcd-cluster-id", "x-content-type-options", "allow"];
 
 /// Status, evaluated headers in order, and body.
 #[derive(Debug, PartialEq, Eq)]
 struct TestResponse {
-    status: String,
+    status: u16,
     headers: Vec<String>,
     body: String,
 }
 
 fn request(port: u16, asked: &TestRequest, id: &str) -> TestResponse {
     let (method, path, headers, body) = asked;
-    let path = path.replace("$ID", id);
-    let mut socket = TcpStream::connect(("127.0.0.1", port)).expect("the member listens");
-    socket.set_read_timeout(Some(TIMEOUT)).expect("a socket");
-    let head = format!(
-        "{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}Content-Length: {}\r\n\r\n",
-        body.len()
-    );
-    socket.write_all(head.as_bytes()).and_then(|()| socket.write_all(body)).expect("sent");
-    let answer = read_response(&mut socket, *method == "HEAD");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
-    let mut lines = head.lines();
-    let status = lines.next().and_then(|line| line.split(' ').nth(1)).expect("a status");
-    let headers = lines.map(str::to_ascii_lowercase);
-    let telling = |line: &String| COMPARED_HEADERS.iter().any(|name| line.starts_with(name));
-    let mut headers: Vec<String> = headers.filter(telling).collect();
+    let (address, path) = (format!("127.0.0.1:{port}"), path.replace("$ID", id));
+    let response = http::request(&address, method, &path, headers, body).expect("an answer");
+    let compared =
+        response.headers.iter().filter(|(name, _)| COMPARED_HEADERS.contains(&name.as_str()));
+    let mut headers: Vec<String> =
+        compared.map(|(name, value)| format!("{name}: {value:?}").to_ascii_lowercase()).collect();
     headers.sort_unstable();
-    TestResponse { status: status.to_owned(), headers, body: body.to_owned() }
-}
-
-/// Reads a response up to the length in its head, because the real etcd keeps some connections open
-/// for seconds.
-fn read_response(socket: &mut TcpStream, only_head: bool) -> String {
-    let mut answer = Vec::new();
-    let mut chunk = [0; 4096];
-    loop {
-        let text = String::from_utf8_lossy(&answer).into_owned();
-        if let Some((head, body)) = text.split_once("\r\n\r\n") {
-            let length = head.lines().find_map(|line| {
-                let (name, value) = line.split_once(": ")?;
-                name.eq_ignore_ascii_case("content-length").then(|| value.parse::<usize>().ok())?
-            });
-            if only_head || length.is_some_and(|length| body.len() >= length) {
-                return text;
-            }
-        }
-        match socket.read(&mut chunk).expect("an answer in time") {
-            0 => return text,
-            read => answer.extend_from_slice(&chunk[..read]),
-        }
-    }
+    TestResponse { status: response.status, headers, body: response.text() }
 }
 
 fn responses_of(kind: Kind, ports: (u16, u16)) -> Option<Vec<TestResponse>> {

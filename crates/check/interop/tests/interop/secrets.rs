@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mainstay_interop::secrets::{Outputs, base64};
 use mainstay_interop::{Directory, Kind, Member, Start, our_program};
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{TIMEOUT, http};
 use serde_json::json;
 
 use crate::patient;
@@ -33,7 +33,7 @@ fn leaks(outputs: &Outputs, secret: &str) -> Vec<String> {
     places
 }
 
-/// Sends a raw request, and returns the raw response.
+/// Sends a raw request, and returns the raw response, so that every byte of it is searched.
 fn send(member: &Member, request: &str) -> Vec<u8> {
     let mut socket = TcpStream::connect(member.endpoint()).expect("it listens");
     let ends = request.contains("Connection: close");
@@ -58,12 +58,12 @@ fn post(member: &Member, path: &str, headers: &str, body: &str) -> Vec<u8> {
 }
 
 fn post_ok(member: &Member, path: &str, token: &str, body: &serde_json::Value) -> String {
-    let headers =
-        if token.is_empty() { String::new() } else { format!("Authorization: {token}\r\n") };
-    let answer = post(member, path, &headers, &body.to_string());
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
-    answer
+    let headers = if token.is_empty() { vec![] } else { vec![("Authorization", token)] };
+    let body = body.to_string();
+    let response = http::request(&member.endpoint(), "POST", path, &headers, body.as_bytes());
+    let response = response.expect("an answer");
+    assert_eq!(response.status, 200, "{path}: {}", response.text());
+    response.text()
 }
 
 fn token_of(answer: &str) -> String {

@@ -1,8 +1,6 @@
 //! Tests with a Go member as the peer: etcd 3.5.16 (or another 3.5), named by `MAINSTAY_ETCD_3516`.
 //! Our side is a follower that keeps nothing but its last index.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -12,7 +10,7 @@ use std::time::Instant;
 use mainstay_driver::{CallError, PeerAnswer, PeerCall, Transport as _};
 use mainstay_membership::{Member, cluster_id, member_id};
 use mainstay_raft::{Message, MessageKind};
-use mainstay_testing::{RealProgram, TIMEOUT, real_program, until};
+use mainstay_testing::{RealProgram, TIMEOUT, http, real_program, until};
 use mainstay_tls::{ClientTls, TlsSettings};
 use mainstay_types::{Index, LeaseId, MemberId, Term, Version};
 
@@ -93,17 +91,8 @@ impl GoMember {
     /// may take.
     fn put(&self) -> u16 {
         let body = r#"{"key":"a2V5","value":"dmFsdWU="}"#;
-        let request = format!(
-            "POST /v3/kv/put HTTP/1.1\r\nHost: go\r\nConnection: close\r\n\
-             Content-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        let Ok(mut socket) = TcpStream::connect(&self.client) else { return 0 };
-        let _ = socket.set_read_timeout(Some(TIMEOUT));
-        let mut answer = String::new();
-        let _ = socket.write_all(request.as_bytes());
-        let _ = socket.read_to_string(&mut answer);
-        answer.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or_default()
+        let response = http::request(&self.client, "POST", "/v3/kv/put", &[], body.as_bytes());
+        response.map_or(0, |response| response.status)
     }
 }
 

@@ -1,10 +1,8 @@
 //! A client for etcd's JSON gateway, with conversions of requests and responses.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
-
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb;
+use mainstay_testing::http;
 use pb::compare::TargetUnion;
 use pb::request_op::Request as Op;
 use pb::response_op::Response;
@@ -17,19 +15,13 @@ pub(crate) fn post(port: u16, path: &str, body: &Value) -> Value {
 
 /// Posts `body` like [`post`], with a token.
 pub(crate) fn post_as(port: u16, token: Option<&str>, path: &str, body: &Value) -> Value {
-    let body = body.to_string();
-    let who = token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("the gateway listens");
-    // The request is written in one piece, because etcd sometimes closes the connection otherwise.
-    let request = format!(
-        "POST {path} HTTP/1.0\r\nHost: x\r\n{who}Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    stream.write_all(request.as_bytes()).expect("the gateway reads");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("the gateway answers in text");
-    let (_, json) = answer.split_once("\r\n\r\n").expect("an HTTP answer has a head");
-    serde_json::from_str(json).unwrap_or_else(|error| panic!("{path}: {error}: {answer}"))
+    let (address, body) = (format!("127.0.0.1:{port}"), body.to_string());
+    let mut headers = vec![("Content-Type", "application/json")];
+    headers.extend(token.map(|token| ("Authorization", token)));
+    let response = http::request(&address, "POST", path, &headers, body.as_bytes());
+    let response = response.expect("the gateway answers");
+    serde_json::from_slice(&response.body)
+        .unwrap_or_else(|error| panic!("{path}: {error}: {} {}", response.status, response.text()))
 }
 
 pub(crate) fn bytes(data: &[u8]) -> Value {

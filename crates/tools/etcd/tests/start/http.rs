@@ -1,11 +1,11 @@
 //! Client for plain HTTP/1.1 over TCP, unix sockets and TLS.
 
-use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
+use mainstay_testing::http::{Client, Stream};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer,
     KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber, date_time_ymd,
@@ -31,64 +31,24 @@ pub(crate) fn request(
     path: &str,
     trust: Option<&Trust>,
 ) -> std::io::Result<HttpReply> {
+    let (url, tls) = (url.to_owned(), trust.map(Trust::config));
+    let client = Client::new(move || connect(&url, tls.as_ref()));
+    let response = client.request_once(method, path, &[], b"")?;
+    Ok((response.status, response.text()))
+}
+
+fn connect(url: &str, tls: Option<&Arc<ClientConfig>>) -> std::io::Result<Box<dyn Stream>> {
     let (scheme, place) = url.split_once("://").expect("a URL");
-    match scheme {
-        "unix" => exchange(UnixStream::connect(place)?, method, path),
-        _ => {
-            let socket = TcpStream::connect(place)?;
-            socket.set_read_timeout(Some(TIMEOUT))?;
-            let Some(trust) = trust else { return exchange(socket, method, path) };
-            let host = place.rsplit_once(':').expect("a port").0.to_owned();
-            let name = ServerName::try_from(host).expect("a host");
-            let tls = ClientConnection::new(trust.config(), name).map_err(std::io::Error::other)?;
-            exchange(StreamOwned::new(tls, socket), method, path)
-        }
+    if scheme == "unix" {
+        return Ok(Box::new(UnixStream::connect(place)?));
     }
-}
-
-/// Sends a GET with these headers over TCP, and returns the whole response.
-pub(crate) fn with_headers(url: &str, path: &str, headers: &[(&str, &str)]) -> String {
-    let place = url.strip_prefix("http://").expect("plain");
-    let mut socket = TcpStream::connect(place).expect("it listens");
-    socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
-    let lines: String =
-        headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-    write!(socket, "GET {path} HTTP/1.1\r\n{lines}Connection: close\r\n\r\n").expect("sent");
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).expect("an answer");
-    answer
-}
-
-fn exchange(mut stream: impl Read + Write, method: &str, path: &str) -> std::io::Result<HttpReply> {
-    write!(stream, "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n")?;
-    stream.flush()?;
-    let mut answer = Vec::new();
-    match stream.read_to_end(&mut answer) {
-        // TLS peers may close the connection without a `close_notify`.
-        Err(e) if e.kind() == std::io::ErrorKind::UnexpectedEof && !answer.is_empty() => {}
-        other => {
-            other?;
-        }
-    }
-    let answer = String::from_utf8_lossy(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
-    let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let status = status.ok_or_else(|| std::io::Error::other(format!("not HTTP: {head:?}")))?;
-    let chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
-    Ok((status, if chunked { unchunk(body) } else { body.to_owned() }))
-}
-
-fn unchunk(mut body: &str) -> String {
-    let mut out = String::new();
-    while let Some((size, rest)) = body.split_once("\r\n") {
-        let size = usize::from_str_radix(size.trim(), 16).expect("a chunk's size");
-        if size == 0 {
-            break;
-        }
-        out.push_str(&rest[..size]);
-        body = &rest[size + 2..];
-    }
-    out
+    let socket = TcpStream::connect(place)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    let Some(tls) = tls else { return Ok(Box::new(socket)) };
+    let host = place.rsplit_once(':').expect("a port").0.to_owned();
+    let name = ServerName::try_from(host).expect("a host");
+    let tls = ClientConnection::new(Arc::clone(tls), name).map_err(std::io::Error::other)?;
+    Ok(Box::new(StreamOwned::new(tls, socket)))
 }
 
 /// A CA with a server's, a peer's and a client's certificate, as kubeadm lays them out.

@@ -153,12 +153,12 @@ fn hosts_and_origins_are_held_against_their_lists() {
         let member = Program::start(command);
         let mut headers = vec![("Host", host)];
         headers.extend(origin.map(|origin| ("Origin", origin)));
-        let answer = super::http::with_headers(&member.client_url(), path, &headers);
-        let answer = answer.to_ascii_lowercase();
-        assert!(answer.starts_with(&format!("http/1.1 {} ", wanted.0)), "{flags:?}: {answer}");
-        let allowed =
-            answer.lines().find_map(|line| line.strip_prefix("access-control-allow-origin: "));
-        assert_eq!(allowed, wanted.1, "{flags:?} {host} {origin:?}: {answer}");
+        let address = member.client_url().replace("http://", "");
+        let answer = mainstay_testing::http::request(&address, "GET", path, &headers, b"");
+        let answer = answer.expect("an answer");
+        assert_eq!(answer.status, wanted.0, "{flags:?}: {}", answer.text());
+        let allowed = answer.header("access-control-allow-origin");
+        assert_eq!(allowed, wanted.1, "{flags:?} {host} {origin:?}: {:?}", answer.headers);
         member.stop();
     }
 }

@@ -1,8 +1,6 @@
 //! Starts etcd 3.5.16 with any flags and reads its log, and runs our bootstrap with equal flags.
 
 use std::fs::File;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -11,7 +9,7 @@ use mainstay_bootstrap::bootstrap;
 use mainstay_config::{Input, Loaded, load};
 use mainstay_driver::Bootstrap;
 use mainstay_interop::{Directory, RealProgram, free_ports, real_program};
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{TIMEOUT, http};
 
 use crate::patient;
 
@@ -101,16 +99,9 @@ impl Etcd {
 
     /// Sends one HTTP request to the client port, and returns the body.
     pub(crate) fn http(&self, method: &str, path: &str, form: &str) -> String {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.client)).expect("it listens");
-        let request = format!(
-            "{method} {path} HTTP/1.0\r\nContent-Type: application/x-www-form-urlencoded\r\n\
-             Content-Length: {}\r\n\r\n{form}",
-            form.len()
-        );
-        stream.write_all(request.as_bytes()).expect("it reads");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("it answers");
-        answer.split_once("\r\n\r\n").expect("a body").1.to_owned()
+        let address = format!("127.0.0.1:{}", self.client);
+        let headers = [("Content-Type", "application/x-www-form-urlencoded")];
+        http::request(&address, method, path, &headers, form.as_bytes()).expect("it answers").text()
     }
 
     /// Runs the real etcdctl with this member, and returns its output.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mainstay_interop::Kind;
 use mainstay_proto::Message;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{TIMEOUT, http};
 use pb::watch_request::RequestUnion;
 
 use super::record_hole;
@@ -312,20 +312,24 @@ pub(crate) fn hosts(kind: Kind) -> Holes {
         [("/v3/kv/range", "POST"), ("/health", "GET"), ("/version", "GET"), ("/metrics", "GET")]
     {
         let ask = |host: &str| {
-            let head = format!("{verb} {path} HTTP/1.1\r\nHost: {host}");
-            raw::http(&endpoint, &head, r#"{"key":"az=="}"#)
+            let headers = [("Host", host)];
+            let response = http::request(&endpoint, verb, path, &headers, br#"{"key":"az=="}"#);
+            response.ok().map(|response| response.status)
         };
         let good = ask("good.example");
-        assert!(!good.contains(" 403 ") && !good.contains(" 421 "), "{path}: {good}");
+        assert!(!matches!(good, Some(403 | 421)), "{path}: {good:?}");
         let evil = ask("evil.example");
-        let refused = evil.is_empty() || evil.contains(" 403 ") || evil.contains(" 421 ");
+        let refused = matches!(evil, None | Some(403 | 421));
         record_hole(&mut holes, !refused, || format!("{verb} {path} for evil.example"));
     }
-    let head =
-        "OPTIONS /v3/kv/range HTTP/1.1\r\nHost: good.example\r\nOrigin: https://evil.example";
-    let answer = raw::http(&endpoint, head, "").to_ascii_lowercase();
-    let allowed = answer.contains("access-control-allow-origin: https://evil.example")
-        || answer.contains("access-control-allow-origin: *");
+    let headers = [("Host", "good.example"), ("Origin", "https://evil.example")];
+    let allowed =
+        http::request(&endpoint, "OPTIONS", "/v3/kv/range", &headers, b"").is_ok_and(|response| {
+            matches!(
+                response.header("access-control-allow-origin"),
+                Some("https://evil.example" | "*")
+            )
+        });
     record_hole(&mut holes, allowed, || "a page of evil.example may call".to_owned());
     holes
 }

@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 
 use mainstay_interop::Kind;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::{TIMEOUT, is_soak};
+use mainstay_testing::{TIMEOUT, http, is_soak};
 use rcgen::KeyPair;
 
 use super::record_hole;
 use crate::attacks::Holes;
 use crate::attacks::client::{Client, with_timeout};
-use crate::attacks::raw;
 use crate::attacks::world::{HIDDEN, World, add_user, log_in, password};
 
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
@@ -268,7 +267,8 @@ pub(crate) fn outputs(kind: Kind) -> Holes {
     });
     let endpoint = world.member.endpoint();
     let body = format!(r#"{{"name":"dave","password":"{PASSWORD}"}}"#);
-    raw::http(&endpoint, "POST /v3/auth/authenticate HTTP/1.1\r\nHost: 127.0.0.1", &body);
+    // Only the traces of the request matter.
+    let _ = http::request(&endpoint, "POST", "/v3/auth/authenticate", &[], body.as_bytes());
     let mut outputs = vec![("the log".to_owned(), world.member.log())];
     for path in ["/metrics", "/debug/vars", "/debug/requests", "/debug/pprof/cmdline", "/health"] {
         outputs.push((path.to_owned(), world.member.http_get(path).unwrap_or_default()));
