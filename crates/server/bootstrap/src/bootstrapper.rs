@@ -10,6 +10,7 @@ use mainstay_types::MemberId;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use crate::discovery_error::DiscoveryError;
 use crate::http::Http;
 use crate::list::MemberList;
 use crate::resolver::Resolver;
@@ -60,9 +61,9 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
         let text = if config.discovery_srv.is_empty() {
             config.initial_cluster.clone()
         } else {
-            srv::members(config, &self.resolver).await.map_err(Error::Setup)?
+            srv::members(config, &self.resolver).await.map_err(Error::setup)?
         };
-        let list = MemberList::parse(&text).map_err(Error::Setup)?;
+        let list = MemberList::parse(&text).map_err(Error::setup)?;
         if !config.discovery_srv.is_empty() && list.urls_of(&config.name).is_none() {
             let why = format!("cannot find local etcd member {:?} in SRV records", config.name);
             return Err(Error::Setup(why));
@@ -76,7 +77,7 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
         if list.has_duplicate_url() {
             return Err(Error::Refused(format!("initial cluster {list} has duplicate url")));
         }
-        let members = list.initial_members(token).map_err(Error::Refused)?;
+        let members = list.initial_members(token).map_err(Error::refused)?;
         // Use the listed URLs for the id, because they may name hosts that are advertised by
         // address.
         let own = list.urls_of(&self.config.name).unwrap_or_default();
@@ -93,16 +94,16 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
             let (url, proxy) = (&self.config.discovery_url, &self.config.discovery_proxy);
             discovery_v2::join(url, me, &list.to_string(), proxy, self.timeouts).await
         };
-        let text = found.map_err(|why| self.discovery_error(why))?;
-        let all = MemberList::parse(&text).map_err(Error::Refused)?;
+        let text = found.map_err(|why| self.discovery_error(&why))?;
+        let all = MemberList::parse(&text).map_err(Error::refused)?;
         if all.has_duplicate_url() {
             return Err(Error::Refused(format!("discovery cluster {all} has duplicate url")));
         }
-        let members = all.initial_members(token).map_err(Error::Refused)?;
+        let members = all.initial_members(token).map_err(Error::refused)?;
         // If two members share a name, this member is missing from the list. etcd would start with
         // an id that no other member knows.
         if !members.iter().any(|member| member.id == me) {
-            return Err(self.discovery_error(discovery_v2::DUPLICATE_NAME.to_owned()));
+            return Err(self.discovery_error(&DiscoveryError::DuplicateName));
         }
         Ok(Bootstrap::New { me, members })
     }
@@ -189,11 +190,11 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
     }
 
     /// Logs advice, as etcd does, and returns the error.
-    fn discovery_error(&self, why: String) -> Error {
+    fn discovery_error(&self, why: &DiscoveryError) -> Error {
         let v3 = &self.config.discovery;
         if v3.endpoints.is_empty() {
             let url = &self.config.discovery_url;
-            discovery_v2::explain(&why, url, self.config);
+            discovery_v2::explain(why, url, self.config);
         } else {
             warn!(
                 "discovery-token" = %v3.token,
@@ -203,6 +204,6 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
             );
             warn!("do not reuse discovery token; generate a new one to bootstrap a cluster");
         }
-        Error::Discovery(why)
+        Error::Discovery(why.to_string())
     }
 }

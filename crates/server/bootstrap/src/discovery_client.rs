@@ -1,6 +1,5 @@
 //! Client of a v3 discovery service: tries its endpoints in turn, and logs in if a user is given.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use mainstay_client::stubs::etcdserverpb::auth_client::AuthClient;
@@ -13,6 +12,8 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Status, Streaming};
+
+use crate::discovery_error::{CallError, DiscoveryError};
 
 /// Connection to one of the service's endpoints. After a failure the next endpoint is used.
 pub(crate) struct DiscoveryClient<'a> {
@@ -41,21 +42,19 @@ impl<'a> DiscoveryClient<'a> {
     /// # Errors
     /// The service refuses the login. As in etcd, an unreachable service is no error yet: the first
     /// call reports it.
-    pub(crate) async fn open(settings: &'a DiscoveryConfig) -> Result<DiscoveryClient<'a>, String> {
+    pub(crate) async fn open(
+        settings: &'a DiscoveryConfig,
+    ) -> Result<DiscoveryClient<'a>, DiscoveryError> {
         if settings.cert.is_some() != settings.key.is_some() {
-            let shown = |path: &Option<PathBuf>| {
-                path.as_deref().unwrap_or("".as_ref()).display().to_string()
-            };
-            let (key, cert) = (shown(&settings.key), shown(&settings.cert));
-            return Err(format!(
-                "KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"
-            ));
+            let key = settings.key.clone().unwrap_or_default();
+            let cert = settings.cert.clone().unwrap_or_default();
+            return Err(DiscoveryError::HalfIdentity { key, cert });
         }
         let mut service =
             DiscoveryClient { settings, options: options(settings), endpoint: 0, open: None };
         match service.connect().await {
             Ok(_) => Ok(service),
-            Err(ConnectFailure::Refused(status)) => Err(status.message().to_owned()),
+            Err(ConnectFailure::Refused(why)) => Err(why.into()),
             Err(ConnectFailure::Unreachable(_)) => Ok(service),
         }
     }
@@ -64,7 +63,7 @@ impl<'a> DiscoveryClient<'a> {
     pub(crate) async fn range(
         &mut self,
         ask: pb::RangeRequest,
-    ) -> Result<pb::RangeResponse, String> {
+    ) -> Result<pb::RangeResponse, CallError> {
         let settings = self.settings;
         self.with_timeout(settings.request_timeout, async |open: &OpenConnection| {
             open.client.kv().range(open.with_token(ask)).await.map(tonic::Response::into_inner)
@@ -73,7 +72,7 @@ impl<'a> DiscoveryClient<'a> {
     }
 
     /// Puts a key.
-    pub(crate) async fn put(&mut self, ask: pb::PutRequest) -> Result<pb::PutResponse, String> {
+    pub(crate) async fn put(&mut self, ask: pb::PutRequest) -> Result<pb::PutResponse, CallError> {
         let settings = self.settings;
         self.with_timeout(settings.request_timeout, async |open: &OpenConnection| {
             open.client.kv().put(open.with_token(ask)).await.map(tonic::Response::into_inner)
@@ -82,7 +81,7 @@ impl<'a> DiscoveryClient<'a> {
     }
 
     /// Opens a watch. Only the opening has a timeout, not the responses.
-    pub(crate) async fn watch(&mut self, ask: pb::WatchCreateRequest) -> Result<Watch, String> {
+    pub(crate) async fn watch(&mut self, ask: pb::WatchCreateRequest) -> Result<Watch, CallError> {
         let settings = self.settings;
         self.with_timeout(settings.request_timeout, async |open: &OpenConnection| {
             let (asks, stream) = mpsc::channel(1);
@@ -106,13 +105,16 @@ impl<'a> DiscoveryClient<'a> {
         &mut self,
         limit: Duration,
         call: impl AsyncFnOnce(&OpenConnection) -> Result<T, Status>,
-    ) -> Result<T, String> {
+    ) -> Result<T, CallError> {
         let outcome = timeout(limit, async {
-            let open = self.connect().await.map_err(|failure| failure.to_string())?;
-            call(open).await.map_err(|status| status.message().to_owned())
+            let open = self
+                .connect()
+                .await
+                .map_err(|(ConnectFailure::Unreachable(why) | ConnectFailure::Refused(why))| why)?;
+            call(open).await.map_err(CallError::from)
         })
         .await
-        .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
+        .unwrap_or(Err(CallError::Timeout));
         if outcome.is_err() {
             self.next_endpoint();
         }
@@ -125,8 +127,8 @@ impl<'a> DiscoveryClient<'a> {
             let connecting = Client::connect(endpoint.trim(), &self.options);
             let client = timeout(self.options.dial_timeout, connecting)
                 .await
-                .map_err(|_| ConnectFailure::Unreachable("context deadline exceeded".to_owned()))?
-                .map_err(|e| ConnectFailure::Unreachable(e.to_string()))?;
+                .map_err(|_| ConnectFailure::Unreachable(CallError::Timeout))?
+                .map_err(|e| ConnectFailure::Unreachable(CallError::Connect(e)))?;
             let token = self.token(&client).await?;
             self.open = Some(OpenConnection { client, token });
         }
@@ -151,9 +153,9 @@ impl<'a> DiscoveryClient<'a> {
                 Ok(None)
             }
             Err(status) if status.code() == tonic::Code::Unavailable => {
-                Err(ConnectFailure::Unreachable(status.message().to_owned()))
+                Err(ConnectFailure::Unreachable(status.into()))
             }
-            Err(status) => Err(ConnectFailure::Refused(Box::new(status))),
+            Err(status) => Err(ConnectFailure::Refused(status.into())),
         }
     }
 }
@@ -169,12 +171,9 @@ impl OpenConnection {
 }
 
 /// Reason why a connection failed.
-#[derive(Debug, thiserror::Error)]
 enum ConnectFailure {
-    #[error("{0}")]
-    Unreachable(String),
-    #[error("{}", .0.message())]
-    Refused(Box<Status>),
+    Unreachable(CallError),
+    Refused(CallError),
 }
 
 /// Returns the options that the flags describe, as Go's client reads them: TLS is used if a file is

@@ -14,22 +14,11 @@ use serde::Deserialize;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use crate::discovery_error::{DiscoveryError, Failure, Unreachable};
 use crate::http::{Http, HttpError, HttpRequest, HttpResponse, Target};
 use crate::list::MemberList;
 use crate::proxy::Proxy;
 use crate::{Timeouts, tls};
-
-/// The cluster already has all members, and this one is not among them.
-pub(crate) const FULL_CLUSTER: &str = "discovery: cluster is full";
-/// The size is no valid number of members.
-pub(crate) const BAD_SIZE: &str = "discovery: size key is bad";
-/// Two members have one name.
-pub(crate) const DUPLICATE_NAME: &str = "discovery: found duplicate name";
-const DUPLICATE_ID: &str = "discovery: found duplicate id";
-const INVALID_URL: &str = "discovery: invalid URL";
-const BAD_ENDPOINT: &str = "discovery: bad discovery endpoint";
-const INVALID_JSON: &str =
-    "client: response is invalid json. The endpoint is probably not valid etcd cluster endpoint";
 
 /// Error code of the API for a key that already exists.
 const NODE_EXISTS: i64 = 105;
@@ -47,10 +36,10 @@ pub(crate) async fn join(
     own: &str,
     proxy: &str,
     waits: Timeouts,
-) -> Result<String, String> {
-    let proxy = Proxy::parse(proxy)?;
+) -> Result<String, DiscoveryError> {
+    let proxy = Proxy::parse(proxy).map_err(|_| DiscoveryError::InvalidProxy(proxy.to_owned()))?;
     let (target, path) =
-        split(url).filter(|(_, path)| !path.contains('?')).ok_or_else(|| INVALID_URL.to_owned())?;
+        split(url).filter(|(_, path)| !path.contains('?')).ok_or(DiscoveryError::InvalidUrl)?;
     let directory = clean(&path);
     let http = Http {
         tls: tls::discovery_tls(),
@@ -64,18 +53,18 @@ pub(crate) async fn join(
 }
 
 /// Logs the failure with etcd 3.5's message.
-pub(crate) fn explain(why: &str, url: &str, config: &Config) {
+pub(crate) fn explain(why: &DiscoveryError, url: &str, config: &Config) {
     match why {
-        DUPLICATE_ID => {
-            warn!(name = %config.name, "discovery-token" = url, error = why, "member has been registered with discovery service");
+        DiscoveryError::DuplicateId => {
+            warn!(name = %config.name, "discovery-token" = url, error = %why, "member has been registered with discovery service");
             warn!("data-dir" = %config.data_dir.display(), "but could not find valid cluster configuration");
             warn!("check data dir if previous bootstrap succeeded");
             warn!("or use a new discovery token if previous bootstrap failed");
         }
-        DUPLICATE_NAME => {
+        DiscoveryError::DuplicateName => {
             warn!(
                 "discovery-token" = url,
-                error = why,
+                error = %why,
                 "member with duplicated name has already been registered"
             );
             warn!("cURL the discovery token URL for details");
@@ -84,7 +73,7 @@ pub(crate) fn explain(why: &str, url: &str, config: &Config) {
         _ => {
             warn!(
                 "discovery-token" = url,
-                error = why,
+                error = %why,
                 "failed to bootstrap; discovery token was already used"
             );
             warn!("do not reuse discovery token; generate a new one to bootstrap a cluster");
@@ -132,34 +121,6 @@ struct Success {
     node: Node,
 }
 
-/// Error of the keys API.
-#[derive(Debug, Default, Deserialize, thiserror::Error)]
-#[error("{code}: {message} ({cause}) [{index}]")]
-#[serde(default)]
-struct ApiError {
-    #[serde(rename = "errorCode")]
-    code: i64,
-    message: String,
-    cause: String,
-    index: u64,
-}
-
-#[derive(Debug, thiserror::Error)]
-enum Failure {
-    /// The service is unreachable or has no leader. A retry may succeed where etcd retries, too.
-    #[error("client: etcd cluster is unavailable or misconfigured; error #0: {0}\n")]
-    Unreachable(String),
-    #[error("context deadline exceeded")]
-    Timeout,
-    #[error("{0}")]
-    Api(ApiError),
-    #[error("{INVALID_JSON}")]
-    Json,
-    /// The response has no body: the server has ended a long watch.
-    #[error("client: response body is empty")]
-    Empty,
-}
-
 /// Registered members at one index.
 struct Registrations {
     /// Members in the order of their registration.
@@ -172,11 +133,11 @@ struct Registrations {
 enum PollResult {
     Read(Registrations),
     Retry(Failure),
-    Failed(String),
+    Failed(DiscoveryError),
 }
 
 impl Discovery<'_> {
-    async fn join(&mut self, own: &str) -> Result<String, String> {
+    async fn join(&mut self, own: &str) -> Result<String, DiscoveryError> {
         // Check first, so that a full cluster is detected before anything is written.
         self.check().await?;
         self.register(own).await?;
@@ -185,14 +146,14 @@ impl Discovery<'_> {
         let list: Vec<&str> = members.iter().map(|node| node.value.as_str()).collect();
         let list = list.join(",");
         match MemberList::parse(&list) {
-            Err(_) => Err(INVALID_URL.to_owned()),
-            Ok(parsed) if parsed.len() != size => Err(DUPLICATE_NAME.to_owned()),
+            Err(_) => Err(DiscoveryError::InvalidUrl),
+            Ok(parsed) if parsed.len() != size => Err(DiscoveryError::DuplicateName),
             Ok(_) => Ok(list),
         }
     }
 
     /// Creates this member's key, which must not exist, and waits until the server reports it.
-    async fn register(&mut self, own: &str) -> Result<(), String> {
+    async fn register(&mut self, own: &str) -> Result<(), DiscoveryError> {
         let key = self.own_key();
         let put = HttpRequest {
             method: hyper::Method::PUT,
@@ -202,16 +163,17 @@ impl Discovery<'_> {
         let node = match self.keys(put, self.timeouts.discovery).await {
             Ok((node, _)) => node,
             Err(Failure::Api(error)) if error.code == NODE_EXISTS => {
-                return Err(DUPLICATE_ID.to_owned());
+                return Err(DiscoveryError::DuplicateId);
             }
             // Do not retry: a second PUT would find the first.
-            Err(Failure::Unreachable(why)) => return Err(why),
-            Err(failure) => return Err(failure.to_string()),
+            Err(Failure::Unreachable(why)) => return Err(DiscoveryError::Unreachable(why)),
+            Err(failure) => return Err(failure.into()),
         };
-        self.next(&key, node.created_index, false).await.map(drop).map_err(|e| e.to_string())
+        self.next(&key, node.created_index, false).await?;
+        Ok(())
     }
 
-    async fn check(&mut self) -> Result<Registrations, String> {
+    async fn check(&mut self) -> Result<Registrations, DiscoveryError> {
         let found = loop {
             match self.poll().await {
                 PollResult::Read(found) => break found,
@@ -224,7 +186,7 @@ impl Discovery<'_> {
         if found.members.len() < found.size || first.iter().any(|node| node.name() == own) {
             Ok(found)
         } else {
-            Err(FULL_CLUSTER.to_owned())
+            Err(DiscoveryError::FullCluster)
         }
     }
 
@@ -232,12 +194,12 @@ impl Discovery<'_> {
         let size = clean(&format!("{}/_config/size", self.directory));
         let size = match self.keys(get(&size), self.timeouts.discovery).await {
             Ok((node, _)) => node.value.parse::<usize>().ok(),
-            Err(Failure::Json) => return PollResult::Failed(BAD_ENDPOINT.to_owned()),
+            Err(Failure::Json) => return PollResult::Failed(DiscoveryError::BadEndpoint),
             Err(failure @ Failure::Unreachable(_)) => return PollResult::Retry(failure),
-            Err(failure) => return PollResult::Failed(failure.to_string()),
+            Err(failure) => return PollResult::Failed(failure.into()),
         };
         let Some(size) = size.filter(|size| (1..=DISCOVERY_MEMBERS_MAX).contains(size)) else {
-            return PollResult::Failed(BAD_SIZE.to_owned());
+            return PollResult::Failed(DiscoveryError::BadSize);
         };
         match self.keys(get(&self.directory), self.timeouts.discovery).await {
             Ok((node, index)) => {
@@ -247,12 +209,15 @@ impl Discovery<'_> {
                 PollResult::Read(Registrations { members, size, index })
             }
             Err(failure @ Failure::Unreachable(_)) => PollResult::Retry(failure),
-            Err(failure) => PollResult::Failed(failure.to_string()),
+            Err(failure) => PollResult::Failed(failure.into()),
         }
     }
 
     /// Waits until the expected number of members has registered.
-    async fn wait(&mut self, mut found: Registrations) -> Result<(Vec<Node>, usize), String> {
+    async fn wait(
+        &mut self,
+        mut found: Registrations,
+    ) -> Result<(Vec<Node>, usize), DiscoveryError> {
         loop {
             found.members.truncate(found.size);
             let mut at = found.index + 1;
@@ -289,7 +254,7 @@ impl Discovery<'_> {
                         found.members.push(node);
                     }
                     Err(failure @ Failure::Unreachable(_)) => break failure,
-                    Err(failure) => return Err(failure.to_string()),
+                    Err(failure) => return Err(failure.into()),
                 }
             };
             self.back_off("waiting for other nodes", &failure).await;
@@ -319,9 +284,9 @@ impl Discovery<'_> {
             let Some(to) = answer.location() else { return read(&answer) };
             let Some((next, path)) = split(to) else {
                 let why = if to.is_empty() {
-                    "location header not set".to_owned()
+                    Unreachable::NoLocation
                 } else {
-                    format!("location header not valid URL: {to}")
+                    Unreachable::InvalidLocation(to.to_owned())
                 };
                 return Err(Failure::Unreachable(why));
             };
@@ -329,7 +294,7 @@ impl Discovery<'_> {
             answer = self.request_once(&target, ask.clone(), within).await?;
         }
         if answer.location().is_some() {
-            return Err(Failure::Unreachable("client: too many redirects".to_owned()));
+            return Err(Failure::Unreachable(Unreachable::TooManyRedirects));
         }
         read(&answer)
     }
@@ -341,13 +306,13 @@ impl Discovery<'_> {
         within: Duration,
     ) -> Result<HttpResponse, Failure> {
         match self.http.request(target, ask, within).await {
-            Ok(answer) if answer.status.is_server_error() => Err(Failure::Unreachable(format!(
-                "client: etcd member {} has no leader or fails [{}]",
-                self.url, answer.status
-            ))),
+            Ok(answer) if answer.status.is_server_error() => {
+                let (url, status) = (self.url.to_owned(), answer.status);
+                Err(Failure::Unreachable(Unreachable::ServerError { url, status }))
+            }
             Ok(answer) => Ok(answer),
             Err(HttpError::Timeout) => Err(Failure::Timeout),
-            Err(error) => Err(Failure::Unreachable(error.to_string())),
+            Err(error) => Err(Failure::Unreachable(Unreachable::Http(error))),
         }
     }
 

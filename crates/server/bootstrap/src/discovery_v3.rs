@@ -11,11 +11,9 @@ use tokio::time::sleep;
 use tracing::{error, info, warn};
 
 use crate::discovery_client::{DiscoveryClient, Watch};
+use crate::discovery_error::{CallError, DiscoveryError};
 use crate::list::MemberList;
 use crate::{Timeouts, discovery_v2};
-
-const INVALID_URL: &str = "discovery: invalid peer URL";
-const SIZE_NOT_FOUND: &str = "discovery: size key not found";
 
 /// Registers `me` as `own` (`name=url,...`), waits for the other members, and returns the list of
 /// all.
@@ -28,7 +26,7 @@ pub(crate) async fn join(
     me: MemberId,
     own: &str,
     waits: Timeouts,
-) -> Result<String, String> {
+) -> Result<String, DiscoveryError> {
     let mut discovery = Discovery {
         keys: Keys::of(&settings.token),
         me,
@@ -110,12 +108,12 @@ impl Registered {
         self.len() < size || first.into_iter().any(|(_, known)| known == key)
     }
 
-    fn list(&self, size: usize) -> Result<String, String> {
+    fn list(&self, size: usize) -> Result<String, DiscoveryError> {
         let first: Vec<&str> = self.by_revision.values().take(size).map(String::as_str).collect();
         let list = first.join(",");
         match MemberList::parse(&list) {
             Ok(_) => Ok(list),
-            Err(_) => Err(INVALID_URL.to_owned()),
+            Err(_) => Err(DiscoveryError::InvalidPeerUrl),
         }
     }
 }
@@ -128,7 +126,7 @@ struct Entry {
 }
 
 impl Discovery<'_> {
-    async fn join(&mut self, own: &str) -> Result<String, String> {
+    async fn join(&mut self, own: &str) -> Result<String, DiscoveryError> {
         self.check().await?;
         self.register(own).await;
         let mut found = self.check().await?;
@@ -139,7 +137,7 @@ impl Discovery<'_> {
     }
 
     /// Reads the members. Returns an error when the cluster is full without this one.
-    async fn check(&mut self) -> Result<RegistryState, String> {
+    async fn check(&mut self) -> Result<RegistryState, DiscoveryError> {
         let found = loop {
             match self.try_read().await {
                 Ok(found) => break found?,
@@ -150,12 +148,12 @@ impl Discovery<'_> {
         if found.members.admits(&self.keys.member(self.me), found.size) {
             Ok(found)
         } else {
-            Err(discovery_v2::FULL_CLUSTER.to_owned())
+            Err(DiscoveryError::FullCluster)
         }
     }
 
     /// Reads the members once. The outer error means that a retry may succeed.
-    async fn try_read(&mut self) -> Result<Result<RegistryState, String>, ()> {
+    async fn try_read(&mut self) -> Result<Result<RegistryState, DiscoveryError>, ()> {
         let size = match self.range(&self.keys.size.clone(), "").await {
             Ok(answer) => answer,
             Err(error) => {
@@ -164,9 +162,9 @@ impl Discovery<'_> {
                 return Err(());
             }
         };
-        let Some(kv) = size.kvs.first() else { return Ok(Err(SIZE_NOT_FOUND.to_owned())) };
+        let Some(kv) = size.kvs.first() else { return Ok(Err(DiscoveryError::SizeNotFound)) };
         let Some(size) = read_size(&kv.value) else {
-            return Ok(Err(discovery_v2::BAD_SIZE.to_owned()));
+            return Ok(Err(DiscoveryError::BadSize));
         };
         let (from, to) = (self.keys.members.clone(), prefix_end(&self.keys.members));
         let answer = match self.range(&from, &to).await {
@@ -237,10 +235,10 @@ impl Discovery<'_> {
         &mut self,
         mut watch: Watch,
         found: &mut RegistryState,
-    ) -> Result<(), String> {
+    ) -> Result<(), CallError> {
         while found.members.len() < found.size {
-            let answer = watch.responses.message().await.map_err(|s| s.message().to_owned())?;
-            let answer = answer.ok_or("the service ended the watch")?;
+            let answer = watch.responses.message().await?;
+            let answer = answer.ok_or(CallError::WatchEnded)?;
             self.failures = 0;
             for kv in answer.events.iter().filter_map(|event| event.kv.as_ref()) {
                 self.add_member(&mut found.members, kv);
@@ -257,7 +255,7 @@ impl Discovery<'_> {
                         (found.members, found.revision) = (again.members, again.revision);
                     }
                 }
-                return Err(answer.cancel_reason);
+                return Err(CallError::WatchCanceled { reason: answer.cancel_reason });
             }
         }
         Ok(())
@@ -276,7 +274,7 @@ impl Discovery<'_> {
         }
     }
 
-    async fn range(&mut self, key: &str, end: &str) -> Result<pb::RangeResponse, String> {
+    async fn range(&mut self, key: &str, end: &str) -> Result<pb::RangeResponse, CallError> {
         let ask = pb::RangeRequest {
             key: key.to_owned().into(),
             range_end: end.to_owned().into(),
@@ -333,13 +331,13 @@ mod tests {
         assert_eq!(members.add(&keys, &entry(&keys.member(MemberId(1)), "x", 1)), odd);
         let elsewhere = Err("invalid peer registry key");
         assert_eq!(members.add(&keys, &entry("/else", "a=b", 1)), elsewhere);
-        assert_eq!(members.list(2).as_deref(), Ok("b=http://b:1,c=http://c:1"));
+        assert_eq!(members.list(2).expect("a list"), "b=http://b:1,c=http://c:1");
         let key = |id: &str| format!("{}/{id}", keys.members);
         assert!(members.admits(&key("c"), 2) && !members.admits(&key("a"), 2));
         assert!(members.admits(&key("new"), 4) && !members.admits(&key("new"), 3));
         let wrong = entry(&key("d"), "d=nowhere", 1);
         assert_eq!(members.add(&keys, &wrong), Ok(()));
-        assert_eq!(members.list(2), Err(INVALID_URL.to_owned()));
+        assert!(matches!(members.list(2), Err(DiscoveryError::InvalidPeerUrl)));
     }
 
     #[test]

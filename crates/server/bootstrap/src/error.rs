@@ -19,3 +19,13 @@ pub enum Error {
     #[error("starting a runtime: {0}")]
     Runtime(#[from] std::io::Error),
 }
+
+impl Error {
+    pub(crate) fn setup(why: impl std::error::Error) -> Error {
+        Error::Setup(why.to_string())
+    }
+
+    pub(crate) fn refused(why: impl std::error::Error) -> Error {
+        Error::Refused(why.to_string())
+    }
+}

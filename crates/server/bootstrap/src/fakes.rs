@@ -10,7 +10,7 @@ use std::time::Duration;
 use mainstay_config::{Config, Input, Loaded, load};
 
 use crate::Timeouts;
-use crate::resolver::{Resolver, SrvRecord};
+use crate::resolver::{ResolveError, Resolver, SrvRecord};
 
 /// Timeout of a wait that only a hang lets expire.
 pub(crate) const LONG: Duration = Duration::from_secs(240);
@@ -80,9 +80,13 @@ impl FakeResolver {
     }
 }
 
+fn no_such_host(name: &str) -> ResolveError {
+    std::io::Error::other(format!("lookup {name}: no such host")).into()
+}
+
 impl Resolver for FakeResolver {
-    async fn addresses(&self, host: &str, _port: u16) -> Result<Vec<IpAddr>, String> {
-        let unknown = || format!("lookup {host}: no such host");
+    async fn addresses(&self, host: &str, _port: u16) -> Result<Vec<IpAddr>, ResolveError> {
+        let unknown = || no_such_host(host);
         if self.late.get() > 0 {
             self.late.set(self.late.get() - 1);
             return Err(unknown());
@@ -91,9 +95,9 @@ impl Resolver for FakeResolver {
         found.map(|address| vec![*address]).ok_or_else(unknown)
     }
 
-    async fn services(&self, service: &str, domain: &str) -> Result<Vec<SrvRecord>, String> {
+    async fn services(&self, service: &str, domain: &str) -> Result<Vec<SrvRecord>, ResolveError> {
         let found = self.services.get(&(service.to_owned(), domain.to_owned()));
-        found.cloned().ok_or_else(|| format!("lookup _{service}._tcp.{domain}: no such host"))
+        found.cloned().ok_or_else(|| no_such_host(&format!("_{service}._tcp.{domain}")))
     }
 }
 

@@ -13,8 +13,25 @@ use crate::bootstrapper::Bootstrapper;
 use crate::list::MemberList;
 use crate::peers::{ExistingCluster, Remote};
 use crate::resolver::Resolver;
-use crate::url_compare::UrlComparer;
+use crate::url_compare::{UrlComparer, UrlMismatch};
 use crate::{Error, peers};
+
+/// Reason why the listed members are not those of the running cluster.
+#[derive(Debug, thiserror::Error)]
+enum MatchError {
+    #[error("member count is unequal")]
+    Count,
+    #[error("failed to parse string to URL: {0:?}")]
+    Url(String),
+    #[error(
+        "PeerURLs: no match found for existing member ({id}, [{}]), last resolver error ({})",
+        urls.join(" "),
+        last.as_ref().map_or("every listed member is another".to_owned(), ToString::to_string)
+    )]
+    NoMatch { id: MemberId, urls: Vec<String>, last: Option<Box<UrlMismatch>> },
+    #[error("two members of the cluster have the same peer URLs")]
+    SameUrls,
+}
 
 impl<N: Resolver> Bootstrapper<'_, N> {
     pub(crate) async fn join(&self, list: &MemberList, token: &str) -> Result<Bootstrap, Error> {
@@ -28,7 +45,7 @@ impl<N: Resolver> Bootstrapper<'_, N> {
                 "discovery URL should not be set when joining existing initial cluster".to_owned(),
             );
         }
-        let local = list.initial_members(token).map_err(Error::Refused)?;
+        let local = list.initial_members(token).map_err(Error::refused)?;
         let urls = self.urls_of_others(&local);
         let within = self.timeouts.members;
         let existing = match peers::members(&self.http, &urls, local.len(), within).await {
@@ -74,9 +91,9 @@ impl<N: Resolver> Bootstrapper<'_, N> {
         &self,
         local: &[Member],
         existing: &ExistingCluster,
-    ) -> Result<Vec<MemberId>, String> {
+    ) -> Result<Vec<MemberId>, MatchError> {
         if local.len() != existing.members.len() {
-            return Err("member count is unequal".to_owned());
+            return Err(MatchError::Count);
         }
         let comparer = UrlComparer {
             resolver: &self.resolver,
@@ -86,7 +103,7 @@ impl<N: Resolver> Bootstrapper<'_, N> {
         let mut ids: Vec<Option<MemberId>> = vec![None; local.len()];
         for member in &existing.members {
             let theirs = parsed(&member.peer_urls)?;
-            let mut last = "every listed member is another".to_owned();
+            let mut last = None;
             let mut found = false;
             for (id, ours) in ids.iter_mut().zip(local) {
                 match comparer.check_equal(&theirs, &urls_of(ours)).await {
@@ -95,20 +112,16 @@ impl<N: Resolver> Bootstrapper<'_, N> {
                         found = true;
                         break;
                     }
-                    Err(why) => last = why,
+                    Err(why) => last = Some(Box::new(why)),
                 }
             }
             if !found {
-                return Err(format!(
-                    "PeerURLs: no match found for existing member ({}, [{}]), last resolver error \
-                     ({last})",
-                    member.id,
-                    member.peer_urls.join(" ")
-                ));
+                let urls = member.peer_urls.clone();
+                return Err(MatchError::NoMatch { id: member.id, urls, last });
             }
         }
         let all: Option<Vec<MemberId>> = ids.into_iter().collect();
-        all.ok_or_else(|| "two members of the cluster have the same peer URLs".to_owned())
+        all.ok_or(MatchError::SameUrls)
     }
 }
 
@@ -117,10 +130,8 @@ fn urls_of(member: &Member) -> Vec<Url> {
     parsed(&member.peer_urls).expect("they were URLs when they were listed")
 }
 
-fn parsed(urls: &[String]) -> Result<Vec<Url>, String> {
-    let one = |url: &String| {
-        Url::parse(url).map_err(|_| format!("failed to parse string to URL: {url:?}"))
-    };
+fn parsed(urls: &[String]) -> Result<Vec<Url>, MatchError> {
+    let one = |url: &String| Url::parse(url).map_err(|_| MatchError::Url(url.clone()));
     urls.iter().map(one).collect()
 }
 

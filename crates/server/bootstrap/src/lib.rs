@@ -13,6 +13,7 @@
 
 mod bootstrapper;
 mod discovery_client;
+mod discovery_error;
 mod discovery_v2;
 mod discovery_v3;
 mod error;
@@ -37,7 +38,7 @@ use mainstay_config::Config;
 use mainstay_driver::Bootstrap;
 
 pub use error::Error;
-pub use list::MemberList;
+pub use list::{ListError, MemberList};
 
 use bootstrapper::Bootstrapper;
 use resolver::SystemResolver;

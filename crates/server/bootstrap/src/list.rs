@@ -3,9 +3,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use mainstay_config::Url;
+use mainstay_config::{Url, UrlError};
 use mainstay_membership::{Member, member_id};
 use mainstay_types::MemberId;
+
+/// Reason why a member list is invalid, in etcd's words.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ListError {
+    /// A URL is not a valid peer URL.
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    /// The id of a member is 0, which is reserved.
+    #[error("cannot use 0 as member id")]
+    ZeroId,
+    /// Two members have one id.
+    #[error("member exists with identical ID {id} ({name})")]
+    DuplicateId {
+        /// The id of both.
+        id: MemberId,
+        /// The name of the second member.
+        name: String,
+    },
+}
 
 /// Members by name, each with its sorted peer URLs (etcd's `URLsMap`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,11 +37,11 @@ impl MemberList {
     ///
     /// # Errors
     /// A URL is not a valid peer URL, in etcd's words.
-    pub fn parse(text: &str) -> Result<MemberList, String> {
+    pub fn parse(text: &str) -> Result<MemberList, ListError> {
         let mut list = MemberList::default();
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (name, url) = part.split_once('=').unwrap_or((part, ""));
-            let url = Url::parse(url).map_err(|e| e.to_string())?;
+            let url = Url::parse(url)?;
             list.by_name.entry(name.to_owned()).or_default().push(url);
         }
         list.by_name.values_mut().for_each(|urls| urls.sort());
@@ -61,17 +80,17 @@ impl MemberList {
     ///
     /// # Errors
     /// Two members have one id, or an id is 0, which is reserved.
-    pub fn initial_members(&self, token: &str) -> Result<Vec<Member>, String> {
+    pub fn initial_members(&self, token: &str) -> Result<Vec<Member>, ListError> {
         let mut members = BTreeMap::new();
         for (name, urls) in &self.by_name {
             let peer_urls: Vec<String> = urls.iter().map(Url::to_string).collect();
             let id = member_id(&peer_urls, token, None);
             if id == MemberId::NONE {
-                return Err("cannot use 0 as member id".to_owned());
+                return Err(ListError::ZeroId);
             }
             let member = Member { id, peer_urls, name: name.clone(), ..Member::default() };
             if members.insert(id, member).is_some() {
-                return Err(format!("member exists with identical ID {id} ({name})"));
+                return Err(ListError::DuplicateId { id, name: name.clone() });
             }
         }
         Ok(members.into_values().collect())
@@ -105,7 +124,7 @@ mod tests {
         assert!(MemberList::parse("").expect("nobody").is_empty());
         assert!(MemberList::parse("a=http://a:1,b=http://a:1").expect("twice").has_duplicate_url());
         let error = MemberList::parse("a").expect_err("no URL");
-        assert_eq!(error, "URL scheme must be http, https, unix, or unixs: ");
+        assert_eq!(error.to_string(), "URL scheme must be http, https, unix, or unixs: ");
     }
 
     #[test]
@@ -115,6 +134,8 @@ mod tests {
         let founders = list.initial_members("etcd-cluster").expect("one");
         assert_eq!(founders[0].id.to_string(), "2e1259d415f2a040");
         let twins = MemberList::parse("a=http://a:1,b=http://a:1").expect("it fits");
-        assert!(twins.initial_members("t").expect_err("twins").contains("identical ID"));
+        assert!(
+            twins.initial_members("t").expect_err("twins").to_string().contains("identical ID")
+        );
     }
 }

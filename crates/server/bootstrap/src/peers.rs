@@ -8,7 +8,30 @@ use mainstay_types::{ClusterId, ETCD_VERSION, Version};
 use serde::Deserialize;
 use tracing::warn;
 
-use crate::http::{Http, HttpRequest, Target};
+use crate::http::{Http, HttpError, HttpRequest, Target};
+
+/// Reason why a query to other members has no result.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum QueryError {
+    #[error("failed to get raft cluster member(s) from the given URLs")]
+    EmptyCluster,
+    #[error("could not retrieve cluster information from the given URLs")]
+    NoReply,
+    #[error("the member has no peer URL")]
+    NoUrl,
+    #[error("not a list of members: {0}")]
+    Members(serde_json::Error),
+    #[error("failed to parse cluster ID {0:?}")]
+    ClusterId(String),
+    #[error(transparent)]
+    Http(#[from] HttpError),
+    #[error(transparent)]
+    Json(serde_json::Error),
+    #[error(transparent)]
+    Utf8(#[from] std::str::Utf8Error),
+    #[error(transparent)]
+    Bool(#[from] number::NumberError),
+}
 
 /// Cluster as one of its members describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,12 +55,12 @@ pub(crate) async fn members(
     urls: &[Url],
     listed: usize,
     within: Duration,
-) -> Result<ExistingCluster, String> {
+) -> Result<ExistingCluster, QueryError> {
     let mut first: Option<ExistingCluster> = None;
     for url in urls {
         match members_of(http, url, within).await {
             Ok(existing) if existing.members.is_empty() && first.is_none() => {
-                return Err("failed to get raft cluster member(s) from the given URLs".to_owned());
+                return Err(QueryError::EmptyCluster);
             }
             Ok(existing) => {
                 let same = first.as_ref().is_none_or(|first| first.cluster == existing.cluster);
@@ -51,8 +74,7 @@ pub(crate) async fn members(
             }
         }
     }
-    let none = || "could not retrieve cluster information from the given URLs".to_owned();
-    first.ok_or_else(none)
+    first.ok_or(QueryError::NoReply)
 }
 
 /// Queries `/members` at all URLs concurrently, and returns the first list that is not empty. etcd
@@ -78,12 +100,15 @@ pub(crate) async fn members_of_any(
     None
 }
 
-async fn members_of(http: &Http, url: &Url, within: Duration) -> Result<ExistingCluster, String> {
-    let answer = http.request(&Target::peer(url), HttpRequest::get("/members"), within).await;
-    let answer = answer.map_err(|e| e.to_string())?;
+async fn members_of(
+    http: &Http,
+    url: &Url,
+    within: Duration,
+) -> Result<ExistingCluster, QueryError> {
+    let answer = http.request(&Target::peer(url), HttpRequest::get("/members"), within).await?;
     // As in etcd, the body decides, not the status.
     let rows: Vec<serde_json::Value> =
-        serde_json::from_slice(&answer.body).map_err(|e| format!("not a list of members: {e}"))?;
+        serde_json::from_slice(&answer.body).map_err(QueryError::Members)?;
     let member = |row: serde_json::Value| Member::from_json(row.to_string().as_bytes());
     let mut members = rows.into_iter().map(member).collect::<Result<Vec<Member>, _>>();
     if let Ok(members) = &mut members {
@@ -91,11 +116,10 @@ async fn members_of(http: &Http, url: &Url, within: Duration) -> Result<Existing
         members.dedup_by_key(|member| member.id);
     }
     let id = answer.header("X-Etcd-Cluster-ID");
-    let cluster =
-        parse_member_id(id).ok_or_else(|| format!("failed to parse cluster ID {id:?}"))?;
+    let cluster = parse_member_id(id).ok_or_else(|| QueryError::ClusterId(id.to_owned()))?;
     Ok(ExistingCluster {
         cluster: ClusterId(cluster.0),
-        members: members.map_err(|e| format!("not a list of members: {e}"))?,
+        members: members.map_err(QueryError::Members)?,
     })
 }
 
@@ -194,9 +218,9 @@ struct Versions {
     cluster: String,
 }
 
-async fn version_of(http: &Http, remote: &Remote, within: Duration) -> Result<String, String> {
+async fn version_of(http: &Http, remote: &Remote, within: Duration) -> Result<String, QueryError> {
     first_reply(http, remote, "/version", within, |body| {
-        serde_json::from_slice::<Versions>(body).map(|v| v.cluster).map_err(|e| e.to_string())
+        serde_json::from_slice::<Versions>(body).map(|v| v.cluster).map_err(QueryError::Json)
     })
     .await
 }
@@ -205,8 +229,8 @@ async fn version_of(http: &Http, remote: &Remote, within: Duration) -> Result<St
 async fn downgrade_enabled(http: &Http, remotes: &[Remote], within: Duration) -> bool {
     for remote in remotes {
         let read = |body: &[u8]| {
-            let text = str::from_utf8(body).map_err(|e| e.to_string())?;
-            number::parse_bool(text).map_err(|e| e.to_string())
+            let text = str::from_utf8(body)?;
+            Ok(number::parse_bool(text)?)
         };
         match first_reply(http, remote, "/downgrade/enabled", within, read).await {
             Ok(enabled) => return enabled,
@@ -228,13 +252,13 @@ async fn first_reply<T>(
     remote: &Remote,
     path: &str,
     within: Duration,
-    read: impl Fn(&[u8]) -> Result<T, String>,
-) -> Result<T, String> {
-    let mut last = "the member has no peer URL".to_owned();
+    read: impl Fn(&[u8]) -> Result<T, QueryError>,
+) -> Result<T, QueryError> {
+    let mut last = QueryError::NoUrl;
     for url in &remote.urls {
         let address = format!("{url}{path}");
         let answer = http.request(&Target::peer(url), HttpRequest::get(path), within).await;
-        last = match answer.map_err(|e| ("failed to reach the peer URL", e.to_string())) {
+        last = match answer {
             Ok(answer) => match read(&answer.body) {
                 Ok(found) => return Ok(found),
                 Err(e) => {
@@ -242,9 +266,9 @@ async fn first_reply<T>(
                     e
                 }
             },
-            Err((what, e)) => {
-                warn!(address = %address, "remote-member-id" = %remote.id, error = %e, "{what}");
-                e
+            Err(e) => {
+                warn!(address = %address, "remote-member-id" = %remote.id, error = %e, "failed to reach the peer URL");
+                e.into()
             }
         };
     }

@@ -2,16 +2,27 @@
 
 use std::net::IpAddr;
 
-use mainstay_dial::dns::Dns;
 pub(crate) use mainstay_dial::dns::SrvRecord;
+use mainstay_dial::dns::{Dns, LookupError};
+
+/// Reason why a name was not resolved.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ResolveError {
+    #[error(transparent)]
+    Host(#[from] std::io::Error),
+    #[error(transparent)]
+    Service(#[from] LookupError),
+    #[error("context deadline exceeded")]
+    Timeout,
+}
 
 /// Resolver for hosts and services.
 pub(crate) trait Resolver {
     /// Returns the addresses of a host, the preferred one first; at least one.
-    async fn addresses(&self, host: &str, port: u16) -> Result<Vec<IpAddr>, String>;
+    async fn addresses(&self, host: &str, port: u16) -> Result<Vec<IpAddr>, ResolveError>;
 
     /// Returns the records of `_SERVICE._tcp.DOMAIN`; at least one.
-    async fn services(&self, service: &str, domain: &str) -> Result<Vec<SrvRecord>, String>;
+    async fn services(&self, service: &str, domain: &str) -> Result<Vec<SrvRecord>, ResolveError>;
 }
 
 /// Resolver of the machine.
@@ -27,12 +38,12 @@ impl SystemResolver {
 }
 
 impl Resolver for SystemResolver {
-    async fn addresses(&self, host: &str, port: u16) -> Result<Vec<IpAddr>, String> {
-        let found = mainstay_dial::resolve(host, port).await.map_err(|e| e.to_string())?;
+    async fn addresses(&self, host: &str, port: u16) -> Result<Vec<IpAddr>, ResolveError> {
+        let found = mainstay_dial::resolve(host, port).await?;
         Ok(found.iter().map(|address| address.ip()).collect())
     }
 
-    async fn services(&self, service: &str, domain: &str) -> Result<Vec<SrvRecord>, String> {
-        self.dns.lookup_srv(&format!("_{service}._tcp.{domain}")).await.map_err(|e| e.to_string())
+    async fn services(&self, service: &str, domain: &str) -> Result<Vec<SrvRecord>, ResolveError> {
+        Ok(self.dns.lookup_srv(&format!("_{service}._tcp.{domain}")).await?)
     }
 }

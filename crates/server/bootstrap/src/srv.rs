@@ -6,13 +6,38 @@ use mainstay_config::{Config, Url};
 use mainstay_log::json_strings;
 use tracing::{info, warn};
 
-use crate::resolver::Resolver;
+use crate::resolver::{ResolveError, Resolver};
+
+/// Errors of the services, if none of them has a member. The text has one line for each.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
+pub(crate) struct NoMembers(Vec<ServiceError>);
+
+/// Reason why a service gives no members.
+#[derive(Debug, thiserror::Error)]
+enum ServiceError {
+    #[error(transparent)]
+    OwnAddress(#[from] ResolveError),
+    #[error("error querying DNS SRV records for _{service} {why}")]
+    Records { service: String, why: RecordError },
+}
+
+/// Reason why a record gives no member.
+#[derive(Debug, thiserror::Error)]
+enum RecordError {
+    #[error(transparent)]
+    Resolve(ResolveError),
+    #[error(
+        "bootstrap at {url} from DNS for {service} has scheme mismatch with expected peer {own}"
+    )]
+    Scheme { url: String, service: String, own: String },
+}
 
 /// Returns the member list `name=url,...` from the SRV records with and without TLS.
 ///
 /// # Errors
 /// Neither kind of record has a member. The text has one line for each kind.
-pub(crate) async fn members<N: Resolver>(config: &Config, names: &N) -> Result<String, String> {
+pub(crate) async fn members<N: Resolver>(config: &Config, names: &N) -> Result<String, NoMembers> {
     let suffix = match config.discovery_srv_name.as_str() {
         "" => String::new(),
         name => format!("-{name}"),
@@ -36,8 +61,8 @@ pub(crate) async fn members<N: Resolver>(config: &Config, names: &N) -> Result<S
             Err(error) => errors.push(error),
         }
     }
-    let error = errors.join("\n");
-    if !error.is_empty() {
+    let error = NoMembers(errors);
+    if !error.0.is_empty() {
         warn!(error = %error, "failed to resolve during SRV discovery");
     }
     if found.is_empty() {
@@ -57,19 +82,20 @@ async fn of_service<N: Resolver>(
     names: &N,
     scheme: &str,
     service: &str,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, ServiceError> {
     let mut own = Vec::new();
     for url in &config.initial_advertise_peer_urls {
         own.push((address(names, url.host(), url.port()).await?, url));
     }
-    let about = |why: String| format!("error querying DNS SRV records for _{service} {why}");
-    let records = names.services(service, &config.discovery_srv).await.map_err(about)?;
-    let (mut members, mut error, mut number) = (Vec::new(), String::new(), 0);
+    let about = |why| ServiceError::Records { service: service.to_owned(), why };
+    let records = names.services(service, &config.discovery_srv).await;
+    let records = records.map_err(|why| about(RecordError::Resolve(why)))?;
+    let (mut members, mut error, mut number) = (Vec::new(), None, 0);
     for record in &records {
         let host_port = match address(names, &record.target, record.port).await {
             Ok(host_port) => host_port,
             Err(why) => {
-                error = why;
+                error = Some(RecordError::Resolve(why));
                 continue;
             }
         };
@@ -87,19 +113,24 @@ async fn of_service<N: Resolver>(
         let url = format!("{scheme}://{host}:{}", record.port);
         match mine.filter(|own| own.as_str().split(':').next() != Some(scheme)) {
             Some(own) => {
-                error = format!(
-                    "bootstrap at {url} from DNS for {service} has scheme mismatch with expected \
-                     peer {own}"
-                );
+                let (service, own) = (service.to_owned(), own.to_string());
+                error = Some(RecordError::Scheme { url, service, own });
             }
             None => members.push(format!("{name}={url}")),
         }
     }
-    if members.is_empty() && !error.is_empty() { Err(about(error)) } else { Ok(members) }
+    match error {
+        Some(error) if members.is_empty() => Err(about(error)),
+        _ => Ok(members),
+    }
 }
 
 /// Resolves a host, and prefers IPv4 to IPv6 (Go's `ResolveTCPAddr`).
-async fn address<N: Resolver>(names: &N, host: &str, port: u16) -> Result<SocketAddr, String> {
+async fn address<N: Resolver>(
+    names: &N,
+    host: &str,
+    port: u16,
+) -> Result<SocketAddr, ResolveError> {
     if let Ok(address) = host.parse() {
         return Ok(SocketAddr::new(address, port));
     }

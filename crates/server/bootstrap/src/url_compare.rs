@@ -7,7 +7,18 @@ use mainstay_config::Url;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::resolver::Resolver;
+use crate::resolver::{ResolveError, Resolver};
+
+/// Reason why two lists of URLs are not equal, in etcd's words.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UrlMismatch {
+    #[error("len({}) != len({})", quoted(.0), quoted(.1))]
+    Length(Vec<Url>, Vec<Url>),
+    #[error("resolved urls: {0:?} != {1:?}")]
+    Address(String, String),
+    #[error("failed to resolve {url:?} ({why})")]
+    Unresolved { url: String, why: ResolveError },
+}
 
 /// Comparison of URLs, which resolves names if necessary.
 pub(crate) struct UrlComparer<'a, N> {
@@ -21,9 +32,9 @@ pub(crate) struct UrlComparer<'a, N> {
 impl<N: Resolver> UrlComparer<'_, N> {
     /// Checks that `a` and `b` are equal as text, else after their names are resolved. `localhost`
     /// and sockets are never resolved. The error is etcd's.
-    pub(crate) async fn check_equal(&self, a: &[Url], b: &[Url]) -> Result<(), String> {
+    pub(crate) async fn check_equal(&self, a: &[Url], b: &[Url]) -> Result<(), UrlMismatch> {
         if a.len() != b.len() {
-            return Err(format!("len({}) != len({})", quoted(a), quoted(b)));
+            return Err(UrlMismatch::Length(a.to_vec(), b.to_vec()));
         }
         let (a, b) = (sorted(a.to_vec()), sorted(b.to_vec()));
         if a.iter().map(normalized).eq(b.iter().map(normalized)) {
@@ -32,29 +43,32 @@ impl<N: Resolver> UrlComparer<'_, N> {
         let (a, b) = (self.resolved(&a).await?, self.resolved(&b).await?);
         match a.iter().zip(&b).find(|(a, b)| normalized(a) != normalized(b)) {
             None => Ok(()),
-            Some((a, b)) => Err(format!("resolved urls: {:?} != {:?}", a.as_str(), b.as_str())),
+            Some((a, b)) => Err(UrlMismatch::Address(a.as_str().to_owned(), b.as_str().to_owned())),
         }
     }
 
-    async fn resolved(&self, urls: &[Url]) -> Result<Vec<Url>, String> {
+    async fn resolved(&self, urls: &[Url]) -> Result<Vec<Url>, UrlMismatch> {
         let mut out = Vec::with_capacity(urls.len());
         for url in urls {
             let found = self.resolve(url).await;
-            out.push(found.map_err(|e| format!("failed to resolve {:?} ({e})", url.as_str()))?);
+            out.push(
+                found
+                    .map_err(|why| UrlMismatch::Unresolved { url: url.as_str().to_owned(), why })?,
+            );
         }
         Ok(sorted(out))
     }
 
     /// Replaces the host of a URL by its address. In a new cluster, DNS may learn a name a little
     /// later than its member starts.
-    async fn resolve(&self, url: &Url) -> Result<Url, String> {
+    async fn resolve(&self, url: &Url) -> Result<Url, ResolveError> {
         if url.socket_path().is_some() || url.host() == "localhost" {
             return Ok(url.clone());
         }
         if let Ok(address) = url.host().parse::<IpAddr>() {
             return Ok(url.with_host(&address.to_string()));
         }
-        let mut error = "context deadline exceeded".to_owned();
+        let mut error = ResolveError::Timeout;
         while Instant::now() < self.deadline {
             match self.resolver.addresses(url.host(), url.port()).await {
                 Ok(found) => {
