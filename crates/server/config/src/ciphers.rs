@@ -90,11 +90,10 @@ pub fn tls12_suites(
 mod tests {
     use super::*;
 
-    fn read(names: &[&str]) -> Result<(Vec<String>, Vec<Notice>), String> {
+    fn read(names: &[&str]) -> Result<(Vec<String>, Vec<Notice>), Invalid> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut notices = Vec::new();
-        let suites =
-            tls12_suites("cipher-suites", &names, &mut notices).map_err(|why| why.to_string())?;
+        let suites = tls12_suites("cipher-suites", &names, &mut notices)?;
         Ok((suites, notices))
     }
 
@@ -110,7 +109,7 @@ mod tests {
             let [Notice::Warn(text)] = &notices[..] else { panic!("{notices:?}") };
             assert!(text.contains(&format!("left out {name},")), "{text}");
             assert_eq!(read(&[name, TLS13_SUITES[0]]).map(|(suites, _)| suites), Ok(vec![]));
-            let why = read(&[name]).expect_err("no suite is left");
+            let why = read(&[name]).expect_err("no suite is left").to_string();
             assert!(why.contains("no suite that is supported"), "{why}");
         }
         for kind in ["RSA", "ECDSA"] {
@@ -118,7 +117,10 @@ mod tests {
             assert_eq!(read(&[&short]), Ok((vec![format!("{short}_SHA256")], vec![])));
         }
         for name in ["", "tls_aes_128_gcm_sha256", "TLS_RSA_WITH_CHACHA20_POLY1305", "AES128-SHA"] {
-            assert_eq!(read(&[name]), Err(format!("unexpected TLS cipher suite {name:?}")));
+            assert_eq!(
+                read(&[name]),
+                Err(Invalid(format!("unexpected TLS cipher suite {name:?}")))
+            );
         }
     }
 }

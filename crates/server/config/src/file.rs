@@ -7,7 +7,7 @@ use serde_saphyr::DuplicateKeyPolicy;
 
 use crate::Url;
 use crate::renamed_flags::{REMOVED, RENAMED};
-use crate::settings::{Settings, Value, kind_of_old, word_set};
+use crate::settings::{Settings, Value, ValueError, kind_of_old, word_set};
 use crate::table::{self, Flag, Kind};
 use crate::{Gates, Invalid, Notice};
 
@@ -44,7 +44,7 @@ pub(crate) fn read(document: &str, notices: &mut Vec<Notice>) -> Result<Settings
         // etcd reads both lists from a single text.
         let value = match flag.name {
             "cors" | "host-whitelist" => {
-                text(json).and_then(|words| Value::parse(flag.kind, &words))
+                text(json).and_then(|words| Ok(Value::parse(flag.kind, &words)?))
             }
             _ => value_of(flag.kind, json),
         }
@@ -100,25 +100,42 @@ fn look_up<'a>(root: &'a Json, path: &str) -> Result<Option<&'a Json>, Invalid> 
     Ok(if here.is_null() { None } else { Some(here) })
 }
 
+/// Reason why a value in the file does not fit its flag.
+#[derive(Debug, thiserror::Error)]
+enum JsonError {
+    /// The value is of another type than the named one.
+    #[error("expected {0}")]
+    Expected(&'static str),
+    #[error("unexpected clusterState {0:?}")]
+    ClusterState(String),
+    #[error(transparent)]
+    Value(#[from] ValueError),
+}
+
 /// Converts a value to the type of its flag. The error describes the expected type.
-fn value_of(kind: Kind, json: &Json) -> Result<Value, String> {
+fn value_of(kind: Kind, json: &Json) -> Result<Value, JsonError> {
     Ok(match kind {
-        Kind::Bool => Value::Bool(boolean(json).ok_or("expected true or false")?),
+        Kind::Bool => Value::Bool(boolean(json).ok_or(JsonError::Expected("true or false"))?),
         Kind::Text => Value::Text(text(json)?),
         Kind::Words => Value::Words(list(json)?),
         Kind::WordSet => Value::Words(word_set(list(json)?)),
         Kind::Origins => Value::parse(kind, &text(json)?)?,
         Kind::Urls => match json.as_str() {
-            Some(urls) => Value::Urls(Url::parse_list(urls).map_err(|e| e.to_string())?),
-            None => return Err("expected URLs in one text, with commas between them".to_owned()),
+            Some(urls) => Value::Urls(Url::parse_list(urls).map_err(ValueError::Url)?),
+            None => return Err(JsonError::Expected("URLs in one text, with commas between them")),
         },
-        Kind::Uint => Value::Uint(whole(json).ok_or("expected a whole number, 0 or more")?),
+        Kind::Uint => {
+            Value::Uint(whole(json).ok_or(JsonError::Expected("a whole number, 0 or more"))?)
+        }
         Kind::Uint32 => Value::Uint(
-            whole::<u32>(json).ok_or("expected a whole number of at most 4294967295")?.into(),
+            whole::<u32>(json)
+                .ok_or(JsonError::Expected("a whole number of at most 4294967295"))?
+                .into(),
         ),
-        Kind::Int => Value::Int(whole(json).ok_or("expected a whole number")?),
+        Kind::Int => Value::Int(whole(json).ok_or(JsonError::Expected("a whole number"))?),
         Kind::Duration => Value::Duration(
-            whole(json).ok_or("expected a duration as a whole number of nanoseconds")?,
+            whole(json)
+                .ok_or(JsonError::Expected("a duration as a whole number of nanoseconds"))?,
         ),
         Kind::Choice(choices) => {
             let word = text(json)?;
@@ -126,12 +143,12 @@ fn value_of(kind: Kind, json: &Json) -> Result<Value, String> {
                 // In etcd, an empty state means `new`.
                 ("", [first, ..]) => Value::Text((*first).to_owned()),
                 (_, ["new", "existing"]) if !choices.contains(&word.as_str()) => {
-                    return Err(format!("unexpected clusterState {word:?}"));
+                    return Err(JsonError::ClusterState(word));
                 }
                 _ => Value::parse(kind, &word)?,
             }
         }
-        Kind::Gates => Value::Gates(Gates::parse(&text(json)?)?),
+        Kind::Gates => Value::Gates(Gates::parse(&text(json)?).map_err(ValueError::Gates)?),
     })
 }
 
@@ -160,18 +177,20 @@ fn boolean(json: &Json) -> Option<bool> {
 
 /// Returns a text. As in etcd, numbers are refused, because an unquoted number may have lost digits
 /// (`name: 010`). A changed name or token would change the member's identity.
-fn text(json: &Json) -> Result<String, String> {
+fn text(json: &Json) -> Result<String, JsonError> {
     match json {
         Json::String(text) => Ok(text.clone()),
-        Json::Number(_) | Json::Bool(_) => Err("expected a text; put it between quotes".to_owned()),
-        _ => Err("expected a text".to_owned()),
+        Json::Number(_) | Json::Bool(_) => {
+            Err(JsonError::Expected("a text; put it between quotes"))
+        }
+        _ => Err(JsonError::Expected("a text")),
     }
 }
 
 /// Returns a list of texts. As in etcd, one text with commas is not a list.
-fn list(json: &Json) -> Result<Vec<String>, String> {
+fn list(json: &Json) -> Result<Vec<String>, JsonError> {
     match json {
         Json::Array(items) => items.iter().map(text).collect(),
-        _ => Err("expected a list of texts".to_owned()),
+        _ => Err(JsonError::Expected("a list of texts")),
     }
 }

@@ -81,6 +81,27 @@ const GATES: &[Row] = &[
     (Gate::TxnModeWriteWithSharedBuffer, "TxnModeWriteWithSharedBuffer", Stage::Beta, true, false),
 ];
 
+/// Reason why a list of gates is invalid, in etcd's words.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum GateError {
+    /// The named gate has no value.
+    #[error("missing bool value for {0}")]
+    MissingValue(String),
+    /// The value of a gate is neither true nor false.
+    #[error(
+        "invalid value of {name}={value}, err: strconv.ParseBool: parsing {value:?}: invalid syntax"
+    )]
+    InvalidValue {
+        /// The name of the gate.
+        name: String,
+        /// The value as it was given.
+        value: String,
+    },
+    /// No gate has this name.
+    #[error("unrecognized feature gate: {0}")]
+    Unknown(String),
+}
+
 /// The configured gates. Other gates follow their stage, if it is configured, or else their
 /// default.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -92,21 +113,22 @@ pub struct Gates {
 
 impl Gates {
     /// Parses the value of `--feature-gates`. Errors have etcd's text.
-    pub fn parse(text: &str) -> Result<Gates, String> {
+    pub fn parse(text: &str) -> Result<Gates, GateError> {
         let mut gates = Gates::default();
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (name, value) = part
                 .split_once('=')
-                .ok_or_else(|| format!("missing bool value for {}", part.trim()))?;
+                .ok_or_else(|| GateError::MissingValue(part.trim().to_owned()))?;
             let (name, value) = (name.trim(), value.trim());
-            let on = parse_bool(value).map_err(|_| {
-                format!("invalid value of {name}={value}, err: strconv.ParseBool: parsing {value:?}: invalid syntax")
+            let on = parse_bool(value).map_err(|_| GateError::InvalidValue {
+                name: name.to_owned(),
+                value: value.to_owned(),
             })?;
             match (name, Gate::find(name)) {
                 ("AllAlpha", _) => gates.all_alpha = Some(on),
                 ("AllBeta", _) => gates.all_beta = Some(on),
                 (_, Some(gate)) => gates.set(gate, on),
-                (_, None) => return Err(format!("unrecognized feature gate: {name}")),
+                (_, None) => return Err(GateError::Unknown(name.to_owned())),
             }
         }
         Ok(gates)

@@ -3,11 +3,26 @@
 use std::collections::BTreeMap;
 
 use crate::Url;
+use crate::UrlError;
+use crate::gates::GateError;
 use crate::gates::Gates;
 use crate::number;
 use crate::renamed_flags::{Renamed, Replacement};
 use crate::table::{self, Flag, Kind};
 use crate::{Invalid, Notice};
+
+/// Reason why a text is no value of a flag.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ValueError {
+    #[error(transparent)]
+    Number(#[from] number::NumberError),
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    #[error(transparent)]
+    Gates(#[from] GateError),
+    #[error("invalid value, one of {}", .0.join(", "))]
+    Choice(&'static [&'static str]),
+}
 
 /// A flag's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,28 +40,27 @@ pub(crate) enum Value {
 
 impl Value {
     /// Parses a value of the command line or the environment. Errors have Go's text.
-    pub(crate) fn parse(kind: Kind, text: &str) -> Result<Value, String> {
-        let numeric = |e: number::NumberError| e.to_string();
+    pub(crate) fn parse(kind: Kind, text: &str) -> Result<Value, ValueError> {
         Ok(match kind {
-            Kind::Bool => Value::Bool(number::parse_bool(text).map_err(numeric)?),
+            Kind::Bool => Value::Bool(number::parse_bool(text)?),
             Kind::Text => Value::Text(text.to_owned()),
             Kind::Words => Value::Words(words(text)),
             Kind::WordSet => Value::Words(word_set(words(text))),
             Kind::Origins => Value::Words(origins(text)?),
-            Kind::Urls => Value::Urls(Url::parse_list(text).map_err(|e| e.to_string())?),
-            Kind::Uint => Value::Uint(number::parse_uint(text).map_err(numeric)?),
+            Kind::Urls => Value::Urls(Url::parse_list(text)?),
+            Kind::Uint => Value::Uint(number::parse_uint(text)?),
             Kind::Uint32 => {
-                let wide = number::parse_uint(text).map_err(numeric)?;
+                let wide = number::parse_uint(text)?;
                 if wide > u64::from(u32::MAX) {
-                    return Err(number::NumberError::Range.to_string());
+                    return Err(number::NumberError::Range.into());
                 }
                 Value::Uint(wide)
             }
-            Kind::Int => Value::Int(number::parse_int(text).map_err(numeric)?),
-            Kind::Duration => Value::Duration(number::parse_duration(text).map_err(numeric)?),
+            Kind::Int => Value::Int(number::parse_int(text)?),
+            Kind::Duration => Value::Duration(number::parse_duration(text)?),
             Kind::Choice(choices) => {
                 if !choices.contains(&text) {
-                    return Err(format!("invalid value, one of {}", choices.join(", ")));
+                    return Err(ValueError::Choice(choices));
                 }
                 Value::Text(text.to_owned())
             }
@@ -160,11 +174,11 @@ pub(crate) fn kind_of_old(row: &Renamed) -> Kind {
 }
 
 /// Parses `*`, or a list of origins as URLs with a port, like etcd.
-fn origins(text: &str) -> Result<Vec<String>, String> {
+fn origins(text: &str) -> Result<Vec<String>, UrlError> {
     if text == "*" {
         return Ok(vec![text.to_owned()]);
     }
-    let one = |url: &str| Url::parse(url).map(|url| url.to_string()).map_err(|e| e.to_string());
+    let one = |url: &str| Url::parse(url).map(|url| url.to_string());
     text.split(',').map(one).collect::<Result<_, _>>().map(word_set)
 }
 

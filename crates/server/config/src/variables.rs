@@ -65,7 +65,7 @@ fn take_flags(
         let Some(text) = ours.remove(variable.as_str()) else { continue };
         if flag.status != Status::Ignored {
             let value = Value::parse(flag.kind, text)
-                .map_err(|why| invalid_value(text, &variable, &why))?;
+                .map_err(|why| invalid_value(text, &variable, &why.to_string()))?;
             settings.set(flag, value);
         }
         notices.push(used(variable, text));
@@ -82,7 +82,7 @@ fn take_old(
         let variable = table::variable_of(row.old);
         let Some(text) = ours.remove(variable.as_str()) else { continue };
         let value = Value::parse(kind_of_old(row), text)
-            .map_err(|why| invalid_value(text, &variable, &why))?;
+            .map_err(|why| invalid_value(text, &variable, &why.to_string()))?;
         settings.set_old(row, value);
         notices.push(used(variable, text));
     }
