@@ -12,12 +12,49 @@ use mainstay_types::{Revision, Version};
 
 use crate::error::BackupError;
 
+/// Reason why etcd would not have written a row.
+#[derive(Debug, thiserror::Error)]
+enum RowError {
+    #[error("the revision does not follow {0:?}")]
+    OutOfOrder(Revision),
+    #[error("no store can have counted so far")]
+    RevisionTooHigh,
+    #[error("the value is no key-value")]
+    NoKeyValue,
+    #[error("the key-value has no key")]
+    NoKey,
+    #[error("the key-value was changed at revision {0}")]
+    ModRevision(i64),
+    #[error("the key-value was created at revision {0}")]
+    CreateRevision(i64),
+    #[error("the key-value has version {0}")]
+    KeyVersion(i64),
+    #[error("{0} bytes, not 8")]
+    Length(usize),
+    #[error("compacted at revision {0}")]
+    Compaction(i64),
+    #[error("the lease has id {0:x}")]
+    LeaseId(i64),
+    #[error(transparent)]
+    Revision(#[from] mainstay_backend::BadRevision),
+    #[error(transparent)]
+    Protobuf(#[from] mainstay_proto::prost::DecodeError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Utf8(#[from] std::str::Utf8Error),
+    #[error(transparent)]
+    Version(#[from] mainstay_types::ParseVersionError),
+    #[error(transparent)]
+    Cluster(#[from] mainstay_membership::RowError),
+}
+
 /// Checks every row of bucket `key`, in order, and remembers the first invalid one.
 #[derive(Debug, Default)]
 pub(crate) struct KeyRowValidator {
     newest: Revision,
     rows: u64,
-    first_error: Option<(Vec<u8>, String)>,
+    first_error: Option<(Vec<u8>, RowError)>,
 }
 
 impl KeyRowValidator {
@@ -30,35 +67,35 @@ impl KeyRowValidator {
         }
     }
 
-    fn check(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
-        let (revision, tombstone) = decode_revision(key).map_err(|error| error.to_string())?;
+    fn check(&mut self, key: &[u8], value: &[u8]) -> Result<(), RowError> {
+        let (revision, tombstone) = decode_revision(key)?;
         if revision <= self.newest {
-            return Err(format!("the revision does not follow {:?}", self.newest));
+            return Err(RowError::OutOfOrder(self.newest));
         }
         self.newest = revision;
         if revision.main.max(revision.sub) > REVISION_MAX {
-            return Err("no store can have counted so far".to_owned());
+            return Err(RowError::RevisionTooHigh);
         }
         // A restore with a raised revision leaves such a row (disk.md 8.1).
         if value.is_empty() && !tombstone && revision.sub == 0 {
             return Ok(());
         }
-        let kv = KeyValueRef::decode(value).ok_or("the value is no key-value")?;
+        let kv = KeyValueRef::decode(value).ok_or(RowError::NoKeyValue)?;
         if kv.key.is_empty() {
-            return Err("the key-value has no key".to_owned());
+            return Err(RowError::NoKey);
         }
         if tombstone {
             return Ok(());
         }
         if kv.mod_revision != revision.main {
-            return Err(format!("the key-value was changed at revision {}", kv.mod_revision));
+            return Err(RowError::ModRevision(kv.mod_revision));
         }
         if kv.create_revision < 1 || kv.create_revision > kv.mod_revision {
-            return Err(format!("the key-value was created at revision {}", kv.create_revision));
+            return Err(RowError::CreateRevision(kv.create_revision));
         }
         // A version of 0 counts as 1, as in a start.
         if kv.version < 0 || kv.version > REVISION_MAX {
-            return Err(format!("the key-value has version {}", kv.version));
+            return Err(RowError::KeyVersion(kv.version));
         }
         Ok(())
     }
@@ -67,7 +104,9 @@ impl KeyRowValidator {
     pub(crate) fn finish(self) -> Result<(Revision, u64), BackupError> {
         match self.first_error {
             None => Ok((self.newest, self.rows)),
-            Some((key, why)) => Err(BackupError::Row { bucket: "key".into(), key, why }),
+            Some((key, why)) => {
+                Err(BackupError::Row { bucket: "key".into(), key, why: why.to_string() })
+            }
         }
     }
 }
@@ -106,14 +145,14 @@ pub(crate) fn check_other_buckets(reader: &Reader) -> Result<OtherRows, BackupEr
     let mut others = OtherRows::default();
     for_each_row(reader, Bucket::Meta, |key, value| check_meta(key, &value, &mut others))?;
     for_each_row(reader, Bucket::Lease, |key, value| {
-        let lease = leasepb::Lease::decode(value).map_err(|error| error.to_string())?;
+        let lease = leasepb::Lease::decode(value)?;
         if key != lease.id.to_be_bytes() {
-            return Err(format!("the lease has id {:x}", lease.id));
+            return Err(RowError::LeaseId(lease.id));
         }
         Ok(())
     })?;
     for_each_row(reader, Bucket::Alarm, |key, _| {
-        let alarm = pb::AlarmMember::decode(key).map_err(|error| error.to_string())?.alarm();
+        let alarm = pb::AlarmMember::decode(key)?.alarm();
         others.alarm = others.alarm.max(Some(alarm).filter(|kind| *kind != pb::AlarmType::None));
         Ok(())
     })?;
@@ -124,7 +163,7 @@ pub(crate) fn check_other_buckets(reader: &Reader) -> Result<OtherRows, BackupEr
             b"downgrade" => cluster.load_downgrade(&value),
             _ => Ok(()),
         };
-        loaded.map_err(|error| error.to_string())
+        loaded.map_err(RowError::from)
     })?;
     others.cluster_version = cluster.version();
     others.downgrading = cluster.downgrade().enabled;
@@ -132,25 +171,25 @@ pub(crate) fn check_other_buckets(reader: &Reader) -> Result<OtherRows, BackupEr
     Ok(others)
 }
 
-fn check_meta(key: &[u8], value: &Bytes, others: &mut OtherRows) -> Result<(), String> {
+fn check_meta(key: &[u8], value: &Bytes, others: &mut OtherRows) -> Result<(), RowError> {
     match key {
         meta::CONSISTENT_INDEX | meta::TERM if value.len() != 8 => {
-            Err(format!("{} bytes, not 8", value.len()))
+            Err(RowError::Length(value.len()))
         }
         meta::SCHEDULED_COMPACT_REV | meta::FINISHED_COMPACT_REV => {
-            let (revision, _) = decode_revision(value).map_err(|error| error.to_string())?;
+            let (revision, _) = decode_revision(value)?;
             if revision.main > REVISION_MAX {
-                return Err(format!("compacted at revision {}", revision.main));
+                return Err(RowError::Compaction(revision.main));
             }
             Ok(())
         }
         meta::CONF_STATE => {
             let json = serde_json::from_slice::<serde_json::Value>(value);
-            json.map(drop).map_err(|error| error.to_string())
+            json.map(drop).map_err(RowError::from)
         }
         meta::STORAGE_VERSION => {
-            let text = std::str::from_utf8(value).map_err(|error| error.to_string())?;
-            let version: Version = text.parse().map_err(|error| format!("{error}"))?;
+            let text = std::str::from_utf8(value)?;
+            let version: Version = text.parse()?;
             others.storage_version = Some(version.without_patch());
             Ok(())
         }
@@ -186,7 +225,7 @@ pub(crate) fn rows_of(reader: &Reader, bucket: Bucket) -> Result<Vec<(Bytes, Byt
 fn for_each_row(
     reader: &Reader,
     bucket: Bucket,
-    mut visit: impl FnMut(&[u8], Bytes) -> Result<(), String>,
+    mut visit: impl FnMut(&[u8], Bytes) -> Result<(), RowError>,
 ) -> Result<(), BackupError> {
     let mut cursor = reader.cursor(bucket.name())?;
     let mut next = cursor.first()?;
@@ -194,7 +233,7 @@ fn for_each_row(
         visit(&key, value).map_err(|why| BackupError::Row {
             bucket: String::from_utf8_lossy(bucket.name()).into_owned(),
             key: key.to_vec(),
-            why,
+            why: why.to_string(),
         })?;
         next = cursor.next()?;
     }

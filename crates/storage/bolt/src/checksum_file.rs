@@ -241,7 +241,7 @@ fn read(
         Err(error) => return Some(Err(mismatch(format!("cannot be read: {error}")))),
     };
     if let Err(why) = check_header(&bytes, at, page_size) {
-        return Some(Err(mismatch(why)));
+        return Some(Err(mismatch(why.to_string())));
     }
     Some(replay(&bytes, pages, found))
 }
@@ -271,22 +271,33 @@ fn header(at: &ChecksumLocation, page_size: usize) -> Vec<u8> {
     out
 }
 
+/// Reason why the header of a checksum file is refused.
+#[derive(Debug, thiserror::Error)]
+enum HeaderError {
+    #[error("{0} bytes, shorter than the header")]
+    Short(usize),
+    #[error("the header is damaged")]
+    Damaged,
+    #[error("the file is of another version, page size, cluster or member")]
+    Foreign,
+}
+
 fn check_header(
     bytes: &[u8],
     at: &ChecksumLocation,
     page_size: usize,
-) -> std::result::Result<(), String> {
+) -> std::result::Result<(), HeaderError> {
     let Some(found) = bytes.get(..HEADER_BYTES) else {
-        return Err(format!("{} bytes, shorter than the header", bytes.len()));
+        return Err(HeaderError::Short(bytes.len()));
     };
     if found == header(at, page_size) {
         return Ok(());
     }
     let (fields, mut sum) = found.split_at(HEADER_BYTES - 4);
     if !fields.starts_with(MAGIC) || crc32c::crc32c(fields) != sum.get_u32_le() {
-        return Err("the header is damaged".to_owned());
+        return Err(HeaderError::Damaged);
     }
-    Err("the file is of another version, page size, cluster or member".to_owned())
+    Err(HeaderError::Foreign)
 }
 
 /// Reads all records. Records after the one that matches the db must belong to the next

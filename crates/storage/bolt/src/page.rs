@@ -96,6 +96,41 @@ pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("a slice of four"))
 }
 
+/// Reason why bytes are no valid branch or leaf page.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PageError {
+    #[error("shorter than a page header")]
+    Short,
+    #[error("page id {expected} expected, {found} found")]
+    Id { expected: u64, found: u64 },
+    #[error("a branch or leaf page expected, flags {0:#06x}")]
+    Flags(u16),
+    #[error("a branch page without children")]
+    EmptyBranch,
+    #[error("{count} elements do not fit {bytes} bytes")]
+    Count { count: usize, bytes: usize },
+    #[error("element {i} lies at {start}..{end}, outside of the page")]
+    Outside { i: usize, start: u64, end: u64 },
+    #[error("element {0} has an empty key")]
+    EmptyKey(usize),
+    #[error("key {0} is not above the key before it")]
+    KeyOrder(usize),
+    #[error("element {i} has unknown flags {flags:#x}")]
+    ElementFlags { i: usize, flags: u32 },
+    #[error("element {0} is a bucket without a header")]
+    NoBucketHeader(usize),
+    #[error("a page without elements below a branch")]
+    EmptyChild,
+    #[error("the first key is below the parent's key")]
+    BelowParent,
+    #[error("the last key is not below the parent's next key")]
+    BeyondParent,
+    #[error("an inline bucket shorter than its two headers")]
+    ShortInline,
+    #[error("an inline bucket that is not a leaf")]
+    InlineBranch,
+}
+
 /// A validated page. Every element lies within the page, no key is empty, and the keys ascend.
 #[derive(Clone, Copy)]
 pub(crate) struct PageView<'a> {
@@ -106,28 +141,28 @@ pub(crate) struct PageView<'a> {
 
 impl<'a> PageView<'a> {
     /// Validates a whole node, overflow pages included. The error describes what was expected.
-    pub(crate) fn check(bytes: &'a [u8], id: u64) -> Result<Self, String> {
-        let header = Header::read(bytes).ok_or("shorter than a page header")?;
+    pub(crate) fn check(bytes: &'a [u8], id: u64) -> Result<Self, PageError> {
+        let header = Header::read(bytes).ok_or(PageError::Short)?;
         if header.id != id {
-            return Err(format!("page id {id} expected, {} found", header.id));
+            return Err(PageError::Id { expected: id, found: header.id });
         }
         let kind = match header.flags {
             0x01 => Kind::Branch,
             0x02 => Kind::Leaf,
-            other => return Err(format!("a branch or leaf page expected, flags {other:#06x}")),
+            other => return Err(PageError::Flags(other)),
         };
         let view = Self { bytes, kind, count: usize::from(header.count) };
         if kind == Kind::Branch && view.count == 0 {
-            return Err("a branch page without children".to_owned());
+            return Err(PageError::EmptyBranch);
         }
         view.check_elements()?;
         Ok(view)
     }
 
-    fn check_elements(&self) -> Result<(), String> {
+    fn check_elements(&self) -> Result<(), PageError> {
         let data = HEADER + ELEMENT * self.count;
         if data > self.bytes.len() {
-            return Err(format!("{} elements do not fit {} bytes", self.count, self.bytes.len()));
+            return Err(PageError::Count { count: self.count, bytes: self.bytes.len() });
         }
         let mut previous: &[u8] = &[];
         for i in 0..self.count {
@@ -135,22 +170,22 @@ impl<'a> PageView<'a> {
             // The sum of a few u32 and a small offset cannot overflow 64 bits.
             let end = start + key as u64 + value as u64;
             if start < data as u64 || end > self.bytes.len() as u64 {
-                return Err(format!("element {i} lies at {start}..{end}, outside of the page"));
+                return Err(PageError::Outside { i, start, end });
             }
             if key == 0 {
-                return Err(format!("element {i} has an empty key"));
+                return Err(PageError::EmptyKey(i));
             }
             let key = self.key(i);
             if previous >= key {
-                return Err(format!("key {i} is not above the key before it"));
+                return Err(PageError::KeyOrder(i));
             }
             previous = key;
             if self.kind == Kind::Leaf && self.flags(i) != 0 {
                 if self.flags(i) != FLAG_BUCKET {
-                    return Err(format!("element {i} has unknown flags {:#x}", self.flags(i)));
+                    return Err(PageError::ElementFlags { i, flags: self.flags(i) });
                 }
                 if value < BUCKET_HEADER {
-                    return Err(format!("element {i} is a bucket without a header"));
+                    return Err(PageError::NoBucketHeader(i));
                 }
             }
         }
@@ -228,15 +263,15 @@ impl<'a> PageView<'a> {
         &self,
         parent: &PageView<'_>,
         i: usize,
-    ) -> Result<(), String> {
+    ) -> Result<(), PageError> {
         if self.count == 0 {
-            return Err("a page without elements below a branch".to_owned());
+            return Err(PageError::EmptyChild);
         }
         if self.key(0) < parent.key(i) {
-            return Err("the first key is below the parent's key".to_owned());
+            return Err(PageError::BelowParent);
         }
         if i + 1 < parent.count && self.key(self.count - 1) >= parent.key(i + 1) {
-            return Err("the last key is not below the parent's next key".to_owned());
+            return Err(PageError::BeyondParent);
         }
         Ok(())
     }
@@ -253,20 +288,20 @@ pub(crate) struct Page {
 
 impl Page {
     /// Validates a whole node, overflow pages included.
-    pub(crate) fn parse(id: u64, bytes: Bytes) -> Result<Self, String> {
+    pub(crate) fn parse(id: u64, bytes: Bytes) -> Result<Self, PageError> {
         let view = PageView::check(&bytes, id)?;
         let (kind, count) = (view.kind, view.count);
         Ok(Self { id, kind, count, bytes })
     }
 
     /// Reads the page of an inline bucket, which follows the bucket header in the value.
-    pub(crate) fn parse_inline(value: &Bytes) -> Result<Self, String> {
+    pub(crate) fn parse_inline(value: &Bytes) -> Result<Self, PageError> {
         if value.len() < BUCKET_HEADER + HEADER {
-            return Err("an inline bucket shorter than its two headers".to_owned());
+            return Err(PageError::ShortInline);
         }
         let page = Self::parse(0, value.slice(BUCKET_HEADER..))?;
         if page.kind != Kind::Leaf {
-            return Err("an inline bucket that is not a leaf".to_owned());
+            return Err(PageError::InlineBranch);
         }
         Ok(page)
     }

@@ -90,12 +90,12 @@ impl Pager {
     }
 
     /// Returns the error of a damaged page, and reports it to the callback.
-    pub(crate) fn damage_error(&self, page: u64, expected: impl Into<String>) -> Error {
+    pub(crate) fn damage_error(&self, page: u64, expected: impl ToString) -> Error {
         let error = Error::Damaged {
             path: self.path.clone(),
             page,
             offset: self.offset(page),
-            expected: expected.into(),
+            expected: expected.to_string(),
         };
         if let Some(callback) = self.on_damage.get() {
             callback(&error);

@@ -6,7 +6,7 @@ use crate::error::{Error, Problem, Result};
 use crate::meta::{Meta, NO_FREELIST};
 use crate::page::{
     BUCKET_HEADER, BucketHeader, DEPTH_MAX, FLAG_BUCKET, FREELIST, HEADER, Header, Kind, Page,
-    PageView,
+    PageError, PageView,
 };
 use crate::pager::Pager;
 
@@ -32,7 +32,7 @@ struct Sink<'v> {
 }
 
 impl Sink<'_> {
-    fn leaf(&mut self, view: &PageView<'_>) -> std::result::Result<(), String> {
+    fn leaf(&mut self, view: &PageView<'_>) -> std::result::Result<(), PageError> {
         for i in 0..view.count {
             let (key, value) = (view.key(i), view.value(i));
             if view.flags(i) != FLAG_BUCKET {
@@ -45,7 +45,7 @@ impl Sink<'_> {
                 0 => {
                     let page = &value[BUCKET_HEADER..];
                     if PageView::check(page, 0)?.kind != Kind::Leaf {
-                        return Err("an inline bucket that is not a leaf".to_owned());
+                        return Err(PageError::InlineBranch);
                     }
                     Nested::Inline(page.to_vec())
                 }
