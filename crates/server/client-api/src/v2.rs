@@ -43,6 +43,23 @@ use watch::EventFilter;
 
 const FORM: &str = "application/x-www-form-urlencoded";
 
+/// Reason why the body of a request is refused.
+#[derive(Debug, thiserror::Error)]
+enum BodyError {
+    #[error("the body does not come")]
+    Timeout,
+    #[error("http: request body too large")]
+    TooLarge,
+    #[error("peerURLs: at least one URL is needed")]
+    NoPeerUrls,
+    #[error(transparent)]
+    Admission(#[from] mainstay_connections::TooManyMessages),
+    #[error(transparent)]
+    Http(Box<dyn std::error::Error + Send + Sync>),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
 /// The v2 API of one shard.
 pub(crate) struct V2<S> {
     services: S,
@@ -156,27 +173,30 @@ impl<S: Service> V2<S> {
         let kind = asked.request.headers().get(CONTENT_TYPE);
         let has_form = kind.is_some_and(|kind| kind.as_bytes().starts_with(FORM.as_bytes()));
         let body = if has_form { self.read(asked).await } else { Ok(Vec::new()) };
-        body.map_err(|why| V2Error::new(Code::InvalidForm, why))
+        body.map_err(|why| V2Error::new(Code::InvalidForm, why.to_string()))
     }
 
     /// Reads a complete body, within the limits for its length and for all incomplete bodies.
-    async fn read(&self, asked: &mut HttpRequest) -> Result<Vec<u8>, String> {
+    async fn read(&self, asked: &mut HttpRequest) -> Result<Vec<u8>, BodyError> {
         let Some(mut body) = asked.body.take() else { return Ok(Vec::new()) };
         let (mut text, mut held) = (Vec::new(), asked.client.reservation());
         let announced = body.size_hint().exact().and_then(|len| usize::try_from(len).ok());
         loop {
             let length = announced.unwrap_or_else(|| unknown_length(text.len(), self.body_max));
-            held.reserve(length.min(self.body_max)).await.map_err(|error| error.to_string())?;
+            held.reserve(length.min(self.body_max)).await?;
             let next = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx));
             let frame = tokio::time::timeout(Limit::HeaderSeconds.time(), next).await;
             let frame = frame.inspect_err(|_| Limit::HeaderSeconds.refuse(""));
-            let Some(frame) = frame.map_err(|_| "the body does not come")? else {
+            let Some(frame) = frame.map_err(|_| BodyError::Timeout)? else {
                 held.finish();
                 return Ok(text);
             };
-            let piece = frame.map_err(|error| error.to_string())?.into_data().unwrap_or_default();
+            let piece = frame
+                .map_err(|error| BodyError::Http(error.into()))?
+                .into_data()
+                .unwrap_or_default();
             if text.len() + piece.len() > self.body_max {
-                return Err("http: request body too large".to_owned());
+                return Err(BodyError::TooLarge);
             }
             text.extend_from_slice(&piece);
         }

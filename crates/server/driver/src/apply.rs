@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_apply::{Applied, ConfEffect, Effects, Machine, MemberChange};
+use mainstay_apply::{Applied, ConfEffect, Effects, Machine, MemberChange, StopError};
 use mainstay_failpoints::fail_point;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_raft::{Entry, EntryKind, Snapshot};
@@ -183,7 +183,7 @@ impl Applier {
         for entry in entries.iter().take(APPLY_BATCH_ENTRIES_MAX) {
             if let Err(reason) = self.apply_one(entry, &mut turn) {
                 tracing::error!(%reason, "failed to apply");
-                self.shared.stop.fail(reason);
+                self.shared.stop.fail(reason.to_string());
                 self.failed = true;
                 return count;
             }
@@ -196,7 +196,7 @@ impl Applier {
         count
     }
 
-    fn apply_one(&mut self, entry: &Entry, turn: &mut ApplyResults) -> Result<(), String> {
+    fn apply_one(&mut self, entry: &Entry, turn: &mut ApplyResults) -> Result<(), StopError> {
         match entry.kind {
             EntryKind::Normal => fail_point!("beforeApplyOneEntryNormal"),
             EntryKind::ConfChange | EntryKind::ConfChangeV2 => {
@@ -206,7 +206,7 @@ impl Applier {
         let begun = self.shared.clock.now();
         let waiters = &self.shared.pending_proposals;
         let is_local = |id: u64| waiters.is_pending(id);
-        let applied = self.machine.apply(entry, is_local).map_err(|e| e.to_string())?;
+        let applied = self.machine.apply(entry, is_local)?;
         self.applied = (entry.index, entry.term);
         self.shared.hooks.before_rows(&self.machine, entry, &applied);
         let Applied { request_id, batch, outcome, events, leases, op, counts, effects } = applied;

@@ -9,6 +9,7 @@ mod assembly;
 mod consensus;
 mod handle;
 mod hooks;
+mod incompatible_peer;
 mod leader;
 mod options;
 pub mod peer_stats;

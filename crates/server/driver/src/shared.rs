@@ -28,6 +28,7 @@ use crate::consensus::combiner::Combiner;
 use crate::consensus::command::{Command, PendingRead, ReadReplySender};
 use crate::consensus::events::{EventQueue, MemberEvent};
 use crate::hooks::Hooks;
+use crate::incompatible_peer::IncompatiblePeer;
 use crate::leader::leases::LeaseTimers;
 use crate::peers::transport::Transport;
 use crate::proposal_window::ProposalWindow;
@@ -85,7 +86,7 @@ pub(crate) struct Shared {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) hooks: Arc<dyn Hooks>,
     /// Members that this one refuses to talk to, with the reasons.
-    pub(crate) incompatible_peers: Mutex<BTreeMap<MemberId, String>>,
+    pub(crate) incompatible_peers: Mutex<BTreeMap<MemberId, IncompatiblePeer>>,
     /// Peers that this member would refuse if authentication were on.
     pub(crate) old_peers: Mutex<BTreeSet<MemberId>>,
     /// Peers of whose version the log has warned.

@@ -26,8 +26,8 @@ use mainstay_types::limits::{
     WATCH_EVENTS_PER_YIELD, WATCH_OUTBOX_RESPONSES_MAX, WATCH_QUEUE_BYTES_MAX,
 };
 use mainstay_watch::{
-    Config, Create, EventBatch, HistoryError, HistoryRead, HistorySlice, Hub, Port, ReadId,
-    Response, StreamId,
+    Config, Create, EventBatch, HistoryError, HistoryRead, HistorySlice, Hub, Port, PreviousError,
+    ReadId, Response, StreamId,
 };
 use parking_lot::Mutex;
 
@@ -416,8 +416,8 @@ impl Port for HubPort {
         }
     }
 
-    fn previous(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, String> {
-        self.history.previous(key, revision)
+    fn previous(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PreviousError> {
+        Ok(self.history.previous(key, revision)?)
     }
 
     fn read(&mut self, read: HistoryRead) {

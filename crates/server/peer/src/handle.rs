@@ -30,13 +30,13 @@ impl LocalRaft for Handle {
 
     fn export_db(&self) -> DbExportFuture {
         let handle = self.clone();
-        Box::pin(async move { Handle::export_db(&handle).await.map_err(|error| error.to_string()) })
+        Box::pin(async move { Ok(Handle::export_db(&handle).await?) })
     }
 
     fn term_report(&self) -> TermReportFuture {
         let handle = self.clone();
         Box::pin(async move {
-            handle.linearizable().await.map_err(|error| error.to_string())?;
+            handle.linearizable().await?;
             let members = handle.membership().members().cloned().collect();
             Ok(TermReport { term: handle.raft_status().term, members })
         })

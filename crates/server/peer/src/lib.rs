@@ -33,6 +33,8 @@ mod transport;
 mod url;
 
 pub use handlers::PeerHttp;
-pub use local_raft::{DbExportFuture, IncomingSnapshot, LocalRaft, ReceiveError, TermReportFuture};
+pub use local_raft::{
+    DbExportFuture, IncomingSnapshot, LocalRaft, ReceiveError, TermReportFuture, Unavailable,
+};
 pub use options::Options;
 pub use transport::{PeerTransport, StartError};

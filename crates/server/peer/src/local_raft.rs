@@ -2,15 +2,30 @@
 
 use std::io;
 
-use mainstay_driver::{DbExport, PeerFeatures, TermReport};
+use mainstay_driver::{DbExport, PeerFeatures, RequestError, TermReport};
 use mainstay_raft::Message;
 use mainstay_types::{ClusterId, Index, MemberId, ServerVersion};
 
+/// Reason why a member does not give its db or its term to another member.
+#[derive(Debug, thiserror::Error)]
+pub enum Unavailable {
+    /// The member has no db.
+    #[error("the member has no database to give")]
+    NoDb,
+    /// The member has no term.
+    #[error("the member knows no term")]
+    NoTerm,
+    /// The member failed or refused.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+}
+
 /// Future of a db for another member, or of the reason why there is none.
-pub type DbExportFuture = std::pin::Pin<Box<dyn Future<Output = Result<DbExport, String>>>>;
+pub type DbExportFuture = std::pin::Pin<Box<dyn Future<Output = Result<DbExport, Unavailable>>>>;
 
 /// Future of the member's term and the list of members, or of the reason why they are unknown.
-pub type TermReportFuture = std::pin::Pin<Box<dyn Future<Output = Result<TermReport, String>>>>;
+pub type TermReportFuture =
+    std::pin::Pin<Box<dyn Future<Output = Result<TermReport, Unavailable>>>>;
 
 /// The member that the transport works for. Only [`LocalRaft::incoming_snapshot`] and
 /// [`IncomingSnapshot`] block.
@@ -33,13 +48,13 @@ pub trait LocalRaft: Send + Sync + 'static {
 
     /// Returns the member's db, for another member that has lost its own.
     fn export_db(&self) -> DbExportFuture {
-        Box::pin(std::future::ready(Err("the member has no database to give".to_owned())))
+        Box::pin(std::future::ready(Err(Unavailable::NoDb)))
     }
 
     /// Returns the member's term and all members of the cluster, once everything is applied that is
     /// committed now.
     fn term_report(&self) -> TermReportFuture {
-        Box::pin(std::future::ready(Err("the member knows no term".to_owned())))
+        Box::pin(std::future::ready(Err(Unavailable::NoTerm)))
     }
 
     /// Returns why this member must not talk to a member of this version, or `None` if it may.

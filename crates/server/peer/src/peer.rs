@@ -106,24 +106,20 @@ impl Peer {
         }
     }
 
-    /// Records the version that the peer has reported. The error says why this member must not talk
-    /// to the peer.
-    pub(crate) fn record_version(
-        &self,
-        shared: &Shared,
-        version: ServerVersion,
-    ) -> Result<(), String> {
+    /// Records the version that the peer has reported. Returns why this member must not talk to the
+    /// peer, or `None` if it may.
+    pub(crate) fn record_version(&self, shared: &Shared, version: ServerVersion) -> Option<String> {
         // The lock keeps an older verdict of another thread from overwriting this one.
         let mut recorded = self.version.lock();
         *recorded = Some(version);
         let why = shared.local().version_refusal(self.id, version);
         let before = self.refused.swap(why.is_some(), Ordering::AcqRel);
         drop(recorded);
-        let Some(why) = why else { return Ok(()) };
+        let why = why?;
         if !before || self.may_warn() {
             tracing::error!("remote-peer-id" = %self.id, "{why}");
         }
-        Err(why)
+        Some(why)
     }
 
     /// Checks the peer's version again. If this member must not talk to the peer any more, ends its
@@ -131,7 +127,7 @@ impl Peer {
     pub(crate) fn recheck_version(&self, shared: &Shared) {
         let version = *self.version.lock();
         if let Some(version) = version
-            && self.record_version(shared, version).is_err()
+            && self.record_version(shared, version).is_some()
         {
             for queue in [&self.apps, &self.plain] {
                 if queue.disconnect() {

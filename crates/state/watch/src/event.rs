@@ -122,8 +122,11 @@ pub(crate) struct Shared {
     bytes: usize,
 }
 
+/// Error of the store that keeps the previous values. The hub only passes its text on.
+pub type PreviousError = Box<dyn std::error::Error + Send + Sync>;
+
 /// Reads the previous value of a key. Fails with a description of the problem.
-pub(crate) type Previous<'p> = dyn FnMut(&[u8], i64) -> Result<Option<Bytes>, String> + 'p;
+pub(crate) type Previous<'p> = dyn FnMut(&[u8], i64) -> Result<Option<Bytes>, PreviousError> + 'p;
 
 impl Shared {
     /// Creates a published batch, whose previous values are read on demand.
@@ -148,7 +151,7 @@ impl Shared {
         n: usize,
         with_prev: bool,
         previous: &mut Previous<'_>,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Bytes, PreviousError> {
         let slots = if with_prev { &mut self.with_prev } else { &mut self.plain };
         if slots.is_empty() {
             slots.resize(self.batch.events.len(), None);

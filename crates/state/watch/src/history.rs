@@ -226,7 +226,7 @@ impl Hub {
                         self.cancel_watcher(
                             ix,
                             self.store_revision,
-                            Body::Failed(why.into()),
+                            Body::Failed(why.to_string().into()),
                             port,
                         );
                         continue;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_types::KeyRange;
 
-use crate::event::{EventBatch, EventKind, Shared};
+use crate::event::{EventBatch, EventKind, PreviousError, Shared};
 use crate::history::{HistoryRead, ReadId, Reader};
 use crate::index::WatcherIndex;
 use crate::recent::Recent;
@@ -33,7 +33,7 @@ pub trait Port {
     /// # Errors
     /// When the value cannot be read. The watchers that need it are canceled with this text,
     /// because an event without the value would look like a creation.
-    fn previous(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, String>;
+    fn previous(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PreviousError>;
     /// Starts a history read. The caller passes its result to [`Hub::history_done`].
     fn read(&mut self, read: HistoryRead);
 }
@@ -449,7 +449,8 @@ impl Hub {
                 Ok(Some(events)) => events,
                 Ok(None) => continue,
                 Err(why) => {
-                    self.cancel_watcher(ix, self.revision, Body::Failed(why.into()), port);
+                    let failed = Body::Failed(why.to_string().into());
+                    self.cancel_watcher(ix, self.revision, failed, port);
                     continue;
                 }
             };
@@ -653,7 +654,7 @@ impl EncodedSelections {
         hits: &[(u32, u32)],
         batches: &mut [Shared],
         port: &mut dyn Port,
-    ) -> Result<Option<Events>, String> {
+    ) -> Result<Option<Events>, PreviousError> {
         if let Some((_, events)) = self.entries.iter().rev().find(|known| known.0 == want) {
             return Ok(events.clone());
         }

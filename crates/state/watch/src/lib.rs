@@ -22,7 +22,7 @@ mod recent;
 mod response;
 mod tail;
 
-pub use event::{Event, EventBatch, EventKind};
+pub use event::{Event, EventBatch, EventKind, PreviousError};
 pub use history::{HistoryError, HistoryRead, HistorySlice, ReadId};
 pub use hub::{Config, Create, Filters, Hub, Port, StreamId, WatchCounts};
 pub use response::{Body, Events, Header, Message, NO_WATCHER, Response};

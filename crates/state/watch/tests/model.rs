@@ -17,7 +17,7 @@ use mainstay_types::KeyRange;
 use mainstay_types::SplitMix64;
 use mainstay_watch::{
     Config, Create, Event, EventBatch, EventKind, Filters, Header, HistoryError, HistoryRead,
-    HistorySlice, Hub, Port, Response, StreamId,
+    HistorySlice, Hub, Port, PreviousError, Response, StreamId,
 };
 
 const KEYS: [&str; 6] = ["a", "a/1", "a/2", "b", "b/1", "c"];
@@ -156,7 +156,7 @@ impl Port for World {
         self.outboxes.get_mut(&stream).unwrap().queue.push_back(response);
     }
 
-    fn previous(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, String> {
+    fn previous(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PreviousError> {
         if revision < self.store.compacted {
             return Ok(None);
         }

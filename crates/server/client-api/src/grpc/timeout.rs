@@ -2,20 +2,33 @@
 
 use std::time::Duration;
 
+/// Reason why a header is no timeout, in Go's words. Each variant has the header's value.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TimeoutError {
+    #[error("transport: timeout string is too short: {0:?}")]
+    TooShort(String),
+    #[error("transport: timeout string is too long: {0:?}")]
+    TooLong(String),
+    #[error("transport: timeout unit is not recognized: {0:?}")]
+    Unit(String),
+    #[error("strconv.ParseUint: parsing {0:?}: invalid syntax")]
+    Digits(String),
+}
+
 /// Parses a timeout.
 ///
 /// # Errors
 /// The error text of grpc-go.
-pub(crate) fn parse(text: &[u8]) -> Result<Duration, String> {
+pub(crate) fn parse(text: &[u8]) -> Result<Duration, TimeoutError> {
     let shown = || String::from_utf8_lossy(text).into_owned();
     let Some((unit, digits)) = text.split_last() else {
-        return Err(format!("transport: timeout string is too short: {:?}", shown()));
+        return Err(TimeoutError::TooShort(shown()));
     };
     if digits.is_empty() {
-        return Err(format!("transport: timeout string is too short: {:?}", shown()));
+        return Err(TimeoutError::TooShort(shown()));
     }
     if digits.len() > 8 {
-        return Err(format!("transport: timeout string is too long: {:?}", shown()));
+        return Err(TimeoutError::TooLong(shown()));
     }
     let nanos_per_unit: u64 = match unit {
         b'H' => 3_600_000_000_000,
@@ -24,12 +37,12 @@ pub(crate) fn parse(text: &[u8]) -> Result<Duration, String> {
         b'm' => 1_000_000,
         b'u' => 1_000,
         b'n' => 1,
-        _ => return Err(format!("transport: timeout unit is not recognized: {:?}", shown())),
+        _ => return Err(TimeoutError::Unit(shown())),
     };
     let mut count = 0u64;
     for digit in digits {
         if !digit.is_ascii_digit() {
-            return Err(format!("strconv.ParseUint: parsing {:?}: invalid syntax", shown()));
+            return Err(TimeoutError::Digits(shown()));
         }
         count = count * 10 + u64::from(digit - b'0');
     }

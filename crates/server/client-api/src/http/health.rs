@@ -125,18 +125,29 @@ async fn run<M: MemberApi>(
     response
 }
 
-async fn check<M: MemberApi>(member: &M, check: Check) -> Result<(), String> {
+/// Reason why a check fails.
+#[derive(Debug, thiserror::Error)]
+enum CheckError {
+    #[error("alarm activated: CORRUPT")]
+    Corrupt,
+    #[error("not supported for learner")]
+    Learner,
+    #[error("{}", .0.message)]
+    Call(#[from] Status),
+}
+
+async fn check<M: MemberApi>(member: &M, check: Check) -> Result<(), CheckError> {
     match check {
         Check::DataCorruption => {
-            let alarms = member.alarms().await.map_err(|status| status.message.into_owned())?;
+            let alarms = member.alarms().await?;
             let corrupt = alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
-            if corrupt { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }
+            if corrupt { Err(CheckError::Corrupt) } else { Ok(()) }
         }
-        Check::SerializableRead => read(member, true).await,
-        Check::LinearizableRead => read(member, false).await,
+        Check::SerializableRead => Ok(read(member, true).await?),
+        Check::LinearizableRead => Ok(read(member, false).await?),
         Check::NonLearner => {
             if member.raft_status().learner {
-                Err("not supported for learner".to_owned())
+                Err(CheckError::Learner)
             } else {
                 Ok(())
             }
@@ -145,7 +156,7 @@ async fn check<M: MemberApi>(member: &M, check: Check) -> Result<(), String> {
 }
 
 /// Reads one key, as a client would.
-async fn read<M: MemberApi>(member: &M, serializable: bool) -> Result<(), String> {
+async fn read<M: MemberApi>(member: &M, serializable: bool) -> Result<(), Status> {
     let reading = async {
         if !serializable {
             member.linearizable().await?;
@@ -164,11 +175,10 @@ async fn read<M: MemberApi>(member: &M, serializable: bool) -> Result<(), String
         member.range(&Authorized::from_member(request)).map(drop)
     };
     let timeout = member.settings().request_timeout;
-    let result: Result<(), Status> = match tokio::time::timeout(timeout, reading).await {
+    match tokio::time::timeout(timeout, reading).await {
         Ok(result) => result,
         Err(_) => Err(errors::TIMEOUT.status()),
-    };
-    result.map_err(|status| status.message.into_owned())
+    }
 }
 
 async fn health<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<Body> {
@@ -218,7 +228,7 @@ async fn health_problem<M: MemberApi>(member: &M, asked: &HttpRequest) -> Option
     if let Some(why) = stuck_threads(member, serializable) {
         return Some(format!("RANGE ERROR:{why}"));
     }
-    let failed = read(member, serializable).await.err()?;
-    tracing::warn!(error = failed, "serving /health false; Range fails");
+    let failed = read(member, serializable).await.err()?.message;
+    tracing::warn!(error = &*failed, "serving /health false; Range fails");
     Some(format!("RANGE ERROR:{failed}"))
 }

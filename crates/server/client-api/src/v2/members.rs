@@ -10,7 +10,7 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::MemberId;
 use serde_json::{Value, json};
 
-use super::{V2, json_response};
+use super::{BodyError, V2, json_response};
 use crate::gateway::gateway_metadata;
 use crate::grpc::{Body, Service};
 use crate::http::request::HttpRequest;
@@ -41,7 +41,7 @@ impl<S: Service> V2<S> {
         };
         let peer_ur_ls = match urls {
             Ok(urls) => urls,
-            Err(why) => return error_response(StatusCode::BAD_REQUEST, &why),
+            Err(why) => return error_response(StatusCode::BAD_REQUEST, &why.to_string()),
         };
         let done = match (asked.request.method(), id) {
             (&Method::POST, None) if name.is_empty() => {
@@ -76,11 +76,11 @@ impl<S: Service> V2<S> {
 }
 
 /// Returns the peer URLs in a body.
-fn urls(body: &[u8]) -> Result<Vec<String>, String> {
-    let fields: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+fn urls(body: &[u8]) -> Result<Vec<String>, BodyError> {
+    let fields: Value = serde_json::from_slice(body)?;
     let urls = fields["peerURLs"].as_array().map(Vec::as_slice).unwrap_or_default();
     let urls: Vec<_> = urls.iter().filter_map(|url| url.as_str().map(str::to_owned)).collect();
-    if urls.is_empty() { Err("peerURLs: at least one URL is needed".to_owned()) } else { Ok(urls) }
+    if urls.is_empty() { Err(BodyError::NoPeerUrls) } else { Ok(urls) }
 }
 
 fn line(value: &Value) -> Vec<u8> {

@@ -13,9 +13,10 @@ use mainstay_proto::{etcdserverpb as pb, membershippb};
 use tokio::sync::{oneshot, watch};
 
 use crate::consensus::command::PendingRead;
+use crate::incompatible_peer::IncompatiblePeer;
 use crate::leader::applier_handover::ApplierHandover;
 use crate::leader::auto_compaction::AutoCompactor;
-use crate::leader::corruption::CorruptionChecker;
+use crate::leader::corruption::{CorruptionChecker, InitialCheckError};
 use crate::leader::full_disk::FullDisk;
 use crate::leader::lease_checkpoints::LeaseCheckpoints;
 use crate::leader::lease_expiry::ExpiredLeases;
@@ -33,6 +34,15 @@ const START_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a start waits for the cluster while this member refuses to talk to some members. After
 /// that the member stops, with the reason for the refusal.
 const INCOMPATIBLE_PEER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Reason why a starting member stops before it serves.
+#[derive(Debug, thiserror::Error)]
+enum StartError {
+    #[error(transparent)]
+    Corruption(#[from] InitialCheckError),
+    #[error(transparent)]
+    Peer(Box<IncompatiblePeer>),
+}
 
 /// The part of the background thread.
 pub(crate) struct BackgroundTasks {
@@ -62,7 +72,7 @@ impl Part for BackgroundTasks {
         }
         if let Err(reason) = self.continue_start() {
             tracing::error!("{reason}");
-            self.shared.stop.fail(reason);
+            self.shared.stop.fail(reason.to_string());
             return NextTurn::Never;
         }
         let now = self.shared.clock.now();
@@ -151,7 +161,7 @@ impl BackgroundTasks {
     ///
     /// # Errors
     /// Why the member must not serve.
-    fn continue_start(&mut self) -> Result<(), String> {
+    fn continue_start(&mut self) -> Result<(), StartError> {
         let published = self.is_published();
         let has_version = self.shared.membership.load().version().is_some();
         if published && has_version && self.is_up_to_date() {
@@ -167,7 +177,7 @@ impl BackgroundTasks {
             && self.first_read.is_none()
             && let Some((_, why)) = self.shared.incompatible_peers.lock().pop_first()
         {
-            return Err(why);
+            return Err(StartError::Peer(Box::new(why)));
         }
         // A proposal may get lost on its way to a leader.
         let due = self.published_at.is_none_or(|at| now >= at + PUBLISH_RETRY);

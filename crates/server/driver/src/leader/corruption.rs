@@ -8,10 +8,12 @@ mod hash_comparison;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_mvcc::MvccError;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::MemberId;
 
 use crate::peers::transport::{PeerAnswer, PeerCall, PeerHash};
+use crate::request::RequestError;
 use crate::shared::Shared;
 use crate::threads::queue::{Receiver, RecvError};
 use hash_comparison::{HashTally, PeriodicCheck};
@@ -21,6 +23,28 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Hash that another member has reported; `None` if there is nothing to compare.
 type PeerReport = (MemberId, Option<PeerHash>);
+
+/// Reason why the check at the start keeps a member from serving.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InitialCheckError {
+    #[error("{me} failed to fetch hash ({error})")]
+    Hash { me: MemberId, error: Box<MvccError> },
+    #[error(
+        "{me} found data inconsistency with peers ({}): one of them, or this one, is damaged. \
+         Remove the damaged member from the cluster and add it again with an empty directory",
+        peers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    )]
+    Inconsistent { me: MemberId, peers: Vec<MemberId> },
+}
+
+/// Reason why a periodic check did not finish.
+#[derive(Debug, thiserror::Error)]
+enum PeriodicCheckError {
+    #[error(transparent)]
+    Hash(#[from] MvccError),
+    #[error(transparent)]
+    CatchUp(#[from] RequestError),
+}
 
 /// State of the corruption thread.
 pub(crate) struct CorruptionChecker {
@@ -65,11 +89,11 @@ impl CorruptionChecker {
     /// # Errors
     /// When the hashes differ, or when this member cannot be hashed. The member must not serve
     /// then.
-    pub(crate) fn initial_check(shared: &Shared) -> Result<(), String> {
+    pub(crate) fn initial_check(shared: &Shared) -> Result<(), InitialCheckError> {
         let me = shared.identity.member;
         tracing::info!("local-member-id" = %me, "starting initial corruption check");
         let own = shared.view.load_full().hash_kv(0);
-        let own = own.map_err(|error| format!("{me} failed to fetch hash ({error})"))?;
+        let own = own.map_err(|error| InitialCheckError::Hash { me, error: Box::new(error) })?;
         let mut differ = Vec::new();
         for (peer, report) in query_hashes(shared, own.revision) {
             let Some(report) = report.filter(|report| report.hash != own.hash) else { continue };
@@ -86,7 +110,7 @@ impl CorruptionChecker {
                 "found different {what} values from remote peer"
             );
             if same_compaction {
-                differ.push(peer.to_string());
+                differ.push(peer);
             }
         }
         if differ.is_empty() {
@@ -94,19 +118,15 @@ impl CorruptionChecker {
             tracing::info!("local-member-id" = %me, "{text}");
             return Ok(());
         }
-        Err(format!(
-            "{me} found data inconsistency with peers ({}): one of them, or this one, is damaged. \
-             Remove the damaged member from the cluster and add it again with an empty directory",
-            differ.join(", ")
-        ))
+        Err(InitialCheckError::Inconsistent { me, peers: differ })
     }
 
-    fn periodic_check(&self) -> Result<(), String> {
+    fn periodic_check(&self) -> Result<(), PeriodicCheckError> {
         let shared = &self.shared;
-        let hash = || shared.view.load_full().hash_kv(0).map_err(|error| error.to_string());
+        let hash = || shared.view.load_full().hash_kv(0);
         let before = hash()?;
         let peers = query_hashes(shared, before.revision);
-        self.shared.catch_up().map_err(|error| error.to_string())?;
+        self.shared.catch_up()?;
         let after = hash()?;
         let me = shared.identity.member;
         let check = PeriodicCheck { me, before, after };

@@ -22,6 +22,7 @@ use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
 use mainstay_types::limits::PEER_REMOTES_MAX;
 use mainstay_types::{MemberId, ServerVersion, Version};
 
+use crate::incompatible_peer::IncompatiblePeer;
 use crate::shared::Shared;
 
 /// First patch release of each minor version that applies entries like 3.7.1.
@@ -100,18 +101,11 @@ pub(crate) fn version_refusal(
         return None;
     }
     let name = name_of(shared, member);
-    let [old, middle, new] = MIN_COMPATIBLE_VERSIONS;
-    let why = format!(
-        "authentication is enabled in this cluster, and member {name} ({member}) runs etcd \
-         {version}, which applies some requests differently from {new}: it must run at least \
-         {old}, {middle} or {new}. Upgrade it first, or take the risk with \
-         --unsafe-old-members-with-auth (ETCD_UNSAFE_OLD_MEMBERS_WITH_AUTH=true). That also holds \
-         if a later entry, which this member has not applied, turns authentication off"
-    );
+    let why = IncompatiblePeer { name, member, version, minimum: MIN_COMPATIBLE_VERSIONS };
     if is_kept {
         shared.incompatible_peers.lock().insert(member, why.clone());
     }
-    Some(why)
+    Some(why.to_string())
 }
 
 fn name_of(shared: &Shared, member: MemberId) -> String {

@@ -9,6 +9,7 @@
 //! that now belongs to another member.
 
 use std::io;
+use std::num::ParseIntError;
 use std::path::{Path, PathBuf};
 
 use mainstay_env::{Disk, OpenMode};
@@ -35,6 +36,23 @@ pub struct Damage {
     pub offset: u64,
     /// The expected and the found content, in words.
     pub what: String,
+}
+
+/// Reason why the file of a marker cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MarkerError {
+    #[error("the file is not a marker")]
+    NoMarker,
+    #[error("the file does not begin with {0}")]
+    Format(String),
+    #[error("the crc is {is:08x}, not {stored}")]
+    Crc { is: u32, stored: String },
+    #[error(transparent)]
+    Utf8(#[from] std::str::Utf8Error),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Id(#[from] ParseIntError),
 }
 
 /// Result of reading a damage marker.
@@ -113,7 +131,7 @@ pub fn read_marker(disk: &dyn Disk, path: &Path) -> io::Result<Marker> {
         None => Marker::None,
         Some(json) => match json.and_then(|json| parse_damage(&json)) {
             Ok(damage) => Marker::Damage(damage),
-            Err(why) => Marker::Unreadable(why),
+            Err(why) => Marker::Unreadable(why.to_string()),
         },
     })
 }
@@ -124,33 +142,33 @@ pub(crate) fn read_json_line(
     disk: &dyn Disk,
     path: &Path,
     format: &str,
-) -> io::Result<Option<Result<String, String>>> {
+) -> io::Result<Option<Result<String, MarkerError>>> {
     let Some(found) = disk.metadata(path)? else { return Ok(None) };
     if found.is_dir || found.len > MARKER_BYTES_MAX {
-        return Ok(Some(Err("the file is not a marker".to_owned())));
+        return Ok(Some(Err(MarkerError::NoMarker)));
     }
     let mut bytes = vec![0; usize::try_from(found.len).unwrap_or_default()];
     disk.open(path, OpenMode::Read)?.read_exact_at(0, &mut bytes)?;
     Ok(Some(parse_line(&bytes, format)))
 }
 
-fn parse_line(bytes: &[u8], expected: &str) -> Result<String, String> {
-    let text = std::str::from_utf8(bytes).map_err(|error| error.to_string())?;
+fn parse_line(bytes: &[u8], expected: &str) -> Result<String, MarkerError> {
+    let text = std::str::from_utf8(bytes)?;
     let mut words = text.trim_end_matches('\n').splitn(3, ' ');
     let (format, sum, json) = (words.next(), words.next(), words.next().unwrap_or_default());
     if format != Some(expected) {
-        return Err(format!("the file does not begin with {expected}"));
+        return Err(MarkerError::Format(expected.to_owned()));
     }
     let stored = sum.and_then(|sum| u32::from_str_radix(sum, 16).ok());
     let is = crc32c::crc32c(json.as_bytes());
     if stored != Some(is) {
-        return Err(format!("the crc is {is:08x}, not {}", sum.unwrap_or_default()));
+        return Err(MarkerError::Crc { is, stored: sum.unwrap_or_default().to_owned() });
     }
     Ok(json.to_owned())
 }
 
-fn parse_damage(json: &str) -> Result<Damage, String> {
-    let line: MarkerJson = serde_json::from_str(json).map_err(|error| error.to_string())?;
+fn parse_damage(json: &str) -> Result<Damage, MarkerError> {
+    let line: MarkerJson = serde_json::from_str(json)?;
     Ok(Damage {
         cluster: ClusterId(parse_id(&line.cluster)?),
         member: MemberId(parse_id(&line.member)?),
@@ -161,8 +179,8 @@ fn parse_damage(json: &str) -> Result<Damage, String> {
 }
 
 /// Parses an id in hex.
-pub(crate) fn parse_id(text: &str) -> Result<u64, String> {
-    u64::from_str_radix(text, 16).map_err(|error| error.to_string())
+pub(crate) fn parse_id(text: &str) -> Result<u64, ParseIntError> {
+    u64::from_str_radix(text, 16)
 }
 
 /// Removes the marker at `path`, if there is one. The removal is durable when this function

@@ -65,9 +65,7 @@ pub(crate) fn load(
     let found =
         read_json_line(&**disk, &path, FORMAT).map_err(disk_error("read the note at", &path))?;
     let Some(found) = found else { return Ok(Term(0)) };
-    let found = found.and_then(|json| {
-        serde_json::from_str::<MarkerJson>(&json).map_err(|error| error.to_string())
-    });
+    let found = found.and_then(|json| Ok(serde_json::from_str::<MarkerJson>(&json)?));
     let MarkerJson { cluster, member, term } = found.map_err(|why| {
         let path = path.display();
         BootError::Directory(format!(

@@ -192,7 +192,7 @@ impl Repair<'_> {
 
     fn install(&self, surviving: &mut SurvivingLog, found: &VerifiedDb) -> Result<(), BootError> {
         let fit = surviving.fit(found.index, found.term).map_err(|why| {
-            self.not_repaired(why, "the database does not fit the log of this member")
+            self.not_repaired(why.to_string(), "the database does not fit the log of this member")
         })?;
         match fit {
             LogFit::Continues => self.replace_db(&found.path),

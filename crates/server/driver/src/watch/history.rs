@@ -20,7 +20,7 @@ pub(crate) trait HistorySource: Send + Sync + 'static {
     ///
     /// # Errors
     /// When the disk failed, or its data is damaged.
-    fn previous(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, String>;
+    fn previous(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError>;
 
     /// Reads a slice of history. Previous values are filled in for the keys of `read.prev`, except
     /// for creates.
@@ -42,8 +42,8 @@ impl HistorySource for ViewHistory {
         self.0.load().compact_revision()
     }
 
-    fn previous(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, String> {
-        self.0.load_full().previous(key, revision).map_err(|error| error.to_string())
+    fn previous(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
+        self.0.load_full().previous(key, revision)
     }
 
     fn read(&self, read: &HistoryRead) -> Result<HistorySlice, HistoryError> {

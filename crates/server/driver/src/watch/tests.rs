@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::JoinHandle;
 
+use mainstay_mvcc::MvccError;
 use mainstay_proto::Message as _;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
 use mainstay_types::KeyRange;
@@ -54,7 +55,7 @@ impl HistorySource for Store {
     fn compact_revision(&self) -> i64 {
         -1
     }
-    fn previous(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, String> {
+    fn previous(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
         let batches = self.batches.lock();
         let mut known = batches.iter().rev().filter(|batch| batch.revision <= revision);
         let found = known.find(|batch| batch.events[0].key == key);

@@ -34,7 +34,7 @@ fn version_refusal(shared: &Shared, headers: &HeaderMap) -> Option<String> {
     let from = headers::member_id(text(headers, &SERVER_FROM))?;
     let version = text(headers, &SERVER_VERSION).parse().ok()?;
     match shared.table.load().find(from) {
-        Some(peer) => peer.record_version(shared, version).err(),
+        Some(peer) => peer.record_version(shared, version),
         None => shared.local().version_refusal(from, version),
     }
 }

@@ -83,7 +83,7 @@ async fn send_db(shared: &Arc<Shared>, requester: MemberId, remote: &str) -> Res
     };
     let offer = match shared.local().export_db().await {
         Ok(offer) => offer,
-        Err(why) => return error_response(StatusCode::INTERNAL_SERVER_ERROR, &why),
+        Err(why) => return error_response(StatusCode::INTERNAL_SERVER_ERROR, &why.to_string()),
     };
     let (index, term, bytes) = (offer.index, offer.term, offer.copy.len());
     tracing::info!(

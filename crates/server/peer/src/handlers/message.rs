@@ -44,7 +44,7 @@ where
             tracing::warn!(
                 "local-member-id" = %me,
                 "remote-addr" = remote,
-                error = problem,
+                error = %problem,
                 "failed to read Raft message"
             );
             return with_cluster_id(
@@ -93,8 +93,20 @@ where
     with_cluster_id(shared, response)
 }
 
+/// Reason why the body of a request was not read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BodyError {
+    #[error("rafthttp: error limit exceeded")]
+    TooLong,
+    #[error("i/o timeout")]
+    Timeout,
+    /// The HTTP library failed. Only the text is kept, because the type depends on the listener.
+    #[error("{text}")]
+    Http { text: String },
+}
+
 /// Reads a body that holds one message, up to [`PEER_MESSAGE_BYTES_MAX`].
-async fn read_whole<B>(shared: &Shared, mut body: B) -> Result<Bytes, String>
+async fn read_whole<B>(shared: &Shared, mut body: B) -> Result<Bytes, BodyError>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
@@ -104,7 +116,7 @@ where
         input.push_copy(&chunk);
         let fits = unfinished.set(input.len()).is_ok();
         if !fits || input.len() > PEER_MESSAGE_BYTES_MAX {
-            return Err("rafthttp: error limit exceeded".to_owned());
+            return Err(BodyError::TooLong);
         }
     }
     let length = input.len();
@@ -112,15 +124,15 @@ where
 }
 
 /// Returns the next piece of a body, or `None` at its end.
-pub(super) async fn next_chunk<B>(body: &mut B) -> Result<Option<Bytes>, String>
+pub(super) async fn next_chunk<B>(body: &mut B) -> Result<Option<Bytes>, BodyError>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
     match tokio::time::timeout(READ_TIMEOUT, body.frame()).await {
-        Err(_) => Err("i/o timeout".to_owned()),
+        Err(_) => Err(BodyError::Timeout),
         Ok(None) => Ok(None),
-        Ok(Some(Err(error))) => Err(error.to_string()),
+        Ok(Some(Err(error))) => Err(BodyError::Http { text: error.to_string() }),
         Ok(Some(Ok(frame))) => Ok(Some(frame.into_data().unwrap_or_default())),
     }
 }

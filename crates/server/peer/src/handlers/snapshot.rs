@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use crate::codec::{ChunkQueue, PlainDecoder, StreamItem};
 use crate::handlers::checks::{add_sender, check_request};
-use crate::handlers::message::next_chunk;
+use crate::handlers::message::{BodyError, next_chunk};
 use crate::handlers::responses::{error_response, forbidden, no_content, with_cluster_id};
 use crate::local_raft::LocalRaft;
 use crate::shared::{Rejected, Shared};
@@ -87,7 +87,7 @@ where
             tracing::warn!(
                 "local-member-id" = %me,
                 "remote-addr" = remote,
-                error = problem,
+                error = %problem,
                 "failed to decode Raft message"
             );
             let text = format!("failed to decode raft message ({problem})");
@@ -113,7 +113,7 @@ where
                 "local-member-id" = %me,
                 "remote-snapshot-sender-id" = %from,
                 "incoming-snapshot-index" = index.0,
-                error = problem,
+                error = %problem,
                 "failed to save incoming database snapshot"
             );
             let text = format!("failed to save KV snapshot ({problem})");
@@ -163,11 +163,35 @@ fn stats_of(shared: &Shared, from: MemberId) -> Arc<PeerStats> {
     table.find(from).map_or_else(|| shared.stats.of(MemberId::NONE), |peer| Arc::clone(&peer.stats))
 }
 
+/// Reason why a snapshot was not received.
+#[derive(Debug, thiserror::Error)]
+enum SnapshotError {
+    #[error("a heartbeat")]
+    Heartbeat,
+    #[error("unexpected EOF")]
+    Eof,
+    #[error("the snapshot arrives too slowly")]
+    TooSlow,
+    #[error("the writer has panicked")]
+    Panicked,
+    #[error("peers send too much at once")]
+    OverBudget,
+    /// The writer has ended early. Its own error, if it has one, says why.
+    #[error("the file was not taken whole")]
+    NotTaken,
+    #[error(transparent)]
+    Body(#[from] BodyError),
+    #[error(transparent)]
+    Malformed(#[from] crate::codec::Malformed),
+    #[error(transparent)]
+    Write(#[from] io::Error),
+}
+
 async fn read_message<B>(
     shared: &Shared,
     body: &mut B,
     input: &mut ChunkQueue,
-) -> Result<Message, String>
+) -> Result<Message, SnapshotError>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
@@ -175,14 +199,14 @@ where
     let mut unfinished = shared.message_budget.share();
     let mut decoder = PlainDecoder::new(PEER_SNAPSHOT_MESSAGE_BYTES_MAX);
     loop {
-        match decoder.decode(input).map_err(|error| error.to_string())? {
+        match decoder.decode(input)? {
             Some(StreamItem::Message(message)) => return Ok(message),
-            Some(StreamItem::Heartbeat) => return Err("a heartbeat".to_owned()),
+            Some(StreamItem::Heartbeat) => return Err(SnapshotError::Heartbeat),
             None => {}
         }
-        let chunk = next_chunk(body).await?.ok_or("unexpected EOF")?;
+        let chunk = next_chunk(body).await?.ok_or(SnapshotError::Eof)?;
         input.push(chunk);
-        unfinished.set(input.len()).map_err(|_| "peers send too much at once")?;
+        unfinished.set(input.len()).map_err(|_| SnapshotError::OverBudget)?;
     }
 }
 
@@ -211,7 +235,7 @@ async fn save<B>(
     message: Message,
     mut body: B,
     mut input: ChunkQueue,
-) -> Result<(u64, SavedSnapshot), String>
+) -> Result<(u64, SavedSnapshot), SnapshotError>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
@@ -224,28 +248,27 @@ where
     });
     let carrying = async {
         for chunk in input.drain() {
-            pieces.send(Piece::Bytes(chunk)).await.map_err(|_| String::new())?;
+            pieces.send(Piece::Bytes(chunk)).await.map_err(|_| SnapshotError::NotTaken)?;
         }
         let (began, mut arrived) = (Instant::now(), 0);
         while let Some(chunk) = next_chunk(&mut body).await? {
             arrived += chunk.len() as u64;
             if is_too_slow(arrived, began.elapsed().as_secs()) {
                 Limit::SnapshotRate.refuse("");
-                return Err("the snapshot arrives too slowly".to_owned());
+                return Err(SnapshotError::TooSlow);
             }
-            pieces.send(Piece::Bytes(chunk)).await.map_err(|_| String::new())?;
+            pieces.send(Piece::Bytes(chunk)).await.map_err(|_| SnapshotError::NotTaken)?;
         }
-        pieces.send(Piece::End).await.map_err(|_| String::new())
+        pieces.send(Piece::End).await.map_err(|_| SnapshotError::NotTaken)
     };
     let carried = carrying.await;
     drop(pieces);
-    let written = writing.await.map_err(|_| "the writer has panicked".to_owned())?;
+    let written = writing.await.map_err(|_| SnapshotError::Panicked)?;
     match (carried, written) {
         (Ok(()), Ok(saved)) => Ok(saved),
         // The error is the network's, unless the writer gave up first.
-        (Err(problem), _) if !problem.is_empty() => Err(problem),
-        (_, Err(problem)) => Err(problem.to_string()),
-        (Err(_), Ok(_)) => Err("the file was not taken whole".to_owned()),
+        (Ok(()) | Err(SnapshotError::NotTaken), Err(problem)) => Err(problem.into()),
+        (Err(problem), _) => Err(problem),
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) async fn handle<B>(shared: &Shared, request: &Request<B>) -> Response
                 );
                 ok_response(Bytes::from(term_query::to_json(&answer)))
             }
-            Err(why) => error_response(StatusCode::SERVICE_UNAVAILABLE, &why),
+            Err(why) => error_response(StatusCode::SERVICE_UNAVAILABLE, &why.to_string()),
         },
     };
     with_cluster_id(shared, response)

@@ -364,7 +364,7 @@ mod tests {
     use super::*;
 
     /// Receives `pieces` in place of a db of 100 bytes.
-    fn download(pieces: &[&[u8]]) -> Result<(), String> {
+    fn download(pieces: &[&[u8]]) -> Result<(), Refusal> {
         let mut arriving = DbDownload {
             bytes: 100,
             at: 0,
@@ -372,9 +372,9 @@ mod tests {
             trailer: Vec::new(),
         };
         for piece in pieces {
-            arriving.take(Bytes::copy_from_slice(piece)).map_err(|no| no.why)?;
+            arriving.take(Bytes::copy_from_slice(piece))?;
         }
-        arriving.finish().map_err(|no| no.why)
+        arriving.finish()
     }
 
     #[test]
@@ -382,8 +382,8 @@ mod tests {
         let db = [7; 100];
         let sum = digest::digest(&SHA256, &db);
         let sum = sum.as_ref();
-        assert_eq!(download(&[&db, sum]), Ok(()));
-        assert_eq!(download(&[&db[..60], &[&db[60..], &sum[..5]].concat(), &sum[5..]]), Ok(()));
+        assert!(download(&[&db, sum]).is_ok());
+        assert!(download(&[&db[..60], &[&db[60..], &sum[..5]].concat(), &sum[5..]]).is_ok());
         assert!(download(&[&[8; 100], sum]).is_err(), "another");
         assert!(download(&[&db, &sum[..31]]).is_err(), "too little");
         assert!(download(&[&db, sum, &[0]]).is_err(), "too much");

@@ -98,46 +98,69 @@ fn parse_response(call: &PeerCall, answer: &FullResponse) -> Result<PeerAnswer, 
         (PeerCall::LeaseTimes { .. }, 404) if answer.text() == NO_LEASE => {
             Ok(PeerAnswer::LeaseTimes { ttl: -1, granted: 0, keys: Vec::new() })
         }
-        (_, 200) => parse_body(call, &answer.body).map_err(CallError::Malformed),
+        (_, 200) => {
+            parse_body(call, &answer.body).map_err(|why| CallError::Malformed(why.to_string()))
+        }
         (_, status) => Err(CallError::Refused { status, body: answer.text() }),
     }
 }
 
-fn parse_body(call: &PeerCall, body: &Bytes) -> Result<PeerAnswer, String> {
+/// Reason why the body of a peer's response is no answer.
+#[derive(Debug, thiserror::Error)]
+enum AnswerError {
+    #[error("not a list of members")]
+    NoList,
+    #[error("neither true nor false")]
+    NoBool,
+    #[error("not an object")]
+    NoObject,
+    #[error("lease: renew id mismatch")]
+    OtherLease,
+    #[error(transparent)]
+    Protobuf(#[from] mainstay_proto::prost::DecodeError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Version(#[from] mainstay_types::ParseVersionError),
+    #[error(transparent)]
+    Hash(#[from] std::num::TryFromIntError),
+}
+
+fn parse_body(call: &PeerCall, body: &Bytes) -> Result<PeerAnswer, AnswerError> {
     match call {
         PeerCall::Version => version(body),
         PeerCall::HashKv { .. } => hash(body),
         PeerCall::LeaseRenew { lease } => {
-            let answer = pb::LeaseKeepAliveResponse::decode(body.clone()).map_err(text)?;
+            let answer = pb::LeaseKeepAliveResponse::decode(body.clone())?;
             check_lease_id(*lease, answer.id)?;
             Ok(PeerAnswer::LeaseRenewed(answer.ttl))
         }
         PeerCall::LeaseTimes { lease, .. } => {
-            let answer = leasepb::LeaseInternalResponse::decode(body.clone()).map_err(text)?;
+            let answer = leasepb::LeaseInternalResponse::decode(body.clone())?;
             let times = answer.lease_time_to_live_response.unwrap_or_default();
             check_lease_id(*lease, times.id)?;
             let (ttl, granted) = (times.ttl, times.granted_ttl);
             Ok(PeerAnswer::LeaseTimes { ttl, granted, keys: times.keys })
         }
         PeerCall::Promote { .. } => {
-            let Value::Array(members) = serde_json::from_slice(body).map_err(text)? else {
-                return Err("not a list of members".to_owned());
+            let Value::Array(members) = serde_json::from_slice(body)? else {
+                return Err(AnswerError::NoList);
             };
             let member = |json: &Value| Member::from_json(json.to_string().as_bytes());
             let members: Result<Vec<Member>, _> = members.iter().map(member).collect();
-            Ok(PeerAnswer::Promoted(members.map_err(text)?))
+            Ok(PeerAnswer::Promoted(members?))
         }
         PeerCall::DowngradeEnabled => match &body[..] {
             b"true" => Ok(PeerAnswer::DowngradeEnabled(true)),
             b"false" => Ok(PeerAnswer::DowngradeEnabled(false)),
-            _ => Err("neither true nor false".to_owned()),
+            _ => Err(AnswerError::NoBool),
         },
         PeerCall::Features => {
-            let json: Value = serde_json::from_slice(body).map_err(text)?;
+            let json: Value = serde_json::from_slice(body)?;
             // An older Mainstay member omits features that it does not have.
             let on = |name: &str| json.get(name).and_then(Value::as_bool).unwrap_or_default();
             if !json.is_object() {
-                return Err("not an object".to_owned());
+                return Err(AnswerError::NoObject);
             }
             let applied = Index(json.get("applied").and_then(Value::as_u64).unwrap_or_default());
             Ok(PeerAnswer::Features(PeerFeatures {
@@ -149,29 +172,25 @@ fn parse_body(call: &PeerCall, body: &Bytes) -> Result<PeerAnswer, String> {
     }
 }
 
-fn text(error: impl ToString) -> String {
-    error.to_string()
+fn check_lease_id(wanted: LeaseId, answered: i64) -> Result<(), AnswerError> {
+    if wanted.0 == answered { Ok(()) } else { Err(AnswerError::OtherLease) }
 }
 
-fn check_lease_id(wanted: LeaseId, answered: i64) -> Result<(), String> {
-    if wanted.0 == answered { Ok(()) } else { Err("lease: renew id mismatch".to_owned()) }
-}
-
-fn version(body: &Bytes) -> Result<PeerAnswer, String> {
-    let json: Value = serde_json::from_slice(body).map_err(text)?;
+fn version(body: &Bytes) -> Result<PeerAnswer, AnswerError> {
+    let json: Value = serde_json::from_slice(body)?;
     let field = |name: &str| json.get(name).and_then(Value::as_str).unwrap_or_default();
-    let server: Version = field("etcdserver").parse().map_err(text)?;
+    let server: Version = field("etcdserver").parse()?;
     Ok(PeerAnswer::Version { server, cluster: field("etcdcluster").parse().ok() })
 }
 
-fn hash(body: &Bytes) -> Result<PeerAnswer, String> {
-    let json: Value = serde_json::from_slice(body).map_err(text)?;
+fn hash(body: &Bytes) -> Result<PeerAnswer, AnswerError> {
+    let json: Value = serde_json::from_slice(body)?;
     if !json.is_object() {
-        return Err("not an object".to_owned());
+        return Err(AnswerError::NoObject);
     }
     // Zero values are omitted.
     let number = |value: Option<&Value>| value.and_then(Value::as_i64).unwrap_or_default();
-    let hash = u32::try_from(number(json.get("hash"))).map_err(text)?;
+    let hash = u32::try_from(number(json.get("hash")))?;
     Ok(PeerAnswer::HashKv(PeerHash {
         hash,
         compact_revision: number(json.get("compact_revision")),

@@ -68,13 +68,24 @@ pub(crate) fn to_json(answer: &TermReport) -> Vec<u8> {
     json
 }
 
-fn from_json(body: &[u8]) -> Result<TermReport, String> {
-    let json: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
-    let term = json.get("term").and_then(Value::as_u64).ok_or("an answer without a term")?;
+/// Reason why the body of a peer's response is no report.
+#[derive(Debug, thiserror::Error)]
+enum ReportError {
+    #[error("an answer without a term")]
+    NoTerm,
+    #[error("an answer without members")]
+    NoMembers,
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
+fn from_json(body: &[u8]) -> Result<TermReport, ReportError> {
+    let json: Value = serde_json::from_slice(body)?;
+    let term = json.get("term").and_then(Value::as_u64).ok_or(ReportError::NoTerm)?;
     let members = json.get("members").and_then(Value::as_array);
-    let members = members.ok_or("an answer without members")?.iter();
+    let members = members.ok_or(ReportError::NoMembers)?.iter();
     let members = members.map(|member| Member::from_json(member.to_string().as_bytes()));
-    let members = members.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
+    let members = members.collect::<Result<_, _>>()?;
     Ok(TermReport { term: Term(term), members })
 }
 
@@ -87,7 +98,7 @@ mod tests {
         let member = |id| Member { id: MemberId(id), name: "a\"b".into(), ..Member::default() };
         for members in [vec![], vec![member(1)], vec![member(u64::MAX), member(7)]] {
             let answer = TermReport { term: Term(u64::MAX), members };
-            assert_eq!(from_json(&to_json(&answer)), Ok(answer));
+            assert_eq!(from_json(&to_json(&answer)).expect("a report"), answer);
         }
         for nonsense in ["", "[]", "{}", r#"{"term":-1,"members":[]}"#, r#"{"term":1}"#] {
             assert!(from_json(nonsense.as_bytes()).is_err(), "{nonsense}");

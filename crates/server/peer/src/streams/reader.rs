@@ -153,8 +153,10 @@ async fn check_response(
 ) -> io::Result<Incoming> {
     let status = response.status().as_u16();
     if status == 200 {
-        if let Ok(version) = text(response.headers(), &SERVER_VERSION).parse() {
-            peer.record_version(shared, version).map_err(io::Error::other)?;
+        if let Ok(version) = text(response.headers(), &SERVER_VERSION).parse()
+            && let Some(why) = peer.record_version(shared, version)
+        {
+            return Err(io::Error::other(why));
         }
         return Ok(response.into_body());
     }

@@ -15,7 +15,7 @@ use mainstay_driver::{DbCopy, DbExport, TermReport, Transport as _};
 use mainstay_membership::{Member, Membership};
 use mainstay_peer::{
     DbExportFuture, IncomingSnapshot, LocalRaft, Options, PeerHttp, PeerTransport, ReceiveError,
-    TermReportFuture,
+    TermReportFuture, Unavailable,
 };
 use mainstay_raft::{Entry, Message, MessageKind};
 use mainstay_testing::free_ports;
@@ -110,6 +110,10 @@ impl FakeMember {
     }
 }
 
+fn failure(why: &str) -> Unavailable {
+    mainstay_driver::RequestError::Storage(why.to_owned()).into()
+}
+
 impl LocalRaft for FakeMember {
     fn member(&self) -> MemberId {
         self.member
@@ -132,12 +136,12 @@ impl LocalRaft for FakeMember {
         let index = self.standing.lock().1;
         let offer = self.offer.lock().clone();
         let offer = offer.map(|(copy, term)| DbExport { index, term, copy });
-        Box::pin(std::future::ready(offer.ok_or_else(|| "it is damaged, too".to_owned())))
+        Box::pin(std::future::ready(offer.ok_or_else(|| failure("it is damaged, too"))))
     }
 
     fn term_report(&self) -> TermReportFuture {
         let answer = self.term.lock().clone();
-        Box::pin(std::future::ready(answer.ok_or_else(|| "no quorum".to_owned())))
+        Box::pin(std::future::ready(answer.ok_or_else(|| failure("no quorum"))))
     }
 
     fn receive(&self, message: Message) -> Result<(), ReceiveError> {

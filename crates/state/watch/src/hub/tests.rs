@@ -28,10 +28,10 @@ impl Port for TestPort {
     fn push(&mut self, stream: StreamId, response: Response) {
         self.sent.push_back((stream.0, response));
     }
-    fn previous(&mut self, _: &[u8], _: i64) -> Result<Option<Bytes>, String> {
+    fn previous(&mut self, _: &[u8], _: i64) -> Result<Option<Bytes>, PreviousError> {
         self.lookups += 1;
         match self.damaged {
-            true => Err("page 7 is damaged".to_owned()),
+            true => Err("page 7 is damaged".into()),
             false => Ok(self.previous.clone()),
         }
     }

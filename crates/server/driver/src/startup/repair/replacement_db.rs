@@ -11,7 +11,7 @@ use mainstay_membership::Member;
 use mainstay_raft::Snapshot;
 use mainstay_types::{Index, MemberId, Term};
 
-use super::surviving_log::SurvivingLog;
+use super::surviving_log::{Misfit, SurvivingLog};
 use super::{FETCHED_DB, Repair, min_index};
 use crate::peers::transport::{DbRequest, FetchError, FetchedDb};
 use crate::startup::boot::open_machine_at;
@@ -22,6 +22,35 @@ use crate::storage::snapshot_receiver::{list_received_dbs, received_db_path};
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const FORCED: &str = "--force-new-cluster was given";
+
+/// Reason why a db is of no use to this member.
+#[derive(Debug, thiserror::Error)]
+enum VerifyError {
+    #[error(transparent)]
+    Invalid(#[from] mainstay_backup::BackupError),
+    #[error(transparent)]
+    Open(#[from] BootError),
+    #[error(transparent)]
+    State(#[from] mainstay_apply::LoadError),
+    #[error("member {0} is not in the cluster any more")]
+    Removed(MemberId),
+}
+
+/// Reason why the db of another member is refused.
+#[derive(Debug, thiserror::Error)]
+enum FetchedDbError {
+    #[error("the database from member {from} is invalid: {why}")]
+    Invalid { from: MemberId, why: Box<VerifyError> },
+    #[error(
+        "member {from} announced a database up to entry {} of term {}, and sent one up to {index} \
+         of term {term}",
+        announced.0,
+        announced.1
+    )]
+    NotAsAnnounced { from: MemberId, announced: (Index, Term), index: Index, term: Term },
+    #[error("the database from member {from} does not fit the log of this member: {why}")]
+    Misfit { from: MemberId, why: Misfit },
+}
 
 /// A db of which every page and row was checked.
 pub(super) struct VerifiedDb {
@@ -122,7 +151,7 @@ impl Repair<'_> {
                     Ok(found) => return Ok(found),
                     Err(no) => {
                         ask.unusable.push(fetched.from);
-                        no
+                        no.to_string()
                     }
                 },
                 Err(FetchError::Sink(source)) => {
@@ -173,25 +202,19 @@ impl Repair<'_> {
         surviving: &SurvivingLog,
         path: PathBuf,
         fetched: FetchedDb,
-    ) -> Result<VerifiedDb, String> {
+    ) -> Result<VerifiedDb, FetchedDbError> {
         let from = DbSource::Member(fetched.from);
         let found = self
             .verify(surviving, path, from)
-            .map_err(|no| format!("the database from member {} is invalid: {no}", fetched.from))?;
+            .map_err(|why| FetchedDbError::Invalid { from: fetched.from, why: Box::new(why) })?;
         let (index, term) = (found.index, found.term);
         if (index, term) != (fetched.index, fetched.term) {
-            return Err(format!(
-                "member {} announced a database up to entry {} of term {}, and sent one up to {index} \
-                 of term {term}",
-                fetched.from, fetched.index, fetched.term
-            ));
+            let (from, announced) = (fetched.from, (fetched.index, fetched.term));
+            return Err(FetchedDbError::NotAsAnnounced { from, announced, index, term });
         }
         match surviving.fit(index, term) {
             Ok(_) => Ok(found),
-            Err(no) => Err(format!(
-                "the database from member {} does not fit the log of this member: {no}",
-                fetched.from
-            )),
+            Err(why) => Err(FetchedDbError::Misfit { from: fetched.from, why }),
         }
     }
 
@@ -236,16 +259,15 @@ impl Repair<'_> {
         surviving: &SurvivingLog,
         path: PathBuf,
         from: DbSource,
-    ) -> Result<VerifiedDb, String> {
-        let verified = mainstay_backup::verify(&**self.disk, &path).map_err(|e| e.to_string())?;
-        let machine = open_machine_at(self.disk, self.options, &path).map_err(|e| e.to_string())?;
-        let state =
-            mainstay_apply::committed_state(machine.backend()).map_err(|e| e.to_string())?;
+    ) -> Result<VerifiedDb, VerifyError> {
+        let verified = mainstay_backup::verify(&**self.disk, &path)?;
+        let machine = open_machine_at(self.disk, self.options, &path)?;
+        let state = mainstay_apply::committed_state(machine.backend())?;
         let snapshot = state.snapshot;
         let me = surviving.identity.member;
         let conf = &snapshot.conf_state;
         if !conf.voters.contains(&me) && !conf.learners.contains(&me) {
-            return Err(format!("member {me} is not in the cluster any more"));
+            return Err(VerifyError::Removed(me));
         }
         tracing::info!(
             path = %path.display(),

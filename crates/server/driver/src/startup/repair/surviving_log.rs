@@ -50,6 +50,22 @@ enum LogState {
     Taken,
 }
 
+/// Reason why a db does not fit the log.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Misfit {
+    #[error(
+        "the database ends with entry {index}, and {least} is needed to cover the entries that \
+         the log lacks"
+    )]
+    TooOld { index: Index, least: Index },
+    #[error(
+        "the database says that entry {index} is of term {term}, and the log, which has it as \
+         committed, of term {}",
+        has.map(|term| term.to_string()).unwrap_or_default()
+    )]
+    OtherTerm { index: Index, term: Term, has: Option<Term> },
+}
+
 /// How a db fits the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LogFit {
@@ -193,13 +209,10 @@ impl SurvivingLog {
     ///
     /// # Errors
     /// When the log contradicts the db, with the reason.
-    pub(super) fn fit(&self, index: Index, term: Term) -> Result<LogFit, String> {
+    pub(super) fn fit(&self, index: Index, term: Term) -> Result<LogFit, Misfit> {
         let (least, commit) = (self.min_index, self.hard_state.commit);
         if index < least {
-            return Err(format!(
-                "the database ends with entry {index}, and {least} is needed to cover the \
-                 entries that the log lacks"
-            ));
+            return Err(Misfit::TooOld { index, least });
         }
         if self.lacks_end() {
             return Ok(LogFit::StartsAnew);
@@ -210,11 +223,7 @@ impl SurvivingLog {
         }
         let is_lost = has.is_none() && index <= self.last();
         if index <= commit && !is_lost {
-            let has = has.map(|term| term.to_string()).unwrap_or_default();
-            return Err(format!(
-                "the database says that entry {index} is of term {term}, and the log, which has \
-                 it as committed, of term {has}"
-            ));
+            return Err(Misfit::OtherTerm { index, term, has });
         }
         Ok(LogFit::StartsAnew)
     }
