@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use mainstay_apply::Machine;
 use mainstay_backend::bolt::ChecksumState;
 use mainstay_backup::{InitialMembers, Restore, restore};
@@ -205,12 +206,12 @@ struct Started {
     last: Index,
 }
 
-fn start(disk: &SimDisk, data_dir: &str) -> Result<Started, String> {
+fn start(disk: &SimDisk, data_dir: &str) -> anyhow::Result<Started> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let options =
         Options { data_dir: data_dir.into(), bootstrap: bootstrap(), ..Options::default() };
     let mut eye = StartObserver::default();
-    let booted = boot(&disk, &options, 1, &mut eye).map_err(|error| error.to_string())?;
+    let booted = boot(&disk, &options, 1, &mut eye)?;
     let mut machine = booted.machine;
     let dropped = matches!(machine.backend().checksum_state(), ChecksumState::Discarded { .. });
     for entry in eye.entries.iter().filter(|entry| entry.index > booted.applied) {
@@ -239,7 +240,7 @@ fn classify_before_start(made: &Fixture, flip: &Flip) -> Outcome {
     disk.flip(&flip.path, flip.at, flip.bit);
     let started = match start(&disk, DATA) {
         Ok(started) => started,
-        Err(why) => return refused(flip, why),
+        Err(why) => return refused(flip, why.to_string()),
     };
     if started.last < made.acknowledged {
         let (last, acknowledged) = (started.last, made.acknowledged);
@@ -275,18 +276,17 @@ fn classify_restored(made: &Fixture, flip: &Flip) -> Outcome {
         Ok(found) if bare && found != right => Outcome::Undetectable,
         Ok(found) => compare(&found, &right, false),
         // The command line names the file, and some of the texts are Go's.
-        Err(why) => Outcome::Refused(why),
+        Err(why) => Outcome::Refused(why.to_string()),
     }
 }
 
-fn restored_replies(bytes: &[u8], skip_hash_check: bool) -> Result<Replies, String> {
+fn restored_replies(bytes: &[u8], skip_hash_check: bool) -> anyhow::Result<Replies> {
     let sim = SimDisk::new(1);
     sim.install(FILE, bytes);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let by_name =
         BTreeMap::from([("default".to_owned(), vec!["http://127.0.0.1:2380".to_owned()])]);
-    let initial_members =
-        InitialMembers::new(&by_name, "token", "default").map_err(|error| error.to_string())?;
+    let initial_members = InitialMembers::new(&by_name, "token", "default")?;
     let wanted = Restore {
         snapshot: Path::new(FILE),
         data_dir: Path::new(RESTORED),
@@ -297,7 +297,7 @@ fn restored_replies(bytes: &[u8], skip_hash_check: bool) -> Result<Replies, Stri
         target_version: None,
         wal: WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() },
     };
-    restore(&disk, &wanted, &mut |_| {}).map_err(|error| error.to_string())?;
+    restore(&disk, &wanted, &mut |_| {})?;
     let started = start(&sim, RESTORED)?;
-    read_replies(&started.machine).map_err(|why| why.0)
+    read_replies(&started.machine).map_err(|why| anyhow!(why.0))
 }

@@ -198,8 +198,8 @@ impl EntryGenerator {
 }
 
 /// Applies an entry, and runs a compaction that it starts.
-pub(crate) fn apply(machine: &mut Machine, entry: &Entry) -> Result<(), String> {
-    let applied = machine.apply(entry, |_| false).map_err(|error| error.to_string())?;
+pub(crate) fn apply(machine: &mut Machine, entry: &Entry) -> anyhow::Result<()> {
+    let applied = machine.apply(entry, |_| false)?;
     if let Some(batch) = applied.batch {
         machine.backend().append(batch);
     }

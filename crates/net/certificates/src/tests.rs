@@ -5,6 +5,7 @@ use std::path::Path;
 use std::slice;
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DnType, IsCa, Issuer, KeyPair,
     date_time_ymd,
@@ -38,10 +39,9 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-fn try_certified_key(leaf: &Leaf) -> Result<Arc<rustls::sign::SingleCertAndKey>, String> {
+fn try_certified_key(leaf: &Leaf) -> anyhow::Result<Arc<rustls::sign::SingleCertAndKey>> {
     let key = PrivateKeyDer::from_pem_slice(leaf.key.serialize_pem().as_bytes()).unwrap();
-    certified_key(&provider(), Path::new("own.crt"), leaf.chain.clone(), key)
-        .map_err(|e| e.to_string())
+    Ok(certified_key(&provider(), Path::new("own.crt"), leaf.chain.clone(), key)?)
 }
 
 fn trusting(certificates: &[CertificateDer<'_>]) -> CaPool {
@@ -52,7 +52,7 @@ fn trusting(certificates: &[CertificateDer<'_>]) -> CaPool {
 fn shake(
     (server, trusted_clients): (&Leaf, CaPool),
     (client, trusted_servers): (&Leaf, CaPool),
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let own = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -69,7 +69,7 @@ fn shake(
         ClientConnection::new(Arc::new(other), "localhost".try_into().unwrap()).unwrap();
     let told = |side: &str, error: rustls::Error| {
         let error = io::Error::new(io::ErrorKind::InvalidData, error);
-        format!("{side}: {}", reason(&error))
+        anyhow!("{side}: {}", reason(&error))
     };
     while client.wants_write() || server.wants_write() {
         let mut bytes = Vec::new();
@@ -92,9 +92,9 @@ fn a_certificate_that_is_trusted_itself_is_accepted() {
     for is_ca in [IsCa::Ca(BasicConstraints::Unconstrained), IsCa::NoCa] {
         let own = self_signed(|params| params.is_ca = is_ca);
         let trusted = || trusting(&own.chain);
-        assert_eq!(shake((&own, trusted()), (&own, trusted())), Ok(()));
+        shake((&own, trusted()), (&own, trusted())).unwrap();
         let other = self_signed(|_| {});
-        let refused = shake((&own, trusted()), (&other, trusted())).unwrap_err();
+        let refused = shake((&own, trusted()), (&other, trusted())).unwrap_err().to_string();
         assert!(refused.starts_with("server: "), "{refused}");
         assert!(refused.contains("signed by unknown authority"), "{refused}");
         // The trusted certificate has the issuer's name.
@@ -116,10 +116,10 @@ fn an_expired_ca_vouches_for_nobody() {
     let leaf = Leaf { chain: vec![leaf], key: own };
     let (good, expired) =
         (|| trusting(slice::from_ref(&good)), || trusting(slice::from_ref(&expired)));
-    assert_eq!(shake((&leaf, good()), (&leaf, good())), Ok(()));
+    shake((&leaf, good()), (&leaf, good())).unwrap();
     let why = "x509: certificate has expired or is not yet valid: current time";
     for (trusted, side) in [((expired(), good()), "server"), ((good(), expired()), "client")] {
-        let refused = shake((&leaf, trusted.0), (&leaf, trusted.1)).unwrap_err();
+        let refused = shake((&leaf, trusted.0), (&leaf, trusted.1)).unwrap_err().to_string();
         assert!(refused.starts_with(side) && refused.contains(why), "{refused}");
         assert!(refused.contains("\"CN=ca\" in ca.crt"), "{refused}");
     }
@@ -132,14 +132,16 @@ fn unknown_critical_extensions_are_refused() {
         extension.set_criticality(true);
         params.custom_extensions.push(extension);
     });
-    let refused = shake((&own, trusting(&own.chain)), (&own, trusting(&own.chain))).unwrap_err();
+    let refused =
+        shake((&own, trusting(&own.chain)), (&own, trusting(&own.chain))).unwrap_err().to_string();
     assert!(refused.contains("unhandled critical extension 1.2.3.4"), "{refused}");
 }
 
 #[test]
 fn a_key_of_another_certificate_is_refused() {
     let (one, other) = (self_signed(|_| {}), self_signed(|_| {}));
-    let refused = try_certified_key(&Leaf { chain: one.chain, key: other.key }).unwrap_err();
+    let refused =
+        try_certified_key(&Leaf { chain: one.chain, key: other.key }).unwrap_err().to_string();
     assert!(refused.contains("does not belong"), "{refused}");
 }
 
@@ -170,8 +172,8 @@ fn a_client_may_have_a_certificate_of_version_1() {
     assert_eq!((verified.version, verified.common_name().as_deref()), (1, Some("root")));
     let servers = || trusting(&server.chain);
     let clients = || trusting(slice::from_ref(&trusted));
-    assert_eq!(shake((&server, clients()), (&old, servers())), Ok(()));
+    shake((&server, clients()), (&old, servers())).unwrap();
     // Without extensions, the certificate has no names, which a server's certificate needs.
-    let refused = shake((&old, servers()), (&server, clients())).unwrap_err();
+    let refused = shake((&old, servers()), (&server, clients())).unwrap_err().to_string();
     assert!(refused.contains("not valid for any names"), "{refused}");
 }

@@ -112,7 +112,7 @@ mod tests {
 
     use super::*;
 
-    fn checked(names: &[&str], remote: [u8; 4]) -> Result<(), String> {
+    fn checked(names: &[&str], remote: [u8; 4]) -> Result<(), Rejection> {
         let key = KeyPair::generate().expect("a key");
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let params = CertificateParams::new(names).expect("parameters");
@@ -122,20 +122,20 @@ mod tests {
             .build()
             .expect("a runtime starts");
         let cert = Certificate::read(cert.der()).expect("it is read");
-        runtime.block_on(check(&cert, remote.into())).map_err(|why| why.to_string())
+        runtime.block_on(check(&cert, remote.into()))
     }
 
     #[test]
     fn a_certificate_is_good_where_it_says() {
         let here = [127, 0, 0, 1];
-        assert_eq!(checked(&[], here), Ok(()));
-        assert_eq!(checked(&["10.0.0.1", "127.0.0.1"], here), Ok(()));
-        assert_eq!(checked(&["localhost"], here), Ok(()));
-        assert_eq!(checked(&["10.0.0.1", "localhost"], here), Ok(()));
+        checked(&[], here).expect("accepted");
+        checked(&["10.0.0.1", "127.0.0.1"], here).expect("accepted");
+        checked(&["localhost"], here).expect("accepted");
+        checked(&["10.0.0.1", "localhost"], here).expect("accepted");
         let text = "x509: certificate is valid for 10.0.0.1, ::1, not 127.0.0.1";
-        assert_eq!(checked(&["10.0.0.1", "::1"], here), Err(text.to_owned()));
+        assert_eq!(checked(&["10.0.0.1", "::1"], here).expect_err("rejected").to_string(), text);
         let text = r#"tls: "127.0.0.1" does not match any of DNSNames ["*.etcd.example"]"#;
-        assert_eq!(checked(&["*.etcd.example"], here), Err(text.to_owned()));
+        assert_eq!(checked(&["*.etcd.example"], here).expect_err("rejected").to_string(), text);
     }
 
     #[test]

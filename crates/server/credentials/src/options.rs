@@ -145,14 +145,14 @@ impl JwtOptions {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<(TokenKind, Vec<String>), String> {
+    fn parse(text: &str) -> Result<(TokenKind, Vec<String>), TokenOptionError> {
         let duration = |text: &str| match text {
             "10m" => Some(600_000_000_000),
             "-1s" => Some(-1_000_000_000),
             "0" => Some(0),
             _ => None,
         };
-        TokenKind::parse(text, duration).map_err(|error| error.to_string())
+        TokenKind::parse(text, duration)
     }
 
     fn jwt(text: &str) -> JwtOptions {
@@ -198,7 +198,7 @@ mod tests {
             ("simple,", invalid),
             ("jwt,sign-method=none", "unsupported signing method: *jwt.signingMethodNone"),
         ] {
-            assert_eq!(parse(text), Err(error.to_owned()), "{text}");
+            assert_eq!(parse(text).expect_err(text).to_string(), error, "{text}");
         }
         let error = TokenKind::parse("jwt,sign-method=RS1024", |_| None).expect_err("refused");
         assert_eq!(error.detail(), Some("auth: invalid auth signature method \"RS1024\""));

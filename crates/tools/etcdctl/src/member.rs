@@ -37,7 +37,7 @@ pub(crate) async fn add(session: &Session, line: &MemberAdd) -> Result<(), Failu
         peer_ur_ls: peer_urls.split(',').map(str::to_owned).collect(),
         is_learner: when_ready || line.learner,
     };
-    urls::check(peer_urls).map_err(Failure::error)?;
+    urls::check(peer_urls).map_err(|why| Failure::error(why.to_string()))?;
     let client = session.client().await?;
     let timeout = if when_ready { HEALTHY_TIMEOUT } else { Duration::ZERO };
     let answer = add_when_healthy(session, &client, request, timeout).await?;
@@ -87,7 +87,7 @@ pub(crate) async fn update(session: &Session, line: &MemberUpdate) -> Result<(),
     let id = member_id(&line.member)?;
     let peer_urls = peer_urls(&line.peer_urls)?;
     let peer_ur_ls = peer_urls.split(',').map(str::to_owned).collect();
-    urls::check(peer_urls).map_err(Failure::error)?;
+    urls::check(peer_urls).map_err(|why| Failure::error(why.to_string()))?;
     let client = session.client().await?;
     let request = pb::MemberUpdateRequest { id, peer_ur_ls };
     let answer = session.with_command_timeout(client.cluster().member_update(request)).await?;

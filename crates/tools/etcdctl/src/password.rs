@@ -23,11 +23,11 @@ impl<F: AsFd> Drop for EchoOff<'_, F> {
 ///
 /// # Errors
 /// Reading failed, for this reason.
-pub(crate) fn read_password(prompt: &str) -> Result<String, String> {
+pub(crate) fn read_password(prompt: &str) -> std::io::Result<String> {
     let stdin = std::io::stdin();
     let mut out = std::io::stdout();
-    let asked = out.write_all(prompt.as_bytes()).and_then(|()| out.flush());
-    asked.map_err(|error| error.to_string())?;
+    out.write_all(prompt.as_bytes())?;
+    out.flush()?;
     let modes = tcgetattr(&stdin).ok();
     let hidden = modes.map(|modes| {
         let mut quiet = modes.clone();
@@ -40,10 +40,9 @@ pub(crate) fn read_password(prompt: &str) -> Result<String, String> {
     let mut line = String::new();
     let read = stdin.lock().read_line(&mut line);
     drop(hidden);
-    match read {
-        Ok(0) => Err("EOF".to_owned()),
-        Ok(_) => Ok(line.trim_end_matches(['\r', '\n']).to_owned()),
-        Err(error) => Err(error.to_string()),
+    match read? {
+        0 => Err(std::io::Error::other("EOF")),
+        _ => Ok(line.trim_end_matches(['\r', '\n']).to_owned()),
     }
 }
 

@@ -234,7 +234,10 @@ fn login(line: &Global) -> Result<Option<Login>, Failure> {
         _ if user.is_empty() => return Ok(None),
         _ if !password.is_empty() => (user, password.to_owned()),
         Some((user, password)) => (user, password.to_owned()),
-        None => (user, password::read_password("Password: ").map_err(Failure::error)?),
+        None => (
+            user,
+            password::read_password("Password: ").map_err(|why| Failure::error(why.to_string()))?,
+        ),
     };
     Ok(Some(Login::Password { user: user.to_owned(), password }))
 }

@@ -1,6 +1,7 @@
 //! Validation of peer URLs before any request, with the errors of Go's client (`types.NewURLs` over
 //! `url.Parse`).
 
+use anyhow::{Context as _, anyhow, bail};
 use mainstay_cli::quote::quote;
 use mainstay_types::url::{Scheme, UrlError, split_authority, split_host_port};
 
@@ -8,12 +9,12 @@ use mainstay_types::url::{Scheme, UrlError, split_authority, split_host_port};
 ///
 /// # Errors
 /// The error of Go's client for the first invalid URL.
-pub(crate) fn check(urls: &str) -> Result<(), String> {
+pub(crate) fn check(urls: &str) -> anyhow::Result<()> {
     urls.split(',').map(str::trim).try_for_each(check_one)
 }
 
-fn check_one(url: &str) -> Result<(), String> {
-    let parsed = parse(url).map_err(|why| format!("parse {}: {why}", quote(url.as_bytes())))?;
+fn check_one(url: &str) -> anyhow::Result<()> {
+    let parsed = parse(url).map_err(|why| anyhow!("parse {}: {why}", quote(url.as_bytes())))?;
     let error = match Scheme::from_name(&parsed.scheme) {
         None => UrlError::Scheme,
         Some(scheme) if scheme.is_socket() => return Ok(()),
@@ -21,7 +22,7 @@ fn check_one(url: &str) -> Result<(), String> {
         Some(_) if !parsed.path.is_empty() => UrlError::Path,
         Some(_) => return Ok(()),
     };
-    Err(error(url.to_owned()).to_string())
+    Err(error(url.to_owned()).into())
 }
 
 /// Scheme, host and path of a URL.
@@ -32,10 +33,10 @@ struct Parsed<'a> {
     path: &'a str,
 }
 
-fn parse(url: &str) -> Result<Parsed<'_>, String> {
+fn parse(url: &str) -> anyhow::Result<Parsed<'_>> {
     let url = url.split_once('#').map_or(url, |(url, _)| url);
     if url.bytes().any(|b| b.is_ascii_control()) {
-        return Err("net/url: invalid control character in URL".to_owned());
+        bail!("net/url: invalid control character in URL");
     }
     let (scheme, rest) = split_scheme(url)?;
     let scheme = scheme.to_ascii_lowercase();
@@ -46,7 +47,7 @@ fn parse(url: &str) -> Result<Parsed<'_>, String> {
             return Ok(Parsed { scheme, host: "", path: "" });
         }
         if rest.split('/').next().is_some_and(|first| first.contains(':')) {
-            return Err("first path segment in URL cannot contain colon".to_owned());
+            bail!("first path segment in URL cannot contain colon");
         }
     }
     let authority =
@@ -58,12 +59,12 @@ fn parse(url: &str) -> Result<Parsed<'_>, String> {
 }
 
 /// Returns the scheme, which may be empty, and the text behind it.
-fn split_scheme(url: &str) -> Result<(&str, &str), String> {
+fn split_scheme(url: &str) -> anyhow::Result<(&str, &str)> {
     for (at, c) in url.char_indices() {
         match c {
             'a'..='z' | 'A'..='Z' => {}
             '0'..='9' | '+' | '-' | '.' if at > 0 => {}
-            ':' if at == 0 => return Err("missing protocol scheme".to_owned()),
+            ':' if at == 0 => bail!("missing protocol scheme"),
             ':' => return Ok((&url[..at], &url[at + 1..])),
             _ => return Ok(("", url)),
         }
@@ -71,21 +72,21 @@ fn split_scheme(url: &str) -> Result<(&str, &str), String> {
     Ok(("", url))
 }
 
-fn check_host(host: &str) -> Result<(), String> {
+fn check_host(host: &str) -> anyhow::Result<()> {
     let port = if host.starts_with('[') {
-        let end = host.rfind(']').ok_or("missing ']' in host")?;
+        let end = host.rfind(']').context("missing ']' in host")?;
         &host[end + 1..]
     } else {
         host.rfind(':').map_or("", |at| &host[at..])
     };
     let digits = port.strip_prefix(':').unwrap_or(port);
     if digits.len() + 1 < port.len() || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return Err(format!("invalid port {} after host", quote(port.as_bytes())));
+        bail!("invalid port {} after host", quote(port.as_bytes()));
     }
     match host.chars().find(|c| *c == ' ' || (c.is_ascii() && "<>\"\\^`{|}".contains(*c))) {
         Some(c) => {
             let sign = quote(c.to_string().as_bytes());
-            Err(format!("invalid character {sign} in host name"))
+            Err(anyhow!("invalid character {sign} in host name"))
         }
         None => Ok(()),
     }
@@ -106,7 +107,7 @@ mod tests {
             "http://a:",
             " http://a:1 ,http://u:p@b:1?x",
         ] {
-            assert_eq!(check(good), Ok(()), "{good}");
+            check(good).expect(good);
         }
         for (bad, why) in [
             (
@@ -131,7 +132,7 @@ mod tests {
             ("a", "URL scheme must be http, https, unix, or unixs: a"),
             ("http://a:1,", "URL scheme must be http, https, unix, or unixs: "),
         ] {
-            assert_eq!(check(bad), Err(why.to_owned()), "{bad:?}");
+            assert_eq!(check(bad).expect_err(bad).to_string(), why, "{bad:?}");
         }
     }
 }

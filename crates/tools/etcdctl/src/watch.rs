@@ -6,6 +6,7 @@ use std::io::BufRead as _;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::pin::pin;
 
+use anyhow::anyhow;
 use mainstay_client::Client;
 use mainstay_env_os::{Blocking, spawn_child};
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
@@ -64,7 +65,7 @@ pub(crate) async fn run(session: &Session, line: &etcdctl::Watch) -> Result<(), 
     let client = session.client().await?;
     let mut watches = Watches { is_interactive: interactive, ..Watches::default() };
     if let Some((create, exec)) = first {
-        let create = create.map_err(Failure::bad_args)?;
+        let create = create.map_err(|why| Failure::bad_args(why.to_string()))?;
         watches.unconfirmed.push_back(Watch { create, exec });
     } else {
         let commands = commands.clone();
@@ -237,7 +238,7 @@ fn environment() -> Environment {
 fn create_request(
     line: &etcdctl::Watch,
     env: &Environment,
-) -> Result<(Result<pb::WatchCreateRequest, String>, Exec), Failure> {
+) -> Result<(anyhow::Result<pb::WatchCreateRequest>, Exec), Failure> {
     let exec = match line.command.as_slice() {
         [nothing] if nothing.is_empty() => {
             let message = "bad number of arguments (found separator --, but no commands)";
@@ -260,7 +261,7 @@ fn create_request(
     };
     let prefix = line.prefix;
     if prefix && end.is_some() {
-        return Ok((Err("`range_end` and `--prefix` are mutually exclusive".to_owned()), exec));
+        return Ok((Err(anyhow!("`range_end` and `--prefix` are mutually exclusive")), exec));
     }
     let range_end = match end {
         Some(end) => end.into_vec().into(),
@@ -290,7 +291,7 @@ fn read_lines(commands: &mpsc::Sender<InteractiveCommand>, env: &Environment) {
                     return;
                 }
             }
-            Ok(Err(complaint)) => print_error(&complaint),
+            Ok(Err(complaint)) => print_error(&complaint.to_string()),
             Err(failure) => {
                 print_error(&format!("Error: {}", failure.message));
                 std::process::exit(i32::from(BAD_ARGS));
@@ -305,25 +306,25 @@ fn read_lines(commands: &mpsc::Sender<InteractiveCommand>, env: &Environment) {
 fn interactive(
     line: &[u8],
     env: &Environment,
-) -> Result<Result<InteractiveCommand, String>, Failure> {
+) -> Result<anyhow::Result<InteractiveCommand>, Failure> {
     let text = String::from_utf8_lossy(line.strip_suffix(b"\r").unwrap_or(line));
     let Some(words) = words(line).filter(|words| !words.is_empty()) else {
-        return Ok(Err(format!("Invalid command: {text} (watch and progress supported)")));
+        return Ok(Err(anyhow!("Invalid command: {text} (watch and progress supported)")));
     };
     match words.split_first() {
         Some((first, _)) if first == "progress" => Ok(Ok(InteractiveCommand::Progress)),
         Some((first, [])) if first == "watch" && env.0.is_none() => {
-            Ok(Err(format!("Invalid command {text} (command type or key is not provided)")))
+            Ok(Err(anyhow!("Invalid command {text} (command type or key is not provided)")))
         }
         Some((first, rest)) if first == "watch" => {
             let line = args::parse(rest)?;
             let (create, exec) = create_request(&line, env)?;
             Ok(match create {
                 Ok(create) => Ok(InteractiveCommand::Watch(Watch { create, exec })),
-                Err(why) => Err(format!("Invalid command {text} ({why})")),
+                Err(why) => Err(anyhow!("Invalid command {text} ({why})")),
             })
         }
-        _ => Ok(Err(format!("Invalid command {text} (only support watch)"))),
+        _ => Ok(Err(anyhow!("Invalid command {text} (only support watch)"))),
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use mainstay_env::{File, OpenMode};
 
 use crate::data_dir::path_error;
@@ -223,16 +224,16 @@ impl PageFile {
 
     /// Reads a page with its overflow pages, or returns its fault. If the header has another id, no
     /// overflow pages are read.
-    pub(crate) fn node(&self, id: u64) -> Result<Result<Node, String>, Failure> {
+    pub(crate) fn node(&self, id: u64) -> Result<anyhow::Result<Node>, Failure> {
         let Some(header) = self.header(id)? else {
-            return Ok(Err("the file ends before it".to_owned()));
+            return Ok(Err(anyhow!("the file ends before it")));
         };
         if header.id != id {
-            return Ok(Err(format!("unexpected page id: {}, wanted: {id}", header.id)));
+            return Ok(Err(anyhow!("unexpected page id: {}, wanted: {id}", header.id)));
         }
         let len = (u64::from(header.overflow) + 1) * self.page_size;
         if id * self.page_size + len > self.len || len > NODE_BYTES_MAX {
-            return Ok(Err(format!("{} overflow pages, more than there are", header.overflow)));
+            return Ok(Err(anyhow!("{} overflow pages, more than there are", header.overflow)));
         }
         Ok(Ok(Node { header, bytes: self.read(id * self.page_size, len)? }))
     }

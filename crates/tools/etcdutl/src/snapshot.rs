@@ -102,7 +102,7 @@ pub fn restore(line: &etcdutl::Restore, run: &mut Context<'_>) -> Result<(), Fai
         line.initial_cluster.as_str(),
         line.initial_cluster_token.as_str(),
     )
-    .map_err(Failure::error)?;
+    .map_err(|why| Failure::error(why.to_string()))?;
     let wanted = Restore {
         snapshot: &asked.file,
         data_dir: &asked.data_dir,

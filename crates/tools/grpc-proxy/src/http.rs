@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
-use mainstay_client::{Client, http_get};
-use mainstay_grpc::errors;
+use mainstay_client::{Client, ConnectError, http_get};
 use mainstay_grpc::method::Rpc;
+use mainstay_grpc::{Status, errors};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use pb::watch_request::RequestUnion;
 
@@ -24,6 +24,23 @@ const KEY: &str = "a";
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const METRICS: &str = "text/plain; version=0.0.4";
+
+/// Reason why a check of the health fails, in etcd's words.
+#[derive(Debug, thiserror::Error)]
+enum Unhealthy {
+    #[error("GET ERROR:context deadline exceeded")]
+    ReadTimeout,
+    #[error("GET ERROR:{}", .0.message)]
+    Read(Status),
+    #[error("no connection to proxy")]
+    NoAddress,
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error(transparent)]
+    Watch(Box<dyn std::error::Error + Send + Sync>),
+    #[error("WATCH TIMEOUT")]
+    WatchTimeout,
+}
 
 impl Proxy {
     /// Handles a request that is not a gRPC call.
@@ -47,38 +64,39 @@ impl Proxy {
     }
 
     /// Reads a key from the cluster, and returns the error if that fails.
-    async fn cluster_health(&self) -> Result<(), String> {
+    async fn cluster_health(&self) -> Result<(), Unhealthy> {
         let request = pb::RangeRequest { key: KEY.into(), ..Default::default() };
         let (headers, request) = (own_headers(), request.encode_to_vec().into());
         let reading = self.kv.call(Rpc::Range, &headers, request);
         let refused = match tokio::time::timeout(READ_TIMEOUT, reading).await {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(refusal)) => refusal.status(),
-            Err(_) => return Err("GET ERROR:context deadline exceeded".to_owned()),
+            Err(_) => return Err(Unhealthy::ReadTimeout),
         };
         // A refusal for lack of permission also proves that the cluster works. (etcd accepts only
         // the first text.)
         let answers = [errors::PERMISSION_DENIED.text, errors::USER_EMPTY.text];
         let is_answer = answers.contains(&&*refused.message);
-        if is_answer { Ok(()) } else { Err(format!("GET ERROR:{}", refused.message)) }
+        if is_answer { Ok(()) } else { Err(Unhealthy::Read(refused)) }
     }
 
     /// Watches a key through the proxy's advertised address, and returns the error if that fails.
-    async fn own_health(&self) -> Result<(), String> {
+    async fn own_health(&self) -> Result<(), Unhealthy> {
         let address = &self.registry.address;
         if address.is_empty() {
-            return Err("no connection to proxy".to_owned());
+            return Err(Unhealthy::NoAddress);
         }
         self.cluster_health().await?;
         let watching = async {
-            let client = Client::connect(address, &self.own).await.map_err(|e| e.to_string())?;
+            let client = Client::connect(address, &self.own).await?;
             let create = pb::WatchCreateRequest { key: KEY.into(), ..Default::default() };
             let request_union = Some(RequestUnion::CreateRequest(create));
             let asks = tokio_stream::once(pb::WatchRequest { request_union });
-            let stream = client.watch().watch(asks).await.map_err(|e| e.to_string())?;
-            stream.into_inner().message().await.map(drop).map_err(|e| e.to_string())
+            let stream =
+                client.watch().watch(asks).await.map_err(|e| Unhealthy::Watch(e.into()))?;
+            stream.into_inner().message().await.map(drop).map_err(|e| Unhealthy::Watch(e.into()))
         };
-        let late = |_| Err("WATCH TIMEOUT".to_owned());
+        let late = |_| Err(Unhealthy::WatchTimeout);
         tokio::time::timeout(WATCH_TIMEOUT, watching).await.unwrap_or_else(late)
     }
 
@@ -91,12 +109,13 @@ impl Proxy {
     }
 }
 
-fn health(state: Result<(), String>) -> Response<Body> {
+fn health(state: Result<(), Unhealthy>) -> Response<Body> {
     let (status, health) = match &state {
         Ok(()) => (StatusCode::OK, "true"),
         Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "false"),
     };
-    let reason = serde_json::Value::from(state.err().unwrap_or_default());
+    let reason =
+        serde_json::Value::from(state.err().map(|why| why.to_string()).unwrap_or_default());
     let end = if status == StatusCode::OK { "" } else { "\n" };
     text(status, format!(r#"{{"health":"{health}","reason":{reason}}}{end}"#))
 }

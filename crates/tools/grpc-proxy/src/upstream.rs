@@ -219,7 +219,8 @@ impl Upstream {
         *request.headers_mut() = headers;
         loop {
             let (member, mut sender) = self.next().await?;
-            *request.uri_mut() = uri(&member.dialer, path).map_err(Status::internal)?;
+            *request.uri_mut() =
+                uri(&member.dialer, path).map_err(|e| Status::internal(e.to_string()))?;
             let answering = Box::pin(sender.try_send_request(request));
             let call = PendingCall { response: Some(answering), is_small_kv };
             match call.await {
@@ -391,6 +392,7 @@ async fn keep_connected(member: Rc<UpstreamMember>, options: Options, pings: Opt
                 error
             }
             Err(error) => {
+                let error = error.to_string();
                 tracing::debug!(endpoint = member.endpoint, error, "a member does not answer");
                 error
             }
@@ -407,6 +409,22 @@ async fn keep_connected(member: Rc<UpstreamMember>, options: Options, pings: Opt
     }
 }
 
+/// Reason why a connection to a member did not come up.
+#[derive(Debug, thiserror::Error)]
+enum DialError {
+    #[error(transparent)]
+    Socket(#[from] std::io::Error),
+    #[error(transparent)]
+    Http2(#[from] hyper::Error),
+    #[error(transparent)]
+    Uri(#[from] http::Error),
+    /// The member closed the connection without an error.
+    #[error("")]
+    Closed,
+    #[error("the member does not answer")]
+    Timeout,
+}
+
 /// Task that drives a connection.
 type Running = Pin<Box<dyn Future<Output = hyper::Result<()>>>>;
 type Connected = (SendRequest<Body>, Running);
@@ -415,10 +433,10 @@ async fn connect(
     dialer: &Dialer,
     options: &Options,
     pings: Option<bool>,
-) -> Result<Connected, String> {
+) -> Result<Connected, DialError> {
     let deadline = Instant::now() + DIAL_TIMEOUT;
     let connecting = async {
-        let socket = dialer.dial(deadline).await.map_err(|e| e.to_string())?;
+        let socket = dialer.dial(deadline).await?;
         let mut builder = http2::Builder::new(LocalExecutor);
         builder
             .timer(TokioTimer::new())
@@ -431,7 +449,7 @@ async fn connect(
             .keep_alive_timeout(options.keepalive_timeout)
             .keep_alive_while_idle(pings.unwrap_or(false));
         let handshake = builder.handshake(TokioIo::new(socket)).await;
-        let (mut sender, connection) = handshake.map_err(|e| e.to_string())?;
+        let (mut sender, connection) = handshake?;
         // Test the connection with a call, because the system also accepts connections for a frozen
         // process. Any reply will do.
         let mut request = Request::new(Body::Whole(Some(framed(&[])), None));
@@ -440,19 +458,21 @@ async fn connect(
         *request.uri_mut() = uri(dialer, Rpc::HealthCheck.method().path)?;
         let mut connection = Box::pin(connection);
         tokio::select! {
-            ended = &mut connection => return Err(ended.err().map_or_else(String::new, |e| e.to_string())),
-            answered = sender.send_request(request) => answered.map_err(|e| e.to_string())?,
+            ended = &mut connection => {
+                return Err(ended.err().map_or(DialError::Closed, DialError::Http2));
+            }
+            answered = sender.send_request(request) => answered?,
         };
         Ok((sender, connection as Running))
     };
     let connected = tokio::time::timeout_at(deadline, connecting).await;
-    connected.unwrap_or_else(|_| Err("the member does not answer".to_owned()))
+    connected.unwrap_or(Err(DialError::Timeout))
 }
 
-fn uri(dialer: &Dialer, path: &str) -> Result<Uri, String> {
+fn uri(dialer: &Dialer, path: &str) -> Result<Uri, http::Error> {
     let (scheme, authority) = dialer.origin();
     let uri = Uri::builder().scheme(scheme).authority(authority).path_and_query(path);
-    uri.build().map_err(|e| e.to_string())
+    uri.build()
 }
 
 /// Executor that runs hyper's tasks on the current thread.

@@ -39,16 +39,15 @@ fn is_old_key(kind: &Value, has_key: bool) -> bool {
 }
 
 /// Verifies the chain of one case.
-fn check_case(case: &Value) -> Result<(), String> {
-    let trusted = CaPool::new(Path::new("ca.crt"), &certificates(case, "trusted"));
-    let trusted = trusted.map_err(|error| error.to_string())?;
+fn check_case(case: &Value) -> anyhow::Result<()> {
+    let trusted = CaPool::new(Path::new("ca.crt"), &certificates(case, "trusted"))?;
     let (purpose, host) = match case["purpose"].as_str() {
         Some("client") => (Purpose::Client, None),
         _ => (Purpose::Server, case["host"].as_str()),
     };
     let now = case["now"].as_i64().expect("a time");
-    let verified = trusted.verify(&certificates(case, "shown"), purpose, host, now);
-    verified.map(drop).map_err(|refusal| refusal.to_string())
+    trusted.verify(&certificates(case, "shown"), purpose, host, now)?;
+    Ok(())
 }
 
 /// `MAINSTAY_CERTIFICATE_CASES` and `MAINSTAY_CERTIFICATE_SEED` select the number of chains and the
@@ -72,7 +71,7 @@ fn go_and_ours_accept_the_same_chains() {
     for line in String::from_utf8_lossy(&made.stdout).lines() {
         let case: Value = serde_json::from_str(line).expect("a case");
         let go_accepts = case["accepted"] == true;
-        let ours = check_case(&case);
+        let ours = check_case(&case).map_err(|why| why.to_string());
         judged += 1;
         accepted += u64::from(go_accepts);
         let has_old_key =
@@ -103,8 +102,7 @@ fn greet(case: &Value) -> Result<(), Box<dyn Error>> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let key = PrivateKeyDer::try_from(der(&case["key"]))?;
     let own = certified_key(&provider, Path::new("own.crt"), certificates(case, "shown"), key)?;
-    let trusted = CaPool::new(Path::new("ca.crt"), &certificates(case, "trusted"));
-    let trusted = trusted.map_err(|error| error.to_string())?;
+    let trusted = CaPool::new(Path::new("ca.crt"), &certificates(case, "trusted"))?;
     if case["serves"] == true {
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?

@@ -72,14 +72,13 @@ fn server(answers: impl Fn(&[u8], bool) -> Vec<Vec<u8>> + Send + Clone + 'static
     address
 }
 
-fn lookup(servers: &[SocketAddr], search: &[&str], name: &str) -> Result<Vec<String>, String> {
+fn lookup(servers: &[SocketAddr], search: &[&str], name: &str) -> Result<Vec<String>, LookupError> {
     lookup_with(&Dns::with_servers(servers.to_vec(), search, HANG_TIMEOUT), name)
 }
 
-fn lookup_with(dns: &Dns, name: &str) -> Result<Vec<String>, String> {
+fn lookup_with(dns: &Dns, name: &str) -> Result<Vec<String>, LookupError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let found =
-        runtime.expect("a runtime").block_on(dns.lookup_srv(name)).map_err(|e| e.to_string())?;
+    let found = runtime.expect("a runtime").block_on(dns.lookup_srv(name))?;
     Ok(found.iter().map(|one| format!("{}:{}", one.target, one.port)).collect())
 }
 
@@ -92,7 +91,7 @@ fn records_come_by_priority() {
         vec![srv(2, 3, "b.example.com"), record(5, b"\x01x\x00"), srv(1, 2, "a.example.com")];
     let at = server(move |question, _| vec![reply(question, WELL, &records)]);
     let found = lookup(&[at], &[], NAME);
-    assert_eq!(found, Ok(vec!["a.example.com.:2".to_owned(), "b.example.com.:3".to_owned()]));
+    assert_eq!(found.unwrap(), vec!["a.example.com.:2".to_owned(), "b.example.com.:3".to_owned()]);
 }
 
 /// A pod has one PTR record for each of its services.
@@ -120,7 +119,7 @@ fn truncated_replies_are_requested_again_over_tcp() {
         let records = if tcp { &many[..] } else { &many[..1] };
         vec![reply(question, if tcp { WELL } else { WELL | 0x0200 }, records)]
     });
-    assert_eq!(lookup(&[at], &[], NAME).map(|found| found.len()), Ok(300));
+    assert_eq!(lookup(&[at], &[], NAME).unwrap().len(), 300);
 }
 
 #[test]
@@ -134,7 +133,7 @@ fn only_the_answer_to_the_question_counts() {
         let echo = question.to_vec();
         vec![other_id, other_name, echo, vec![], vec![0; 3], good]
     });
-    assert_eq!(lookup(&[at], &[], NAME), Ok(vec!["good.example.com.:1".to_owned()]));
+    assert_eq!(lookup(&[at], &[], NAME).unwrap(), vec!["good.example.com.:1".to_owned()]);
 }
 
 #[test]
@@ -147,11 +146,20 @@ fn a_failing_server_gives_way_to_the_next() {
     let mut all = hasty(vec![broken, mute, garbled, good]);
     // The good server may miss the short timeout too, and is then asked in the next round.
     all.conf.attempts = 1_000;
-    assert_eq!(lookup_with(&all, NAME), Ok(vec!["g.:1".to_owned()]));
-    let error = |why: &str, at: SocketAddr| Err(format!("lookup {NAME} on {at}: {why}"));
-    assert_eq!(lookup(&[broken], &[], NAME), error("server misbehaving", broken));
-    assert_eq!(lookup_with(&hasty(vec![mute]), NAME), error("i/o timeout", mute));
-    assert_eq!(lookup(&[garbled], &[], NAME), error("cannot unmarshal DNS message", garbled));
+    assert_eq!(lookup_with(&all, NAME).unwrap(), vec!["g.:1".to_owned()]);
+    let error = |why: &str, at: SocketAddr| format!("lookup {NAME} on {at}: {why}");
+    assert_eq!(
+        lookup(&[broken], &[], NAME).unwrap_err().to_string(),
+        error("server misbehaving", broken)
+    );
+    assert_eq!(
+        lookup_with(&hasty(vec![mute]), NAME).unwrap_err().to_string(),
+        error("i/o timeout", mute)
+    );
+    assert_eq!(
+        lookup(&[garbled], &[], NAME).unwrap_err().to_string(),
+        error("cannot unmarshal DNS message", garbled)
+    );
 }
 
 #[test]
@@ -159,13 +167,21 @@ fn there_may_be_nothing() {
     let unknown = server(|question, _| vec![reply(question, 0x8183, &[])]);
     let empty = server(|question, _| vec![reply(question, WELL, &[])]);
     for at in [unknown, empty] {
-        assert_eq!(lookup(&[at], &[], NAME), Err(format!("lookup {NAME} on {at}: no such host")));
+        assert_eq!(
+            lookup(&[at], &[], NAME).unwrap_err().to_string(),
+            format!("lookup {NAME} on {at}: no such host")
+        );
     }
     let odd = server(|question, _| vec![reply(question, WELL, &[srv(1, 1, "a b")])]);
     let invalid = "DNS response contained records which contain invalid names";
-    assert_eq!(lookup(&[odd], &[], NAME), Err(format!("lookup {NAME}: {invalid}")));
+    assert_eq!(
+        lookup(&[odd], &[], NAME).unwrap_err().to_string(),
+        format!("lookup {NAME}: {invalid}")
+    );
     let long = "x".repeat(64);
-    assert!(lookup(&[odd], &[], &long).is_err_and(|why| why.contains("cannot unmarshal")));
+    assert!(
+        lookup(&[odd], &[], &long).is_err_and(|why| why.to_string().contains("cannot unmarshal"))
+    );
 }
 
 #[test]
@@ -201,8 +217,8 @@ fn suffixes_are_tried_in_turn() {
         vec![reply(question, flags, &records)]
     });
     assert_eq!(
-        lookup(&[at], &["other.", "local."], "_etcd-server._tcp.x"),
-        Ok(vec!["in.local.:1".to_owned()])
+        lookup(&[at], &["other.", "local."], "_etcd-server._tcp.x").unwrap(),
+        ["in.local.:1"]
     );
 }
 

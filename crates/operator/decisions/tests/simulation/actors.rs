@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::bail;
 use mainstay_decisions::{
     Component, EncryptionStep, Facts, Joining, Keyring, MemberStep, Provider, Restart, Status,
     Step, abandoned_restart, joining, member_steps, next_status, next_step,
@@ -135,7 +136,7 @@ impl World {
     }
 
     /// Carries out what an actor has decided, or a part of it before a crash.
-    pub(crate) fn act(&mut self, actor: &str) -> Result<(), String> {
+    pub(crate) fn act(&mut self, actor: &str) -> anyhow::Result<()> {
         let Some(plan) = self.plans.remove(actor) else { return Ok(()) };
         let crashes = !self.is_calm && self.random.one_in(15);
         self.trace(|| format!("{actor} {plan:?} crashes {crashes}"));
@@ -157,12 +158,12 @@ impl World {
         step: Step,
         seen: Seen,
         crashes: bool,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         if !self.machines.get(host).is_some_and(|machine| machine.up) {
             return Ok(());
         }
         if self.refused && step != Step::Wait {
-            return Err(format!("rule 11: {step:?}"));
+            bail!("rule 11: {step:?}");
         }
         let changes_objects = matches!(step, Step::Lock(_) | Step::Unlock { .. });
         if changes_objects && (!self.has_api() || self.store.restart.0 != seen.restart) {
@@ -261,7 +262,7 @@ impl World {
         machine.processes.insert(component, Process { revision, ready, loaded, restarted });
     }
 
-    fn check_stop(&mut self, host: &str, component: Component, seen: Seen) -> Result<(), String> {
+    fn check_stop(&mut self, host: &str, component: Component, seen: Seen) -> anyhow::Result<()> {
         let voters = self.members.iter().filter(|member| !member.learner).count();
         let is_blameless = self.faults != seen.faults;
         let disk = self.disk(host, component);
@@ -274,7 +275,7 @@ impl World {
             self.store.nodes.contains(name) || self.members.iter().any(|m| m.host == *name)
         };
         if seen.is_partial {
-            return Err(format!("rule 7: {host} stops {component:?} without all answers"));
+            bail!("rule 7: {host} stops {component:?} without all answers");
         }
         for (other, machine) in
             self.machines.iter().filter(|(name, _)| *name != host && belongs(name))
@@ -282,9 +283,7 @@ impl World {
             let is_away = |process: &Process| process.restarted && process.ready > self.now;
             let away = machine.processes.iter().find(|(_, process)| is_away(process));
             if let Some((theirs, _)) = away.filter(|_| !is_blameless && machine.up) {
-                return Err(format!(
-                    "rule 2: {host} stops {component:?} beside {theirs:?} of {other}"
-                ));
+                bail!("rule 2: {host} stops {component:?} beside {theirs:?} of {other}");
             }
         }
         if component == Component::Etcd
@@ -292,12 +291,12 @@ impl World {
             && !is_blameless
             && !self.has_quorum(Some(host))
         {
-            return Err(format!("rule 1: {host} stops its member without a quorum of the others"));
+            bail!("rule 1: {host} stops its member without a quorum of the others");
         }
         let serves = |name: &String| self.is_ready(name, Component::ApiServer);
         let is_last = self.store.nodes.iter().all(|name| serves(name) == (name == host));
         if component <= Component::ApiServer && is_last && !is_blameless {
-            return Err(format!("rule 12: {host} stops {component:?} under the only API server"));
+            bail!("rule 12: {host} stops {component:?} under the only API server");
         }
         Ok(())
     }
@@ -308,14 +307,14 @@ impl World {
         component: Component,
         revision: u32,
         crashes: bool,
-    ) -> Result<bool, String> {
+    ) -> anyhow::Result<bool> {
         let requested = self.requests.get(&component).copied().unwrap_or(0);
         let disk = self.disk(host, component);
         if disk.manifest.is_some() {
             return Ok(false);
         }
         if disk.taken.is_some_and(|taken| requested < taken) {
-            return Err(format!("rule 8: {host} puts {component:?} {revision} back"));
+            bail!("rule 8: {host} puts {component:?} {revision} back");
         }
         if component == Component::Etcd && !self.join(host, crashes)? {
             return Ok(false);
@@ -329,7 +328,7 @@ impl World {
     }
 
     /// Prepares the member of a host. Returns whether etcd can start.
-    fn join(&mut self, host: &str, crashes: bool) -> Result<bool, String> {
+    fn join(&mut self, host: &str, crashes: bool) -> anyhow::Result<bool> {
         let Some((mut view, _)) = self.view(host) else { return Ok(false) };
         if self.bug == Some(Bug::DataSeemsForeign) {
             let others = view.members.iter().flatten().filter(|m| m.host.as_deref() != Some(host));
@@ -343,7 +342,7 @@ impl World {
         };
         let is_member = self.members.iter().any(|m| m.host == host && m.started);
         if set_aside && is_member && data == Some(self.cluster) {
-            return Err(format!("rule 5: {host} loses the data of its member"));
+            bail!("rule 5: {host} loses the data of its member");
         }
         if add {
             // etcd allows one learner.
@@ -362,12 +361,12 @@ impl World {
         Ok(true)
     }
 
-    fn act_as_controller(&mut self, orders: Orders, crashes: bool) -> Result<(), String> {
+    fn act_as_controller(&mut self, orders: Orders, crashes: bool) -> anyhow::Result<()> {
         if !self.has_api() {
             return Ok(());
         }
         if self.refused && (orders.member.is_some() || !orders.statuses.is_empty()) {
-            return Err("rule 11: the controller changes objects".to_owned());
+            bail!("rule 11: the controller changes objects");
         }
         for (component, version, status) in orders.statuses {
             let stored = self.store.statuses.entry(component).or_default();
@@ -415,7 +414,7 @@ impl World {
                         && process.is_some_and(|process| process.ready + 60 < self.now)
                 });
                 if is_healthy && self.faults == orders.faults {
-                    return Err(format!("rule 6: healthy member {lost:?} is removed"));
+                    bail!("rule 6: healthy member {lost:?} is removed");
                 }
                 self.members.retain(|member| member.id != id);
             }

@@ -10,7 +10,7 @@ const ACTORS: [&str; 5] = ["a", "b", "c", "controller 1", "controller 2"];
 
 impl World {
     /// One step with faults.
-    pub(crate) fn chaos(&mut self) -> Result<(), String> {
+    pub(crate) fn chaos(&mut self) -> anyhow::Result<()> {
         self.now += self.random.below(3) as u64;
         let actor = ACTORS[self.random.below(ACTORS.len())];
         match self.random.below(10) {
@@ -29,7 +29,7 @@ impl World {
     }
 
     /// Up to 60 rounds without faults, so that faults also meet keys and later revisions.
-    pub(crate) fn warm_up(&mut self) -> Result<(), String> {
+    pub(crate) fn warm_up(&mut self) -> anyhow::Result<()> {
         self.store.cipher = (!self.random.one_in(4)).then_some(Cipher::AesCbc);
         let restores = self.random.one_in(4);
         for round in 0..self.random.below(60) {
@@ -51,7 +51,7 @@ impl World {
     }
 
     /// One round after the faults have ended.
-    pub(crate) fn calm(&mut self, round: usize) -> Result<(), String> {
+    pub(crate) fn calm(&mut self, round: usize) -> anyhow::Result<()> {
         // The operator has to notice a missing manifest before the patch that replaces it.
         self.rounds_with_api += usize::from(self.has_api());
         if self.rounds_with_api == 40 && self.has_api() {
@@ -60,7 +60,7 @@ impl World {
         self.round(round)
     }
 
-    fn round(&mut self, round: usize) -> Result<(), String> {
+    fn round(&mut self, round: usize) -> anyhow::Result<()> {
         self.now += 5;
         for actor in ACTORS.iter().cycle().skip(round % 5).take(5) {
             self.think(actor);

@@ -17,6 +17,7 @@ mod actors;
 mod humans;
 mod world;
 
+use anyhow::anyhow;
 use mainstay_testing::gate_or_soak;
 
 use std::collections::BTreeSet;
@@ -29,7 +30,7 @@ const CALM: usize = 900;
 const LIVE_ONE_IN: u64 = 10;
 const WARM_ONE_IN: u64 = 3;
 
-fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
+fn run(seed: u64, bug: Option<Bug>) -> anyhow::Result<()> {
     let mut world = World::new(seed, bug);
     if seed.is_multiple_of(WARM_ONE_IN) {
         world.warm_up()?;
@@ -48,7 +49,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
             return Ok(());
         }
     }
-    Err(format!("liveness: {}", world.unrest().unwrap_or_default()))
+    Err(anyhow!("liveness: {}", world.unrest().unwrap_or_default()))
 }
 
 #[test]
@@ -68,7 +69,7 @@ fn planted_bugs_are_caught() {
     let mut missed = BTreeSet::new();
     for (bug, rule) in Bug::ALL {
         let caught = (0..3000).find_map(|seed| {
-            let why = run(seed, Some(bug)).err()?;
+            let why = run(seed, Some(bug)).err()?.to_string();
             why.starts_with(rule).then_some(why)
         });
         if caught.is_none() {

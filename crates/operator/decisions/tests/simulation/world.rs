@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::bail;
 use mainstay_decisions::{
     Cipher, Component, Host, Installed, Keyring, Member, Periods, Provider, Report, Restart,
     Rollout, Status, View,
@@ -383,7 +384,7 @@ impl World {
     }
 
     /// Checks what must be true after every step.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
         let servers = self.machines.iter().filter(|(name, machine)| {
             machine.up
                 && machine.processes.contains_key(&Component::ApiServer)
@@ -399,22 +400,19 @@ impl World {
         for (name, file) in &files {
             for (other, theirs) in &files {
                 if !theirs.contains(&file[0]) {
-                    return Err(format!(
-                        "rule 3: {name} writes {:?}, {other} reads {theirs:?}",
-                        file[0]
-                    ));
+                    bail!("rule 3: {name} writes {:?}, {other} reads {theirs:?}", file[0]);
                 }
             }
             for value in &self.store.values {
                 if !file.contains(value) {
-                    return Err(format!("rule 4: {name} cannot read {value:?} with {file:?}"));
+                    bail!("rule 4: {name} cannot read {value:?} with {file:?}");
                 }
             }
         }
         let keyring = &self.store.keyring.1;
         let (says_encrypted, ..) = keyring.condition(self.store.cipher, "secrets");
         if says_encrypted && self.store.values.contains(&Provider::Identity) {
-            return Err(format!("rule 10: not everything is encrypted with {keyring:?}"));
+            bail!("rule 10: not everything is encrypted with {keyring:?}");
         }
         Ok(())
     }

@@ -90,8 +90,8 @@ fn options(text: &str) -> JwtOptions {
     }
 }
 
-fn load(text: &str) -> Result<Jwt, String> {
-    Jwt::load(options(text)).map_err(|error| error.to_string())
+fn load(text: &str) -> Result<Jwt, TokenOptionError> {
+    Jwt::load(options(text))
 }
 
 fn testdata(name: &str) -> String {
@@ -173,7 +173,7 @@ fn own_tokens_are_valid() {
         assert!(load(&both).expect(name).signs());
         directory.put("public", &stranger.public);
         let error = load(&both).expect_err("another one's half");
-        assert_eq!(error, "auth: public and private keys don't match", "{name}");
+        assert_eq!(error.to_string(), "auth: public and private keys don't match", "{name}");
     }
 }
 
@@ -182,7 +182,7 @@ fn keys_that_are_none_are_refused() {
     let directory = TempDir::new();
     let path = |name: &str, text: &str| directory.put(name, text);
     let (rsa, ec, ed) = (rsa_pair(), ec_pair(Method::Es256), ed_pair());
-    let refused = |text: String| load(&text).expect_err(&text);
+    let refused = |text: String| load(&text).expect_err(&text).to_string();
     for method in Method::ALL.map(Method::name) {
         assert_eq!(refused(format!("jwt,sign-method={method}")), "auth: missing key data");
         let none = refused(format!("jwt,sign-method={method},priv-key=/does/not/exist"));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use anyhow::{anyhow, bail};
 use mainstay_backup::{BackupError, Restore, STAGING_DIR, STAGING_SUFFIX};
 use mainstay_env::Disk;
 use mainstay_env_sim::{FailingCall, SimDisk, Unsynced};
@@ -60,24 +61,24 @@ impl Layout {
 
     /// Checks that the restored directory is complete or missing, and that the next restore
     /// completes it. Returns whether it was complete.
-    fn check(self, disk: &SimDisk, whole: &Files, usual: &Restore<'_>) -> Result<bool, String> {
+    fn check(self, disk: &SimDisk, whole: &Files, usual: &Restore<'_>) -> anyhow::Result<bool> {
         let wanted = self.wanted(usual);
         let found: Files = without_staging(&files(disk));
         let is_there = found.keys().any(|path| path.starts_with("/var/m/member/"));
         if is_there {
             let same = |path: &String| found.get(path) == whole.get(path);
             if let Some(path) = whole.keys().chain(found.keys()).find(|path| !same(path)) {
-                return Err(format!("there, but {path} is not as it should be"));
+                bail!("there, but {path} is not as it should be");
             }
             check_log(disk, &self.wal(), 2);
             return match run_restore(disk, &wanted) {
                 Err(BackupError::DataDirNotEmpty(_)) => Ok(true),
-                other => Err(format!("a second restore must be refused: {other:?}")),
+                other => Err(anyhow!("a second restore must be refused: {other:?}")),
             };
         }
         run_restore(disk, &wanted)
-            .map_err(|why| format!("not there, but cannot be restored: {why}"))?;
-        if files(disk) == *whole { Ok(false) } else { Err("restored otherwise".to_owned()) }
+            .map_err(|why| anyhow!("not there, but cannot be restored: {why}"))?;
+        if files(disk) == *whole { Ok(false) } else { Err(anyhow!("restored otherwise")) }
     }
 }
 

@@ -19,15 +19,14 @@ pub(crate) fn disk(seed: u64) -> SimDisk {
     disk
 }
 
-pub(crate) fn try_load(disk: &SimDisk) -> Result<(Backend, LoadedStore), String> {
+pub(crate) fn try_load(disk: &SimDisk) -> anyhow::Result<(Backend, LoadedStore)> {
     let mut loading = StoreLoader::default();
     let disk = Arc::new(disk.clone());
     let backend =
         Backend::open(disk, PATH.as_ref(), OpenOptions::default(), &mut |at, tombstone, value| {
             loading.row(at, tombstone, value);
-        })
-        .map_err(|e| e.to_string())?;
-    let loaded = loading.finish(&backend).map_err(|e| e.to_string())?;
+        })?;
+    let loaded = loading.finish(&backend)?;
     Ok((backend, loaded))
 }
 

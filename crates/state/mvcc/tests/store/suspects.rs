@@ -66,7 +66,7 @@ fn one_revision_as_put_and_as_deletion_is_damage() {
     bolt.commit(write).unwrap();
     drop(bolt);
     let Err(complaint) = try_load(&disk) else { panic!("damage was accepted") };
-    assert!(complaint.contains("there twice"), "{complaint}");
+    assert!(complaint.to_string().contains("there twice"), "{complaint}");
 }
 
 /// A commit that failed on a full disk includes its rows when it is retried.
@@ -235,6 +235,6 @@ fn revisions_and_versions_that_leave_no_room_are_damage() {
         bolt.commit(write).unwrap();
         drop(bolt);
         let Err(complaint) = try_load(&disk) else { panic!("damage was accepted") };
-        assert!(complaint.contains("highest possible revision"), "{complaint}");
+        assert!(complaint.to_string().contains("highest possible revision"), "{complaint}");
     }
 }

@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use anyhow::{anyhow, bail};
 use mainstay_backend::bolt::Goal;
 use mainstay_backend::{Backend, BackendError, bolt};
 use mainstay_env::Rng as _;
@@ -33,36 +34,36 @@ impl AllowedStates {
         }
     }
 
-    fn try_check(&mut self, after: &SimDisk, no_sync: bool) -> Result<(), String> {
+    fn try_check(&mut self, after: &SimDisk, no_sync: bool) -> anyhow::Result<()> {
         if self.acknowledged.is_none() && after.contents(PATH).is_none() {
             return Ok(());
         }
-        let backend = try_open(after, no_sync).map_err(|e| e.to_string())?;
+        let backend = try_open(after, no_sync)?;
         let index = backend.committed();
-        let found = read_all(&backend).map_err(|e| e.to_string())?;
+        let found = read_all(&backend)?;
         let (acknowledged, before) = self.acknowledged.clone().unwrap_or_default();
         if index < acknowledged {
-            return Err(format!("at {index:?}, behind the acknowledged {acknowledged:?}"));
+            bail!("at {index:?}, behind the acknowledged {acknowledged:?}");
         }
         let expected = match &self.in_flight {
             Some((ahead, state)) if *ahead == index => state,
             _ if index == acknowledged => &before,
-            _ => return Err(format!("at {index:?}, which no commit made")),
+            _ => bail!("at {index:?}, which no commit made"),
         };
         self.ahead += u64::from(index > acknowledged);
         if found != *expected {
-            return Err(format!("the rows are not those up to {index:?}"));
+            bail!("the rows are not those up to {index:?}");
         }
         // Opening removes the files of an interrupted defragmentation.
         if after.paths().iter().any(|path| path != PATH && path != CHECKSUM_PATH) {
-            return Err(format!("left behind: {:?}", after.paths()));
+            bail!("left behind: {:?}", after.paths());
         }
         drop(backend);
         let options = bolt::Options::default();
-        let bolt = bolt::Bolt::open(after, PATH.as_ref(), options).map_err(|e| e.to_string())?;
-        match bolt.check().map_err(|e| e.to_string())?.as_slice() {
+        let bolt = bolt::Bolt::open(after, PATH.as_ref(), options)?;
+        match bolt.check()?.as_slice() {
             [] => Ok(()),
-            problems => Err(format!("{problems:?}")),
+            problems => Err(anyhow!("{problems:?}")),
         }
     }
 }

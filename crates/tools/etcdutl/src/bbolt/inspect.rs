@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
 
+use anyhow::anyhow;
 use mainstay_cli::etcdutl::{BboltPage, DbFile};
 use mainstay_cli::quote::quote;
 
@@ -236,7 +237,7 @@ impl<'p> Walk<'p> {
     /// Reads a page for the first time, and marks it and its overflow pages as reached.
     fn read_once(&mut self, id: u64) -> Result<Option<Node>, Failure> {
         let node = match self.pages.node(id)? {
-            _ if self.reached.contains(&id) => Err("reached twice".to_owned()),
+            _ if self.reached.contains(&id) => Err(anyhow!("reached twice")),
             Ok(node) => Ok(node),
             Err(why) => Err(why),
         };
@@ -247,7 +248,7 @@ impl<'p> Walk<'p> {
             }
             Err(why) => {
                 self.reached.insert(id);
-                self.damaged.push((id, why));
+                self.damaged.push((id, why.to_string()));
                 Ok(None)
             }
         }

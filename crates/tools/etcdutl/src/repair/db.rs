@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use mainstay_backend::bolt::{Bolt, Options, Reader, WriteBatch};
 use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
@@ -279,15 +280,15 @@ impl<'p> Salvage<'p> {
         visit: &mut Visit<'_>,
     ) -> Result<(), Failure> {
         let node = match self.pages.node(id)? {
-            _ if depth > DEPTH_MAX || id < 2 => Err("no page of a tree".to_owned()),
-            Ok(_) if !self.reached.insert(id) => Err("reached twice".to_owned()),
+            _ if depth > DEPTH_MAX || id < 2 => Err(anyhow!("no page of a tree")),
+            Ok(_) if !self.reached.insert(id) => Err(anyhow!("reached twice")),
             Ok(node) => self.verified(id, node),
             Err(why) => Err(why),
         };
         let node = match node {
             Ok(node) => node,
             Err(why) => {
-                self.add_unreadable(span, id, why);
+                self.add_unreadable(span, id, why.to_string());
                 return Ok(());
             }
         };
@@ -307,10 +308,10 @@ impl<'p> Salvage<'p> {
     }
 
     /// Returns the page, or the fault if its checksum is wrong.
-    fn verified(&self, id: u64, node: Node) -> Result<Node, String> {
+    fn verified(&self, id: u64, node: Node) -> anyhow::Result<Node> {
         match self.checksums.as_ref().and_then(|checksums| checksums.check_pages(id, &node.bytes)) {
             None => Ok(node),
-            Some(why) => Err(why),
+            Some(why) => Err(anyhow!(why)),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Saves the valid entries of a damaged log, and plans a new log that starts at the db's applied
 //! index.
 
+use anyhow::anyhow;
 use mainstay_membership::{Member, Membership, V2Snapshot};
 use mainstay_proto::{Message as _, etcdserverpb, raftpb, walpb};
 use mainstay_raft::{Entry, HardState, Snapshot};
@@ -83,7 +84,7 @@ pub(super) fn restart(
     }
     let membership = match membership(run, dir, db, applied)? {
         Ok(membership) => membership,
-        Err(what) => return refuse(&what),
+        Err(what) => return refuse(&what.to_string()),
     };
     let (entries, lost) = readable.entries_after(applied, db.voters() <= 1);
     report_losses(&readable, applied, lost, db.voters(), plan);
@@ -145,7 +146,7 @@ fn membership(
     dir: &DataDir,
     db: &Db,
     applied: u64,
-) -> Result<Result<Membership, String>, Failure> {
+) -> Result<anyhow::Result<Membership>, Failure> {
     let mut known = db.membership.clone();
     if db.storage.is_none_or(|version| version < MEMBERS_IN_DB) {
         for name in snap::list(&*run.disk, &dir.snap).map_err(to_failure)?.into_iter().rev() {
@@ -169,10 +170,9 @@ fn membership(
     });
     Ok(match is_same {
         true => Ok(with_roles(&known, db)),
-        false => {
-            Err("the members of the cluster changed in the part of the log that is damaged"
-                .to_owned())
-        }
+        false => Err(anyhow!(
+            "the members of the cluster changed in the part of the log that is damaged"
+        )),
     })
 }
 

@@ -5,6 +5,7 @@ use std::net::{IpAddr, ToSocketAddrs as _};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use mainstay_backup::{InitialMembers, InitialMembersError};
 use mainstay_config::Url;
 
@@ -22,31 +23,27 @@ pub(super) fn initial_members(
     advertised: &str,
     initial_cluster: &str,
     token: &str,
-) -> Result<InitialMembers, String> {
-    let mut own = advertised.split(',').map(url).collect::<Result<Vec<Url>, String>>()?;
+) -> anyhow::Result<InitialMembers> {
+    let mut own = advertised.split(',').map(Url::parse).collect::<Result<Vec<Url>, _>>()?;
     own.sort();
     let mut by_name = BTreeMap::<String, Vec<Url>>::new();
     for part in initial_cluster.split(',').filter(|part| !part.is_empty()) {
         let (of, text) = part.split_once('=').unwrap_or((part, ""));
-        by_name.entry(of.to_owned()).or_default().push(url(text)?);
+        by_name.entry(of.to_owned()).or_default().push(Url::parse(text)?);
     }
     by_name.values_mut().for_each(|urls| urls.sort());
     let Some(listed) = by_name.get(name) else {
-        return Err(InitialMembersError::NotListed(name.to_owned()).to_string());
+        return Err(InitialMembersError::NotListed(name.to_owned()).into());
     };
     check_advertised_urls(name, &own, listed)?;
     let texts = |urls: &Vec<Url>| urls.iter().map(Url::to_string).collect();
     let by_name = by_name.iter().map(|(name, urls)| (name.clone(), texts(urls))).collect();
-    InitialMembers::new(&by_name, token, name).map_err(|error| error.to_string())
-}
-
-fn url(text: &str) -> Result<Url, String> {
-    Url::parse(text).map_err(|error| error.to_string())
+    Ok(InitialMembers::new(&by_name, token, name)?)
 }
 
 /// Checks that the member is listed with the URLs that it advertises (etcd,
 /// `advertiseMatchesCluster`).
-fn check_advertised_urls(name: &str, advertised: &[Url], listed: &[Url]) -> Result<(), String> {
+fn check_advertised_urls(name: &str, advertised: &[Url], listed: &[Url]) -> anyhow::Result<()> {
     let Err(why) = check_same_addresses(advertised, listed) else { return Ok(()) };
     let lacking = |these: &[Url], those: &[Url]| -> Vec<String> {
         these.iter().filter(|url| !those.contains(url)).map(Url::to_string).collect()
@@ -57,38 +54,38 @@ fn check_advertised_urls(name: &str, advertised: &[Url], listed: &[Url]) -> Resu
     let all: Vec<String> = advertised.iter().map(Url::to_string).collect();
     let (extra, missing) = (lacking(listed, advertised), lacking(advertised, listed));
     Err(if !extra.is_empty() {
-        format!(
+        anyhow!(
             "--initial-cluster has {} but missing from --initial-advertise-peer-urls={} ({why})",
             named(&extra),
             all.join(",")
         )
     } else if !missing.is_empty() {
-        format!(
+        anyhow!(
             "--initial-advertise-peer-urls has {} but missing from --initial-cluster={}",
             missing.join(","),
             named(&all)
         )
     } else {
         let listed = named(&all);
-        format!("failed to resolve {} to match --initial-cluster={listed} ({why})", all.join(","))
+        anyhow!("failed to resolve {} to match --initial-cluster={listed} ({why})", all.join(","))
     })
 }
 
 /// Checks that two lists are equal as text, else after their names are resolved (etcd,
 /// `URLStringsEqual`).
-fn check_same_addresses(a: &[Url], b: &[Url]) -> Result<(), String> {
+fn check_same_addresses(a: &[Url], b: &[Url]) -> anyhow::Result<()> {
     let quoted = |urls: &[Url]| {
         let texts: Vec<String> = urls.iter().map(|url| format!("{:?}", url.as_str())).collect();
         format!("[{}]", texts.join(" "))
     };
     if a.len() != b.len() {
-        return Err(format!("len({}) != len({})", quoted(a), quoted(b)));
+        bail!("len({}) != len({})", quoted(a), quoted(b));
     }
     if a.iter().map(normalized).eq(b.iter().map(normalized)) {
         return Ok(());
     }
     let until = Instant::now() + RESOLVE_TIMEOUT;
-    let resolved = |urls: &[Url]| -> Result<Vec<Url>, String> {
+    let resolved = |urls: &[Url]| -> anyhow::Result<Vec<Url>> {
         let mut out = urls.iter().map(|url| resolve(url, until)).collect::<Result<Vec<_>, _>>()?;
         out.sort();
         Ok(out)
@@ -96,12 +93,12 @@ fn check_same_addresses(a: &[Url], b: &[Url]) -> Result<(), String> {
     let (a, b) = (resolved(a)?, resolved(b)?);
     match a.iter().zip(&b).find(|(a, b)| normalized(a) != normalized(b)) {
         None => Ok(()),
-        Some((a, b)) => Err(format!("resolved urls: {:?} != {:?}", a.as_str(), b.as_str())),
+        Some((a, b)) => Err(anyhow!("resolved urls: {:?} != {:?}", a.as_str(), b.as_str())),
     }
 }
 
 /// Replaces the host of a URL by its address, except for `localhost` and sockets.
-fn resolve(url: &Url, until: Instant) -> Result<Url, String> {
+fn resolve(url: &Url, until: Instant) -> anyhow::Result<Url> {
     if url.socket_path().is_some() || url.host() == "localhost" {
         return Ok(url.clone());
     }
@@ -117,7 +114,7 @@ fn resolve(url: &Url, until: Instant) -> Result<Url, String> {
             Err(error) => format!("lookup {}: {error}", url.host()),
         };
         if Instant::now() + RESOLVE_PAUSE >= until {
-            return Err(format!("failed to resolve {:?} ({why})", url.as_str()));
+            bail!("failed to resolve {:?} ({why})", url.as_str());
         }
         sleep(RESOLVE_PAUSE);
     }
@@ -174,7 +171,7 @@ mod tests {
             ("a", "", "a=http://127.0.0.1:1", "URL scheme must be http, https, unix, or unixs: "),
             ("a", here, "a", "URL scheme must be http, https, unix, or unixs: "),
         ] {
-            assert_eq!(refused(name, own, cluster), why);
+            assert_eq!(refused(name, own, cluster).to_string(), why);
         }
     }
 }

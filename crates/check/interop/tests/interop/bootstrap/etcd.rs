@@ -132,7 +132,7 @@ impl Drop for Etcd {
 }
 
 /// Runs our bootstrap with these flags.
-pub(crate) fn our_bootstrap(flags: &[String]) -> Result<Bootstrap, String> {
+pub(crate) fn our_bootstrap(flags: &[String]) -> anyhow::Result<Bootstrap> {
     let args = [&["--data-dir=/nowhere".to_owned()], flags].concat();
     let loaded = load(&Input {
         args: &args,
@@ -141,8 +141,8 @@ pub(crate) fn our_bootstrap(flags: &[String]) -> Result<Bootstrap, String> {
         default_host: &|| None,
     });
     match loaded {
-        Loaded::Run { config, .. } => bootstrap(&config).map_err(|e| e.to_string()),
-        Loaded::Refused { invalid, .. } => Err(invalid.0),
+        Loaded::Run { config, .. } => Ok(bootstrap(&config)?),
+        Loaded::Refused { invalid, .. } => Err(invalid.into()),
         Loaded::Print { .. } => panic!("{flags:?} print something"),
     }
 }

@@ -14,7 +14,7 @@ fn both_errors(text: &str) -> Option<(String, String)> {
     let real = Etcd::start("m1", &flags(text))?;
     let place = format!("--name=m1 --initial-advertise-peer-urls={} {text}", real.peer_url());
     let our = match our_bootstrap(&flags(&place)) {
-        Err(error) => error,
+        Err(error) => error.to_string(),
         Ok(founding) => panic!("{text}: {founding:?}"),
     };
     Some((our, real.last_error()))
@@ -177,13 +177,14 @@ fn the_new_discovery_service_is_any_etcd() {
              --initial-advertise-peer-urls=http://127.0.0.1:{n}"
         ))
     };
-    let failed = |why: &str| Err(format!("failed to join discovery cluster (discovery: {why})"));
-    assert_eq!(our_bootstrap(&with(1, "t")), failed("size key not found"));
+    let failed = |why: &str| format!("failed to join discovery cluster (discovery: {why})");
+    let refusal = |n, token| our_bootstrap(&with(n, token)).expect_err("refused").to_string();
+    assert_eq!(refusal(1, "t"), failed("size key not found"));
     let size = |token: &str, size: &str| {
         service.ctl(&format!("put /_etcd/registry/{token}/_config/size {size}"))
     };
     size("bad", "three");
-    assert_eq!(our_bootstrap(&with(1, "bad")), failed("size key is bad"));
+    assert_eq!(refusal(1, "bad"), failed("size key is bad"));
 
     size("t", "3");
     // Neither of these two keys is a valid registration.
@@ -199,18 +200,17 @@ fn the_new_discovery_service_is_any_etcd() {
     for one in &founded {
         assert_eq!(identities(one).0, ids);
     }
-    assert_eq!(our_bootstrap(&with(4, "t")), failed("cluster is full"));
+    assert_eq!(refusal(4, "t"), failed("cluster is full"));
     // As in etcd, a registered member may start again.
-    assert_eq!(our_bootstrap(&with(1, "t")).as_ref(), Ok(&founded[0]));
+    assert_eq!(our_bootstrap(&with(1, "t")).expect("a cluster"), founded[0]);
 
     size("odd", "2");
     service.ctl("put /_etcd/registry/odd/members/1 a=nowhere");
-    assert_eq!(our_bootstrap(&with(1, "odd")), failed("invalid peer URL"));
+    assert_eq!(refusal(1, "odd"), failed("invalid peer URL"));
     size("twin", "2");
     service.ctl("put /_etcd/registry/twin/members/1 a=http://127.0.0.1:1");
-    let twin =
-        Err("discovery cluster a=http://127.0.0.1:1,x1=http://127.0.0.1:1 has duplicate url");
-    assert_eq!(our_bootstrap(&with(1, "twin")).map_err(|e| e.leak() as &str), twin);
+    let twin = "discovery cluster a=http://127.0.0.1:1,x1=http://127.0.0.1:1 has duplicate url";
+    assert_eq!(refusal(1, "twin"), twin);
 }
 
 #[test]
@@ -227,12 +227,9 @@ fn a_discovery_service_with_users_wants_a_password() {
         )))
     };
     assert_eq!(
-        with("--discovery-user=root --discovery-password=wrong"),
-        Err(
-            "failed to join discovery cluster (etcdserver: authentication failed, invalid user ID \
-             or password)"
-                .to_owned()
-        )
+        with("--discovery-user=root --discovery-password=wrong").expect_err("refused").to_string(),
+        "failed to join discovery cluster (etcdserver: authentication failed, invalid user ID \
+         or password)"
     );
     let founded = with("--discovery-user=root --discovery-password=secret").expect("a cluster");
     assert_eq!(identities(&founded).0.len(), 1);
