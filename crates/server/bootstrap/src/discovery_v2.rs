@@ -37,7 +37,7 @@ pub(crate) async fn join(
     proxy: &str,
     waits: Timeouts,
 ) -> Result<String, DiscoveryError> {
-    let proxy = Proxy::parse(proxy).map_err(|_| DiscoveryError::InvalidProxy(proxy.to_owned()))?;
+    let proxy = Proxy::parse(proxy)?;
     let (target, path) =
         split(url).filter(|(_, path)| !path.contains('?')).ok_or(DiscoveryError::InvalidUrl)?;
     let directory = clean(&path);

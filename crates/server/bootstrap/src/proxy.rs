@@ -7,6 +7,7 @@ use mainstay_dial::{basic_authorization, open_tunnel};
 use mainstay_types::url::split_authority;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::discovery_error::DiscoveryError;
 use crate::http::{HttpError, Target};
 
 /// Address of the proxy, and the credentials for it.
@@ -22,7 +23,7 @@ impl Proxy {
     ///
     /// # Errors
     /// The URL is invalid, in the words of etcd 3.5.
-    pub(crate) fn parse(text: &str) -> Result<Option<Proxy>, String> {
+    pub(crate) fn parse(text: &str) -> Result<Option<Proxy>, DiscoveryError> {
         if text.is_empty() {
             return Ok(None);
         }
@@ -33,7 +34,7 @@ impl Proxy {
         };
         let (user, host_port, _) = split_authority(rest);
         let target = Target::authority(tls, host_port);
-        let target = target.ok_or_else(|| format!("invalid proxy address {text:?}"))?;
+        let target = target.ok_or_else(|| DiscoveryError::InvalidProxy(text.to_owned()))?;
         let authorization = user.map(basic_authorization);
         Ok(Some(Proxy { target, authorization }))
     }
@@ -66,7 +67,7 @@ mod tests {
         let parse = |text| Proxy::parse(text).expect("a proxy").expect("one");
         let plain =
             |tls, host, port| Proxy { target: Target::tcp(tls, host, port), authorization: None };
-        assert_eq!(Proxy::parse(""), Ok(None));
+        assert_eq!(Proxy::parse("").unwrap(), None);
         assert_eq!(parse("http://p:3128"), plain(false, "p", 3128));
         assert_eq!(parse("p:3128"), plain(false, "p", 3128));
         assert_eq!(parse("https://p/path"), plain(true, "p", 443));
@@ -75,7 +76,7 @@ mod tests {
         assert_eq!(known.as_deref(), Some("Basic bWU6c2VjcmV0"));
         assert_eq!(parse("me@p:1").authorization.as_deref(), Some("Basic bWU6"));
         for wrong in ["http://", "p:x", "http://:1", "http://me@"] {
-            let told = Proxy::parse(wrong).expect_err("no proxy");
+            let told = Proxy::parse(wrong).expect_err("no proxy").to_string();
             assert_eq!(told, format!("invalid proxy address {wrong:?}"));
         }
     }

@@ -11,7 +11,7 @@ use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use bytes::Bytes;
 use mainstay_client_api::fuzz_targets;
 use mainstay_credentials::{Jwt, SimpleTokens, TokenKind, fingerprint, token_index};
-use mainstay_proto::{Message as _, etcdserverpb as pb, shape};
+use mainstay_proto::{Message as _, descriptors, etcdserverpb as pb};
 use mainstay_types::base64;
 use serde_json::Value;
 
@@ -93,8 +93,8 @@ fn run(input: &[u8]) -> u64 {
         2 => claims(rest, &mut kind),
         3 => login(rest, &mut kind),
         _ => {
-            let shape = shape::call(LOGIN).expect("a call").request;
-            match mainstay_json::read(shape, rest, 4_096) {
+            let request = descriptors::call(LOGIN).expect("a call").input();
+            match mainstay_json::read(&request, rest, 4_096) {
                 Ok(message) => login(&message, &mut kind),
                 Err(error) => kind.add_text(&error.to_string()),
             }
