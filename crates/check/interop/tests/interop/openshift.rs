@@ -471,7 +471,8 @@ fn without_rights(directory: &Path, name: &str, dir: &Path) -> Output {
     // That user may have no access to the build directory.
     let operator = directory.join("mainstay-operator");
     let mut copy = Command::new("install");
-    assert!(copy.arg(our_program("mainstay-operator")).arg(operator).status().unwrap().success());
+    let status = copy.arg(our_program("mainstay-operator")).arg(operator).status();
+    assert!(status.expect("install runs").success());
     let mut command = Command::new("bash");
     command.env("ETCDCTL", directory.join("etcdctl"));
     command.arg(&script).arg(dir).current_dir("/").stdin(Stdio::null());
