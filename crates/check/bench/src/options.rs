@@ -85,7 +85,7 @@ pub(crate) enum Command {
 /// The two servers, and the size of the work. The defaults depend on the command.
 #[derive(Args)]
 pub(crate) struct Servers {
-    /// Our `etcd`, with its `etcdctl` beside it.
+    /// Our `etcd`, with its `etcdctl` and `etcdutl` beside it.
     #[arg(long, value_name = "PROGRAM")]
     pub(crate) ours: PathBuf,
     /// The other `etcd`, which may be another build of ours.

@@ -98,7 +98,7 @@ pub(crate) async fn maintenance(
     print_line(&format!(
         "{} keys of {} B and {} updates of random ones; puts and reads beside it, 1,000 a second \
          each, open loop, {BASELINE_ROUNDS} quiet rounds of {} s. Saved and restored by the \
-         `etcdctl` beside each server. Medians of {} turns.\n",
+         tools beside each server. Medians of {} turns.\n",
         pair.keys,
         pair.value_bytes,
         pair.keys * UPDATES_PERCENT / 100,
@@ -142,7 +142,8 @@ async fn restore(
     snapshot: &Path,
     figures: &mut Figures,
 ) -> anyhow::Result<()> {
-    let ctl = recipe.binary.with_file_name("etcdctl");
+    // etcdctl has no restore from 3.6 on.
+    let ctl = recipe.binary.with_file_name("etcdutl");
     let restored = recipe.data_dir.with_extension("restored");
     remove(&restored)?;
     let data_dir = format!("--data-dir={}", restored.display());
