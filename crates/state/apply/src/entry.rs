@@ -92,6 +92,20 @@ pub fn decode(entry: &Entry) -> Result<Decoded, StopError> {
     Ok(Decoded { index: entry.index, term: entry.term, request_id, auth_info, command })
 }
 
+/// Returns the entry without the password and the token of a login. A replay needs neither, and
+/// the token could still be valid.
+pub fn without_credentials(entry: Entry) -> Entry {
+    let top = TopLevel::scan(&entry.data).ok().filter(|_| entry.kind == EntryKind::Normal);
+    if top.and_then(|top| top.request).is_none_or(|(field, _)| field != FIELD_AUTHENTICATE) {
+        return entry;
+    }
+    let Ok(mut request) = pb::InternalRaftRequest::decode(entry.data.clone()) else { return entry };
+    if let Some(login) = &mut request.authenticate {
+        (login.password, login.simple_token) = Default::default();
+    }
+    Entry { data: request.encode_to_vec().into(), ..entry }
+}
+
 fn decode_change(data: &Bytes) -> Result<(u64, Command), EntryFault> {
     let entry = raftpb::ConfChange::decode(data.clone())
         .map_err(|error| EntryFault::Undecodable(error.to_string()))?;
@@ -112,6 +126,8 @@ fn decode_change(data: &Bytes) -> Result<(u64, Command), EntryFault> {
 const FIELD_ID: u32 = 1;
 const FIELD_V2: u32 = 2;
 const FIELD_HEADER: u32 = 100;
+/// The field number of a login.
+const FIELD_AUTHENTICATE: u32 = 1012;
 
 /// The request ID and the user, which accompany a request.
 #[derive(Default)]

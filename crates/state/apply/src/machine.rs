@@ -303,6 +303,11 @@ impl Machine {
         &self.backend
     }
 
+    /// Replaces the options, for a replay of entries that members with other flags have applied.
+    pub fn set_options(&mut self, options: Options) {
+        self.options = options;
+    }
+
     /// Returns the quota of this member.
     pub fn quota(&self) -> Quota {
         self.options.quota

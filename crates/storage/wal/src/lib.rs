@@ -33,6 +33,7 @@ mod resync;
 pub mod salvage;
 mod segment;
 pub mod snap;
+mod tail;
 mod wal;
 mod zeros;
 
@@ -40,6 +41,7 @@ pub use error::WalError;
 pub use record::{Metadata, SnapshotMark};
 pub use replay::{Replay, exists, owner, read, valid_snapshots};
 pub use segment::TornTail;
+pub use tail::TailReader;
 pub use wal::{Observer, Step, Wal, WalOptions, WhenFull};
 pub use zeros::used_len;
 

@@ -180,6 +180,34 @@ pub(crate) fn read_segment(
     }
 }
 
+/// Reads the valid records of a segment that may be growing, from `at`: an offset and the running
+/// checksum there. Moves `at` behind each record. Returns false if `visit` has stopped the reading.
+pub(crate) fn read_growing(
+    segment: &Segment,
+    at: &mut (u64, Option<u32>),
+    visit: &mut dyn FnMut(Content) -> Result<bool, WalError>,
+) -> Result<bool, WalError> {
+    let (mut reader, first) = (Reader::new(segment)?, at.0);
+    let mut goes_on = true;
+    while goes_on {
+        let position = RecordPosition { file: &segment.path, offset: at.0 };
+        let valid =
+            reader.frame(at.0)?.filter(|(record, _)| record.has_valid_crc(at.1.unwrap_or(0)));
+        let Some((kind, crc, end)) = valid.map(|(record, end)| (record.kind, record.crc, end))
+        else {
+            break;
+        };
+        if kind == Kind::Crc {
+            check_chain(&position, segment.name, at.1, crc)?;
+        }
+        goes_on = visit(reader.content(kind, at.0).map_err(|why| position.decode_error(why))?)?;
+        *at = (end, Some(crc));
+    }
+    // The writer bypasses the cache, so cached zeros at the end could hide its next records.
+    segment.file.drop_cache(first, reader.len.saturating_sub(first));
+    Ok(goes_on)
+}
+
 /// Returns the owner of a segment from its second record.
 pub(crate) fn owner_of(segment: &Segment) -> Result<Metadata, WalError> {
     let mut reader = Reader::new(segment)?;

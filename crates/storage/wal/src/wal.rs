@@ -375,6 +375,15 @@ impl Wal {
         Ok(())
     }
 
+    /// Returns the number of newest segments that have all entries from `index` on.
+    ///
+    /// # Errors
+    /// When the disk fails. The log remains usable.
+    pub fn segments_from(&self, index: Index) -> Result<usize, WalError> {
+        let names = name::segments(&*self.disk, &self.dir)?;
+        Ok(names.len() - names.iter().rposition(|name| name.first <= index).unwrap_or(0))
+    }
+
     /// Removes the oldest segments until `keep` are left, but stops at the first locked one.
     /// Returns the number of removed segments.
     ///
