@@ -422,3 +422,16 @@ pub const AUDIT_REFUSALS_INTERVAL: Duration = Duration::from_secs(10);
 pub const CHAIN_SIGNATURES_MAX: usize = 100;
 /// Weak certificates that are logged (ours). Further ones are not logged.
 pub const WEAK_CERTIFICATES_LOGGED_MAX: usize = 1_000;
+
+/// Bytes of entries at which a log object of an archive is full (ours). One entry may be larger.
+pub const ARCHIVE_OBJECT_BYTES: usize = 4 << 20;
+/// Largest log object of an archive that is read, with or without compression (ours).
+pub const ARCHIVE_OBJECT_BYTES_MAX: u64 = WAL_RECORD_BYTES_MAX + ARCHIVE_OBJECT_BYTES as u64;
+/// The same for a member, beyond its `--max-request-bytes` (ours).
+pub const ARCHIVE_MEMBER_BYTES_MAX: u64 = 64 << 20;
+/// Stored bytes of log objects at which a merged object is full (ours).
+pub const ARCHIVE_MERGED_BYTES: u64 = 8 << 20;
+/// Names that are read of one directory of an archive (ours).
+pub const ARCHIVE_NAMES_MAX: usize = 1_000_000;
+/// Times of applied entries that wait for the archiver (ours). With more, times get coarser.
+pub const ARCHIVE_CHECKPOINTS_MAX: usize = 32_768;

@@ -294,6 +294,8 @@ fn restored_replies(bytes: &[u8], skip_hash_check: bool) -> anyhow::Result<Repli
         initial_members: &initial_members,
         skip_hash_check,
         bump_revision: 0,
+        revision_min: 0,
+        drop_alarms: false,
         target_version: None,
         wal: WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() },
     };

@@ -41,6 +41,7 @@ pub const TARGETS: &[Target] = &[
     targets::json::TARGET,
     targets::wire::TARGET,
     targets::tokens::TARGET,
+    targets::archive::TARGET,
 ];
 
 /// Returns the target with this name.

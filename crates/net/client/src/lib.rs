@@ -138,6 +138,11 @@ impl Client {
         ))
     }
 
+    /// Returns the connection, for calls of services that etcd does not have.
+    pub fn transport(&self) -> ClientTransport {
+        self.transport.clone()
+    }
+
     /// Connects to the first member of a cluster that answers.
     ///
     /// A call moves to the next endpoint when no member can have received it. A read also moves

@@ -114,6 +114,8 @@ pub struct Config {
     pub repair_from_peers: bool,
     /// Longest time for which a leader keeps a write for its next round. Zero sends it at once.
     pub max_round_interval: Duration,
+    /// The continuous backup, if there is one.
+    pub archive: Option<ArchiveConfig>,
     /// Checks of the pages of the db.
     pub scrub: ScrubConfig,
     /// Interval of lease checkpoints, at least 1 s. Used with the feature gate `LeaseCheckpoint`.
@@ -406,4 +408,36 @@ pub struct AuthConfig {
     pub token: String,
     /// Lifetime of a simple token.
     pub token_ttl: Duration,
+}
+
+/// The flags `--archive-*`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ArchiveConfig {
+    /// The store.
+    pub url: String,
+    /// File with settings of the store.
+    pub config: Option<PathBuf>,
+    /// The key file.
+    pub keys: Option<PathBuf>,
+    /// Time between two log objects.
+    pub interval: Duration,
+    /// Time for which objects are kept. Zero is for ever.
+    pub retention: Duration,
+    /// Bytes of the log that are kept for the archive.
+    pub log_bytes: u64,
+    /// Whether a lone member starts from the archive.
+    pub restore: Option<ArchiveRestore>,
+    /// Whether that member ends when it cannot renew its claim.
+    pub fence: bool,
+    /// Whether a data directory without a log is a standby.
+    pub follow: bool,
+}
+
+/// The values of `--archive-restore`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ArchiveRestore {
+    /// With an empty archive, an empty directory founds a cluster.
+    IfEmpty,
+    /// An empty archive is an error.
+    Required,
 }

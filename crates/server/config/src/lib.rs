@@ -27,9 +27,9 @@ use std::net::IpAddr;
 
 pub use ciphers::tls12_suites;
 pub use config::{
-    AuditConfig, AuthConfig, AutoCompaction, BackendConfig, ClusterState, CompactionConfig, Config,
-    DiscoveryConfig, KeepaliveConfig, LogConfig, LogFormat, LogOutput, LogRotation, Password,
-    ScrubConfig, SystemConfig, TlsFiles,
+    ArchiveConfig, ArchiveRestore, AuditConfig, AuthConfig, AutoCompaction, BackendConfig,
+    ClusterState, CompactionConfig, Config, DiscoveryConfig, KeepaliveConfig, LogConfig, LogFormat,
+    LogOutput, LogRotation, Password, ScrubConfig, SystemConfig, TlsFiles,
 };
 pub use gates::{Gate, Gates};
 pub use greeting::greeting;

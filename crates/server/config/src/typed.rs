@@ -8,9 +8,9 @@ use mainstay_types::TlsVersion;
 use mainstay_types::Version;
 
 use crate::config::{
-    AuditConfig, AuthConfig, AutoCompaction, BackendConfig, ClusterState, CompactionConfig, Config,
-    DiscoveryConfig, KeepaliveConfig, LogConfig, LogFormat, LogOutput, LogRotation, Password,
-    ScrubConfig, SystemConfig, TlsFiles,
+    ArchiveConfig, ArchiveRestore, AuditConfig, AuthConfig, AutoCompaction, BackendConfig,
+    ClusterState, CompactionConfig, Config, DiscoveryConfig, KeepaliveConfig, LogConfig, LogFormat,
+    LogOutput, LogRotation, Password, ScrubConfig, SystemConfig, TlsFiles,
 };
 use crate::os_text::to_path;
 use crate::settings::{Settings, Value};
@@ -91,6 +91,7 @@ fn settings(s: &Source, notices: &mut Vec<Notice>) -> Result<Config, Invalid> {
         old_members_with_auth: s.on("unsafe-old-members-with-auth"),
         repair_from_peers: s.on("repair-from-peers"),
         max_round_interval: s.duration("max-round-interval")?,
+        archive: archive(s)?,
         scrub: scrub(s)?,
         lease_checkpoint_interval: s.duration("lease-checkpoint-interval")?,
         warning_apply_duration: s.duration("warning-apply-duration")?,
@@ -214,6 +215,44 @@ fn backend(source: &Source) -> Result<BackendConfig, Invalid> {
         disk_reserve_megabytes: source.uint("disk-reserve-megabytes"),
         bootstrap_defrag_threshold_megabytes: source.uint("bootstrap-defrag-threshold-megabytes"),
     })
+}
+
+fn archive(source: &Source) -> Result<Option<ArchiveConfig>, Invalid> {
+    let text = |name| Some(source.text(name)).filter(|text| !text.is_empty());
+    let Some(url) = text("archive-url") else {
+        let mut tuned = table::all().filter(|flag| flag.name.starts_with("archive-"));
+        return match tuned.find(|it| it.name != "archive-url" && source.settings.is_set(it.name)) {
+            Some(flag) => Err(Invalid(format!("--{} needs --archive-url", flag.name))),
+            None => Ok(None),
+        };
+    };
+    let interval = source.duration("archive-interval")?;
+    if !(Duration::from_millis(10)..=Duration::from_secs(3600)).contains(&interval) {
+        return Err(Invalid("--archive-interval must be between 10ms and 1h".to_owned()));
+    }
+    let restore = match text("archive-restore").as_deref() {
+        None => None,
+        Some("if-empty") => Some(ArchiveRestore::IfEmpty),
+        Some("required") => Some(ArchiveRestore::Required),
+        Some(_) => {
+            return Err(Invalid("--archive-restore must be if-empty or required".to_owned()));
+        }
+    };
+    let (fence, follow) = (source.on("archive-fence"), source.on("archive-follow"));
+    if fence && restore.is_none() {
+        return Err(Invalid("--archive-fence needs --archive-restore".to_owned()));
+    }
+    Ok(Some(ArchiveConfig {
+        restore,
+        fence,
+        follow,
+        url,
+        config: text("archive-config").map(|path| to_path(&path)),
+        keys: text("archive-keys").map(|path| to_path(&path)),
+        interval,
+        retention: source.duration("archive-retention")?,
+        log_bytes: source.uint("archive-log-megabytes").saturating_mul(1 << 20),
+    }))
 }
 
 fn scrub(source: &Source) -> Result<ScrubConfig, Invalid> {

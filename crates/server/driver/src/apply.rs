@@ -150,6 +150,7 @@ impl Applier {
         if applier.machine.is_compacting() {
             applier.begin_compaction(None);
         }
+        applier.publish_checkpoint();
         applier
     }
 
@@ -240,7 +241,11 @@ impl Applier {
     /// Passes the effects of an entry on to the other parts of the member.
     fn apply_effects(&mut self, effects: Effects) {
         let shared = &*self.shared;
-        if effects.first_of_term {
+        let is_held = || {
+            shared.options.archive.as_ref().is_some_and(|it| it.holds_leases.load(Ordering::SeqCst))
+                && self.machine.membership().members().count() == 1
+        };
+        if effects.first_of_term && !is_held() {
             // Leases start to count down on a new leader as it applies its first entry.
             let extend = shared.options.election_timeout;
             let term = self.applied.1;
@@ -334,6 +339,7 @@ impl Applier {
         if leases.changes() != shared.lease_table.load().changes() {
             shared.lease_table.store(Arc::new(leases.clone()));
         }
+        self.publish_checkpoint();
         shared.watch.publish_all(turn.events);
         if let Some(revision) = turn.compacted {
             shared.watch.compacted(revision);
@@ -341,6 +347,14 @@ impl Applier {
         shared.status.applied.store(self.applied.0.0, Ordering::Release);
         shared.pending_proposals.complete_all(turn.replies);
         shared.committer.report_pending(&shared.backend);
+    }
+
+    /// Tells the archive what the published view has. Call before the applied index is published.
+    fn publish_checkpoint(&self) {
+        if let Some(archive) = &self.shared.options.archive {
+            let revision = self.shared.view.load().revision();
+            archive.publish(self.machine.applied(), revision, self.shared.clock.wall());
+        }
     }
 
     /// Publishes the current state again, with its rows where they are in the file now.
@@ -422,6 +436,7 @@ impl Applier {
         shared.void_changed_tokens(self.machine.auth());
         shared.publish_auth_with_view(self.machine.auth(), view);
         shared.lease_table.store(Arc::new(self.machine.leases().clone()));
+        self.publish_checkpoint();
         shared.watch.skip_to(revision);
         if compacted > 0 {
             shared.watch.compacted(compacted);

@@ -110,7 +110,7 @@ impl Assembly {
     ) -> Assembly {
         let Environment { disk, clock, transport, hooks, seed } = env;
         let Booted { identity, wal, backend, machine, member, applied, is_new } = booted;
-        let stats = Arc::new(Stats::default());
+        let stats = Arc::new(Stats { archive: options.archive.clone(), ..Stats::default() });
         let (stop, space) = (StopSignal::default(), new_space_monitor(&options, &disk));
         let (combiner, commands) = new_combiner();
         let (apply, apply_queue) = ApplyHandle::new();
@@ -120,7 +120,8 @@ impl Assembly {
         let watch_deps = watch_deps(&options, &view, (&clock, &stats, &hooks), seed);
         let (watch, watch_part, history_part) = watch::new(watch_deps);
         let files = (space.clone(), options.snap_path(), options.max_wals);
-        let writer = LogWriter::new(wal, files, disk.clone(), &clock, &stats, hooks.clone());
+        let mut writer = LogWriter::new(wal, files, disk.clone(), &clock, &stats, hooks.clone());
+        writer.archive = options.archive.clone();
         let (log, logger) = LogPart::new(writer, stop.clone(), combiner.clone(), transport.clone());
         let shared = Arc::new(Shared {
             identity,

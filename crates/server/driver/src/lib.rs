@@ -5,6 +5,7 @@
 //! without threads, see [`simulation`].
 
 mod apply;
+mod archive;
 mod assembly;
 mod consensus;
 mod handle;
@@ -40,6 +41,7 @@ use threads::queue::{Receiver, RecvError, Sender};
 use threads::read_pool::ReadPool;
 use threads::watchdog::{REPORTS_WAITING_MAX, Report, SAMPLE_INTERVAL, Watchdog};
 
+pub use archive::ArchiveLink;
 pub use handle::{Handle, RaftStatus};
 pub use options::{AutoCompaction, Bootstrap, ByteLimits, Options};
 pub use peers::transport::{

@@ -100,6 +100,8 @@ pub struct Options {
     /// `--repair-from-peers`: a start that finds its db damaged, missing or behind its log fetches
     /// that of another member. A running member gives its own db to others.
     pub repair_from_peers: bool,
+    /// Set with `--archive-url`.
+    pub archive: Option<std::sync::Arc<crate::archive::ArchiveLink>>,
     /// `--scrub-period`: how often every page of the db is checked; zero is never.
     pub scrub_period: Duration,
     /// `--scrub-rate`: bytes checked per second.
@@ -299,6 +301,7 @@ impl Default for Options {
             watch_progress_interval: Duration::from_secs(600),
             warning_apply: Duration::from_millis(100),
             repair_from_peers: true,
+            archive: None,
             repair_timeout: Duration::from_secs(60),
             scrub_period: Duration::from_secs(24 * 3600),
             scrub_bytes_per_second: 16 << 20,

@@ -172,6 +172,8 @@ mainstay_metrics::declare! {
         pub round_interval_micros: Gauge,
         /// `mainstay_stuck_threads`, and the health endpoints.
         pub stuck: ArcSwap<StuckThreads>,
+        /// `mainstay_archive_*`, if the member has an archive.
+        pub archive: Option<std::sync::Arc<crate::archive::ArchiveLink>>,
     }
 }
 

@@ -9,7 +9,7 @@ use mainstay_types::limits::RESTORE_CHUNK_BYTES;
 use crate::error::{BackupError, IoContext};
 
 /// Bytes of the checksum behind the db.
-const CHECKSUM_BYTES: u64 = 32;
+pub(crate) const CHECKSUM_BYTES: u64 = 32;
 /// The length of a db is a multiple of this, whatever its page size (etcd, `hasChecksum`).
 const SECTOR: u64 = 512;
 
@@ -59,6 +59,16 @@ pub fn checksum_fits(disk: &dyn Disk, path: &Path) -> Result<Option<bool>, Backu
         Err(BackupError::HashWrong { .. }) => Ok(Some(false)),
         Err(error) => Err(error),
     }
+}
+
+/// Returns the SHA-256 of the db in a file.
+pub(crate) fn checksum(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, BackupError> {
+    let mut sum = Context::new(&SHA256);
+    SnapshotFile::open(disk, path)?.each_piece(&mut |_, bytes| {
+        sum.update(bytes);
+        Ok(())
+    })?;
+    Ok(sum.finish().as_ref().to_vec())
 }
 
 /// Receives bytes, with their offset.

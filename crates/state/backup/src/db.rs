@@ -24,6 +24,9 @@ pub(crate) struct Rewrite<'a> {
     /// By how much the revision rises; 0 for not at all. Everything below the new revision is
     /// compacted.
     pub(crate) bump_revision: u64,
+    /// The revision rises at least to this one.
+    pub(crate) revision_min: i64,
+    pub(crate) drop_alarms: bool,
     /// The version of the wanted schema; `None` keeps the current one.
     pub(crate) target: Option<Version>,
 }
@@ -52,13 +55,37 @@ pub(crate) fn rewrite(
     let others = check_other_buckets(&reader)?;
     let mut batch = WriteBatch::new();
     replace_members(&reader, wanted.members, &mut batch)?;
-    let bumped = bump_revision(latest, wanted.bump_revision, &mut batch)?;
+    let by = wanted.bump_revision.max(distance(latest, wanted.revision_min));
+    let bumped = bump_revision(latest, by, &mut batch)?;
+    if wanted.drop_alarms {
+        drop_alarms(&reader, &mut batch)?;
+    }
     let (schema_before, schema) = set_versions(&others, wanted.target, &mut batch)?;
     drop(reader);
     bolt.commit(batch)?;
     drop(bolt);
     check_pages(disk, path)?;
-    Ok(Restored { latest, rows, bumped, schema_before, schema, alarm: others.alarm })
+    Ok(Restored {
+        latest,
+        rows,
+        bumped,
+        schema_before,
+        schema,
+        alarm: others.alarm.filter(|_| !wanted.drop_alarms),
+    })
+}
+
+/// Returns by how much a revision has to rise to reach `to`.
+pub(crate) fn distance(from: Revision, to: i64) -> u64 {
+    to.saturating_sub(from.main).max(0).cast_unsigned()
+}
+
+/// Removes the alarms, which would keep a new cluster from writing.
+pub(crate) fn drop_alarms(reader: &Reader, batch: &mut WriteBatch) -> Result<(), BackupError> {
+    for (key, _) in rows_of(reader, Bucket::Alarm)? {
+        batch.delete(Bucket::Alarm.name(), key);
+    }
+    Ok(())
 }
 
 /// Summary of a verified db.
@@ -125,7 +152,7 @@ fn replace_members(
 /// Adds a row without a key at the raised revision, and records that a compaction up to there has
 /// begun. The first start finishes the compaction, and watchers of older revisions learn of it
 /// (etcd, `modifyLatestRevision`).
-fn bump_revision(
+pub(crate) fn bump_revision(
     latest: Revision,
     by: u64,
     batch: &mut WriteBatch,

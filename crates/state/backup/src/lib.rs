@@ -13,6 +13,7 @@
 //! or inside of an existing one. All files are synced, and one rename gives the directory its name.
 //! The next run removes the directories of an interrupted one, see `place.rs`.
 
+mod convert;
 mod copy;
 mod db;
 mod error;
@@ -24,6 +25,7 @@ mod staging;
 mod status;
 mod validate_rows;
 
+pub use convert::{into_db, into_snapshot};
 pub use copy::checksum_fits;
 pub use db::{Verified, verify};
 pub use error::BackupError;

@@ -32,6 +32,10 @@ pub struct Restore<'a> {
     /// By how much the revision rises; 0 for not at all. Everything below the new revision is
     /// compacted.
     pub bump_revision: u64,
+    /// The revision rises at least to this one, in the same way; 0 for not at all.
+    pub revision_min: i64,
+    /// Remove the alarms, which are about members of the old cluster.
+    pub drop_alarms: bool,
     /// The version of schema and cluster after the restore; `None` keeps both.
     pub target_version: Option<Version>,
     /// How the log is written.
@@ -110,6 +114,8 @@ fn build(
     let changes = Rewrite {
         members: wanted.initial_members.members(),
         bump_revision: wanted.bump_revision,
+        revision_min: wanted.revision_min,
+        drop_alarms: wanted.drop_alarms,
         target: wanted.target_version,
     };
     let restored = rewrite(&**disk, &db, &changes)?;

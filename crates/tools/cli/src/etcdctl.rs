@@ -25,7 +25,7 @@ pub struct Etcdctl {
 }
 
 impl Program for Etcdctl {
-    const ADDITIONS: &[&str] = &["upgrade", "snapshot status", "snapshot restore"];
+    const ADDITIONS: &[&str] = &["upgrade", "archive", "snapshot status", "snapshot restore"];
 }
 
 /// Flags of every command.
@@ -155,6 +155,9 @@ pub enum Command {
     /// Save a snapshot.
     #[command(subcommand)]
     Snapshot(Snapshot),
+    /// Put keys back from a continuous backup or a snapshot file.
+    #[command(subcommand)]
+    Archive(crate::archive::LiveArchive),
     /// Keep keys the same in another cluster.
     MakeMirror(MakeMirror),
     /// Measure the cluster under a load.

@@ -26,8 +26,18 @@ pub struct Etcdutl {
 }
 
 impl Program for Etcdutl {
-    const ADDITIONS: &[&str] =
-        &["verify", "check", "repair", "recover", "dump-logs", "dump-db", "bbolt", "options"];
+    const ADDITIONS: &[&str] = &[
+        "verify",
+        "check",
+        "repair",
+        "recover",
+        "dump-logs",
+        "dump-db",
+        "bbolt",
+        "options",
+        "archive",
+        "encryption",
+    ];
 }
 
 /// The commands of `etcdutl`.
@@ -36,6 +46,12 @@ pub enum Command {
     /// Check and restore snapshot files.
     #[command(subcommand)]
     Snapshot(Snapshot),
+    /// Read and restore a continuous backup.
+    #[command(subcommand)]
+    Archive(crate::archive::Archive),
+    /// Work on encrypted snapshot files.
+    #[command(subcommand)]
+    Encryption(Encryption),
     /// Give unused space of a db file back.
     Defrag(Defrag),
     /// Print the hash of the key-value history of a db file.
@@ -83,6 +99,24 @@ pub struct SnapshotFile {
     /// The snapshot file.
     #[arg(value_name = "FILE")]
     pub args: Vec<OsString>,
+    /// Key file of an encrypted snapshot file.
+    #[arg(long, value_name = "FILE")]
+    pub encryption_provider_config: Option<PathBuf>,
+}
+
+/// The commands of `encryption`.
+#[derive(Debug, Subcommand)]
+pub enum Encryption {
+    /// Write the plain form of an encrypted snapshot file, which Go's etcdutl restores too.
+    Decrypt {
+        /// The encrypted file.
+        from: PathBuf,
+        /// The file to write, which must not exist.
+        to: PathBuf,
+        /// The key file.
+        #[arg(long, value_name = "FILE")]
+        encryption_provider_config: PathBuf,
+    },
 }
 
 /// Arguments of `snapshot restore`.

@@ -1,6 +1,10 @@
 //! JSON as Go's encoding/json prints etcd's messages: ordered fields, zero fields omitted, 64-bit
 //! numbers as numbers, bytes in base64, HTML characters escaped.
 
+mod message;
+
+pub use message::message_fields;
+
 use mainstay_types::{base64, gojson};
 use serde::{Serialize, Serializer};
 

@@ -3,6 +3,7 @@
 //! The types in [`etcd`], [`etcdctl`] and [`etcdutl`] drive parser, help, shell completions and man
 //! pages.
 
+pub mod archive;
 pub mod args;
 pub mod duration;
 pub mod etcd;
@@ -12,4 +13,5 @@ pub mod json;
 pub mod number;
 pub mod progress;
 pub mod quote;
+pub mod standby;
 pub mod table;

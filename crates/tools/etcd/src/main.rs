@@ -1,5 +1,6 @@
 //! `etcd`: reads the configuration, starts the log, and runs one member, a gateway or a gRPC proxy.
 
+mod archive;
 mod audit;
 mod auto_tls;
 mod descriptors;

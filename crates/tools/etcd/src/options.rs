@@ -92,6 +92,10 @@ pub(crate) fn options(config: &Config) -> Options {
         watch_progress_interval: config.watch_progress_notify_interval,
         warning_apply: config.warning_apply_duration,
         repair_from_peers: config.repair_from_peers,
+        archive: config
+            .archive
+            .as_ref()
+            .map(|it| Arc::new(mainstay_driver::ArchiveLink::new(it.log_bytes))),
         repair_timeout: REPAIR_TIMEOUT,
         round_interval_max: config.max_round_interval,
         scrub_period: config.scrub.period,

@@ -77,6 +77,7 @@ pub(crate) fn data_dir(dir: &Path) -> anyhow::Result<()> {
         match name.to_str() {
             Some("member") => member = true,
             Some("proxy") => proxy = true,
+            Some(mainstay_cli::standby::DIRECTORY) => {}
             _ => warn!(
                 filename = %name.to_string_lossy(),
                 "data-dir" = %shown,

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use mainstay_client_api::{BoundListeners, LocalMember, Login, RunningServer, Server};
 use mainstay_config::Config;
-use mainstay_driver::{Driver, Handle, StopReason};
+use mainstay_driver::{Driver, Handle, Options, StopReason};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, StopSignals};
 use mainstay_log::json_strings;
 use mainstay_peer::PeerTransport;
@@ -13,6 +13,7 @@ use mainstay_tls::Expiry;
 use signal_hook::consts::SIGINT;
 use tokio::sync::watch;
 
+use crate::archive::Archiving;
 use crate::options::{
     dialing_tls, options, peer_options, peer_server_config, server_config, texts,
 };
@@ -50,6 +51,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _runtime_guard = runtime.enter();
     let clock = Arc::new(OsClock::new());
+    let mut archive = open_archive(config, &options, clock.clone(), &runtime)?;
     // Bind first: a start that fails because an address is in use must not create a member.
     let expiry = Arc::<Expiry>::default();
     let sockets = BoundListeners::bind(server_config(config, &expiry))?;
@@ -82,22 +84,17 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     // Probes and scrapes get responses from here on, with or without a quorum.
     let serving = server.serve()?;
     announce_listeners(config, &driver, &bound);
-    let end = runtime.block_on(async {
-        let end = stop_cause(&mut signals, &handle);
-        tokio::pin!(end);
-        tokio::select! {
-            end = &mut end => return end,
-            () = driver.ready() => {}
-        }
+    let serve = serve_clients(config, &mut driver, archive.as_mut(), |driver| {
         ready.send_replace(true);
-        announce_ready(&driver, &bound);
+        announce_ready(driver, &bound);
         greet(config, driver.is_new());
-        end.await
     });
+    let end = runtime.block_on(stop_cause(&mut signals, &handle, serve));
     let led = handle.leads() && handle.membership().voters().len() > 1;
     runtime.block_on(prepare_shutdown(config, &end, &handle));
     let is_handed_over = led && matches!(end, StopCause::Signal(_));
     close_listeners(config, serving, is_handed_over);
+    archive.into_iter().for_each(|archive| archive.finish(&handle));
     driver.stop();
     transport.stop();
     peers.shutdown(Duration::ZERO);
@@ -113,9 +110,50 @@ fn attach(transport: &PeerTransport, handle: Handle) {
     transport.spawn_on_query_thread(Box::new(move || Box::pin(report)));
 }
 
-/// Waits for a signal, or until the member ends by itself.
-async fn stop_cause(signals: &mut StopSignals, handle: &Handle) -> StopCause {
+/// Opens the archive, and makes the member from it if the flags ask for that.
+fn open_archive(
+    config: &Config,
+    options: &Options,
+    clock: Arc<OsClock>,
+    runtime: &tokio::runtime::Runtime,
+) -> anyhow::Result<Option<Archiving>> {
+    let Some(mut archive) = Archiving::open(config, options, clock)? else { return Ok(None) };
+    if archive.is_source(config, options)? {
+        // A wrong address or certificate must not show only after a promotion.
+        BoundListeners::bind(server_config(config, &Arc::default()))?;
+        BoundListeners::bind(peer_server_config(config, &Arc::default()))?;
+        archive.make_member(config, runtime)?;
+    }
+    Ok(Some(archive))
+}
+
+/// Calls `accept` once clients may be served. Returns only when the archive forbids that.
+async fn serve_clients(
+    config: &Config,
+    driver: &mut Driver,
+    archive: Option<&mut Archiving>,
+    accept: impl FnOnce(&Driver),
+) -> String {
+    driver.ready().await;
+    let Some(archive) = archive else {
+        accept(driver);
+        return std::future::pending().await;
+    };
+    if let Err(error) = archive.start(config, &driver.handle(), driver.is_new()).await {
+        return format!("{error:#}");
+    }
+    accept(driver);
+    archive.lost(&driver.handle()).await
+}
+
+/// Runs `serve` until a signal comes, or until the member ends by itself.
+async fn stop_cause(
+    signals: &mut StopSignals,
+    handle: &Handle,
+    serve: impl Future<Output = String>,
+) -> StopCause {
     tokio::select! {
+        why = serve => StopCause::Member(StopReason::Failed(why)),
         signal = signals.recv() => StopCause::Signal(signal),
         reason = handle.stopped() => StopCause::Member(reason),
     }

@@ -87,11 +87,16 @@ pub(crate) fn running(args: &[String]) {
 /// an argument of its own.
 fn without_passwords(args: &[String]) -> Vec<String> {
     let is_password = |name: &str| name.trim_start_matches('-') == "discovery-password";
-    let mut value_follows = false;
+    let is_archive = |name: &str| name.trim_start_matches('-') == "archive-url";
+    let (mut value_follows, mut url_follows) = (false, false);
     let shown = args.iter().map(|arg| {
         let hidden = std::mem::replace(&mut value_follows, is_password(arg));
+        // The member refuses such a URL of an archive, but only after this line.
+        let has_login = arg.contains("://") && arg.contains(['@', '?']) && !arg.contains("file://");
+        let is_url = std::mem::replace(&mut url_follows, is_archive(arg));
         match arg.split_once('=') {
-            _ if hidden => "...".to_owned(),
+            Some((name, _)) if has_login && is_archive(name) => format!("{name}=..."),
+            _ if hidden || has_login && is_url => "...".to_owned(),
             Some((name, _)) if is_password(name) => format!("{name}=..."),
             _ => arg.clone(),
         }

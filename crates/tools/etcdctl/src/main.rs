@@ -17,6 +17,7 @@ mod password;
 mod session;
 mod snapshot;
 mod txn;
+mod undo;
 mod urls;
 mod watch;
 
@@ -26,6 +27,7 @@ use std::process::ExitCode;
 
 use clap::CommandFactory as _;
 use error::Failure;
+use mainstay_cli::archive::LiveArchive;
 use mainstay_cli::args;
 use mainstay_cli::etcdctl::{
     Alarm, Auth, Check, Command, Endpoint, Etcdctl, Lease, Member, Role, Snapshot, Upgrade, User,
@@ -104,6 +106,7 @@ async fn dispatch(session: &Session, command: &Command) -> Result<(), Failure> {
         Command::Lease(Lease::KeepAlive(line)) => lease::keep_alive(session, line).await,
         Command::Lock(line) => lock::lock(session, line).await,
         Command::Elect(line) => lock::elect(session, line).await,
+        Command::Archive(LiveArchive::Undo(line)) => undo::run(session, line).await,
         Command::MakeMirror(line) => mirror::make_mirror(session, line).await,
         Command::Check(Check::Perf(line)) => check::perf(session, line).await,
         Command::Check(Check::Datascale(line)) => check::data_scale(session, line).await,

@@ -4,7 +4,7 @@
 mod uncached;
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,6 +15,7 @@ use mainstay_cli::etcdutl::{Restore, SnapshotFile};
 use mainstay_cli::{duration, progress};
 use mainstay_env_os::{OsDisk, lower_priority, yield_core};
 use mainstay_etcdutl::{self as etcdutl, Context};
+use mainstay_keys::Keys;
 use mainstay_log::Settings;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::format_bytes;
@@ -46,11 +47,14 @@ pub(crate) async fn save(session: &Session, line: &SnapshotFile) -> Result<(), F
     let mut part = path.clone().into_os_string();
     part.push(".part");
     let part = PathBuf::from(part);
+    let keys = Keys::new(line.encryption_provider_config.as_deref());
+    keys.check().map_err(|error| Failure::error(error.to_string()))?;
     let saved = match session.has_command_timeout {
-        false => receive(session, endpoint, &part).await,
+        false => receive(session, endpoint, &part, &keys).await,
         true => {
             let timeout = session.flags.command_timeout;
-            let received = tokio::time::timeout(timeout, receive(session, endpoint, &part)).await;
+            let received =
+                tokio::time::timeout(timeout, receive(session, endpoint, &part, &keys)).await;
             received.unwrap_or_else(|_| Err(invalid_snapshot("context deadline exceeded")))
         }
     };
@@ -72,8 +76,13 @@ fn invalid_snapshot(why: impl Into<String>) -> Failure {
     Failure::new(INTERRUPTED, why)
 }
 
-async fn receive(session: &Session, endpoint: &str, part: &Path) -> Result<String, Failure> {
-    let mut file = Uncached::create(part).map_err(|error| {
+async fn receive(
+    session: &Session,
+    endpoint: &str,
+    part: &Path,
+    keys: &Keys,
+) -> Result<String, Failure> {
+    let file = Uncached::create(part).map_err(|error| {
         let part = part.display();
         invalid_snapshot(format!("could not open {part} (open {part}: {})", go_text(&error)))
     })?;
@@ -94,16 +103,15 @@ async fn receive(session: &Session, endpoint: &str, part: &Path) -> Result<Strin
         let why = format!("write {}: {}", part.display(), go_text(&error));
         invalid_snapshot(format!("could not write snapshot: {why}"))
     };
-    let mut sum = TrailingSum::new();
-    let mut version = String::new();
-    let mut received = 0;
+    let (mut sum, mut version, mut received) = (TrailingSum::new(), String::new(), 0);
+    let mut next = stream.message().await.map_err(|s| invalid_snapshot(status_text(&s)))?;
+    // Reserve the space now, so that a full disk is reported at once.
+    let all =
+        next.as_ref().map_or(0, |it| (it.blob.len() as u64).saturating_add(it.remaining_bytes));
+    file.reserve(all.saturating_add(TRAILER as u64)).map_err(could_not)?;
+    let mut file = keys.writer(file).map_err(could_not)?;
     let progress = progress::bytes("receiving", 0, ProgressDrawTarget::stderr());
-    while let Some(piece) = stream.message().await.map_err(|s| invalid_snapshot(status_text(&s)))? {
-        if received == 0 {
-            // Reserve the space now, so that a full disk is reported at once.
-            let all = (piece.blob.len() as u64).saturating_add(piece.remaining_bytes);
-            file.reserve(all.saturating_add(TRAILER as u64)).map_err(could_not)?;
-        }
+    while let Some(piece) = next {
         file.write_all(&piece.blob).map_err(could_not)?;
         sum.update(&piece.blob);
         received += piece.blob.len() as u64;
@@ -113,6 +121,7 @@ async fn receive(session: &Session, endpoint: &str, part: &Path) -> Result<Strin
         progress.set_length(received.saturating_add(piece.remaining_bytes));
         progress.set_position(received);
         yield_core();
+        next = stream.message().await.map_err(|s| invalid_snapshot(status_text(&s)))?;
     }
     progress.finish_and_clear();
     if received % 512 != TRAILER as u64 {
@@ -123,7 +132,7 @@ async fn receive(session: &Session, endpoint: &str, part: &Path) -> Result<Strin
     if !sum.matches() {
         return Err(invalid_snapshot("the snapshot's checksum does not fit its bytes; try again"));
     }
-    let file = file.end().map_err(could_not)?;
+    let file = file.finish().and_then(Uncached::end).map_err(could_not)?;
     file.sync_all().map_err(|error| {
         invalid_snapshot(format!("could not fsync snapshot: {}", go_text(&error)))
     })?;
@@ -132,7 +141,7 @@ async fn receive(session: &Session, endpoint: &str, part: &Path) -> Result<Strin
         size = format_bytes(received),
         took = duration::format(begun.elapsed()),
         "etcd-version" = version,
-        revision = mainstay_backup::revision(&OsDisk::new(), part).unwrap_or_default(),
+        revision = mainstay_backup::revision(&OsDisk::new(), part).ok(),
         "fetched snapshot"
     );
     Ok(version)

@@ -42,3 +42,9 @@ impl From<UsageError> for Failure {
         Failure { code: ERROR, message: line.message, usage: line.usage }
     }
 }
+
+impl From<anyhow::Error> for Failure {
+    fn from(error: anyhow::Error) -> Failure {
+        Failure::error(format!("{error:#}"))
+    }
+}

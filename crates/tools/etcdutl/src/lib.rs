@@ -1,14 +1,17 @@
 //! Commands of `etcdutl`, which work on files without a server. File locks refuse a directory that
 //! a server has open.
 
+pub mod archive;
 mod bbolt;
 mod context;
 mod data_dir;
 pub mod defrag;
 mod dump_db;
 mod dump_logs;
+mod encryption;
 mod error;
 mod hashkv;
+mod interrupt;
 mod migrate;
 mod page_file;
 mod progress;
@@ -30,7 +33,9 @@ pub use error::Failure;
 
 use clap::{Args as _, CommandFactory as _};
 use mainstay_cli::args::{self, NoCommand};
-use mainstay_cli::etcdutl::{Bbolt, Check, Command, DumpDb, DumpLogs, Etcdutl, Snapshot};
+use mainstay_cli::etcdutl::{
+    Bbolt, Check, Command, DumpDb, DumpLogs, Encryption, Etcdutl, Snapshot,
+};
 
 /// Parses a command line and runs the command. `called` is the name by which the program was
 /// called.
@@ -52,6 +57,10 @@ pub fn run(called: &OsStr, args: &[OsString], run: &mut Context<'_>) -> Result<(
         Command::Defrag(line) => {
             data_dir::no_arguments("defrag", &line.surplus)?;
             defrag::run(&line.data_dir, run)?;
+        }
+        Command::Archive(command) => archive::run(command, run)?,
+        Command::Encryption(Encryption::Decrypt { from, to, encryption_provider_config }) => {
+            encryption::decrypt_to(from, to, encryption_provider_config)?;
         }
         Command::Hashkv(line) => hashkv::run(line, run)?,
         Command::Migrate(line) => migrate::run(line, run)?,

@@ -15,6 +15,7 @@ use mainstay_types::{Version, format_bytes};
 use mainstay_wal::WalOptions;
 
 use crate::context::OutputFormat;
+use crate::encryption::Plain;
 use crate::{Context, Failure};
 
 /// Prints hash, revision, keys and size of a snapshot file.
@@ -41,6 +42,8 @@ pub fn status(line: &SnapshotFile, run: &mut Context<'_>) -> Result<(), Failure>
         }
     }
     run.refuse_protobuf()?;
+    let plain = Plain::of(path, line.encryption_provider_config.as_deref())?;
+    let path = &*plain.path;
     run.start_progress("checking every page and counting every key", path, 2);
     let wrong = |error: BackupError| Failure::error(error.to_string());
     print_status(&mainstay_backup::status(&*run.disk, path).map_err(wrong)?, run);
@@ -51,7 +54,7 @@ pub fn status(line: &SnapshotFile, run: &mut Context<'_>) -> Result<(), Failure>
         run.print_error(&format!(
             "warning: {} is damaged: its bytes are not those of the checksum behind them, and a \
              restore refuses it",
-            path.display()
+            file.display()
         ));
     }
     Ok(())
@@ -103,13 +106,16 @@ pub fn restore(line: &etcdutl::Restore, run: &mut Context<'_>) -> Result<(), Fai
         line.initial_cluster_token.as_str(),
     )
     .map_err(|why| Failure::error(why.to_string()))?;
+    let plain = Plain::of(&asked.file, line.file.encryption_provider_config.as_deref())?;
     let wanted = Restore {
-        snapshot: &asked.file,
+        snapshot: &plain.path,
         data_dir: &asked.data_dir,
         wal_dir: Some(&asked.wal_dir),
         initial_members: &initial_members,
         skip_hash_check: line.skip_hash_check,
         bump_revision: asked.bump_revision,
+        revision_min: 0,
+        drop_alarms: false,
         target_version: asked.target,
         wal: WalOptions::default(),
     };

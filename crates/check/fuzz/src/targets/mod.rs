@@ -1,5 +1,6 @@
 //! Fuzz targets, one per file.
 
+pub mod archive;
 pub mod bolt;
 pub mod certificates;
 pub mod config;

@@ -2,6 +2,7 @@
 //!
 //! All tests are in a single program, because linking each one takes long.
 
+mod archive;
 mod attacks;
 mod bad_input;
 mod bootstrap;

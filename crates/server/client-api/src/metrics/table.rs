@@ -31,6 +31,9 @@ pub(super) fn families<M: MemberApi>(
 ) -> Table {
     let mut table = Table::default();
     member.stats().report(&mut table);
+    if let Some(archive) = &member.stats().archive {
+        archive.report(&mut table, std::time::UNIX_EPOCH.elapsed().unwrap_or_default());
+    }
     server(&mut table, member);
     features(&mut table, registry);
     requests(&mut table, registry);

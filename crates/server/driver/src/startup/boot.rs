@@ -555,7 +555,7 @@ fn check_applied_index(
     Ok(applied)
 }
 
-fn apply_options(options: &Options) -> mainstay_apply::Options {
+pub(crate) fn apply_options(options: &Options) -> mainstay_apply::Options {
     mainstay_apply::Options {
         lease_ttl_min: options.min_lease_ttl(),
         learners_max: options.learners_max,

@@ -152,6 +152,8 @@ pub(crate) fn restore_options(founders: &InitialMembers) -> Restore<'_> {
         initial_members: founders,
         skip_hash_check: false,
         bump_revision: 0,
+        revision_min: 0,
+        drop_alarms: false,
         target_version: None,
         wal: WalOptions { segment_bytes: 4096, ..WalOptions::default() },
     }

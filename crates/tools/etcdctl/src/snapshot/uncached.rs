@@ -61,7 +61,7 @@ impl Uncached {
     }
 
     /// Adds `bytes` to the end.
-    pub(super) fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+    fn append(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             let (now, rest) = bytes.split_at(bytes.len().min(PIECE_BYTES - self.filled));
             let at = self.start + self.filled;
@@ -111,6 +111,17 @@ impl Uncached {
     }
 }
 
+impl io::Write for Uncached {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.append(bytes).map(|()| bytes.len())
+    }
+
+    /// Does nothing: only whole pieces can be written before [`Uncached::end`].
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -137,7 +148,7 @@ mod tests {
             }
             file.reserve(10 * PIECE_BYTES as u64).expect("there is room");
             for piece in bytes[..len].chunks(step) {
-                file.write_all(piece).expect("there is room");
+                file.append(piece).expect("there is room");
             }
             file.end().expect("there is room").sync_all().expect("synced");
             assert!(std::fs::read(&path).expect("it is there") == bytes[..len], "{step} {len}");

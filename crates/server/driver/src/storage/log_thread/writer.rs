@@ -15,6 +15,7 @@ use mainstay_types::limits::LOG_RESERVE_BYTES;
 use mainstay_wal::{SnapshotMark, Step, Wal, WalError, snap};
 
 use super::progress::{SLOW_SYNC, SyncProgress};
+use crate::archive::ArchiveLink;
 use crate::hooks::{self, Hooks};
 use crate::stats::Stats;
 use crate::storage::space_monitor::{DiskUser, SpaceMonitor};
@@ -96,6 +97,8 @@ impl PersistBatch {
 pub(crate) struct LogWriter {
     wal: Wal,
     max_wals: usize,
+    /// Says which further segments the archive needs.
+    pub(crate) archive: Option<Arc<ArchiveLink>>,
     disk: Arc<dyn Disk>,
     snap_dir: PathBuf,
     pub(super) clock: Arc<dyn Clock>,
@@ -127,6 +130,7 @@ impl LogWriter {
         let mut writer = LogWriter {
             wal,
             max_wals,
+            archive: None,
             disk,
             snap_dir,
             clock: Arc::clone(clock),
@@ -253,7 +257,11 @@ impl LogWriter {
     fn release_to(&mut self, index: Index) -> Result<(), WalError> {
         self.wal.release_to(index)?;
         if self.max_wals > 0 {
-            self.wal.purge(self.max_wals)?;
+            let for_archive = match self.archive.as_ref().map(|it| it.kept_log(self.space.free())) {
+                Some((needed, most)) => self.wal.segments_from(needed)?.min(most),
+                None => 0,
+            };
+            self.wal.purge(self.max_wals.max(for_archive))?;
         }
         Ok(())
     }

@@ -1,0 +1,96 @@
+//! One archive of several members.
+
+use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan};
+use mainstay_interop::{RealProgram, real_program};
+use mainstay_testing::gate_or_soak;
+
+use super::*;
+
+fn start(site: &Site, makes: &[Implementation]) -> Option<Cluster> {
+    Plan { ours: site.member_flags(), ..Plan::new("archive", makes) }.start()
+}
+
+#[test]
+fn another_member_continues_the_timeline_of_a_killed_one() {
+    let site = Site::new();
+    let mut cluster = start(&site, &[Implementation::Ours; 3]).unwrap();
+    site.until_archived(1);
+    let load = Load::start(1, &mut cluster, false);
+    (0..3).for_each(|n| load.allow_failures(n));
+    for _ in 0..gate_or_soak(2, 20) {
+        let active = cluster.eventually("an active member", |cluster| {
+            let metrics = |n| cluster.http_get(n, "/metrics").unwrap_or_default();
+            (0..3).find(|n| metric(&metrics(*n), "mainstay_archive_active") == Some(1.0))
+        });
+        cluster.nodes[active].kill();
+        load.wait_for(&mut cluster, 20);
+        let revision =
+            cluster.eventually("a leader", |cluster| cluster.linearizable((active + 1) % 3).ok());
+        site.until_archived(revision);
+        cluster.restart(active);
+    }
+    load.finish(&mut cluster).unwrap();
+    let (revision, at) = (cluster.check_equal_hashes(), cluster.nodes[0].endpoint());
+    assert_eq!(site.until_archived(revision).len(), 1);
+    let theirs = json(&ctl(&at, &format!("endpoint hashkv --rev={revision} -w json")));
+    assert_eq!(site.hash_at(revision), theirs[0]["HashKV"]["hash"]);
+
+    // A lone member must not take the data of three.
+    drop(cluster);
+    fs::create_dir_all(site.path("store/owner")).unwrap();
+    fs::write(site.path("store/owner/00000000000000000001"), "").unwrap();
+    let error =
+        run(&mut site.start("lone").command().unwrap(), "--archive-restore=if-empty").unwrap_err();
+    assert!(error.contains("the archived cluster has 3 members"), "{error}");
+    assert!(!site.path("lone/member").exists());
+}
+
+#[test]
+fn a_learner_archives_a_cluster_of_go_whose_tools_restore_it() {
+    let (site, Some(etcdutl)) = (Site::new(), real_program(RealProgram::Etcdutl)) else { return };
+    let Some(mut cluster) = start(&site, &[Implementation::Go; 3]) else { return };
+    let at = &cluster.nodes[0].endpoint();
+    ctl(at, "put before value");
+    cluster.wait_for_cluster_version();
+    let learner = cluster.new_node(Implementation::Ours);
+    cluster.eventually("a learner is added", |cluster| cluster.add(0, learner, true).ok());
+    cluster.join(learner, &[0, 1, 2]);
+    site.until_archived(2);
+    for line in ["put key one", "lease grant 3600", "compact --physical 3", "put key two"] {
+        ctl(at, line);
+    }
+    site.until_archived(4);
+    ctl(at, "del key");
+    assert!(
+        ctl(at, &site.line("undo --to-revision=4 --prefix=key --apply")).contains("put back 1,")
+    );
+    assert_eq!(ctl(at, "get key"), "key\ntwo\n");
+    site.until_archived(6);
+    for (name, flag) in [("same", "--bump-revision=0"), ("raised", "--timeline=1")] {
+        site.archive(&format!("export --latest {name}.db {flag}")).unwrap();
+        let start = Start::new(Kind::Real, &site.path(name));
+        let line = format!("snapshot restore {name}.db {}", restore_flags(&start));
+        run(Command::new(&etcdutl).current_dir(site.directory.path()), &line).unwrap();
+        let restored = start.run().unwrap();
+        for line in ["get  --prefix", "lease list"] {
+            assert_eq!(ctl(&restored.endpoint(), line), ctl(at, line));
+        }
+        assert!(if name == "same" {
+            hash(&restored.endpoint()) == hash(at)
+        } else {
+            revision(&restored.endpoint()) > 1 << 30
+        });
+    }
+}
+
+#[test]
+fn members_without_the_key_begin_no_plain_timeline() {
+    let site = Site::encrypted();
+    let mut cluster = start(&site, &[Implementation::Ours; 3]).unwrap();
+    site.until_archived(1);
+    cluster.nodes[0].kill();
+    let mut keyless = cluster.nodes[0].command(&[]).unwrap();
+    let keyless = mainstay_interop::InteractiveProcess::start(keyless.arg("--archive-keys="));
+    while !keyless.error().contains("failed to write the archive") {}
+    assert_eq!(site.timelines().len(), 1);
+}

@@ -1,0 +1,182 @@
+//! A lone member that starts from its archive, and a standby.
+
+use mainstay_interop::InteractiveProcess;
+use mainstay_interop::signal::{self, Signal};
+use mainstay_testing::{TIMEOUT, free_ports, http};
+
+use super::*;
+
+const IF_EMPTY: &str = "--archive-restore=if-empty";
+
+/// Starts a member, and waits until it has logged these words.
+fn spawn(start: &Start, words: &str) -> InteractiveProcess {
+    let process = InteractiveProcess::start(&mut start.command().expect("our own program"));
+    until_logged(&process, words);
+    process
+}
+
+fn until_logged(process: &InteractiveProcess, words: &str) {
+    while !process.error().contains(words) {}
+}
+
+fn endpoint(start: &Start) -> String {
+    format!("127.0.0.1:{}", start.ports.0)
+}
+
+#[test]
+fn a_member_without_a_disk_waits_for_the_store_and_for_the_old_member() {
+    let site = Site::encrypted();
+    site.set_away(false);
+    let error =
+        run(&mut site.start("none").command().unwrap(), "--archive-restore=required").unwrap_err();
+    assert!(error.contains("the archive is empty"), "{error}");
+    // With this interval the claim outlasts the test, however busy the machine is.
+    let first = site.start("first").flag(IF_EMPTY).flag("--archive-interval=20s");
+    let old = first.run().unwrap();
+    site.set_away(true);
+    let second = site.start("second").flag(IF_EMPTY);
+    let new = spawn(&second, "failed to claim the archive");
+    site.set_away(false);
+    until_logged(&new, "waiting for another member");
+    ctl(&old.endpoint(), "put key value");
+    site.until_archived(1);
+    ctl(&old.endpoint(), "put last value");
+    assert!(!site.path("second/member").exists());
+    old.stop();
+    until_logged(&new, "ready to serve client requests");
+    assert_eq!(ctl(&endpoint(&second), "get  --prefix"), "key\nvalue\nlast\nvalue\n");
+    assert!(revision(&endpoint(&second)) > 1 << 30);
+    let error = run(&mut first.command().unwrap(), IF_EMPTY).unwrap_err();
+    assert!(error.contains("another member has taken over"), "{error}");
+}
+
+#[test]
+fn a_paused_member_with_a_fence_serves_nothing_after_a_takeover() {
+    let site = Site::new();
+    let old = site.start("old").flag(IF_EMPTY).flag("--archive-interval=300ms").run().unwrap();
+    ctl(&old.endpoint(), "put key old");
+    site.until_archived(2);
+    // A busy machine may end a fenced member at any time, so only the last start has the fence.
+    let start = old.start().clone().flag("--archive-fence");
+    old.stop();
+    let old = start.run().unwrap();
+    signal::send(old.pid(), Signal::STOP);
+    let new = site.start("new").flag(IF_EMPTY).run().unwrap();
+    assert_eq!(ctl(&new.endpoint(), "put key new --prev-kv"), "OK\nkey\nold\n");
+    let objects = files(&site.path("store/00000001/log"));
+    // The system accepts this connection, so the request is there when the member wakes.
+    let mut socket = std::net::TcpStream::connect(old.endpoint()).unwrap();
+    let request = "POST /v3/kv/range HTTP/1.0\r\nContent-Length: 14\r\n\r\n{\"key\":\"a2V5\"}";
+    std::io::Write::write_all(&mut socket, request.as_bytes()).unwrap();
+    signal::send(old.pid(), Signal::CONT);
+    assert!(!std::io::read_to_string(socket).unwrap_or_default().contains("200 OK"));
+    assert_eq!(old.ended().code(), Some(1));
+    assert_eq!(files(&site.path("store/00000001/log")), objects);
+    // A clean stop right after the start loses nothing.
+    new.stop();
+    let third = site.start("third").flag(IF_EMPTY).run().unwrap();
+    assert_eq!(ctl(&third.endpoint(), "get key"), "key\nnew\n");
+}
+
+#[test]
+fn a_standby_follows_through_kills_and_is_promoted_when_the_cluster_has_stopped() {
+    let site = Site::new();
+    site.set_away(false);
+    let member = site.start("m").run().unwrap();
+    let (at, metrics) = (&member.endpoint(), format!("127.0.0.1:{}", free_ports().0));
+    let start = site
+        .start("standby")
+        .flag("--archive-follow")
+        .flag(&format!("--listen-metrics-urls=http://{metrics}"));
+    let until_revision = |revision: i64| {
+        until("the standby has the revision", || {
+            let scraped =
+                http::Client::tcp(&metrics, TIMEOUT).request_once("GET", "/metrics", &[], b"");
+            scraped.is_ok_and(|it| {
+                metric(&it.text(), "mainstay_standby_revision") == Some(revision as f64)
+            })
+        });
+    };
+    let promote =
+        |flag: &str| site.utl(format!("archive promote --data-dir=standby {flag}").trim_end());
+    assert!(promote("").unwrap_err().contains("no standby runs"));
+    for n in 0..mainstay_testing::gate_or_soak(3, 20) {
+        let _killed = spawn(&start, "as a standby");
+        ctl(
+            at,
+            &format!(
+                "put key{n} value --lease={}",
+                ctl(at, "lease grant 3600").split(' ').nth(1).unwrap()
+            ),
+        );
+        until_revision(revision(at));
+        ctl(at, "put key changed");
+    }
+    let standby = spawn(&start, "as a standby");
+    until_revision(revision(at));
+    assert!(std::net::TcpStream::connect(endpoint(&start)).is_err());
+    let sorted = |at: &str, line| {
+        ctl(at, line).lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>()
+    };
+    let before = ["get  --prefix", "lease list"].map(|line| sorted(at, line));
+    member.stop();
+
+    // Its own disk is enough.
+    drop(standby);
+    site.set_away(true);
+    let standby = spawn(&start, "failed to follow the archive");
+    assert!(promote("").unwrap_err().contains("--force promotes revision"));
+    site.set_away(false);
+    let promoted = mainstay_testing::until_some("a promotion", || promote("").ok());
+    assert!(promoted.starts_with("restored revision"), "{promoted}");
+    until_logged(&standby, "ready to serve client requests");
+    drop(standby);
+    let member = start.run().unwrap();
+    assert_eq!(
+        ["get  --prefix", "lease list"].map(|line| sorted(&member.endpoint(), line)),
+        before
+    );
+    site.until_archived(revision(&member.endpoint()));
+}
+
+#[test]
+fn a_standby_is_not_promoted_beside_a_cluster_that_writes_unless_forced() {
+    let site = Site::new();
+    let member = site.start("m").run().unwrap();
+    site.until_archived(1);
+    let start = site.start("standby").flag("--archive-follow").flag("--archive-interval=1s");
+    let standby = spawn(&start, "has loaded a base");
+    let error = std::thread::scope(|scope| {
+        let promotion = scope.spawn(|| site.utl("archive promote --data-dir=standby"));
+        until("a response", || {
+            ctl(&member.endpoint(), "put key value") == "OK\n" && promotion.is_finished()
+        });
+        promotion.join().unwrap().unwrap_err()
+    });
+    assert!(error.contains("the archive still grows"), "{error}");
+    site.utl("archive promote --data-dir=standby --force").unwrap();
+    until_logged(&standby, "ready to serve client requests");
+    assert_eq!(ctl(&endpoint(&start), "get key"), "key\nvalue\n");
+}
+
+#[test]
+fn leases_begin_their_time_when_clients_are_accepted() {
+    let site = Site::new();
+    // After a crash, a member with a fence waits for its own claim, here for nine seconds.
+    let start = site.start("m").flag(IF_EMPTY).flag("--archive-interval=300ms");
+    let member = start.run().unwrap();
+    let at = &member.endpoint();
+    let lease = ctl(at, "lease grant 3600").split(' ').nth(1).unwrap().to_owned();
+    ctl(at, "lease grant 2");
+    member.kill();
+    let process = spawn(
+        &start.flag("--archive-fence").flag("--archive-interval=1m"),
+        "waiting for another member",
+    );
+    until_logged(&process, "ready to serve client requests");
+    let accepted = std::time::Instant::now();
+    let left =
+        json(&ctl(at, &format!("lease timetolive {lease} -w json")))["ttl"].as_u64().unwrap();
+    assert!(left + accepted.elapsed().as_secs() >= 3596, "{left}");
+    until("the short lease ends", || ctl(at, "lease list").starts_with("found 1 "));
+}

@@ -1,0 +1,166 @@
+//! The archive with running programs (docs/archive.md).
+
+mod clusters;
+mod lone;
+mod restore;
+mod s3;
+mod undo;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use mainstay_interop::{Directory, Kind, Member, Start, our_program, patient};
+use mainstay_testing::until;
+use serde_json::Value;
+
+const KEYS: &str = "providers:\n- aesgcm:\n    keys:\n    - {name: one, secret: MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=}\n";
+
+/// Runs a command, and returns its output or else its errors.
+fn run(command: &mut Command, line: &str) -> Result<String, String> {
+    let told = command.args(line.split(' ')).output().expect("the program runs");
+    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    if told.status.success() { Ok(text(&told.stdout)) } else { Err(text(&told.stderr)) }
+}
+
+fn try_ctl(endpoint: &str, line: &str) -> Result<String, String> {
+    run(patient::etcdctl(our_program("etcdctl")).arg(format!("--endpoints={endpoint}")), line)
+}
+
+#[track_caller]
+fn ctl(endpoint: &str, line: &str) -> String {
+    try_ctl(endpoint, line).expect(line)
+}
+
+fn json(text: &str) -> Value {
+    serde_json::from_str(text).expect(text)
+}
+
+fn revision(endpoint: &str) -> i64 {
+    json(&ctl(endpoint, "get none -w json"))["header"]["revision"].as_i64().expect("a revision")
+}
+
+/// Returns the hash of the keys up to the current revision.
+fn hash(endpoint: &str) -> Value {
+    json(&ctl(endpoint, "endpoint hashkv -w json"))[0]["HashKV"]["hash"].take()
+}
+
+fn metric(metrics: &str, name: &str) -> Option<f64> {
+    metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
+fn metric_of(member: &Member, name: &str) -> f64 {
+    metric(&member.http_get("/metrics").expect("metrics"), name).expect(name)
+}
+
+/// Returns all files below a directory, sorted.
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut all: Vec<_> =
+        paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect();
+    all.sort();
+    all
+}
+
+/// An archive, and a directory for members and files.
+struct Site {
+    directory: Directory,
+    url: String,
+    /// Flags that the member and the tools share.
+    flags: Vec<String>,
+}
+
+impl Site {
+    fn new() -> Site {
+        let directory = Directory::new("archive");
+        Site {
+            url: format!("file://{}/store", directory.path().display()),
+            directory,
+            flags: Vec::new(),
+        }
+    }
+
+    fn encrypted() -> Site {
+        let mut site = Site::new();
+        fs::write(site.path("keys.yaml"), KEYS).expect("a file");
+        site.flags.push(format!("--archive-keys={}", site.path("keys.yaml").display()));
+        site
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    fn member_flags(&self) -> Vec<String> {
+        let own = [format!("--archive-url={}", self.url), "--archive-interval=100ms".to_owned()];
+        [&own[..], &self.flags].concat()
+    }
+
+    /// Returns the settings of a lone member with this data directory.
+    fn start(&self, name: &str) -> Start {
+        Start { flags: self.member_flags(), ..Start::new(Kind::Ours, &self.path(name)) }
+            .flag("--bcrypt-cost=4")
+    }
+
+    /// Runs `etcdutl` in the directory.
+    fn utl(&self, line: &str) -> Result<String, String> {
+        run(Command::new(our_program("etcdutl")).current_dir(self.directory.path()), line)
+    }
+
+    /// Returns `archive`, the line with the URL behind its first word, and the flags.
+    fn line(&self, line: &str) -> String {
+        let (command, rest) = line.split_once(' ').unwrap_or((line, ""));
+        let words = ["archive", command, &self.url, rest]
+            .into_iter()
+            .chain(self.flags.iter().map(String::as_str));
+        words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")
+    }
+
+    fn archive(&self, line: &str) -> Result<String, String> {
+        self.utl(&self.line(line))
+    }
+
+    fn timelines(&self) -> Vec<Value> {
+        let all = self.archive("status -w json").map(|text| json(&text)).unwrap_or_default();
+        all.as_array().cloned().unwrap_or_default()
+    }
+
+    /// Waits until the newest timeline has a base and this revision. Returns all timelines.
+    fn until_archived(&self, revision: i64) -> Vec<Value> {
+        let has = |last: &Value| {
+            last["bases"].as_i64() > Some(0) && last["lastRevision"].as_i64() >= Some(revision)
+        };
+        until(&format!("revision {revision} in the archive"), || {
+            self.timelines().last().is_some_and(has)
+        });
+        self.timelines()
+    }
+
+    /// Returns the hash of the keys at a revision.
+    fn hash_at(&self, revision: i64) -> Value {
+        self.archive(&format!("export --to-revision={revision} --bump-revision=0 hashed.db"))
+            .expect("an export");
+        let hash = json(&self.utl("hashkv hashed.db -w json").expect("a hash"))["hash"].take();
+        fs::remove_file(self.path("hashed.db")).expect("a file");
+        assert!(hash.is_number());
+        hash
+    }
+
+    /// Makes every request to a directory's store fail, or ends that.
+    fn set_away(&self, is_away: bool) {
+        let (store, real) = (self.path("store"), self.path("real"));
+        fs::create_dir_all(&real).expect("a directory");
+        // A link is replaced in one step. This one is a loop.
+        std::os::unix::fs::symlink(if is_away { &store } else { &real }, self.path("link"))
+            .expect("a link");
+        fs::rename(self.path("link"), &store).expect("the store is a link");
+    }
+}
+
+/// Returns the flags of `snapshot restore` for a member with these settings.
+fn restore_flags(start: &Start) -> String {
+    let (peer, data) = (format!("http://127.0.0.1:{}", start.ports.1), start.data_dir.display());
+    format!(
+        "--name=m1 --data-dir={data} --initial-cluster=m1={peer} --initial-advertise-peer-urls={peer}"
+    )
+}

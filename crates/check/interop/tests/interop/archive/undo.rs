@@ -1,0 +1,81 @@
+//! `etcdctl archive undo`.
+
+use super::*;
+
+#[test]
+fn undo_shows_its_plan_and_overwrites_nothing_unasked() {
+    let site = Site::new();
+    let member = site.start("m").run().unwrap();
+    let at = &member.endpoint();
+    site.until_archived(1);
+    let lease = ctl(at, "lease grant 3600").split(' ').nth(1).unwrap().to_owned();
+    for key in [
+        "/a/shop/z",
+        "/b/shop/changed",
+        "/a/shop/b",
+        "/a/other/c",
+        &format!("/a/shop/lock --lease={lease}"),
+    ] {
+        ctl(at, &format!("put {key} old"));
+    }
+    ctl(at, &format!("snapshot save {}", site.path("s.db").display()));
+    for line in
+        ["del /a --prefix", "put /b/shop/changed new", "put /b/shop/created new", "compact 9"]
+    {
+        ctl(at, line);
+    }
+    site.until_archived(9);
+    let plan = "put back               /a/shop/z\nskip, needs --changed  /b/shop/changed\n\
+        put back               /a/shop/b\nskip, has a lease      /a/shop/lock\n\
+        skip, needs --created  /b/shop/created\nas of revision 6: would put back 2, overwrite 0, \
+        delete 0, skip 3. Nothing was changed (--apply)\n";
+    let undo = site.line("undo --to-revision=6 --match=/*/shop/*");
+    assert_eq!(ctl(at, &undo), plan);
+    assert_eq!(
+        ctl(at, &format!("archive undo {} --match=/*/shop/*", site.path("s.db").display())),
+        plan
+    );
+    assert_eq!(revision(at), 9);
+    let all = || ctl(at, "get / --prefix").replace('\n', " ");
+    ctl(at, &format!("{undo} --apply"));
+    assert_eq!(all(), "/a/shop/b old /a/shop/z old /b/shop/changed new /b/shop/created new ");
+    ctl(at, &format!("{undo} --apply --changed --created"));
+    assert_eq!(all(), "/a/shop/b old /a/shop/z old /b/shop/changed old ");
+
+    assert!(try_ctl(at, &site.line("undo --latest")).unwrap_err().contains("--prefix or --match"));
+    let other = Start::new(Kind::Ours, &site.path("other")).run().unwrap();
+    assert!(try_ctl(&other.endpoint(), &undo).unwrap_err().contains("the archive is of cluster"));
+}
+
+#[test]
+fn a_secret_whose_key_may_be_gone_needs_force() {
+    let site = Site::new();
+    let member = site.start("m").run().unwrap();
+    let at = &member.endpoint();
+    site.until_archived(1);
+    ctl(at, "put /registry/secrets/shop/db k8s:enc:aescbc:v1:1:bytes");
+    ctl(at, "del /registry/secrets/shop/db");
+    ctl(at, "put /registry/secrets/other/db k8s:enc:aescbc:v1:2:bytes");
+    site.until_archived(4);
+    let undo = site.line("undo --to-revision=2 --prefix=/registry/secrets/shop/");
+    assert!(try_ctl(at, &undo).unwrap_err().contains("encrypted as k8s:enc:aescbc:v1:1:"));
+    ctl(at, &format!("{undo} --force"));
+    ctl(at, "put /registry/secrets/other/old k8s:enc:aescbc:v1:1:bytes");
+    ctl(at, &undo);
+}
+
+#[test]
+fn a_key_that_the_cluster_refuses_does_not_keep_the_others_away() {
+    let site = Site::new();
+    let member = site.start("m").flag("--max-request-bytes=1000").run().unwrap();
+    let at = &member.endpoint();
+    site.until_archived(1);
+    // A transaction has the key twice.
+    ctl(at, &format!("put /{} value", "k".repeat(600)));
+    ctl(at, "put /later value");
+    ctl(at, "del / --prefix");
+    site.until_archived(4);
+    let error = try_ctl(at, &site.line("undo --to-revision=3 --prefix=/ --apply")).unwrap_err();
+    assert!(error.contains("request is too large") && error.contains("/kkk"), "{error}");
+    assert_eq!(ctl(at, "get / --prefix"), "/later\nvalue\n");
+}

@@ -1,0 +1,305 @@
+//! Reads and writes single objects: compression, encryption, and the checks of foreign bytes.
+
+use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::sync::Arc;
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use mainstay_types::limits::{
+    ARCHIVE_MEMBER_BYTES_MAX, ARCHIVE_NAMES_MAX, ARCHIVE_OBJECT_BYTES_MAX,
+};
+use prost::Message as _;
+
+use crate::error::ArchiveError;
+use crate::names;
+use crate::object::{FORMAT, LogObject};
+use crate::store::{Cipher, Listed, Store, StoreError};
+
+/// The fastest level of zstd, which shrinks the log of Kubernetes about twelve times.
+const LEVEL: i32 = 1;
+/// A reader allocates at most 2^23 bytes for the window of zstd. Our level needs 2^19.
+const WINDOW_LOG_MAX: u32 = 23;
+/// Magic number of a frame that `zstd -d` skips (RFC 8878, 3.1.2).
+const SKIPPABLE: u32 = 0x184d_2a50;
+/// An empty object that shows whether the store refuses to overwrite.
+const PROBE: &str = "probe";
+
+/// A store with its keys.
+#[derive(Clone)]
+pub struct Archive {
+    pub(crate) store: Arc<dyn Store>,
+    cipher: Arc<dyn Cipher>,
+    /// Size of the largest log object that is read, with or without compression.
+    bytes_max: u64,
+    /// Says whether objects may be created and deleted now.
+    guard: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
+}
+
+impl Archive {
+    /// Makes no request.
+    pub fn new(store: Arc<dyn Store>, cipher: Arc<dyn Cipher>) -> Archive {
+        Archive { store, cipher, bytes_max: ARCHIVE_OBJECT_BYTES_MAX, guard: None }
+    }
+
+    /// Returns the archive for a member, whose memory a hostile object must not fill.
+    #[must_use]
+    pub fn for_requests_up_to(self, bytes: u64) -> Archive {
+        Archive { bytes_max: ARCHIVE_MEMBER_BYTES_MAX.saturating_add(bytes), ..self }
+    }
+
+    /// Returns the archive for a member that may only write while `may_write` says so.
+    #[must_use]
+    pub fn guarded(&self, may_write: impl Fn() -> bool + Send + Sync + 'static) -> Archive {
+        Archive { guard: Some(Arc::new(may_write)), ..self.clone() }
+    }
+
+    fn check_guard(&self) -> Result<(), ArchiveError> {
+        if self.guard.as_ref().is_none_or(|may_write| may_write()) {
+            Ok(())
+        } else {
+            Err(ArchiveError::Unclaimed)
+        }
+    }
+
+    pub(crate) fn upload(&self, name: &str, from: &mut dyn Read) -> Result<(), ArchiveError> {
+        self.check_guard()?;
+        self.store.upload(name, from).map_err(ArchiveError::store(name))
+    }
+
+    /// Returns the numbers of all timelines, ascending.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub fn timelines(&self) -> Result<Vec<u32>, ArchiveError> {
+        let all = self.store.directories().map_err(ArchiveError::store("the archive"))?;
+        let mut numbers: Vec<u32> = all.iter().filter_map(|name| names::timeline(name)).collect();
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
+    /// Returns the whole names of all objects of a timeline, bases first.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub fn objects(&self, timeline: u32) -> Result<Vec<Listed>, ArchiveError> {
+        let mut all = Vec::new();
+        for kind in [names::BASE, names::VERIFIED, names::MERGED, names::LOG] {
+            let directory = names::directory(timeline, kind);
+            let whole = |it: Listed| Listed { name: format!("{directory}/{}", it.name), ..it };
+            all.extend(self.list(timeline, kind, "")?.into_iter().map(whole));
+        }
+        Ok(all)
+    }
+
+    /// Returns whether a timeline has no object.
+    pub(crate) fn is_empty(&self, timeline: u32) -> Result<bool, ArchiveError> {
+        for directory in
+            [names::LOG, names::MERGED, names::BASE].map(|it| names::directory(timeline, it))
+        {
+            if !self
+                .store
+                .list(&directory, "", 1)
+                .map_err(ArchiveError::store(&directory))?
+                .is_empty()
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Deletes an object.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub fn delete(&self, name: &str) -> Result<(), ArchiveError> {
+        self.check_guard()?;
+        self.store.delete(name).map_err(ArchiveError::store(name))
+    }
+
+    pub(crate) fn list(
+        &self,
+        timeline: u32,
+        kind: &str,
+        after: &str,
+    ) -> Result<Vec<Listed>, ArchiveError> {
+        let directory = names::directory(timeline, kind);
+        let listed = self.store.list(&directory, after, ARCHIVE_NAMES_MAX);
+        let listed = listed.map_err(ArchiveError::store(&directory))?;
+        if listed.len() == ARCHIVE_NAMES_MAX {
+            return Err(ArchiveError::damaged(&directory, "it has too many objects"));
+        }
+        Ok(listed)
+    }
+
+    pub(crate) fn create(&self, name: &str, bytes: Bytes) -> Result<(), ArchiveError> {
+        self.check_guard()?;
+        self.store.create(name, bytes).map_err(ArchiveError::store(name))
+    }
+
+    /// Fails unless the store refuses to create a name twice.
+    pub(crate) fn check_store(&self) -> Result<(), ArchiveError> {
+        for _ in 0..2 {
+            match self.create(PROBE, Bytes::new()) {
+                Err(error) if error.is_taken() => return Ok(()),
+                created => created?,
+            }
+        }
+        Err(ArchiveError::Overwrites)
+    }
+
+    /// Returns the stored bytes of a log object or a merged one.
+    pub(crate) fn download(&self, name: &str) -> Result<Bytes, ArchiveError> {
+        let from = self.store.open(name).map_err(ArchiveError::store(name))?;
+        let bytes = read_bounded(from, self.bytes_max)
+            .map_err(StoreError::from)
+            .map_err(ArchiveError::store(name))?;
+        bytes.ok_or_else(|| ArchiveError::damaged(name, "it is too large"))
+    }
+
+    pub(crate) fn encode(&self, object: &LogObject) -> Result<Bytes, ArchiveError> {
+        let mut compressed = zstd::bulk::Compressor::new(LEVEL).and_then(|mut compressor| {
+            compressor.include_checksum(true)?;
+            compressor.compress(&object.encode_to_vec())
+        });
+        let compressed = compressed.as_mut().expect("zstd compresses any bytes in memory");
+        let mut stored = Vec::new();
+        let encrypted = self.cipher.encrypt(&mut stored, &mut |to| to.write_all(compressed));
+        encrypted.map_err(ArchiveError::Keys)?;
+        Ok(stored.into())
+    }
+
+    pub(crate) fn decode(&self, name: &str, stored: &[u8]) -> Result<LogObject, ArchiveError> {
+        decode_log_object(&*self.cipher, name, stored, self.bytes_max)
+    }
+
+    /// Writes the stored form of the base whose snapshot file `fill` writes.
+    pub(crate) fn encode_base(
+        &self,
+        (timeline_id, name): (u64, &str),
+        to: &mut dyn Write,
+        fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.cipher.encrypt(to, &mut |to| {
+            to.write_all(&label(timeline_id, name))?;
+            let mut compressor = zstd::Encoder::new(to, LEVEL)?;
+            compressor.include_checksum(true)?;
+            fill(&mut compressor)?;
+            compressor.finish().map(drop)
+        })
+    }
+
+    /// Returns a reader of the snapshot file in a base. `from` has the stored bytes.
+    pub(crate) fn decode_base<'a>(
+        &self,
+        (timeline_id, name): (u64, &str),
+        from: Box<dyn Read + 'a>,
+    ) -> Result<impl Read + use<'a>, ArchiveError> {
+        let damaged = |error| ArchiveError::damaged(name, error);
+        let (mut plain, expected) = (decrypt(&*self.cipher, name, from)?, label(timeline_id, name));
+        let mut found = vec![0; expected.len()];
+        plain.read_exact(&mut found).map_err(|error| {
+            ArchiveError::damaged(name, format!("its head is unreadable: {error}"))
+        })?;
+        if found != expected {
+            return Err(ArchiveError::damaged(name, "it has another name or timeline in its head"));
+        }
+        decompress(plain).map_err(damaged)
+    }
+}
+
+/// Decodes the stored bytes of the log object `name`.
+///
+/// # Errors
+/// The bytes are damaged, are those of another object, or no key opens them.
+pub fn decode_log_object(
+    cipher: &dyn Cipher,
+    name: &str,
+    stored: &[u8],
+    bytes_max: u64,
+) -> Result<LogObject, ArchiveError> {
+    let damaged = |why: &dyn ToString| ArchiveError::damaged(name, why.to_string());
+    let compressed = decrypt(cipher, name, Box::new(stored))?;
+    let plain = decompress(compressed)
+        .and_then(|it| read_bounded(it, bytes_max))
+        .map_err(|e| damaged(&e))?;
+    let plain = plain.ok_or_else(|| damaged(&"it unpacks to too many bytes"))?;
+    check_counts(plain.clone()).ok_or_else(|| damaged(&"it is no log object"))?;
+    let object = LogObject::decode(plain).map_err(|error| damaged(&error))?;
+    if object.format != FORMAT {
+        return Err(damaged(&format!("it has format {}: update this program", object.format)));
+    }
+    if object.name != name {
+        return Err(damaged(&format!("it was written as {:?}", object.name)));
+    }
+    if !object.is_consistent() {
+        return Err(damaged(&"its entries are not consecutive"));
+    }
+    Ok(object)
+}
+
+fn decrypt<'a>(
+    cipher: &dyn Cipher,
+    name: &str,
+    from: Box<dyn Read + 'a>,
+) -> Result<Box<dyn Read + 'a>, ArchiveError> {
+    cipher.decrypt(from).map_err(|error| match error.kind() {
+        ErrorKind::InvalidData => ArchiveError::damaged(name, error),
+        ErrorKind::PermissionDenied => ArchiveError::Locked { name: name.to_owned(), why: error },
+        _ => ArchiveError::Keys(error),
+    })
+}
+
+/// Returns the first frame of a base, which ties it to its name and its timeline.
+fn label(timeline_id: u64, name: &str) -> Vec<u8> {
+    let text = format!("{timeline_id:016x} {name}");
+    [&SKIPPABLE.to_le_bytes(), &(text.len() as u32).to_le_bytes(), text.as_bytes()].concat()
+}
+
+fn decompress<R: Read>(from: R) -> io::Result<zstd::Decoder<'static, BufReader<R>>> {
+    let mut decoder = zstd::Decoder::new(from)?;
+    decoder.window_log_max(WINDOW_LOG_MAX)?;
+    Ok(decoder)
+}
+
+/// Returns all bytes, or `None` if there are too many.
+fn read_bounded(from: impl Read, bytes_max: u64) -> io::Result<Option<Bytes>> {
+    let mut bytes = Vec::new();
+    from.take(bytes_max).read_to_end(&mut bytes)?;
+    Ok(((bytes.len() as u64) < bytes_max).then(|| bytes.into()))
+}
+
+/// Returns `None` for a message with more fields than an archiver writes. Two bytes of an empty
+/// entry would take forty times as many in memory.
+fn check_counts(mut message: Bytes) -> Option<()> {
+    use prost::encoding::{DecodeContext, decode_key, skip_field};
+    for _ in 0..ARCHIVE_NAMES_MAX {
+        if message.is_empty() {
+            return Some(());
+        }
+        let (tag, kind) = decode_key(&mut message).ok()?;
+        skip_field(kind, tag, &mut message, DecodeContext::default()).ok()?;
+    }
+    None
+}
+
+/// Returns a merged object: the stored bytes of each log object, behind their length.
+pub(crate) fn join(parts: &[Bytes]) -> Bytes {
+    let mut merged = Vec::new();
+    for part in parts {
+        merged.put_u32(part.len() as u32);
+        merged.put_slice(part);
+    }
+    merged.into()
+}
+
+/// Returns the part at a position of a merged object, or `None` if it has no such part.
+pub(crate) fn part(mut merged: Bytes, position: u64) -> Option<Bytes> {
+    let mut next = || {
+        let len = merged.try_get_u32().ok()? as usize;
+        (len <= merged.len()).then(|| merged.split_to(len))
+    };
+    for _ in 0..position {
+        next()?;
+    }
+    next()
+}

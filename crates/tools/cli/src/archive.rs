@@ -1,0 +1,231 @@
+//! The commands and flags for archives, of `etcdutl` and `etcdctl`.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+
+/// The commands of `etcdutl archive`.
+#[derive(Debug, Subcommand)]
+pub enum Archive {
+    /// List the timelines, and the times that each can restore.
+    Status(Source),
+    /// Write the state of a past moment as a snapshot file.
+    Export(Export),
+    /// List the changes of keys, also those that the cluster has compacted.
+    Changes(Changes),
+    /// Read keys as they were at a past moment.
+    Get(Get),
+    /// Restore for a trial, compare two bases, and say how long a restore takes.
+    Verify(Verify),
+    /// Show the size of a timeline; with --apply, delete it.
+    Prune(Prune),
+    /// Turn the running standby of this host into a member. Stop the old cluster first.
+    Promote(Promote),
+}
+
+/// The commands of `etcdctl archive`.
+#[derive(Debug, Subcommand)]
+pub enum LiveArchive {
+    /// Show which keys would return to a past state; with --apply, put them back.
+    Undo(Undo),
+}
+
+/// An archive, with what opens it.
+#[derive(Args, Clone, Debug)]
+pub struct Source {
+    /// The archive: file:///DIR, s3://, gs:// or az://. get and undo also take a snapshot file.
+    pub url: String,
+    /// File with settings of the store (default: ETCD_ARCHIVE_CONFIG).
+    #[arg(long, value_name = "FILE")]
+    pub archive_config: Option<PathBuf>,
+    /// The key file (default: ETCD_ARCHIVE_KEYS).
+    #[arg(long, value_name = "FILE")]
+    pub archive_keys: Option<PathBuf>,
+    /// The timeline, where several have the wanted moment.
+    #[arg(long, value_name = "N")]
+    pub timeline: Option<u32>,
+}
+
+/// A past moment.
+#[derive(Args, Clone, Copy, Debug)]
+#[group(multiple = false)]
+pub struct Moment {
+    /// Before the first change after this time: 2026-12-22T10:14:59Z, or -15m for so long ago.
+    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    pub to_time: Option<Time>,
+    /// At this revision.
+    #[arg(long, value_name = "N")]
+    pub to_revision: Option<i64>,
+    /// At the end of the archive.
+    #[arg(long)]
+    pub latest: bool,
+}
+
+/// A place for the db that a replay builds.
+#[derive(Args, Clone, Debug)]
+pub struct Scratch {
+    /// Directory with room for a plain copy of the db (default: TMPDIR).
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+}
+
+/// Keys, by their beginning or by patterns.
+#[derive(Args, Clone, Debug)]
+pub struct Selection {
+    /// Keys that begin like this; may be repeated.
+    #[arg(long, value_name = "KEY")]
+    pub prefix: Vec<OsString>,
+    /// Keys that fit this pattern, in which * is any text, slashes too; may be repeated.
+    #[arg(long = "match", value_name = "PATTERN")]
+    pub patterns: Vec<OsString>,
+}
+
+/// Arguments of `archive export`.
+#[derive(Args, Debug)]
+pub struct Export {
+    /// The archive.
+    #[command(flatten)]
+    pub source: Source,
+    /// The snapshot file to write, which must not exist.
+    pub file: PathBuf,
+    /// The moment.
+    #[command(flatten)]
+    pub moment: Moment,
+    /// Raise the revision by N; 0 keeps the history (default: above every revision given out).
+    #[arg(long, value_name = "N")]
+    pub bump_revision: Option<u64>,
+}
+
+/// Arguments of `archive changes`.
+#[derive(Args, Debug)]
+pub struct Changes {
+    /// The archive.
+    #[command(flatten)]
+    pub source: Source,
+    /// Changes after this time (default: from the first base on).
+    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    pub since: Option<Time>,
+    /// Changes up to this time (default: to the end).
+    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    pub until: Option<Time>,
+    /// The keys (default: all).
+    #[command(flatten)]
+    pub selection: Selection,
+    /// Count the changes by minute and directory.
+    #[arg(long)]
+    pub summary: bool,
+    /// The place for the db.
+    #[command(flatten)]
+    pub scratch: Scratch,
+}
+
+/// Arguments of `archive get`.
+#[derive(Args, Debug)]
+pub struct Get {
+    /// The archive.
+    #[command(flatten)]
+    pub source: Source,
+    /// The key.
+    pub key: OsString,
+    /// The moment.
+    #[command(flatten)]
+    pub moment: Moment,
+    /// All keys with this prefix.
+    #[arg(long)]
+    pub prefix: bool,
+    /// Return no values.
+    #[arg(long)]
+    pub keys_only: bool,
+    /// Print only values.
+    #[arg(long)]
+    pub print_value_only: bool,
+    /// The place for the db.
+    #[command(flatten)]
+    pub scratch: Scratch,
+}
+
+/// Arguments of `archive verify`.
+#[derive(Args, Debug)]
+pub struct Verify {
+    /// The archive.
+    #[command(flatten)]
+    pub source: Source,
+    /// Replay from every base, not only from the last two.
+    #[arg(long)]
+    pub all: bool,
+    /// The place for the db.
+    #[command(flatten)]
+    pub scratch: Scratch,
+}
+
+/// Arguments of `archive prune`.
+#[derive(Args, Debug)]
+pub struct Prune {
+    /// The archive, and the timeline to delete.
+    #[command(flatten)]
+    pub source: Source,
+    /// Delete the objects.
+    #[arg(long)]
+    pub apply: bool,
+    /// Also delete a timeline that was written last or lately.
+    #[arg(long)]
+    pub force: bool,
+}
+
+/// Arguments of `archive promote`.
+#[derive(Args, Debug)]
+pub struct Promote {
+    /// The data directory of the standby.
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: PathBuf,
+    /// Promote at once, even if the archive still grows or cannot be read.
+    #[arg(long)]
+    pub force: bool,
+}
+
+/// Arguments of `archive undo`.
+#[derive(Args, Clone, Debug)]
+pub struct Undo {
+    /// The archive.
+    #[command(flatten)]
+    pub source: Source,
+    /// The moment.
+    #[command(flatten)]
+    pub moment: Moment,
+    /// The keys.
+    #[command(flatten)]
+    pub selection: Selection,
+    /// Also overwrite keys that have another value now.
+    #[arg(long)]
+    pub changed: bool,
+    /// Also delete keys that did not exist then.
+    #[arg(long)]
+    pub created: bool,
+    /// Write to the cluster.
+    #[arg(long)]
+    pub apply: bool,
+    /// Accept another cluster's archive, and values whose encryption key may be gone.
+    #[arg(long)]
+    pub force: bool,
+    /// The place for the db.
+    #[command(flatten)]
+    pub scratch: Scratch,
+}
+
+/// A text is no time.
+#[derive(Debug, thiserror::Error)]
+#[error("give a time with its zone, such as 2026-12-22T10:14:59Z, or -15m for so long ago")]
+pub struct TimeError;
+
+/// Milliseconds since 1970.
+#[derive(Clone, Copy, Debug)]
+pub struct Time(pub u64);
+
+fn time(text: &str) -> Result<Time, TimeError> {
+    let time = match text.strip_prefix('-').map(crate::duration::parse) {
+        Some(ago) => jiff::Timestamp::now().checked_sub(ago.ok_or(TimeError)?),
+        None => text.parse(),
+    };
+    time.ok().and_then(|time| time.as_millisecond().try_into().ok()).map(Time).ok_or(TimeError)
+}

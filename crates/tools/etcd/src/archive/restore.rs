@@ -1,0 +1,120 @@
+//! Makes a lone member from the archive, in a data directory without a log.
+
+use std::collections::BTreeMap;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, ensure};
+use mainstay_archive::{
+    Archive, ArchiveError, Progress, Replay, ReplayError, Target, choose_newest, format_time,
+    free_revision,
+};
+use mainstay_backup::{InitialMembers, Restore};
+use mainstay_cli::standby::DIRECTORY;
+use mainstay_config::{ArchiveRestore, ClusterState, Config};
+use mainstay_env::{Clock as _, Disk, Rng as _};
+use mainstay_env_os::{OsClock, OsDisk, OsRng};
+use mainstay_wal::WalOptions;
+
+use super::failures::{Failures, RETRY_INTERVAL};
+use crate::options::texts;
+
+/// Creates the directory for the files of `--archive-restore` and `--archive-follow`.
+pub(super) fn directory(config: &Config) -> anyhow::Result<PathBuf> {
+    let path = config.data_dir.join(DIRECTORY);
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(&path);
+    made.with_context(|| format!("{} cannot be made", path.display())).map(|()| path)
+}
+
+/// Refuses flags that describe more than one member.
+pub(super) fn check_flags(config: &Config) -> anyhow::Result<()> {
+    let own = format!("{}=", config.name);
+    ensure!(
+        config.initial_cluster_state == ClusterState::New
+            && config.initial_cluster.split(',').all(|member| member.starts_with(&own)),
+        "--archive-restore and --archive-follow make a new cluster of one member: leave other \
+         members out of --initial-cluster, and --initial-cluster-state=existing too"
+    );
+    Ok(())
+}
+
+/// Restores the newest state, unless the archive is empty. Waits while store or keys are away.
+pub(super) fn newest(
+    archive: &Archive,
+    config: &Config,
+    how: ArchiveRestore,
+) -> anyhow::Result<()> {
+    let (disk, silent): (Arc<dyn Disk>, Progress) = (Arc::new(OsDisk), Arc::new(|_, _| {}));
+    let path = directory(config)?.join("db");
+    let replay = || {
+        let Some((timeline, highest)) = choose_newest(archive)? else { return Ok(None) };
+        tracing::info!("restoring from the archive: {}", timeline.describe());
+        let mut replay =
+            Replay::begin(archive, &timeline, Target::Latest, (&disk, &path), &silent)?;
+        replay.run(Target::Latest, &mut |_, _| {}).map(|()| Some((replay, highest)))
+    };
+    let mut failures = Failures::new(None, "waiting to restore from the archive");
+    let replayed = loop {
+        match replay() {
+            Err(ReplayError::Archive(
+                error @ (ArchiveError::Store { .. } | ArchiveError::Keys(_)),
+            )) if !error.is_lasting() => failures.add(&error),
+            replayed => break replayed,
+        }
+        std::thread::sleep(RETRY_INTERVAL);
+    };
+    let advice = "choose a state with etcdutl archive export, and restore that file";
+    let replayed =
+        replayed.map_err(|error| anyhow::anyhow!("--archive-restore: {error}; {advice}"))?;
+    let Some((replay, highest)) = replayed else {
+        ensure!(how == ArchiveRestore::IfEmpty, "--archive-restore=required: the archive is empty");
+        tracing::info!("the archive is empty, so this member founds a cluster");
+        return Ok(());
+    };
+    let count = replay.machine().membership().members().count();
+    ensure!(
+        count == 1,
+        "--archive-restore: the archived cluster has {count} members, and the others may still \
+         run: add this member to them, or {advice}"
+    );
+    make_member(replay, highest, config).map(drop)
+}
+
+/// Turns a replayed state into the only member of a new cluster. Returns a sentence about it.
+pub(super) fn make_member(replay: Replay, highest: i64, config: &Config) -> anyhow::Result<String> {
+    let urls = texts(&config.initial_advertise_peer_urls);
+    // A new cluster id keeps members of the old cluster away.
+    let token = format!("{}-{:x}", config.initial_cluster_token, OsRng::new().next_u64());
+    let members =
+        InitialMembers::new(&BTreeMap::from([(config.name.clone(), urls)]), &token, &config.name)?;
+    let (reached, revision) = (replay.reached(), free_revision(highest, OsClock::new().wall()));
+    let db = replay.close()?;
+    let wanted = Restore {
+        snapshot: &db,
+        data_dir: &config.data_dir,
+        wal_dir: config.wal_dir.as_deref(),
+        initial_members: &members,
+        skip_hash_check: true,
+        bump_revision: 0,
+        revision_min: revision,
+        drop_alarms: true,
+        target_version: None,
+        wal: WalOptions::default(),
+    };
+    mainstay_backup::restore(&(Arc::new(OsDisk) as Arc<dyn Disk>), &wanted, &mut |_| {})?;
+    remove_replay(config);
+    let (old, time) = (reached.revision, format_time(reached.time));
+    let text = format!("restored revision {old} of {time}; new revisions begin after {revision}");
+    tracing::info!("{text}");
+    Ok(text)
+}
+
+/// Removes the files of a replay from a data directory that has a member.
+pub(super) fn remove_replay(config: &Config) {
+    for name in ["place", "place.new", "db", "db.new", mainstay_cli::standby::SOCKET] {
+        // They only take room, and mostly do not exist.
+        let _ = std::fs::remove_file(config.data_dir.join(DIRECTORY).join(name));
+    }
+}

@@ -1,0 +1,160 @@
+//! The threads `archive` and `archive-keeper`. They are never joined, because a store may hang.
+
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use arc_swap::ArcSwapOption;
+use mainstay_archive::{Archive, ArchiveError, Archiver, Keeper, Position};
+use mainstay_config::ArchiveConfig;
+use mainstay_driver::{ArchiveLink, Handle};
+use mainstay_env::{Clock, Disk};
+use mainstay_env_os::{OsClock, OsDisk, OsRng, lower_priority, yield_core};
+
+use super::failures::{Failures, RETRY_INTERVAL};
+
+/// Longest time between two steps of the archiver.
+const STEP_INTERVAL_MAX: Duration = Duration::from_millis(100);
+/// Time between two steps of the keeper.
+const KEEPER_INTERVAL: Duration = Duration::from_millis(250);
+/// Time between two looks while the first base is awaited.
+const FIRST_BASE_INTERVAL: Duration = Duration::from_millis(20);
+/// Time in which a lone member that stops archives the rest.
+const FINISH_TIMEOUT_ALONE: Duration = Duration::from_secs(5);
+/// The same for one of several members, of which another may continue.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct Threads {
+    /// Dropping it stops the archiver.
+    stop: Sender<()>,
+    /// Gets whether the archiver has ended with everything archived.
+    ended: Receiver<bool>,
+    handle: Handle,
+    link: Arc<ArchiveLink>,
+}
+
+impl Threads {
+    /// Starts the threads for a member that has published itself. `is_unserved` promises that the
+    /// member accepts no client before [`Threads::first_base`].
+    pub(super) fn start(
+        archive: &Archive,
+        config: &ArchiveConfig,
+        handle: &Handle,
+        is_unserved: bool,
+    ) -> anyhow::Result<Threads> {
+        let link = handle.options().archive.clone();
+        let (link, (member, settings)) = link
+            .zip(handle.for_archive(config.interval, config.retention))
+            .context("the member has no archive")?;
+        let (disk, clock): (Arc<dyn Disk>, Arc<dyn Clock>) =
+            (Arc::new(OsDisk), Arc::new(OsClock::new()));
+        let mut archiver = Archiver::new(
+            archive.clone(),
+            member.clone(),
+            clock.clone(),
+            settings,
+            &mut OsRng::new(),
+        );
+        archiver.is_unserved = is_unserved;
+        let staging = handle.options().checksums_path().with_file_name("base");
+        let keeper = Keeper::new(archive.clone(), member, (disk, clock.clone()), settings, staging);
+        let position = Arc::new(ArcSwapOption::empty());
+        let ((stop, stopped), (result, ended)) = (mpsc::channel(), mpsc::channel());
+        let pause = (config.interval / 10).min(STEP_INTERVAL_MAX);
+        let (their_link, their_position) = (Arc::clone(&link), Arc::downgrade(&position));
+        let thread = |name: &str| std::thread::Builder::new().name(name.into());
+        thread("archive-keeper").spawn(move || keep(keeper, &their_link, &their_position))?;
+        let their_link = Arc::clone(&link);
+        thread("archive").spawn(move || {
+            // Nobody waits after the timeout.
+            let _ =
+                result.send(write(archiver, &their_link, &position, (&*clock, pause), &stopped));
+        })?;
+        Ok(Threads { stop, ended, handle: handle.clone(), link })
+    }
+
+    /// Waits until the timeline has a base, for at most `patience`, and no longer than to a failure.
+    /// Without `patience`, waits for ever.
+    pub(super) async fn first_base(&self, patience: Option<Duration>) {
+        let (begun, stats) = (Instant::now(), &self.link.stats);
+        let gives_up = || patience.is_some_and(|it| begun.elapsed() > it || stats.errors.get() > 0);
+        while stats.base.get() == 0 && !gives_up() {
+            tokio::time::sleep(FIRST_BASE_INTERVAL).await;
+        }
+    }
+
+    /// Waits a bounded time for the archive to get the rest.
+    pub(super) fn finish(self) {
+        drop(self.stop);
+        let is_alone = self.handle.membership().members().count() == 1;
+        let timeout = if is_alone { FINISH_TIMEOUT_ALONE } else { FINISH_TIMEOUT };
+        if self.ended.recv_timeout(timeout) != Ok(true) {
+            tracing::warn!("the archive may lack the last entries until a member runs again");
+        }
+    }
+}
+
+/// Runs the archiver until it is stopped, and returns whether it has archived everything.
+fn write(
+    mut archiver: Archiver,
+    link: &Arc<ArchiveLink>,
+    position: &ArcSwapOption<Position>,
+    (clock, pause): (&dyn Clock, Duration),
+    stopped: &Receiver<()>,
+) -> bool {
+    let mut failures = Failures::new(Some(Arc::clone(link)), "failed to write the archive");
+    let started = Instant::now();
+    loop {
+        let begun = clock.wall();
+        archiver.is_unserved &= link.stats.base.get() == 0;
+        let step = archiver.step();
+        link.update(&archiver, begun);
+        if position.load().as_deref() != archiver.position() {
+            position.store(archiver.position().cloned().map(Arc::new));
+        }
+        let pause = match failures.note(step) {
+            Some(true) => Duration::ZERO,
+            Some(false) if archiver.position().is_some() => pause,
+            Some(false) if started.elapsed() < RETRY_INTERVAL => STEP_INTERVAL_MAX,
+            Some(false) | None => RETRY_INTERVAL,
+        };
+        if stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
+            break;
+        }
+    }
+    // Only the store, the claim and the own log may get better in time. The process ends at its timeout.
+    loop {
+        match archiver.finish() {
+            Ok(true) => return true,
+            Ok(false) | Err(ArchiveError::Store { .. } | ArchiveError::Unclaimed) => {
+                std::thread::sleep(STEP_INTERVAL_MAX)
+            }
+            Err(_) => return false,
+        }
+    }
+}
+
+/// Runs the keeper until the archiver has ended.
+fn keep(
+    mut keeper: Keeper,
+    link: &Arc<ArchiveLink>,
+    position: &std::sync::Weak<ArcSwapOption<Position>>,
+) {
+    lower_priority();
+    OsDisk.set_io_hook(yield_core);
+    let mut failures = Failures::new(
+        Some(Arc::clone(link)),
+        "failed to write a base of the archive, or to clean it up",
+    );
+    while let Some(position) = position.upgrade().map(|position| position.load_full()) {
+        let step = position.map_or(Ok(()), |position| keeper.step(&position));
+        if let Some(listing) = keeper.listing() {
+            let seconds = |millis: Option<u64>| (millis.unwrap_or(0) / 1000).cast_signed();
+            link.stats.base.set(seconds(listing.bases.last().map(|(_, stored)| stored.created)));
+            link.stats.verified.set(seconds(listing.verified.map(|verified| verified.time)));
+        }
+        let pause = if link.stats.base.get() == 0 { FIRST_BASE_INTERVAL } else { KEEPER_INTERVAL };
+        std::thread::sleep(failures.note(step).map_or(RETRY_INTERVAL, |()| pause));
+    }
+}

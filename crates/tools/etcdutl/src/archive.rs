@@ -1,0 +1,167 @@
+//! The commands `archive`, which read a continuous backup (docs/archive.md).
+
+mod changes;
+mod past;
+mod selection;
+mod status;
+
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use mainstay_archive::{format_time, free_revision, is_superseded};
+use mainstay_cli::archive::{Archive, Export, Get, Promote, Prune, Verify};
+use mainstay_cli::json::{Object, message_fields};
+use mainstay_cli::{duration, standby};
+use mainstay_env::Clock as _;
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::format_bytes;
+
+use crate::context::OutputFormat;
+use crate::{Context, Failure, encryption};
+use past::{Opened, scratch_directory};
+
+pub use past::Past;
+pub use selection::{Selector, show_key};
+
+pub(crate) fn run(command: &Archive, run: &mut Context<'_>) -> Result<(), Failure> {
+    run.refuse_protobuf()?;
+    Ok(match command {
+        Archive::Status(source) => status::run(source, run),
+        Archive::Export(line) => export(line, run),
+        Archive::Changes(line) => changes::run(line, run),
+        Archive::Get(line) => get(line, run),
+        Archive::Verify(line) => verify(line, run),
+        Archive::Prune(line) => prune(line, run),
+        Archive::Promote(line) => promote(line, run),
+    }?)
+}
+
+/// Prints a result as JSON, or else as text.
+fn print(run: &mut Context<'_>, json: Object, text: &str) {
+    let json = json.end().line();
+    run.print_line(if run.format == OutputFormat::Json { &json } else { text });
+}
+
+fn export(line: &Export, run: &mut Context<'_>) -> anyhow::Result<()> {
+    let (target, opened) = (past::target(line.moment)?, Opened::new(&line.source)?);
+    let part = encryption::beside(&line.file)?;
+    let replay = opened.replay(target, part.path())?;
+    let (reached, has_alarms) = (replay.reached(), !replay.machine().alarms().list(0).is_empty());
+    let highest = opened.timelines.iter().map(|it| it.last.bound.revision).max().unwrap_or(0);
+    let revision = match line.bump_revision {
+        Some(by) => reached.revision.saturating_add_unsigned(by),
+        None => free_revision(highest, run.clock.wall()),
+    };
+    replay.into_snapshot(revision)?;
+    encryption::give_name(part, &line.file)?;
+    let (time, file) = (format_time(reached.time), line.file.display());
+    let mut text = format!("exported revision {} of {time} to {file}", reached.revision);
+    if has_alarms {
+        text.push_str("; its alarms are dropped");
+    }
+    if revision > reached.revision {
+        text += &format!(
+            "\nnew revisions begin after {revision}; older ones count as compacted, so every \
+             watcher lists again"
+        );
+    }
+    let json = Object::default().number("revision", reached.revision).text("time", &time);
+    print(run, json.number("newRevision", revision), &text);
+    Ok(())
+}
+
+fn get(line: &Get, run: &mut Context<'_>) -> anyhow::Result<()> {
+    let past = Past::open(&line.source, line.moment, &line.scratch)?;
+    let mut kvs = past.read(&Selector::of_key(line.key.as_bytes(), line.prefix))?;
+    if line.keys_only {
+        kvs.iter_mut().for_each(|kv| kv.value.clear());
+    }
+    if run.format == OutputFormat::Json {
+        let header = Some(pb::ResponseHeader { revision: past.revision(), ..Default::default() });
+        let response = pb::RangeResponse { header, count: kvs.len() as i64, kvs, more: false };
+        run.print_line(&message_fields(&response, false).end().line());
+        return Ok(());
+    }
+    for kv in kvs {
+        if !line.print_value_only {
+            run.print_bytes(&kv.key);
+        }
+        run.print_bytes(&kv.value);
+    }
+    Ok(())
+}
+
+fn verify(line: &Verify, run: &mut Context<'_>) -> anyhow::Result<()> {
+    let (opened, scratch) = (Opened::new(&line.source)?, scratch_directory(&line.scratch)?);
+    let timeline = opened.newest()?;
+    // A newer timeline that cannot be read must not pass for the verification of an older one.
+    ensure!(
+        line.source.timeline.is_some() || opened.is_newest(timeline),
+        "the newest timeline cannot be read"
+    );
+    let place = ((&opened.disk, &*scratch.path().join("db")), &run.clock as _);
+    let verified =
+        mainstay_archive::verify(&opened.archive, timeline, line.all, place, &past::progress())?;
+    if let Some(error) = &verified.not_recorded {
+        run.print_error(&format!("warning: the result is not noted in the archive: {error}"));
+    }
+    let (number, end, took) = (timeline.listing.number, verified.end, verified.verification.took);
+    let (time, compared) = (format_time(end.time), verified.bases_compared);
+    let text = format!(
+        "timeline {number} restores to revision {} of {time}, in {}\n\
+         bases that equal the replay from the one before: {compared}",
+        end.revision,
+        duration::format(Duration::from_millis(took)),
+    );
+    let json = Object::default().number("timeline", number).number("revision", end.revision);
+    let json = json.text("time", &time).number("basesCompared", compared as u64);
+    print(run, json.number("restoreMilliseconds", took), &text);
+    Ok(())
+}
+
+fn prune(line: &Prune, run: &mut Context<'_>) -> anyhow::Result<()> {
+    let number = line.source.timeline.context("give --timeline, as archive status lists it")?;
+    let archive = past::open(&line.source)?;
+    let objects = archive.objects(number)?;
+    ensure!(!objects.is_empty(), "the archive has no timeline {number}");
+    ensure!(
+        line.force || !line.apply || is_superseded(&archive, number)?,
+        "timeline {number} was written last or lately, and a cluster may still need it: give --force"
+    );
+    let (count, bytes) = (objects.len(), objects.iter().map(|object| object.bytes).sum());
+    let what = format!("timeline {number}: {count} objects, {}", format_bytes(bytes));
+    let text = if line.apply {
+        objects.iter().try_for_each(|object| archive.delete(&object.name))?;
+        format!("deleted {what}")
+    } else {
+        format!("would delete {what}. Nothing was changed (--apply)")
+    };
+    let json = Object::default().number("objects", count as u64).number("bytes", bytes);
+    print(run, json.opt_true("deleted", line.apply), &text);
+    Ok(())
+}
+
+fn promote(line: &Promote, run: &mut Context<'_>) -> anyhow::Result<()> {
+    let ask = || {
+        let directory = File::open(line.data_dir.join(standby::DIRECTORY))?;
+        let mut socket = UnixStream::connect(standby::socket_in(&directory))?;
+        socket.write_all(&[if line.force { standby::FORCE } else { standby::PROMOTE }])?;
+        std::io::Result::Ok(socket)
+    };
+    let mut socket =
+        ask().with_context(|| format!("no standby runs in {}", line.data_dir.display()))?;
+    let mut response = String::new();
+    socket.read_to_string(&mut response)?;
+    match response.strip_prefix(standby::DONE) {
+        Some(text) => print(run, Object::default().text("result", text), text),
+        None if response.is_empty() => {
+            bail!("the standby has ended: see its log, and start it again")
+        }
+        None => bail!(response),
+    }
+    Ok(())
+}
