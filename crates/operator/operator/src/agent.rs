@@ -15,11 +15,11 @@ use tracing::{info, warn};
 
 use crate::api::{allow_conflict, as_owner};
 use crate::container::{self, Processes};
-use crate::context::{Context, DATA_PATH, RESTART, Round, now};
+use crate::context::{Context, DATA_PATH, RESTART, RESTORE, Round, STOP_AT, now};
 use crate::error::{Error, Result};
 use crate::etcd::OWN;
-use crate::kinds::{KINDS, NAMESPACE};
-use crate::{crash, kubeadm, leases, manifest, member_flags, rewrite};
+use crate::kinds::{ETCD, KINDS, NAMESPACE};
+use crate::{archive, crash, kubeadm, leases, manifest, member_flags, rewrite};
 
 /// Age of a safety check from which its responses are too old to stop a process.
 const CHECK_AGE_MAX: Duration = Duration::from_secs(10);
@@ -29,6 +29,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 const START_TOLERANCE: f64 = 2.0;
 /// Age in seconds from which an unchanged report is written again.
 const REPORT_PERIOD: u64 = 10;
+/// Seconds beyond which an announced restore is taken for the fault of a clock.
+const STOP_DELAY_MAX: u64 = 60;
+/// Seconds before that stop at which an agent reads the request again.
+const LAST_LOOK: u64 = 3;
+/// Metric with the start of a process, in seconds since 1970.
+const START_TIME: &str = "process_start_time_seconds";
 
 type Components = BTreeMap<Component, Installed>;
 
@@ -112,14 +118,43 @@ async fn look_at_cluster(context: &Context, installed: &Components) -> Result<(R
     let checked = Instant::now();
     let mut round = context.look(server).await?;
     if round.view.refusal.is_none() {
+        stop_for_restore(context, &round).await?;
         report(context, &round, installed).await?;
         context.files.rename_own_pod()?;
         write_keys(context, &round)?;
+        if round.objects.get(ETCD.name).is_some_and(|etcd| etcd.spec.archive.is_some()) {
+            archive::write_files(&context.files)?;
+        }
         if concerns(context, &round) {
             context.look_around(&mut round).await;
         }
     }
     Ok((round, checked))
+}
+
+/// Stops etcd and the API server at the time that the restore of another host has announced. All
+/// hosts stop at one time, because the first ones take the API away from the others. A restored
+/// cluster may have the same Lease, whose time has passed by then.
+async fn stop_for_restore(context: &Context, round: &Round) -> Result<()> {
+    let lease = round.leases.get(RESTORE);
+    let host = lease.and_then(leases::holder).filter(|host| *host != context.node);
+    let at = lease.and_then(|lease| leases::annotation(lease, STOP_AT)?.parse::<u64>().ok());
+    let wait = at.and_then(|at| at.checked_sub(now())).filter(|wait| *wait <= STOP_DELAY_MAX);
+    let Some((host, wait)) = host.zip(wait) else { return Ok(()) };
+    warn!("{host} restores the cluster: etcd and kube-apiserver stop in {wait} s");
+    tokio::time::sleep(Duration::from_secs(wait.saturating_sub(LAST_LOOK))).await;
+    // An interrupted restore takes its request back. Without an API, the others have stopped.
+    let look = round.server.call(|client| async { leases::api(client).get_opt(RESTORE).await });
+    let (again, ()) =
+        tokio::join!(look, tokio::time::sleep(Duration::from_secs(wait.min(LAST_LOOK))));
+    if again.is_ok_and(|lease| lease.as_ref().and_then(leases::holder).is_none()) {
+        return Err(Error::RestoreCancelled);
+    }
+    for component in [Component::ApiServer, Component::Etcd] {
+        context.files.stop_for_restore(component)?;
+        context.files.note_missing(component, now())?;
+    }
+    Err(Error::StoppedForRestore(host.to_owned()))
 }
 
 async fn take(context: &Context, step: Step, seen: Option<&(Round, Instant)>) -> Result<()> {
@@ -218,15 +253,11 @@ async fn replace(
 /// Returns false if the metrics of the member with this manifest are those of Go's etcd.
 async fn may_be_mainstay(text: &str) -> bool {
     let options = Options::default();
-    let asked =
-        tokio::time::timeout(PROBE_TIMEOUT, http_get(metrics_url(text), &options, "/metrics"));
+    let asked = tokio::time::timeout(
+        PROBE_TIMEOUT,
+        http_get(manifest::metrics_url(text), &options, "/metrics"),
+    );
     !matches!(asked.await, Ok(Ok(metrics)) if !metrics.contains("\nmainstay_"))
-}
-
-/// Returns the URL at which the member with this manifest has its metrics.
-fn metrics_url(text: &str) -> &str {
-    let urls = manifest::flag(text, "listen-metrics-urls");
-    urls.and_then(|urls| urls.split(',').next()).unwrap_or("http://127.0.0.1:2381")
 }
 
 /// Returns whether this host has a new revision to install, or holds the lock.
@@ -247,7 +278,7 @@ async fn is_healthy(context: &Context, component: Component, installed: &Compone
     let server = context.own_server();
     let port = |usual| manifest::flag(&text, "secure-port").unwrap_or(usual);
     let url = match component {
-        Component::Etcd => metrics_url(&text).to_owned(),
+        Component::Etcd => manifest::metrics_url(&text).to_owned(),
         Component::ApiServer => server.url.clone(),
         Component::ControllerManager => format!("https://127.0.0.1:{}", port("10257")),
         Component::Scheduler => format!("https://127.0.0.1:{}", port("10259")),
@@ -274,16 +305,10 @@ async fn is_healthy(context: &Context, component: Component, installed: &Compone
     };
     let placed = context.files.placed(component).ok();
     let placed = placed.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
-    let started = metrics.as_deref().and_then(start_time);
+    let started = metrics.and_then(|text| archive::metric(&text, START_TIME));
     placed
         .zip(started)
         .is_some_and(|(placed, started)| started + START_TOLERANCE >= placed.as_secs_f64())
-}
-
-/// Returns the start time of a process in its metrics, in seconds since the Unix epoch.
-fn start_time(metrics: &str) -> Option<f64> {
-    let line = metrics.lines().find_map(|line| line.strip_prefix("process_start_time_seconds "));
-    line?.trim().parse().ok()
 }
 
 /// Writes the report of this host into its Lease.
@@ -390,6 +415,9 @@ fn next_manifest(
         for (name, value) in &object.spec.arguments {
             text = manifest::with_flag(&text, name, value);
         }
+        if component == Component::Etcd {
+            text = archive::with_flags(&text, &object.spec);
+        }
     }
     if component == Component::ApiServer && !round.encryption.keyring.file.is_empty() {
         text = with_encryption(&text);
@@ -398,7 +426,7 @@ fn next_manifest(
 }
 
 /// Returns the API server's manifest with the flags and the mount of the encryption file.
-fn with_encryption(text: &str) -> String {
+pub(crate) fn with_encryption(text: &str) -> String {
     let text = manifest::with_mount(text, "encryption", "/etc/kubernetes/encryption");
     kubeadm::FLAGS.iter().fold(text, |text, (name, value)| manifest::with_flag(&text, name, value))
 }
@@ -490,8 +518,8 @@ mod tests {
     #[test]
     fn start_times_are_read_from_metrics() {
         let metrics = "# TYPE x gauge\nprocess_start_time_seconds 1.76647e+09\nother 1\n";
-        assert_eq!(start_time(metrics), Some(1_766_470_000.0));
-        assert_eq!(start_time("nothing"), None);
+        assert_eq!(archive::metric(metrics, START_TIME), Some(1_766_470_000.0));
+        assert_eq!(archive::metric("nothing", START_TIME), None);
     }
 
     #[tokio::test]

@@ -113,6 +113,8 @@ impl Server {
         let url = self.url.parse::<hyper::Uri>().map_err(|e| kube::Error::HttpError(e.into()))?;
         let mut config = Config::new(url);
         config.root_cert_file = Some(self.pki.join("ca.crt"));
+        // Otherwise kube also loads the CAs of the system, and fails on a host that has none.
+        config.root_cert = Some(Vec::new());
         config.auth_info = AuthInfo {
             client_certificate: file("apiserver-kubelet-client.crt"),
             client_key: file("apiserver-kubelet-client.key"),

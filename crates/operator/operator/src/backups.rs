@@ -96,11 +96,7 @@ fn pack(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
 fn back_up(files: &Files, directory: &Path, size: u64) -> io::Result<PathBuf> {
     let new = directory.join(UNFINISHED);
     files::optional(fs::remove_dir_all(&new))?;
-    let disk = rustix::fs::statvfs(directory)?;
-    let (free, need) = (disk.f_bavail * disk.f_frsize, size.saturating_mul(ROOM_FACTOR));
-    if free < need {
-        return Err(io::Error::other(format!("{free} bytes are free: make room for {need}")));
-    }
+    check_room(directory, size)?;
     files::create_private(&new)?;
     let time = jiff::Timestamp::now().strftime(files::BACKUP_NAME).to_string();
     let archive = pack(&files.resources_to_back_up()?)?;
@@ -123,7 +119,18 @@ fn back_up(files: &Files, directory: &Path, size: u64) -> io::Result<PathBuf> {
     Ok(done)
 }
 
-fn run(command: &mut Command) -> io::Result<()> {
+/// Fails unless a copy of a db of this size leaves room for the member.
+pub(crate) fn check_room(directory: &Path, size: u64) -> io::Result<()> {
+    let disk = rustix::fs::statvfs(directory)?;
+    let (free, need) = (disk.f_bavail * disk.f_frsize, size.saturating_mul(ROOM_FACTOR));
+    if free < need {
+        return Err(io::Error::other(format!("{free} bytes are free: make room for {need}")));
+    }
+    Ok(())
+}
+
+/// Runs a tool. An error has its last line.
+pub(crate) fn run(command: &mut Command) -> io::Result<()> {
     let why = match command.output() {
         Ok(output) if output.status.success() => return Ok(()),
         Ok(output) => {

@@ -29,11 +29,17 @@ use crate::metrics::Metrics;
 const LEASE_AGE_MAX: u64 = 40;
 /// Lease of the cluster's only restart.
 pub(crate) const RESTART: &str = "mainstay-operator-restart";
+/// Lease by which a restore asks the other hosts to stop. The holder is the recovery host.
+pub(crate) const RESTORE: &str = "mainstay-operator-restore";
+/// Annotation of that Lease with the time of the stop, in seconds since 1970.
+pub(crate) const STOP_AT: &str = "stop-at";
 
 /// Annotation of a host's Lease with the error of its agent.
 pub(crate) const AGENT_ERROR: &str = "agent-error";
 /// Annotation of a host's Lease with the error of its scheduled backup.
 pub(crate) const BACKUP_ERROR: &str = "backup-error";
+/// Annotation of a host's Lease with the fault of its archive.
+pub(crate) const ARCHIVE_ERROR: &str = "archive-error";
 /// Annotation of a host's Lease with the `hostPath` of etcd's data. Empty without a manifest.
 pub(crate) const DATA_PATH: &str = "data-path";
 
@@ -59,6 +65,8 @@ pub(crate) struct Context {
     pub(crate) errors: Mutex<BTreeMap<&'static str, String>>,
     /// Time and reason of the last step of encryption that had to wait.
     pub(crate) encryption_wait: Mutex<Option<(Instant, String)>>,
+    /// Time of the last verification of the archive on this host, and why it has failed.
+    pub(crate) last_verification: Mutex<Option<(Instant, Option<String>)>>,
 }
 
 /// State of the cluster in one round.
@@ -119,6 +127,7 @@ impl Context {
             is_idle: AtomicBool::new(false),
             errors: Mutex::default(),
             encryption_wait: Mutex::default(),
+            last_verification: Mutex::default(),
         })
     }
 
@@ -389,7 +398,7 @@ fn client_url(address: &str) -> String {
 }
 
 /// Returns the address in a URL, without brackets and port.
-fn address_of(url: &str) -> Option<String> {
+pub(crate) fn address_of(url: &str) -> Option<String> {
     let (_, rest) = url.split_once("://")?;
     let (address, _) = rest.trim_end_matches('/').rsplit_once(':')?;
     Some(address.trim_start_matches('[').trim_end_matches(']').to_owned())

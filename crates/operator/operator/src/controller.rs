@@ -15,11 +15,11 @@ use tracing::info;
 
 use crate::agent::lock;
 use crate::api::{Server, allow_conflict, as_owner};
-use crate::context::{AGENT_ERROR, BACKUP_ERROR, Context, DATA_PATH, Round, now};
+use crate::context::{AGENT_ERROR, ARCHIVE_ERROR, BACKUP_ERROR, Context, DATA_PATH, Round, now};
 use crate::error::{EncryptionObstacle, Error, Result};
 use crate::kinds::{self, ApiServer, CLUSTER, KINDS, KUBE_API_SERVER, Kind, NAMESPACE, Operand};
 use crate::leases::{self, annotation, is_fresh};
-use crate::{crash, kubeadm, rewrite};
+use crate::{crash, kubeadm, manifest, rewrite};
 
 /// Lease of the controller.
 const LEADER: &str = "mainstay-operator";
@@ -194,6 +194,13 @@ async fn update(
     if kind.component == Some(Component::Etcd) {
         describe_members(&mut object, round, &now);
         describe_hosts(&mut object, round, &now);
+        if let Err(why) = keep_archive_flags(context, round, old).await {
+            object.set_condition(
+                "ArchiveDegraded",
+                (true, "KubeadmWouldUndoFlags", &why.to_string()),
+                &now,
+            );
+        }
         // Without its ConfigMap, kubeadm writes no manifest anew.
         if let Ok(data_dir) = kubeadm::data_dir(&round.server).await {
             describe_data_paths(&mut object, round, &data_dir, &now);
@@ -250,10 +257,12 @@ fn reported<'a>(round: &'a Round, node: &str, key: &str) -> Option<&'a str> {
 
 /// Shows the errors of all hosts, which are otherwise only in their logs.
 fn describe_hosts(object: &mut Operand, round: &Round, now: &str) {
-    let has_backups = object.spec.backup.is_some();
-    for (name, key, applies) in
-        [("AgentsDegraded", AGENT_ERROR, true), ("BackupsDegraded", BACKUP_ERROR, has_backups)]
-    {
+    let (has_backups, has_archive) = (object.spec.backup.is_some(), object.spec.archive.is_some());
+    for (name, key, applies) in [
+        ("AgentsDegraded", AGENT_ERROR, true),
+        ("BackupsDegraded", BACKUP_ERROR, has_backups),
+        ("ArchiveDegraded", ARCHIVE_ERROR, has_archive),
+    ] {
         let nodes = round.view.hosts.keys().filter(|_| applies);
         let errors =
             nodes.filter_map(|node| Some(format!("{node}: {}", reported(round, node, key)?)));
@@ -261,6 +270,17 @@ fn describe_hosts(object: &mut Operand, round: &Round, now: &str) {
         let reason = if message.is_empty() { "AsExpected" } else { "HostFailed" };
         object.set_condition(name, (!message.is_empty(), reason, &message), now);
     }
+}
+
+/// Gives kubeadm the flags of the archive once a member runs with them. Go's etcd would not start.
+async fn keep_archive_flags(context: &Context, round: &Round, etcd: &Operand) -> Result<()> {
+    let flags = etcd.spec.archive_flags();
+    let text = context.files.manifest(Component::Etcd)?.unwrap_or_default();
+    let is_in_place = flags.iter().all(|(name, value)| manifest::flag(&text, name) == Some(value));
+    if is_in_place && context.files.look(Component::Etcd)?.proved {
+        kubeadm::set_archive_flags(&round.server, &flags).await?;
+    }
+    Ok(())
 }
 
 /// Names the hosts whose member kubeadm would point at other data.

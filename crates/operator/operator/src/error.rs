@@ -24,6 +24,8 @@ pub(crate) enum Error {
     #[error(transparent)]
     Encryption(#[from] EncryptionObstacle),
     #[error(transparent)]
+    Archive(#[from] ArchiveFault),
+    #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
     Json(#[from] serde_json::Error),
@@ -37,6 +39,10 @@ pub(crate) enum Error {
     NoMemberList(String, EtcdError),
     #[error("this host is left alone while {} exists", .0.display())]
     UnfinishedRestore(PathBuf),
+    #[error("etcd and kube-apiserver are stopped for the restore on {0}")]
+    StoppedForRestore(String),
+    #[error("the restore was interrupted, so this host runs on")]
+    RestoreCancelled,
     #[error("this host is left alone: {0}")]
     UnsupportedHost(String),
     #[error("this cluster is left alone: {0}")]
@@ -61,6 +67,29 @@ pub(crate) enum Error {
     OwnMemberUnhealthy,
     #[error("no backup in {path}: {1}", path = .0.display())]
     Backup(PathBuf, Box<Error>),
+}
+
+/// Reason why the archive is degraded.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ArchiveFault {
+    #[error("the member is Go's etcd, which writes no archive")]
+    GoMember,
+    #[error("the member does not have the flags of spec.archive yet")]
+    NoFlags,
+    #[error("the member gives no metrics")]
+    NoMetrics,
+    #[error("the archive is more than a minute behind: the member's log says why")]
+    Lag,
+    #[error("another cluster writes to the same URL")]
+    Conflict,
+    #[error("the archive has no base of the last two days")]
+    NoBase,
+    #[error("the verification has failed: {0}")]
+    Verification(String),
+    #[error(
+        "ClusterConfiguration in kubeadm-config has an unknown form, so kubeadm upgrade would end the archive"
+    )]
+    KubeadmConfiguration,
 }
 
 /// What the next step of encryption waits for.

@@ -29,6 +29,8 @@ pub(crate) const KEYS: &str = "encryption-config.yaml";
 const CA: &str = "ca.crt";
 /// Directory of the scheduled backups, below the root directory.
 pub(crate) const BACKUPS: &str = "var/lib/etcd-backups";
+/// Directory below `/etc/kubernetes` with the manifests that another host's restore has stopped.
+pub(crate) const STOPPED_FOR_RESTORE: &str = "manifests-stopped/for-restore";
 /// Name of a backup's directory: the time in UTC.
 pub(crate) const BACKUP_NAME: &str = "%Y-%m-%d_%H%M%S";
 
@@ -51,6 +53,20 @@ impl Files {
     /// Returns the path of a file of kubeadm, such as `pki/ca.crt`.
     pub(crate) fn kubernetes(&self, name: &str) -> PathBuf {
         self.root.join("etc/kubernetes").join(name)
+    }
+
+    /// Returns the place of a path of the host.
+    pub(crate) fn on_host(&self, path: &str) -> PathBuf {
+        self.root.join(path.trim_start_matches('/'))
+    }
+
+    /// Stops a component as the runbook does: its manifest moves to where the kubelet ignores it.
+    pub(crate) fn stop_for_restore(&self, component: Component) -> io::Result<()> {
+        let (from, directory) =
+            (self.manifest_path(component), self.kubernetes(STOPPED_FOR_RESTORE));
+        create_private(&directory)?;
+        optional(fs::rename(&from, directory.join(from.file_name().unwrap_or_default())))?;
+        File::open(self.kubernetes("manifests"))?.sync_all()
     }
 
     fn manifest_path(&self, component: Component) -> PathBuf {

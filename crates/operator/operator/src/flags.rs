@@ -45,7 +45,7 @@ pub(crate) enum Command {
     /// Print the definitions of the operator's kinds.
     Crds,
     #[command(flatten)]
-    Runbook(Runbook),
+    Runbook(Box<Runbook>),
 }
 
 impl Flags {

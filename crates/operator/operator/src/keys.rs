@@ -19,6 +19,7 @@ use crate::kinds::{cipher_name, cipher_named, encrypted_resources};
 
 /// Purpose of the derived bytes, so that other uses of `sa.key` never meet them.
 const PURPOSE: &[u8] = b"mainstay operator: encryption of resources";
+const ARCHIVE: &[u8] = b"mainstay operator: encryption of the archive";
 const CHECK: &[u8] = b"mainstay operator: check of sa.key";
 
 /// Reason why this host has no encryption file.
@@ -107,6 +108,17 @@ impl Encryption {
         let hash = hex::encode(digest::digest(&digest::SHA256, text.as_bytes()).as_ref());
         Ok((text, hash))
     }
+}
+
+/// Returns the name of the archive's key, and its secret in base64. The name depends on `sa.key`.
+///
+/// # Errors
+/// `sa.key` cannot be read.
+pub(crate) fn of_archive(sa_key: &Path) -> Result<(String, String), KeyError> {
+    // Without a salt, because a restore has nothing but `pki`.
+    let secret = secret(sa_key)?;
+    let name = format!("sa-key-{}", hex::encode(&derive(&secret, &[], CHECK)?[..4]));
+    Ok((name, base64::encode(&derive(&secret, &[], ARCHIVE)?)))
 }
 
 /// Returns the form of a stored value. Keys that the operator did not make have number 0.

@@ -107,6 +107,43 @@ pub(crate) struct OperandSpec {
     /// Scheduled backups on each host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) backup: Option<Backup>,
+    /// Continuous backup, from which any second can be restored. The members must run Mainstay.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) archive: Option<Archive>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Archive {
+    /// s3://, gs://, az://, or a directory below file:///var/lib/etcd/, which the member has mounted.
+    #[schemars(
+        length(max = 512),
+        pattern(r"^((s3|gs|az)://|file:///var/lib/etcd/)[A-Za-z0-9._/-]+$")
+    )]
+    pub(crate) url: String,
+    /// Time for which any second can be restored; 168h by default.
+    #[schemars(pattern(r"^[0-9]{1,6}h$"))]
+    pub(crate) retention: Option<String>,
+    /// Time between two trial restores; 24h by default.
+    #[schemars(pattern(r"^[1-9][0-9]{0,5}[smh]$"))]
+    pub(crate) verify_every: Option<String>,
+}
+
+/// The file with the settings of the store, in the only directory that kubeadm mounts for etcd.
+pub(crate) const ARCHIVE_CONFIG: &str = "/etc/kubernetes/pki/etcd/archive.env";
+/// The key file of the archive.
+pub(crate) const ARCHIVE_KEYS: &str = "/etc/kubernetes/pki/etcd/archive-keys.yaml";
+/// The flags that `spec.archive` stands for.
+pub(crate) const ARCHIVE_FLAGS: [&str; 4] =
+    ["archive-url", "archive-retention", "archive-config", "archive-keys"];
+
+impl OperandSpec {
+    /// Returns names and values of the flags of `archive`.
+    pub(crate) fn archive_flags(&self) -> Vec<(&'static str, &str)> {
+        let Some(Archive { url, retention, .. }) = &self.archive else { return Vec::new() };
+        let values = [url, retention.as_deref().unwrap_or("168h"), ARCHIVE_CONFIG, ARCHIVE_KEYS];
+        ARCHIVE_FLAGS.into_iter().zip(values).collect()
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -282,6 +319,7 @@ impl Kind {
             let fields = spec.and_then(|spec| spec.properties.as_mut()).expect("spec has fields");
             if *self != ETCD {
                 fields.remove("backup");
+                fields.remove("archive");
             } else if let Some(arguments) = fields.get_mut("arguments") {
                 arguments.x_kubernetes_validations = Some(CLUSTER_IDENTITY_FLAGS.map(ban).into());
             }
@@ -327,6 +365,9 @@ impl Operand {
     pub(crate) fn rollout(&self, has_keys: bool) -> Rollout {
         let mut wanted = self.spec.force_redeployment_reason.clone();
         for (name, value) in &self.spec.arguments {
+            wanted += &format!(" --{name}={value}");
+        }
+        for (name, value) in self.spec.archive_flags() {
             wanted += &format!(" --{name}={value}");
         }
         if has_keys {
@@ -457,8 +498,9 @@ mod tests {
     fn only_etcd_has_backups_and_refused_flags() {
         for definition in definitions() {
             let text = serde_json::to_string(&definition).unwrap();
-            let has = ["\"backup\"", "force-new-cluster"].map(|words| text.contains(words));
-            assert_eq!(has, [definition.spec.names.kind == "Etcd"; 2], "{text}");
+            let has = ["\"backup\"", "\"archive\"", "force-new-cluster"]
+                .map(|words| text.contains(words));
+            assert_eq!(has, [definition.spec.names.kind == "Etcd"; 3], "{text}");
         }
     }
 }

@@ -4,9 +4,11 @@
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::PostParams;
 use kube::{Api, Client};
+use serde_json::{Value, json};
 
 use crate::api::{ApiError, Server};
-use crate::error::{EncryptionObstacle, Result};
+use crate::error::{ArchiveFault, EncryptionObstacle, Error, Result};
+use crate::kinds::{ARCHIVE_FLAGS, ARCHIVE_KEYS};
 use crate::manifest;
 
 const NAME: &str = "kubeadm-config";
@@ -44,12 +46,29 @@ pub(crate) fn check_encryption_flag(text: &str) -> Result<()> {
 /// # Errors
 /// The ConfigMap cannot be read or written, or has a form that is not known.
 pub(crate) async fn add_encryption(server: &Server) -> Result<()> {
+    edit(server, with_encryption, EncryptionObstacle::KubeadmConfiguration.into()).await
+}
+
+/// Replaces the operator's flags of the archive in `ClusterConfiguration`.
+///
+/// # Errors
+/// Those of [`add_encryption`].
+pub(crate) async fn set_archive_flags(server: &Server, flags: &[(&str, &str)]) -> Result<()> {
+    edit(server, |text| with_archive_flags(text, flags), ArchiveFault::KubeadmConfiguration.into())
+        .await
+}
+
+/// Writes `ClusterConfiguration` if `change` changes it. Returns `unknown` if that gives `None`.
+async fn edit(
+    server: &Server,
+    change: impl Fn(&str) -> Option<String>,
+    unknown: Error,
+) -> Result<()> {
     let map = server.call(|client| async { maps(client).get_opt(NAME).await }).await?;
     // Without the ConfigMap, kubeadm cannot upgrade this cluster at all.
     let Some(mut map) = map else { return Ok(()) };
     let text = map.data.as_mut().and_then(|data| data.get_mut(KEY));
-    let text = text.ok_or(EncryptionObstacle::KubeadmConfiguration)?;
-    let new = with_encryption(text).ok_or(EncryptionObstacle::KubeadmConfiguration)?;
+    let (new, text) = text.and_then(|text| Some((change(text)?, text))).ok_or(unknown)?;
     if new == *text {
         return Ok(());
     }
@@ -60,6 +79,31 @@ pub(crate) async fn add_encryption(server: &Server) -> Result<()> {
 
 fn maps(client: Client) -> Api<ConfigMap> {
     Api::namespaced(client, "kube-system")
+}
+
+/// Returns the configuration with these flags of the archive. `None`: the form is not known.
+fn with_archive_flags(text: &str, flags: &[(&str, &str)]) -> Option<String> {
+    if flags.is_empty() && !text.contains(ARCHIVE_KEYS) {
+        return Some(text.to_owned());
+    }
+    let mut all: Value = serde_saphyr::from_str(text).ok()?;
+    let empty = match all.get("apiVersion")?.as_str()? {
+        "kubeadm.k8s.io/v1beta4" => json!([]),
+        "kubeadm.k8s.io/v1beta3" => json!({}),
+        _ => return None,
+    };
+    let arguments =
+        all.pointer_mut("/etcd/local")?.as_object_mut()?.entry("extraArgs").or_insert(empty);
+    let (before, is_ours) = (arguments.clone(), |name: &str| ARCHIVE_FLAGS.contains(&name));
+    if let Some(list) = arguments.as_array_mut() {
+        list.retain(|flag| !flag["name"].as_str().is_some_and(is_ours));
+        list.extend(flags.iter().map(|(name, value)| json!({"name": name, "value": value})));
+    } else {
+        let map = arguments.as_object_mut()?;
+        map.retain(|name, _| !is_ours(name));
+        map.extend(flags.iter().map(|(name, value)| ((*name).to_owned(), json!(value))));
+    }
+    if *arguments == before { Some(text.to_owned()) } else { serde_saphyr::to_string(&all).ok() }
 }
 
 /// Returns the configuration with the flags and the volume. `None`: the form is not known.
@@ -127,6 +171,29 @@ mod tests {
         assert!(new.contains("    value: \"true\"\n  - name: v\n    value: \"2\"\n"), "{new}");
         assert!(new.ends_with("kind: ClusterConfiguration\n"));
         assert_eq!(with_encryption(&new).as_deref(), Some(&*new));
+    }
+
+    #[test]
+    fn flags_of_the_archive_come_and_go_beside_those_of_the_encryption() {
+        for version in ["v1beta3", "v1beta4"] {
+            let text = format!(
+                "apiServer: {{}}\napiVersion: kubeadm.k8s.io/{version}\netcd:\n  local:\n    dataDir: /d\n"
+            );
+            let flags = [("archive-url", "s3://b"), ("archive-keys", ARCHIVE_KEYS)];
+            let parse = |text: &str| serde_saphyr::from_str::<Value>(text).unwrap();
+            let one = with_encryption(&with_archive_flags(&text, &flags).unwrap()).unwrap();
+            let other = with_archive_flags(&with_encryption(&text).unwrap(), &flags).unwrap();
+            assert_eq!(parse(&one), parse(&other));
+            assert_eq!(with_archive_flags(&one, &flags).as_ref(), Some(&one));
+            assert!(
+                one.contains("s3://b")
+                    && !with_archive_flags(&one, &[]).unwrap().contains("archive")
+            );
+            // The lines of the encryption also fit into lists that the library has written.
+            let listed = text.replace(" {}", "\n  extraVolumes:\n  - name: v\n    hostPath: /v");
+            let both = with_encryption(&with_archive_flags(&listed, &flags).unwrap()).unwrap();
+            assert_eq!(parse(&both)["apiServer"]["extraVolumes"].as_array().unwrap().len(), 2);
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 mod agent;
 mod api;
+mod archive;
 mod backups;
 mod container;
 mod context;
@@ -38,10 +39,10 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use context::{AGENT_ERROR, BACKUP_ERROR, Context};
+use context::{AGENT_ERROR, ARCHIVE_ERROR, BACKUP_ERROR, Context};
 use flags::{Command, Flags};
 
-/// Time between two looks at the age of the last backup.
+/// Time between two looks at the age of the last backup, and at the archive.
 const BACKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between a failed backup and the next attempt.
 const BACKUP_RETRY: Duration = Duration::from_secs(60);
@@ -87,11 +88,13 @@ async fn run(context: Arc<Context>) -> error::Result<()> {
     tokio::spawn(metrics::listen(context.flags.metrics_address, context.metrics.registry()));
     let agent = tokio::spawn(rounds(Arc::clone(&context), Role::Agent));
     let controller = tokio::spawn(rounds(Arc::clone(&context), Role::Controller));
+    let archive = tokio::spawn(rounds(Arc::clone(&context), Role::Archive));
     let backups = tokio::spawn(rounds(context, Role::Backups));
     tokio::select! {
         _ = signals.recv() => {}
         _ = agent => error!("the agent has ended"),
         _ = controller => error!("the controller has ended"),
+        _ = archive => error!("the checks of the archive have ended"),
         _ = backups => error!("the backups have ended"),
     }
     Ok(())
@@ -103,6 +106,7 @@ enum Role {
     Agent,
     Controller,
     Backups,
+    Archive,
 }
 
 impl Role {
@@ -111,6 +115,7 @@ impl Role {
             Role::Agent => "agent",
             Role::Controller => "controller",
             Role::Backups => "backups",
+            Role::Archive => "archive",
         }
     }
 }
@@ -124,6 +129,7 @@ async fn rounds(context: Arc<Context>, role: Role) {
             Role::Agent => agent::round(&context).await,
             Role::Controller => controller::round(&context).await,
             Role::Backups => backups::round(&context).await,
+            Role::Archive => archive::round(&context).await,
         };
         let labels =
             [("role", role.name()), ("result", if result.is_ok() { "ok" } else { "error" })];
@@ -138,6 +144,7 @@ async fn rounds(context: Arc<Context>, role: Role) {
         let annotation = match role {
             Role::Agent => Some(AGENT_ERROR),
             Role::Backups => Some(BACKUP_ERROR),
+            Role::Archive => Some(ARCHIVE_ERROR),
             Role::Controller => None,
         };
         if let Some(annotation) = annotation {
@@ -148,7 +155,7 @@ async fn rounds(context: Arc<Context>, role: Role) {
         let idle = context.flags.interval().saturating_mul(IDLE_FACTOR);
         let pause = match role {
             Role::Backups if !last.is_empty() => BACKUP_RETRY,
-            Role::Backups => BACKUP_INTERVAL,
+            Role::Backups | Role::Archive => BACKUP_INTERVAL,
             _ if context.is_idle.load(Ordering::Relaxed) => idle,
             // A slow API gets fewer requests.
             _ => (begun.elapsed() * IDLE_FACTOR).clamp(context.flags.interval(), idle),

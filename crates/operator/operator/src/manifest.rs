@@ -112,6 +112,12 @@ pub(crate) fn client_url(text: &str) -> Option<&str> {
     setting(text, "listen-client-urls")?.split(',').next()
 }
 
+/// Returns the URL at which the member with this manifest has its metrics.
+pub(crate) fn metrics_url(text: &str) -> &str {
+    let urls = flag(text, "listen-metrics-urls");
+    urls.and_then(|urls| urls.split(',').next()).unwrap_or("http://127.0.0.1:2381")
+}
+
 /// Returns the value of a flag that has no spaces, also from a line that was edited by hand.
 pub(crate) fn setting<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     plain(flag(text, name)?)

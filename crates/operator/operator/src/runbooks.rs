@@ -4,6 +4,7 @@
 //! runbooks of OpenShift. `docs/kubeadm.md` and `docs/openshift.md` have the whole procedures.
 
 mod backup;
+mod from_archive;
 mod host;
 mod resources;
 mod restore;
@@ -85,7 +86,27 @@ pub(crate) struct KubeadmBackup {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Restore {
     /// Directory that cluster-backup has written. Under kubeadm also a snapshot file.
-    backup: PathBuf,
+    #[arg(required_unless_present = "archive", conflicts_with_all = ["archive", "moment", "timeline", "lost"])]
+    backup: Option<PathBuf>,
+    /// Restore all hosts from the operator's archive (default: that of etcd.yaml).
+    #[arg(long, value_name = "URL", num_args = 0..=1, require_equals = true, default_missing_value = "")]
+    #[arg(requires = "moment")]
+    archive: Option<String>,
+    /// With --archive: the time, such as 2026-12-22T10:14:59Z, or -15m for so long ago.
+    #[arg(long, value_name = "TIME", group = "moment", allow_hyphen_values = true)]
+    to_time: Option<String>,
+    /// With --archive: the revision.
+    #[arg(long, value_name = "N", group = "moment")]
+    to_revision: Option<i64>,
+    /// With --archive: the end of the archive.
+    #[arg(long, group = "moment")]
+    latest: bool,
+    /// With --archive: the timeline, where several have that moment.
+    #[arg(long, value_name = "N")]
+    timeline: Option<u32>,
+    /// With --archive: a host that is gone for good. Its Node is deleted. May be repeated.
+    #[arg(long, value_name = "NODE")]
+    lost: Vec<String>,
     /// Time for each container to stop, and for the member to answer.
     #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 600)]
     timeout: u32,
@@ -138,7 +159,12 @@ impl Runbook {
         let result = match self {
             Runbook::ClusterBackup(options) => backup::cluster(&host, options),
             Runbook::KubeadmBackup(options) => backup::kubeadm(&host, options),
-            Runbook::ClusterRestore(options) => restore::run(&host, options),
+            Runbook::ClusterRestore(options) => match (&options.backup, &options.archive) {
+                (Some(backup), _) => restore::run(&host, options, backup),
+                (None, url) => {
+                    from_archive::run(&host, options, url.as_deref().unwrap_or_default())
+                }
+            },
             Runbook::WaitForEtcdToStop(_) => {
                 restore::wait_for_stop(&host, Layout::Kubeadm, "etcd", u32::MAX)
             }

@@ -6,6 +6,7 @@
 //! A test runs several scenarios on one cluster, because a start takes long. The numbers are those
 //! of `docs/operator.md`. `cargo xtask test --operator` runs all tests.
 
+mod archive;
 mod encryption;
 mod faults;
 mod kit;
@@ -30,6 +31,10 @@ fn one_host() {
     test.run("21 wrong flag", rollout::refuse_flag);
     test.run("26 reboot", single::reboot);
     test.run("22 restore to another directory", single::short_restore);
+    test.run("27 archive by one patch", archive::turn_on);
+    test.run("28 undo of a namespace and a CRD", archive::undo);
+    test.run("29 restore to a second", |test| archive::restore(test, |_| {}));
+    test.run("30 end of the archive", archive::turn_off);
     test.run("23 way back to Go's etcd", single::go_back);
     test.run("24 new cluster on a reset host", single::reset);
     test.end();
@@ -45,6 +50,19 @@ fn three_hosts() {
     test.run("4 encryption", encryption::encrypt);
     test.run("16 scheduled backups", recovery::scheduled_backups);
     test.run("9 restore, until the API servers are back", |test| recovery::restore(test, 2));
+    test.end();
+}
+
+#[test]
+#[ignore = "soak: three hosts for many minutes"]
+fn archive_and_keys() {
+    let Some(mut test) = Scenario::start(Operators::Undisturbed) else { return };
+    test.run("1 installation", rollout::install);
+    test.run("27 archive by one patch", archive::turn_on);
+    test.run("4 encryption", encryption::encrypt);
+    test.run("29 restore to before two rotations", |test| {
+        archive::restore(test, encryption::rotate_by_reason)
+    });
     test.end();
 }
 

@@ -15,7 +15,7 @@ use super::host::{
 use super::resources::Resources;
 use super::restore_plan::{ASIDE, Plan, remove_directory, revision_in};
 use super::rollback::{self, Rollback, STOPPED, quote, rename, write};
-use crate::{files, manifest};
+use crate::manifest;
 
 /// Containers that must have ended before the data is moved, in the order of OpenShift's runbook.
 const CONTAINERS: [&str; 6] = [
@@ -39,11 +39,23 @@ struct Attempt<'a> {
 
 type Step<'a> = fn(&mut Attempt<'a>) -> anyhow::Result<()>;
 
-pub(super) fn run(host: &Host, options: &Restore) -> anyhow::Result<()> {
-    let begun = Plan::new(host, options).and_then(|plan| Ok((plan, Rollback::begin(host)?)));
-    let (plan, rollback) =
-        begun.map_err(|error| anyhow!("{error:#}\nnothing was stopped and nothing was changed"))?;
-    let mut attempt = Attempt { host, plan, rollback, timeout: options.timeout };
+pub(super) fn run(host: &Host, options: &Restore, backup: &Path) -> anyhow::Result<()> {
+    carry_out(host, Plan::new(host, options, backup).map_err(unchanged)?, options.timeout)?;
+    say("with the operator, patch etcd now (docs/operator.md); without it, add each other \
+         member, its data directory empty: etcdctl member add NAME --peer-urls=URL --learner \
+         --promote-when-ready");
+    Ok(())
+}
+
+/// Adds to an error that it has left this host as it was.
+pub(super) fn unchanged(error: anyhow::Error) -> anyhow::Error {
+    anyhow!("{error:#}\nnothing was stopped and nothing was changed")
+}
+
+/// Takes the steps of a restore on this host.
+pub(super) fn carry_out(host: &Host, plan: Plan, timeout: u32) -> anyhow::Result<()> {
+    let rollback = Rollback::begin(host).map_err(unchanged)?;
+    let mut attempt = Attempt { host, plan, rollback, timeout };
     let steps: [(&str, Step); 8] = [
         ("stopping the static pods", Attempt::stop_pods),
         ("setting the old data aside", Attempt::set_data_aside),
@@ -212,12 +224,9 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// The restored Secrets need their keys before the API server starts. The operator has put
-    /// them beside that server's manifest.
+    /// The restored Secrets need their keys before the API server starts.
     fn put_keys(&mut self) -> anyhow::Result<()> {
-        let resources = self.plan.resources.as_ref();
-        let keys = resources.and_then(|it| it.find("kube-apiserver", files::KEYS).pop());
-        let Some(keys) = keys else { return Ok(()) };
+        let Some(keys) = self.plan.keys.take() else { return Ok(()) };
         let directory = self.host.path(KUBERNETES).join("encryption");
         fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
         let path = directory.join("config.yaml");
@@ -226,7 +235,7 @@ impl Attempt<'_> {
             self.rollback.move_aside(&path, &older)?;
         }
         self.rollback.will_create(&path)?;
-        write(&path, &keys.bytes)?;
+        write(&path, &keys)?;
         say(format_args!(
             "the encryption keys of the backup are in {KUBERNETES}/encryption/config.yaml"
         ));
@@ -280,17 +289,13 @@ impl Attempt<'_> {
         say(format_args!(
             "restored {} as a cluster of one member; the old data is in {ASIDE}, the old manifests \
              in {STOPPED}/{}",
-            self.plan.snapshot_path.display(),
-            self.rollback.time
+            self.plan.source, self.rollback.time
         ));
         for (name, path) in list(&self.host.path("/var/lib")) {
             if name.starts_with("etcd-backup-") && path.is_dir() {
                 say(format_args!("the data from before an earlier restore is in /var/lib/{name}"));
             }
         }
-        say("with the operator, patch etcd now (docs/operator.md); without it, add each other \
-             member, its data directory empty: etcdctl member add NAME --peer-urls=URL --learner \
-             --promote-when-ready");
         Ok(())
     }
 }
@@ -312,7 +317,7 @@ pub(super) fn wait_for_stop(
 
 /// Repeats `attempt` until it succeeds, and prints a dot for each failure. Returns its last error
 /// after `timeout` seconds.
-fn poll<T>(
+pub(super) fn poll<T>(
     host: &Host,
     timeout: u32,
     attempt: impl Fn() -> anyhow::Result<T>,

@@ -19,7 +19,7 @@ use super::host::{
 };
 use super::resources::Resources;
 use super::{Restore, rollback};
-use crate::manifest;
+use crate::{files, manifest};
 
 /// Directory that gets the old data and a copy of the snapshot.
 pub(super) const ASIDE: &str = "/var/lib/etcd-backup";
@@ -31,7 +31,11 @@ const BUMP_WITHOUT_CLOCK: i64 = 1_000_000_000;
 /// Everything that the steps of a restore need.
 pub(super) struct Plan {
     pub(super) layout: Layout,
-    pub(super) snapshot_path: PathBuf,
+    snapshot_path: PathBuf,
+    /// What is restored, in words.
+    pub(super) source: String,
+    /// The encryption file with the keys of the restored Secrets.
+    pub(super) keys: Option<Vec<u8>>,
     /// Stays open, because the backup may lie in a directory that is moved aside.
     pub(super) snapshot: File,
     /// Absent if the backup is only a snapshot.
@@ -59,10 +63,10 @@ pub(super) struct KubeadmRestore {
 
 impl Plan {
     /// Checks the host and the whole backup. Nothing is stopped, and nothing that exists changes.
-    pub(super) fn new(host: &Host, options: &Restore) -> anyhow::Result<Plan> {
+    pub(super) fn new(host: &Host, options: &Restore, backup: &Path) -> anyhow::Result<Plan> {
         host.check_user("static pods are stopped and data is moved")?;
-        let layout = layout(host, &options.backup)?;
-        let (snapshot_path, resources) = read_backup(layout, &options.backup)?;
+        let layout = layout(host, backup)?;
+        let (snapshot_path, resources) = read_backup(layout, backup)?;
         let why = || format!("{} cannot be read", snapshot_path.display());
         let snapshot = File::open(&snapshot_path).with_context(why)?;
         let own = |pod| own_manifest(host, pod, resources.is_some());
@@ -83,8 +87,12 @@ impl Plan {
         let kubeadms = kubeadm.as_ref().map(|_| etcd_manifest.as_str());
         let endpoint = options.endpoint.as_deref().or(kubeadms.and_then(manifest::client_url));
         let member = Member::of_host(host, endpoint.unwrap_or(ENDPOINT), kubeadms);
+        // The operator has put the keys beside the manifest of the API server.
+        let keys = resources.as_ref().and_then(|it| it.find("kube-apiserver", files::KEYS).pop());
         let plan = Plan {
             layout,
+            source: snapshot_path.display().to_string(),
+            keys: keys.map(|file| file.bytes.clone()),
             snapshot_path,
             snapshot,
             resources,
@@ -212,7 +220,11 @@ fn read_backup(layout: Layout, backup: &Path) -> anyhow::Result<(PathBuf, Option
 
 /// Reads kubeadm's manifest of a pod: the one in place, or else the one that an unfinished restore
 /// has stopped. With `prefer_revision`, the operator's newest healthy revision comes first.
-fn own_manifest(host: &Host, pod: &str, prefer_revision: bool) -> anyhow::Result<String> {
+pub(super) fn own_manifest(
+    host: &Host,
+    pod: &str,
+    prefer_revision: bool,
+) -> anyhow::Result<String> {
     let name = Layout::Kubeadm.manifest(pod);
     let revision = host.newest_revision(pod, true);
     let revision = revision.filter(|_| prefer_revision && host.has_operators_revisions());
@@ -302,6 +314,6 @@ fn bytes_below(directory: &Path) -> u64 {
 }
 
 pub(super) fn remove_directory(path: &Path) -> anyhow::Result<()> {
-    let removed: io::Result<_> = crate::files::optional(fs::remove_dir_all(path));
+    let removed: io::Result<_> = files::optional(fs::remove_dir_all(path));
     removed.map(drop).with_context(|| format!("{} cannot be removed", path.display()))
 }
