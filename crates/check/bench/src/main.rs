@@ -17,7 +17,7 @@ use measure::{charts, fill, grpc_client, loads, process, report, rows, runner, s
 use options::{Command, Comparison, Rows, Run, Servers, Transports};
 use scenarios::compare::Pair;
 use scenarios::{
-    big, cluster, compare, failover, hostile, learner, leases, login, maintenance, space,
+    archive, big, cluster, compare, failover, hostile, learner, leases, login, maintenance, space,
 };
 
 /// Default duration of the measurement of a row.
@@ -52,6 +52,13 @@ async fn dispatch(command: &Command) -> anyhow::Result<()> {
             let chosen = maintenance::Selection::read(only.as_deref())?;
             let pair = pair(servers, 1, 1_000_000, 1_024)?;
             maintenance::maintenance(&pair, &chosen, pair.alone).await
+        }
+        Command::Archive { servers, rows, kills } => {
+            let pair = archive::with_archive(pair(servers, 2, 10_000, 256)?)?;
+            let chosen =
+                Row::parse_list(rows.rows.as_deref().unwrap_or("put@1000/s,put@64,kube@1000/s"))?;
+            let lines = archive::archive(&pair, &chosen, *kills).await?;
+            print_rows(rows, &pair, "Only our side has an archive.", &[(false, lines)])
         }
         Command::Hostile { servers, attacks } => {
             let time = servers.size.seconds.unwrap_or(hostile::ROUND_TIME);

@@ -62,6 +62,16 @@ pub(crate) enum Command {
         #[arg(long, value_name = "NAME,NAME")]
         only: Option<String>,
     },
+    /// Measure what --archive-url costs, loses and replays. --theirs may be our own program.
+    Archive {
+        #[command(flatten)]
+        servers: Servers,
+        #[command(flatten)]
+        rows: Rows,
+        /// Number of times that all members are killed.
+        #[arg(long, default_value_t = 20)]
+        kills: u32,
+    },
     /// Attack a server in fifteen ways, with a healthy client beside the attackers.
     Hostile {
         #[command(flatten)]

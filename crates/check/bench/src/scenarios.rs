@@ -1,5 +1,6 @@
 //! Benchmarks that have a name on the command line.
 
+pub(crate) mod archive;
 pub(crate) mod big;
 pub(crate) mod cluster;
 pub(crate) mod compare;
