@@ -119,7 +119,7 @@ impl ArchiveLink {
         }
         let until = archiver.oldest_unarchived().unwrap_or(begun.as_millis() as u64);
         self.complete_until.store(until, Ordering::Relaxed);
-        self.stats.active.set(position.is_some_and(|position| position.is_active).into());
+        self.stats.active.set(archiver.is_writing().into());
         self.stats.timeline.set(position.map_or(0, |position| position.timeline).into());
         self.stats.conflict.set(archiver.has_conflict().into());
     }

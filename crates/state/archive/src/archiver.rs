@@ -162,6 +162,14 @@ impl Archiver {
         self.unarchived.front().map(|(checkpoint, _)| checkpoint.time)
     }
 
+    /// Returns whether this member wrote the last object, and lately. A member that is cut off from
+    /// the store does not learn that another one has taken over.
+    pub fn is_writing(&self) -> bool {
+        let is_recent =
+            self.clock.now() - self.last_progress < self.settings.interval + 2 * IDLE_INTERVAL;
+        is_recent && self.position.as_ref().is_some_and(|position| position.is_active)
+    }
+
     /// Returns whether another timeline of the archive grows.
     pub fn has_conflict(&self) -> bool {
         self.has_conflict

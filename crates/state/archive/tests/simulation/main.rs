@@ -388,3 +388,13 @@ fn the_retention_goes_on_while_the_store_has_no_room_for_a_base() {
     world.run(30, HOUR);
     assert_ne!(first(&world), before);
 }
+
+#[test]
+fn a_member_that_is_cut_off_from_the_store_does_not_call_itself_active() {
+    let mut world = World::new(1, 1, HOUR);
+    for is_away in [false, true, false] {
+        world.store.0.lock().is_away = is_away;
+        world.run(30, SECOND);
+        assert_eq!(world.clusters[0].nodes[0].archiver.is_writing(), !is_away);
+    }
+}
