@@ -66,7 +66,10 @@ impl Archiving {
             return Ok(false);
         }
         if mainstay_wal::exists(&OsDisk, &options.wal_path())? {
-            restore::remove_replay(config);
+            // A crash can leave the log of --wal-dir without its db. The replay is the only copy then.
+            if options.db_path().exists() {
+                restore::remove_replay(config);
+            }
             return Ok(false);
         }
         // A db without its log may have more than the archive.
