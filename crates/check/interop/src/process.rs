@@ -75,6 +75,27 @@ impl InteractiveProcess {
         })
     }
 
+    /// Reads standard error up to a line with these words. Returns false if the program ends first.
+    ///
+    /// # Panics
+    /// There is no line for a minute.
+    #[track_caller]
+    pub fn logs(&self, words: &str) -> bool {
+        loop {
+            match self.errors.recv_timeout(TIMEOUT) {
+                Ok(line) if line.contains(words) => return true,
+                Ok(_) => {}
+                Err(RecvTimeoutError::Disconnected) => return false,
+                Err(RecvTimeoutError::Timeout) => panic!("{} does not log {words:?}", self.what),
+            }
+        }
+    }
+
+    /// Returns the process id.
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Sends a signal to the program.
     ///
     /// # Panics

@@ -9,9 +9,8 @@
 //! the rows of the old cluster were replaced.
 //!
 //! **Restore is atomic.** The directory is built in a temporary directory beside the data
-//!           directory,
-//! or inside of an existing one. All files are synced, and one rename gives the directory its name.
-//! The next run removes the directories of an interrupted one, see `place.rs`.
+//! directory, or inside of an existing one. All files are synced, and one rename gives the directory
+//! its name. The next run removes the directories of an interrupted one, see `staging.rs`.
 
 mod convert;
 mod copy;

@@ -2,6 +2,7 @@
 
 mod claim;
 mod failures;
+mod number_file;
 mod restore;
 mod standby;
 mod threads;
@@ -65,8 +66,9 @@ impl Archiving {
         if !self.config.follow && self.config.restore.is_none() {
             return Ok(false);
         }
-        if mainstay_wal::exists(&OsDisk, &options.wal_path())? {
-            // A crash can leave the log of --wal-dir without its db. The replay is the only copy then.
+        // A crash of a restore can leave the log of --wal-dir without its db.
+        if mainstay_wal::exists(&OsDisk, &options.wal_path())? && !restore::is_interrupted(config) {
+            // The replay may be the only copy of a db that was lost.
             if options.db_path().exists() {
                 restore::remove_replay(config);
             }
@@ -131,7 +133,7 @@ impl Archiving {
         if let Some(claim) = &self.claim {
             tokio::select! {
                 biased;
-                why = self.lost(handle) => anyhow::bail!(why),
+                why = self.lost(handle) => return Err(why),
                 () = claim.may_serve() => {}
             }
         }
@@ -145,7 +147,7 @@ impl Archiving {
         // the next start depends on that.
         if let Some(threads) = self.threads.as_ref().filter(|_| is_restored || is_new) {
             tokio::select! {
-                why = self.lost(handle) => anyhow::bail!(why),
+                why = self.lost(handle) => return Err(why),
                 () = threads.first_base((!is_restored).then_some(FIRST_BASE_PATIENCE)) => {}
             }
         }
@@ -154,15 +156,16 @@ impl Archiving {
     }
 
     /// Returns when a lone member must not serve any more, with the reason.
-    pub(crate) async fn lost(&self, handle: &Handle) -> String {
+    pub(crate) async fn lost(&self, handle: &Handle) -> anyhow::Error {
         let Some(claim) = &self.claim else { return std::future::pending().await };
         loop {
             if let Some(why) = claim.loss(self.threads.is_some()) {
                 return why;
             }
             if handle.check_fence().is_err() {
-                return "--archive-fence: the claim to the archive was not renewed in time"
-                    .to_owned();
+                return anyhow::anyhow!(
+                    "--archive-fence: the claim to the archive was not renewed in time"
+                );
             }
             tokio::time::sleep(CLAIM_CHECK_INTERVAL).await;
         }

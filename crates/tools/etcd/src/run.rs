@@ -133,14 +133,14 @@ async fn serve_clients(
     driver: &mut Driver,
     archive: Option<&mut Archiving>,
     accept: impl FnOnce(&Driver),
-) -> String {
+) -> anyhow::Error {
     driver.ready().await;
     let Some(archive) = archive else {
         accept(driver);
         return std::future::pending().await;
     };
     if let Err(error) = archive.start(config, &driver.handle(), driver.is_new()).await {
-        return format!("{error:#}");
+        return error;
     }
     accept(driver);
     archive.lost(&driver.handle()).await
@@ -150,10 +150,10 @@ async fn serve_clients(
 async fn stop_cause(
     signals: &mut StopSignals,
     handle: &Handle,
-    serve: impl Future<Output = String>,
+    serve: impl Future<Output = anyhow::Error>,
 ) -> StopCause {
     tokio::select! {
-        why = serve => StopCause::Member(StopReason::Failed(why)),
+        why = serve => StopCause::Member(StopReason::Failed(format!("{why:#}"))),
         signal = signals.recv() => StopCause::Signal(signal),
         reason = handle.stopped() => StopCause::Member(reason),
     }

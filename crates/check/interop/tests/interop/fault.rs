@@ -29,10 +29,20 @@ impl Injection {
     /// # Panics
     /// strace is not allowed to attach.
     pub(crate) fn of(pid: u32, call: &str, what: &str, path: &str) -> Option<Injection> {
+        Injection::attach(pid, call, what, &["-P", path])
+    }
+
+    /// Kills the process `pid` when one of its threads enters `call` for the `nth` time, from 1.
+    pub(crate) fn kill_at(pid: u32, call: &str, nth: u32) -> Option<Injection> {
+        Injection::attach(pid, call, &format!("signal=KILL:when={nth}"), &[])
+    }
+
+    fn attach(pid: u32, call: &str, what: &str, filter: &[&str]) -> Option<Injection> {
         let strace = tool("strace")?;
         let mut command = Command::new(strace);
         command
-            .args(["-f", "-qq", "-o", "/dev/null", "-p", &pid.to_string(), "-P", path])
+            .args(["-f", "-qq", "-o", "/dev/null", "-p", &pid.to_string()])
+            .args(filter)
             .args(["-e", &format!("trace={call}")])
             .args(["-e", &format!("inject={call}:{what}")])
             .stdin(Stdio::null())

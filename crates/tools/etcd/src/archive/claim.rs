@@ -1,12 +1,12 @@
 //! The thread `archive-claim`, which runs with `--archive-restore`.
 
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::anyhow;
 use mainstay_archive::{Archive, Directory, Owner, Ownership};
 use mainstay_config::ArchiveConfig;
 use mainstay_driver::ArchiveLink;
@@ -15,6 +15,7 @@ use mainstay_env_os::OsRng;
 use tokio::sync::watch;
 
 use super::failures::{Failures, RETRY_INTERVAL};
+use super::number_file;
 
 /// Multiples of `--archive-interval`: between two claims, until `--archive-fence` ends a member,
 /// and until a newcomer takes over. The last two differ by more than clocks do.
@@ -55,15 +56,7 @@ impl Claim {
         clock: &Arc<dyn Clock>,
     ) -> anyhow::Result<Claim> {
         let (path, mut rng) = (directory.join("owner"), OsRng::new());
-        let known = match std::fs::read_to_string(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            text => Some(
-                text?
-                    .trim()
-                    .parse()
-                    .with_context(|| format!("{} is damaged: remove it", path.display()))?,
-            ),
-        };
+        let known = number_file::read(&path)?;
         let past = match (has_member, known) {
             (false, _) => Directory::Empty,
             (true, None) => Directory::Unclaimed,
@@ -125,14 +118,14 @@ impl Claim {
     }
 
     /// Returns why a member has to end, if another one owns the archive.
-    pub(super) fn loss(&self, is_serving: bool) -> Option<String> {
+    pub(super) fn loss(&self, is_serving: bool) -> Option<anyhow::Error> {
         match *self.state.borrow() {
-            State::Lost => Some(format!(
+            State::Lost => Some(anyhow!(
                 "another member has taken over the archive, so the data of this one is old: remove \
                  the data directory to start from the archive, or {} to serve the old data",
                 self.path.display()
             )),
-            State::Waiting if is_serving => Some("another member owns the archive".to_owned()),
+            State::Waiting if is_serving => Some(anyhow!("another member owns the archive")),
             _ => None,
         }
     }
@@ -192,13 +185,7 @@ impl Thread {
 
     fn save(&mut self) -> io::Result<()> {
         let Some((path, id)) = &self.unsaved else { return Ok(()) };
-        let mut file = std::fs::File::create(path.with_extension("new"))?;
-        writeln!(file, "{id}")?;
-        file.sync_all()?;
-        std::fs::rename(path.with_extension("new"), path)?;
-        for directory in path.ancestors().skip(1).take(2) {
-            std::fs::File::open(directory)?.sync_all()?;
-        }
+        number_file::write(path, *id)?;
         self.unsaved = None;
         Ok(())
     }

@@ -19,7 +19,11 @@ use mainstay_env_os::{OsClock, OsDisk, OsRng};
 use mainstay_wal::WalOptions;
 
 use super::failures::{Failures, RETRY_INTERVAL};
+use super::number_file;
 use crate::options::texts;
+
+/// File with the [`cluster_number`] of a restore that has begun.
+const CLUSTER_FILE: &str = "cluster";
 
 /// Creates the directory for the files of `--archive-restore` and `--archive-follow`.
 pub(super) fn directory(config: &Config) -> anyhow::Result<PathBuf> {
@@ -85,8 +89,7 @@ pub(super) fn newest(
 /// Turns a replayed state into the only member of a new cluster. Returns a sentence about it.
 pub(super) fn make_member(replay: Replay, highest: i64, config: &Config) -> anyhow::Result<String> {
     let urls = texts(&config.initial_advertise_peer_urls);
-    // A new cluster id keeps members of the old cluster away.
-    let token = format!("{}-{:x}", config.initial_cluster_token, OsRng::new().next_u64());
+    let token = format!("{}-{:x}", config.initial_cluster_token, cluster_number(config)?);
     let members =
         InitialMembers::new(&BTreeMap::from([(config.name.clone(), urls)]), &token, &config.name)?;
     let (reached, revision) = (replay.reached(), free_revision(highest, OsClock::new().wall()));
@@ -111,9 +114,25 @@ pub(super) fn make_member(replay: Replay, highest: i64, config: &Config) -> anyh
     Ok(text)
 }
 
+/// Returns the random part of the new cluster's token, which keeps old members away. A restore
+/// that is repeated after a crash needs the same ids, to recognize its log in `--wal-dir`.
+fn cluster_number(config: &Config) -> anyhow::Result<u64> {
+    let path = directory(config)?.join(CLUSTER_FILE);
+    let number = number_file::read(&path)?.unwrap_or_else(|| OsRng::new().next_u64());
+    number_file::write(&path, number).with_context(|| path.display().to_string())?;
+    Ok(number)
+}
+
+/// Returns whether a restore has ended before it has named the directory of the member.
+pub(super) fn is_interrupted(config: &Config) -> bool {
+    config.data_dir.join(DIRECTORY).join(CLUSTER_FILE).exists()
+        && !config.data_dir.join("member").join("snap").exists()
+}
+
 /// Removes the files of a replay from a data directory that has a member.
 pub(super) fn remove_replay(config: &Config) {
-    for name in ["place", "place.new", "db", "db.new", mainstay_cli::standby::SOCKET] {
+    for name in ["place", "place.new", "db", "db.new", CLUSTER_FILE, mainstay_cli::standby::SOCKET]
+    {
         // They only take room, and mostly do not exist.
         let _ = std::fs::remove_file(config.data_dir.join(DIRECTORY).join(name));
     }

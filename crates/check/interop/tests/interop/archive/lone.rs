@@ -1,10 +1,13 @@
 //! A lone member that starts from its archive, and a standby.
 
+use std::net::TcpListener;
+
 use mainstay_interop::InteractiveProcess;
 use mainstay_interop::signal::{self, Signal};
-use mainstay_testing::{TIMEOUT, free_ports, http};
+use mainstay_testing::free_ports;
 
 use super::*;
+use crate::fault::Injection;
 
 const IF_EMPTY: &str = "--archive-restore=if-empty";
 
@@ -51,6 +54,28 @@ fn a_member_without_a_disk_waits_for_the_store_and_for_the_old_member() {
 }
 
 #[test]
+fn one_of_two_newcomers_serves_and_the_other_waits() {
+    let site = Site::new();
+    // With this interval a claim outlasts the test, however busy the machine is.
+    let start = |name| site.start(name).flag(IF_EMPTY).flag("--archive-interval=20s");
+    let old = start("old").run().unwrap();
+    ctl(&old.endpoint(), "put key value");
+    old.stop();
+    let starts = ["a", "b"].map(start);
+    let processes =
+        starts.each_ref().map(|it| InteractiveProcess::start(&mut it.command().unwrap()));
+    let has_member = |n: &usize| starts[*n].data_dir.join("member").exists();
+    let winner = mainstay_testing::until_some("a restore", || (0..2).find(has_member));
+    until_logged(&processes[winner], "ready to serve client requests");
+    until_logged(&processes[1 - winner], "waiting for another member");
+    ctl(&endpoint(&starts[winner]), "put later value");
+    assert!(!has_member(&(1 - winner)));
+    processes[winner].signal(Signal::TERM);
+    until_logged(&processes[1 - winner], "ready to serve client requests");
+    assert_eq!(ctl(&endpoint(&starts[1 - winner]), "get  --prefix"), "key\nvalue\nlater\nvalue\n");
+}
+
+#[test]
 fn a_paused_member_with_a_fence_serves_nothing_after_a_takeover() {
     let site = Site::new();
     let old = site.start("old").flag(IF_EMPTY).flag("--archive-interval=300ms").run().unwrap();
@@ -71,7 +96,8 @@ fn a_paused_member_with_a_fence_serves_nothing_after_a_takeover() {
     signal::send(old.pid(), Signal::CONT);
     assert!(!std::io::read_to_string(socket).unwrap_or_default().contains("200 OK"));
     assert_eq!(old.ended().code(), Some(1));
-    assert_eq!(files(&site.path("store/00000001/log")), objects);
+    // The pause may have met a request to the store, which no check can take back.
+    assert!(files(&site.path("store/00000001/log")).len() <= objects.len() + 1);
     // A clean stop right after the start loses nothing.
     new.stop();
     let third = site.start("third").flag(IF_EMPTY).run().unwrap();
@@ -93,25 +119,26 @@ fn a_standby_follows_through_kills_and_is_promoted_when_the_cluster_has_stopped(
             let scraped =
                 http::Client::tcp(&metrics, TIMEOUT).request_once("GET", "/metrics", &[], b"");
             scraped.is_ok_and(|it| {
-                metric(&it.text(), "mainstay_standby_revision") == Some(revision as f64)
+                metric(&it.text(), "mainstay_standby_revision") >= Some(revision as f64)
             })
         });
     };
     let promote =
         |flag: &str| site.utl(format!("archive promote --data-dir=standby {flag}").trim_end());
     assert!(promote("").unwrap_err().contains("no standby runs"));
-    for n in 0..mainstay_testing::gate_or_soak(3, 20) {
-        let _killed = spawn(&start, "as a standby");
-        ctl(
-            at,
-            &format!(
-                "put key{n} value --lease={}",
-                ctl(at, "lease grant 3600").split(' ').nth(1).unwrap()
-            ),
-        );
-        until_revision(revision(at));
-        ctl(at, "put key changed");
-    }
+    std::thread::scope(|scope| {
+        let kills = scope.spawn(|| {
+            for n in 0..mainstay_testing::gate_or_soak(3, 20) {
+                let _killed = spawn(&start, "as a standby");
+                ctl(at, &format!("put key{n} value --lease={}", grant(at)));
+                until_revision(revision(at));
+            }
+        });
+        while !kills.is_finished() {
+            put(at, "load", 100);
+            std::thread::sleep(LOAD_PAUSE);
+        }
+    });
     let standby = spawn(&start, "as a standby");
     until_revision(revision(at));
     assert!(std::net::TcpStream::connect(endpoint(&start)).is_err());
@@ -119,10 +146,15 @@ fn a_standby_follows_through_kills_and_is_promoted_when_the_cluster_has_stopped(
         ctl(at, line).lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>()
     };
     let before = ["get  --prefix", "lease list"].map(|line| sorted(at, line));
+    let (old_hash, old_peer) = (hash(at), member.start().ports.1);
     member.stop();
+    let old_peer = TcpListener::bind(("127.0.0.1", old_peer)).unwrap();
+    old_peer.set_nonblocking(true).unwrap();
 
     // Its own disk is enough.
     drop(standby);
+    let copy = site.utl("hashkv standby/mainstay-archive/db -w json").unwrap();
+    assert_eq!(json(&copy)["hash"], old_hash);
     site.set_away(true);
     let standby = spawn(&start, "failed to follow the archive");
     assert!(promote("").unwrap_err().contains("--force promotes revision"));
@@ -137,6 +169,48 @@ fn a_standby_follows_through_kills_and_is_promoted_when_the_cluster_has_stopped(
         before
     );
     site.until_archived(revision(&member.endpoint()));
+    assert!(old_peer.accept().is_err(), "the old cluster's peer URL was dialed");
+}
+
+#[test]
+fn a_promotion_that_is_killed_at_any_step_leaves_a_standby_or_a_member() {
+    const RENAME: &str = "?rename,?renameat,?renameat2";
+    let site = Site::new();
+    let member = site.start("m").run().unwrap();
+    ctl(&member.endpoint(), &format!("put key value --lease={}", grant(&member.endpoint())));
+    let lines = ["get  --prefix", "lease list"];
+    let before = lines.map(|line| ctl(&member.endpoint(), line));
+    member.stop();
+    let calls = [RENAME, "fsync", "fdatasync", "?unlink,?unlinkat", "?mkdir,?mkdirat"];
+    let cases = [true, false].into_iter().flat_map(|apart| calls.map(|call| (apart, call)));
+    for (has_wal_dir, call) in cases.take(mainstay_testing::gate_or_soak(1, 10)) {
+        for nth in 1.. {
+            let mut start = site.start("standby").flag("--archive-follow");
+            if has_wal_dir {
+                start = start.flag(&format!("--wal-dir={}", site.path("log").display()));
+            }
+            let standby = spawn(&start, "has loaded a base");
+            let Some(_strace) = Injection::kill_at(standby.pid(), call, nth) else { return };
+            let promote = || site.utl("archive promote --data-dir=standby --force");
+            let is_whole = promote().is_ok();
+            drop(standby);
+            let again = InteractiveProcess::start(&mut start.command().unwrap());
+            if !site.path("standby/member").exists() {
+                assert!(again.logs("as a standby"), "{call} {nth}");
+                promote().unwrap();
+            }
+            assert!(again.logs("ready to serve client requests"), "{call} {nth}");
+            assert_eq!(lines.map(|line| ctl(&endpoint(&start), line)), before, "{call} {nth}");
+            drop(again);
+            for used in ["standby", "log", "store/00000002", "store/00000003"] {
+                // Not every run has made them.
+                let _ = fs::remove_dir_all(site.path(used));
+            }
+            if is_whole {
+                break;
+            }
+        }
+    }
 }
 
 #[test]
@@ -166,7 +240,7 @@ fn leases_begin_their_time_when_clients_are_accepted() {
     let start = site.start("m").flag(IF_EMPTY).flag("--archive-interval=300ms");
     let member = start.run().unwrap();
     let at = &member.endpoint();
-    let lease = ctl(at, "lease grant 3600").split(' ').nth(1).unwrap().to_owned();
+    let lease = grant(at);
     ctl(at, "lease grant 2");
     member.kill();
     let process = spawn(

@@ -1,6 +1,7 @@
 //! The archive with running programs (docs/archive.md).
 
 mod clusters;
+mod histories;
 mod lone;
 mod restore;
 mod s3;
@@ -9,12 +10,16 @@ mod undo;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use mainstay_interop::{Directory, Kind, Member, Start, our_program, patient};
-use mainstay_testing::until;
+use mainstay_testing::{TIMEOUT, http, until};
 use serde_json::Value;
 
 const KEYS: &str = "providers:\n- aesgcm:\n    keys:\n    - {name: one, secret: MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=}\n";
+
+/// Pause between two writes of a steady load.
+const LOAD_PAUSE: Duration = Duration::from_millis(10);
 
 /// Runs a command, and returns its output or else its errors.
 fn run(command: &mut Command, line: &str) -> Result<String, String> {
@@ -30,6 +35,24 @@ fn try_ctl(endpoint: &str, line: &str) -> Result<String, String> {
 #[track_caller]
 fn ctl(endpoint: &str, line: &str) -> String {
     try_ctl(endpoint, line).expect(line)
+}
+
+/// Returns the id of a new lease that outlasts the test.
+fn grant(endpoint: &str) -> String {
+    ctl(endpoint, "lease grant 3600").split(' ').nth(1).expect("an id").to_owned()
+}
+
+/// Calls the JSON gateway, which costs less than a process.
+fn post(endpoint: &str, path: &str, body: &str) -> String {
+    let client = http::Client::tcp(endpoint, TIMEOUT);
+    client.request_once("POST", path, &[], body.as_bytes()).expect(path).text()
+}
+
+/// Writes a value of about this size. `key` is read as base64.
+fn put(endpoint: &str, key: &str, bytes: usize) {
+    let body = format!(r#"{{"key": "{key}", "value": "{}"}}"#, "dnZ2".repeat(bytes / 3));
+    let response = post(endpoint, "/v3/kv/put", &body);
+    assert!(response.contains("revision"), "{response}");
 }
 
 fn json(text: &str) -> Value {
@@ -60,6 +83,12 @@ fn files(directory: &Path) -> Vec<PathBuf> {
         paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect();
     all.sort();
     all
+}
+
+/// Makes or replaces a link in one step. A link to itself makes every access fail.
+fn set_link(link: &Path, target: &Path) {
+    std::os::unix::fs::symlink(target, link.with_extension("new")).expect("a link");
+    fs::rename(link.with_extension("new"), link).expect("the old one is a link");
 }
 
 /// An archive, and a directory for members and files.
@@ -150,10 +179,7 @@ impl Site {
     fn set_away(&self, is_away: bool) {
         let (store, real) = (self.path("store"), self.path("real"));
         fs::create_dir_all(&real).expect("a directory");
-        // A link is replaced in one step. This one is a loop.
-        std::os::unix::fs::symlink(if is_away { &store } else { &real }, self.path("link"))
-            .expect("a link");
-        fs::rename(self.path("link"), &store).expect("the store is a link");
+        set_link(&store, if is_away { &store } else { &real });
     }
 }
 

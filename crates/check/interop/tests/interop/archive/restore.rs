@@ -14,7 +14,7 @@ fn any_revision_and_time_is_exported_as_the_member_had_it() {
     site.until_archived(1);
     let mut states = Vec::new();
     for n in 0..gate_or_soak(8, 100) {
-        let lease = ctl(at, "lease grant 3600").split(' ').nth(1).unwrap().to_owned();
+        let lease = grant(at);
         ctl(at, &format!("put key{} value{n} --lease={lease}", n % 5));
         states.push((revision(at), hash(at)));
         match n % 4 {
@@ -65,13 +65,7 @@ fn a_restored_export_has_leases_and_users_and_begins_another_timeline() {
     let at = &member.endpoint();
     site.until_archived(1);
     ctl(at, "user add alice:password");
-    ctl(
-        at,
-        &format!(
-            "put key value --lease={}",
-            ctl(at, "lease grant 3600").split(' ').nth(1).unwrap()
-        ),
-    );
+    ctl(at, &format!("put key value --lease={}", grant(at)));
     let before = lines.map(|line| ctl(at, line));
     ctl(at, "put key later");
     member.stop();
@@ -194,38 +188,43 @@ fn a_member_serves_without_store_and_keys_and_then_catches_up() {
     until("no lag", || metric_of(&member, "mainstay_archive_lag_seconds") == 0.0);
 }
 
-#[test]
-#[ignore = "soak: writes 600 MB"]
-fn the_log_waits_for_a_store_up_to_its_limit() {
-    for (megabytes, timelines) in [(1024, 1), (128, 2)] {
-        let site = Site::new();
-        site.set_away(false);
-        let start = site.start("m").flag("--max-wals=1").flag("--snapshot-count=10");
-        let member = start.flag(&format!("--archive-log-megabytes={megabytes}")).run().unwrap();
-        let at = &member.endpoint();
-        site.until_archived(1);
-        site.set_away(true);
-        fs::write(site.path("value"), vec![b'v'; 1 << 20]).unwrap();
-        for _ in 0..300 {
-            let mut put = patient::etcdctl(our_program("etcdctl"));
-            run(
-                put.stdin(fs::File::open(site.path("value")).unwrap()),
-                &format!("--endpoints={at} put key"),
-            )
-            .unwrap();
-        }
-        let segments = || {
-            files(&site.path("m/member/wal"))
-                .iter()
-                .filter(|it| it.extension().unwrap() == "wal")
-                .count()
-        };
-        until("a bounded log", || segments() <= (megabytes / 64).min(5));
-        site.set_away(false);
-        let all = site.until_archived(301);
-        assert_eq!((all.len(), site.hash_at(301)), (timelines, hash(at)));
-        assert_eq!(all[timelines - 1]["began"], ["first", "after a gap"][timelines - 1]);
+/// Writes up to 1 MB a second while the store is away for ten minutes. Returns the timelines after that.
+fn outage_of_the_store(log_megabytes: usize) -> Vec<Value> {
+    let site = Site::new();
+    site.set_away(false);
+    let start = site.start("m").flag("--max-wals=1").flag("--snapshot-count=1000");
+    let member = start.flag(&format!("--archive-log-megabytes={log_megabytes}")).run().unwrap();
+    let (at, begun) = (&member.endpoint(), std::time::Instant::now());
+    site.until_archived(1);
+    site.set_away(true);
+    while begun.elapsed() < Duration::from_secs(600) {
+        put(at, "load", 10_000);
+        std::thread::sleep(LOAD_PAUSE);
     }
+    let is_segment = |path: &&PathBuf| path.extension().is_some_and(|it| it == "wal");
+    let segments = || files(&site.path("m/member/wal")).iter().filter(is_segment).count();
+    until("a bounded log", || segments() <= log_megabytes / 64 + 2);
+    site.set_away(false);
+    let all = site.until_archived(revision(at));
+    assert_eq!(site.hash_at(revision(at)), hash(at));
+    if all.len() > 1 {
+        let error = site.archive("export --to-revision=100 hole.db").unwrap_err();
+        assert!(error.contains("timeline 1 has") && error.contains("timeline 2 has"), "{error}");
+    }
+    all
+}
+
+#[test]
+#[ignore = "soak: takes ten minutes"]
+fn the_log_waits_for_a_store_that_is_away() {
+    assert_eq!(outage_of_the_store(1024).len(), 1);
+}
+
+#[test]
+#[ignore = "soak: takes ten minutes"]
+fn a_log_at_its_limit_leaves_a_gap_in_the_archive() {
+    let all = outage_of_the_store(16);
+    assert_eq!((all.len(), &all[1]["began"]), (2, &"after a gap".into()));
 }
 
 #[test]
