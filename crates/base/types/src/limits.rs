@@ -392,9 +392,6 @@ pub const LOGIN_IDLE_MAX: Duration = Duration::from_secs(600);
 /// Verified tokens that are cached. Beyond that, the cache is cleared (ours).
 pub const JWTS_CACHED_MAX: usize = 4_096;
 
-/// Leases of one keepalive stream whose permissions are checked again when users or roles change
-/// (ours). Further ones are checked at their next renewal.
-pub const STREAM_LEASES_MAX: usize = 1_024;
 /// Slow renewals of one keepalive stream (ours). Beyond that, the stream reads no further request.
 pub const STREAM_RENEWALS_WAITING_MAX: usize = 4_096;
 

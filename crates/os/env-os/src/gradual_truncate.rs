@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -43,7 +44,9 @@ pub(crate) fn enqueue(removed: File, path: &Path) {
 fn truncate_gradually(file: &File, dir: &Path) -> io::Result<()> {
     // Without this sync, a power cut could restore the name of a partly freed file.
     File::open(dir)?.sync_all()?;
-    let mut len = file.metadata()?.len();
+    let found = file.metadata()?;
+    // A hard link, or the target of a symbolic one, is somebody's copy.
+    let mut len = if found.nlink() == 0 { found.len() } else { 0 };
     while len > 0 {
         len = len.saturating_sub(STEP_BYTES);
         let begun = Instant::now();
@@ -51,4 +54,23 @@ fn truncate_gradually(file: &File, dir: &Path) -> io::Result<()> {
         thread::sleep(PAUSE.max(3 * begun.elapsed()));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_with_another_name_keeps_its_bytes() {
+        let directory = tempfile::tempdir().unwrap();
+        let [name, link] = ["segment", "backup"].map(|name| directory.path().join(name));
+        std::fs::write(&name, "bytes").unwrap();
+        std::fs::hard_link(&name, &link).unwrap();
+        let file = File::options().write(true).open(&name).unwrap();
+        for (removed, left) in [(name, 5), (link, 0)] {
+            std::fs::remove_file(removed).unwrap();
+            truncate_gradually(&file, directory.path()).unwrap();
+            assert_eq!(file.metadata().unwrap().len(), left);
+        }
+    }
 }

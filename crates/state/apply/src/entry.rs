@@ -14,7 +14,7 @@ use mainstay_types::{ETCD_VERSION, Index, MemberId, Term, Version};
 use serde::Deserialize;
 
 pub use crate::auth::AuthRequest;
-use crate::{EntryFault, StopError, nested};
+use crate::{EntryFault, StopError, lenient, nested};
 
 /// A decoded log entry.
 #[derive(Debug)]
@@ -99,7 +99,9 @@ pub fn without_credentials(entry: Entry) -> Entry {
     if top.and_then(|top| top.request).is_none_or(|(field, _)| field != FIELD_AUTHENTICATE) {
         return entry;
     }
-    let Ok(mut request) = pb::InternalRaftRequest::decode(entry.data.clone()) else { return entry };
+    let Ok(mut request) = message::<pb::InternalRaftRequest>(entry.data.clone()) else {
+        return entry;
+    };
     if let Some(login) = &mut request.authenticate {
         (login.password, login.simple_token) = Default::default();
     }
@@ -157,7 +159,7 @@ fn decode_request(data: &Bytes) -> Result<(Head, Request), EntryFault> {
             return v2_request(pb::Request::decode(data.clone()).map_err(undecodable)?);
         }
     };
-    let header = top.header.map(pb::RequestHeader::decode).transpose().map_err(undecodable)?;
+    let header = top.header.map(message::<pb::RequestHeader>).transpose()?;
     let pb::RequestHeader { id, username: user, auth_revision: revision } =
         header.unwrap_or_default();
     let id = if top.id == 0 { id } else { top.id };
@@ -176,7 +178,7 @@ fn decode_field(field: u32, body: Bytes) -> Result<Request, EntryFault> {
         3 => Request::Range(message(body)?),
         4 => Request::Put(message(body)?),
         5 => Request::DeleteRange(message(body)?),
-        6 => Request::Txn(nested::decode_txn(body).map_err(undecodable)?),
+        6 => Request::Txn(lenient::decode(body, nested::decode_txn).map_err(undecodable)?),
         7 => Request::Compaction(message(body)?),
         8 => Request::LeaseGrant(message(body)?),
         9 => Request::LeaseRevoke(message(body)?),
@@ -196,8 +198,8 @@ fn decode_field(field: u32, body: Bytes) -> Result<Request, EntryFault> {
     })
 }
 
-pub(crate) fn message<M: mainstay_proto::Message + Default>(body: Bytes) -> Result<M, EntryFault> {
-    M::decode(body).map_err(undecodable)
+pub(crate) fn message<M: prost::Name + Default>(body: Bytes) -> Result<M, EntryFault> {
+    lenient::decode(body, M::decode).map_err(undecodable)
 }
 
 fn undecodable(error: mainstay_proto::prost::DecodeError) -> EntryFault {

@@ -16,6 +16,7 @@ mod error;
 mod execute;
 mod guard;
 mod keys;
+mod lenient;
 mod load;
 mod machine;
 pub mod nested;

@@ -10,6 +10,7 @@ use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, Role, User};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 
+use crate::name::{stored, text};
 use crate::row::{ENABLED, REVISION, Rows, read_flags, read_role, read_user};
 use crate::{AuthError, AuthInfo, Intervals, RowError, gosort, password};
 
@@ -62,12 +63,12 @@ impl Account {
     }
 
     fn has_role(&self, role: &str) -> bool {
-        self.user.roles.iter().any(|has| has == role)
+        self.user.roles.iter().any(|has| *has == *stored(role))
     }
 
     /// Returns whether the user has role `root`. The search requires sorted roles, as in etcd.
     fn is_root(&self) -> bool {
-        search(&self.user.roles, |role| role.as_str() >= ROOT).is_some_and(|role| role == ROOT)
+        search(&self.user.roles, |role| **role >= *ROOT.as_bytes()).is_some_and(|role| role == ROOT)
     }
 }
 
@@ -81,7 +82,7 @@ struct Access {
 impl Access {
     fn of(user: &User, roles: &BTreeMap<Bytes, Arc<Role>>) -> Access {
         let mut access = Access::default();
-        let granted = user.roles.iter().filter_map(|name| roles.get(name.as_bytes()));
+        let granted = user.roles.iter().filter_map(|name| roles.get(name));
         for permission in granted.flat_map(|role| &role.key_permission) {
             let Permission { perm_type, key, range_end } = permission;
             // Unknown permission types permit nothing.
@@ -164,8 +165,8 @@ impl Auth {
     ///
     /// # Errors
     /// When the user does not exist.
-    pub fn roles_of(&self, user: &str) -> Result<&[String], AuthError> {
-        Ok(&self.account(user)?.user.roles)
+    pub fn roles_of(&self, user: &str) -> Result<Vec<String>, AuthError> {
+        Ok(self.account(user)?.user.roles.iter().map(|role| text(role)).collect())
     }
 
     /// Returns the permissions of a role. Role `root` always has read and write permission for all
@@ -326,11 +327,11 @@ impl Auth {
     }
 
     fn account(&self, user: &str) -> Result<&Arc<Account>, AuthError> {
-        self.users.get(user.as_bytes()).ok_or(AuthError::UserNotFound)
+        self.users.get(&*stored(user)).ok_or(AuthError::UserNotFound)
     }
 
     fn role(&self, role: &str) -> Result<&Arc<Role>, AuthError> {
-        self.roles.get(role.as_bytes()).ok_or(AuthError::RoleNotFound)
+        self.roles.get(&*stored(role)).ok_or(AuthError::RoleNotFound)
     }
 }
 
@@ -392,7 +393,7 @@ impl Auth {
         if name.is_empty() {
             return Err(AuthError::UserEmpty);
         }
-        if self.users.contains_key(name.as_bytes()) {
+        if self.users.contains_key(&*stored(name)) {
             return Err(AuthError::UserExists);
         }
         let options = options.unwrap_or_default();
@@ -415,7 +416,7 @@ impl Auth {
             return Err(AuthError::InvalidManagement);
         }
         self.account(name)?;
-        self.users.remove(name.as_bytes());
+        self.users.remove(&*stored(name));
         batch.delete(Bucket::AuthUsers, bytes(name));
         self.next_revision(batch);
         Ok(())
@@ -459,12 +460,12 @@ impl Auth {
         if role != ROOT {
             self.role(role)?;
         }
-        let roles = &account.user.roles;
-        if search(roles, |has| has.as_str() >= role).is_some_and(|has| has == role) {
+        let (roles, role) = (&account.user.roles, bytes(role));
+        if search(roles, |has| *has >= role).is_some_and(|has| *has == role) {
             return Ok(());
         }
         let mut user = account.user.clone();
-        user.roles.push(role.to_owned());
+        user.roles.push(role);
         user.roles.sort_unstable();
         self.put_user(user, batch);
         self.next_revision(batch);
@@ -499,7 +500,7 @@ impl Auth {
         if name.is_empty() {
             return Err(AuthError::RoleEmpty);
         }
-        if self.roles.contains_key(name.as_bytes()) {
+        if self.roles.contains_key(&*stored(name)) {
             return Err(AuthError::RoleExists);
         }
         self.put_role(Role { name: bytes(name), ..Role::default() }, batch);
@@ -516,7 +517,7 @@ impl Auth {
             return Err(AuthError::InvalidManagement);
         }
         self.role(name)?;
-        self.roles.remove(name.as_bytes());
+        self.roles.remove(&*stored(name));
         batch.delete(Bucket::AuthRoles, bytes(name));
         let accounts = self.users.values();
         let users: Vec<User> =
@@ -611,7 +612,7 @@ impl Auth {
 fn without_role(user: &User, role: &str) -> Option<User> {
     let mut user = user.clone();
     let before = user.roles.len();
-    user.roles.retain(|has| has != role);
+    user.roles.retain(|has| *has != *stored(role));
     (user.roles.len() < before).then_some(user)
 }
 
@@ -650,13 +651,7 @@ fn is_valid(permission: &Permission) -> bool {
 }
 
 fn bytes(name: &str) -> Bytes {
-    Bytes::copy_from_slice(name.as_bytes())
-}
-
-/// Converts a name from a row, where names are bytes, to text for a response. Requests can only
-/// contain names that are text.
-fn text(name: &Bytes) -> String {
-    String::from_utf8_lossy(name).into_owned()
+    Bytes::copy_from_slice(&stored(name))
 }
 
 #[cfg(test)]

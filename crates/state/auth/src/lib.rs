@@ -13,6 +13,7 @@ mod auth_info;
 mod error;
 mod gosort;
 mod intervals;
+pub mod name;
 mod password;
 mod row;
 

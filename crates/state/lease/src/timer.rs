@@ -233,8 +233,10 @@ impl Timer {
                 Some(Reverse((at, _))) if *at <= now => {}
                 _ => break,
             }
-            let Some(Reverse((_, id))) = self.expiry_queue.pop() else { break };
-            let Some(clock) = self.leases.get(&id) else { continue };
+            let Some(alarm @ Reverse((_, id))) = self.expiry_queue.pop() else { break };
+            // An id that was granted again has inherited the alarm of its earlier lease.
+            let is_double = self.expiry_queue.peek() == Some(&alarm);
+            let Some(clock) = self.leases.get(&id).filter(|_| !is_double) else { continue };
             if clock.expiry > now {
                 self.expiry_queue.push(Reverse((clock.expiry, id)));
             } else {

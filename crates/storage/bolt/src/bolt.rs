@@ -318,7 +318,8 @@ impl Bolt {
     /// the data are stored first.
     fn make_durable(&mut self, meta: &Meta, sums: &[(u64, Vec<u32>)]) -> Result<()> {
         self.refresh_checksum_file();
-        let identity = DbIdentity::new(meta, Some(self.current.meta()));
+        let before = Some(self.current.meta()).filter(|_| !self.identity.is_overwritten_next());
+        let identity = DbIdentity::new(meta, before);
         if let Some(checksum_file) = &mut self.checksum_file {
             let mut record = Record::new(identity);
             sums.iter().for_each(|(first, sums)| record.add_run(*first, sums));

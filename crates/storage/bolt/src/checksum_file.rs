@@ -117,6 +117,12 @@ impl DbIdentity {
         Self { txid: meta.txid, meta: meta.checksum(), before: before.map_or(0, Meta::checksum) }
     }
 
+    /// Returns whether the meta lies in the slot of the next one. A file image has its newest meta
+    /// in the first slot, also with an odd transaction id.
+    pub(crate) fn is_overwritten_next(&self) -> bool {
+        self.before == self.meta
+    }
+
     fn matches(&self, found: &DbIdentity) -> bool {
         let before = self.before == found.before || self.before == 0 || found.before == 0;
         self.txid == found.txid && self.meta == found.meta && before

@@ -146,8 +146,16 @@ impl Pager {
                 }
                 continue;
             }
-            let found = page_checksum(id, page);
-            if found != expected && self.checksums.get(id) == expected {
+            let is_wrong = |page: &[u8]| {
+                page_checksum(id, page) != expected && self.checksums.get(id) == expected
+            };
+            if !is_wrong(page) {
+                continue;
+            }
+            // During a stall, the page may have been used twice, and have its old bytes again.
+            self.read_raw(id, page)?;
+            if is_wrong(page) {
+                let found = page_checksum(id, page);
                 return Err(self.damage_error(id, describe_mismatch(expected, found)));
             }
         }

@@ -1,6 +1,7 @@
 //! Reading of a whole log.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -61,19 +62,27 @@ pub fn valid_snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<SnapshotMark>,
     check_sequence(dir, &names)?;
     let segments = open_segments(disk, dir, &names, OpenMode::Read)?;
     let (mut marks, mut commit) = (Vec::new(), Index(0));
+    // Terms of the entries that were written at the index of a snapshot, behind its record.
+    let mut later_terms = BTreeMap::new();
     read_all(&segments, &mut |position: &RecordPosition<'_>, content| {
         match content {
             Content::Snapshot(mark) => {
+                later_terms.insert(mark.index, mark.term);
                 marks.push((
                     mark,
                     segments.iter().position(|segment| segment.path == position.file),
                 ));
             }
             Content::State(state) => commit = state.commit,
-            Content::Metadata(_) | Content::Entry(_) | Content::Crc => {}
+            Content::Entry(entry) => {
+                later_terms.entry(entry.index).and_modify(|term| *term = entry.term);
+            }
+            Content::Metadata(_) | Content::Crc => {}
         }
         Ok(())
     })?;
+    // A forced new cluster can commit another entry in the place of a snapshot that never counted.
+    marks.retain(|(mark, _)| later_terms.get(&mark.index) == Some(&mark.term));
     Ok(keep_valid(marks, &names, commit))
 }
 
@@ -171,6 +180,8 @@ enum SnapshotLink {
 pub(crate) struct Collector {
     from: SnapshotMark,
     found: bool,
+    /// The error for a record of another term at the index of `from`, in case it is the only one.
+    other_record: Option<WalError>,
     ties: SnapshotLink,
     /// A leader's snapshot after `from`, and whether it is committed. If so, it has replaced the
     /// entries collected here. (etcd uses them all the same.)
@@ -187,6 +198,7 @@ impl Collector {
         Collector {
             from: from.clone(),
             found: false,
+            other_record: None,
             ties: if from.index == Index(0) {
                 SnapshotLink::Linked
             } else {
@@ -226,12 +238,11 @@ impl Collector {
                 self.hard_state = state;
             }
             Content::Snapshot(mark) => {
-                if mark.index == self.from.index {
-                    if mark.term != self.from.term {
-                        let expected = format!("a snapshot of term {}", self.from.term);
-                        let found = format!("term {} at index {}", mark.term, mark.index);
-                        return Err(position.corrupt(&expected, &found));
-                    }
+                if mark.index == self.from.index && mark.term != self.from.term {
+                    let expected = format!("a snapshot of term {}", self.from.term);
+                    let found = format!("term {} at index {}", mark.term, mark.index);
+                    self.other_record = Some(position.corrupt(&expected, &found));
+                } else if mark.index == self.from.index {
                     self.found = true;
                     if self.ties == SnapshotLink::Unlinked {
                         self.ties = SnapshotLink::Received;
@@ -305,7 +316,8 @@ impl Collector {
     pub(crate) fn finish(self, dir: &Path, end: &SegmentEnd) -> Result<Replay, WalError> {
         if !self.found {
             let SnapshotMark { index, term, .. } = self.from;
-            return Err(WalError::SnapshotMissing { dir: dir.to_owned(), index, term });
+            let missing = WalError::SnapshotMissing { dir: dir.to_owned(), index, term };
+            return Err(self.other_record.unwrap_or(missing));
         }
         if let Some((index, term, true)) = self.replaced {
             return Err(WalError::Replaced { dir: dir.to_owned(), index, term });

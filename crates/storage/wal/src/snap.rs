@@ -228,7 +228,11 @@ fn remove_received(
             name.strip_suffix(".snap.db").and_then(|hex| u64::from_str_radix(hex, 16).ok());
         if number.map(Index).is_some_and(&is_chosen) {
             let path = dir.join(name);
-            disk.remove_in_background(&path).context("remove", &path)?;
+            match disk.remove_in_background(&path) {
+                // Raft removes the db of a replaced snapshot too.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                done => done.context("remove", &path)?,
+            }
             removed += 1;
         }
     }

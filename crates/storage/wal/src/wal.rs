@@ -8,7 +8,7 @@ use std::sync::Arc;
 use mainstay_env::{Disk, File, LockKind, OpenMode};
 use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::Index;
-use mainstay_types::limits::WAL_SEGMENT_BYTES;
+use mainstay_types::limits::{DISK_FULL_RECOVERY_BYTES, WAL_SEGMENT_BYTES};
 
 use crate::error::{IoContext, WalError};
 use crate::name::{self, SegmentName};
@@ -674,11 +674,16 @@ pub(crate) fn clean_tail(
     let Segment { file, path, .. } = tail;
     let mut copy = None;
     if let Some(torn) = &end.torn {
-        copy = match copy_broken(disk, dir, tail, torn.offset + torn.bytes) {
-            // The member must start on a full disk. The removed bytes were never acknowledged.
-            Err(error) if error.is_full() => None,
-            other => Some(other?),
-        };
+        let (path, len) = (with_suffix(path, ".broken"), torn.offset + torn.bytes);
+        // The member must start on a disk that is nearly full, and must not fill it. The removed
+        // bytes were never acknowledged.
+        let free = disk.fs_stats(dir).map_or(u64::MAX, |stats| stats.free);
+        if free >= len + DISK_FULL_RECOVERY_BYTES {
+            match copy_broken(disk, dir, tail, (&path, len)) {
+                Err(error) if error.is_full() => drop(disk.remove_file(&path)),
+                copied => copy = Some(copied.map(|()| path)?),
+            }
+        }
     }
     for (at, bytes) in &end.completions {
         file.write_at(*at, bytes).context("write", path)?;
@@ -696,19 +701,22 @@ pub(crate) fn clean_tail(
     Ok(copy)
 }
 
-fn copy_broken(disk: &dyn Disk, dir: &Path, tail: &Segment, len: u64) -> Result<PathBuf, WalError> {
+fn copy_broken(
+    disk: &dyn Disk,
+    dir: &Path,
+    tail: &Segment,
+    (path, len): (&Path, u64),
+) -> Result<(), WalError> {
     const PIECE_BYTES: u64 = 1 << 20;
-    let path = with_suffix(&tail.path, ".broken");
-    if disk.metadata(&path).context("look at", &path)?.is_some() {
-        disk.remove_file(&path).context("remove", &path)?;
+    if disk.metadata(path).context("look at", path)?.is_some() {
+        disk.remove_file(path).context("remove", path)?;
     }
-    let file = disk.open(&path, OpenMode::CreateNew).context("create", &path)?;
+    let file = disk.open(path, OpenMode::CreateNew).context("create", path)?;
     for at in (0..len).step_by(PIECE_BYTES as usize) {
         let mut piece = vec![0; PIECE_BYTES.min(len - at) as usize];
         tail.file.read_exact_at(at, &mut piece).context("read", &tail.path)?;
-        file.write_at(at, &piece).context("write", &path)?;
+        file.write_at(at, &piece).context("write", path)?;
     }
-    file.sync().context("sync", &path)?;
-    disk.sync_dir(dir).context("sync", dir)?;
-    Ok(path)
+    file.sync().context("sync", path)?;
+    disk.sync_dir(dir).context("sync", dir)
 }

@@ -117,7 +117,7 @@ fn decoded(bucket: &str, key: &[u8], value: &[u8]) -> Result<String, Failure> {
         }
         "authUsers" => {
             let user = authpb::User::decode(value).map_err(|_| bad())?;
-            let roles: Vec<String> = user.roles.iter().map(|r| quote(r.as_bytes())).collect();
+            let roles: Vec<String> = user.roles.iter().map(|r| quote(r)).collect();
             let option = match &user.options {
                 None => "<nil>".to_owned(),
                 Some(option) => {

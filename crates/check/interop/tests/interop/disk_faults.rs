@@ -283,3 +283,22 @@ fn a_full_disk_under_the_db_refuses_writes_until_there_is_room() {
         Start { data_dir: disk.join("m.etcd"), ..start }.flag(&wal)
     });
 }
+
+#[test]
+fn snapshots_go_on_after_a_full_disk_has_failed_the_removal_of_a_received_db() {
+    let directory = mainstay_interop::Directory::new("purge");
+    let start =
+        mainstay_interop::Start::new(mainstay_interop::Kind::Ours, &directory.path().join("m"));
+    let member = start.clone().flag("--snapshot-count=5").run().unwrap();
+    let stale = start.data_dir.join("member/snap/0000000000000001.snap.db");
+    let (calls, path) = ("?unlink,?unlinkat", stale.to_str().unwrap());
+    let Some(_strace) = Injection::of(member.pid(), calls, "error=ENOSPC:when=1", path) else {
+        return;
+    };
+    std::fs::write(&stale, "db").unwrap();
+    let client = mainstay_testing::http::Client::tcp(&member.endpoint(), mainstay_testing::TIMEOUT);
+    mainstay_testing::until("three snapshots", || {
+        client.request("POST", "/v3/kv/put", &[], br#"{"key": "a2V5"}"#).unwrap();
+        !stale.exists() && member.log().matches("saved snapshot").count() > 3
+    });
+}

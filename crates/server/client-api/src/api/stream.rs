@@ -5,8 +5,8 @@
 //! future is dropped, so handlers must clean up in a `Drop`. Handlers run on the thread of their
 //! connection and need not be `Send`.
 //!
-//! The response body polls the handler. While the client's flow control window is closed, the
-//! handler is not polled. So a slow reader holds at most as much memory as the sink allows.
+//! A slow reader holds at most as much memory as the sink allows. A client may also never read, so a
+//! handler must hold nothing that other calls need while it waits for the sink.
 
 use std::future::{Future, poll_fn};
 use std::task::{Context, Poll};

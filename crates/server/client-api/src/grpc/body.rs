@@ -6,17 +6,18 @@ use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use http::HeaderMap;
 use http_body::{Frame as HttpFrame, SizeHint};
 use mainstay_connections::{InFlightGuard, RaftBody};
-use mainstay_grpc::{PREFIX_BYTES, Status, prefix, trailers};
+use mainstay_grpc::{PREFIX_BYTES, Status, errors, prefix, trailers};
 use mainstay_types::limits::{
     STREAM_COALESCED_FRAME_BYTES_MAX, STREAM_COALESCED_MESSAGE_BYTES_MAX,
 };
 use mainstay_watch::Tail;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::frame::Frame;
 use super::unsent::{UnsentBytes, UnsentReservation};
@@ -101,6 +102,7 @@ type Handler = Pin<Box<dyn Future<Output = Result<(), Status>>>>;
 
 /// A handler and its unsent messages. The handler is polled when the connection asks for more of
 /// the response. So it needs no task and no channel, and a closed flow control window stops it.
+/// A handler that waits for anything that other calls share needs [`Streaming::detach`].
 pub(crate) struct Streaming {
     handler: Handler,
     queue: Rc<RefCell<ResponseQueue>>,
@@ -135,6 +137,8 @@ struct ResponseQueue {
     /// Whether a frame may contain several messages.
     coalesces: bool,
     sent: u64,
+    /// Waker of the connection, while it waits for a handler that has a task of its own.
+    reader: Option<Waker>,
 }
 
 impl ResponseQueue {
@@ -144,6 +148,7 @@ impl ResponseQueue {
 
     fn push(&mut self, head: Bytes, tail: Tail, unread: &UnsentBytes) {
         self.sent += 1;
+        self.reader.take().into_iter().for_each(Waker::wake);
         let len = head.len() + tail.remaining();
         let part = unread.count(PREFIX_BYTES + len);
         if !self.coalesces || len > STREAM_COALESCED_MESSAGE_BYTES_MAX {
@@ -227,6 +232,20 @@ impl Streaming {
         }
     }
 
+    /// Moves the handler to a task, where it runs until its sink is full. A handler that is not
+    /// polled would keep its permits, and its place in the lines for them, while its client reads
+    /// nothing.
+    pub(crate) fn detach(mut self) -> Streaming {
+        let mut task = AbortOnDropHandle::new(tokio::task::spawn_local(self.handler));
+        let queue = Rc::clone(&self.queue);
+        self.handler = Box::pin(poll_fn(move |cx| {
+            queue.borrow_mut().reader = Some(cx.waker().clone());
+            let ended = std::task::ready!(Pin::new(&mut task).poll(cx));
+            Poll::Ready(ended.unwrap_or_else(|_| Err(errors::STOPPED.status())))
+        }));
+        self
+    }
+
     /// Counts the response as open for as long as it lasts.
     pub(crate) fn count_in_flight(&mut self, open: InFlightGuard) {
         self.in_flight = Some(open);
@@ -264,12 +283,11 @@ impl Streaming {
             self.metrics.end(&result);
             self.phase = Phase::Ended(result);
         }
-        let sent = std::mem::take(&mut self.queue.borrow_mut().sent);
-        self.metrics.sent(sent);
     }
 
     fn take(&mut self) -> Option<Frame> {
         let frame = self.queue.borrow_mut().pop()?;
+        self.metrics.sent(std::mem::take(&mut self.queue.borrow_mut().sent));
         self.metrics.sent_bytes(frame.remaining() as u64);
         Some(frame)
     }
@@ -304,7 +322,10 @@ impl Streaming {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_grpc::method::Rpc;
+
     use super::*;
+    use crate::metrics::grpc::{GrpcCounters, ShardCounters};
 
     fn frames(gathers: bool, lengths: &[usize]) -> Vec<Vec<u8>> {
         let mut waiting = ResponseQueue { coalesces: gathers, ..ResponseQueue::default() };
@@ -325,6 +346,25 @@ mod tests {
         assert_eq!(all.iter().map(Vec::len).collect::<Vec<_>>(), [2_025, 2_054, 25]);
         assert_eq!(alone.len(), lengths.len());
         assert_eq!(all.concat(), alone.concat());
+    }
+
+    #[tokio::test]
+    async fn a_detached_handler_goes_on_while_nobody_takes_its_messages() {
+        let ((mut sink, receiver), (done, is_done)) =
+            (ResponseReceiver::new(), tokio::sync::oneshot::channel());
+        let handler = Box::pin(async move {
+            sink.send(Bytes::new()).await;
+            tokio::task::yield_now().await;
+            done.send(()).map_err(|()| Status::internal("nobody waits"))
+        });
+        let counters = GrpcCounters::new(ShardCounters::new(false).into());
+        let metrics = CallMetrics::start(&counters, Rpc::Observe.method());
+        let test = async {
+            let mut streaming = Streaming::new(handler, receiver, metrics).detach();
+            assert_eq!(streaming.first().await, None);
+            tokio::time::timeout(mainstay_testing::TIMEOUT, is_done).await.unwrap().unwrap();
+        };
+        tokio::task::LocalSet::new().run_until(test).await;
     }
 
     #[test]

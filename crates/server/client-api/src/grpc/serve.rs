@@ -10,7 +10,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Method as Verb, Request, Response, StatusCode};
 use mainstay_connections::Flow;
-use mainstay_grpc::method::{Kind, Method, route};
+use mainstay_grpc::method::{Kind, Method, Rpc, route};
 use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, prefix, trailers};
 use mainstay_types::limits::RESPONSE_BYTES_MAX;
 
@@ -205,14 +205,16 @@ pub(crate) fn streaming<S: Service>(
     call_metrics: CallMetrics,
 ) -> Streaming {
     let (sink, receiver) = ResponseReceiver::new();
-    let timeout = call.timeout;
+    let (timeout, rpc) = (call.timeout, call.method.rpc);
     // Boxed, because each future that passes these values on would have its own copy of them.
     let (call, requests) = (Box::new(call), Box::new(requests));
     let handler = async move {
         let serving = pin!(service.stream(call, requests, sink));
         with_timeout(timeout, serving).await.and_then(|result| result)
     };
-    Streaming::new(Box::pin(handler), receiver, call_metrics)
+    let streaming = Streaming::new(Box::pin(handler), receiver, call_metrics);
+    // Watches are many, and wait only for their own outbox once they have sent a message.
+    if rpc == Rpc::Watch { streaming } else { streaming.detach() }
 }
 
 async fn begin(mut streaming: Streaming) -> Response<Body> {

@@ -85,7 +85,7 @@ impl<M: MemberApi> Services<M> {
         encode(out, &pb::MemberRemoveResponse { header: self.bare_header(), members })
     }
 
-    /// Uses the URLs without validation, as etcd does for updates.
+    /// Stores the URLs as they are, like etcd. But members of Go end on an invalid URL of a peer.
     pub(super) async fn member_update(
         &self,
         caller: &Caller,
@@ -94,6 +94,10 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: pb::MemberUpdateRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
+        let has_peers = self.member().membership().members().count() > 1;
+        if has_peers && peer_urls(&request.peer_ur_ls).is_none() {
+            return Err(errors::MEMBER_BAD_URLS.status());
+        }
         let change = Change::UpdatePeerUrls(MemberId(request.id), request.peer_ur_ls.clone());
         let change = request.map(change);
         let members = self.member().change_membership(change).await?;

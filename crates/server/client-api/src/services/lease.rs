@@ -1,7 +1,7 @@
 //! The Lease service.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use mainstay_apply::quota;
 use mainstay_audit::RequestSummary;
 use mainstay_grpc::Status;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
-use mainstay_types::limits::{STREAM_LEASES_MAX, STREAM_RENEWALS_WAITING_MAX};
+use mainstay_types::limits::STREAM_RENEWALS_WAITING_MAX;
 
 use super::Services;
 use super::codec::{decode, encode};
@@ -100,71 +100,32 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn lease_keep_alive(
         &self,
         session: StreamAuth<M>,
-        mut requests: impl RequestMessages,
-        mut responses: impl ResponseSink,
+        requests: impl RequestMessages,
+        responses: impl ResponseSink,
     ) -> Result<(), Status> {
-        let (session, renewed_here) = (RefCell::new(session), RefCell::new(BTreeSet::new()));
-        // Slow renewals. No response waits for them, because a client counts a TTL from its
-        // receipt.
-        let mut overdue = FuturesUnordered::new();
-        loop {
-            let has_room = overdue.len() < STREAM_RENEWALS_WAITING_MAX;
-            let request = tokio::select! {
-                biased;
-                () = poll_fn(|cx| session.borrow_mut().poll_changed(cx)) => {
-                    self.recheck_renewals(&session, &renewed_here).await?;
-                    continue;
-                }
-                Some(reply) = overdue.next() => {
-                    responses.send(reply?).await;
-                    continue;
-                }
-                request = poll_fn(|cx| requests.poll_next(cx)), if has_room => request,
-            };
-            let Some(request) = request else { break };
-            let mut renewal = Box::pin(self.renew(&session, &renewed_here, decode(request?)?));
-            if overdue.is_empty()
-                && let Ok(reply) = tokio::time::timeout(RENEWAL_PATIENCE, &mut renewal).await
-            {
-                responses.send(reply?).await;
-            } else {
-                overdue.push(renewal);
+        let session = RefCell::new(session);
+        // Each renewal is authorized by itself, so a change of rights need not end the stream.
+        let until_user_lost = async {
+            loop {
+                poll_fn(|cx| session.borrow_mut().poll_changed(cx)).await;
+                session.borrow().refresh_caller()?;
             }
+        };
+        let renew = async |request| self.renew(&session, decode(request)?).await;
+        tokio::select! {
+            biased;
+            lost = until_user_lost => lost,
+            ended = answer_renewals(requests, responses, renew) => ended,
         }
-        while let Some(reply) = overdue.next().await {
-            responses.send(reply?).await;
-        }
-        Ok(())
-    }
-
-    /// Checks the leases of a stream again, after users or roles have changed.
-    async fn recheck_renewals(
-        &self,
-        session: &RefCell<StreamAuth<M>>,
-        renewed_here: &RefCell<BTreeSet<i64>>,
-    ) -> Result<(), Status> {
-        let caller = session.borrow().refresh_caller()?;
-        // The check of a lease that is gone would wait for the applier, and hold up the stream.
-        let exists = |lease: &i64| self.member().may_renew(caller.identity(), *lease).is_some();
-        renewed_here.borrow_mut().retain(exists);
-        let leases = renewed_here.borrow().clone();
-        for lease in leases {
-            authz::authorize_lease_renewal(self.member(), &caller, lease).await?;
-        }
-        Ok(())
     }
 
     /// Executes one request of a stream of renewals, and returns the encoded response.
     async fn renew(
         &self,
         session: &RefCell<StreamAuth<M>>,
-        renewed_here: &RefCell<BTreeSet<i64>>,
         request: pb::LeaseKeepAliveRequest,
     ) -> Result<Bytes, Status> {
         let request = self.authorize_renewal(session, request).await?;
-        if renewed_here.borrow().len() < STREAM_LEASES_MAX {
-            renewed_here.borrow_mut().insert(request.id);
-        }
         // The header is made before the renewal, so that its revision promises no newer state.
         let header = Some(self.header());
         let renewed = forward_to_leader::renew_lease(self.member(), &request).await?;
@@ -195,5 +156,85 @@ impl<M: MemberApi> Services<M> {
             authz::authorize_renewal(self.member(), &caller, request, leaders_keys).await;
         session.borrow().record(Some(&caller), asked, permitted.as_ref().map(drop));
         permitted
+    }
+}
+
+/// Sends the result of `renew` for each request, in order unless a renewal is slow.
+async fn answer_renewals(
+    mut requests: impl RequestMessages,
+    mut responses: impl ResponseSink,
+    renew: impl AsyncFn(Bytes) -> Result<Bytes, Status>,
+) -> Result<(), Status> {
+    // Slow renewals. No response waits for them, because a client counts a TTL from its receipt.
+    // They hold permits of the member, so they also go on while the client reads nothing.
+    let mut overdue = FuturesUnordered::new();
+    let (mut unsent, mut is_open) = (VecDeque::<Bytes>::new(), true);
+    while is_open || !overdue.is_empty() || !unsent.is_empty() {
+        let has_room = unsent.is_empty() && overdue.len() < STREAM_RENEWALS_WAITING_MAX;
+        let next = unsent.front().cloned();
+        let request = tokio::select! {
+            biased;
+            () = responses.send(next.clone().unwrap_or_default()), if next.is_some() => {
+                unsent.pop_front();
+                continue;
+            }
+            Some(reply) = overdue.next() => {
+                unsent.push_back(reply?);
+                continue;
+            }
+            request = poll_fn(|cx| requests.poll_next(cx)), if is_open && has_room => request,
+        };
+        is_open = request.is_some();
+        let Some(request) = request else { continue };
+        let mut renewal = Box::pin(renew(request?));
+        if overdue.is_empty()
+            && let Ok(reply) = tokio::time::timeout(RENEWAL_PATIENCE, &mut renewal).await
+        {
+            responses.send(reply?).await;
+        } else {
+            overdue.push(renewal);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Poll};
+
+    use tokio::sync::{Barrier, Semaphore};
+
+    use super::*;
+
+    struct Requests(usize);
+
+    impl RequestMessages for Requests {
+        fn poll_next(&mut self, _: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+            let Some(left) = self.0.checked_sub(1) else { return Poll::Pending };
+            self.0 = left;
+            Poll::Ready(Some(Ok(Bytes::new())))
+        }
+    }
+
+    struct Unread;
+
+    impl ResponseSink for Unread {
+        async fn send_parts(&mut self, _: Bytes, _: mainstay_watch::Tail) {
+            std::future::pending().await
+        }
+    }
+
+    #[tokio::test]
+    async fn slow_renewals_end_while_the_client_reads_nothing() {
+        let (all_begun, ended) = (Barrier::new(5), Semaphore::new(0));
+        let renew = async |request| {
+            all_begun.wait().await;
+            ended.add_permits(1);
+            Ok(request)
+        };
+        tokio::select! {
+            result = answer_renewals(Requests(5), Unread, renew) => panic!("{result:?}"),
+            all = tokio::time::timeout(mainstay_testing::TIMEOUT, ended.acquire_many(5)) => drop(all.unwrap()),
+        }
     }
 }

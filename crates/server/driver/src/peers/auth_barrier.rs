@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use mainstay_apply::entry::{Command, Request, decode};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_raft::{Entry, EntryKind, Message};
 use mainstay_types::{Index, Term};
@@ -61,7 +62,14 @@ fn may_differ(entry: &Entry) -> bool {
     if entry.kind != EntryKind::Normal {
         return false;
     }
-    let Ok(request) = pb::InternalRaftRequest::decode(entry.data.clone()) else { return false };
+    let Ok(request) = pb::InternalRaftRequest::decode(entry.data.clone()) else {
+        // Only the v2 requests of etcd 3.5 are harmless. A deep transaction does not decode either.
+        use Request::{ClusterVersionSet, MemberAttributesSet, V2NoOp};
+        return !matches!(
+            decode(entry).map(|decoded| decoded.command),
+            Ok(Command::Request(V2NoOp | ClusterVersionSet(_) | MemberAttributesSet(..)))
+        );
+    };
     if request.header.as_ref().is_some_and(|header| header.username == "root") {
         // Even root is refused these with an outdated token.
         return request.txn.is_some() || request.put.is_some() || request.delete_range.is_some();
@@ -120,6 +128,21 @@ mod tests {
     fn entries_that_all_versions_apply_alike_pass_up_to_the_first_other_one() {
         assert_eq!(admitted(&mut AuthBarrier::default(), &[5, 10, 11], 11, 4), [5, 10, 11]);
         assert_eq!(admitted(&mut AuthBarrier::default(), &[5, 10, 6, 11], 11, 4), [5, 10]);
+    }
+
+    #[test]
+    fn a_deep_transaction_is_risky_and_a_v2_request_is_not() {
+        let nest = |txn, _| {
+            let request = Some(pb::request_op::Request::RequestTxn(txn));
+            pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() }
+        };
+        let txn = Some((0..60).fold(pb::TxnRequest::default(), nest));
+        let deep = pb::InternalRaftRequest { txn, ..Default::default() }.encode_to_vec();
+        let method = Some("SYNC".to_owned());
+        let v2 =
+            pb::Request { method, path: Some("/".into()), ..Default::default() }.encode_to_vec();
+        let entry = |data: Vec<u8>| Entry { data: data.into(), ..Entry::default() };
+        assert_eq!([deep, v2].map(|data| may_differ(&entry(data))), [true, false]);
     }
 
     #[test]

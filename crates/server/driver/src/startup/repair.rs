@@ -213,15 +213,15 @@ impl Repair<'_> {
     /// Keeps the old db under another name, and gives its name to the new one.
     fn replace_db(&self, new: &Path) -> Result<(), BootError> {
         let (db, broken) = (self.options.db_path(), self.broken_db_path());
+        if self.exists(&db)? {
+            self.rename(&db, &broken)?;
+        }
+        // The checksums belong to the old db. Without them it would pass for intact, so they go last.
         let checksums = self.options.checksums_path();
         if self.exists(&checksums)? {
-            // The checksums belong to the old db.
             self.disk.remove_file(&checksums).map_err(disk_error("remove", &checksums))?;
             let directory = checksums.parent().expect("they lie in the member's directory");
             self.disk.sync_dir(directory).map_err(disk_error("sync", directory))?;
-        }
-        if self.exists(&db)? {
-            self.rename(&db, &broken)?;
         }
         self.rename(new, &db)
     }

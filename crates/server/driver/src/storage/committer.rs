@@ -224,7 +224,6 @@ impl Committer {
         if !self.hooks.skips(Step::SaveSnapFile) {
             snap::save(&*self.disk, &self.snap_dir, &snapshot).map_err(Failure::of_snapshot)?;
         }
-        self.requested_snapshot = None;
         // Writing takes little time compared with the sync, so both metrics get the whole time.
         let took = self.clock.now().saturating_sub(before);
         self.stats.snap_save.observe(took);
@@ -232,6 +231,8 @@ impl Committer {
         tracing::info!(snapshot.index = index.0, snapshot.term = term.0, "saved snapshot");
         let purged = snap::purge_received(&*self.disk, &self.snap_dir, index);
         purged.map_err(Failure::of_snapshot)?;
+        // Only now, because raft requests no other snapshot until this one is reported.
+        self.requested_snapshot = None;
         let (notify, disk) = (Arc::clone(&self.notify), Arc::clone(&self.disk));
         let (dir, keep) = (self.snap_dir.clone(), self.max_snapshots);
         let recorded = move || {
@@ -337,7 +338,7 @@ impl Failure {
     }
 
     fn of_snapshot(error: WalError) -> Failure {
-        if error.is_full() {
+        if error.may_retry() {
             return Failure::DiskFull(error.to_string());
         }
         Failure::Fatal { what: "failed to save snapshot", error: error.to_string() }

@@ -107,6 +107,11 @@ impl SpaceMonitor {
         self.0.dirs.as_ref().is_some_and(|dirs| dirs.reserve.is_used_up())
     }
 
+    /// Returns whether the log shares the disk of a reserve that is used up.
+    pub(crate) fn is_log_short(&self) -> bool {
+        self.is_reserve_used_up() && self.0.dirs.iter().all(|dirs| dirs.log_directory.is_none())
+    }
+
     /// Returns whether the disk of the db or that of the log is full.
     pub(crate) fn is_full(&self) -> bool {
         self.0.is_short.load(Ordering::Acquire) || self.is_reserve_used_up() || self.writer_waits()

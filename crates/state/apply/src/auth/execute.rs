@@ -46,7 +46,7 @@ impl Machine {
         let (auth, header) = (&self.auth, header(self.store.revision()));
         Ok(match request {
             A::UserGet(request) => {
-                let roles = auth.roles_of(&request.name).map_err(ApplyError::from)?.to_vec();
+                let roles = auth.roles_of(&request.name).map_err(ApplyError::from)?;
                 Reply::AuthUserGet(pb::AuthUserGetResponse { header, roles })
             }
             A::RoleGet(request) => {

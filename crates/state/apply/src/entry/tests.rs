@@ -176,3 +176,43 @@ fn configuration_changes_keep_what_raft_needs() {
     let Command::ConfChange { kind, change: got, .. } = decoded.command else { panic!("change") };
     assert_eq!((kind, got), (ConfChangeKind::RemoveNode, change));
 }
+
+/// Returns a length-delimited field.
+fn field(number: u32, value: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    prost::encoding::bytes::encode(number, &value.to_vec(), &mut bytes);
+    bytes
+}
+
+#[test]
+fn fields_that_go_ignores_are_ignored_at_every_depth() {
+    let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
+    // The innermost group has a field with the number of the key.
+    let groups = [[0x9b, 6].repeat(150), field(1, b"other"), [0x9c, 6].repeat(150)].concat();
+    let huge_number = vec![0x98, 0x86, 0x80, 0x80, 0x80, 1, 0];
+    for ignored in [field(3, b"no lease"), groups, huge_number] {
+        let odd = [put.encode_to_vec(), ignored].concat();
+        let decoded = decode(&normal(field(4, &odd))).unwrap().command;
+        assert!(matches!(decoded, Command::Request(Request::Put(it)) if it == put));
+        let (mut txn, mut plain) =
+            [odd, put.encode_to_vec()].map(|it| field(2, &field(2, &it))).into();
+        for _ in 1..mainstay_types::limits::TXN_DEPTH_MAX {
+            (txn, plain) = [txn, plain].map(|it| field(2, &field(4, &it))).into();
+        }
+        let decoded = decode(&normal(field(6, &txn))).unwrap().command;
+        assert!(
+            matches!(decoded, Command::Request(Request::Txn(it)) if it.encode_to_vec() == plain)
+        );
+    }
+    assert!(decode(&normal(field(4, &[0x9b, 6]))).is_err(), "a group without an end");
+}
+
+#[test]
+fn names_that_are_not_utf_8_keep_their_bytes() {
+    let data = [field(100, &field(2, b"ren\xe9")), field(1200, &field(1, b"caf\xe9"))].concat();
+    let Decoded { auth_info, command, .. } = decode(&normal(data)).unwrap();
+    let Command::Request(Request::Auth(request)) = command else { panic!("{command:?}") };
+    let AuthRequest::RoleAdd(role) = *request else { panic!("{request:?}") };
+    assert_eq!(*mainstay_auth::name::stored(&auth_info.user), *b"ren\xe9");
+    assert_eq!(*mainstay_auth::name::stored(&role.name), *b"caf\xe9");
+}

@@ -204,3 +204,12 @@ fn alarms_of_revoked_leases_do_not_pile_up() {
     }
     assert!(timer.checkpoints.len() <= 2 * REVOKES_PER_SECOND);
 }
+
+#[test]
+fn an_id_that_is_granted_again_expires_once() {
+    let mut timer = Timer::promote(OPTIONS, at(0), Duration::ZERO, [lease(1, 5)]);
+    timer.revoked(LeaseId(1));
+    timer.granted(at(1), lease(1, 10));
+    assert!(timer.expired(at(6), 500).is_empty());
+    assert_eq!(timer.expired(at(11), 500), [LeaseId(1)]);
+}

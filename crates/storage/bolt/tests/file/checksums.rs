@@ -536,3 +536,17 @@ fn many_commits_leave_few_bytes() {
     drop(bolt);
     assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid);
 }
+
+#[test]
+fn sums_outlive_the_first_commit_to_a_file_image() {
+    for commits in [4, 5] {
+        let (disk, mut state) = sample(1, commits);
+        let image = open(&disk).reader().file_image();
+        let mut bytes = vec![0; image.len() as usize];
+        image.read_at(0, &mut bytes).unwrap();
+        let disk = SimDisk::new(1);
+        disk.install(PATH, &bytes);
+        open(&disk).commit(Generator::new(2).batch(&mut state)).unwrap();
+        assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid, "{commits} commits");
+    }
+}

@@ -396,3 +396,36 @@ fn retries_on_a_full_disk_end_in_one_write_and_one_sync() {
     assert_eq!(disk.steps() - before, 3, "allocate, write, sync");
     assert_eq!(read(&disk, dir(), &ZERO).unwrap().entries.len(), 1);
 }
+
+#[test]
+fn a_snapshot_that_never_counted_is_void_once_another_entry_has_its_index() {
+    let disk = SimDisk::new(1);
+    let mut wal = create(&disk, WalOptions::default());
+    let old = [1, 2, 3].map(|index| entry(1, index, "old"));
+    wal.save(Some(&state(1, 1, 1)), &old, true).unwrap();
+    wal.save_snapshot(&mark(2, 2)).unwrap();
+    wal.save(Some(&state(3, 1, 3)), &old[1..], true).unwrap();
+    assert_eq!(valid_snapshots(&disk, dir()).unwrap(), [ZERO]);
+    assert_eq!(read(&disk, dir(), &ZERO).unwrap().entries, old);
+    wal.save_snapshot(&mark(1, 2)).unwrap();
+    assert_eq!(valid_snapshots(&disk, dir()).unwrap(), [ZERO, mark(1, 2)]);
+    assert_eq!(read(&disk, dir(), &mark(1, 2)).unwrap().entries, old[2..]);
+}
+
+#[test]
+fn the_copy_of_a_torn_end_does_not_fill_the_disk() {
+    let disk = SimDisk::new(1);
+    let mut wal = create(&disk, small_segments(100_000));
+    wal.save(Some(&state(1, 1, 0)), &[entry(1, 1, vec![1; 20_000])], true).unwrap();
+    wal.save(None, &[entry(1, 2, vec![2; 20_000])], true).unwrap();
+    drop(wal);
+    let mut bytes = disk.contents(last_segment(&disk)).unwrap();
+    bytes[32_768..].fill(0);
+    disk.install(last_segment(&disk), &bytes);
+    for (free, copies) in [(10_000, 0), (100_000, 0), (100 << 20, 1)] {
+        let disk = disk.copy();
+        disk.set_capacity(Some(disk.used() + free));
+        assert!(open(&disk, &ZERO, small_segments(100_000)).unwrap().1.torn_tail.is_some());
+        assert_eq!(disk.paths().iter().filter(|path| path.ends_with(".broken")).count(), copies);
+    }
+}

@@ -78,7 +78,10 @@ fn build(
     let mark = SnapshotMark { conf_state: None, ..best.mark.clone() };
     let (mut wal, _) = Wal::open(run.disk.clone(), &target.wal, &mark).map_err(to_failure)?;
     let mut index = best.last().1;
-    let mut entries = Vec::new();
+    // Behind these entries, the log may have the record of a leader's snapshot that never counted.
+    // Writing them again says that they come after it.
+    let uncommitted = best.entries.iter().filter(|entry| entry.index > best.state.commit);
+    let mut entries: Vec<Entry> = uncommitted.cloned().collect();
     for other in others {
         index += 1;
         let change = ConfChange {

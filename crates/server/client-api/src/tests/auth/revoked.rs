@@ -126,6 +126,7 @@ fn a_keepalive_ends_when_a_key_of_its_lease_is_not_its_clients_any_more() {
         let renewed = pb::LeaseKeepAliveResponse::decode(renewed).expect("a response");
         assert_eq!(renewed.ttl, 600);
         take_role_b(&client, &root).await;
+        alive.send(&pb::LeaseKeepAliveRequest { id: 9 }.encode_to_vec());
         assert_eq!(soon(alive.end()).await, PERMISSION_DENIED.text);
     });
 }

@@ -265,6 +265,25 @@ fn a_lost_db_comes_back_whatever_the_power_does() {
 }
 
 #[test]
+fn damage_that_only_checksums_show_is_not_served_after_a_kill_at_any_step() {
+    let world = fixture();
+    // Every value changes, and every page stays well-formed.
+    let mut bytes = db_of(&world.disk);
+    while let Some(at) = bytes.windows(300).position(|value| value == [b'v'; 300]) {
+        bytes[at] = b'x';
+    }
+    write(&world.disk, &options().db_path(), &bytes);
+    let left = Arc::new(Mutex::new(Vec::new()));
+    let found = Arc::clone(&left);
+    world.disk.observe(move |disk, _| found.lock().unwrap().push(disk.copy()));
+    assert_eq!(start(&world.disk, &world.equal).unwrap().1.dbs, 1);
+    for disk in std::mem::take(&mut *left.lock().unwrap()) {
+        let (booted, _) = start(&disk, &world.equal).unwrap();
+        assert_eq!(booted.machine.view().get(b"k0").unwrap().unwrap().value, vec![b'v'; 300]);
+    }
+}
+
+#[test]
 fn a_damaged_entry_comes_back_whatever_the_power_does() {
     let world = fixture();
     let before = state_of(&world.disk);

@@ -160,7 +160,7 @@ impl LogWriter {
         if self.failed {
             return Err(WalError::Stopped);
         }
-        self.wal.grow_only(self.space.is_reserve_used_up());
+        self.wal.grow_only(self.space.is_log_short());
         let saved = self.timed(|writer| writer.save_all(batch));
         match &saved {
             Ok(()) if self.space.set_log_waiting(false) => {
@@ -211,7 +211,7 @@ impl LogWriter {
     fn save_snap_file(&self, snapshot: &Snapshot) -> Result<(), WalError> {
         // The file lies beside the db.
         while let Err(error) = snap::save(&*self.disk, &self.snap_dir, snapshot) {
-            if !error.is_full() || !self.space.release_reserve(DiskUser::Db) {
+            if !error.may_retry() || !self.space.release_reserve(DiskUser::Db) {
                 return Err(error);
             }
         }
@@ -326,7 +326,7 @@ impl LogWriter {
     }
 
     pub(super) fn prepare_next(&mut self) {
-        self.wal.grow_only(self.space.is_reserve_used_up());
+        self.wal.grow_only(self.space.is_log_short());
         if !self.wants_segment() {
             return;
         }
