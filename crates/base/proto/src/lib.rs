@@ -9,6 +9,8 @@
 //! must be set explicitly in messages for the disk or for other members.
 
 pub mod descriptors;
+pub mod lenient;
+pub mod name;
 
 pub use prost::{self, Message};
 pub use prost_reflect as reflect;

@@ -271,7 +271,7 @@ impl<M: MemberApi> Services<M> {
         if rpc == Rpc::Observe {
             return Box::pin(async move { self.observe(&call, requests, responses).await });
         }
-        let audit_log = self.0.audit_log.clone();
+        let (audit_log, client) = (self.0.audit_log.clone(), Rc::clone(&call.client));
         let session = || StreamAuth::new(self.member().clone(), call, caller.clone(), audit_log);
         // Each future is boxed on its own. One box for all of them would have the size of the
         // largest.
@@ -285,7 +285,9 @@ impl<M: MemberApi> Services<M> {
                 Box::pin(async move { self.lease_keep_alive(session, requests, responses).await })
             }
             Rpc::RangeStream => {
-                Box::pin(async move { self.range_stream(&caller, requests, responses).await })
+                Box::pin(
+                    async move { self.range_stream((&caller, &client), requests, responses).await },
+                )
             }
             Rpc::Snapshot => {
                 Box::pin(async move { self.snapshot_while_root(&caller, responses).await })

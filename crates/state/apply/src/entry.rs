@@ -8,13 +8,13 @@
 use bytes::Bytes;
 use mainstay_auth::AuthInfo;
 use mainstay_membership::{Attributes, Change, ChangeError, parse_member_id};
-use mainstay_proto::{Message as _, etcdserverpb as pb, membershippb, raftpb};
+use mainstay_proto::{Message as _, etcdserverpb as pb, lenient, membershippb, name, raftpb};
 use mainstay_raft::{ConfChangeKind, Entry, EntryKind};
 use mainstay_types::{ETCD_VERSION, Index, MemberId, Term, Version};
 use serde::Deserialize;
 
 pub use crate::auth::AuthRequest;
-use crate::{EntryFault, StopError, lenient, nested};
+use crate::{EntryFault, StopError, nested};
 
 /// A decoded log entry.
 #[derive(Debug)]
@@ -150,16 +150,18 @@ fn decode_request(data: &Bytes) -> Result<(Head, Request), EntryFault> {
         // etcd 3.5 writes a v2 request either in a field of an `InternalRaftRequest` or without
         // one.
         Ok(TopLevel { v2: Some(inner), .. }) => {
-            let request = pb::Request::decode(inner)
+            let request = pb::Request::decode(inner.clone())
                 .or_else(|_| pb::Request::decode(data.clone()))
+                .or_else(|_| lenient::decode(inner))
+                .or_else(|_| lenient::decode(data.clone()))
                 .map_err(undecodable)?;
             return v2_request(request);
         }
         Ok(_) | Err(_) => {
-            return v2_request(pb::Request::decode(data.clone()).map_err(undecodable)?);
+            return v2_request(message(data.clone())?);
         }
     };
-    let header = top.header.map(message::<pb::RequestHeader>).transpose()?;
+    let header = top.header.map(with_names::<pb::RequestHeader>).transpose()?;
     let pb::RequestHeader { id, username: user, auth_revision: revision } =
         header.unwrap_or_default();
     let id = if top.id == 0 { id } else { top.id };
@@ -178,7 +180,7 @@ fn decode_field(field: u32, body: Bytes) -> Result<Request, EntryFault> {
         3 => Request::Range(message(body)?),
         4 => Request::Put(message(body)?),
         5 => Request::DeleteRange(message(body)?),
-        6 => Request::Txn(lenient::decode(body, nested::decode_txn).map_err(undecodable)?),
+        6 => Request::Txn(txn(body).map_err(undecodable)?),
         7 => Request::Compaction(message(body)?),
         8 => Request::LeaseGrant(message(body)?),
         9 => Request::LeaseRevoke(message(body)?),
@@ -198,8 +200,19 @@ fn decode_field(field: u32, body: Bytes) -> Result<Request, EntryFault> {
     })
 }
 
-pub(crate) fn message<M: prost::Name + Default>(body: Bytes) -> Result<M, EntryFault> {
-    lenient::decode(body, M::decode).map_err(undecodable)
+fn message<M: prost::Name + Default>(body: Bytes) -> Result<M, EntryFault> {
+    lenient::decode(body).map_err(undecodable)
+}
+
+/// Decodes a message that has names of users or roles.
+pub(crate) fn with_names<M: prost::Name + Default>(body: Bytes) -> Result<M, EntryFault> {
+    let escaped = name::may_need_escapes(&body).then(|| lenient::rewrite::<M>(&body));
+    message(escaped.flatten().unwrap_or(body))
+}
+
+fn txn(body: Bytes) -> Result<pb::TxnRequest, prost::DecodeError> {
+    let rewritten = |error| lenient::rewrite::<pb::TxnRequest>(&body).ok_or(error);
+    nested::decode_txn(body.clone()).or_else(|error| nested::decode_txn(rewritten(error)?))
 }
 
 fn undecodable(error: mainstay_proto::prost::DecodeError) -> EntryFault {

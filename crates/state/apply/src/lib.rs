@@ -16,7 +16,6 @@ mod error;
 mod execute;
 mod guard;
 mod keys;
-mod lenient;
 mod load;
 mod machine;
 pub mod nested;

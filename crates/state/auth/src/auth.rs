@@ -8,9 +8,9 @@ use bytes::Bytes;
 use mainstay_backend::{Batch, Bucket};
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, Role, User};
+use mainstay_proto::name::{stored, text};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 
-use crate::name::{stored, text};
 use crate::row::{ENABLED, REVISION, Rows, read_flags, read_role, read_user};
 use crate::{AuthError, AuthInfo, Intervals, RowError, gosort, password};
 

@@ -13,7 +13,6 @@ mod auth_info;
 mod error;
 mod gosort;
 mod intervals;
-pub mod name;
 mod password;
 mod row;
 

@@ -1,7 +1,7 @@
 //! The rows of the three auth buckets (disk.md 5).
 
 use bytes::Bytes;
-use mainstay_proto::{Message as _, authpb};
+use mainstay_proto::{authpb, lenient};
 
 use crate::RowError;
 
@@ -48,14 +48,26 @@ pub(crate) fn read_flags(rows: &[(Bytes, Bytes)]) -> Result<(bool, u64), RowErro
 pub(crate) fn read_user(key: &Bytes, value: Bytes) -> Result<authpb::User, RowError> {
     // The value is a slice of a page, and would keep the page in memory without the copy.
     let value = Bytes::copy_from_slice(&value);
-    authpb::User::decode(value).map_err(|error| row_error("authUsers", key, error.to_string()))
+    lenient::decode(value).map_err(|error| row_error("authUsers", key, error.to_string()))
 }
 
 pub(crate) fn read_role(key: &Bytes, value: Bytes) -> Result<authpb::Role, RowError> {
     let value = Bytes::copy_from_slice(&value);
-    authpb::Role::decode(value).map_err(|error| row_error("authRoles", key, error.to_string()))
+    lenient::decode(value).map_err(|error| row_error("authRoles", key, error.to_string()))
 }
 
 fn row_error(bucket: &'static str, key: &Bytes, why: String) -> RowError {
     RowError { bucket, key: String::from_utf8_lossy(key).into_owned(), why }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_has_the_fields_that_go_has_not_understood() {
+        // The name `u`, and options whose only field has the wrong wire type.
+        let row = Bytes::from_static(b"\x0a\x01u\x22\x03\x0a\x01x");
+        assert_eq!(read_user(&"u".into(), row).unwrap().name, "u");
+    }
 }

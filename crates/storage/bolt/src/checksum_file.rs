@@ -252,10 +252,14 @@ fn read(
     Some(replay(&bytes, pages, found))
 }
 
+/// Pages of a db of 16 GB.
+const PAGES_BEFORE_SHRINKING: u64 = 4 << 20;
+
 fn read_file(at: &ChecksumLocation, pages: u64) -> io::Result<Option<Vec<u8>>> {
     let Some(there) = at.disk.metadata(&at.path)? else { return Ok(None) };
-    // The table, as many bytes of records, and the records of one large commit.
-    let most = 16 * (pages + 1) + 4 * APPENDED_BYTES;
+    // The table, as many bytes of records, and the records of one large commit. The last commit may
+    // have cut off most pages.
+    let most = 16 * (pages.max(PAGES_BEFORE_SHRINKING) + 1) + 4 * APPENDED_BYTES;
     if there.is_dir || there.len > most {
         let text = format!("{} bytes, {most} at most expected", there.len);
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));

@@ -15,6 +15,8 @@ use bytes::Bytes;
 use mainstay_grpc::Status;
 use mainstay_watch::Tail;
 
+use super::response_budget::ResponseReservation;
+
 /// The request messages of a call, in order.
 pub trait RequestMessages: 'static {
     /// Returns the next message, or `None` once the client has closed its side. The call itself
@@ -44,6 +46,19 @@ pub trait ResponseSink: 'static {
     ///
     /// If the future is dropped before it is ready, nothing is sent.
     fn send_parts(&mut self, head: Bytes, tail: Tail) -> impl Future<Output = ()>;
+
+    /// Sends one message, whose memory stays reserved until its last byte is written.
+    #[expect(private_interfaces, reason = "only this crate has a budget")]
+    fn send_reserved(
+        &mut self,
+        message: Bytes,
+        reservation: Option<ResponseReservation>,
+    ) -> impl Future<Output = ()> {
+        async move {
+            self.send(message).await;
+            drop(reservation);
+        }
+    }
 
     /// Sends one message.
     fn send(&mut self, message: Bytes) -> impl Future<Output = ()> {

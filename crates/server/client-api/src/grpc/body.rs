@@ -21,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::frame::Frame;
 use super::unsent::{UnsentBytes, UnsentReservation};
-use crate::api::ResponseSink;
+use crate::api::{ResponseReservation, ResponseSink};
 use crate::metrics::grpc::CallMetrics;
 
 /// The body of any response that this server gives.
@@ -215,6 +215,14 @@ impl ResponseSink for Sink {
         poll_fn(|cx| self.unsent_bytes.poll_capacity(cx)).await;
         self.queue.borrow_mut().push(head, tail, &self.unsent_bytes);
     }
+
+    async fn send_reserved(&mut self, message: Bytes, reservation: Option<ResponseReservation>) {
+        self.send(message).await;
+        let mut queue = self.queue.borrow_mut();
+        queue.close();
+        let frame = queue.frames.pop_back().map(|frame| frame.with_reservation(reservation));
+        queue.frames.extend(frame);
+    }
 }
 
 impl Streaming {
@@ -346,6 +354,19 @@ mod tests {
         assert_eq!(all.iter().map(Vec::len).collect::<Vec<_>>(), [2_025, 2_054, 25]);
         assert_eq!(alone.len(), lengths.len());
         assert_eq!(all.concat(), alone.concat());
+    }
+
+    #[tokio::test]
+    async fn an_unread_message_keeps_its_reservation() {
+        let ((mut sink, receiver), budget) =
+            (ResponseReceiver::new(), crate::api::ResponseBudget::default());
+        let (cancel, all) = (Default::default(), mainstay_types::limits::LARGE_RESPONSES_BYTES_MAX);
+        sink.send_reserved("chunk".into(), budget.reserve(all, &cancel).await).await;
+        let is_free =
+            || futures_util::FutureExt::now_or_never(budget.reserve(all, &cancel)).is_some();
+        assert!(!is_free());
+        drop(receiver.0.borrow_mut().pop());
+        assert!(is_free());
     }
 
     #[tokio::test]

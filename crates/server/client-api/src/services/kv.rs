@@ -17,7 +17,7 @@ use super::range::{
     bytes_field_head, encode_range, estimated_bytes, fits_on_shard, has_revision_filter, is_plain,
     key_of, range_len,
 };
-use crate::api::{Call, IntoStatus, RequestMessages, ResponseSink};
+use crate::api::{Call, ClientConn, IntoStatus, RequestMessages, ResponseSink};
 use crate::authz::{self, Authorized, Caller};
 use crate::member::{MemberApi, RangeResult};
 use crate::metrics::Kind;
@@ -301,7 +301,7 @@ impl<M: MemberApi> Services<M> {
     /// Serves RangeStream (3.7): chunks at one revision, with the header in the last chunk.
     pub(super) async fn range_stream(
         &self,
-        caller: &Caller,
+        (caller, client): (&Caller, &ClientConn),
         mut requests: impl RequestMessages,
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
@@ -320,12 +320,13 @@ impl<M: MemberApi> Services<M> {
             self.member().linearizable().await?;
         }
         let request = self.authorize(caller, request).await?;
-        self.send_chunks(request, &mut responses).await
+        self.send_chunks(request, client, &mut responses).await
     }
 
     async fn send_chunks(
         &self,
         request: Authorized<pb::RangeRequest>,
+        client: &ClientConn,
         responses: &mut impl ResponseSink,
     ) -> Result<(), Status> {
         let mut left = (request.limit > 0).then_some(request.limit);
@@ -335,27 +336,37 @@ impl<M: MemberApi> Services<M> {
         let mut first: Option<(i64, i64)> = None;
         loop {
             piece(&mut chunk)?.set_limit(left.map_or(keys, |left| left.min(keys)));
+            let budget = &self.0.response_budget;
+            let estimate = estimated_bytes(self.member(), &chunk, &chunk);
+            let reservation = budget.reserve(estimate, &client.cancel).await;
             let mut answer = self.range_anywhere(&chunk).await?;
+            let bytes = range_len(None, &answer);
+            let reservation = reservation
+                .inspect(|it| it.resize(bytes))
+                .or_else(|| budget.reserve_unchecked(bytes, &client.cancel));
             // The first chunk determines the revision of all further reads, and the count in the
             // last chunk.
             let (revision, total) = *first.get_or_insert((answer.revision, answer.count));
             if let Some(left) = &mut left {
                 *left -= answer.kvs.len() as i64;
             }
-            let next = answer.kvs.last().and_then(key_of);
+            let next = answer.kvs.last().and_then(key_of).map(|key| after(&key));
             let cut_by_limit = left == Some(0);
             let Some(next) = next.filter(|_| answer.more && !cut_by_limit) else {
                 answer.count = total;
                 let header = self.header_at(revision);
-                responses.send(chunk_message(Some(&header), &answer)).await;
+                let message = chunk_message(Some(&header), &answer);
+                drop(answer);
+                responses.send_reserved(message, reservation).await;
                 return Ok(());
             };
             (answer.more, answer.count) = (false, 0);
             let message = chunk_message(None, &answer);
             keys = next_chunk(keys, message.len(), target);
-            responses.send(message).await;
+            drop(answer);
+            responses.send_reserved(message, reservation).await;
             let revision = if chunk.revision > 0 { chunk.revision } else { revision };
-            piece(&mut chunk)?.advance_to(after(&next), revision);
+            piece(&mut chunk)?.advance_to(next, revision);
         }
     }
 }

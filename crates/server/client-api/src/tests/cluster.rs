@@ -64,9 +64,12 @@ fn members_are_added_updated_and_removed() {
         assert_error(&again, errors::PEER_URL_EXIST);
         let update =
             pb::MemberUpdateRequest { id: added.id, peer_ur_ls: vec!["not a URL".to_owned()] };
+        assert_error(&client.call(UPDATE, &update).await, errors::MEMBER_BAD_URLS);
+        let update =
+            pb::MemberUpdateRequest { peer_ur_ls: vec!["HTTP://c:3".to_owned()], ..update };
         let reply: pb::MemberUpdateResponse = client.call(UPDATE, &update).await.ok();
         let updated = reply.members.iter().find(|member| member.id == added.id);
-        assert_eq!(updated.expect("it is there").peer_ur_ls, ["not a URL"]);
+        assert_eq!(updated.expect("it is there").peer_ur_ls, ["HTTP://c:3"]);
         let remove = pb::MemberRemoveRequest { id: added.id };
         let reply: pb::MemberRemoveResponse = client.call(REMOVE, &remove).await.ok();
         assert_eq!(reply.members.len(), 1);

@@ -272,7 +272,7 @@ fn defragment(options: &Options, backend: &Backend, threshold: u64) -> Result<()
 }
 
 /// Opens the member's own db, with the checksums of its pages.
-fn open_machine(
+pub(crate) fn open_machine(
     disk: &Arc<dyn Disk>,
     options: &Options,
     identity: Identity,

@@ -107,9 +107,17 @@ impl SpaceMonitor {
         self.0.dirs.as_ref().is_some_and(|dirs| dirs.reserve.is_used_up())
     }
 
-    /// Returns whether the log shares the disk of a reserve that is used up.
+    /// Returns whether a new segment of the log would take the space of a reserve that is used up.
     pub(crate) fn is_log_short(&self) -> bool {
-        self.is_reserve_used_up() && self.0.dirs.iter().all(|dirs| dirs.log_directory.is_none())
+        let shares_disk = |dirs: &MemberDirs| {
+            let Some(log) = &dirs.log_directory else { return true };
+            // Device numbers differ between subvolumes that share their space.
+            let [db, log] = [&dirs.directory, log].map(|it| dirs.disk.fs_stats(it).ok());
+            db.zip(log).is_none_or(|(db, log)| {
+                db.total == log.total && db.free.abs_diff(log.free) < DISK_FULL_RECOVERY_BYTES
+            })
+        };
+        self.is_reserve_used_up() && self.0.dirs.iter().all(shares_disk)
     }
 
     /// Returns whether the disk of the db or that of the log is full.

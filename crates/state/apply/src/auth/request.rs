@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 
 use crate::EntryFault;
-use crate::entry::message;
+use crate::entry::with_names as message;
 
 /// A request about users, roles, permissions, tokens, or authentication as a whole.
 #[derive(Clone, PartialEq)]

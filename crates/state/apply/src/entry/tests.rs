@@ -209,10 +209,11 @@ fn fields_that_go_ignores_are_ignored_at_every_depth() {
 
 #[test]
 fn names_that_are_not_utf_8_keep_their_bytes() {
-    let data = [field(100, &field(2, b"ren\xe9")), field(1200, &field(1, b"caf\xe9"))].concat();
+    let private = "ren\u{10ffe9}".as_bytes();
+    let data = [field(100, &field(2, private)), field(1200, &field(1, b"caf\xe9"))].concat();
     let Decoded { auth_info, command, .. } = decode(&normal(data)).unwrap();
     let Command::Request(Request::Auth(request)) = command else { panic!("{command:?}") };
     let AuthRequest::RoleAdd(role) = *request else { panic!("{request:?}") };
-    assert_eq!(*mainstay_auth::name::stored(&auth_info.user), *b"ren\xe9");
-    assert_eq!(*mainstay_auth::name::stored(&role.name), *b"caf\xe9");
+    assert_eq!(*name::stored(&auth_info.user), *private);
+    assert_eq!(*name::stored(&role.name), *b"caf\xe9");
 }

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use mainstay_raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState};
 use mainstay_types::{Index, MemberId, Term};
-use mainstay_wal::{SnapshotMark, Wal};
+use mainstay_wal::{Metadata, SnapshotMark, Wal};
 
 use super::Survivor;
 use crate::data_dir::{DataDir, copy_owner, directory_of, path_error, to_failure};
 use crate::repair::copy;
 use crate::{Context, Failure};
 
-/// Copies the survivor's directory and appends committed entries of `term` that remove all other
+/// Copies the survivor's db and log, and appends committed entries of `term` that remove all other
 /// members. One rename then gives the directory its final name.
 pub(super) fn cluster_of_one(
     run: &mut Context<'_>,
@@ -53,35 +53,46 @@ fn build(
     building: &Path,
 ) -> Result<(), Failure> {
     let (from, target) = (DataDir::at(&best.root, ""), DataDir::at(building, ""));
-    for (from, to) in [(&from.wal, &target.wal), (&from.snap, &target.snap)] {
-        run.disk.create_dir_all(to).map_err(|e| path_error("mkdir", to, &e))?;
-        for made in [to, directory_of(to), building] {
-            copy_owner(from, made);
+    run.disk.create_dir_all(&target.snap).map_err(|e| path_error("mkdir", &target.snap, &e))?;
+    run.start_progress("copying", &from.snap, 1);
+    for name in run.disk.list(&from.snap).map_err(|e| path_error("open", &from.snap, &e))? {
+        let is_left = name.contains(".tmp") || name.ends_with(".broken") || name.starts_with("tmp");
+        let (path, copied) = (from.snap.join(&name), target.snap.join(&name));
+        let found = run.disk.metadata(&path).map_err(|e| path_error("stat", &path, &e))?;
+        if let Some(found) = found.filter(|found| !found.is_dir && !is_left) {
+            copy(run, &path, &copied, found.len)?;
         }
-        run.start_progress("copying", from, 1);
-        for name in run.disk.list(from).map_err(|e| path_error("open", from, &e))? {
-            let is_left =
-                name.contains(".tmp") || name.ends_with(".broken") || name.starts_with("tmp");
-            let (path, copied) = (from.join(&name), to.join(&name));
-            let found = run.disk.metadata(&path).map_err(|e| path_error("stat", &path, &e))?;
-            if let Some(found) = found.filter(|found| !found.is_dir && !is_left) {
-                copy(run, &path, &copied, found.len)?;
-            }
-        }
-        run.disk.sync_dir(to).map_err(|e| path_error("sync", to, &e))?;
-    }
-    for directory in [directory_of(&target.wal), building] {
-        run.disk.sync_dir(directory).map_err(|e| path_error("sync", directory, &e))?;
     }
     mainstay_wal::snap::remove_after(&*run.disk, &target.snap, best.mark.index)
         .map_err(to_failure)?;
-    let mark = SnapshotMark { conf_state: None, ..best.mark.clone() };
-    let (mut wal, _) = Wal::open(run.disk.clone(), &target.wal, &mark).map_err(to_failure)?;
-    let mut index = best.last().1;
-    // Behind these entries, the log may have the record of a leader's snapshot that never counted.
-    // Writing them again says that they come after it.
-    let uncommitted = best.entries.iter().filter(|entry| entry.index > best.state.commit);
-    let mut entries: Vec<Entry> = uncommitted.cloned().collect();
+    write_log(run, best, others, term, &target.wal)?;
+    let segments = run.disk.list(&target.wal).map_err(|e| path_error("open", &target.wal, &e))?;
+    segments.iter().for_each(|name| copy_owner(&from.wal, &target.wal.join(name)));
+    for made in [&*target.snap, &target.wal, directory_of(&target.wal), building] {
+        copy_owner(&from.snap, made);
+        run.disk.sync_dir(made).map_err(|e| path_error("sync", made, &e))?;
+    }
+    Ok(())
+}
+
+/// Writes the log anew. The old one may have the record of a leader's snapshot that never counted,
+/// and that would count once later entries are committed.
+fn write_log(
+    run: &Context<'_>,
+    best: &Survivor,
+    others: &[MemberId],
+    term: u64,
+    to: &Path,
+) -> Result<(), Failure> {
+    let metadata = Metadata { member: best.member, cluster: best.cluster };
+    let mut wal = Wal::create(run.disk.clone(), to, metadata).map_err(to_failure)?;
+    if best.mark.index.0 > 0 {
+        // Logs of etcd 3.4 have no members in their records.
+        let conf_state = best.mark.conf_state.clone().or_else(|| Some(best.conf_state.clone()));
+        let mark = SnapshotMark { conf_state, ..best.mark.clone() };
+        wal.save_received(&mark, Some(best.state)).map_err(to_failure)?;
+    }
+    let (mut index, mut entries) = (best.last().1, best.entries.clone());
     for other in others {
         index += 1;
         let change = ConfChange {

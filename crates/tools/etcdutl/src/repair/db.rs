@@ -466,10 +466,12 @@ fn row_fault(bucket: &[u8], key: &[u8], value: &[u8]) -> Option<String> {
             leasepb::Lease::decode(value).is_ok_and(|lease| key == lease.id.to_be_bytes())
         }
         b if b == Bucket::AuthUsers.name() => {
-            authpb::User::decode(value).is_ok_and(|user| user.name == key)
+            mainstay_proto::lenient::decode::<authpb::User>(value.to_vec().into())
+                .is_ok_and(|user| user.name == key)
         }
         b if b == Bucket::AuthRoles.name() => {
-            authpb::Role::decode(value).is_ok_and(|role| role.name == key)
+            mainstay_proto::lenient::decode::<authpb::Role>(value.to_vec().into())
+                .is_ok_and(|role| role.name == key)
         }
         b if b == Bucket::Members.name() => is_json(),
         _ => true,

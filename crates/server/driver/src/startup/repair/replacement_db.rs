@@ -14,7 +14,7 @@ use mainstay_types::{Index, MemberId, Term};
 use super::surviving_log::{Misfit, SurvivingLog};
 use super::{FETCHED_DB, Repair, min_index};
 use crate::peers::transport::{DbRequest, FetchError, FetchedDb};
-use crate::startup::boot::open_machine_at;
+use crate::startup::boot::{open_machine, open_machine_at};
 use crate::startup::error::{BootError, disk_error};
 use crate::storage::snapshot_receiver::{list_received_dbs, received_db_path};
 
@@ -261,7 +261,13 @@ impl Repair<'_> {
         from: DbSource,
     ) -> Result<VerifiedDb, VerifyError> {
         let verified = mainstay_backup::verify(&**self.disk, &path)?;
-        let machine = open_machine_at(self.disk, self.options, &path)?;
+        let machine = match from {
+            // Only the own db has checksums of its pages.
+            DbSource::Own => open_machine(self.disk, self.options, surviving.identity)?,
+            DbSource::Member(_) | DbSource::EarlierStart => {
+                open_machine_at(self.disk, self.options, &path)?
+            }
+        };
         let state = mainstay_apply::committed_state(machine.backend())?;
         let snapshot = state.snapshot;
         let me = surviving.identity.member;

@@ -88,6 +88,6 @@ fn only_a_log_without_a_reserve_keeps_the_end_of_its_segment_free() {
         assert_eq!(space.is_full(), log_directory.is_some());
         assert_eq!(space.release_reserve(DiskUser::Log), log_directory.is_none());
         while space.release_reserve(DiskUser::Db) {}
-        assert_eq!(space.is_log_short(), log_directory.is_none(), "only then no segment is cut");
+        assert!(space.is_log_short(), "both directories lie on one disk");
     }
 }

@@ -7,38 +7,37 @@
 //! | --- | --- | --- | --- |
 //! | unknown groups, nested to any depth | ignored | ignored | removed |
 //! | a known field with another wire type | refused | ignored | removed |
-//! | a text that is not UTF-8 | accepted | refused | [escaped](mainstay_auth::name) |
+//! | a text that is not UTF-8 | accepted | refused | [escaped](crate::name) |
 
 use bytes::Bytes;
-use mainstay_proto::prost::encoding::{WireType, encode_varint};
-use mainstay_proto::prost::{DecodeError, Name};
-use mainstay_proto::reflect::{Kind, MessageDescriptor};
-use mainstay_types::limits::TXN_DEPTH_MAX;
+use prost::encoding::{WireType, encode_varint};
+use prost::{DecodeError, Name};
+use prost_reflect::{Kind, MessageDescriptor};
 
-use crate::entry::varint;
+/// Levels of messages. The deepest transaction has two for each of its 129 levels.
+const LEVELS_MAX: usize = 260;
 
-/// Levels of messages in the deepest transaction: two for each transaction, and one operation.
-const LEVELS_MAX: usize = 2 * TXN_DEPTH_MAX + 1;
+/// Decodes a message, if necessary without the fields that Go ignores.
+///
+/// # Errors
+/// The bytes are no message at all.
+pub fn decode<M: Name + Default>(bytes: Bytes) -> Result<M, DecodeError> {
+    M::decode(bytes.clone()).or_else(|error| M::decode(rewrite::<M>(&bytes).ok_or(error)?))
+}
 
-/// Calls `decode`, and again with the rewritten bytes if it fails.
-pub(crate) fn decode<M: Name>(
-    bytes: Bytes,
-    decode: impl Fn(Bytes) -> Result<M, DecodeError>,
-) -> Result<M, DecodeError> {
-    decode(bytes.clone()).or_else(|error| {
-        let known = known_fields(&bytes, &mainstay_proto::descriptors::of::<M>(), LEVELS_MAX);
-        decode(known.ok_or(error)?.into())
-    })
+/// Returns the known fields of a message, with [escaped](crate::name) texts.
+pub fn rewrite<M: Name>(bytes: &[u8]) -> Option<Bytes> {
+    known_fields(bytes, &crate::descriptors::of::<M>(), LEVELS_MAX).map(Bytes::from)
 }
 
 /// Returns the fields that fit the type, or `None` if the bytes are no message at all.
 fn known_fields(bytes: &[u8], message: &MessageDescriptor, levels: usize) -> Option<Vec<u8>> {
     let levels = levels.checked_sub(1)?;
-    let (mut known, mut at, mut open_groups) = (Vec::new(), 0, 0_usize);
-    while at < bytes.len() {
-        let tag = varint(bytes, &mut at).ok()?;
+    let (mut known, mut rest, mut open_groups) = (Vec::new(), bytes, 0_usize);
+    while !rest.is_empty() {
+        let tag = varint(&mut rest)?;
         let wire_type = WireType::try_from(tag & 7).ok()?;
-        let value = take_value(bytes, &mut at, wire_type)?;
+        let value = take_value(&mut rest, wire_type)?;
         match wire_type {
             WireType::StartGroup => open_groups += 1,
             WireType::EndGroup => open_groups = open_groups.checked_sub(1)?,
@@ -49,7 +48,7 @@ fn known_fields(bytes: &[u8], message: &MessageDescriptor, levels: usize) -> Opt
         let Some(kind) = field.map(|field| field.kind()).filter(fits) else { continue };
         let value = match kind {
             Kind::Message(inner) => known_fields(value, &inner, levels)?,
-            Kind::String => mainstay_auth::name::text(value).into_bytes(),
+            Kind::String => crate::name::text(value).into_bytes(),
             _ => value.to_vec(),
         };
         encode_varint(tag, &mut known);
@@ -61,16 +60,20 @@ fn known_fields(bytes: &[u8], message: &MessageDescriptor, levels: usize) -> Opt
     (open_groups == 0).then_some(known)
 }
 
-/// Returns the value of a field without its length, and moves `at` behind it.
-fn take_value<'b>(bytes: &'b [u8], at: &mut usize, wire_type: WireType) -> Option<&'b [u8]> {
+/// Takes the value of a field, without its length.
+fn take_value<'b>(rest: &mut &'b [u8], wire_type: WireType) -> Option<&'b [u8]> {
     let length = match wire_type {
-        WireType::Varint => bytes.get(*at..)?.iter().position(|byte| *byte < 0x80)? + 1,
+        WireType::Varint => rest.iter().position(|byte| *byte < 0x80)? + 1,
         WireType::SixtyFourBit => 8,
         WireType::ThirtyTwoBit => 4,
-        WireType::LengthDelimited => usize::try_from(varint(bytes, at).ok()?).ok()?,
+        WireType::LengthDelimited => usize::try_from(varint(rest)?).ok()?,
         WireType::StartGroup | WireType::EndGroup => 0,
     };
-    let value = bytes.get(*at..at.checked_add(length)?)?;
-    *at += length;
-    Some(value)
+    rest.split_off(..length)
+}
+
+/// Takes a number. Unlike prost, etcd 3.5 drops the bits beyond 64.
+fn varint(rest: &mut &[u8]) -> Option<u64> {
+    let bytes = take_value(rest, WireType::Varint)?;
+    Some(bytes.iter().rev().fold(0, |value, byte| value << 7 | u64::from(byte & 0x7f)))
 }
