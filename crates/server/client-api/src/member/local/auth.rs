@@ -142,6 +142,10 @@ impl LocalMember {
     ) -> Result<pb::AuthenticateResponse, Status> {
         self.linearizable().await?;
         let pb::AuthenticateRequest { name, password } = request;
+        // The check of the password would read such a name as escaped, and the applier would not.
+        if mainstay_proto::name::text(name.as_bytes()) != name {
+            return Err(AuthError::Failed.into_status());
+        }
         loop {
             let checked = self.check_password(&name, &password, from).await;
             let checked = checked.inspect_err(|status| log_refused_login(&name, status))?;
