@@ -124,11 +124,11 @@ impl ResponseBudget {
         keep.inspect(|keep| keep.resize(bytes))
     }
 
-    /// Reserves `bytes` if they fit. A response larger than the whole budget is admitted when no
-    /// other one is in memory.
+    /// Reserves `bytes` if they fit. A response larger than half of the budget waits only for that
+    /// half, so that a stream whose client pauses does not hold up the line.
     fn try_reserve(&self, bytes: usize, cancel_token: &CancelToken) -> Option<ResponseReservation> {
         let taken = self.0.state.lock().taken;
-        let fits = taken == 0 || taken.saturating_add(bytes) <= self.0.max;
+        let fits = taken.saturating_add(bytes.min(self.0.max / 2)) <= self.0.max;
         fits.then(|| self.put(bytes, cancel_token))
     }
 
@@ -196,7 +196,9 @@ mod tests {
         assert!(room(1).await.is_none());
         let alone = room(3 * BIG).await.expect("large");
         alone.resize(BIG / 2);
-        let (mut next, mut small) = (Box::pin(room(BIG)), Box::pin(room(BIG / 2)));
+        assert!(room(3 * BIG).now_or_never().is_some(), "a huge one does not wait for the last");
+        alone.resize(BIG * 3 / 5);
+        let (mut next, mut small) = (Box::pin(room(BIG)), Box::pin(room(BIG / 5)));
         assert!(next.as_mut().now_or_never().is_none());
         assert!(small.as_mut().now_or_never().is_none(), "it fits, but came later");
         drop(alone);
