@@ -17,6 +17,7 @@ const FILES: &[&str] = &[
     "auth.proto",
     "etcdserver.proto",
     "health.proto",
+    "insight.proto",
     "kv.proto",
     "lease.proto",
     "mainstay.proto",
@@ -31,8 +32,14 @@ const FILES: &[&str] = &[
 ];
 
 /// The files with services that a client calls.
-const SERVICES: &[&str] =
-    &["health.proto", "mainstay.proto", "rpc.proto", "v3election.proto", "v3lock.proto"];
+const SERVICES: &[&str] = &[
+    "health.proto",
+    "insight.proto",
+    "mainstay.proto",
+    "rpc.proto",
+    "v3election.proto",
+    "v3lock.proto",
+];
 
 const PACKAGES: &[(&str, &str)] = &[
     (".etcdserverpb", "::mainstay_proto::etcdserverpb"),

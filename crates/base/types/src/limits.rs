@@ -432,3 +432,34 @@ pub const ARCHIVE_MERGED_BYTES: u64 = 8 << 20;
 pub const ARCHIVE_NAMES_MAX: usize = 1_000_000;
 /// Times of applied entries that wait for the archiver (ours). With more, times get coarser.
 pub const ARCHIVE_CHECKPOINTS_MAX: usize = 32_768;
+
+/// Sets of tables in which threads count requests (ours). Further threads share them.
+pub const INSIGHT_STRIPES: usize = 8;
+/// Rows of each of these tables (ours). A light row gives way to a new one.
+pub const INSIGHT_TABLE_ROWS: usize = 512;
+/// Length at which keys in traffic and texts of events are cut, in bytes (ours).
+pub const INSIGHT_NAME_BYTES_MAX: usize = 256;
+/// Length at which keys in other reports are cut, in bytes (ours).
+pub const INSIGHT_KEY_BYTES_MAX: usize = 1_024;
+/// Rows of one report (ours).
+pub const INSIGHT_ROWS_MAX: usize = 1_000;
+/// Clients that have names of their own (ours). Further ones share one.
+pub const INSIGHT_CLIENTS_MAX: usize = 4_096;
+/// Revisions whose client is remembered (ours): two minutes at 1,000 writes a second.
+pub const INSIGHT_WRITERS_MAX: usize = 1 << 17;
+/// The same for one stripe and second (ours).
+pub const INSIGHT_WRITERS_WAITING_MAX: usize = 1 << 12;
+/// Length in seconds and number of the periods that are kept (ours): five minutes, an hour, a day.
+pub const INSIGHT_TIERS: [(i64, usize); 3] = [(1, 300), (10, 360), (300, 288)];
+/// Bytes of the rows of one period (ours).
+pub const INSIGHT_PERIOD_BYTES_MAX: usize = 10 << 10;
+/// Slow requests that are kept (ours).
+pub const INSIGHT_SLOW_MAX: usize = 512;
+/// The same for one second (ours).
+pub const INSIGHT_SLOW_PER_SECOND_MAX: usize = 8;
+/// Events of the timeline, and delays, that are kept (ours).
+pub const INSIGHT_EVENTS_MAX: usize = 2_048;
+/// Events that wait for the timeline (ours). Further ones are only in the log.
+pub const INSIGHT_EVENTS_WAITING_MAX: usize = 256;
+/// Traces that wait for the collector (ours, as in OpenTelemetry). Further ones are dropped.
+pub const TRACES_WAITING_MAX: usize = 2_048;

@@ -51,7 +51,7 @@ pub use login::Login;
 
 use client_transport::TransportKind;
 use cluster::Cluster;
-use stubs::mainstaypb::upgrade_client::UpgradeClient;
+use stubs::mainstaypb::{insight_client::InsightClient, upgrade_client::UpgradeClient};
 
 /// Options of a connection.
 #[derive(Clone, Debug)]
@@ -210,5 +210,9 @@ impl Client {
     service! {
         /// Upgrade status of the cluster's version; only on Mainstay.
         upgrade -> UpgradeClient
+    }
+    service! {
+        /// Sizes, traffic and events of one member; only on Mainstay.
+        insight -> InsightClient
     }
 }

@@ -63,6 +63,11 @@ impl Method {
         split(self.path).0
     }
 
+    /// Returns whether the call reports about one member.
+    pub fn is_insight(&self) -> bool {
+        self.path.starts_with("/mainstaypb.Insight/")
+    }
+
     /// Returns the name of the method.
     pub fn name(&self) -> &'static str {
         split(self.path).1
@@ -145,6 +150,14 @@ methods! {
     HealthList Unary Public "/grpc.health.v1.Health/List";
     UpgradeStatus Unary User "/mainstaypb.Upgrade/Status";
     UpgradeFinalize Unary Root "/mainstaypb.Upgrade/Finalize";
+    Usage Unary Keys "/mainstaypb.Insight/Usage";
+    Keys Unary Keys "/mainstaypb.Insight/Keys";
+    History Unary Keys "/mainstaypb.Insight/History";
+    Writers Unary Root "/mainstaypb.Insight/Writers";
+    Activity Unary Root "/mainstaypb.Insight/Activity";
+    Watchers Unary Root "/mainstaypb.Insight/Watchers";
+    LeaseGroups Unary Root "/mainstaypb.Insight/LeaseGroups";
+    ChangeSettings Unary Root "/mainstaypb.Insight/ChangeSettings";
 }
 
 // A new call in the `.proto` files does not compile until it has a row with an access rule here.

@@ -33,11 +33,14 @@ pub fn json_strings<T: AsRef<str>>(items: impl IntoIterator<Item = T>) -> String
     out
 }
 
-/// Appends the line of `event`, including its newline.
-pub(crate) fn render(out: &mut String, format: Format, event: &Event<'_>, now_micros: i64) {
-    let mut fields = Fields::default();
-    event.record(&mut fields);
-    let metadata = event.metadata();
+/// Appends the line of an event, including its newline.
+pub(crate) fn render(
+    out: &mut String,
+    format: Format,
+    metadata: &Metadata<'_>,
+    fields: &Fields,
+    now_micros: i64,
+) {
     match format {
         Format::Json => {
             out.push_str("{\"level\":\"");
@@ -65,12 +68,18 @@ pub(crate) fn render(out: &mut String, format: Format, event: &Event<'_>, now_mi
 
 /// Message and other fields of an event. `rest` contains `,"key":value` for each field.
 #[derive(Default)]
-struct Fields {
-    message: String,
-    rest: String,
+pub(crate) struct Fields {
+    pub(crate) message: String,
+    pub(crate) rest: String,
 }
 
 impl Fields {
+    pub(crate) fn of(event: &Event<'_>) -> Fields {
+        let mut fields = Fields::default();
+        event.record(&mut fields);
+        fields
+    }
+
     fn key(&mut self, name: &str) {
         self.rest.push(',');
         push_quoted(&mut self.rest, name);

@@ -94,6 +94,14 @@ rules! {
     pb::MemberListRequest: |_list, _auth, auth_info| require_user(auth_info);
     pb::StatusRequest: |_status, _auth, auth_info| require_user(auth_info);
     mainstaypb::StatusRequest: |_status, _auth, auth_info| require_user(auth_info);
+    mainstaypb::UsageRequest: |usage, auth, auth_info| read_prefix(auth, auth_info, &usage.prefix);
+    mainstaypb::KeysRequest: |keys, auth, auth_info| read_prefix(auth, auth_info, &keys.prefix);
+    mainstaypb::HistoryRequest: |history, auth, auth_info| auth.check_read(auth_info, &history.key, &bytes::Bytes::new());
+}
+
+fn read_prefix(auth: &Auth, auth_info: &AuthInfo, prefix: &[u8]) -> Result<(), AuthError> {
+    let (key, range_end) = mainstay_insight::prefix_range(prefix);
+    auth.check_read(auth_info, &key, &range_end)
 }
 
 /// The permission for the attached keys is checked when the entry is applied. As in etcd, that check
@@ -167,6 +175,11 @@ only_root! {
     pb::HashRequest,
     pb::HashKvRequest,
     pb::MoveLeaderRequest,
+    mainstaypb::WritersRequest,
+    mainstaypb::ActivityRequest,
+    mainstaypb::WatchersRequest,
+    mainstaypb::LeaseGroupsRequest,
+    mainstaypb::ChangeSettingsRequest,
 }
 
 only_root! {

@@ -35,7 +35,13 @@ pub(crate) struct Http<M> {
     pub(crate) gateway: Option<Gateway<Services<M>>>,
     /// Present only with `--enable-v2`.
     pub(crate) v2: Option<V2<Services<M>>>,
+    /// `--enable-pprof`.
+    pub(crate) pprof: bool,
 }
+
+/// A profiler within the process would unwind stacks in a signal handler, which can end a member.
+const NO_PROFILES: &str = "Mainstay has no profiler of its own. On the host of the member, run
+  perf record --call-graph dwarf -F 99 -p \"$(pidof etcd)\" -- sleep 30 && perf report";
 
 /// Answers a request.
 pub(crate) async fn handle<M: MemberApi>(http: &Http<M>, mut asked: HttpRequest) -> Response<Body> {
@@ -92,6 +98,9 @@ async fn handle_client<M: MemberApi>(http: &Http<M>, asked: &mut HttpRequest) ->
     match asked.path() {
         "/version" => version(http, asked),
         "/debug/vars" => vars::handle(http, asked),
+        path if http.pprof && path.starts_with("/debug/pprof") => {
+            error(StatusCode::NOT_IMPLEMENTED, NO_PROFILES)
+        }
         _ => metrics_and_health(http, asked).await.unwrap_or_else(not_found),
     }
 }

@@ -16,9 +16,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply};
 use mainstay_credentials::ClientOrigin;
-use mainstay_driver::{DbCopy, DiskState, Identity};
+use mainstay_driver::{DbCopy, DiskState, Identity, Watchers};
 use mainstay_grpc::Status;
-use mainstay_proto::etcdserverpb as pb;
+use mainstay_lease::LeaseTable;
+use mainstay_mvcc::KeyIndex;
+use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use mainstay_types::{Index, MemberId, Term, Version};
 
 use crate::api::{RequestMessages, ResponseSink};
@@ -58,6 +60,8 @@ pub struct Settings {
     pub request_timeout: Duration,
     /// Quota of the backend in bytes. `None` means no quota.
     pub quota_bytes: Option<u64>,
+    /// `--warning-apply-duration`, which applies to reads too.
+    pub warning_apply: Duration,
 }
 
 /// Result of a range read.
@@ -134,6 +138,9 @@ pub trait WatchAuthorizer: 'static {
 
     /// Returns whether the ranges of watchers must be kept for [`WatchAuthorizer::recheck`].
     fn needs_recheck(&self) -> bool;
+
+    /// Returns the name of the client, for reports.
+    fn client(&self) -> Option<Arc<str>>;
 }
 
 /// The owner of a token.
@@ -175,6 +182,25 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     /// Returns the number of live keys in a range of the newest view. The range must be part of the
     /// permitted request. Costs a few look-ups.
     fn count_keys<T>(&self, permitted: &Authorized<T>, range: &pb::RangeRequest) -> u64;
+
+    /// Returns the newest key index. The caller may show only the keys of the permitted request.
+    fn key_index<T>(&self, permitted: &Authorized<T>) -> KeyIndex;
+
+    /// Returns the leases with their keys.
+    fn lease_table(
+        &self,
+        permitted: &Authorized<mainstaypb::LeaseGroupsRequest>,
+    ) -> Arc<LeaseTable>;
+
+    /// Returns the `nth` part of all watchers, or `None` behind the last one.
+    fn watchers(
+        &self,
+        permitted: &Authorized<mainstaypb::WatchersRequest>,
+        nth: usize,
+    ) -> impl Future<Output = Result<Option<Watchers>, Status>>;
+
+    /// Returns how much of the last `time` was spent in slow writes of the log, and in slow entries.
+    fn delays(&self, time: Duration) -> [Duration; 2];
 
     /// Returns the allocated bytes of the db. Called for every write.
     fn db_size(&self) -> u64;

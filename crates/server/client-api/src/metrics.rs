@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use mainstay_audit::AuditLog;
 use mainstay_driver::peer_stats::NetworkStats;
+use mainstay_insight::Insight;
 use mainstay_metrics::Counter;
 use mainstay_tls::Expiry;
 
@@ -55,6 +56,9 @@ pub(crate) struct Registry {
     pub(crate) stream_failures: [(&'static str, Counter); 2],
     /// `promhttp_metric_handler_requests_total{code="200"}`.
     scrapes: Counter,
+    insight: Arc<Insight>,
+    /// `mainstay_prefix_quota_refusals_total`.
+    pub(crate) prefix_refusals: Counter,
 }
 
 impl Registry {
@@ -66,6 +70,7 @@ impl Registry {
         network: Arc<NetworkStats>,
         expiry: Arc<Expiry>,
         audit_log: Option<AuditLog>,
+        insight: Arc<Insight>,
     ) -> Registry {
         let counters = |_| Arc::new(grpc::ShardCounters::new(extensive));
         let stops = |f: &Feature| f.on && f.name == STOPS_ON_DEFRAG;
@@ -82,12 +87,19 @@ impl Registry {
             audit_log,
             stream_failures: ["watch", "lease-keepalive"].map(|api| (api, Counter::default())),
             scrapes: Counter::default(),
+            insight,
+            prefix_refusals: Counter::default(),
         }
     }
 
     /// Returns the response of `/metrics`: text format 0.0.4, families sorted by name.
     pub(crate) async fn text<M: MemberApi>(&self, member: &M) -> String {
         self.scrapes.inc();
+        self.text_without_scrape(member).await
+    }
+
+    /// Returns the same text for a report.
+    pub(crate) async fn text_without_scrape<M: MemberApi>(&self, member: &M) -> String {
         // A stopping member has no alarms to report, but all other metrics.
         let alarms = member.alarms().await.unwrap_or_default();
         table::families(self, member, &alarms).text()

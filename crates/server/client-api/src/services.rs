@@ -10,22 +10,24 @@ mod codec;
 mod election;
 pub(crate) mod forward_to_leader;
 mod health;
+mod insight;
 pub(crate) mod internal_client;
 mod kv;
 mod lease;
 mod lock;
 mod maintenance;
+mod observation;
 mod peer_urls;
+mod prefix_quota;
 mod range;
 mod upgrade;
 mod wait_queue;
 mod waiting_reads;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use http::HeaderValue;
@@ -33,6 +35,7 @@ use mainstay_audit::AuditLog;
 use mainstay_connections::Shutdown;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status, errors};
+use mainstay_insight::Insight;
 use mainstay_proto::etcdserverpb::ResponseHeader;
 use mainstay_types::MemberId;
 
@@ -42,6 +45,7 @@ use crate::authz::{self, Authorized, Caller, StreamAuth};
 use crate::grpc::Service;
 use crate::member::MemberApi;
 use crate::metrics::{Registry, VersionCalls};
+use observation::Observation;
 use waiting_reads::WaitingReads;
 
 /// All services of one shard. Cheap to clone, and bound to its thread.
@@ -51,8 +55,11 @@ struct Inner<M> {
     member: M,
     registry: Arc<Registry>,
     shutdown: Shutdown,
-    /// Duration above which unary calls are logged (`--warning-unary-request-duration`).
-    slow_threshold: Duration,
+    insight: Arc<Insight>,
+    /// Number of this shard.
+    shard: usize,
+    /// Grows by the sampling rate with each call. A call is traced at each million.
+    sampling_credit: Cell<u64>,
     /// The audit log, if it is on.
     audit_log: Option<AuditLog>,
     /// Memory budget for large responses.
@@ -77,7 +84,7 @@ impl<M: MemberApi> Services<M> {
         member: M,
         registry: Arc<Registry>,
         stop: Shutdown,
-        slow: Duration,
+        (insight, shard): (Arc<Insight>, usize),
         audit_log: Option<AuditLog>,
         answers: ResponseBudget,
     ) -> Services<M> {
@@ -86,7 +93,9 @@ impl<M: MemberApi> Services<M> {
             member,
             registry,
             shutdown: stop,
-            slow_threshold: slow,
+            insight,
+            shard,
+            sampling_credit: Cell::new(0),
             audit_log,
             response_budget: answers,
             waiting_reads: WaitingReads::default(),
@@ -115,7 +124,7 @@ impl<M: MemberApi> Services<M> {
                 Rpc::Snapshot | Rpc::Status => true,
                 // Learners serve serializable reads. The handler refuses others.
                 Rpc::Range => true,
-                _ => false,
+                _ => call.method.is_insight(),
             };
             if !allowed {
                 return Err(errors::NOT_SUPPORTED_FOR_LEARNER.status());
@@ -215,6 +224,14 @@ impl<M: MemberApi> Services<M> {
             Rpc::Downgrade => self.downgrade(caller, request, out).await,
             Rpc::UpgradeStatus => self.upgrade_status(caller, request, out).await,
             Rpc::UpgradeFinalize => self.upgrade_finalize(caller, request, out).await,
+            Rpc::Usage
+            | Rpc::Keys
+            | Rpc::History
+            | Rpc::Writers
+            | Rpc::Activity
+            | Rpc::Watchers
+            | Rpc::LeaseGroups
+            | Rpc::ChangeSettings => self.insight_call(caller, call.method.rpc, request, out).await,
             Rpc::Authenticate => self.authenticate(call, request, out).await,
             Rpc::AuthStatus
             | Rpc::AuthEnable
@@ -271,8 +288,14 @@ impl<M: MemberApi> Services<M> {
         if rpc == Rpc::Observe {
             return Box::pin(async move { self.observe(&call, requests, responses).await });
         }
-        let (audit_log, client) = (self.0.audit_log.clone(), Rc::clone(&call.client));
-        let session = || StreamAuth::new(self.member().clone(), call, caller.clone(), audit_log);
+        if rpc == Rpc::RangeStream {
+            return Box::pin(async move {
+                self.range_stream(&caller, &call, requests, responses).await
+            });
+        }
+        let audit_log = self.0.audit_log.clone();
+        let named = (caller.clone(), call.client.name(&caller.identity().user, &self.0.insight));
+        let session = || StreamAuth::new(self.member().clone(), call, named, audit_log);
         // Each future is boxed on its own. One box for all of them would have the size of the
         // largest.
         match rpc {
@@ -283,11 +306,6 @@ impl<M: MemberApi> Services<M> {
             Rpc::LeaseKeepAlive => {
                 let session = session();
                 Box::pin(async move { self.lease_keep_alive(session, requests, responses).await })
-            }
-            Rpc::RangeStream => {
-                Box::pin(
-                    async move { self.range_stream((&caller, &client), requests, responses).await },
-                )
             }
             Rpc::Snapshot => {
                 Box::pin(async move { self.snapshot_while_root(&caller, responses).await })
@@ -344,21 +362,6 @@ impl<M: MemberApi> Services<M> {
         }
         result
     }
-
-    /// Logs a slow call with etcd's message, which operators search for.
-    fn log_slow_call(&self, call: &Call, start: Instant, request: usize, response: usize) {
-        let spent = start.elapsed();
-        if spent > self.0.slow_threshold {
-            tracing::warn!(
-                time_spent = ?spent,
-                remote = call.client.address,
-                response_type = call.method.path,
-                request_size = request,
-                response_size = response,
-                "request stats"
-            );
-        }
-    }
 }
 
 impl<M: MemberApi> Service for Services<M> {
@@ -410,16 +413,15 @@ impl<M: MemberApi> Services<M> {
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
-        let start = Instant::now();
-        let (size, before) = (request.len(), out.len());
+        let (before, mut seen) = (out.len(), Observation::begin(self, caller, call, &request));
         let result = match call.method.rpc {
-            Rpc::Range => self.range(caller, call, request, out, start).await,
-            Rpc::Put => self.put(caller, request, out, start).await,
-            Rpc::Txn => Box::pin(self.txn(caller, request, out, start)).await,
-            Rpc::DeleteRange => Box::pin(self.delete_range(caller, request, out, start)).await,
+            Rpc::Range => self.range(caller, call, request, out, &mut seen).await,
+            Rpc::Put => self.put(caller, request, out, &mut seen).await,
+            Rpc::Txn => Box::pin(self.txn(caller, request, out, &mut seen)).await,
+            Rpc::DeleteRange => Box::pin(self.delete_range(caller, request, out, &mut seen)).await,
             _ => Box::pin(self.dispatch_rare(caller, call, request, out)).await,
         };
-        self.log_slow_call(call, start, size, out.len().saturating_sub(before));
+        seen.end(&result, out.len().saturating_sub(before));
         result
     }
 

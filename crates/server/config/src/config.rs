@@ -150,6 +150,14 @@ pub struct Config {
     pub audit: Option<AuditConfig>,
     /// Whether the durations of gRPC calls are exported as histograms.
     pub metrics_extensive: bool,
+    /// Whether requests are counted by client and key.
+    pub insight: bool,
+    /// A valid text for [`crate::PrefixQuota::parse_list`].
+    pub prefix_quota: String,
+    /// Whether `/debug/pprof/` is answered.
+    pub enable_pprof: bool,
+    /// The export of traces, if it is on.
+    pub tracing: Option<TracingConfig>,
     /// Whether no setting was configured. See [`crate::greeting`].
     pub all_defaults: bool,
 }
@@ -440,4 +448,17 @@ pub enum ArchiveRestore {
     IfEmpty,
     /// An empty archive is an error.
     Required,
+}
+
+/// Settings of `--enable-distributed-tracing`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TracingConfig {
+    /// `host:port` of the collector.
+    pub address: String,
+    /// `service.name`.
+    pub service_name: String,
+    /// `service.instance.id`; empty for none.
+    pub instance_id: String,
+    /// Traced calls of a million without a parent.
+    pub sampling_rate: i64,
 }

@@ -15,6 +15,7 @@ mod greeting;
 mod help;
 pub mod number;
 mod os_text;
+mod prefix_quota;
 pub mod renamed_flags;
 mod settings;
 pub mod table;
@@ -29,7 +30,7 @@ pub use ciphers::tls12_suites;
 pub use config::{
     ArchiveConfig, ArchiveRestore, AuditConfig, AuthConfig, AutoCompaction, BackendConfig,
     ClusterState, CompactionConfig, Config, DiscoveryConfig, KeepaliveConfig, LogConfig, LogFormat,
-    LogOutput, LogRotation, Password, ScrubConfig, SystemConfig, TlsFiles,
+    LogOutput, LogRotation, Password, ScrubConfig, SystemConfig, TlsFiles, TracingConfig,
 };
 pub use gates::{Gate, Gates};
 pub use greeting::greeting;
@@ -37,6 +38,7 @@ pub use help::{flags_markdown, help, usage, version_lines};
 pub use mainstay_types::TlsVersion;
 pub use mainstay_types::url::{Scheme, Url, UrlError};
 pub use os_text::{to_path, to_text};
+pub use prefix_quota::PrefixQuota;
 
 /// Sources of the configuration, provided by the program.
 pub struct Input<'a> {

@@ -231,7 +231,6 @@ fn flags_without_effect_are_warned_about_when_something_is_missing() {
 /// checked.
 #[test]
 fn working_flags_reach_the_configuration() {
-    let bare = config_of("etcd --name=default");
     // Used by the loader, or only checked by the rules.
     let elsewhere = ["config-file", "version", "logger", "log-rotation-config-json"];
     let works = table::all().filter(|flag| flag.status == Status::Works);
@@ -241,7 +240,10 @@ fn working_flags_reach_the_configuration() {
             ("metrics", _) => "extensive".to_owned(),
             _ => other_value(flag).to_owned(),
         };
-        match run(&format!("etcd --name=default --{}={value}", flag.name), "") {
+        let traces = flag.name.starts_with("distributed-tracing-");
+        let line = format!("etcd --name=default --enable-distributed-tracing={traces}");
+        let bare = config_of(&line);
+        match run(&format!("{line} --{}={value}", flag.name), "") {
             Loaded::Run { config, .. } => assert_ne!(*config, bare, "{}={value}", flag.name),
             Loaded::Refused { .. } => {}
             other => panic!("{}: {other:?}", flag.name),

@@ -10,11 +10,11 @@ use mainstay_types::Version;
 use crate::config::{
     ArchiveConfig, ArchiveRestore, AuditConfig, AuthConfig, AutoCompaction, BackendConfig,
     ClusterState, CompactionConfig, Config, DiscoveryConfig, KeepaliveConfig, LogConfig, LogFormat,
-    LogOutput, LogRotation, Password, ScrubConfig, SystemConfig, TlsFiles,
+    LogOutput, LogRotation, Password, ScrubConfig, SystemConfig, TlsFiles, TracingConfig,
 };
 use crate::os_text::to_path;
 use crate::settings::{Settings, Value};
-use crate::{Gates, Invalid, Notice, Url, ciphers, number, table};
+use crate::{Gates, Invalid, Notice, PrefixQuota, Url, ciphers, number, table};
 
 /// Values, and whether they came from a file.
 pub(crate) struct Source {
@@ -40,6 +40,7 @@ pub(crate) fn build(
 }
 
 /// Converts each setting on its own.
+#[expect(clippy::too_many_lines, reason = "one line for each flag")]
 fn settings(s: &Source, notices: &mut Vec<Notice>) -> Result<Config, Invalid> {
     Ok(Config {
         name: s.text("name"),
@@ -108,6 +109,10 @@ fn settings(s: &Source, notices: &mut Vec<Notice>) -> Result<Config, Invalid> {
         log: log(s, notices)?,
         audit: audit(s)?,
         metrics_extensive: s.text("metrics") == "extensive",
+        insight: s.on("insight"),
+        prefix_quota: prefix_quota(s)?,
+        enable_pprof: s.on("enable-pprof"),
+        tracing: tracing(s),
         all_defaults: s.settings.is_empty(),
     })
 }
@@ -253,6 +258,20 @@ fn archive(source: &Source) -> Result<Option<ArchiveConfig>, Invalid> {
         retention: source.duration("archive-retention")?,
         log_bytes: source.uint("archive-log-megabytes").saturating_mul(1 << 20),
     }))
+}
+
+fn prefix_quota(source: &Source) -> Result<String, Invalid> {
+    let text = Some(source.text("prefix-quota")).filter(|it| PrefixQuota::parse_list(it).is_some());
+    text.ok_or_else(|| Invalid(format!("--prefix-quota must be {}", PrefixQuota::FORM)))
+}
+
+fn tracing(source: &Source) -> Option<TracingConfig> {
+    source.on("enable-distributed-tracing").then(|| TracingConfig {
+        address: source.text("distributed-tracing-address"),
+        service_name: source.text("distributed-tracing-service-name"),
+        instance_id: source.text("distributed-tracing-instance-id"),
+        sampling_rate: source.int("distributed-tracing-sampling-rate"),
+    })
 }
 
 fn scrub(source: &Source) -> Result<ScrubConfig, Invalid> {

@@ -16,7 +16,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_apply::{Applied, ConfEffect, Effects, Machine, MemberChange, StopError};
+use mainstay_apply::{
+    Applied, ConfEffect, Effects, Machine, MemberChange, Reply, StopError, loggable,
+};
 use mainstay_failpoints::fail_point;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_raft::{Entry, EntryKind, Snapshot};
@@ -30,7 +32,6 @@ use crate::hooks::Step;
 use crate::replies::mailbox;
 use crate::request::{DiskState, ProposalResult, RequestError};
 use crate::shared::Shared;
-use crate::stats::Stats;
 use crate::storage::committer_handle::SnapshotRequest;
 use crate::storage::snapshot_receiver::received_db_path;
 use crate::threads::part::{INLINE_TIME_MAX, NextTurn, Part};
@@ -205,15 +206,19 @@ impl Applier {
             }
         }
         let begun = self.shared.clock.now();
+        self.shared.stats.apply_delays.begin(begun);
         let waiters = &self.shared.pending_proposals;
         let is_local = |id: u64| waiters.is_pending(id);
         let applied = self.machine.apply(entry, is_local)?;
         self.applied = (entry.index, entry.term);
         self.shared.hooks.before_rows(&self.machine, entry, &applied);
         let Applied { request_id, batch, outcome, events, leases, op, counts, effects } = applied;
-        self.record_duration(begun, entry, |stats, took| {
-            stats.record_applied(op, &outcome, counts, &leases, took);
-        });
+        let took = self.shared.clock.now().saturating_sub(begun);
+        self.shared.stats.apply_delays.end(begun, took);
+        self.shared.stats.record_applied(op, &outcome, counts, &leases, took);
+        if took > self.shared.options.warning_apply {
+            self.warn_of_slow_entry(entry, outcome.as_ref().ok(), took);
+        }
         let compacts = effects.compaction.is_some();
         if compacts {
             fail_point!("compactBeforeCommitScheduledCompact");
@@ -311,23 +316,17 @@ impl Applier {
         shared.update_transport();
     }
 
-    fn record_duration(
-        &self,
-        begun: Duration,
-        entry: &Entry,
-        record: impl FnOnce(&Stats, Duration),
-    ) {
-        let took = self.shared.clock.now().saturating_sub(begun);
-        record(&self.shared.stats, took);
-        if took > self.shared.options.warning_apply {
-            self.shared.stats.slow_apply.inc();
-            tracing::warn!(
-                took = ?took,
-                index = entry.index.0,
-                bytes = entry.data.len(),
-                "apply request took too long"
-            );
-        }
+    /// Logs etcd's warning, with its fields.
+    fn warn_of_slow_entry(&self, entry: &Entry, reply: Option<&Reply>, took: Duration) {
+        self.shared.stats.slow_apply.inc();
+        tracing::warn!(
+            took = ?took,
+            "expected-duration" = ?self.shared.options.warning_apply,
+            prefix = "",
+            request = loggable::entry(entry),
+            response = reply.map(loggable::reply).unwrap_or_default(),
+            "apply request took too long"
+        );
     }
 
     /// Publishes the results of a turn in this order: view, leases, events, applied index, replies. A

@@ -34,7 +34,7 @@ use crate::shared::Shared;
 use crate::threads::read_pool::with_reply;
 use crate::threads::stop::StopReason;
 use crate::threads::watchdog::SAMPLE_INTERVAL;
-use crate::watch::WatchStream;
+use crate::watch::{WatchStream, Watchers};
 
 /// The field of `InternalRaftRequest` that names the requesting user.
 const HEADER: u32 = 100;
@@ -380,6 +380,21 @@ impl Handle {
     /// Opens a watch stream.
     pub fn watch_stream(&self) -> WatchStream {
         self.shared.watch.open_stream()
+    }
+
+    /// Returns the `nth` part of all watchers, or `None` behind the last one.
+    ///
+    /// # Errors
+    /// The watch thread is too busy, does not respond in time, or has stopped.
+    pub async fn watchers(&self, nth: usize) -> Result<Option<Watchers>, RequestError> {
+        let answer = self.shared.watch.report(nth).ok_or(RequestError::TooManyRequests)?;
+        self.within_timeout(self.shared.clock.now(), answer).await
+    }
+
+    /// Returns how much of the last `time` was spent in slow writes of the log, and in slow entries.
+    pub fn delays(&self, time: Duration) -> [Duration; 2] {
+        let (stats, now) = (self.stats(), self.shared.clock.now());
+        [&stats.log_delays, &stats.apply_delays].map(|it| it.since(now.saturating_sub(time), now))
     }
 
     /// Runs `work` on the read pool: disk reads and long scans, away from the shards.

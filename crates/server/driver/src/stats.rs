@@ -172,6 +172,10 @@ mainstay_metrics::declare! {
         pub round_interval_micros: Gauge,
         /// `mainstay_stuck_threads`, and the health endpoints.
         pub stuck: ArcSwap<StuckThreads>,
+        /// Slow writes of the log.
+        pub log_delays: crate::delays::Delays,
+        /// Slow entries.
+        pub apply_delays: crate::delays::Delays,
         /// `mainstay_archive_*`, if the member has an archive.
         pub archive: Option<std::sync::Arc<crate::archive::ArchiveLink>>,
     }

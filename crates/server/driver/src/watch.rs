@@ -27,9 +27,10 @@ use mainstay_types::limits::{
 };
 use mainstay_watch::{
     Config, Create, EventBatch, HistoryError, HistoryRead, HistorySlice, Hub, Port, PreviousError,
-    ReadId, Response, StreamId,
+    ReadId, Response, StreamId, WatcherState,
 };
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use crate::hooks::{Hooks, Setting, Step};
 use crate::replies::mailbox;
@@ -104,8 +105,16 @@ enum Input {
     /// Queued once for each `Open`.
     Close(StreamId),
     History(ReadId, Result<HistorySlice, HistoryError>),
+    /// Report the watchers of [`REPORT_SLOTS`] slots, from this one on.
+    Report(usize, oneshot::Sender<Option<Watchers>>, Reservation),
     Stop,
 }
+
+/// Some watchers, each with the name of its client.
+pub type Watchers = Vec<(Option<Arc<str>>, WatcherState)>;
+
+/// Watchers that the watch thread reports between two events.
+const REPORT_SLOTS: usize = 2_048;
 
 /// Sends events and commands to the watch thread; cheap to clone.
 #[derive(Clone)]
@@ -260,6 +269,16 @@ impl WatchHandle {
         stream
     }
 
+    /// Asks for the `nth` part of all watchers, which is `None` behind the last. Returns `None` if
+    /// the queue has too many commands.
+    pub(crate) fn report(&self, nth: usize) -> Option<oneshot::Receiver<Option<Watchers>>> {
+        let (commands, (slot, answer)) = (&self.front.state.commands, oneshot::channel());
+        commands
+            .has_capacity()
+            .then(|| self.send(Input::Report(nth * REPORT_SLOTS, slot, commands.reserve(0))))?;
+        Some(answer)
+    }
+
     /// Ends the threads and every stream.
     pub(crate) fn stop(&self) {
         self.send(Input::Stop);
@@ -283,6 +302,11 @@ pub struct WatchStream {
 }
 
 impl WatchStream {
+    /// Names the client of the stream, for reports.
+    pub fn set_client(&self, name: Arc<str>) {
+        self.outbox.client.get_or_init(|| name);
+    }
+
     /// Passes a command to the hub. Wait for [`WatchStream::poll_ready`] first, which bounds a
     /// client that sends faster than it reads.
     pub fn send(&self, command: WatchCommand) {
@@ -547,6 +571,13 @@ impl Worker {
                 self.port.close(stream);
             }
             Input::History(id, result) => self.hub.history_done(id, result, &mut self.port),
+            Input::Report(first, slot, _reservation) => {
+                let client = |stream| self.port.outboxes.get(&stream)?.0.client.get().cloned();
+                let watchers = self.hub.watchers_in(first..first + REPORT_SLOTS);
+                // A cancelled caller has dropped its receiver.
+                let _ =
+                    slot.send(watchers.map(|all| all.map(|it| (client(it.stream), it)).collect()));
+            }
             Input::Stop => return false,
         }
         true

@@ -17,6 +17,7 @@ mod execute;
 mod guard;
 mod keys;
 mod load;
+pub mod loggable;
 mod machine;
 pub mod nested;
 mod op;

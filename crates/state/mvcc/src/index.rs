@@ -2,8 +2,8 @@
 //!
 //! The writer and any number of snapshots share the nodes. The writer copies a node before it
 //! changes one that a snapshot uses, so taking a snapshot only increments a reference count. Every
-//! branch stores the number of live keys below each child. Counting a range therefore reads two
-//! paths instead of the whole range.
+//! branch stores the number and the size of the keys below each child. Counting a range therefore
+//! reads two paths instead of the whole range.
 
 mod keys;
 mod leaf;
@@ -14,6 +14,7 @@ use std::sync::Arc;
 use mainstay_types::{KeyRange, RangeEnd, Revision};
 
 use crate::item::{Change, Item, KeyState};
+use crate::sizes::Sizes;
 use keys::Keys;
 use leaf::Leaf;
 
@@ -38,7 +39,7 @@ pub(crate) struct Branch {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Child {
-    live: usize,
+    sizes: Sizes,
     /// The last main revision at which a key below was created or deleted, or a later one.
     changed: i64,
     node: Arc<Node>,
@@ -46,15 +47,15 @@ pub(crate) struct Child {
 
 impl Child {
     fn new(node: Arc<Node>) -> Child {
-        Child { live: node.live(), changed: node.changed(), node }
+        Child { sizes: node.sizes(), changed: node.changed(), node }
     }
 }
 
 /// A change to record for a key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Edit {
-    /// A put. The creation revision and the version follow from the key's previous state.
-    Put(Revision),
+    /// A put of this size. The creation revision and the version follow from the key's previous state.
+    Put(Revision, usize),
     /// A change with all its fields.
     Insert(Change),
 }
@@ -63,10 +64,10 @@ impl Edit {
     fn change(self, before: Option<KeyState>) -> Change {
         match (self, before) {
             (Edit::Insert(change), _) => change,
-            (Edit::Put(modified), Some(old)) => {
-                Change { modified, created: old.created, version: old.version + 1 }
+            (Edit::Put(modified, bytes), Some(old)) => {
+                Change::new(modified, old.created, old.version + 1, bytes)
             }
-            (Edit::Put(modified), None) => Change { modified, created: modified.main, version: 1 },
+            (Edit::Put(modified, bytes), None) => Change::new(modified, modified.main, 1, bytes),
         }
     }
 }
@@ -76,17 +77,24 @@ impl Edit {
 pub(crate) struct EditResult {
     before: Option<KeyState>,
     change: Change,
-    /// Change in the number of live keys.
-    live_delta: isize,
+    /// The sizes of the key before and after.
+    sizes: (Sizes, Sizes),
     /// Whether the key was created or deleted.
     changes_existence: bool,
 }
 
+impl EditResult {
+    fn update(&self, sum: &mut Sizes) {
+        *sum += self.sizes.1;
+        *sum -= self.sizes.0;
+    }
+}
+
 impl Node {
-    fn live(&self) -> usize {
+    fn sizes(&self) -> Sizes {
         match self {
-            Node::Leaf(leaf) => leaf.live(),
-            Node::Branch(branch) => branch.children.iter().map(|c| c.live).sum(),
+            Node::Leaf(leaf) => leaf.sizes_before(leaf.len()),
+            Node::Branch(branch) => branch.children.iter().map(|c| c.sizes).sum(),
         }
     }
 
@@ -145,12 +153,12 @@ pub(crate) struct CompactionLimits {
 #[derive(Clone, Debug)]
 pub struct KeyIndex {
     root: Arc<Node>,
-    live: usize,
+    sizes: Sizes,
 }
 
 impl Default for KeyIndex {
     fn default() -> KeyIndex {
-        KeyIndex { root: Arc::new(Node::Leaf(Leaf::default())), live: 0 }
+        KeyIndex { root: Arc::new(Node::Leaf(Leaf::default())), sizes: Sizes::default() }
     }
 }
 
@@ -175,16 +183,21 @@ impl KeyIndex {
         }
     }
 
-    /// Records a put. Returns the previous and the new state of the key.
-    pub fn put(&mut self, key: &[u8], modified: Revision) -> (Option<KeyState>, KeyState) {
-        let effect = self.edit(key, Edit::Put(modified));
-        let Change { modified, created, version } = effect.change;
+    /// Records a put, whose key and value have `bytes`. Returns the previous and the new state.
+    pub fn put(
+        &mut self,
+        key: &[u8],
+        modified: Revision,
+        bytes: usize,
+    ) -> (Option<KeyState>, KeyState) {
+        let effect = self.edit(key, Edit::Put(modified, bytes));
+        let Change { created, version, .. } = effect.change;
         (effect.before, KeyState { modified, created, version })
     }
 
     /// Records the deletion of an existing key.
     pub fn delete(&mut self, key: &[u8], modified: Revision) {
-        self.insert(key, Change { modified, created: 0, version: 0 });
+        self.insert(key, Change::new(modified, 0, 0, key.len()));
     }
 
     /// Records a change, which must be newer than all others of the key.
@@ -194,8 +207,7 @@ impl KeyIndex {
 
     fn edit(&mut self, key: &[u8], edit: Edit) -> EditResult {
         let (effect, split) = edit_below(&mut self.root, key, edit);
-        self.live =
-            self.live.checked_add_signed(effect.live_delta).expect("it counted every live key");
+        effect.update(&mut self.sizes);
         if let Some((low, right)) = split {
             let mut lows = Keys::default();
             lows.insert(0, &low);
@@ -208,26 +220,35 @@ impl KeyIndex {
 
     /// Returns the number of live keys in the range.
     pub fn count(&self, range: &KeyRange) -> usize {
-        if range.is_empty() {
-            return 0;
-        }
-        match &range.end {
-            RangeEnd::Single => usize::from(self.get(&range.start).is_some()),
-            RangeEnd::Before(end) => self.live_below(end) - self.live_below(&range.start),
-            RangeEnd::Unbounded => self.live - self.live_below(&range.start),
-        }
+        self.sizes(range).keys as usize
     }
 
-    /// Returns the number of live keys smaller than `key`.
-    fn live_below(&self, key: &[u8]) -> usize {
-        let mut node = &*self.root;
-        let mut sum = 0;
+    /// Returns the number and the size of the keys in the range.
+    pub fn sizes(&self, range: &KeyRange) -> Sizes {
+        let mut sizes = match &range.end {
+            _ if range.is_empty() => return Sizes::default(),
+            RangeEnd::Single => {
+                return self.item(&range.start).map(Item::sizes).unwrap_or_default();
+            }
+            RangeEnd::Before(end) => self.sizes_below(end),
+            RangeEnd::Unbounded => self.sizes,
+        };
+        sizes -= self.sizes_below(&range.start);
+        sizes
+    }
+
+    /// Returns the sizes of the keys smaller than `key`.
+    fn sizes_below(&self, key: &[u8]) -> Sizes {
+        let (mut node, mut sum) = (&*self.root, Sizes::default());
         loop {
             match node {
-                Node::Leaf(leaf) => return sum + leaf.live_below(key),
+                Node::Leaf(leaf) => {
+                    sum += leaf.sizes_before(leaf.find(key).unwrap_or_else(|at| at));
+                    return sum;
+                }
                 Node::Branch(branch) => {
                     let at = branch.child_of(key);
-                    sum += branch.children[..at].iter().map(|c| c.live).sum::<usize>();
+                    sum += branch.children[..at].iter().map(|c| c.sizes).sum();
                     node = &branch.children[at].node;
                 }
             }
@@ -250,7 +271,7 @@ impl KeyIndex {
 
     /// Returns the number of live keys.
     pub fn len(&self) -> usize {
-        self.live
+        self.sizes.keys as usize
     }
 
     /// Whether no key is live.
@@ -282,8 +303,8 @@ impl KeyIndex {
             Step::Continue
         });
         for key in due {
-            let mut report = |c: Change| gone(c.modified, !c.is_live());
-            compact_in(&mut self.root, &key, at, &mut report);
+            let mut report = |c: Change| gone(c.modified(), !c.is_live());
+            self.sizes.stored_bytes -= compact_in(&mut self.root, &key, at, &mut report);
         }
         // A branch without children is replaced by an empty leaf.
         if let Node::Branch(branch) = &*self.root
@@ -311,9 +332,9 @@ fn edit_below(
             let at = branch.child_of(key);
             let child = &mut branch.children[at];
             let (effect, split) = edit_below(&mut child.node, key, edit);
-            child.live = child.live.checked_add_signed(effect.live_delta).expect("as in the leaf");
+            effect.update(&mut child.sizes);
             if effect.changes_existence {
-                child.changed = child.changed.max(effect.change.modified.main);
+                child.changed = child.changed.max(effect.change.modified().main);
             }
             let split =
                 split.and_then(|(low, right)| branch.split_child(at, &low, Arc::new(right)));
@@ -336,7 +357,7 @@ fn count_below(node: &Node, from: Option<&[u8]>, to: Option<&[u8]>, at: i64) -> 
         let child = &branch.children[n];
         let (from, to) = (from.filter(|_| n == first), to.filter(|_| n == last));
         sum += match child.changed <= at && from.is_none() && to.is_none() {
-            true => child.live,
+            true => child.sizes.keys as usize,
             false => count_below(&child.node, from, to, at),
         };
     }
@@ -344,13 +365,14 @@ fn count_below(node: &Node, from: Option<&[u8]>, to: Option<&[u8]>, at: i64) -> 
 }
 
 /// Compacts one key below `node`, and removes empty nodes. Only deleted keys are removed, so the
-/// number of live keys does not change.
-fn compact_in(node: &mut Arc<Node>, key: &[u8], at: i64, gone: &mut impl FnMut(Change)) {
+/// number of live keys does not change. Returns the size of the removed changes.
+fn compact_in(node: &mut Arc<Node>, key: &[u8], at: i64, gone: &mut impl FnMut(Change)) -> u64 {
     match Arc::make_mut(node) {
         Node::Leaf(leaf) => leaf.compact(key, at, gone),
         Node::Branch(branch) => {
             let n = branch.child_of(key);
-            compact_in(&mut branch.children[n].node, key, at, gone);
+            let bytes = compact_in(&mut branch.children[n].node, key, at, gone);
+            branch.children[n].sizes.stored_bytes -= bytes;
             let empty = match &*branch.children[n].node {
                 Node::Leaf(leaf) => leaf.is_empty(),
                 Node::Branch(below) => below.children.is_empty(),
@@ -360,6 +382,7 @@ fn compact_in(node: &mut Arc<Node>, key: &[u8], at: i64, gone: &mut impl FnMut(C
             } else {
                 join_leaves(branch, n);
             }
+            bytes
         }
     }
 }

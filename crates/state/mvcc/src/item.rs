@@ -4,10 +4,16 @@ use std::sync::Arc;
 
 use mainstay_types::Revision;
 
+use crate::sizes::{KeySummary, Sizes};
+
 /// One change of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Change {
-    pub(crate) modified: Revision,
+    main: i64,
+    /// Narrow, so that a change takes 32 bytes with its size.
+    sub: u32,
+    /// Length of key and value.
+    pub(crate) bytes: u32,
     /// Main revision of the put that created the key; 0 for a deletion.
     pub(crate) created: i64,
     /// Number of puts since the creation; 0 for a deletion.
@@ -15,13 +21,39 @@ pub(crate) struct Change {
 }
 
 impl Change {
+    /// `modified.sub` must fit into 32 bits, which no transaction exceeds.
+    pub(crate) fn new(modified: Revision, created: i64, version: i64, bytes: usize) -> Change {
+        let sub = u32::try_from(modified.sub).expect("the loader refuses larger ones");
+        Change {
+            main: modified.main,
+            sub,
+            bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
+            created,
+            version,
+        }
+    }
+
+    pub(crate) fn modified(&self) -> Revision {
+        Revision::new(self.main, self.sub.into())
+    }
+
+    /// Returns the sizes of a key that has only this change.
+    fn sizes(&self) -> Sizes {
+        let (keys, bytes) = (u64::from(self.is_live()), u64::from(self.bytes));
+        Sizes { keys, live_bytes: keys * bytes, stored_bytes: bytes }
+    }
+
+    pub(crate) fn summary(&self) -> KeySummary {
+        KeySummary { sizes: self.sizes(), version: self.version, revision: self.main }
+    }
+
     pub(crate) fn is_live(&self) -> bool {
         self.version > 0
     }
 
     fn state(&self) -> Option<KeyState> {
         self.is_live().then_some(KeyState {
-            modified: self.modified,
+            modified: self.modified(),
             created: self.created,
             version: self.version,
         })
@@ -49,7 +81,16 @@ pub(crate) struct Item {
 #[derive(Debug)]
 struct Older {
     change: Change,
+    /// Size of this change and all older ones.
+    bytes: u64,
     next: Option<Arc<Older>>,
+}
+
+impl Older {
+    fn new(change: Change, next: Option<Arc<Older>>) -> Arc<Older> {
+        let bytes = u64::from(change.bytes) + next.as_ref().map_or(0, |next| next.bytes);
+        Arc::new(Older { change, bytes, next })
+    }
 }
 
 impl Drop for Older {
@@ -70,15 +111,15 @@ impl Item {
 
     /// Adds a newer change.
     pub(crate) fn push(&mut self, change: Change) {
-        assert!(change.modified > self.newest.modified, "revisions ascend");
+        assert!(change.modified() > self.newest.modified(), "revisions ascend");
         let next = self.older.take();
-        self.older = Some(Arc::new(Older { change: self.newest, next }));
+        self.older = Some(Older::new(self.newest, next));
         self.newest = change;
     }
 
     /// Returns the state of the key at main revision `at`.
     pub(crate) fn at(&self, at: i64) -> Option<KeyState> {
-        self.changes().find(|c| c.modified.main <= at)?.state()
+        self.changes().find(|c| c.main <= at)?.state()
     }
 
     /// Returns the current state of the key.
@@ -94,14 +135,14 @@ impl Item {
     /// an upper bound.
     pub(crate) fn revision_in_hash(&self, at: i64) -> Option<Revision> {
         let newest = self.at(at)?.modified;
-        let in_last = self.changes().skip_while(|c| c.modified.main > at);
-        let deleted = in_last.take_while(|c| c.modified.main == at).any(|c| !c.is_live());
+        let in_last = self.changes().skip_while(|c| c.main > at);
+        let deleted = in_last.take_while(|c| c.main == at).any(|c| !c.is_live());
         (!deleted).then_some(newest)
     }
 
     /// Returns the main revision of the last creation or deletion.
     pub(crate) fn changed(&self) -> i64 {
-        if self.newest.is_live() { self.newest.created } else { self.newest.modified.main }
+        if self.newest.is_live() { self.newest.created } else { self.newest.main }
     }
 
     /// Whether a compaction may have something to remove.
@@ -109,7 +150,16 @@ impl Item {
         self.older.is_some() || !self.newest.is_live()
     }
 
-    fn changes(&self) -> impl Iterator<Item = Change> + '_ {
+    /// Returns the sizes of all changes, in constant time.
+    pub(crate) fn sizes(&self) -> Sizes {
+        let newest = self.newest.sizes();
+        Sizes {
+            stored_bytes: newest.stored_bytes + self.older.as_ref().map_or(0, |it| it.bytes),
+            ..newest
+        }
+    }
+
+    pub(crate) fn changes(&self) -> impl Iterator<Item = Change> + '_ {
         let mut next = self.older.as_deref();
         std::iter::once(self.newest).chain(std::iter::from_fn(move || {
             let older = next?;
@@ -127,13 +177,13 @@ impl Item {
         let mut kept: Vec<Change> = Vec::new();
         let mut reached = false;
         for change in self.changes() {
-            if change.modified.main > at {
+            if change.main > at {
                 kept.push(change);
                 continue;
             }
             let stays = match change.is_live() {
                 true => !reached,
-                false => change.modified.main == at,
+                false => change.main == at,
             };
             reached = true;
             if stays {
@@ -145,7 +195,7 @@ impl Item {
         let mut rebuilt: Option<Arc<Older>> = None;
         let Some((newest, older)) = kept.split_first() else { return false };
         for change in older.iter().rev() {
-            rebuilt = Some(Arc::new(Older { change: *change, next: rebuilt }));
+            rebuilt = Some(Older::new(*change, rebuilt));
         }
         *self = Item { newest: *newest, older: rebuilt };
         true
@@ -157,7 +207,7 @@ mod tests {
     use super::*;
 
     fn put(main: i64, created: i64, version: i64) -> Change {
-        Change { modified: Revision::new(main, 0), created, version }
+        Change::new(Revision::new(main, 0), created, version, 0)
     }
 
     fn deletion(main: i64) -> Change {
@@ -195,7 +245,7 @@ mod tests {
         ] {
             let mut compacted = item();
             let mut gone = Vec::new();
-            assert_eq!(compacted.compact(revision, &mut |c| gone.push(c.modified.main)), left);
+            assert_eq!(compacted.compact(revision, &mut |c| gone.push(c.main)), left);
             assert_eq!(gone, dropped, "at {revision}");
             for at in revision..10 {
                 assert_eq!(
@@ -215,10 +265,8 @@ mod tests {
     /// compaction at its revision would keep.
     #[test]
     fn a_key_deleted_and_put_in_one_transaction_is_not_hashed_as_kept() {
-        let sub = |main, sub, version| Change {
-            modified: Revision::new(main, sub),
-            created: if version > 0 { main } else { 0 },
-            version,
+        let sub = |main, sub, version| {
+            Change::new(Revision::new(main, sub), if version > 0 { main } else { 0 }, version, 0)
         };
         let mut item = Item::new(put(2, 2, 1));
         item.push(sub(5, 6, 0));
@@ -228,7 +276,7 @@ mod tests {
             let mut item = item.clone();
             let mut gone = Vec::new();
             if let Some(at) = compacted {
-                assert!(item.compact(at, &mut |c| gone.push(c.modified.main)));
+                assert!(item.compact(at, &mut |c| gone.push(c.main)));
                 assert_eq!(gone, [2], "the deletion at the revision stays beside the put");
             } else {
                 assert_eq!(item.revision_in_hash(4), Some(Revision::new(2, 0)));

@@ -1,8 +1,8 @@
 //! Multi-version key-value store: index, revisions, ranges, transactions, compaction and hashes.
 //!
 //! The apply thread owns the [`Store`]. Readers use a [`View`], an immutable snapshot of the key
-//! space at a revision, which is created in constant time. The index contains only keys and
-//! revisions, and the backend the values.
+//! space at a revision, which is created in constant time. The index contains only keys,
+//! revisions and sizes, and the backend the values.
 
 mod compaction;
 mod error;
@@ -13,6 +13,7 @@ mod item;
 mod loader;
 mod range;
 mod rows_to_delete;
+mod sizes;
 mod sort_buffer;
 mod store;
 mod txn;
@@ -26,6 +27,7 @@ pub use index::KeyIndex;
 pub use item::KeyState;
 pub use loader::{LoadedStore, StoreLoader};
 pub use range::RangeReply;
+pub use sizes::{KeySummary, Sizes};
 pub use store::Store;
 pub use txn::{Counts, Deleted, Event, TxnEnd, WriteTxn};
 pub use view::View;

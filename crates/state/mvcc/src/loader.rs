@@ -48,19 +48,20 @@ impl StoreLoader {
             self.first_error.get_or_insert((revision, NOT_A_PAIR));
             return;
         };
-        if revision.main.max(revision.sub).max(kv.version) > REVISION_MAX {
+        if revision.main.max(kv.version) > REVISION_MAX || u32::try_from(revision.sub).is_err() {
             self.first_error.get_or_insert((revision, TOO_LARGE));
             return;
         }
         // A bumped revision leaves a row without a key (disk.md 8.1). No request can name that key,
         // but compaction and hashes count it, as in etcd's index.
         let change = match tombstone {
-            true => Change { modified: revision, created: 0, version: 0 },
-            false => Change {
-                modified: revision,
-                created: kv.create_revision,
-                version: kv.version.max(1),
-            },
+            true => Change::new(revision, 0, 0, kv.key.len()),
+            false => Change::new(
+                revision,
+                kv.create_revision,
+                kv.version.max(1),
+                kv.key.len() + kv.value.len(),
+            ),
         };
         self.sorting.push(kv.key, change, &mut self.index);
         if !tombstone && kv.lease != 0 {

@@ -95,7 +95,7 @@ mod tests {
             let mut sorting = SortBuffer::default();
             for (n, key) in keys.iter().enumerate() {
                 let modified = Revision::new(n as i64 + 1, 0);
-                sorting.push(key, Change { modified, created: 1, version: 1 }, &mut index);
+                sorting.push(key, Change::new(modified, 1, 1, 0), &mut index);
             }
             let mut expected: Vec<u32> = (0..keys.len() as u32).collect();
             expected.sort_by_key(|at| &keys[*at as usize]);

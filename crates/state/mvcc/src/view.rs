@@ -101,6 +101,11 @@ impl View {
         self.value(revision)
     }
 
+    /// Returns the key index. Unlike a view, a clone of it keeps no page of the db in use.
+    pub fn key_index(&self) -> &KeyIndex {
+        &self.index
+    }
+
     /// Returns the view of the backend, for hashes and copies of the db.
     pub fn rows(&self) -> &BackendView {
         &self.rows

@@ -90,6 +90,19 @@ pub struct WatchCounts {
     pub slow_watchers: usize,
 }
 
+/// A watcher, for reports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatcherState {
+    /// Its stream.
+    pub stream: StreamId,
+    /// Its key, or the start of its range.
+    pub key: Bytes,
+    /// Revisions that it has yet to read from history.
+    pub lag: i64,
+    /// Whether it waits for its client to read.
+    pub is_blocked: bool,
+}
+
 /// The phase of a watcher. Live watchers are etcd's synced ones, the others are unsynced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -228,6 +241,26 @@ impl Hub {
             watchers: self.watchers.len() - self.free.len(),
             slow_watchers: self.lagging,
         }
+    }
+
+    /// Returns the watchers in some slots, or `None` if all watchers lie before them.
+    pub fn watchers_in(
+        &self,
+        slots: std::ops::Range<usize>,
+    ) -> Option<impl Iterator<Item = WatcherState>> {
+        let rest = self.watchers.get(slots.start..).filter(|rest| !rest.is_empty())?;
+        Some(rest.iter().take(slots.len()).flatten().map(|watcher| {
+            let is_live = matches!(watcher.phase, Phase::Synced { .. } | Phase::Canceled);
+            let lag =
+                if is_live { 0 } else { (self.revision - watcher.next).saturating_add(1).max(0) };
+            let is_blocked = watcher.phase == Phase::Blocked;
+            WatcherState {
+                stream: watcher.stream,
+                key: watcher.range.start.clone(),
+                lag,
+                is_blocked,
+            }
+        }))
     }
 
     /// Reports the newest revision that the store has shown to readers. The batches up to this

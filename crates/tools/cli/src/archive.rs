@@ -222,7 +222,7 @@ pub struct TimeError;
 #[derive(Clone, Copy, Debug)]
 pub struct Time(pub u64);
 
-fn time(text: &str) -> Result<Time, TimeError> {
+pub(crate) fn time(text: &str) -> Result<Time, TimeError> {
     let time = match text.strip_prefix('-').map(crate::duration::parse) {
         Some(ago) => jiff::Timestamp::now().checked_sub(ago.ok_or(TimeError)?),
         None => text.parse(),

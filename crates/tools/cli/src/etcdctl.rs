@@ -25,7 +25,21 @@ pub struct Etcdctl {
 }
 
 impl Program for Etcdctl {
-    const ADDITIONS: &[&str] = &["upgrade", "archive", "snapshot status", "snapshot restore"];
+    const ADDITIONS: &[&str] = &[
+        "upgrade",
+        "archive",
+        "snapshot status",
+        "snapshot restore",
+        "show",
+        "history",
+        "du",
+        "top",
+        "slow",
+        "timeline",
+        "doctor",
+        "console",
+        "settings",
+    ];
 }
 
 /// Flags of every command.
@@ -40,6 +54,9 @@ pub struct Global {
         default_value = "127.0.0.1:2379"
     )]
     pub endpoints: Vec<String>,
+    /// Use the endpoint and the certificates of a kubeadm host.
+    #[arg(long, global = true)]
+    pub kubeadm: bool,
     /// Log the client's actions to standard error.
     #[arg(long, global = true)]
     pub debug: bool,
@@ -158,6 +175,9 @@ pub enum Command {
     /// Put keys back from a continuous backup or a snapshot file.
     #[command(subcommand)]
     Archive(crate::archive::LiveArchive),
+    /// See what the cluster holds and does.
+    #[command(flatten)]
+    Insight(crate::insight::Insight),
     /// Keep keys the same in another cluster.
     MakeMirror(MakeMirror),
     /// Measure the cluster under a load.

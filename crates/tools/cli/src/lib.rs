@@ -9,6 +9,7 @@ pub mod duration;
 pub mod etcd;
 pub mod etcdctl;
 pub mod etcdutl;
+pub mod insight;
 pub mod json;
 pub mod number;
 pub mod progress;

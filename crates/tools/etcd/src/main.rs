@@ -8,12 +8,14 @@ mod descriptors;
 mod failpoints;
 mod gateway;
 mod grpc_proxy;
+mod insight;
 mod memory;
 mod options;
 mod preflight;
 mod run;
 mod startup_log;
 mod tokens;
+mod traces;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};

@@ -118,7 +118,7 @@ pub(crate) fn server_config(config: &Config, expiry: &Arc<Expiry>) -> ServerConf
         max_concurrent_streams: config.max_concurrent_streams,
         reuse_port: config.system.reuse_port,
         keepalive: Keepalive { interval, timeout, min_time },
-        slow_request: config.warning_unary_request_duration,
+        pprof: config.enable_pprof,
         access: Access { hosts: config.host_whitelist.clone(), origins: config.cors.clone() },
         gateway: config.enable_grpc_gateway,
         v2: config.enable_v2,

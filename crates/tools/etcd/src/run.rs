@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_client_api::{BoundListeners, LocalMember, Login, RunningServer, Server};
+use mainstay_client_api::{
+    BoundListeners, LocalMember, Login, RunningServer, Server, ServerConfig,
+};
 use mainstay_config::Config;
 use mainstay_driver::{Driver, Handle, Options, StopReason};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, StopSignals};
@@ -17,7 +19,7 @@ use crate::archive::Archiving;
 use crate::options::{
     dialing_tls, options, peer_options, peer_server_config, server_config, texts,
 };
-use crate::{audit, auto_tls, preflight, tokens};
+use crate::{audit, auto_tls, insight, preflight, tokens, traces};
 
 /// Timeout for requests in progress after a signal. The whole shutdown is expected within 1.5 s.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(800);
@@ -39,7 +41,7 @@ enum StopCause {
 ///
 /// The member cannot boot, a listener cannot be opened, or the member stopped by itself.
 pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow::Result<()> {
-    let mut options = options(config);
+    let (mut options, insight) = (options(config), insight::new(config));
     preflight::machine(config)?;
     preflight::data_dir(&config.data_dir)?;
     preflight::check_permissions(&options);
@@ -54,7 +56,10 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let mut archive = open_archive(config, &options, clock.clone(), &runtime)?;
     // Bind first: a start that fails because an address is in use must not create a member.
     let expiry = Arc::<Expiry>::default();
-    let sockets = BoundListeners::bind(server_config(config, &expiry))?;
+    let sockets = BoundListeners::bind(ServerConfig {
+        insight: insight.clone(),
+        ..server_config(config, &expiry)
+    })?;
     let peer_sockets = BoundListeners::bind(peer_server_config(config, &expiry))?;
     let audit_log = audit::start(config.audit.as_ref())?;
     if let Some(bootstrap) = preflight::bootstrap(config, &options)? {
@@ -69,6 +74,8 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let mut signals = StopSignals::listen()?;
     let handle = driver.handle();
     attach(&transport, handle.clone());
+    traces::start(config, &insight)?;
+    let collector = insight::Collector::start(insight, handle.clone())?;
     let member = local_member(config, &handle, login.login);
     // Serve peers first: clients need a quorum.
     let peers = Server::new(peer_sockets, member.clone()).with_audit(audit_log.clone());
@@ -95,6 +102,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let is_handed_over = led && matches!(end, StopCause::Signal(_));
     close_listeners(config, serving, is_handed_over);
     archive.into_iter().for_each(|archive| archive.finish(&handle));
+    collector.finish();
     driver.stop();
     transport.stop();
     peers.shutdown(Duration::ZERO);

@@ -5,6 +5,7 @@ mod check;
 mod cluster;
 mod environment;
 mod error;
+mod insight;
 mod json;
 mod kv;
 mod leader;
@@ -107,6 +108,7 @@ async fn dispatch(session: &Session, command: &Command) -> Result<(), Failure> {
         Command::Lock(line) => lock::lock(session, line).await,
         Command::Elect(line) => lock::elect(session, line).await,
         Command::Archive(LiveArchive::Undo(line)) => undo::run(session, line).await,
+        Command::Insight(command) => insight::run(session, command).await,
         Command::MakeMirror(line) => mirror::make_mirror(session, line).await,
         Command::Check(Check::Perf(line)) => check::perf(session, line).await,
         Command::Check(Check::Datascale(line)) => check::data_scale(session, line).await,

@@ -24,7 +24,7 @@ use crate::context::OutputFormat;
 use crate::{Context, Failure, encryption};
 use past::{Opened, scratch_directory};
 
-pub use past::Past;
+pub use past::{Past, SnapshotCopy};
 pub use selection::{Selector, show_key};
 
 pub(crate) fn run(command: &Archive, run: &mut Context<'_>) -> Result<(), Failure> {

@@ -105,6 +105,11 @@ impl Proxy {
                 let text = "RangeStream is not supported by the gRPC proxy";
                 refuse(&Status::unimplemented(text).into(), Some(call_metrics))
             }
+            // These calls would tell of keys outside the namespace, and of any one member.
+            _ if method.is_insight() => {
+                let text = "the gRPC proxy does not report about members";
+                refuse(&Status::unimplemented(text).into(), Some(call_metrics))
+            }
             Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn | Rpc::Compact => {
                 self.finish(self.kv.call(method.rpc, &headers, message).await, call_metrics)
             }

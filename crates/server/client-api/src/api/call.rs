@@ -1,13 +1,15 @@
 //! One call: its method, its metadata, and the client that made it.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderMap;
 use mainstay_connections::{Admission, CancelToken, MessageReservation};
 use mainstay_grpc::method::Method;
 use mainstay_grpc::{Status, errors};
+use mainstay_insight::Insight;
 
 use super::response_budget::ResponseReservation;
 
@@ -25,9 +27,21 @@ pub struct ClientConn {
     pub(crate) cancel: CancelToken,
     /// Limits of the connection. `None` for a client inside the server.
     pub(crate) admission: Option<Rc<Admission>>,
+    /// The user of the last call, and the name under which it is counted.
+    pub(crate) name: RefCell<Option<(String, Arc<str>)>>,
 }
 
 impl ClientConn {
+    /// Returns the name under which a user's calls are counted. Without a user, the certificate has it.
+    pub(crate) fn name(&self, user: &str, insight: &Insight) -> Arc<str> {
+        let mut last = self.name.borrow_mut();
+        if last.as_ref().is_none_or(|(last, _)| last != user) {
+            let shown = self.common_name.as_deref().filter(|_| user.is_empty()).unwrap_or(user);
+            *last = insight.client(shown, &self.address).map(|name| (user.to_owned(), name));
+        }
+        Arc::clone(last.as_ref().map_or(insight.other_clients(), |(_, name)| name))
+    }
+
     /// Returns an empty reservation for the messages of one call.
     pub(crate) fn reservation(&self) -> MessageReservation {
         self.admission.clone().map(MessageReservation::new).unwrap_or_default()

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mainstay_apply::nested;
 use mainstay_audit::RequestSummary;
 use mainstay_grpc::method::Rpc;
-use mainstay_proto::{Message, etcdserverpb as pb, v3electionpb, v3lockpb};
+use mainstay_proto::{Message, etcdserverpb as pb, mainstaypb, v3electionpb, v3lockpb};
 use pb::request_op::Request as Op;
 
 /// Returns the summary of a request, or an empty one if the request cannot be decoded.
@@ -62,8 +62,15 @@ fn fill(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
         | Rpc::Leader
         | Rpc::Observe
         | Rpc::Resign => summarize_locks_and_elections(asked, rpc, request),
+        Rpc::Usage | Rpc::Keys | Rpc::History | Rpc::ChangeSettings => {
+            about_insight(asked, rpc, request)
+        }
         // Requests without fields of interest.
-        Rpc::Status
+        Rpc::Writers
+        | Rpc::Activity
+        | Rpc::Watchers
+        | Rpc::LeaseGroups
+        | Rpc::Status
         | Rpc::Defragment
         | Rpc::Hash
         | Rpc::Snapshot
@@ -98,6 +105,28 @@ impl Branch {
     fn word(self, words: [&'static str; 3]) -> &'static str {
         words[self as usize]
     }
+}
+
+fn about_insight(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
+    let (key, range_end) = match rpc {
+        Rpc::Usage => {
+            mainstay_insight::prefix_range(&read::<mainstaypb::UsageRequest>(request)?.prefix)
+        }
+        Rpc::Keys => {
+            mainstay_insight::prefix_range(&read::<mainstaypb::KeysRequest>(request)?.prefix)
+        }
+        Rpc::History => (read::<mainstaypb::HistoryRequest>(request)?.key, Bytes::new()),
+        _ => {
+            let change: mainstaypb::ChangeSettingsRequest = read(request)?;
+            let set = change.set.iter().map(|it| format!("{}={}", it.name, it.value));
+            asked.detail = Some(
+                set.chain(change.reset).collect::<Vec<_>>().join(" ").chars().take(1024).collect(),
+            );
+            return Ok(());
+        }
+    };
+    range(asked, Branch::Alone, &pb::RangeRequest { key, range_end, ..Default::default() });
+    Ok(())
 }
 
 fn about_keys(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {

@@ -1,6 +1,7 @@
 //! Authorization of long-lived streams, whose caller may lose its permissions.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -22,18 +23,19 @@ pub(crate) struct StreamAuth<M> {
     caller: Caller,
     changes: AuthChanges,
     audit_log: Option<AuditLog>,
+    client: Arc<str>,
 }
 
 impl<M: MemberApi> StreamAuth<M> {
-    /// `caller` is the authenticated caller of `call`.
+    /// `caller` is the authenticated caller of `call`, and `client` its name in reports.
     pub(crate) fn new(
         member: M,
         call: Box<Call>,
-        caller: Caller,
+        (caller, client): (Caller, Arc<str>),
         audit_log: Option<AuditLog>,
     ) -> StreamAuth<M> {
         let changes = AuthChanges::new(member.auth_changes());
-        StreamAuth { member, call, caller, changes, audit_log }
+        StreamAuth { member, call, caller, changes, audit_log, client }
     }
 
     /// Records one message of the stream in the audit log. `caller` is `None` if it could not be
@@ -116,6 +118,10 @@ impl<M: MemberApi> WatchAuthorizer for StreamAuth<M> {
         let range = pb::RangeRequest { key, range_end, ..Default::default() };
         let seen = authorize_now(&self.member, &caller, range);
         seen.map(drop).map_err(|(status, _)| cancel_reason(&status))
+    }
+
+    fn client(&self) -> Option<Arc<str>> {
+        Some(Arc::clone(&self.client))
     }
 
     fn needs_recheck(&self) -> bool {

@@ -105,10 +105,10 @@ mod tests {
     fn every_call_of_etcd_has_a_path_or_a_reason_for_having_none() {
         for method in METHODS {
             let named = PATHS.iter().any(|(rpc, _)| *rpc == method.rpc);
-            // etcd has no paths for RangeStream and the health service. Upgrade is our own service.
+            // etcd has no paths for RangeStream and the health service. The others are our own.
             let without = method.rpc == Rpc::RangeStream
                 || method.service() == "grpc.health.v1.Health"
-                || method.service() == "mainstaypb.Upgrade";
+                || method.service().starts_with("mainstaypb.");
             assert_eq!(named, !without, "{}", method.path);
         }
         for (rpc, path) in PATHS {

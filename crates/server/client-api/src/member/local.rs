@@ -7,7 +7,7 @@ use std::future::Future;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply, classify};
@@ -15,9 +15,12 @@ use mainstay_backend::bolt::{self, FileImage};
 use mainstay_credentials::ClientOrigin;
 use mainstay_driver::{
     DbCopy, DiskState, Handle, Identity, RequestError, RequestField, WatchCommand, WatchStream,
+    Watchers,
 };
 use mainstay_grpc::{Code, Status};
-use mainstay_proto::etcdserverpb as pb;
+use mainstay_lease::LeaseTable;
+use mainstay_mvcc::KeyIndex;
+use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use mainstay_types::limits::GRPC_OVERHEAD_BYTES;
 use mainstay_types::{KeyRange, LeaseId, MemberId, Version};
 use mainstay_watch::{Header, Response};
@@ -52,6 +55,7 @@ impl LocalMember {
             election_timeout: options.election_timeout,
             request_timeout: options.request_timeout(),
             quota_bytes: quota.limit(),
+            warning_apply: options.warning_apply,
         };
         LocalMember {
             handle,
@@ -150,6 +154,26 @@ impl MemberApi for LocalMember {
     fn count_keys<T>(&self, _: &Authorized<T>, range: &pb::RangeRequest) -> u64 {
         let range = KeyRange::from_wire(range.key.clone(), range.range_end.clone());
         self.handle.view().count(&range) as u64
+    }
+
+    fn key_index<T>(&self, _: &Authorized<T>) -> KeyIndex {
+        self.handle.view().key_index().clone()
+    }
+
+    fn lease_table(&self, _: &Authorized<mainstaypb::LeaseGroupsRequest>) -> Arc<LeaseTable> {
+        self.handle.lease_table()
+    }
+
+    async fn watchers(
+        &self,
+        _: &Authorized<mainstaypb::WatchersRequest>,
+        nth: usize,
+    ) -> Result<Option<Watchers>, Status> {
+        self.handle.watchers(nth).await.map_err(IntoStatus::into_status)
+    }
+
+    fn delays(&self, time: Duration) -> [Duration; 2] {
+        self.handle.delays(time)
     }
 
     fn db_size(&self) -> u64 {
@@ -457,6 +481,7 @@ impl MemberApi for LocalMember {
     ) -> impl Future<Output = Result<(), Status>> {
         let this = self.clone();
         let link = Link { stream: self.handle.watch_stream(), handle: self.handle.clone() };
+        authorizer.client().into_iter().for_each(|name| link.stream.set_client(name));
         let header = move || {
             let identity = this.handle.identity();
             Header {

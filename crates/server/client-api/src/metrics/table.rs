@@ -15,12 +15,13 @@ use mainstay_grpc::Code;
 use mainstay_grpc::method::{METHODS, Method};
 use mainstay_metrics::{Labels, Sample, Table, Type};
 use mainstay_protection::Limit;
-use mainstay_proto::etcdserverpb::AlarmMember;
+use mainstay_proto::etcdserverpb::{self as pb, AlarmMember};
 use mainstay_tls::{Expiry, ExpiryEntry};
 use mainstay_types::{ETCD_VERSION, MemberId};
 
 use super::grpc::MethodCounters;
 use super::{Registry, process};
+use crate::authz::Authorized;
 use crate::member::MemberApi;
 
 /// Returns all metric families.
@@ -39,6 +40,7 @@ pub(super) fn families<M: MemberApi>(
     requests(&mut table, registry);
     audit(&mut table, registry);
     refusals(&mut table);
+    prefix_quotas(&mut table, registry, member);
     applied(&mut table, member.stats());
     queues(&mut table, member);
     mvcc(&mut table, member);
@@ -188,6 +190,39 @@ fn refusals(t: &mut Table) {
     };
     let samples = Limit::ALL.iter().map(sample).collect();
     t.add(Type::Counter, mainstay_protection::METRIC, mainstay_protection::METRIC_HELP, samples);
+}
+
+/// Empty without `--prefix-quota`. Only the operator's own prefixes become labels.
+fn prefix_quotas<M: MemberApi>(t: &mut Table, registry: &Registry, member: &M) {
+    let quotas = registry.insight.settings.prefix_quotas();
+    if quotas.is_empty() {
+        return;
+    }
+    let index = member.key_index(&Authorized::from_member(pb::StatusRequest {}));
+    let sample =
+        |prefix: &str, bytes: u64| Sample::Value(vec![("prefix", prefix.to_owned())], bytes as f64);
+    let limits = quotas.iter().map(|it| sample(&it.prefix, it.bytes)).collect();
+    t.add(
+        Type::Gauge,
+        "mainstay_prefix_quota_bytes",
+        "Size from which a prefix takes no new keys.",
+        limits,
+    );
+    let used = quotas
+        .iter()
+        .map(|it| sample(&it.prefix, mainstay_insight::live_bytes(&index, it.prefix.as_bytes())))
+        .collect();
+    t.add(
+        Type::Gauge,
+        "mainstay_prefix_quota_used_bytes",
+        "Size of the live keys and values below a prefix with a quota.",
+        used,
+    );
+    t.metric(
+        "mainstay_prefix_quota_refusals_total",
+        "Writes that the quota of a prefix has refused.",
+        &registry.prefix_refusals,
+    );
 }
 
 fn audit(t: &mut Table, registry: &Registry) {

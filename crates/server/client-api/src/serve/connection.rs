@@ -65,6 +65,7 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
         common_name,
         cancel: admission.cancel_token().clone(),
         admission: Some(Rc::clone(&admission)),
+        name: Default::default(),
     });
     let streams = Rc::new(shard.new_streams.flow());
     let context = Rc::new(ConnectionContext {

@@ -13,6 +13,7 @@ use mainstay_connections::{
     Listener, ListenerKind, LocalTask, RaftHttpHandler, RefusalHook, Shutdown, ShutdownTrigger,
 };
 use mainstay_driver::peer_stats::NetworkStats;
+use mainstay_insight::Insight;
 use mainstay_protection::Limit;
 use mainstay_tls::{Expiry, ReloadThread, ServerTls, TlsError, TlsSettings};
 use mainstay_types::limits::{
@@ -78,8 +79,10 @@ pub struct ServerConfig {
     pub gateway: bool,
     /// `--enable-v2`: whether client listeners serve the v2 API below `/v2/`.
     pub v2: bool,
-    /// `--warning-unary-request-duration`.
-    pub slow_request: Duration,
+    /// Takes the counts of requests, and has the settings that change without a restart.
+    pub insight: Arc<Insight>,
+    /// `--enable-pprof`.
+    pub pprof: bool,
     /// `--metrics=extensive`: also measures the duration of calls.
     pub extensive_metrics: bool,
     /// The feature gates, for `/metrics`.
@@ -112,7 +115,8 @@ impl Default for ServerConfig {
             access: Access::default(),
             gateway: true,
             v2: false,
-            slow_request: Duration::from_millis(300),
+            insight: Arc::default(),
+            pprof: false,
             extensive_metrics: false,
             features: Vec::new(),
             max_connections: None,
@@ -315,6 +319,7 @@ impl<M: MemberApi> Server<M> {
             Arc::clone(&self.network),
             Arc::clone(&self.config.expiry),
             self.audit_log.clone(),
+            Arc::clone(&self.config.insight),
         ));
         let access = Arc::new(self.config.access.clone());
         let (shutdown_trigger, shutdown) = Shutdown::pair();
@@ -407,7 +412,7 @@ impl<M: MemberApi> Server<M> {
                 member.clone(),
                 Arc::clone(&registry),
                 shutdown.clone(),
-                config.slow_request,
+                (Arc::clone(&config.insight), number),
                 audit_log,
                 response_budget,
             );
@@ -416,7 +421,7 @@ impl<M: MemberApi> Server<M> {
             let v2 = || V2::new(services.clone(), message_bytes);
             let v2 = config.v2.then(v2);
             ShardContext {
-                http: Http { member, access, registry, gateway, v2 },
+                http: Http { member, access, registry, gateway, v2, pprof: config.pprof },
                 services,
                 counters,
                 message_bytes,

@@ -13,6 +13,7 @@ use pb::request_op::Request as Op;
 
 use super::Services;
 use super::codec::{decode, encode, undecodable};
+use super::observation::Observation;
 use super::range::{
     bytes_field_head, encode_range, estimated_bytes, fits_on_shard, has_revision_filter, is_plain,
     key_of, range_len,
@@ -32,16 +33,17 @@ impl<M: MemberApi> Services<M> {
         call: &Call,
         request: Bytes,
         out: &mut BytesMut,
-        start: Instant,
+        seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
         let _reservation = self.0.waiting_reads.reserve(request.len())?;
         let request: pb::RangeRequest = decode(request)?;
+        seen.set_range(&request);
         if !request.serializable && self.member().raft_status().learner {
             return Err(errors::NOT_SUPPORTED_FOR_LEARNER.status());
         }
         check::range(&request).map_err(IntoStatus::into_status)?;
-        let result = self.read(caller, call, request, out).await;
-        self.registry().requests.record(Kind::Range, start, result.is_ok());
+        let result = self.read(caller, call, request, out, seen).await;
+        self.registry().requests.record(Kind::Range, seen.start, result.is_ok());
         result
     }
 
@@ -51,15 +53,18 @@ impl<M: MemberApi> Services<M> {
         call: &Call,
         request: pb::RangeRequest,
         out: &mut BytesMut,
+        seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
         if !request.serializable {
             self.member().linearizable().await?;
         }
+        seen.confirm();
         let request = self.authorize(caller, request).await?;
         if fits_on_shard(self.member(), &request, &request) {
             let answer = self.range_here(&request)?;
             let header = self.header_at(answer.revision);
             encode_range(out, Some(&header), &answer);
+            seen.count = answer.kvs.len() as i64;
             return Ok(());
         }
         let (answers, cancel_token) = (&self.0.response_budget, &call.client.cancel);
@@ -82,10 +87,11 @@ impl<M: MemberApi> Services<M> {
             answer.map(|answer| {
                 header.revision = answer.revision;
                 encode_range(&mut appended, Some(&header), &answer);
-                appended
+                (appended, answer.kvs.len() as i64, Some(start))
             })
         };
-        *out = self.member().on_read_pool(work).await??;
+        seen.read_from = None;
+        (*out, seen.count, seen.read_from) = self.member().on_read_pool(work).await??;
         let bytes = out.len();
         match &keep {
             Some(keep) => keep.resize(bytes),
@@ -133,14 +139,17 @@ impl<M: MemberApi> Services<M> {
         caller: &Caller,
         request: Bytes,
         out: &mut BytesMut,
-        start: Instant,
+        seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
         let request: pb::PutRequest = decode(request)?;
+        seen.set_key("put", &request.key, true);
         self.check_quota(caller, &request, quota::put_cost(&request)).await?;
         check::put(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
+        self.check_prefix_quotas(&request, |test| test(&request.key)).await?;
         let reply = self.member().put(request).await;
-        self.registry().requests.record(Kind::Put, start, reply.is_ok());
+        seen.revision = reply.as_ref().ok().and_then(|it| it.header).map_or(0, |it| it.revision);
+        self.registry().requests.record(Kind::Put, seen.start, reply.is_ok());
         let mut reply = reply?;
         reply.header = self.complete_header(reply.header);
         encode(out, &reply)
@@ -151,13 +160,17 @@ impl<M: MemberApi> Services<M> {
         caller: &Caller,
         request: Bytes,
         out: &mut BytesMut,
-        start: Instant,
+        seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
         let request: pb::DeleteRangeRequest = decode(request)?;
+        seen.set_key("delete", &request.key, request.range_end.is_empty());
         check::delete_range(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
         let reply = self.member().delete_range(request).await;
-        self.registry().requests.record(Kind::DeleteRange, start, reply.is_ok());
+        if let Some(reply) = reply.as_ref().ok().filter(|it| it.deleted > 0) {
+            (seen.revision, seen.count) = (reply.header.map_or(0, |it| it.revision), reply.deleted);
+        }
+        self.registry().requests.record(Kind::DeleteRange, seen.start, reply.is_ok());
         let mut reply = reply?;
         reply.header = self.complete_header(reply.header);
         encode(out, &reply)
@@ -168,22 +181,28 @@ impl<M: MemberApi> Services<M> {
         caller: &Caller,
         request: Bytes,
         out: &mut BytesMut,
-        start: Instant,
+        seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
         let bytes = request.len();
         let request = nested::decode_txn(request).map_err(undecodable)?;
+        seen.set_txn(&request);
         self.check_quota(caller, &request, quota::txn_cost(&request)).await?;
         check::txn(&request, self.member().settings().max_txn_ops)
             .map_err(IntoStatus::into_status)?;
         let (kind, reply) = if classify::is_read_only(&request) {
             let _reservation = self.0.waiting_reads.reserve(bytes)?;
-            (Kind::ReadonlyTxn, self.read_txn(caller, request).await)
+            (Kind::ReadonlyTxn, self.read_txn(caller, request, seen).await)
         } else {
             let request = self.authorize(caller, request).await?;
             self.check_response_size(&request)?;
+            self.check_prefix_quotas(&request, |test| {
+                super::prefix_quota::puts_any(&request, test)
+            })
+            .await?;
             (Kind::Txn, self.member().txn(request).await)
         };
-        self.registry().requests.record(kind, start, reply.is_ok());
+        reply.iter().for_each(|reply| seen.set_outcome(reply));
+        self.registry().requests.record(kind, seen.start, reply.is_ok());
         let mut reply = reply?;
         reply.header = self.complete_header(reply.header);
         encode(out, &reply)
@@ -219,10 +238,12 @@ impl<M: MemberApi> Services<M> {
         &self,
         caller: &Caller,
         request: pb::TxnRequest,
+        seen: &mut Observation<'_, M>,
     ) -> Result<pb::TxnResponse, Status> {
         if !classify::is_serializable(&request) {
             self.member().linearizable().await?;
         }
+        seen.confirm();
         let request = self.authorize(caller, request).await?;
         self.check_response_size(&request)?;
         let compares_keys = request.compare.iter().all(|compare| compare.range_end.is_empty());
@@ -301,12 +322,15 @@ impl<M: MemberApi> Services<M> {
     /// Serves RangeStream (3.7): chunks at one revision, with the header in the last chunk.
     pub(super) async fn range_stream(
         &self,
-        (caller, client): (&Caller, &ClientConn),
+        caller: &Caller,
+        call: &Call,
         mut requests: impl RequestMessages,
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let Some(request) = requests.next().await else { return Ok(()) };
+        let mut seen = Observation::begin(self, caller, call, &request.clone()?);
         let request: pb::RangeRequest = decode(request?)?;
+        seen.set_range(&request);
         check::range(&request).map_err(IntoStatus::into_status)?;
         if !has_default_order(&request) {
             let text = "RangeStream does not support custom sort orders";
@@ -320,7 +344,11 @@ impl<M: MemberApi> Services<M> {
             self.member().linearizable().await?;
         }
         let request = self.authorize(caller, request).await?;
-        self.send_chunks(request, client, &mut responses).await
+        seen.confirm();
+        let result =
+            self.send_chunks(request, &call.client, &mut responses, &mut seen.response_bytes).await;
+        seen.end(&result, 0);
+        result
     }
 
     async fn send_chunks(
@@ -328,6 +356,7 @@ impl<M: MemberApi> Services<M> {
         request: Authorized<pb::RangeRequest>,
         client: &ClientConn,
         responses: &mut impl ResponseSink,
+        sent_bytes: &mut usize,
     ) -> Result<(), Status> {
         let mut left = (request.limit > 0).then_some(request.limit);
         let target = self.member().settings().max_request_bytes.max(GRPC_OVERHEAD_BYTES) as usize;
@@ -341,6 +370,7 @@ impl<M: MemberApi> Services<M> {
             let reservation = budget.reserve(estimate, &client.cancel).await;
             let mut answer = self.range_anywhere(&chunk).await?;
             let bytes = range_len(None, &answer);
+            *sent_bytes += bytes;
             let reservation = reservation
                 .inspect(|it| it.resize(bytes))
                 .or_else(|| budget.reserve_unchecked(bytes, &client.cancel));

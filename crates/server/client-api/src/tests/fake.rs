@@ -84,6 +84,7 @@ impl Default for Fake {
             election_timeout: Duration::from_millis(20),
             request_timeout: TIMEOUT,
             quota_bytes: Some(2 << 30),
+            warning_apply: std::time::Duration::MAX,
         };
         Fake(Arc::new(State {
             kvs: Mutex::default(),
@@ -196,6 +197,29 @@ impl MemberApi for Fake {
     fn count_keys<T>(&self, _: &Authorized<T>, range: &pb::RangeRequest) -> u64 {
         let range = KeyRange::from_wire(range.key.clone(), range.range_end.clone());
         self.0.kvs.lock().keys().filter(|key| range.contains(key)).count() as u64
+    }
+
+    fn key_index<T>(&self, _: &Authorized<T>) -> mainstay_mvcc::KeyIndex {
+        mainstay_mvcc::KeyIndex::default()
+    }
+
+    fn lease_table(
+        &self,
+        _: &Authorized<mainstay_proto::mainstaypb::LeaseGroupsRequest>,
+    ) -> Arc<mainstay_lease::LeaseTable> {
+        Arc::new(mainstay_lease::LeaseTable::new(0))
+    }
+
+    async fn watchers(
+        &self,
+        _: &Authorized<mainstay_proto::mainstaypb::WatchersRequest>,
+        _: usize,
+    ) -> Result<Option<mainstay_driver::Watchers>, Status> {
+        Ok(None)
+    }
+
+    fn delays(&self, _: std::time::Duration) -> [std::time::Duration; 2] {
+        Default::default()
     }
 
     fn db_size(&self) -> u64 {

@@ -191,6 +191,9 @@ fn a_learner_answers_little() {
                 Rpc::Range | Rpc::Status | Rpc::Snapshot => {
                     assert_eq!(answer.code, 0, "{}", method.path);
                 }
+                _ if method.service() == "mainstaypb.Insight" => {
+                    assert_eq!(answer.code, 0, "{}", method.path);
+                }
                 _ => assert_error(&answer, errors::NOT_SUPPORTED_FOR_LEARNER),
             }
         }

@@ -48,6 +48,22 @@ pub(super) const OURS: &[Flag] = &[
     ),
     row(
         Works,
+        "insight",
+        Bool,
+        "true",
+        "=",
+        "Count requests by client and key, for etcdctl top, doctor and console.",
+    ),
+    row(
+        Works,
+        "prefix-quota",
+        Text,
+        "",
+        "=",
+        "Refuse new keys below a prefix whose keys and values have this size: PREFIX=SIZE,... such as /registry/events/=1GiB.",
+    ),
+    row(
+        Works,
         "quota-auto-disarm-percent",
         Uint,
         "0",

@@ -4,8 +4,8 @@
 //! that a burst costs one wake-up.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 
 use mainstay_types::limits::{
@@ -24,6 +24,8 @@ pub(super) struct Outbox {
     all_bytes: Arc<AtomicUsize>,
     /// Mailbox of the thread that the task runs on, if that thread gathers.
     mailbox: Option<Arc<Mailbox>>,
+    /// Name of the client, for reports.
+    pub(super) client: OnceLock<Arc<str>>,
 }
 
 #[derive(Default)]
@@ -47,7 +49,13 @@ impl Outbox {
         responses_max: usize,
         mailbox: Option<Arc<Mailbox>>,
     ) -> Outbox {
-        Outbox { responses_max, state: Mutex::default(), all_bytes: all, mailbox }
+        Outbox {
+            responses_max,
+            state: Mutex::default(),
+            all_bytes: all,
+            mailbox,
+            client: OnceLock::new(),
+        }
     }
 
     /// Returns whether to refuse responses. An empty outbox always accepts one, because the hub is

@@ -3,6 +3,7 @@
 use super::keys::{Keys, shared};
 use super::{Edit, EditResult};
 use crate::item::{Change, Item};
+use crate::sizes::Sizes;
 
 /// Maximum number of keys in a leaf.
 const LEAF_KEYS: usize = 48;
@@ -12,16 +13,11 @@ const LEAF_KEYS: usize = 48;
 pub(crate) struct Leaf {
     keys: Keys,
     items: Vec<Item>,
-    live: usize,
     /// The last main revision at which a key was created or deleted, or a later one.
     changed: i64,
 }
 
 impl Leaf {
-    pub(crate) fn live(&self) -> usize {
-        self.live
-    }
-
     pub(crate) fn changed(&self) -> i64 {
         self.changed
     }
@@ -51,9 +47,9 @@ impl Leaf {
         self.find(key).ok().map(|at| &self.items[at])
     }
 
-    pub(crate) fn live_below(&self, key: &[u8]) -> usize {
-        let at = self.find(key).unwrap_or_else(|at| at);
-        self.items[..at].iter().filter(|item| item.newest.is_live()).count()
+    /// Returns the sizes of the keys before a position.
+    pub(crate) fn sizes_before(&self, at: usize) -> Sizes {
+        self.items[..at].iter().map(Item::sizes).sum()
     }
 
     /// Counts the keys between two bounds that existed at main revision `at`.
@@ -74,11 +70,12 @@ impl Leaf {
         let change = edit.change(before);
         let flips = before.is_some() != change.is_live() || found.is_err();
         if flips {
-            self.changed = self.changed.max(change.modified.main);
+            self.changed = self.changed.max(change.modified().main);
         }
-        let grown = isize::from(change.is_live()) - isize::from(before.is_some());
-        self.live = self.live.checked_add_signed(grown).expect("it counted every live key");
-        let effect = EditResult { before, change, live_delta: grown, changes_existence: flips };
+        let old = found.map_or(Sizes::default(), |at| self.items[at].sizes());
+        let mut new = change.summary().sizes;
+        new.stored_bytes += old.stored_bytes;
+        let effect = EditResult { before, change, sizes: (old, new), changes_existence: flips };
         match found {
             Ok(at) => {
                 self.items[at].push(change);
@@ -102,13 +99,12 @@ impl Leaf {
             ..Leaf::default()
         };
         self.items.shrink_to_fit();
-        self.update_totals();
-        right.update_totals();
+        self.update_changed();
+        right.update_changed();
         right
     }
 
-    fn update_totals(&mut self) {
-        self.live = self.items.iter().filter(|item| item.newest.is_live()).count();
+    fn update_changed(&mut self) {
         self.changed = self.items.iter().map(Item::changed).max().unwrap_or(0);
     }
 
@@ -120,13 +116,16 @@ impl Leaf {
     }
 
     /// Compacts one key. A key without remaining changes, which is always a deleted one, is
-    /// removed.
-    pub(crate) fn compact(&mut self, key: &[u8], at: i64, gone: &mut impl FnMut(Change)) {
-        let Ok(found) = self.find(key) else { return };
-        if !self.items[found].compact(at, gone) {
-            self.keys.remove(found);
-            self.items.remove(found);
+    /// removed. Returns the size of the removed changes.
+    pub(crate) fn compact(&mut self, key: &[u8], at: i64, gone: &mut impl FnMut(Change)) -> u64 {
+        let Ok(found) = self.find(key) else { return 0 };
+        let before = self.items[found].sizes().stored_bytes;
+        if self.items[found].compact(at, gone) {
+            return before - self.items[found].sizes().stored_bytes;
         }
+        self.keys.remove(found);
+        self.items.remove(found);
+        before
     }
 
     /// Whether the keys of both fit into half a leaf.
@@ -138,7 +137,6 @@ impl Leaf {
     pub(crate) fn extend(&mut self, right: &Leaf) {
         self.keys.extend(&right.keys);
         self.items.extend_from_slice(&right.items);
-        self.live += right.live;
         self.changed = self.changed.max(right.changed);
     }
 }

@@ -63,7 +63,7 @@ proptest! {
             match what {
                 0..=5 => {
                     main += 1;
-                    index.put(&key, Revision::new(main, 0));
+                    index.put(&key, Revision::new(main, 0), main as usize);
                     model.keys.entry(key).or_default().push((main, true));
                 }
                 6..=7 if model.exists(&key, main) => {
@@ -87,6 +87,13 @@ proptest! {
             let (snapshot, at) = &snapshots[usize::from(c) % snapshots.len()];
             prop_assert_eq!(snapshot.count(&range), model.live(&range, *at).len());
             prop_assert_eq!(walked(snapshot, &range, None), model.live(&range, *at));
+            // The size of a put is its revision.
+            let keys = model.keys.keys().filter(|key| range.contains(key));
+            let size = |key: &Vec<u8>, it: crate::KeySummary| if it.version > 0 { it.revision as u64 } else { key.len() as u64 };
+            let stored = keys.flat_map(|key| snapshot.revisions(key).map(move |it| size(key, it)));
+            let live = model.live(&range, *at).into_iter().map(|key| snapshot.get(&key).unwrap().modified.main as u64);
+            let sizes = snapshot.sizes(&range);
+            prop_assert_eq!((sizes.live_bytes, sizes.stored_bytes), (live.sum(), stored.sum()));
             let newest = &snapshots[snapshots.len() - 1].0;
             let past = compacted + i64::from(c) % (main - compacted + 1);
             prop_assert_eq!(walked(newest, &range, Some(past)), model.live(&range, past));
@@ -98,7 +105,7 @@ proptest! {
 fn keys_that_all_go_leave_an_empty_tree() {
     let mut index = KeyIndex::default();
     for n in 0..5000u32 {
-        index.put(format!("{n:06}").as_bytes(), Revision::new(i64::from(n) + 2, 0));
+        index.put(format!("{n:06}").as_bytes(), Revision::new(i64::from(n) + 2, 0), 9);
     }
     for n in 0..5000u32 {
         index.delete(format!("{n:06}").as_bytes(), Revision::new(i64::from(n) + 6000, 0));
@@ -107,6 +114,7 @@ fn keys_that_all_go_leave_an_empty_tree() {
     let all = CompactionLimits { keys: usize::MAX, histories: usize::MAX };
     assert_eq!(index.compact(b"", all, 20_000, &mut |_, _| gone += 1), None);
     assert_eq!((gone, index.len()), (10_000, 0));
-    index.put(b"again", Revision::new(20_001, 0));
+    index.put(b"again", Revision::new(20_001, 0), 9);
+    assert_eq!(index.sizes, Sizes { keys: 1, live_bytes: 9, stored_bytes: 9 });
     assert_eq!(index.count(&KeyRange::from_wire("\0".into(), "\0".into())), 1);
 }

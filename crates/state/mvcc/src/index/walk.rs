@@ -1,9 +1,12 @@
 //! Iteration over the keys of the index, in order.
 
+use std::ops::ControlFlow;
+
 use mainstay_types::{KeyRange, RangeEnd};
 
 use super::{KeyIndex, Node};
 use crate::item::{Item, KeyState};
+use crate::sizes::KeySummary;
 
 /// Whether an iteration continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +45,27 @@ impl KeyIndex {
             }
             state(item).map_or(Step::Continue, |found| show(key, found))
         });
+    }
+
+    /// Calls `show` for every key of the range, including deleted ones, until it breaks.
+    pub fn summaries(
+        &self,
+        range: &KeyRange,
+        show: &mut impl FnMut(&[u8], KeySummary) -> ControlFlow<()>,
+    ) {
+        self.walk_items(&range.start, &mut |key, item| {
+            let summary = KeySummary { sizes: item.sizes(), ..item.newest.summary() };
+            if range.contains(key) && show(key, summary).is_continue() {
+                Step::Continue
+            } else {
+                Step::Stop
+            }
+        });
+    }
+
+    /// Returns the revisions of a key, the newest first.
+    pub fn revisions(&self, key: &[u8]) -> impl Iterator<Item = KeySummary> {
+        self.item(key).into_iter().flat_map(Item::changes).map(|change| change.summary())
     }
 
     /// Calls `show` for every key from `from` on, including deleted ones.

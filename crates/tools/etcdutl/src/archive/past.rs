@@ -177,7 +177,12 @@ impl Past {
         let db = scratch.path().join("db");
         let (view, cluster) = if Path::new(&source.url).is_file() {
             ensure!(moment.to_time.is_none(), "a snapshot file has no times: leave --to-time out");
-            (load_snapshot(source, &db).with_context(|| source.url.clone())?, None)
+            (
+                load_snapshot(Path::new(&source.url), source.archive_keys.as_ref(), &db)
+                    .with_context(|| source.url.clone())?
+                    .view(),
+                None,
+            )
         } else {
             let (target, opened) = (target(moment)?, Opened::new(source)?);
             (
@@ -219,9 +224,29 @@ impl Past {
     }
 }
 
-fn load_snapshot(source: &Source, db: &Path) -> anyhow::Result<Arc<View>> {
-    let (from, mut copy) = (Path::new(&source.url), File::create(db)?);
-    match file(source.archive_keys.as_ref(), "ETCD_ARCHIVE_KEYS") {
+/// A snapshot file that is open for reading. The file itself is never written.
+pub struct SnapshotCopy {
+    /// The keys, leases and alarms.
+    pub machine: Machine,
+    _scratch: TempDir,
+}
+
+impl SnapshotCopy {
+    /// Copies the file to a temporary directory, checks it, and loads it.
+    ///
+    /// # Errors
+    /// The file is damaged, is encrypted with other keys, or has no room.
+    pub fn open(path: &Path, keys: Option<&PathBuf>) -> anyhow::Result<SnapshotCopy> {
+        let scratch = scratch_directory(&Scratch { dir: None })?;
+        let machine = load_snapshot(path, keys, &scratch.path().join("db"))
+            .with_context(|| path.display().to_string())?;
+        Ok(SnapshotCopy { machine, _scratch: scratch })
+    }
+}
+
+fn load_snapshot(from: &Path, keys: Option<&PathBuf>, db: &Path) -> anyhow::Result<Machine> {
+    let mut copy = File::create(db)?;
+    match file(keys, "ETCD_ARCHIVE_KEYS") {
         Some(keys) => crate::encryption::decrypt(from, &keys, &mut copy)?,
         None if mainstay_keys::is_encrypted(from)? => bail!("it is encrypted: give --archive-keys"),
         None => drop(std::io::copy(&mut File::open(from)?, &mut copy)?),
@@ -236,5 +261,5 @@ fn load_snapshot(source: &Source, db: &Path) -> anyhow::Result<Arc<View>> {
         allow_auth: true,
     };
     let file = OpenOptions { no_sync: true, checksums: None };
-    Ok(Machine::open(Arc::new(OsDisk), db, file, options)?.view())
+    Ok(Machine::open(Arc::new(OsDisk), db, file, options)?)
 }

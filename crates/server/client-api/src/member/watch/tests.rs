@@ -41,6 +41,10 @@ impl WatchLink for FakeStream {
 }
 
 impl WatchAuthorizer for FakeStream {
+    fn client(&self) -> Option<std::sync::Arc<str>> {
+        None
+    }
+
     fn authorize(
         &mut self,
         create: pb::WatchCreateRequest,

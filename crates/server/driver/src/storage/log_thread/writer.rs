@@ -280,9 +280,11 @@ impl LogWriter {
     fn timed<T>(&mut self, work: impl FnOnce(&mut LogWriter) -> T) -> T {
         let begun = self.clock.now();
         self.progress.begin(begun);
+        self.stats.log_delays.begin(begun);
         let done = work(self);
         let ended = self.clock.now();
         let took = ended.saturating_sub(begun);
+        self.stats.log_delays.end(begun, took);
         if self.progress.end(ended, took) {
             warn_of_slow_sync(took, self.wal.dir());
         }

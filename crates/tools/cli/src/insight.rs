@@ -1,0 +1,203 @@
+//! The commands of `etcdctl` that show what a cluster holds and does (docs/insight.md).
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+use crate::archive::Time;
+use crate::args::duration;
+
+/// The commands. etcd's `etcdctl` has none of them.
+#[derive(Debug, Subcommand)]
+pub enum Insight {
+    /// Print a value for people: a Kubernetes object as YAML.
+    Show(Show),
+    /// List the revisions of a key, or the last changes below a prefix.
+    History(History),
+    /// Show what fills the db.
+    Du(Du),
+    /// Follow members, requests, watchers and leases. In a pipe, print them once.
+    Top(Top),
+    /// List slow requests with their causes.
+    Slow(Events),
+    /// List elections, stalls, compactions and other events.
+    Timeline(Events),
+    /// Look for faults. Exit code 0: none, 1: warning, 2: critical, 3: could not check.
+    Doctor(Doctor),
+    /// Serve pages that show all this, for a browser on this machine.
+    Console(Console),
+    /// List and change settings of running members.
+    #[command(subcommand)]
+    Settings(Settings),
+}
+
+/// A snapshot file in place of a cluster.
+#[derive(Args, Debug, Default)]
+pub struct Offline {
+    /// Read this snapshot file. No server is needed, but room for a copy in TMPDIR.
+    #[arg(long, value_name = "FILE")]
+    pub snapshot: Option<PathBuf>,
+    /// The key file of an encrypted snapshot (default: ETCD_ARCHIVE_KEYS).
+    #[arg(long, value_name = "FILE", requires = "snapshot")]
+    pub archive_keys: Option<PathBuf>,
+}
+
+/// Arguments of `show`.
+#[derive(Args, Debug)]
+pub struct Show {
+    /// The key.
+    #[arg(id = "stored_key", value_name = "KEY")]
+    pub key: OsString,
+    /// Read at this revision.
+    #[arg(long, value_name = "N", default_value = "0")]
+    pub rev: i64,
+    /// Print the content of a Secret.
+    #[arg(long)]
+    pub reveal: bool,
+    /// Leave out status, uid and the like, so that kubectl apply takes the object.
+    #[arg(long)]
+    pub for_apply: bool,
+    /// Also print metadata.managedFields.
+    #[arg(long)]
+    pub show_managed_fields: bool,
+    /// The source.
+    #[command(flatten)]
+    pub offline: Offline,
+}
+
+/// Arguments of `history`.
+#[derive(Args, Debug)]
+pub struct History {
+    /// The key, or with --prefix the beginning of keys.
+    #[arg(id = "stored_key", value_name = "KEY")]
+    pub key: OsString,
+    /// Also print the changed lines of each revision.
+    #[arg(long, conflicts_with = "prefix")]
+    pub diff: bool,
+    /// List the last change of each key with this prefix.
+    #[arg(long)]
+    pub prefix: bool,
+    /// With --prefix, list only deleted keys.
+    #[arg(long)]
+    pub deleted: bool,
+    /// Print the content of a Secret.
+    #[arg(long)]
+    pub reveal: bool,
+    /// Print at most so many rows, up to 999.
+    #[arg(long, value_name = "N", default_value = "20", value_parser = clap::value_parser!(u32).range(1..1000))]
+    pub limit: u32,
+    /// The source.
+    #[command(flatten)]
+    pub offline: Offline,
+}
+
+/// Arguments of `du`.
+#[derive(Args, Debug)]
+pub struct Du {
+    /// Look below this prefix.
+    pub prefix: Option<OsString>,
+    /// List the largest keys.
+    #[arg(long)]
+    pub keys: bool,
+    /// Print at most so many rows (0: up to 1,000).
+    #[arg(long, value_name = "N", default_value = "20")]
+    pub limit: u32,
+    /// The source.
+    #[command(flatten)]
+    pub offline: Offline,
+}
+
+/// Arguments of `top`.
+#[derive(Args, Debug)]
+pub struct Top {
+    /// The list to begin with; in a pipe, the only one.
+    #[arg(long, value_name = "LIST", value_parser = ["prefixes", "keys", "clients", "slow", "watches", "leases", "timeline"])]
+    pub view: Option<String>,
+    /// Show this moment of the last day: 03:10, 2026-12-22T03:10:00Z, or -15m.
+    #[arg(long, value_name = "TIME", value_parser = moment, allow_hyphen_values = true)]
+    pub at: Option<Time>,
+    /// The time that rates are of (default: 10s, and 1m with --at).
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub window: Option<Duration>,
+    /// In a pipe, print at most so many rows of a list (0: all).
+    #[arg(long, value_name = "N", default_value = "10")]
+    pub limit: u32,
+    /// The source.
+    #[command(flatten)]
+    pub offline: Offline,
+}
+
+/// Arguments of `slow` and `timeline`.
+#[derive(Args, Debug)]
+pub struct Events {
+    /// Look back so far.
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = duration)]
+    pub since: Duration,
+    /// End at this moment: 03:10, 2026-12-22T03:10:00Z, or -15m.
+    #[arg(long, value_name = "TIME", value_parser = moment, allow_hyphen_values = true)]
+    pub at: Option<Time>,
+    /// Print at most so many rows (0: all).
+    #[arg(long, value_name = "N", default_value = "20")]
+    pub limit: u32,
+}
+
+/// Arguments of `doctor`.
+#[derive(Args, Debug)]
+pub struct Doctor {
+    /// Also read every value, to find undecodable objects and old encryption keys.
+    #[arg(long)]
+    pub values: bool,
+    /// The source.
+    #[command(flatten)]
+    pub offline: Offline,
+}
+
+/// Arguments of `console`.
+#[derive(Args, Debug)]
+pub struct Console {
+    /// The port on 127.0.0.1 (0: any free one).
+    #[arg(long, value_name = "N", default_value = "2390")]
+    pub port: u16,
+    /// The source.
+    #[command(flatten)]
+    pub offline: Offline,
+}
+
+/// Commands of `settings`. Each goes to all members.
+#[derive(Debug, Subcommand)]
+pub enum Settings {
+    /// List the settings that can change.
+    List,
+    /// Change settings until the members restart.
+    Set {
+        /// Such as log-level=debug.
+        #[arg(value_name = "NAME=VALUE", required = true)]
+        pairs: Vec<String>,
+        /// Return to the values of the start after this time.
+        #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
+        duration: Option<Duration>,
+    },
+    /// Return to the values of the start.
+    Reset {
+        /// Such as log-level.
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<String>,
+    },
+}
+
+/// Also takes a local time of day, which is the last one that has passed.
+fn moment(text: &str) -> Result<Time, crate::archive::TimeError> {
+    let last = || {
+        let now = jiff::ZonedDateTime::now();
+        let today = now
+            .with()
+            .time(text.parse().ok().filter(|_| text.len() <= "03:10:00".len())?)
+            .build()
+            .ok()?;
+        let at = if today > now { today.yesterday().ok()? } else { today };
+        at.timestamp().as_millisecond().try_into().ok()
+    };
+    crate::archive::time(text).or_else(|error| last().map(Time).ok_or(error))
+}

@@ -1,0 +1,250 @@
+//! Checks a cluster or a snapshot, and names each fault with its cause and the next command.
+
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use mainstay_insight::{group_of, now};
+use mainstay_objects::Object;
+use mainstay_proto::mainstaypb::{self as pb, keys_request::Order};
+use serde_json::{Value, json};
+
+use crate::report::{Cell, count, one_line, plural};
+use crate::storage::Storage;
+use crate::{Error, Source, Span, State};
+use rules::RULES;
+
+/// Undecodable keys whose names are kept.
+const UNDECODABLE_KEYS_MAX: usize = 100;
+
+/// How urgent a finding is. The number is the exit code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// Somebody should look today.
+    Warning = 1,
+    /// Clients fail, or soon will.
+    Critical = 2,
+}
+
+impl Severity {
+    /// Returns `warning` or `critical`.
+    pub fn name(self) -> &'static str {
+        if self == Severity::Warning { "warning" } else { "critical" }
+    }
+}
+
+/// One fault.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// The name of the rule, which docs/insight.md explains.
+    pub rule: &'static str,
+    /// How urgent it is.
+    pub severity: Severity,
+    /// What is wrong.
+    pub problem: String,
+    /// Its cause.
+    pub why: String,
+    /// A command, or what to do.
+    pub next: String,
+}
+
+/// What a rule needs of the source.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Needs {
+    Keys,
+    Members,
+    Metrics,
+    Mainstay,
+    Leases,
+    Values,
+}
+
+/// What a scan of all values has found.
+#[derive(Default)]
+struct Values {
+    /// The first keys, each with its error.
+    undecodable: Vec<(Bytes, String)>,
+    undecodable_count: u64,
+    /// For each group, the number of values and one key by their encryption. `None` is plain text.
+    encryption: BTreeMap<Bytes, BTreeMap<Option<String>, (u64, Bytes)>>,
+}
+
+/// All that the rules know.
+#[derive(Default)]
+struct Facts {
+    now: i64,
+    state: State,
+    storage: Storage,
+    largest: Vec<pb::KeyRow>,
+    watchers: Vec<(String, pb::WatcherGroup)>,
+    leases: Option<pb::LeaseGroupsResponse>,
+    values: Option<Values>,
+}
+
+/// The result of all rules.
+#[derive(Clone, Debug, Default)]
+pub struct Diagnosis {
+    /// The worst first.
+    pub findings: Vec<Finding>,
+    /// The rules that have found nothing.
+    pub passed: Vec<&'static str>,
+    /// The rules for which the source lacks the facts, by what they need.
+    pub skipped: BTreeMap<&'static str, Vec<&'static str>>,
+    /// Facts that are no fault.
+    pub notes: Vec<String>,
+}
+
+/// Runs all rules. `reads_values` reads and decodes every value.
+///
+/// # Errors
+/// The source does not respond, or refuses the caller.
+pub async fn examine(source: &Source, reads_values: bool) -> Result<Diagnosis, Error> {
+    let state = source.state(Span::last(3600, 30)).await?;
+    let has_leader = state.snapshot.is_some() || state.members.iter().any(crate::Member::leads);
+    let facts = Facts {
+        now: now(),
+        storage: Storage::fetch(source, Bytes::new()).await?,
+        largest: source
+            .keys(pb::KeysRequest { order: Order::Size.into(), limit: 1, ..Default::default() })
+            .await?
+            .rows,
+        watchers: state.watchers().await,
+        // Go's etcd waits for a leader.
+        leases: if has_leader { source.leases().await.ok() } else { None },
+        values: if reads_values { Some(read_values(source).await?) } else { None },
+        state,
+    };
+    Ok(facts.diagnose())
+}
+
+async fn read_values(source: &Source) -> Result<Values, Error> {
+    let mut values = Values::default();
+    source.scan(b"", &mut |kv| values.add(&kv.key, &kv.value)).await?;
+    values.encryption.retain(|_, kinds| kinds.keys().any(Option::is_some));
+    Ok(values)
+}
+
+impl Values {
+    fn add(&mut self, key: &[u8], value: &[u8]) {
+        let object = Object::decode(key, value, 0);
+        if let Some(error) = object.error() {
+            self.undecodable_count += 1;
+            if self.undecodable.len() < UNDECODABLE_KEYS_MAX {
+                self.undecodable.push((Bytes::copy_from_slice(key), error.to_string()));
+            }
+        } else if key.starts_with(b"/registry/") || object.encryption().is_some() {
+            let kinds = self.encryption.entry(Bytes::copy_from_slice(group_of(key))).or_default();
+            kinds
+                .entry(object.encryption())
+                .or_insert_with(|| (0, Bytes::copy_from_slice(key)))
+                .0 += 1;
+        }
+    }
+
+    /// Returns a line for each group with encrypted values.
+    fn encryption_lines(&self) -> impl Iterator<Item = String> {
+        self.encryption.iter().map(|(group, kinds)| {
+            let kind = |(name, (values, _)): (&Option<String>, &(u64, _))| {
+                format!("{} with {}", count(*values), name.as_deref().unwrap_or("no encryption"))
+            };
+            format!(
+                "{} has {}.",
+                Cell::Prefix(group.clone()).text(),
+                kinds.iter().map(kind).collect::<Vec<_>>().join("; ")
+            )
+        })
+    }
+}
+
+impl Facts {
+    /// Returns what the source lacks for a rule.
+    fn lack(&self, needs: Needs) -> Option<&'static str> {
+        let members = &self.state.members;
+        match needs {
+            Needs::Members | Needs::Metrics | Needs::Mainstay if members.is_empty() => {
+                Some("a running cluster")
+            }
+            Needs::Metrics if members.iter().all(|it| it.metrics.is_empty()) => Some("/metrics"),
+            Needs::Mainstay if members.iter().all(|it| !it.is_mainstay) => {
+                Some("a member that runs Mainstay, and root")
+            }
+            Needs::Leases if self.leases.is_none() => Some("a leader, and root"),
+            Needs::Values if self.values.is_none() => Some("--values"),
+            _ => None,
+        }
+    }
+
+    fn diagnose(&self) -> Diagnosis {
+        let mut diagnosis = Diagnosis::default();
+        for (rule, needs, check) in RULES {
+            match self.lack(*needs).map_or_else(|| Ok(check(self)), Err) {
+                Ok(Some(finding)) => diagnosis.findings.push(Finding { rule, ..finding }),
+                Ok(None) => diagnosis.passed.push(rule),
+                Err(lack) => diagnosis.skipped.entry(lack).or_default().push(rule),
+            }
+        }
+        diagnosis.findings.sort_by_key(|finding| Reverse(finding.severity));
+        for values in self.values.iter() {
+            diagnosis.notes.extend(values.encryption_lines());
+            let further = values.undecodable.iter().skip(1);
+            diagnosis.notes.extend(further.map(|(key, error)| {
+                format!("Also undecodable: {} ({error}).", Cell::Key(key.clone()).text())
+            }));
+        }
+        diagnosis
+    }
+}
+
+impl Diagnosis {
+    /// Returns 0 without a finding, and otherwise the worst severity.
+    pub fn exit_code(&self) -> u8 {
+        self.findings.first().map_or(0, |finding| finding.severity as u8)
+    }
+
+    /// Returns the lines about the rules that have passed or were skipped, and the notes.
+    pub fn footer(&self) -> Vec<String> {
+        let passed = format!("{} passed.", plural(self.passed.len() as u64, "check", "checks"));
+        let skipped = self
+            .skipped
+            .iter()
+            .map(|(lack, rules)| format!("Not checked without {lack}: {}.", rules.join(", ")));
+        self.notes
+            .iter()
+            .cloned()
+            .chain([passed])
+            .chain(skipped)
+            .map(|line| one_line(&line))
+            .collect()
+    }
+
+    /// Returns harmless lines, without a newline at the end.
+    pub fn text(&self) -> String {
+        let finding = |it: &Finding| {
+            let [problem, why, next] = [&it.problem, &it.why, &it.next].map(|text| one_line(text));
+            format!(
+                "{:<9} {problem} [{}]\n          Why:  {why}\n          Next: {next}",
+                it.severity.name().to_uppercase(),
+                it.rule
+            )
+        };
+        let none = self.findings.is_empty().then(|| "No findings.".to_owned());
+        self.findings
+            .iter()
+            .map(finding)
+            .chain(none)
+            .chain([self.footer().join("\n")])
+            .collect::<Vec<_>>()
+            .join("\n\n")
+    }
+
+    /// Returns `findings`, `passed`, `skipped` and `notes`.
+    pub fn json(&self) -> Value {
+        let finding = |it: &Finding| json!({ "rule": it.rule, "severity": it.severity.name(), "problem": it.problem, "why": it.why, "next": it.next });
+        let findings: Vec<_> = self.findings.iter().map(finding).collect();
+        json!({ "findings": findings, "passed": self.passed, "skipped": self.skipped, "notes": self.notes })
+    }
+}

@@ -1,0 +1,654 @@
+//! The rules of `etcdctl doctor`. Each is a pure function, and docs/insight.md has its threshold.
+
+use std::collections::BTreeSet;
+
+use mainstay_insight::percentile;
+use mainstay_proto::etcdserverpb::AlarmType;
+use mainstay_types::format_bytes;
+
+use super::Severity::{Critical, Warning};
+use super::{Facts, Finding, Needs, Severity};
+use crate::Member;
+use crate::clients::{empty_leases, top_granter};
+use crate::metrics::label;
+use crate::report::{Cell, count, duration, plural, share, shell_word};
+use crate::state::seconds_of;
+use crate::storage::{hourly_growth, hours_left, stored_bytes};
+use crate::timeline::{self, PLANNED};
+use crate::traffic::{Traffic, client_of, sums};
+
+type Rule = fn(&Facts) -> Option<Finding>;
+
+/// Of two findings with one severity, the earlier rule comes first.
+pub(super) const RULES: &[(&str, Needs, Rule)] = &[
+    ("quorum", Needs::Members, quorum),
+    ("alarm", Needs::Keys, alarm),
+    ("stuck", Needs::Mainstay, stuck),
+    ("damage", Needs::Mainstay, damage),
+    ("undecodable", Needs::Values, undecodable),
+    ("member-down", Needs::Members, member_down),
+    ("member-behind", Needs::Members, member_behind),
+    ("disk-space", Needs::Mainstay, disk_space),
+    ("quota", Needs::Members, quota),
+    ("compaction", Needs::Keys, compaction),
+    ("dominant-prefix", Needs::Keys, dominant_prefix),
+    ("prefix-quota", Needs::Mainstay, prefix_quota),
+    ("rewritten-key", Needs::Mainstay, rewritten_key),
+    ("large-value", Needs::Keys, large_value),
+    ("slow-sync", Needs::Metrics, slow_sync),
+    ("slow-peer", Needs::Metrics, slow_peer),
+    ("cpu-limit", Needs::Mainstay, cpu_limit),
+    ("elections", Needs::Metrics, elections),
+    ("large-lists", Needs::Mainstay, large_lists),
+    ("watchers", Needs::Mainstay, watchers),
+    ("empty-leases", Needs::Leases, leases),
+    ("certificate", Needs::Mainstay, certificate),
+    ("encryption", Needs::Values, encryption),
+    ("versions", Needs::Members, versions),
+    ("settings", Needs::Mainstay, settings),
+];
+
+/// etcd's default, for a source that tells no quota.
+const DEFAULT_QUOTA: u64 = 2 << 30;
+/// Rules about load look at this much time.
+const RECENT_MILLIS: i64 = 300_000;
+const DAY_SECONDS: f64 = 86_400.0;
+
+fn found(
+    severity: Severity,
+    problem: String,
+    why: impl Into<String>,
+    next: impl Into<String>,
+) -> Option<Finding> {
+    Some(Finding { rule: "", severity, problem, why: why.into(), next: next.into() })
+}
+
+fn percent(part: u64, whole: u64) -> String {
+    Cell::Percent(share(part, whole)).text()
+}
+
+impl Facts {
+    fn quota(&self) -> u64 {
+        self.state.db().and_then(|db| db.quota).unwrap_or(DEFAULT_QUOTA)
+    }
+
+    fn member(&self, is_it: impl Fn(&Member) -> bool) -> Option<&Member> {
+        self.state.members.iter().find(|member| is_it(member))
+    }
+
+    /// Returns the first member with a metric above 0, and the value.
+    fn raised(&self, metric: &str) -> Option<(&Member, f64)> {
+        self.state
+            .members
+            .iter()
+            .find_map(|it| Some((it, it.metrics.get(metric).filter(|value| *value > 0.0)?)))
+    }
+
+    /// Returns the seconds since the time in a metric.
+    fn age(&self, member: &Member, metric: &str) -> Option<f64> {
+        member
+            .metrics
+            .get(metric)
+            .filter(|time| *time > 0.0)
+            .map(|time| self.now as f64 / 1000.0 - time)
+    }
+
+    /// Returns what fills the db, and the next step.
+    fn filling(&self) -> (String, String) {
+        let (total, db) = (&self.storage.total, self.state.db().unwrap_or_default());
+        let free = db.bytes.saturating_sub(db.bytes_in_use);
+        match self.storage.rows.first() {
+            _ if free > db.bytes / 2 => (
+                format!("{} of the file are free pages.", format_bytes(free)),
+                "etcdctl defrag --cluster".into(),
+            ),
+            _ if self.history_bytes() > total.live_bytes => (
+                format!("{} are history.", format_bytes(self.history_bytes())),
+                format!("etcdctl compaction {} && etcdctl defrag --cluster", db.revision),
+            ),
+            Some(it) => {
+                let why = format!(
+                    "{} has {} of the data.",
+                    self.storage.name_of(it).text(),
+                    percent(stored_bytes(it), stored_bytes(total))
+                );
+                (why, format!("etcdctl du {}", shell_word(&it.prefix)))
+            }
+            None => ("The db has no keys.".into(), "etcdctl du".into()),
+        }
+    }
+
+    /// For Go's etcd this is an estimate: pages that hold only live keys may be half empty.
+    fn history_bytes(&self) -> u64 {
+        let (total, db) = (&self.storage.total, self.state.db().unwrap_or_default());
+        if self.storage.has_history {
+            total.history_bytes
+        } else {
+            db.bytes_in_use.saturating_sub(2 * total.live_bytes + 100 * total.keys)
+        }
+    }
+}
+
+fn quorum(facts: &Facts) -> Option<Finding> {
+    if facts.member(|it| it.status.as_ref().is_some_and(|status| status.leader != 0)).is_some() {
+        return None;
+    }
+    let voters = || facts.state.members.iter().filter(|it| !it.is_learner);
+    let (up, all) = (voters().filter(|it| it.status.is_some()).count(), voters().count());
+    let (why, next) = if up > all / 2 {
+        (
+            "Enough voters respond, but they do not reach each other, or are electing.".to_owned(),
+            "etcdctl timeline",
+        )
+    } else {
+        (
+            format!("Only {up} of {all} voters respond."),
+            "Start the other members. If they are lost, restore a snapshot.",
+        )
+    };
+    found(Critical, "The cluster has no leader, and takes no writes.".into(), why, next)
+}
+
+fn alarm(facts: &Facts) -> Option<Finding> {
+    let alarm = facts.state.alarms.iter().map(|it| it.alarm()).max()?;
+    if alarm == AlarmType::Corrupt {
+        let why = "The data of a member differs from that of the others.";
+        return found(
+            Critical,
+            "The alarm CORRUPT is raised.".into(),
+            why,
+            "etcdctl alarm list; etcdctl endpoint hashkv --cluster",
+        );
+    }
+    let (why, next) = match facts.raised("mainstay_disk_full") {
+        Some((member, _)) => {
+            (format!("The disk of {} is full.", member.name), "Make room on the disk".to_owned())
+        }
+        None => facts.filling(),
+    };
+    found(
+        Critical,
+        "The alarm NOSPACE is raised, so writes are refused.".into(),
+        why,
+        format!("{next}; then etcdctl alarm disarm"),
+    )
+}
+
+fn stuck(facts: &Facts) -> Option<Finding> {
+    let (member, _) = facts.raised("mainstay_stuck_threads")?;
+    found(
+        Critical,
+        format!("A thread of {} makes no progress.", member.name),
+        "Most often its disk does not respond.",
+        "etcdctl timeline",
+    )
+}
+
+fn damage(facts: &Facts) -> Option<Finding> {
+    let (member, pages) = facts.raised("mainstay_db_damaged_pages_total")?;
+    let problem = format!(
+        "{} has found {} in its db.",
+        member.name,
+        plural(pages as u64, "damaged page", "damaged pages")
+    );
+    found(
+        Critical,
+        problem,
+        "The disk has returned other bytes than were written.",
+        "Read the member's log, and replace the disk.",
+    )
+}
+
+fn undecodable(facts: &Facts) -> Option<Finding> {
+    let values = facts.values.as_ref()?;
+    let (key, error) = values.undecodable.first()?;
+    let problem = format!(
+        "{} cannot be decoded, which fails every list of the resource.",
+        plural(values.undecodable_count, "value", "values")
+    );
+    found(
+        Critical,
+        problem,
+        format!("{}: {error}.", Cell::Key(key.clone()).text()),
+        format!("etcdctl history {}", shell_word(key)),
+    )
+}
+
+fn member_down(facts: &Facts) -> Option<Finding> {
+    let member = facts.member(|it| it.status.is_none())?;
+    let down =
+        facts.state.members.iter().filter(|it| it.status.is_none()).map(|it| it.name.as_str());
+    let why = format!("{} {}.", member.url, member.lack.as_deref().unwrap_or_default());
+    found(
+        Warning,
+        format!("No response comes from {}.", down.collect::<Vec<_>>().join(", ")),
+        why.trim_start(),
+        "Read its log. If it is lost, replace it: etcdctl member remove",
+    )
+}
+
+fn member_behind(facts: &Facts) -> Option<Finding> {
+    if let Some(member) = facts
+        .member(|it| it.role() == "no leader")
+        .filter(|_| facts.member(Member::leads).is_some())
+    {
+        return found(
+            Warning,
+            format!("{} knows no leader.", member.name),
+            "It does not reach the other members.",
+            "etcdctl timeline",
+        );
+    }
+    // etcd refuses proposals at this distance between commit and apply.
+    let member = facts.member(|it| facts.state.lag(it) > Some(5000))?;
+    let problem = format!("{} is {} entries behind.", member.name, count(facts.state.lag(member)?));
+    found(
+        Warning,
+        problem,
+        "It is catching up, or its disk or its network is too slow.",
+        "etcdctl slow",
+    )
+}
+
+fn disk_space(facts: &Facts) -> Option<Finding> {
+    let free = |it: &Member| it.metrics.get("mainstay_disk_free_bytes").map(|bytes| bytes as u64);
+    if let Some((member, _)) = facts.raised("mainstay_disk_full") {
+        return found(
+            Critical,
+            format!("The disk of {} is full.", member.name),
+            "The member takes no writes until there is room.",
+            "Make room on the disk.",
+        );
+    }
+    let needed = |it: &Member| {
+        it.db().map_or(0, |db| db.bytes_in_use)
+            + it.metrics.get("mainstay_disk_reserve_bytes").unwrap_or_default() as u64
+    };
+    let member = facts.member(|it| free(it).is_some_and(|free| free < needed(it)))?;
+    let problem =
+        format!("The disk of {} has only {} free.", member.name, format_bytes(free(member)?));
+    found(
+        Warning,
+        problem,
+        "A defragmentation or a snapshot from the leader needs room for a second db.",
+        "Make room on the disk.",
+    )
+}
+
+fn quota(facts: &Facts) -> Option<Finding> {
+    let db = facts.state.db().filter(|_| facts.state.alarms.is_empty())?;
+    let part = share(db.bytes, db.quota?);
+    let hours = hours_left(&facts.state).filter(|hours| *hours < 24.0 && part > 0.25);
+    let (why, next) = facts.filling();
+    let (problem, why) = match hours.zip(hourly_growth(&facts.state)) {
+        Some((hours, growth)) => (
+            format!("The db reaches its quota in about {}.", duration((hours * 3.6e9) as u64)),
+            format!("It grows by {} an hour. {why}", format_bytes(growth)),
+        ),
+        None if part >= 0.8 => {
+            (format!("The db has {} of its quota.", Cell::Percent(part).text()), why)
+        }
+        None => return None,
+    };
+    found(
+        if part >= 0.95 || hours.is_some_and(|it| it < 12.0) { Critical } else { Warning },
+        problem,
+        why,
+        next,
+    )
+}
+
+fn compaction(facts: &Facts) -> Option<Finding> {
+    let (db, history, live) =
+        (facts.state.db()?, facts.history_bytes(), facts.storage.total.live_bytes);
+    let since = |it: &Member| {
+        facts
+            .age(it, "etcd_debugging_mvcc_db_compaction_last")
+            .or_else(|| facts.age(it, "process_start_time_seconds"))
+    };
+    let why = match facts.state.fullest().and_then(since) {
+        _ if db.compact_revision? <= 0 => "Nothing has ever compacted the history.",
+        Some(seconds) if seconds > DAY_SECONDS => "Nothing has compacted the history for a day.",
+        _ => return None,
+    };
+    let problem = format!(
+        "History takes {}, and the live keys only {}.",
+        format_bytes(history),
+        format_bytes(live)
+    );
+    let next = format!(
+        "etcdctl compaction {}; then start the members with --auto-compaction-retention=1h",
+        db.revision
+    );
+    found(Warning, problem, why, next)
+        .filter(|_| history > live.saturating_mul(2).max(facts.quota() / 100))
+}
+
+fn dominant_prefix(facts: &Facts) -> Option<Finding> {
+    let (total, top) =
+        (facts.storage.total.live_bytes, facts.storage.rows.iter().max_by_key(|it| it.live_bytes)?);
+    // An application with a single prefix is no fault.
+    let dominates = top.prefix.starts_with(b"/registry/")
+        && top.live_bytes > (total / 2).max(facts.quota() / 4);
+    let problem = format!(
+        "{} has {} of the live data.",
+        facts.storage.name_of(top).text(),
+        percent(top.live_bytes, total)
+    );
+    let why = format!(
+        "{} take {}. Delete objects with kubectl, not in etcd.",
+        plural(top.keys, "key", "keys"),
+        format_bytes(top.live_bytes)
+    );
+    found(Warning, problem, why, format!("etcdctl du {}", shell_word(&top.prefix)))
+        .filter(|_| dominates)
+}
+
+fn prefix_quota(facts: &Facts) -> Option<Finding> {
+    facts.state.members.iter().find_map(|member| {
+        let mut both = member
+            .metrics
+            .samples("mainstay_prefix_quota_bytes")
+            .zip(member.metrics.samples("mainstay_prefix_quota_used_bytes"));
+        let ((labels, quota), (_, used)) =
+            both.find(|((_, quota), (_, used))| *used >= quota * 0.9)?;
+        let prefix = label(labels, "prefix");
+        let problem = format!("{prefix} has {} of its quota.", percent(used as u64, quota as u64));
+        let why =
+            format!("At {} new keys are refused (--prefix-quota).", format_bytes(quota as u64));
+        found(
+            if used >= quota { Critical } else { Warning },
+            problem,
+            why,
+            format!("etcdctl du {}", shell_word(prefix.as_bytes())),
+        )
+    })
+}
+
+fn rewritten_key(facts: &Facts) -> Option<Finding> {
+    let traffic = Traffic::since(&facts.state, facts.now - RECENT_MILLIS);
+    let writes = traffic
+        .keys
+        .iter()
+        .filter(|row| matches!(row.operation.as_str(), "put" | "update" | "txn"));
+    let sum =
+        sums(writes, |row| &row.name).into_iter().max_by_key(|sum| sum.counts.request_bytes)?;
+    let [rate, bytes] =
+        [sum.counts.requests, sum.counts.request_bytes].map(|it| it as f64 / traffic.seconds);
+    let problem = format!(
+        "{} is written {} times a second.",
+        Cell::Key(sum.top.name.clone()).text(),
+        Cell::Rate(rate).text()
+    );
+    let why = format!("That adds {} of history a minute.", format_bytes((bytes * 60.0) as u64));
+    found(Warning, problem, why, format!("etcdctl history {}", shell_word(&sum.top.name)))
+        .filter(|_| sum.counts.requests >= 100 && rate >= 1.0 && bytes >= 100_000.0)
+}
+
+fn large_value(facts: &Facts) -> Option<Finding> {
+    // Kubernetes allows a mebibyte in a ConfigMap or a Secret.
+    let row = facts.largest.first().filter(|row| row.live_bytes > 1_300_000)?;
+    let problem =
+        format!("{} has {}.", Cell::Key(row.key.clone()).text(), format_bytes(row.live_bytes));
+    found(
+        Warning,
+        problem,
+        "By default a member refuses a request above 1.5 MiB (--max-request-bytes).",
+        "etcdctl du --keys",
+    )
+}
+
+fn slow_sync(facts: &Facts) -> Option<Finding> {
+    facts.state.members.iter().find_map(|member| {
+        let syncs = if member.is_mainstay {
+            member.since(facts.now - RECENT_MILLIS).syncs
+        } else {
+            member.metrics.syncs()
+        };
+        // The threshold is that of etcd's alert. One slow sync of a few says nothing.
+        let p99 = percentile(&syncs, 0.99)
+            .filter(|micros| *micros > 500_000 && syncs.iter().sum::<u64>() >= 100)?;
+        let why = format!("One in a hundred syncs of its log takes {} or more.", duration(p99));
+        found(Warning, format!("The disk of {} is slow.", member.name), why, "etcdctl slow")
+    })
+}
+
+fn slow_peer(facts: &Facts) -> Option<Finding> {
+    let members = &facts.state.members;
+    members.iter().flat_map(|from| members.iter().map(move |to| (from, to))).find_map(
+        |(from, to)| {
+            let probes =
+                from.metrics.buckets("etcd_network_peer_round_trip_time_seconds", |labels| {
+                    label(labels, "To") == format!("{:x}", to.id)
+                });
+            let median = percentile(&probes, 0.5)
+                .filter(|micros| *micros > 150_000 && probes.iter().sum::<u64>() >= 5)?;
+            let why = format!("Half of the round trips take {} or more.", duration(median));
+            found(
+                Warning,
+                format!("The network from {} to {} is slow.", from.name, to.name),
+                why,
+                "Check the network, and --heartbeat-interval.",
+            )
+        },
+    )
+}
+
+fn cpu_limit(facts: &Facts) -> Option<Finding> {
+    facts.state.members.iter().find_map(|member| {
+        let period = member.since(facts.now - RECENT_MILLIS);
+        let part = Some(period.throttled_micros as f64 / 1e6 / seconds_of(&period))
+            .filter(|part| *part > 0.1)?;
+        let why = format!(
+            "Its control group was stopped for {} of the time.",
+            Cell::Percent(part.min(1.0)).text()
+        );
+        found(
+            Warning,
+            format!("{} is held back by its CPU limit.", member.name),
+            why,
+            "Remove the CPU limit from its container or its unit.",
+        )
+    })
+}
+
+fn elections(facts: &Facts) -> Option<Finding> {
+    let mut unplanned = timeline::entries(&facts.state);
+    unplanned.retain(|it| it.kind == "election" && !it.detail.starts_with(PLANNED));
+    if let [_, _, .., last] = &unplanned[..] {
+        let problem = format!("The leader has changed {} times in an hour.", unplanned.len());
+        return found(
+            Warning,
+            problem,
+            format!("{} won the last election {}.", last.member, last.detail),
+            "etcdctl timeline",
+        );
+    }
+    facts.state.members.iter().filter(|it| !it.is_mainstay).find_map(|member| {
+        let (changes, hours) = (
+            member.metrics.get("etcd_server_leader_changes_seen_total")?,
+            facts.age(member, "process_start_time_seconds")? / 3600.0,
+        );
+        let problem = format!(
+            "{} has seen {changes} leaders in {}.",
+            member.name,
+            duration((hours * 3.6e9) as u64)
+        );
+        found(
+            Warning,
+            problem,
+            "Go's etcd tells no cause.",
+            "Search the logs for \"slow fdatasync\".",
+        )
+        .filter(|_| changes > 2.0 + 3.0 * hours.max(1.0))
+    })
+}
+
+fn large_lists(facts: &Facts) -> Option<Finding> {
+    let traffic = Traffic::since(&facts.state, facts.now - RECENT_MILLIS);
+    let lists = sums(traffic.groups.iter().filter(|row| row.operation == "list all"), |row| {
+        (&row.client, &row.name)
+    });
+    // Clients list once when they start.
+    let sum = lists.iter().find(|it| {
+        it.counts.requests >= 5 && it.counts.response_bytes / it.counts.requests >= 8 << 20
+    })?;
+    let problem = format!(
+        "{} lists {} without a limit, again and again.",
+        client_of(sum.top),
+        Cell::Prefix(sum.top.name.clone()).text()
+    );
+    let why = format!(
+        "Each of {} responses took {} of memory.",
+        count(sum.counts.requests),
+        format_bytes(sum.counts.response_bytes / sum.counts.requests)
+    );
+    found(
+        Warning,
+        problem,
+        why,
+        "Have the client read in pages, or watch. kube-apiserver's audit log names its own client.",
+    )
+}
+
+fn watchers(facts: &Facts) -> Option<Finding> {
+    let (_, it) = facts
+        .watchers
+        .iter()
+        .find(|(_, it)| it.blocked > 0 && it.lag >= 1000 || it.watchers >= 10_000)?;
+    let prefix = Cell::Prefix(it.prefix.clone()).text();
+    let (problem, why) = match it.blocked {
+        0 => (
+            format!("{} has {} watchers on {prefix}.", it.client, count(it.watchers)),
+            "A client that never cancels its watches leaks them.".to_owned(),
+        ),
+        _ => (
+            format!("{} does not read its events on {prefix}.", it.client),
+            format!(
+                "It is {} revisions behind, and a compaction will cancel its watches.",
+                count(it.lag.unsigned_abs())
+            ),
+        ),
+    };
+    found(Warning, problem, why, "etcdctl top --view watches")
+}
+
+fn leases(facts: &Facts) -> Option<Finding> {
+    let leases = facts.leases.as_ref()?;
+    let empty =
+        Some(empty_leases(leases)).filter(|empty| *empty >= 1000 && *empty > leases.leases / 2)?;
+    let why = top_granter(&facts.state)
+        .unwrap_or_else(|| "A client grants leases, and neither uses nor revokes them.".to_owned());
+    found(
+        Warning,
+        format!("{} of {} leases have no key.", count(empty), count(leases.leases)),
+        why,
+        "etcdctl top --view leases",
+    )
+}
+
+fn certificate(facts: &Facts) -> Option<Finding> {
+    let ends = facts.state.members.iter().flat_map(|member| {
+        member
+            .metrics
+            .samples("mainstay_tls_not_after_timestamp_seconds")
+            .map(move |it| (member, it))
+    });
+    let (member, (labels, end)) = ends.min_by(|a, b| a.1.1.total_cmp(&b.1.1))?;
+    let left = Some(end - facts.now as f64 / 1000.0).filter(|left| *left < 14.0 * DAY_SECONDS)?;
+    let when = if left > 0.0 {
+        format!("expires in {}", duration((left * 1e6) as u64))
+    } else {
+        "has expired".to_owned()
+    };
+    let why = format!("Nothing has renewed {}.", label(labels, "file"));
+    found(
+        if left < DAY_SECONDS { Critical } else { Warning },
+        format!("A certificate of {} {when}.", member.name),
+        why,
+        "Renew it: kubeadm certs renew all. The member needs no restart.",
+    )
+}
+
+fn encryption(facts: &Facts) -> Option<Finding> {
+    let (group, kinds) =
+        facts.values.as_ref()?.encryption.iter().find(|(_, kinds)| kinds.len() > 1)?;
+    let (name, (values, key)) = kinds.iter().min_by_key(|(_, (values, _))| *values)?;
+    let problem = format!(
+        "The values of {} are not all encrypted with one key.",
+        Cell::Prefix(group.clone()).text()
+    );
+    let why = format!(
+        "{} {}, such as {}.",
+        plural(*values, "has", "have"),
+        name.as_deref().unwrap_or("no encryption"),
+        Cell::Key(key.clone()).text()
+    );
+    found(
+        Warning,
+        problem,
+        why,
+        "Before a key is retired, rewrite the objects: kubectl get RESOURCE -A -o json | kubectl replace -f -",
+    )
+}
+
+fn versions(facts: &Facts) -> Option<Finding> {
+    let versions =
+        facts.state.members.iter().flat_map(|it| &it.status).map(|it| it.version.as_str());
+    let minors: Vec<_> = versions
+        .filter_map(|it| Some(it.rsplit_once('.')?.0))
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect();
+    let problem = format!("The members run the versions {}.", minors.join(" and "));
+    found(
+        Warning,
+        problem,
+        "An upgrade has begun and has not ended.",
+        "etcdctl endpoint status --cluster -w table",
+    )
+    .filter(|_| minors.len() > 1)
+}
+
+fn settings(facts: &Facts) -> Option<Finding> {
+    let all = || {
+        facts
+            .state
+            .members
+            .iter()
+            .flat_map(|member| member.activity.settings.iter().map(move |it| (member, it)))
+    };
+    if let Some((member, it)) = all().find(|(_, it)| it.value != it.value_at_start && it.until == 0)
+    {
+        let problem =
+            format!("{} is {:?} on {} only until it restarts.", it.name, it.value, member.name);
+        return found(
+            Warning,
+            problem,
+            "The value was set with etcdctl settings.",
+            format!(
+                "Put it into the member's flags, or: etcdctl settings reset {}",
+                shell_word(it.name.as_bytes())
+            ),
+        );
+    }
+    let quotas: BTreeSet<u64> = facts
+        .state
+        .members
+        .iter()
+        .filter(|it| it.is_mainstay)
+        .filter_map(|it| it.db()?.quota)
+        .collect();
+    let why = format!(
+        "They have from {} to {}, and the smallest stops all writes.",
+        format_bytes(*quotas.first()?),
+        format_bytes(*quotas.last()?)
+    );
+    found(
+        Warning,
+        "The members have different quotas.".into(),
+        why,
+        "Give all the same --quota-backend-bytes.",
+    )
+    .filter(|_| quotas.len() > 1)
+}

@@ -1,0 +1,63 @@
+//! Reports about a cluster or a snapshot, for the terminal and the console (docs/insight.md).
+//!
+//! A [`Source`] fetches facts from Mainstay, from Go's etcd or from a snapshot file. The other
+//! modules turn facts into a [`Report`], which says what its source lacks.
+
+pub mod clients;
+pub mod doctor;
+pub mod history;
+mod metrics;
+mod report;
+pub mod slow;
+mod source;
+mod state;
+pub mod storage;
+pub mod timeline;
+pub mod traffic;
+
+pub use metrics::Metrics;
+pub use report::{Cell, Report, Table, count, duration, one_line, shell_word, time};
+pub use source::{Error, Source};
+pub use state::{Db, Member, Span, State, all_requests};
+
+/// A list of `etcdctl top`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "each is named after its rows")]
+pub enum View {
+    Prefixes,
+    Keys,
+    Clients,
+    Slow,
+    Watches,
+    Leases,
+    Timeline,
+}
+
+impl View {
+    /// All lists with their names.
+    pub const ALL: [(View, &str); 7] = [
+        (View::Prefixes, "prefixes"),
+        (View::Keys, "keys"),
+        (View::Clients, "clients"),
+        (View::Slow, "slow"),
+        (View::Watches, "watches"),
+        (View::Leases, "leases"),
+        (View::Timeline, "timeline"),
+    ];
+
+    /// Makes the list. If that fails, the report says why.
+    pub async fn report(self, source: &Source, state: &State) -> Report {
+        match self {
+            View::Prefixes => traffic::prefixes(state),
+            View::Keys => traffic::keys(state),
+            View::Clients => traffic::clients(state),
+            View::Slow => slow::report(state),
+            View::Watches => clients::watches(state, &state.watchers().await),
+            View::Leases => match source.leases().await {
+                Ok(leases) => clients::leases(state, &leases),
+                Err(error) => Report::new(format!("The leases cannot be read: {error}.")),
+            },
+            View::Timeline => timeline::report(state),
+        }
+    }
+}

@@ -1,0 +1,19 @@
+//! Reasons why a value is no object.
+
+/// Why a value cannot be decoded. No text quotes the value, which may be a Secret.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each variant says what it is")]
+pub enum DecodeError {
+    #[error("its protobuf is damaged")]
+    Protobuf,
+    #[error("its CBOR is damaged")]
+    Cbor,
+    #[error("its JSON is damaged")]
+    Json,
+    #[error("it is nested too deeply")]
+    TooDeep,
+    #[error("it is encrypted and names no key")]
+    EncryptionHeader,
+    #[error("it is neither protobuf, JSON nor CBOR")]
+    UnknownFormat,
+}
