@@ -1,0 +1,85 @@
+# For promtool test rules. Each alert fires for the member "bad", and not for "good".
+rule_files: [alerts.yaml]
+tests:
+- interval: 1m
+  input_series:
+  - {series: 'etcd_mvcc_db_total_size_in_bytes{instance="bad"}', values: 1000+2x90}
+  - {series: 'etcd_mvcc_db_total_size_in_bytes{instance="good"}', values: 1000x90}
+  - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{instance="bad"}', values: 1000+2x90}
+  - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{instance="good"}', values: 900x90}
+  - {series: 'etcd_server_quota_backend_bytes{instance="bad"}', values: 2000x90}
+  - {series: 'etcd_server_quota_backend_bytes{instance="good"}', values: 2000x90}
+  promql_expr_test:
+  - expr: count by (instance) (ALERTS{alertname="EtcdQuotaSoon", alertstate="firing"})
+    eval_time: 1h
+    exp_samples: [{labels: '{instance="bad"}', value: 1}]
+- interval: 1m
+  input_series:
+  - {series: 'mainstay_disk_free_bytes{instance="bad"}', values: 100x90}
+  - {series: 'mainstay_disk_free_bytes{instance="good"}', values: 900x90}
+  - {series: 'mainstay_disk_reserve_bytes{instance="bad"}', values: 50x90}
+  - {series: 'mainstay_disk_reserve_bytes{instance="good"}', values: 50x90}
+  - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{instance="bad"}', values: 80x90}
+  - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{instance="good"}', values: 80x90}
+  promql_expr_test:
+  - expr: count by (instance) (ALERTS{alertname="EtcdDiskNearlyFull", alertstate="firing"})
+    eval_time: 1h
+    exp_samples: [{labels: '{instance="bad"}', value: 1}]
+- interval: 1m
+  input_series:
+  - {series: 'mainstay_disk_full{instance="bad"}', values: 1x90}
+  - {series: 'mainstay_disk_full{instance="good"}', values: 0x90}
+  promql_expr_test:
+  - expr: count by (instance) (ALERTS{alertname="EtcdDiskFull", alertstate="firing"})
+    eval_time: 1h
+    exp_samples: [{labels: '{instance="bad"}', value: 1}]
+- interval: 1m
+  input_series:
+  - {series: 'mainstay_db_damaged_pages_total{instance="bad"}', values: 0x30 1x60}
+  - {series: 'mainstay_db_damaged_pages_total{instance="good"}', values: 0x90}
+  promql_expr_test:
+  - expr: count by (instance) (ALERTS{alertname="EtcdDamagedPages", alertstate="firing"})
+    eval_time: 1h
+    exp_samples: [{labels: '{instance="bad"}', value: 1}]
+- interval: 1m
+  input_series:
+  - {series: 'mainstay_stuck_threads{instance="bad"}', values: 1x90}
+  - {series: 'mainstay_stuck_threads{instance="good"}', values: 0x90}
+  promql_expr_test:
+  - expr: count by (instance) (ALERTS{alertname="EtcdThreadStuck", alertstate="firing"})
+    eval_time: 1h
+    exp_samples: [{labels: '{instance="bad"}', value: 1}]
+- interval: 1m
+  input_series:
+  - {series: 'mainstay_tls_not_after_timestamp_seconds{instance="bad"}', values: 86400x90}
+  - {series: 'mainstay_tls_not_after_timestamp_seconds{instance="good"}', values: 9000000x90}
+  promql_expr_test:
+  - expr: count by (instance) (ALERTS{alertname="EtcdCertificateExpires", alertstate="firing"})
+    eval_time: 1h
+    exp_samples: [{labels: '{instance="bad"}', value: 1}]
+- interval: 1m
+  input_series:
+  - {series: 'etcd_debugging_mvcc_slow_watcher_total{instance="bad"}', values: 3x90}
+  - {series: 'etcd_debugging_mvcc_slow_watcher_total{instance="good"}', values: 0x55 3x4 0x30}
+  promql_expr_test:
+  - expr: count by (instance) (ALERTS{alertname="EtcdWatchersLag", alertstate="firing"})
+    eval_time: 1h
+    exp_samples: [{labels: '{instance="bad"}', value: 1}]
+- interval: 1m
+  input_series:
+  - {series: 'mainstay_prefix_quota_used_bytes{instance="bad"}', values: 95x90}
+  - {series: 'mainstay_prefix_quota_used_bytes{instance="good"}', values: 50x90}
+  - {series: 'mainstay_prefix_quota_bytes{instance="bad"}', values: 100x90}
+  - {series: 'mainstay_prefix_quota_bytes{instance="good"}', values: 100x90}
+  promql_expr_test:
+  - expr: count by (instance) (ALERTS{alertname="EtcdPrefixQuotaSoon", alertstate="firing"})
+    eval_time: 1h
+    exp_samples: [{labels: '{instance="bad"}', value: 1}]
+- interval: 1m
+  input_series:
+  - {series: 'mainstay_audit_lost_total{instance="bad"}', values: 0+1x90}
+  - {series: 'mainstay_audit_lost_total{instance="good"}', values: 7x90}
+  promql_expr_test:
+  - expr: count by (instance) (ALERTS{alertname="EtcdAuditRecordsLost", alertstate="firing"})
+    eval_time: 1h
+    exp_samples: [{labels: '{instance="bad"}', value: 1}]
