@@ -17,7 +17,8 @@ use measure::{charts, fill, grpc_client, loads, process, report, rows, runner, s
 use options::{Command, Comparison, Rows, Run, Servers, Transports};
 use scenarios::compare::Pair;
 use scenarios::{
-    archive, big, cluster, compare, failover, hostile, learner, leases, login, maintenance, space,
+    archive, big, cluster, compare, failover, hostile, insight, learner, leases, login,
+    maintenance, space,
 };
 
 /// Default duration of the measurement of a row.
@@ -52,6 +53,14 @@ async fn dispatch(command: &Command) -> anyhow::Result<()> {
             let chosen = maintenance::Selection::read(only.as_deref())?;
             let pair = pair(servers, 1, 1_000_000, 1_024)?;
             maintenance::maintenance(&pair, &chosen, pair.alone).await
+        }
+        Command::Insight { servers, rows, flood_seconds } => {
+            let pair = insight::against_no_counting(pair(servers, 6, 10_000, 256)?);
+            let chosen =
+                Row::parse_list(rows.rows.as_deref().unwrap_or("put@64,range@64,kube@1000/s"))?;
+            let lines = compare::compare(&pair, &chosen, false).await?;
+            print_rows(rows, &pair, "Only our side counts requests.", &[(false, lines)])?;
+            insight::insight(&pair, Duration::from_secs(*flood_seconds)).await
         }
         Command::Archive { servers, rows, kills } => {
             let pair = archive::with_archive(pair(servers, 2, 10_000, 256)?)?;

@@ -72,6 +72,16 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 20)]
         kills: u32,
     },
+    /// Measure our program against itself with --insight=false, and time du and the console.
+    Insight {
+        #[command(flatten)]
+        servers: Servers,
+        #[command(flatten)]
+        rows: Rows,
+        /// Time of the requests that fill all tables. The last ring is full after a day.
+        #[arg(long, default_value_t = 300)]
+        flood_seconds: u64,
+    },
     /// Attack a server in fifteen ways, with a healthy client beside the attackers.
     Hostile {
         #[command(flatten)]

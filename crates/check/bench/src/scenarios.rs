@@ -6,6 +6,7 @@ pub(crate) mod cluster;
 pub(crate) mod compare;
 pub(crate) mod failover;
 pub(crate) mod hostile;
+pub(crate) mod insight;
 pub(crate) mod learner;
 pub(crate) mod leases;
 pub(crate) mod login;

@@ -42,6 +42,7 @@ pub const TARGETS: &[Target] = &[
     targets::wire::TARGET,
     targets::tokens::TARGET,
     targets::archive::TARGET,
+    targets::objects::TARGET,
 ];
 
 /// Returns the target with this name.

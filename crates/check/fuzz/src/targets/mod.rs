@@ -8,6 +8,7 @@ pub mod discovery;
 pub mod encodings;
 pub mod entries;
 pub mod json;
+pub mod objects;
 pub mod peer;
 pub mod raft;
 pub mod requests;

@@ -26,6 +26,7 @@ mod gateway;
 mod go_clients;
 mod go_runtime;
 mod grpc_proxy;
+mod insight;
 mod jwt;
 mod kill;
 mod kubeadm;

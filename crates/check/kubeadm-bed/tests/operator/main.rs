@@ -9,6 +9,7 @@
 mod archive;
 mod encryption;
 mod faults;
+mod insight;
 mod kit;
 mod recovery;
 mod rollout;
@@ -37,6 +38,17 @@ fn one_host() {
     test.run("30 end of the archive", archive::turn_off);
     test.run("23 way back to Go's etcd", single::go_back);
     test.run("24 new cluster on a reset host", single::reset);
+    test.end();
+}
+
+#[test]
+#[ignore = "soak: a host for some minutes"]
+fn objects_of_kubernetes() {
+    let Some(mut test) = Scenario::start_with(1, &Members::Ours, Operators::Undisturbed) else {
+        return;
+    };
+    test.run("1 installation", rollout::install);
+    test.run("31 every object is decoded", insight::every_object_is_what_the_api_server_returns);
     test.end();
 }
 

@@ -193,7 +193,10 @@ fn outage_of_the_store(log_megabytes: usize) -> Vec<Value> {
     let site = Site::new();
     site.set_away(false);
     let start = site.start("m").flag("--max-wals=1").flag("--snapshot-count=1000");
-    let member = start.flag(&format!("--archive-log-megabytes={log_megabytes}")).run().unwrap();
+    let member = start
+        .flag(&format!("--archive-log-megabytes={log_megabytes}"))
+        .run()
+        .expect("ours is there");
     let (at, begun) = (&member.endpoint(), std::time::Instant::now());
     site.until_archived(1);
     site.set_away(true);
@@ -208,7 +211,8 @@ fn outage_of_the_store(log_megabytes: usize) -> Vec<Value> {
     let all = site.until_archived(revision(at));
     assert_eq!(site.hash_at(revision(at)), hash(at));
     if all.len() > 1 {
-        let error = site.archive("export --to-revision=100 hole.db").unwrap_err();
+        let error =
+            site.archive("export --to-revision=100 hole.db").expect_err("an object is missing");
         assert!(error.contains("timeline 1 has") && error.contains("timeline 2 has"), "{error}");
     }
     all
