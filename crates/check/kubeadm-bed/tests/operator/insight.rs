@@ -5,9 +5,13 @@ use serde_json::Value;
 
 use crate::kit::{Scenario, say};
 
-/// Kinds that the API server stores for itself, and does not serve.
-const UNSERVED: [&str; 3] =
-    ["/registry/masterleases/", "/registry/ranges/", "/registry/peerserverleases/"];
+/// Kinds that the API server keeps to itself, or stores in a version that it does not serve.
+const UNSERVED: [&str; 4] = [
+    "/registry/apiextensions.k8s.io/",
+    "/registry/masterleases/",
+    "/registry/ranges/",
+    "/registry/peerserverleases/",
+];
 /// Gives the cluster kinds that kubeadm does not create.
 const MORE_KINDS: &str = "kubectl create deployment web --image=web --port=80 && kubectl expose deployment web --type=NodePort && \
     kubectl autoscale deployment web --max=3 && kubectl create cronjob tick --image=tick --schedule='@daily' && \
