@@ -17,6 +17,8 @@ struct Inner {
     cancelled: AtomicBool,
     /// Bytes that were written to the client.
     written: AtomicU64,
+    /// Those of them that belong to large responses.
+    written_of_large: AtomicU64,
     /// Waker of the task that serves the connection now.
     task: Mutex<Option<Waker>>,
 }
@@ -43,6 +45,16 @@ impl CancelToken {
     /// Returns the bytes that were written to the client, which show whether the client reads.
     pub fn written(&self) -> u64 {
         self.0.written.load(Ordering::Relaxed)
+    }
+
+    /// Counts written bytes of a large response.
+    pub fn count_written_of_large(&self, bytes: usize) {
+        self.0.written_of_large.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Returns the written bytes of large responses. A client may pause those, and read a watch.
+    pub fn written_of_large(&self) -> u64 {
+        self.0.written_of_large.load(Ordering::Relaxed)
     }
 
     /// Runs `work` until it is done, or returns `None` once the connection is closed. Each poll

@@ -49,6 +49,8 @@ struct LargeResponse {
     /// The last progress of the reader, and the written bytes of its connection at that time. `None`
     /// while the response is built.
     progress: Option<(Instant, u64)>,
+    /// Reads the written bytes. A websocket has only one call, so all its bytes count.
+    written: fn(&CancelToken) -> u64,
     bytes: usize,
     cancel: CancelToken,
 }
@@ -58,6 +60,7 @@ struct LargeResponse {
 pub(crate) struct ResponseReservation {
     budget: ResponseBudget,
     number: u64,
+    cancel: CancelToken,
 }
 
 impl Default for ResponseBudget {
@@ -137,15 +140,20 @@ impl ResponseBudget {
         let number = state.next;
         state.next += 1;
         state.taken += bytes;
-        let large = LargeResponse { progress: None, bytes, cancel: cancel_token.clone() };
+        let large = LargeResponse {
+            progress: None,
+            written: CancelToken::written,
+            bytes,
+            cancel: cancel_token.clone(),
+        };
         state.large.insert(number, large);
-        ResponseReservation { budget: self.clone(), number }
+        ResponseReservation { budget: self.clone(), number, cancel: cancel_token.clone() }
     }
 
     fn cancel_slow_readers(&self) {
         for large in self.0.state.lock().large.values_mut() {
             let Some((since, before)) = large.progress else { continue };
-            let written = large.cancel.written();
+            let written = (large.written)(&large.cancel);
             if written - before >= SLOW_READER_BYTES_MIN {
                 large.progress = Some((Instant::now(), written));
             } else if since.elapsed() >= Limit::SlowReaderSeconds.time()
@@ -164,9 +172,23 @@ impl ResponseReservation {
     pub(crate) fn resize(&self, bytes: usize) {
         let mut state = self.budget.0.state.lock();
         let Some(large) = state.large.get_mut(&self.number) else { return };
-        large.progress = Some((Instant::now(), large.cancel.written()));
+        large.progress = Some((Instant::now(), (large.written)(&large.cancel)));
         let before = std::mem::replace(&mut large.bytes, bytes);
         state.taken = state.taken - before + bytes;
+    }
+
+    /// From now on, only bytes of [`ResponseReservation::count_sent`] are progress. Otherwise the
+    /// events of a watch would hide a paused stream on the same connection.
+    pub(crate) fn begin_counting(&self) {
+        if let Some(large) = self.budget.0.state.lock().large.get_mut(&self.number) {
+            large.written = CancelToken::written_of_large;
+            large.progress = Some((Instant::now(), self.cancel.written_of_large()));
+        }
+    }
+
+    /// Counts sent bytes of the response, as progress of all that share its connection.
+    pub(crate) fn count_sent(&self, bytes: usize) {
+        self.cancel.count_written_of_large(bytes);
     }
 }
 
@@ -209,16 +231,33 @@ mod tests {
     }
 
     #[test]
+    fn a_watch_does_not_hide_a_paused_stream() {
+        let answers = ResponseBudget::new(BIG);
+        let tokens: [_; 2] = std::array::from_fn(|_| CancelToken::default());
+        let built =
+            tokens.each_ref().map(|it| answers.reserve_unchecked(BIG / 4, it).expect("large"));
+        built.iter().for_each(ResponseReservation::begin_counting);
+        let_time_pass(&answers);
+        tokens.iter().for_each(|it| it.count_written(SLOW_READER_BYTES_MIN as usize));
+        built[1].count_sent(SLOW_READER_BYTES_MIN as usize);
+        answers.cancel_slow_readers();
+        assert_eq!(tokens.map(|it| it.is_cancelled()), [true, false]);
+    }
+
+    fn let_time_pass(answers: &ResponseBudget) {
+        for (since, _) in answers.0.state.lock().large.values_mut().flat_map(|it| &mut it.progress)
+        {
+            *since = since.checked_sub(Limit::SlowReaderSeconds.time()).expect("a longer uptime");
+        }
+    }
+
+    #[test]
     fn slow_links_stay_open_while_they_read() {
         let answers = ResponseBudget::new(BIG);
         let [silent, slow, unbuilt] = std::array::from_fn(|_| CancelToken::default());
         let _built = [&silent, &slow].map(|token| answers.reserve_unchecked(BIG / 4, token));
         let _unbuilt = answers.try_reserve(BIG / 4, &unbuilt).expect("room");
-        for (since, _) in
-            answers.0.state.lock().large.values_mut().flat_map(|one| &mut one.progress)
-        {
-            *since = since.checked_sub(Limit::SlowReaderSeconds.time()).expect("a longer uptime");
-        }
+        let_time_pass(&answers);
         slow.count_written(SLOW_READER_BYTES_MIN as usize);
         answers.cancel_slow_readers();
         assert_eq!([silent, slow, unbuilt].map(|one| one.is_cancelled()), [true, false, false]);

@@ -19,7 +19,6 @@ pub(crate) struct Frame {
     head: Bytes,
     tail: Tail,
     /// Memory reservation, returned after the last byte.
-    #[expect(dead_code, reason = "dropped with the frame")]
     reservation: Option<ResponseReservation>,
     /// Counts the frame as unsent until its last byte is written.
     #[expect(dead_code, reason = "dropped with the frame")]
@@ -39,6 +38,7 @@ impl Frame {
 
     /// Attaches a memory reservation.
     pub(crate) fn with_reservation(self, keep: Option<ResponseReservation>) -> Frame {
+        keep.iter().for_each(ResponseReservation::begin_counting);
         Frame { reservation: keep, ..self }
     }
 
@@ -84,6 +84,7 @@ impl Buf for Frame {
     }
 
     fn advance(&mut self, mut count: usize) {
+        self.reservation.iter().for_each(|it| it.count_sent(count));
         let prefix = count.min(PREFIX_BYTES - self.prefix_sent);
         self.prefix_sent += prefix;
         count -= prefix;
