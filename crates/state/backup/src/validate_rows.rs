@@ -73,7 +73,7 @@ impl KeyRowValidator {
             return Err(RowError::OutOfOrder(self.newest));
         }
         self.newest = revision;
-        if revision.main.max(revision.sub) > REVISION_MAX {
+        if revision.main > REVISION_MAX || u32::try_from(revision.sub).is_err() {
             return Err(RowError::RevisionTooHigh);
         }
         // A restore with a raised revision leaves such a row (disk.md 8.1).
