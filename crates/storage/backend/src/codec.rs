@@ -25,7 +25,7 @@ pub fn encode_revision(revision: Revision, tombstone: bool) -> Bytes {
 }
 
 /// Encodes the key of a put like [`encode_revision`], without an allocation.
-pub(crate) fn revision_key(revision: Revision) -> [u8; REVISION_BYTES] {
+pub fn revision_key(revision: Revision) -> [u8; REVISION_BYTES] {
     let mut key = [b'_'; REVISION_BYTES];
     key[..8].copy_from_slice(&revision.main.to_be_bytes());
     key[9..].copy_from_slice(&revision.sub.to_be_bytes());

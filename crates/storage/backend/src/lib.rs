@@ -19,7 +19,9 @@ mod view;
 
 pub use batch::{Batch, KeyRow};
 pub use bucket::{Bucket, meta};
-pub use codec::{BadRevision, KeyValueRef, decode_revision, encode_key_value, encode_revision};
+pub use codec::{
+    BadRevision, KeyValueRef, decode_revision, encode_key_value, encode_revision, revision_key,
+};
 pub use hash::hash;
 pub use mainstay_bolt as bolt;
 pub use store::{Backend, BackendError, ChecksumConfig, CommitStats, Meta, OpenOptions};

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use mainstay_bolt::{Bolt, OnDamage, Options, Reader, WriteBatch};
+use mainstay_bolt::{Bolt, Lineage, OnDamage, Options, Reader, WriteBatch};
 use mainstay_env::Disk;
 use mainstay_failpoints::fail_point;
 use mainstay_types::{ClusterId, Index, MemberId, Revision, Term};
@@ -155,6 +155,7 @@ fn key_bucket(reader: &Reader) -> Result<mainstay_bolt::Bucket, BackendError> {
 
 /// State shared by readers, the apply thread and the committer. The lock is only held briefly.
 struct SharedState {
+    lineage: Lineage,
     reader: Reader,
     /// The bucket `key` of `reader`, looked up once per commit instead of once per read.
     keys: mainstay_bolt::Bucket,
@@ -181,12 +182,41 @@ impl Backend {
         visit: &mut dyn FnMut(Revision, bool, &[u8]),
     ) -> Result<Backend, BackendError> {
         remove_temporary_files(&*disk, path)?;
-        let (bolt, front) = open_file(&disk, path, &options, visit)?;
+        let opened = open_file(&disk, path, &options, visit)?;
+        Ok(Backend::new(disk, path, options, opened))
+    }
+
+    /// Opens the db without reading its rows. Returns `None` unless the db has valid page checksums
+    /// of `lineage`.
+    ///
+    /// # Errors
+    /// As [`Backend::open`].
+    pub fn resume(
+        disk: Arc<dyn Disk>,
+        path: &Path,
+        options: OpenOptions,
+        lineage: Lineage,
+    ) -> Result<Option<Backend>, BackendError> {
+        remove_temporary_files(&*disk, path)?;
+        let Some(sums) = options.checksum_location(&disk) else { return Ok(None) };
+        let Some(bolt) = Bolt::resume(&*disk, path, bolt_options(&options), sums, lineage)? else {
+            return Ok(None);
+        };
+        let front = SharedState::of(&bolt)?;
+        Ok(Some(Backend::new(disk, path, options, (bolt, front))))
+    }
+
+    fn new(
+        disk: Arc<dyn Disk>,
+        path: &Path,
+        options: OpenOptions,
+        (bolt, front): (Bolt, SharedState),
+    ) -> Backend {
         let sizes = Sizes::of(&front.reader);
         let path = path.to_owned();
         let (front, writer) = (Mutex::new(front), Mutex::new(Some(bolt)));
         let on_damage = OnceLock::new();
-        Ok(Backend(Arc::new(Inner {
+        Backend(Arc::new(Inner {
             disk,
             path,
             options,
@@ -196,7 +226,12 @@ impl Backend {
             pending_bytes: AtomicU64::new(0),
             new_bytes: AtomicU64::new(0),
             writer,
-        })))
+        }))
+    }
+
+    /// Returns the lineage of the db file. A file that replaces it has another one.
+    pub fn lineage(&self) -> Lineage {
+        self.0.shared.lock().lineage
     }
 
     /// Appends the rows of the next entry, without waiting for the disk.
@@ -430,19 +465,27 @@ fn open_file(
         return Err(error.into());
     }
     make_buckets(&mut bolt)?;
-    let reader = bolt.reader();
-    let meta = read_meta(&reader)?;
-    let front = SharedState {
-        keys: key_bucket(&reader)?,
-        reader,
-        overlay: Overlay::default(),
-        open: false,
-        others: Vec::new(),
-        applied: (meta.applied, meta.term),
-        committed: meta.applied,
-        ops: 0,
-    };
+    let front = SharedState::of(&bolt)?;
     Ok((bolt, front))
+}
+
+impl SharedState {
+    /// Returns the state of a file that was just opened.
+    fn of(bolt: &Bolt) -> Result<SharedState, BackendError> {
+        let reader = bolt.reader();
+        let meta = read_meta(&reader)?;
+        Ok(SharedState {
+            lineage: bolt.lineage(),
+            keys: key_bucket(&reader)?,
+            reader,
+            overlay: Overlay::default(),
+            open: false,
+            others: Vec::new(),
+            applied: (meta.applied, meta.term),
+            committed: meta.applied,
+            ops: 0,
+        })
+    }
 }
 
 /// Prefix of the names of temporary db files.

@@ -77,6 +77,35 @@ impl BackendView {
         })
     }
 
+    /// Calls `visit(revision, tombstone, value)` for every row with `main <= until`, in order. The
+    /// whole bucket is read, in large pieces.
+    ///
+    /// # Errors
+    /// When the disk fails, a page is damaged, or a key is not a revision.
+    pub fn for_each_row(
+        &self,
+        until: i64,
+        visit: &mut dyn FnMut(Revision, bool, &[u8]),
+    ) -> Result<(), BackendError> {
+        let (mut next, mut bad) = (Revision::default(), None);
+        self.keys.for_each_row(&mut |key, value| match decode_revision(key) {
+            Ok((revision, tombstone)) if revision.main <= until => {
+                next = Revision::new(revision.main, revision.sub.saturating_add(1));
+                visit(revision, tombstone, value);
+            }
+            Ok(_) => {}
+            Err(error) => bad = Some(error),
+        })?;
+        if let Some(error) = bad {
+            return Err(error.into());
+        }
+        let mut in_overlay = self.rows(next, until)?;
+        while let Some(row) = in_overlay.next()? {
+            visit(row.revision, row.tombstone, &row.value);
+        }
+        Ok(())
+    }
+
     /// Returns the `meta` bucket of the committed state.
     ///
     /// # Errors

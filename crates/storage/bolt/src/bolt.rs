@@ -10,8 +10,10 @@ use mainstay_env::{Disk, File, LockKind, OpenMode};
 
 use crate::batch::{BucketOps, Change, Op};
 use crate::checksum_file::{
-    self, ChecksumFile, ChecksumLocation, ChecksumState, DbIdentity, Record,
+    self, ChecksumFile, ChecksumLocation, ChecksumState, DbIdentity, Lineage, LoadedChecksums,
+    Record,
 };
+use crate::checksums::UNKNOWN;
 use crate::error::{Error, Result, text};
 use crate::freelist::FreeList;
 use crate::meta::{self, Meta, NO_FREELIST};
@@ -77,6 +79,7 @@ pub struct Bolt {
     pub(crate) has_unused_end: bool,
     /// Identifies the two metas in the file.
     identity: DbIdentity,
+    lineage: Lineage,
     checksum_file: Option<ChecksumFile>,
     checksum_state: ChecksumState,
 }
@@ -116,47 +119,57 @@ impl Bolt {
         bucket: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]),
     ) -> Result<Self> {
-        let fail = |doing: &str, source| Error::Disk {
-            path: path.to_owned(),
-            doing: doing.to_owned(),
-            source,
-        };
-        let found = disk.metadata(path).map_err(|e| fail("look for the file", e))?;
-        let file = match found {
-            Some(found) if found.len > 0 => {
-                let file = disk.open(path, OpenMode::ReadWrite).map_err(|e| fail("open", e))?;
-                lock(&*file, path)?;
-                // A killed process may have left its last meta page in the cache alone. The next
-                // commit overwrites pages of the state before it.
-                if !options.no_sync {
-                    file.sync().map_err(|e| fail("sync", e))?;
-                }
-                file
-            }
-            _ => create(disk, path, options)?,
-        };
-        let meta = meta::read_current(&*file, path)?;
-        let file_len = file.len().map_err(|e| fail("length", e))?;
-        let identity = DbIdentity::new(&meta, meta::read_other(&*file, &meta).as_ref());
-        let page_size = meta.page_size as usize;
-        let kept = checksum_file::load_checksums(sums.as_ref(), &meta, identity, path)?;
-        let checksum_file = sums.map(|at| ChecksumFile::new(at, page_size, kept.append_at));
-        let pager = Arc::new(Pager::new(path.to_owned(), file, page_size, kept.sums));
-        let mut walk = Walk::new(&pager, meta, false).with_missing_checksums(kept.mismatched);
+        let mut opened = OpenedFile::open(disk, path, options, sums)?;
+        let OpenedFile { pager, meta, loaded, .. } = &mut opened;
+        let mut walk =
+            Walk::new(pager, *meta, false).with_missing_checksums(loaded.mismatched.take());
         walk.run(bucket, visit)?;
         let mut free = FreeList::default();
         walk.unreached(|first, pages| {
             free.add(first, pages);
             pager.checksums.clear(first, pages);
         });
-        let checksums_found = kept.state.with_differing(walk.differing());
+        loaded.state = loaded.state.clone().with_differing(walk.differing());
+        Self::with_free_list(opened, free, options)
+    }
+
+    /// Opens a file without reading its pages, if its page checksums are valid and of `lineage`.
+    /// They tell which pages are free. Otherwise returns `None`.
+    pub fn resume(
+        disk: &dyn Disk,
+        path: &Path,
+        options: Options,
+        sums: ChecksumLocation,
+        lineage: Lineage,
+    ) -> Result<Option<Self>> {
+        let opened = OpenedFile::open(disk, path, options, Some(sums))?;
+        // The pages of a stored free list are in use, and have no checksums.
+        if opened.loaded.lineage != Some(lineage) || opened.meta.freelist != NO_FREELIST {
+            return Ok(None);
+        }
+        let (mut free, mut first) = (FreeList::default(), 2);
+        let end = opened.meta.high_water;
+        for used in (2..end).filter(|id| opened.pager.checksums.get(*id) != UNKNOWN).chain([end]) {
+            if first < used {
+                free.add(first, used - first);
+            }
+            first = used + 1;
+        }
+        Self::with_free_list(opened, free, options).map(Some)
+    }
+
+    fn with_free_list(opened: OpenedFile, free: FreeList, options: Options) -> Result<Self> {
+        let OpenedFile { pager, meta, file_len, identity, checksum_file, loaded } = opened;
         let stored_freelist = match meta.freelist {
             NO_FREELIST => None,
             id => Some((id, freelist_pages(&pager, &meta)?)),
         };
         let current = Reader::new(pager.clone(), meta, meta.high_water - free.pages());
-        let lowered = file_len > current.size() + LEFT_BEHIND_BYTES;
         let mut bolt = Self {
+            lineage: loaded
+                .lineage
+                .unwrap_or_else(|| Lineage::beginning_at(&meta, &pager.checksums)),
+            has_unused_end: file_len > current.size() + LEFT_BEHIND_BYTES,
             pager,
             free,
             current,
@@ -167,13 +180,18 @@ impl Bolt {
             pass: None,
             shrink_error: None,
             high_water_before: None,
-            has_unused_end: lowered,
             identity,
             checksum_file,
-            checksum_state: checksums_found,
+            checksum_state: loaded.state,
         };
         bolt.refresh_checksum_file();
         Ok(bolt)
+    }
+
+    /// Returns the lineage of the db.
+    #[must_use]
+    pub fn lineage(&self) -> Lineage {
+        self.lineage
     }
 
     /// Returns the state of the page checksums found at open.
@@ -197,11 +215,20 @@ impl Bolt {
     /// Rewrites the checksum file when it is due.
     fn refresh_checksum_file(&mut self) {
         let pages = self.current.meta().high_water;
-        if let Some(checksum_file) =
-            self.checksum_file.as_mut().filter(|checksum_file| checksum_file.needs_rewrite(pages))
-        {
-            checksum_file.write(self.identity, &self.pager.checksums, pages);
+        let Some(file) = self.checksum_file.as_mut().filter(|file| file.needs_rewrite(pages))
+        else {
+            return;
+        };
+        let mut table: Vec<u32> = (0..pages).map(|id| self.pager.checksums.get(id)).collect();
+        // Older snapshots may still use some of them.
+        for (first, count) in self.free.runs() {
+            table
+                .iter_mut()
+                .skip(first as usize)
+                .take(count as usize)
+                .for_each(|sum| *sum = UNKNOWN);
         }
+        file.write(Record::new(self.identity, self.lineage), &table);
     }
 
     /// Returns the path of the file.
@@ -243,6 +270,8 @@ impl Bolt {
                 .pager
                 .disk_error("remove page sums that are not of this file", source));
         }
+        // Before any page is written, so that the table has the pages of one state.
+        self.refresh_checksum_file();
         let mut changes = batch.into_sorted()?;
         let live = self.pager.readers.lock().clone();
         let pager = self.pager.clone();
@@ -279,7 +308,7 @@ impl Bolt {
         let end = self.lowered_end(high_water);
         let next =
             Meta { root, freelist: NO_FREELIST, high_water: end, txid: base.txid + 1, ..base };
-        self.make_durable(&next, &sums)?;
+        self.make_durable(&next, &sums, &freed)?;
         self.stored_freelist = None;
         if end < high_water {
             self.free.cut(end);
@@ -316,13 +345,18 @@ impl Bolt {
 
     /// Syncs the data, writes the meta page that refers to it, and syncs again. The checksums of
     /// the data are stored first.
-    fn make_durable(&mut self, meta: &Meta, sums: &[(u64, Vec<u32>)]) -> Result<()> {
-        self.refresh_checksum_file();
+    fn make_durable(
+        &mut self,
+        meta: &Meta,
+        sums: &[(u64, Vec<u32>)],
+        freed: &[(u64, u64)],
+    ) -> Result<()> {
         let before = Some(self.current.meta()).filter(|_| !self.identity.is_overwritten_next());
         let identity = DbIdentity::new(meta, before);
         if let Some(checksum_file) = &mut self.checksum_file {
-            let mut record = Record::new(identity);
+            let mut record = Record::new(identity, self.lineage);
             sums.iter().for_each(|(first, sums)| record.add_run(*first, sums));
+            freed.iter().for_each(|(first, pages)| record.add_freed(*first, *pages));
             checksum_file.append(record);
         }
         if !self.no_sync {
@@ -340,6 +374,59 @@ impl Bolt {
         }
         self.identity = identity;
         Ok(())
+    }
+}
+
+/// A locked file whose free pages are not known yet.
+struct OpenedFile {
+    pager: Arc<Pager>,
+    meta: Meta,
+    file_len: u64,
+    identity: DbIdentity,
+    checksum_file: Option<ChecksumFile>,
+    /// The pager has taken its valid checksums.
+    loaded: LoadedChecksums,
+}
+
+impl OpenedFile {
+    fn open(
+        disk: &dyn Disk,
+        path: &Path,
+        options: Options,
+        sums: Option<ChecksumLocation>,
+    ) -> Result<Self> {
+        let fail = |doing: &str, source| Error::Disk {
+            path: path.to_owned(),
+            doing: doing.to_owned(),
+            source,
+        };
+        let found = disk.metadata(path).map_err(|e| fail("look for the file", e))?;
+        let file = match found {
+            Some(found) if found.len > 0 => {
+                let file = disk.open(path, OpenMode::ReadWrite).map_err(|e| fail("open", e))?;
+                lock(&*file, path)?;
+                // A killed process may have left its last meta page in the cache alone. The next
+                // commit overwrites pages of the state before it.
+                if !options.no_sync {
+                    file.sync().map_err(|e| fail("sync", e))?;
+                }
+                file
+            }
+            _ => create(disk, path, options)?,
+        };
+        let meta = meta::read_current(&*file, path)?;
+        let file_len = file.len().map_err(|e| fail("length", e))?;
+        let identity = DbIdentity::new(&meta, meta::read_other(&*file, &meta).as_ref());
+        let page_size = meta.page_size as usize;
+        let mut loaded = checksum_file::load_checksums(sums.as_ref(), &meta, identity, path)?;
+        let checksum_file = sums.map(|at| ChecksumFile::new(at, page_size, loaded.append_at));
+        let pager = Arc::new(Pager::new(
+            path.to_owned(),
+            file,
+            page_size,
+            std::mem::take(&mut loaded.sums),
+        ));
+        Ok(Self { pager, meta, file_len, identity, checksum_file, loaded })
     }
 }
 

@@ -3,10 +3,12 @@
 //! ```text
 //! header: magic "mspages\0" | version u32 | page size u32 | cluster u64 | member u64 | crc32c u32
 //! record: length of the body u32 | crc32c of the body u32 | body
-//! body:   txid u64 | checksum of its meta u64 | checksum of the previous meta u64 | runs
-//! run:    first page u64 | pages u32 | checksums, 4 B each (0: not known)
+//! body:   txid u64 | checksum of its meta u64 | checksum of the previous meta u64 | lineage u64 | runs
+//! run:    first page u64 | pages u32 | checksums, 4 B each (0: the page is free)
 //! ```
-//! The first record contains the whole table, each further one the pages that a transaction wrote.
+//! The first record contains all pages in use, each further one the pages that a transaction wrote
+//! and freed. So the file also tells which pages are free.
+//!
 //! A record is appended after the transaction's pages and before its meta page. If the process is
 //! killed, the file therefore matches the db or is one transaction ahead. The pages of that
 //! transaction are free in the db.
@@ -29,12 +31,12 @@ use crate::error::{Error, Result};
 use crate::meta::Meta;
 
 const MAGIC: &[u8; 8] = b"mspages\0";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const HEADER_BYTES: usize = 36;
 /// Size of the length and checksum before a record's body, in bytes.
 const FRAME_BYTES: usize = 8;
 /// Size of the fixed part of a body, in bytes.
-const IDENTITY_BYTES: usize = 24;
+const IDENTITY_BYTES: usize = 32;
 /// Size of the fixed part of a run, in bytes.
 const RUN_BYTES: usize = 12;
 /// Minimum size of the appended records, in bytes, at which the file is rewritten. For a large db,
@@ -103,6 +105,19 @@ impl ChecksumState {
     }
 }
 
+/// Identifies an unbroken series of commits to one db. A db gets a new lineage whenever its page
+/// checksums are missing or dropped, as after a commit by another program.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Lineage(pub u64);
+
+impl Lineage {
+    /// Returns the lineage that begins with this state, as a hash of its content.
+    pub(crate) fn beginning_at(meta: &Meta, sums: &PageChecksums) -> Lineage {
+        let add = |all, id| crc32c::crc32c_append(all, &sums.get(id).to_le_bytes());
+        Lineage(meta.checksum() ^ u64::from((0..meta.high_water).fold(0, add)))
+    }
+}
+
 /// Identifies a state of a db file by its two metas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DbIdentity {
@@ -135,11 +150,12 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    pub(crate) fn new(of: DbIdentity) -> Self {
+    pub(crate) fn new(of: DbIdentity, lineage: Lineage) -> Self {
         let mut body = Vec::with_capacity(IDENTITY_BYTES + RUN_BYTES);
         body.put_u64_le(of.txid);
         body.put_u64_le(of.meta);
         body.put_u64_le(of.before);
+        body.put_u64_le(lineage.0);
         Self { body }
     }
 
@@ -147,6 +163,11 @@ impl Record {
         self.body.put_u64_le(first);
         self.body.put_u32_le(sums.len() as u32);
         sums.iter().for_each(|sum| self.body.put_u32_le(*sum));
+    }
+
+    /// Adds freed pages. They follow the written ones, because a transaction may free its own pages.
+    pub(crate) fn add_freed(&mut self, first: u64, pages: u64) {
+        self.add_run(first, &vec![UNKNOWN; pages as usize]);
     }
 
     fn into_frame(self) -> Vec<u8> {
@@ -167,6 +188,8 @@ pub(crate) struct LoadedChecksums {
     /// The position for further records, if any may be appended.
     pub(crate) append_at: Option<RecordsEnd>,
     pub(crate) state: ChecksumState,
+    /// Set if the checksums are valid.
+    pub(crate) lineage: Option<Lineage>,
 }
 
 /// The end of the records, which is the end of the file.
@@ -180,6 +203,7 @@ pub(crate) struct RecordsEnd {
 /// The content of a checksum file that matches the db.
 struct MatchingFile {
     sums: PageChecksums,
+    lineage: Lineage,
     /// `None` when no record may be appended.
     end: Option<RecordsEnd>,
 }
@@ -207,8 +231,9 @@ pub(crate) fn load_checksums(
     let page_size = meta.page_size as usize;
     Ok(match read(at, page_size, meta.high_water, identity) {
         None => LoadedChecksums { state: ChecksumState::Missing, ..LoadedChecksums::default() },
-        Some(Ok(MatchingFile { sums, end })) => LoadedChecksums {
+        Some(Ok(MatchingFile { sums, lineage, end })) => LoadedChecksums {
             sums,
+            lineage: Some(lineage),
             append_at: end,
             state: ChecksumState::Valid,
             ..LoadedChecksums::default()
@@ -322,11 +347,19 @@ fn replay(
     // `level`: the last record matches. `fits`: one has matched, and later ones belong to the next
     // transaction.
     let (mut fits, mut level) = (false, false);
-    let mut last = None;
-    while let Some((body, after)) = next_record(rest) {
-        let Some(identity) = apply(body, pages, &sums) else { break };
+    let (mut last, mut lineage) = (None, Lineage::default());
+    while let Some((mut body, after)) = next_record(rest) {
+        let (txid, meta, before) = (body.get_u64_le(), body.get_u64_le(), body.get_u64_le());
+        let identity = DbIdentity { txid, meta, before };
+        lineage = Lineage(body.get_u64_le());
+        // The db still uses the pages that the next transaction would have freed.
+        let is_ahead = fits && txid == found.txid.wrapping_add(1);
+        if !is_ahead && apply(body, pages, &sums).is_none() {
+            fits = false;
+            break;
+        }
         level = identity.matches(&found);
-        fits = level || (fits && identity.txid == found.txid.wrapping_add(1));
+        fits = level || is_ahead;
         last = Some(identity.txid);
         rest = after;
         if first_end == 0 {
@@ -336,13 +369,13 @@ fn replay(
     if level && rest.is_empty() {
         let end = bytes.len() as u64;
         let end = RecordsEnd { end, appended: end - first_end as u64 };
-        return Ok(MatchingFile { sums, end: Some(end) });
+        return Ok(MatchingFile { sums, lineage, end: Some(end) });
     }
     if fits {
         // The last records belong to a transaction that is not in the db, and must not stay. The
         // next transaction has the same number and may have the same meta page. If its own record
         // gets lost, the old record would be taken for it.
-        return Ok(MatchingFile { sums, end: None });
+        return Ok(MatchingFile { sums, lineage, end: None });
     }
     let DbIdentity { txid, before, .. } = found;
     let why = match last {
@@ -365,8 +398,7 @@ fn next_record(rest: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// Stores a record's checksums in the table. Returns `None` when the record is malformed.
-fn apply(mut body: &[u8], pages: u64, sums: &PageChecksums) -> Option<DbIdentity> {
-    let (txid, meta, before) = (body.get_u64_le(), body.get_u64_le(), body.get_u64_le());
+fn apply(mut body: &[u8], pages: u64, sums: &PageChecksums) -> Option<()> {
     while !body.is_empty() {
         let (mut run, after) = body.split_at_checked(RUN_BYTES)?;
         let (first, count) = (run.get_u64_le(), u64::from(run.get_u32_le()));
@@ -377,7 +409,7 @@ fn apply(mut body: &[u8], pages: u64, sums: &PageChecksums) -> Option<DbIdentity
         }
         body = after;
     }
-    Some(DbIdentity { txid, meta, before })
+    Some(())
 }
 
 /// Writer of the checksum file, which grows with every commit.
@@ -433,10 +465,8 @@ impl ChecksumFile {
                 || self.end > 2 * APPENDED_BYTES + 12 * pages)
     }
 
-    /// Replaces the file by the whole table of a db with `pages` pages, in the state `of`.
-    pub(crate) fn write(&mut self, of: DbIdentity, sums: &PageChecksums, pages: u64) {
-        let mut record = Record::new(of);
-        let table: Vec<u32> = (0..pages).map(|id| sums.get(id)).collect();
+    /// Replaces the file by one record with `table`, the checksums of all pages.
+    pub(crate) fn write(&mut self, mut record: Record, table: &[u32]) {
         // Runs of free pages are left out.
         let mut first = 0;
         for run in table.chunk_by(|a, b| (*a == UNKNOWN) == (*b == UNKNOWN)) {

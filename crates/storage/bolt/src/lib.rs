@@ -16,7 +16,8 @@
 //! - Every page that is read is verified with its checksum. The format has no checksums, so they
 //!   are stored in a file beside the db ([`ChecksumLocation`]).
 //! - As in etcd, the free list is not stored. Opening the file finds the free pages by walking the
-//!   tree, and the caller can read all rows of one bucket in the same pass.
+//!   tree, and the caller can read all rows of one bucket in the same pass. [`Bolt::resume`] takes
+//!   them from the checksum file instead.
 
 mod batch;
 mod batch_get;
@@ -41,7 +42,7 @@ mod walk;
 
 pub use batch::WriteBatch;
 pub use bolt::{Bolt, CommitStats, Options};
-pub use checksum_file::{ChecksumLocation, ChecksumState};
+pub use checksum_file::{ChecksumLocation, ChecksumState, Lineage};
 pub use cursor::Cursor;
 pub use defrag::write_compacted;
 pub use error::{Error, MetaFault, Problem, Result};

@@ -95,6 +95,12 @@ impl Reader {
         self.0.meta.txid
     }
 
+    /// Returns whether the file has a list of its free pages, which etcd does not store.
+    #[must_use]
+    pub fn has_stored_freelist(&self) -> bool {
+        self.0.meta.freelist != NO_FREELIST
+    }
+
     /// Returns the page size in bytes.
     #[must_use]
     pub fn page_size(&self) -> usize {
@@ -172,6 +178,10 @@ pub struct Bucket {
 impl Bucket {
     pub(crate) fn pager(&self) -> &Pager {
         self.reader.pager()
+    }
+
+    pub(crate) fn reader(&self) -> &Reader {
+        &self.reader
     }
 
     pub(crate) fn high_water(&self) -> u64 {

@@ -171,6 +171,11 @@ impl<'a> Walk<'a> {
         self.bucket(self.meta.root, 0, Some(target), visit, false)
     }
 
+    /// Walks the tree of one bucket, and passes its rows to `visit`.
+    pub(crate) fn rows(&mut self, root: &Page, visit: Visit<'_>) -> Result<()> {
+        self.node(root, None, 0, &mut Sink { nested: Vec::new(), visit: Some(visit) })
+    }
+
     /// Returns the collected problems; empty for a walk that stops at the first one.
     pub(crate) fn into_problems(self) -> Vec<Problem> {
         self.problems.unwrap_or_default()
@@ -404,6 +409,14 @@ impl<'a> Walk<'a> {
         self.pager.read_raw(first, window.bytes_mut())?;
         (self.window, self.window_first) = (window, first);
         Ok(())
+    }
+}
+
+impl crate::Bucket {
+    /// Calls `visit(key, value)` for every row, in key order. Adjacent leaves are read together, so
+    /// this is faster than a cursor.
+    pub fn for_each_row(&self, visit: &mut dyn FnMut(&[u8], &[u8])) -> Result<()> {
+        Walk::new(self.pager(), *self.reader().meta(), false).rows(self.root(), visit)
     }
 }
 

@@ -97,6 +97,7 @@ impl Backend {
         let mut front = inner.shared.lock();
         front.reader = reader;
         front.keys = keys;
+        front.lineage = bolt.lineage();
         *writer = Some(bolt);
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mainstay_bolt::{
-    Bolt, ChecksumLocation, ChecksumState, Error, Goal, Options, Result, WriteBatch,
+    Bolt, ChecksumLocation, ChecksumState, Error, Goal, Lineage, Options, Result, WriteBatch,
 };
 use mainstay_env::{Disk, OpenMode, Rng};
 use mainstay_env_sim::{FailingCall, SimDisk, SimRng, Unsynced};
@@ -549,4 +549,47 @@ fn sums_outlive_the_first_commit_to_a_file_image() {
         open(&disk).commit(Generator::new(2).batch(&mut state)).unwrap();
         assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid, "{commits} commits");
     }
+}
+
+fn resume(disk: &SimDisk, lineage: Lineage) -> Option<Bolt> {
+    Bolt::resume(disk, Path::new(PATH), options(1024), checksum_location(disk), lineage).unwrap()
+}
+
+/// A kill at any step leaves checksums that name exactly the pages in use. Old snapshots are open
+/// meanwhile, and the file shrinks.
+#[test]
+fn the_sums_give_the_free_pages_after_a_kill_at_every_step() {
+    for seed in 0..gate_or_soak(3, 100) {
+        let (disk, mut state) = sample(seed, 5);
+        let mut bolt = open(&disk);
+        let (lineage, kills) = (bolt.lineage(), Arc::new(Mutex::new(Vec::new())));
+        let copies = Arc::clone(&kills);
+        disk.observe(move |disk, _| copies.lock().unwrap().push(disk.copy()));
+        let (mut generator, mut snapshots) = (Generator::new(!seed), Vec::new());
+        for round in 0..12 {
+            snapshots.push(bolt.reader());
+            snapshots.retain(|snapshot| (snapshot.txid() + round) % 5 != 0);
+            if round == 6 {
+                bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: true });
+            }
+            bolt.commit_moving(generator.batch(&mut state), 8 << 10).unwrap();
+        }
+        for killed in kills.lock().unwrap().iter() {
+            // The second start reads the file that the first one has rewritten.
+            for _ in 0..2 {
+                let resumed = resume(killed, lineage).expect("the lineage goes on");
+                assert_eq!(resumed.check().unwrap(), [], "seed {seed}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_commit_by_another_program_ends_the_lineage() {
+    let (disk, _) = sample(1, 5);
+    let before = open(&disk).lineage();
+    Bolt::open(&disk, Path::new(PATH), options(1024)).unwrap().commit(row(b"other")).unwrap();
+    assert!(resume(&disk, before).is_none());
+    let after = open(&disk).lineage();
+    assert!(resume(&disk, before).is_none() && resume(&disk, after).is_some());
 }
