@@ -5,6 +5,7 @@ use immutable_chunkmap::map::Map;
 use immutable_chunkmap::set::Set;
 use mainstay_types::LeaseId;
 use mainstay_types::limits::LEASE_TTL_SECONDS_MAX;
+use rpds::RedBlackTreeSetSync;
 
 /// Items in one node of the table's trees. A change copies a node that a clone shares.
 const NODE_ITEMS: usize = 32;
@@ -59,8 +60,9 @@ pub struct LeaseTable {
     leases: Map<LeaseId, LeaseTimes, NODE_ITEMS>,
     owners: Map<Bytes, LeaseId, NODE_ITEMS>,
     // The pairs of `owners`, ordered by lease. One sorted set is smaller than a set per lease,
-    // because most of a million leases have a single key.
-    attached: Set<(LeaseId, Bytes), NODE_ITEMS>,
+    // because most of a million leases have a single key. It is not a `Set` like the others,
+    // because `Set::range` visits every node before the start of the range.
+    attached: RedBlackTreeSetSync<(LeaseId, Bytes)>,
     /// Leases with a checkpoint.
     checkpointed: Set<LeaseId, NODE_ITEMS>,
     changes: u64,
@@ -74,7 +76,7 @@ impl LeaseTable {
             ttl_min,
             leases: Map::new(),
             owners: Map::new(),
-            attached: Set::new(),
+            attached: RedBlackTreeSetSync::new_sync(),
             checkpointed: Set::new(),
             changes: 0,
         }
@@ -118,7 +120,7 @@ impl LeaseTable {
         let keys: Vec<Bytes> = self.keys(id).cloned().collect();
         for key in &keys {
             self.owners.remove_cow(key);
-            self.attached.remove_cow(&(id, key.clone()));
+            self.attached.remove_mut(&(id, key.clone()));
         }
         Some(keys)
     }
@@ -159,7 +161,7 @@ impl LeaseTable {
         self.detach(key);
         let key = Bytes::copy_from_slice(key);
         self.owners.insert_cow(key.clone(), id);
-        self.attached.insert_cow((id, key));
+        self.attached.insert_mut((id, key));
         self.changes += 1;
         true
     }
@@ -170,13 +172,18 @@ impl LeaseTable {
         let (key, id) = self.owners.get_full(key).map(|(key, id)| (key.clone(), *id))?;
         self.owners.remove_cow(&key);
         self.changes += 1;
-        self.attached.remove_cow(&(id, key));
+        self.attached.remove_mut(&(id, key));
         Some(id)
     }
 
     /// Returns the lease to which `key` is attached.
     pub fn owner(&self, key: &[u8]) -> Option<LeaseId> {
         self.owners.get(key).copied()
+    }
+
+    /// Returns all attached keys in byte order, each with its lease.
+    pub fn attached_keys(&self) -> impl Iterator<Item = (&Bytes, LeaseId)> {
+        self.owners.into_iter().map(|(key, id)| (key, *id))
     }
 
     /// Returns the lease with this id.
