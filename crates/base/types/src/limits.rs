@@ -22,8 +22,10 @@ pub const TXN_DEPTH_MAX: usize = TXN_OPS_DEFAULT + 1;
 
 /// Largest lease TTL in seconds (etcd).
 pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
-/// Leases that are revoked in one run of the expiry loop (etcd, `leaseRevokeRate` / 2).
+/// Leases that are revoked every half a second beside a member of etcd (etcd, `leaseRevokeRate` / 2).
 pub const LEASE_REVOKES_PER_RUN: usize = 500;
+/// Revocations that a leader proposes together otherwise, at least and at most (ours).
+pub const LEASE_REVOKES_PER_BATCH: std::ops::RangeInclusive<usize> = 64..=2_048;
 /// Lease checkpoints in one log entry (etcd, `maxLeaseCheckpointBatchSize`).
 pub const LEASE_CHECKPOINTS_PER_ENTRY: usize = 1000;
 /// Checkpoint entries that a leader proposes in one run of its timer, every half a second. etcd
@@ -31,10 +33,11 @@ pub const LEASE_CHECKPOINTS_PER_ENTRY: usize = 1000;
 /// and proposes 1 MiB at most.
 pub const LEASE_CHECKPOINT_ENTRIES_PER_RUN: usize = 50;
 
-/// Largest revision, sub revision or version of a key that is accepted from a db (ours). Counting
-/// never reaches this number, so a larger one means damage. A larger number would also leave none
-/// for later writes.
+/// Largest revision that is accepted from a db (ours). Counting never reaches this number, so a
+/// larger one means damage. A larger number would also leave none for later writes.
 pub const REVISION_MAX: i64 = 1 << 62;
+/// The same for the version of a key (ours): a million puts a second for a thousand years.
+pub const KEY_VERSION_MAX: i64 = 1 << 55;
 
 /// Default quota of the backend in bytes (etcd).
 pub const QUOTA_BYTES_DEFAULT: i64 = 2 * 1024 * 1024 * 1024;
@@ -68,6 +71,8 @@ pub const RAFT_BACKLOG_BYTES_MAX: u64 = 64 << 20;
 /// Applied entries that are kept in memory for slow followers, in bytes (ours). Four times as many
 /// are kept for the receiver of a snapshot.
 pub const CATCHUP_BYTES_MAX: u64 = 256 << 20;
+/// The same in a cluster of one member (ours). A new member that needs more gets a snapshot.
+pub const CATCHUP_ALONE_BYTES_MAX: u64 = 8 << 20;
 /// Rows that are applied but not in the db file, in bytes, give or take an entry (ours). Beyond
 /// that, the applier waits. More may wait for a full disk, so that alarms and deletions are applied.
 pub const OVERLAY_BYTES_MAX: u64 = 64 << 20;
@@ -226,6 +231,11 @@ pub const WAITING_READS_BYTES_MAX: usize = 256 << 20;
 pub const LARGE_READ_REQUEST_BYTES: usize = 16 << 10;
 /// Size in bytes from which a response counts as large and needs a memory reservation (ours).
 pub const LARGE_RESPONSE_BYTES: usize = 1 << 20;
+/// Size in bytes from which a range response is read and sent in pieces of
+/// [`LARGE_RESPONSE_BYTES`] (ours).
+pub const RANGE_IN_PIECES_BYTES_MIN: usize = 4 << 20;
+/// Keys of such a response that are read at once (ours). Each may keep a page in memory.
+pub const RANGE_PIECE_KEYS_MAX: usize = 2_048;
 /// Memory for all large responses together, in bytes (ours; etcd has no limit).
 pub const LARGE_RESPONSES_BYTES_MAX: usize = 512 << 20;
 /// Bytes that a client must read in [`SLOW_READER_SECONDS`] while others wait for the memory of its

@@ -1,6 +1,6 @@
 //! HashKV: a hash of the key-value history that is equal on all members (disk.md 7.2).
 
-use mainstay_backend::encode_revision;
+use mainstay_backend::revision_key;
 use mainstay_types::Revision;
 
 use crate::error::MvccError;
@@ -75,21 +75,19 @@ impl View {
     /// Hashes the rows up to `until`. Of the rows up to `compacted`, only those in `keep` count.
     fn hash_rows(&self, compacted: i64, until: i64, keep: &[Revision]) -> Result<u32, MvccError> {
         let mut hash = crc32c::crc32c(b"key");
-        let mut rows = self.rows().rows(Revision::default(), until)?;
         let mut kept = keep.iter().peekable();
-        while let Some(row) = rows.next()? {
-            let at = row.revision;
+        self.rows().for_each_row(until, &mut |at, tombstone, value| {
             while kept.next_if(|k| **k < at).is_some() {}
             let is_kept = kept.peek().is_some_and(|k| **k == at);
-            if at.main <= compacted && !is_kept {
-                continue;
+            if (at.main <= compacted && !is_kept) || (at.main == compacted && tombstone) {
+                return;
             }
-            if at.main == compacted && row.tombstone {
-                continue;
+            hash = crc32c::crc32c_append(hash, &revision_key(at));
+            if tombstone {
+                hash = crc32c::crc32c_append(hash, b"t");
             }
-            hash = crc32c::crc32c_append(hash, &encode_revision(at, row.tombstone));
-            hash = crc32c::crc32c_append(hash, &row.value);
-        }
+            hash = crc32c::crc32c_append(hash, value);
+        })?;
         Ok(hash)
     }
 }

@@ -5,19 +5,22 @@
 //! branch stores the number and the size of the keys below each child. Counting a range therefore
 //! reads two paths instead of the whole range.
 
+mod builder;
 mod keys;
 mod leaf;
 mod walk;
 
 use std::sync::Arc;
 
-use mainstay_types::{KeyRange, RangeEnd, Revision};
+use mainstay_types::{KeyRange, LeaseId, RangeEnd, Revision};
 
 use crate::item::{Change, Item, KeyState};
 use crate::sizes::Sizes;
 use keys::Keys;
 use leaf::Leaf;
 
+pub(crate) use builder::IndexBuilder;
+pub(crate) use keys::shared;
 pub(crate) use walk::Step;
 
 /// Maximum number of children of a branch.
@@ -54,20 +57,22 @@ impl Child {
 /// A change to record for a key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Edit {
-    /// A put of this size. The creation revision and the version follow from the key's previous state.
-    Put(Revision, usize),
+    /// A put of this size, with its lease. The creation revision and the version follow from the
+    /// key's previous state.
+    Put(Revision, usize, LeaseId),
     /// A change with all its fields.
     Insert(Change),
 }
 
 impl Edit {
     fn change(self, before: Option<KeyState>) -> Change {
-        match (self, before) {
-            (Edit::Insert(change), _) => change,
-            (Edit::Put(modified, bytes), Some(old)) => {
-                Change::new(modified, old.created, old.version + 1, bytes)
+        match self {
+            Edit::Insert(change) => change,
+            Edit::Put(modified, bytes, lease) => {
+                let (created, version) =
+                    before.map_or((modified.main, 1), |old| (old.created, old.version + 1));
+                Change::new(modified, created, version, bytes).with_lease(lease)
             }
-            (Edit::Put(modified, bytes), None) => Change::new(modified, modified.main, 1, bytes),
         }
     }
 }
@@ -134,7 +139,7 @@ impl Branch {
         let cut = if n + 2 == self.children.len() { FANOUT - 4 } else { FANOUT / 2 };
         let children = self.children.split_off(cut);
         let lows = self.lows.split_off(cut);
-        let low = self.lows.get(cut - 1).to_vec();
+        let low = self.lows.key(cut - 1);
         self.lows.remove(cut - 1);
         Some((low, Node::Branch(Branch { lows, children })))
     }
@@ -154,11 +159,16 @@ pub(crate) struct CompactionLimits {
 pub struct KeyIndex {
     root: Arc<Node>,
     sizes: Sizes,
+    changes: u64,
 }
 
 impl Default for KeyIndex {
     fn default() -> KeyIndex {
-        KeyIndex { root: Arc::new(Node::Leaf(Leaf::default())), sizes: Sizes::default() }
+        KeyIndex {
+            root: Arc::new(Node::Leaf(Leaf::default())),
+            sizes: Sizes::default(),
+            changes: 0,
+        }
     }
 }
 
@@ -189,9 +199,10 @@ impl KeyIndex {
         key: &[u8],
         modified: Revision,
         bytes: usize,
+        lease: LeaseId,
     ) -> (Option<KeyState>, KeyState) {
-        let effect = self.edit(key, Edit::Put(modified, bytes));
-        let Change { created, version, .. } = effect.change;
+        let effect = self.edit(key, Edit::Put(modified, bytes, lease));
+        let (created, version) = (effect.change.created, effect.change.version());
         (effect.before, KeyState { modified, created, version })
     }
 
@@ -208,6 +219,7 @@ impl KeyIndex {
     fn edit(&mut self, key: &[u8], edit: Edit) -> EditResult {
         let (effect, split) = edit_below(&mut self.root, key, edit);
         effect.update(&mut self.sizes);
+        self.changes += 1;
         if let Some((low, right)) = split {
             let mut lows = Keys::default();
             lows.insert(0, &low);
@@ -274,6 +286,16 @@ impl KeyIndex {
         self.sizes.keys as usize
     }
 
+    /// Returns the number of changes of all keys, which is the number of their rows.
+    pub fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    /// Returns the size of all changes of all keys.
+    pub fn stored_bytes(&self) -> u64 {
+        self.sizes.stored_bytes
+    }
+
     /// Whether no key is live.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -303,7 +325,10 @@ impl KeyIndex {
             Step::Continue
         });
         for key in due {
-            let mut report = |c: Change| gone(c.modified(), !c.is_live());
+            let mut report = |c: Change| {
+                self.changes -= 1;
+                gone(c.modified(), !c.is_live());
+            };
             self.sizes.stored_bytes -= compact_in(&mut self.root, &key, at, &mut report);
         }
         // A branch without children is replaced by an empty leaf.

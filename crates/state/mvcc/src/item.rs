@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use mainstay_types::Revision;
+use mainstay_types::{LeaseId, Revision};
+use prost::encoding::encoded_len_varint;
 
 use crate::sizes::{KeySummary, Sizes};
 
@@ -16,12 +17,25 @@ pub(crate) struct Change {
     pub(crate) bytes: u32,
     /// Main revision of the put that created the key; 0 for a deletion.
     pub(crate) created: i64,
-    /// Number of puts since the creation; 0 for a deletion.
-    pub(crate) version: i64,
+    /// The version, and in the lowest byte [`Change::extra_bytes`].
+    version_and_extra: u64,
+}
+
+/// Value of [`Change::extra_bytes`] for a row whose length does not follow from the change.
+const UNKNOWN_EXTRA: u8 = u8::MAX;
+
+/// Returns the encoded length of a field of a `KeyValue` with this number.
+fn number_len(number: i64) -> usize {
+    if number == 0 { 0 } else { 1 + encoded_len_varint(number as u64) }
+}
+
+/// Returns the encoded length of a field of a `KeyValue` with so many bytes.
+fn bytes_len(bytes: usize) -> usize {
+    number_len(bytes as i64) + bytes
 }
 
 impl Change {
-    /// `modified.sub` must fit into 32 bits, which no transaction exceeds.
+    /// `modified.sub` must fit into 32 bits, which no transaction exceeds, and `version` into 56.
     pub(crate) fn new(modified: Revision, created: i64, version: i64, bytes: usize) -> Change {
         let sub = u32::try_from(modified.sub).expect("the loader refuses larger ones");
         Change {
@@ -29,8 +43,52 @@ impl Change {
             sub,
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
             created,
-            version,
+            version_and_extra: (version as u64) << 8,
         }
+    }
+
+    /// Returns the number of puts since the creation; 0 for a deletion.
+    pub(crate) fn version(&self) -> i64 {
+        (self.version_and_extra >> 8) as i64
+    }
+
+    /// Returns the bytes of the row that the other fields do not explain: those of its lease.
+    pub(crate) fn extra_bytes(&self) -> u8 {
+        self.version_and_extra as u8
+    }
+
+    pub(crate) fn with_extra_bytes(self, extra: u8) -> Change {
+        Change { version_and_extra: self.version_and_extra & !0xff | u64::from(extra), ..self }
+    }
+
+    pub(crate) fn with_lease(self, lease: LeaseId) -> Change {
+        self.with_extra_bytes(number_len(lease.0) as u8)
+    }
+
+    /// Records the length of a row that was read from the db.
+    pub(crate) fn with_row_len(self, key: &[u8], row_len: usize) -> Change {
+        let extra = row_len.checked_sub(self.len_without_extra(key));
+        self.with_extra_bytes(
+            extra.and_then(|extra| u8::try_from(extra).ok()).unwrap_or(UNKNOWN_EXTRA),
+        )
+    }
+
+    /// Returns the length of the row of a put, which is known for all rows that etcd writes.
+    pub(crate) fn row_len(&self, key: &[u8]) -> Option<usize> {
+        let extra = self.extra_bytes();
+        (extra != UNKNOWN_EXTRA).then(|| self.len_without_extra(key) + usize::from(extra))
+    }
+
+    /// Returns the length of a `KeyValue` without value and lease.
+    pub(crate) fn len_without_value(&self, key: &[u8]) -> usize {
+        bytes_len(key.len())
+            + number_len(self.created)
+            + number_len(self.main)
+            + number_len(self.version())
+    }
+
+    fn len_without_extra(&self, key: &[u8]) -> usize {
+        self.len_without_value(key) + bytes_len((self.bytes as usize).saturating_sub(key.len()))
     }
 
     pub(crate) fn modified(&self) -> Revision {
@@ -44,19 +102,16 @@ impl Change {
     }
 
     pub(crate) fn summary(&self) -> KeySummary {
-        KeySummary { sizes: self.sizes(), version: self.version, revision: self.main }
+        KeySummary { sizes: self.sizes(), version: self.version(), revision: self.main }
     }
 
     pub(crate) fn is_live(&self) -> bool {
-        self.version > 0
+        self.version() > 0
     }
 
-    fn state(&self) -> Option<KeyState> {
-        self.is_live().then_some(KeyState {
-            modified: self.modified(),
-            created: self.created,
-            version: self.version,
-        })
+    /// Returns the state of the key after a put.
+    pub(crate) fn key_state(&self) -> KeyState {
+        KeyState { modified: self.modified(), created: self.created, version: self.version() }
     }
 }
 
@@ -119,12 +174,17 @@ impl Item {
 
     /// Returns the state of the key at main revision `at`.
     pub(crate) fn at(&self, at: i64) -> Option<KeyState> {
-        self.changes().find(|c| c.main <= at)?.state()
+        self.put_at(at).map(|put| put.key_state())
+    }
+
+    /// Returns the last change up to main revision `at`, unless it is a deletion.
+    pub(crate) fn put_at(&self, at: i64) -> Option<Change> {
+        self.changes().find(|c| c.main <= at).filter(Change::is_live)
     }
 
     /// Returns the current state of the key.
     pub(crate) fn now(&self) -> Option<KeyState> {
-        self.newest.state()
+        self.newest.is_live().then(|| self.newest.key_state())
     }
 
     /// Returns the change that a hash counts for a compaction at `at`.

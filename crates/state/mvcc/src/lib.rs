@@ -6,11 +6,14 @@
 
 mod compaction;
 mod error;
+mod estimate;
 mod hash;
 mod history;
 mod index;
+mod index_codec;
 mod item;
 mod loader;
+mod pieces;
 mod range;
 mod rows_to_delete;
 mod sizes;
@@ -24,8 +27,10 @@ pub use error::MvccError;
 pub use hash::HashKv;
 pub use history::{History, PastEvent};
 pub use index::KeyIndex;
+pub use index_codec::IndexDecoder;
 pub use item::KeyState;
 pub use loader::{LoadedStore, StoreLoader};
+pub use pieces::RangePieces;
 pub use range::RangeReply;
 pub use sizes::{KeySummary, Sizes};
 pub use store::Store;

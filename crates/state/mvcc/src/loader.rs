@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use mainstay_backend::{Backend, KeyValueRef};
-use mainstay_types::limits::REVISION_MAX;
+use mainstay_types::limits::{KEY_VERSION_MAX, REVISION_MAX};
 use mainstay_types::{LeaseId, Revision};
 
 use crate::compaction::RunningCompaction;
@@ -36,6 +36,17 @@ pub struct LoadedStore {
 }
 
 impl StoreLoader {
+    /// Continues with the index and the attached keys of main revision `revision`. Only newer rows
+    /// may follow.
+    pub fn resume(index: KeyIndex, revision: i64, leases: BTreeMap<Bytes, LeaseId>) -> StoreLoader {
+        StoreLoader {
+            index,
+            newest: Revision::new(revision, i64::MAX),
+            leases,
+            ..StoreLoader::default()
+        }
+    }
+
     /// Adds the next row of bucket `key`. Called by `Backend::open`.
     pub fn row(&mut self, revision: Revision, tombstone: bool, value: &[u8]) {
         if revision <= self.newest {
@@ -48,7 +59,10 @@ impl StoreLoader {
             self.first_error.get_or_insert((revision, NOT_A_PAIR));
             return;
         };
-        if revision.main.max(kv.version) > REVISION_MAX || u32::try_from(revision.sub).is_err() {
+        if revision.main > REVISION_MAX
+            || kv.version > KEY_VERSION_MAX
+            || u32::try_from(revision.sub).is_err()
+        {
             self.first_error.get_or_insert((revision, TOO_LARGE));
             return;
         }
@@ -61,7 +75,8 @@ impl StoreLoader {
                 kv.create_revision,
                 kv.version.max(1),
                 kv.key.len() + kv.value.len(),
-            ),
+            )
+            .with_row_len(kv.key, value.len()),
         };
         self.sorting.push(kv.key, change, &mut self.index);
         if !tombstone && kv.lease != 0 {

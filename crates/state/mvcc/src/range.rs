@@ -79,7 +79,11 @@ pub(crate) fn range(
 }
 
 /// Returns the past revision to read at, or `None` for the current one.
-fn past_revision(asked: i64, current: i64, compacted: i64) -> Result<Option<i64>, MvccError> {
+pub(crate) fn past_revision(
+    asked: i64,
+    current: i64,
+    compacted: i64,
+) -> Result<Option<i64>, MvccError> {
     if asked > current {
         return Err(MvccError::FutureRevision);
     }
@@ -93,18 +97,18 @@ fn past_revision(asked: i64, current: i64, compacted: i64) -> Result<Option<i64>
 }
 
 /// How a request is executed.
-struct RangePlan {
+pub(crate) struct RangePlan {
     /// Maximum number of keys to read from the index.
     fetch: usize,
-    limit: Option<usize>,
+    pub(crate) limit: Option<usize>,
     /// Whether the result needs no filters and no sorting.
-    is_plain: bool,
+    pub(crate) is_plain: bool,
     /// Whether the index suffices, because no values are requested. The lease is then 0 (2.8).
-    from_index: bool,
+    pub(crate) from_index: bool,
 }
 
 impl RangePlan {
-    fn of(request: &pb::RangeRequest) -> RangePlan {
+    pub(crate) fn of(request: &pb::RangeRequest) -> RangePlan {
         let filters = request.min_mod_revision != 0
             || request.max_mod_revision != 0
             || request.min_create_revision != 0
@@ -128,7 +132,7 @@ impl RangePlan {
 }
 
 /// Returns the encoded `KeyValue`s of `found`, in the same order.
-fn pairs(
+pub(crate) fn pairs(
     source: &impl RangeSource,
     from_index: bool,
     found: &[(Bytes, KeyState)],

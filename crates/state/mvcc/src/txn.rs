@@ -155,7 +155,7 @@ impl<'s> WriteTxn<'s> {
         self.counts.puts += 1;
         self.counts.put_bytes += (key.len() + value.len()) as u64;
         let modified = self.next_revision();
-        let (prev, found) = self.store.index.put(key, modified, key.len() + value.len());
+        let (prev, found) = self.store.index.put(key, modified, key.len() + value.len(), lease);
         let kv = encode_key_value(&KeyValueRef {
             key,
             create_revision: found.created,

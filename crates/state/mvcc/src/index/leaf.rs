@@ -1,12 +1,12 @@
 //! A leaf of the index: packed keys, and an item for each.
 
-use super::keys::{Keys, shared};
+use super::keys::{Keys, reserve_tightly, shared};
 use super::{Edit, EditResult};
 use crate::item::{Change, Item};
 use crate::sizes::Sizes;
 
 /// Maximum number of keys in a leaf.
-const LEAF_KEYS: usize = 48;
+pub(super) const LEAF_KEYS: usize = 48;
 
 /// Sorted keys, each with its changes.
 #[derive(Clone, Debug, Default)]
@@ -18,6 +18,12 @@ pub(crate) struct Leaf {
 }
 
 impl Leaf {
+    /// Creates a leaf with an item for each key.
+    pub(crate) fn new(keys: Keys, items: Vec<Item>) -> Leaf {
+        let changed = items.iter().map(Item::changed).max().unwrap_or(0);
+        Leaf { keys, items, changed }
+    }
+
     pub(crate) fn changed(&self) -> i64 {
         self.changed
     }
@@ -30,8 +36,8 @@ impl Leaf {
         self.items.is_empty()
     }
 
-    pub(crate) fn key(&self, at: usize) -> &[u8] {
-        self.keys.get(at)
+    pub(crate) fn keys(&self) -> &Keys {
+        &self.keys
     }
 
     pub(crate) fn item(&self, at: usize) -> &Item {
@@ -83,6 +89,7 @@ impl Leaf {
             }
             Err(at) => {
                 self.keys.insert(at, key);
+                reserve_tightly(&mut self.items, 1);
                 self.items.insert(at, Item::new(change));
                 // With ascending keys, nothing is inserted into the left leaf any more, so it stays
                 // full.
@@ -93,25 +100,18 @@ impl Leaf {
     }
 
     fn split(&mut self, at: usize) -> Leaf {
-        let mut right = Leaf {
-            keys: self.keys.split_off(at),
-            items: self.items.split_off(at),
-            ..Leaf::default()
-        };
-        self.items.shrink_to_fit();
-        self.update_changed();
-        right.update_changed();
+        let right = Leaf::new(self.keys.split_off(at), self.items.split_off(at));
+        // A new list, because the allocator keeps the whole block when one shrinks.
+        let mut items = Vec::with_capacity(at);
+        items.append(&mut self.items);
+        *self = Leaf::new(std::mem::take(&mut self.keys), items);
         right
-    }
-
-    fn update_changed(&mut self) {
-        self.changed = self.items.iter().map(Item::changed).max().unwrap_or(0);
     }
 
     /// Returns the shortest key that separates this leaf from its right neighbour.
     pub(crate) fn separator(&self, right: &Leaf) -> Vec<u8> {
-        let low = right.key(0);
-        let common = self.len().checked_sub(1).map_or(0, |last| shared(self.key(last), low));
+        let low = right.keys.key(0);
+        let common = self.len().checked_sub(1).map_or(0, |last| shared(&self.keys.key(last), &low));
         low[..low.len().min(common + 1)].to_vec()
     }
 

@@ -48,6 +48,59 @@ fn walked(index: &KeyIndex, range: &KeyRange, at: Option<i64>) -> Vec<Vec<u8>> {
     keys
 }
 
+fn encode(index: &KeyIndex) -> Vec<Vec<u8>> {
+    let mut blocks = Vec::new();
+    let Ok(()) = index.encode::<std::convert::Infallible>(100, &mut |block| {
+        blocks.push(block.to_vec());
+        Ok(())
+    });
+    blocks
+}
+
+fn decode(blocks: &[Vec<u8>], compact_at: Option<i64>) -> Option<KeyIndex> {
+    let mut decoder = crate::IndexDecoder::new(i64::MAX, compact_at);
+    blocks.iter().try_for_each(|block| decoder.add_block(block))?;
+    Some(decoder.finish())
+}
+
+/// Returns an index in which each key is deleted or put, as its number says.
+fn index_of(keys: &[(Vec<u8>, bool)]) -> KeyIndex {
+    let mut index = KeyIndex::default();
+    for (main, (key, deletes)) in (2..).zip(keys) {
+        match *deletes && index.get(key).is_some() {
+            true => index.delete(key, Revision::new(main, 0)),
+            false => drop(index.put(key, Revision::new(main, 1), 70, LeaseId(main))),
+        }
+    }
+    index
+}
+
+fn short_keys() -> impl Strategy<Value = Vec<(Vec<u8>, bool)>> {
+    prop::collection::vec((prop::collection::vec(0u8..3, 0..7), any::<bool>()), 1..600)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+    #[test]
+    fn decoding_compacts_like_a_compaction(keys in short_keys(), at in 1i64..600) {
+        let mut index = index_of(&keys);
+        let decoded = decode(&encode(&index), Some(at)).expect("intact");
+        let all = CompactionLimits { keys: usize::MAX, histories: usize::MAX };
+        index.compact(b"", all, at, &mut |_, _| {});
+        prop_assert_eq!(encode(&decoded), encode(&index));
+        prop_assert_eq!((decoded.sizes, decoded.changes), (index.sizes, index.changes));
+        prop_assert!(keys.iter().all(|(key, _)| decoded.get(key) == index.get(key)));
+    }
+
+    #[test]
+    fn a_changed_byte_does_not_make_the_decoder_panic(keys in short_keys(), at: usize, byte: u8) {
+        let mut bytes = encode(&index_of(&keys)).concat();
+        let at = at % bytes.len();
+        bytes[at] = byte;
+        decode(&[bytes], Some(300));
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
@@ -63,7 +116,7 @@ proptest! {
             match what {
                 0..=5 => {
                     main += 1;
-                    index.put(&key, Revision::new(main, 0), main as usize);
+                    index.put(&key, Revision::new(main, 0), main as usize, LeaseId::NONE);
                     model.keys.entry(key).or_default().push((main, true));
                 }
                 6..=7 if model.exists(&key, main) => {
@@ -78,6 +131,7 @@ proptest! {
                         from = index.compact(&at, CompactionLimits { keys: 7, histories: 3 }, compacted, &mut |_, _| {});
                     }
                 }
+                9 if n.is_multiple_of(4) => index = decode(&encode(&index), None).expect("intact"),
                 _ => snapshots.push((index.clone(), main)),
             }
         }
@@ -105,7 +159,12 @@ proptest! {
 fn keys_that_all_go_leave_an_empty_tree() {
     let mut index = KeyIndex::default();
     for n in 0..5000u32 {
-        index.put(format!("{n:06}").as_bytes(), Revision::new(i64::from(n) + 2, 0), 9);
+        index.put(
+            format!("{n:06}").as_bytes(),
+            Revision::new(i64::from(n) + 2, 0),
+            9,
+            LeaseId::NONE,
+        );
     }
     for n in 0..5000u32 {
         index.delete(format!("{n:06}").as_bytes(), Revision::new(i64::from(n) + 6000, 0));
@@ -114,7 +173,26 @@ fn keys_that_all_go_leave_an_empty_tree() {
     let all = CompactionLimits { keys: usize::MAX, histories: usize::MAX };
     assert_eq!(index.compact(b"", all, 20_000, &mut |_, _| gone += 1), None);
     assert_eq!((gone, index.len()), (10_000, 0));
-    index.put(b"again", Revision::new(20_001, 0), 9);
+    index.put(b"again", Revision::new(20_001, 0), 9, LeaseId::NONE);
     assert_eq!(index.sizes, Sizes { keys: 1, live_bytes: 9, stored_bytes: 9 });
     assert_eq!(index.count(&KeyRange::from_wire("\0".into(), "\0".into())), 1);
+}
+
+#[test]
+fn a_decoded_index_of_several_levels_finds_its_keys_and_takes_new_ones() {
+    // The last branch of each level has one child.
+    let keys: Vec<_> =
+        (0..48 * 48 + 1).map(|n| (format!("{:06}", 2 * n).into_bytes(), false)).collect();
+    let mut index = decode(&encode(&index_of(&keys)), None).expect("intact");
+    for n in 0..keys.len() {
+        index.put(
+            format!("{:06}", 2 * n + 1).as_bytes(),
+            Revision::new(9_000, n as i64),
+            9,
+            LeaseId::NONE,
+        );
+    }
+    let all = walked(&index, &KeyRange::from_wire("\0".into(), "\0".into()), None);
+    assert_eq!(all.len(), 2 * keys.len());
+    assert!(all.is_sorted() && all.iter().all(|key| index.get(key).is_some()));
 }

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use mainstay_types::{KeyRange, RangeEnd};
 
 use super::{KeyIndex, Node};
-use crate::item::{Item, KeyState};
+use crate::item::{Change, Item, KeyState};
 use crate::sizes::KeySummary;
 
 /// Whether an iteration continues.
@@ -24,10 +24,17 @@ impl KeyIndex {
         at: Option<i64>,
         show: &mut impl FnMut(&[u8], KeyState) -> Step,
     ) {
-        let state = |item: &Item| match at {
-            Some(at) => item.at(at),
-            None => item.now(),
-        };
+        self.walk_puts(range, at, &mut |key, put| show(key, put.key_state()));
+    }
+
+    /// Walks like [`KeyIndex::walk`], and shows the last put of each key.
+    pub(crate) fn walk_puts(
+        &self,
+        range: &KeyRange,
+        at: Option<i64>,
+        show: &mut impl FnMut(&[u8], Change) -> Step,
+    ) {
+        let state = |item: &Item| item.put_at(at.unwrap_or(i64::MAX));
         if range.is_empty() {
             return;
         }
@@ -70,21 +77,28 @@ impl KeyIndex {
 
     /// Calls `show` for every key from `from` on, including deleted ones.
     pub(crate) fn walk_items(&self, from: &[u8], show: &mut impl FnMut(&[u8], &Item) -> Step) {
-        walk_node(&self.root, Some(from), show);
+        walk_node(&self.root, Some(from), &mut Vec::new(), show);
     }
 }
 
-/// Walks the keys below `node`. `from` is `None` when all of them are included.
+/// Walks the keys below `node`. `from` is `None` when all of them are included. Each key is put
+/// together in `key`.
 fn walk_node(
     node: &Node,
     from: Option<&[u8]>,
+    key: &mut Vec<u8>,
     show: &mut impl FnMut(&[u8], &Item) -> Step,
 ) -> Step {
     match node {
         Node::Leaf(leaf) => {
             let first = from.map_or(0, |from| leaf.find(from).unwrap_or_else(|at| at));
+            let keys = leaf.keys();
+            key.clear();
+            key.extend_from_slice(keys.prefix());
             for at in first..leaf.len() {
-                if show(leaf.key(at), leaf.item(at)) == Step::Stop {
+                key.truncate(keys.prefix().len());
+                key.extend_from_slice(keys.suffix(at));
+                if show(key, leaf.item(at)) == Step::Stop {
                     return Step::Stop;
                 }
             }
@@ -93,7 +107,7 @@ fn walk_node(
             let first = from.map_or(0, |from| branch.child_of(from));
             for (n, child) in branch.children.iter().enumerate().skip(first) {
                 let from = if n == first { from } else { None };
-                if walk_node(&child.node, from, show) == Step::Stop {
+                if walk_node(&child.node, from, key, show) == Step::Stop {
                     return Step::Stop;
                 }
             }

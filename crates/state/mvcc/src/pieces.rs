@@ -1,0 +1,119 @@
+//! Large range responses, which are read in pieces. The index has the length of each row, so the
+//! length of the whole response is known before a value is read.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::KeyRange;
+use mainstay_types::limits::RANGE_PIECE_KEYS_MAX;
+use prost::encoding::encoded_len_varint;
+
+use crate::error::MvccError;
+use crate::index::Step;
+use crate::item::Change;
+use crate::range::{RangePlan, RangeReply, pairs, past_revision};
+use crate::view::View;
+
+/// The unread keys of a range response.
+pub struct RangePieces {
+    view: Arc<View>,
+    /// Begins at the next key.
+    range: KeyRange,
+    /// The main revision that is read.
+    at: i64,
+    keys_only: bool,
+    keys_left: usize,
+    bytes_left: usize,
+}
+
+impl RangePieces {
+    /// Returns the response without its `kvs`, and the pieces that have them. Returns `None` for a
+    /// request that sorts, filters or only counts, and if the length of a row is unknown.
+    ///
+    /// # Errors
+    /// When the revision is compacted or in the future.
+    pub fn plan(
+        view: Arc<View>,
+        request: &pb::RangeRequest,
+    ) -> Result<Option<(RangeReply, RangePieces)>, MvccError> {
+        let at = past_revision(request.revision, view.revision, view.compacted)?
+            .unwrap_or(view.revision);
+        let plan = RangePlan::of(request);
+        if !plan.is_plain || request.count_only {
+            return Ok(None);
+        }
+        let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
+        let count = view.index.count_at(&range, at);
+        let keys_left = count.min(plan.limit.unwrap_or(usize::MAX));
+        let (mut keys, mut bytes) = (0, Some(0));
+        view.index.walk_puts(&range, Some(at), &mut |key, put| {
+            keys += 1;
+            bytes = bytes.zip(field_len(key, put, plan.from_index)).map(|(sum, more)| sum + more);
+            if keys < keys_left { Step::Continue } else { Step::Stop }
+        });
+        let reply = RangeReply {
+            kvs: Vec::new(),
+            more: count > keys_left,
+            count: count as i64,
+            revision: view.revision,
+        };
+        let keys_only = plan.from_index;
+        Ok(bytes.map(|bytes_left| {
+            (reply, RangePieces { view, range, at, keys_only, keys_left, bytes_left })
+        }))
+    }
+
+    /// Returns the number of unread keys.
+    pub fn keys_left(&self) -> usize {
+        self.keys_left
+    }
+
+    /// Returns the length of the unread `KeyValue`s, as fields of a `RangeResponse`.
+    pub fn bytes_left(&self) -> usize {
+        self.bytes_left
+    }
+
+    /// Continues in a newer view, so that the older one holds no pages of the db. Returns `false`
+    /// and keeps the older view if a compaction has passed the revision that is read.
+    pub fn move_to(&mut self, view: Arc<View>) -> bool {
+        let has_revision = (view.compacted..=view.revision).contains(&self.at);
+        if has_revision {
+            self.view = view;
+        }
+        has_revision
+    }
+
+    /// Returns the next encoded `KeyValue`s: at least one if any is left, and no further one after
+    /// `bytes_max` bytes.
+    ///
+    /// # Errors
+    /// When the disk fails or a row is damaged.
+    pub fn read(&mut self, bytes_max: usize) -> Result<Vec<Bytes>, MvccError> {
+        let keys_max = self.keys_left.min(RANGE_PIECE_KEYS_MAX);
+        let (mut found, mut bytes, mut next) = (Vec::new(), 0, None);
+        self.view.index.walk_puts(&self.range, Some(self.at), &mut |key, put| {
+            if found.len() == keys_max || bytes >= bytes_max.max(1) {
+                next = Some(Bytes::copy_from_slice(key));
+                return Step::Stop;
+            }
+            bytes += field_len(key, put, self.keys_only).unwrap_or(0);
+            let key = if self.keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
+            found.push((key, put.key_state()));
+            Step::Continue
+        });
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        self.keys_left -= found.len();
+        match next {
+            Some(next) => self.range.start = next,
+            None => self.keys_left = 0,
+        }
+        pairs(&*self.view, self.keys_only, &found)
+    }
+}
+
+/// Returns the length of a `KeyValue` with the tag and the length that precede it in a response.
+fn field_len(key: &[u8], put: Change, keys_only: bool) -> Option<usize> {
+    let len = if keys_only { put.len_without_value(key) } else { put.row_len(key)? };
+    Some(1 + encoded_len_varint(len as u64) + len)
+}
