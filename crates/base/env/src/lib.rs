@@ -114,6 +114,9 @@ pub trait File: Send + Sync {
     /// Tries to take the exclusive lock that etcd uses for this kind of file. Returns `false` if
     /// another process holds it. The lock is released when the file is dropped.
     fn try_lock(&self, kind: LockKind) -> io::Result<bool>;
+    /// Tells the system to begin writing these bytes to the disk, so that a later sync is short.
+    fn start_writeback(&self, _at: u64, _len: u64) {}
+
     /// Tells the system that these bytes will not be read again soon, so that it can drop them from
     /// its cache.
     fn drop_cache(&self, _at: u64, _len: u64) {}

@@ -212,6 +212,11 @@ impl File for OsFile {
         Ok(is_locked)
     }
 
+    fn start_writeback(&self, at: u64, len: u64) {
+        // Linux starts to write dirty pages at this advice, and drops only clean ones.
+        self.drop_cache(at, len);
+    }
+
     fn drop_cache(&self, at: u64, len: u64) {
         // Only a hint to the kernel, so errors are ignored.
         let len = std::num::NonZeroU64::new(len);

@@ -31,7 +31,9 @@ pub(crate) fn copy_db(
         if let Some(sum) = &mut sum {
             sum.update(bytes);
         }
-        target.write_at(at, bytes).context("write", to)
+        target.write_at(at, bytes).context("write", to)?;
+        target.start_writeback(at, bytes.len() as u64);
+        Ok(())
     })?;
     if let Some(sum) = sum {
         source.check_hash(sum)?;

@@ -38,18 +38,7 @@ pub(crate) fn rewrite(
     path: &Path,
     wanted: &Rewrite<'_>,
 ) -> Result<Restored, BackupError> {
-    // Checked first, because this check reports all damaged pages in bbolt's words. Opening the db
-    // reports only the first.
-    check_pages(disk, path)?;
-    let mut keys = KeyRowValidator::default();
-    let mut bolt = Bolt::open_visiting(
-        disk,
-        path,
-        Options::default(),
-        Bucket::Key.name(),
-        &mut |key, value| keys.row(key, value),
-    )?;
-    let (latest, rows) = keys.finish()?;
+    let (mut bolt, Verified { latest, rows }) = open_verified(disk, path)?;
     let reader = bolt.reader();
     check_buckets(&reader)?;
     let others = check_other_buckets(&reader)?;
@@ -103,17 +92,26 @@ pub struct Verified {
 /// # Errors
 /// When the file is damaged or not etcd's, or when the disk fails.
 pub fn verify(disk: &dyn Disk, path: &Path) -> Result<Verified, BackupError> {
-    check_pages(disk, path)?;
-    let mut keys = KeyRowValidator::default();
-    let key = Bucket::Key.name();
-    let bolt = Bolt::open_visiting(disk, path, Options::default(), key, &mut |key, value| {
-        keys.row(key, value);
-    })?;
-    let (latest, rows) = keys.finish()?;
+    let (bolt, verified) = open_verified(disk, path)?;
     let reader = bolt.reader();
     check_buckets(&reader)?;
     check_other_buckets(&reader)?;
-    Ok(Verified { latest, rows })
+    Ok(verified)
+}
+
+/// Opens a db, and checks every page and the rows of bucket `key` in one pass.
+fn open_verified(disk: &dyn Disk, path: &Path) -> Result<(Bolt, Verified), BackupError> {
+    // Opening ignores what a stored free list says.
+    if Reader::open(disk, path)?.has_stored_freelist() {
+        check_pages(disk, path)?;
+    }
+    let mut keys = KeyRowValidator::default();
+    let visit = &mut |key: &[u8], value: &[u8]| keys.row(key, value);
+    let opened = Bolt::open_visiting(disk, path, Options::default(), Bucket::Key.name(), visit);
+    // The check reports all damaged pages in bbolt's words. Opening reports only the first.
+    let bolt = opened.or_else(|error| check_pages(disk, path).and(Err(error.into())))?;
+    let (latest, rows) = keys.finish()?;
+    Ok((bolt, Verified { latest, rows }))
 }
 
 fn check_pages(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {

@@ -7,7 +7,7 @@ use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
 use mainstay_bolt::Reader;
 use mainstay_membership::Membership;
 use mainstay_proto::{Message as _, etcdserverpb as pb, leasepb};
-use mainstay_types::limits::REVISION_MAX;
+use mainstay_types::limits::{KEY_VERSION_MAX, REVISION_MAX};
 use mainstay_types::{Revision, Version};
 
 use crate::error::BackupError;
@@ -94,7 +94,7 @@ impl KeyRowValidator {
             return Err(RowError::CreateRevision(kv.create_revision));
         }
         // A version of 0 counts as 1, as in a start.
-        if kv.version < 0 || kv.version > REVISION_MAX {
+        if kv.version < 0 || kv.version > KEY_VERSION_MAX {
             return Err(RowError::KeyVersion(kv.version));
         }
         Ok(())

@@ -108,6 +108,9 @@ impl Disk for CountingDisk {
 }
 
 impl File for CountingFile {
+    fn start_writeback(&self, at: u64, len: u64) {
+        self.0.start_writeback(at, len);
+    }
     fn len(&self) -> io::Result<u64> {
         self.0.len()
     }
