@@ -3,10 +3,12 @@
 
 mod call;
 mod into_status;
+mod pieces;
 mod response_budget;
 mod stream;
 
 pub use call::{Call, ClientConn};
 pub(crate) use into_status::IntoStatus;
+pub(crate) use pieces::{PieceSender, ResponsePieces};
 pub(crate) use response_budget::{ResponseBudget, ResponseReservation};
 pub use stream::{RequestMessages, ResponseSink};

@@ -64,6 +64,13 @@ pub fn credentials(api: Api, headers: &[(&[u8], &[u8])]) -> (Option<String>, boo
     let peer =
         Rc::new(ClientConn { common_name: Some("name".to_owned()), ..ClientConn::default() });
     let method = Rpc::Range.method();
-    let call = Call { method, metadata, client: peer, timeout: None, reservation: Cell::default() };
+    let call = Call {
+        method,
+        metadata,
+        client: peer,
+        timeout: None,
+        reservation: Cell::default(),
+        pieces: None,
+    };
     (call.token().map(str::to_owned), call.common_name().is_some())
 }

@@ -155,6 +155,7 @@ fn call(
         client: Rc::clone(peer),
         timeout,
         reservation: Cell::default(),
+        pieces: None,
     })
 }
 

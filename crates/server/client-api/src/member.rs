@@ -19,7 +19,7 @@ use mainstay_credentials::ClientOrigin;
 use mainstay_driver::{DbCopy, DiskState, Identity, Watchers};
 use mainstay_grpc::Status;
 use mainstay_lease::LeaseTable;
-use mainstay_mvcc::KeyIndex;
+use mainstay_mvcc::{KeyIndex, RangePieces};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use mainstay_types::{Index, MemberId, Term, Version};
 
@@ -28,6 +28,7 @@ use crate::authz::authorized::Authorized;
 
 pub use cluster::{Cluster, IfLeader};
 pub use local::{LocalMember, Login};
+pub use mainstay_mvcc::RangeReply as RangeResult;
 
 /// The reason that status, probes and refused requests give on a member with a full disk.
 pub(crate) const DISK_IS_FULL: &str = "etcdserver: the disk of this member is full";
@@ -62,19 +63,6 @@ pub struct Settings {
     pub quota_bytes: Option<u64>,
     /// `--warning-apply-duration`, which applies to reads too.
     pub warning_apply: Duration,
-}
-
-/// Result of a range read.
-#[derive(Clone, Debug, Default)]
-pub struct RangeResult {
-    /// Encoded `mvccpb.KeyValue`s, in the requested order.
-    pub kvs: Vec<Bytes>,
-    /// Whether the limit left out some keys.
-    pub more: bool,
-    /// Number of keys in the range, regardless of the limit.
-    pub count: i64,
-    /// The store's revision at the time of the read, for the header.
-    pub revision: i64,
 }
 
 /// Sizes and counts of the store.
@@ -183,6 +171,9 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     /// permitted request. Costs a few look-ups.
     fn count_keys<T>(&self, permitted: &Authorized<T>, range: &pb::RangeRequest) -> u64;
 
+    /// Returns the estimated size of the response to such a range, in bytes.
+    fn estimated_bytes<T>(&self, permitted: &Authorized<T>, range: &pb::RangeRequest) -> usize;
+
     /// Returns the newest key index. The caller may show only the keys of the permitted request.
     fn key_index<T>(&self, permitted: &Authorized<T>) -> KeyIndex;
 
@@ -280,6 +271,19 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     /// # Errors
     /// A compacted or future revision, or a failed disk.
     fn range(&self, request: &Authorized<pb::RangeRequest>) -> Result<RangeResult, Status>;
+
+    /// Begins a read like [`MemberApi::range`], whose keys follow in pieces. Returns `None` if the
+    /// response has to be built as a whole. Blocks the thread.
+    ///
+    /// # Errors
+    /// A compacted or future revision.
+    fn range_in_pieces(
+        &self,
+        request: &Authorized<pb::RangeRequest>,
+    ) -> Result<Option<(RangeResult, RangePieces)>, Status>;
+
+    /// Calls [`RangePieces::move_to`] with the newest view.
+    fn move_to_newest_view(&self, pieces: &mut RangePieces) -> bool;
 
     /// Evaluates a read-only transaction at the newest view. Blocks the thread.
     ///

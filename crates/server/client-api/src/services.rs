@@ -20,6 +20,7 @@ mod observation;
 mod peer_urls;
 mod prefix_quota;
 mod range;
+mod range_pieces;
 mod upgrade;
 mod wait_queue;
 mod waiting_reads;
@@ -421,7 +422,7 @@ impl<M: MemberApi> Services<M> {
             Rpc::DeleteRange => Box::pin(self.delete_range(caller, request, out, &mut seen)).await,
             _ => Box::pin(self.dispatch_rare(caller, call, request, out)).await,
         };
-        seen.end(&result, out.len().saturating_sub(before));
+        seen.end(&result, out.len().saturating_sub(before) + call.bytes_in_pieces());
         result
     }
 

@@ -126,7 +126,7 @@ fn usage_is_exact_and_stays_within_its_prefix() {
         [format!("/r/big/{n:04}"), format!("/r/flat{n:04}"), format!("/r/dir{n:04}/k")]
     });
     for (revision, key) in (2..).zip(keys.chain(["/r/big/0000".to_owned()])) {
-        index.put(key.as_bytes(), Revision::new(revision, 0), 100);
+        index.put(key.as_bytes(), Revision::new(revision, 0), 100, mainstay_types::LeaseId::NONE);
     }
     let ask = |prefix: &'static str, by_group| {
         usage(&index, &pb::UsageRequest { prefix: prefix.into(), by_group, limit: 2 })

@@ -11,6 +11,7 @@ use mainstay_grpc::method::Method;
 use mainstay_grpc::{Status, errors};
 use mainstay_insight::Insight;
 
+use super::pieces::ResponsePieces;
 use super::response_budget::ResponseReservation;
 
 /// The client at the other end of a connection.
@@ -60,9 +61,18 @@ pub struct Call {
     pub timeout: Option<Duration>,
     /// Memory reserved for the response, held until the response is sent.
     pub(crate) reservation: Cell<Option<ResponseReservation>>,
+    /// Takes the rest of a large response. `None` if the protocol needs whole responses.
+    pub(crate) pieces: Option<RefCell<Option<ResponsePieces>>>,
 }
 
 impl Call {
+    /// Returns the length of the pieces that follow the response.
+    pub(crate) fn bytes_in_pieces(&self) -> usize {
+        let bytes =
+            |slot: &RefCell<Option<ResponsePieces>>| Some(slot.borrow().as_ref()?.bytes_left());
+        self.pieces.as_ref().and_then(bytes).unwrap_or(0)
+    }
+
     /// Returns whether the client prefers an error to a response while there is no leader
     /// (`hasleader: true`).
     pub fn requires_leader(&self) -> bool {

@@ -1,7 +1,7 @@
 //! Memory budget for large responses, shared by all shards.
 //!
-//! A response is built completely before it is sent, and then stays in memory until its client has
-//! read it. So each large response reserves its bytes before it is built. A call without a
+//! A response stays in memory until its client has read it. So each large response reserves its
+//! bytes, or room for a few of its pieces, before it is built. A call without a
 //! reservation waits. While calls wait, connections that have read next to nothing for 30
 //! seconds are closed. Small responses, which are nearly all, need no reservation.
 
@@ -34,6 +34,8 @@ struct Inner {
     freed: Notify,
     /// Limits how many large responses are built at the same time.
     build_permits: Arc<Semaphore>,
+    /// The same for pieces, which would otherwise wait for a whole response each.
+    piece_permits: Arc<Semaphore>,
 }
 
 #[derive(Debug, Default)]
@@ -76,13 +78,14 @@ fn builds_max() -> usize {
 
 impl ResponseBudget {
     fn new(max: usize) -> ResponseBudget {
-        let turns = Arc::new(Semaphore::new(builds_max()));
+        let permits = || Arc::new(Semaphore::new(builds_max()));
         ResponseBudget(Arc::new(Inner {
             max,
             state: Mutex::default(),
             line: tokio::sync::Mutex::new(()),
             freed: Notify::new(),
-            build_permits: turns,
+            build_permits: permits(),
+            piece_permits: permits(),
         }))
     }
 
@@ -91,6 +94,11 @@ impl ResponseBudget {
     pub(crate) async fn build_permit(&self) -> Option<OwnedSemaphorePermit> {
         // The semaphore is never closed. If it were, no call would have to wait.
         Arc::clone(&self.0.build_permits).acquire_owned().await.ok()
+    }
+
+    /// Waits like [`ResponseBudget::build_permit`], to build one piece of a response.
+    pub(crate) async fn piece_permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0.piece_permits).acquire_owned().await.ok()
     }
 
     /// Waits until about `bytes` are reserved for a response on the connection of `cancel_token`.
@@ -130,9 +138,12 @@ impl ResponseBudget {
     /// Reserves `bytes` if they fit. A response larger than half of the budget waits only for that
     /// half, so that a stream whose client pauses does not hold up the line.
     fn try_reserve(&self, bytes: usize, cancel_token: &CancelToken) -> Option<ResponseReservation> {
-        let taken = self.0.state.lock().taken;
-        let fits = taken.saturating_add(bytes.min(self.0.max / 2)) <= self.0.max;
+        let fits = self.fits(&self.0.state.lock(), bytes);
         fits.then(|| self.put(bytes, cancel_token))
+    }
+
+    fn fits(&self, state: &State, bytes: usize) -> bool {
+        state.taken.saturating_add(bytes.min(self.0.max / 2)) <= self.0.max
     }
 
     fn put(&self, bytes: usize, cancel_token: &CancelToken) -> ResponseReservation {
@@ -175,6 +186,27 @@ impl ResponseReservation {
         large.progress = Some((Instant::now(), (large.written)(&large.cancel)));
         let before = std::mem::replace(&mut large.bytes, bytes);
         state.taken = state.taken - before + bytes;
+    }
+
+    /// Reserves `bytes` more if they fit at once. A response that has begun must not wait in the
+    /// line, because the responses there may wait for its end.
+    pub(crate) fn try_grow(&self, bytes: usize) -> bool {
+        let mut state = self.budget.0.state.lock();
+        if !self.budget.fits(&state, bytes) {
+            return false;
+        }
+        let Some(large) = state.large.get_mut(&self.number) else { return false };
+        large.bytes += bytes;
+        state.taken += bytes;
+        true
+    }
+
+    /// The client need not make progress until [`ResponseReservation::begin_counting`], because the
+    /// member builds the next piece.
+    pub(crate) fn stop_counting(&self) {
+        if let Some(large) = self.budget.0.state.lock().large.get_mut(&self.number) {
+            large.progress = None;
+        }
     }
 
     /// From now on, only bytes of [`ResponseReservation::count_sent`] are progress. Otherwise the

@@ -21,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::frame::Frame;
 use super::unsent::{UnsentBytes, UnsentReservation};
-use crate::api::{ResponseReservation, ResponseSink};
+use crate::api::{ResponsePieces, ResponseReservation, ResponseSink};
 use crate::metrics::grpc::CallMetrics;
 
 /// The body of any response that this server gives.
@@ -32,6 +32,8 @@ pub(crate) enum Body {
     Plain(Option<Frame>),
     /// One message, then trailers.
     Unary(Option<Frame>, Option<HeaderMap>),
+    /// The start of one message, its other pieces, then trailers.
+    Pieces(Option<Frame>, Option<Box<ResponsePieces>>),
     /// Messages that a handler sends while it runs, then trailers.
     Stream(Box<Streaming>),
     /// Lines of another protocol than gRPC.
@@ -64,6 +66,10 @@ impl http_body::Body for Body {
                 Some(message) => Some(HttpFrame::data(message)),
                 None => trailers.take().map(HttpFrame::trailers),
             },
+            Body::Pieces(start, pieces) => match start.take() {
+                Some(start) => Some(HttpFrame::data(start)),
+                None => std::task::ready!(poll_piece(pieces, cx)),
+            },
             Body::Stream(streaming) => return streaming.poll_frame(cx).map(|frame| frame.map(Ok)),
             Body::Lines(lines) => {
                 let line = std::task::ready!(lines.poll_next(cx));
@@ -82,6 +88,7 @@ impl http_body::Body for Body {
             Body::Empty => true,
             Body::Plain(data) => data.is_none(),
             Body::Unary(message, trailers) => message.is_none() && trailers.is_none(),
+            Body::Pieces(_, pieces) => pieces.is_none(),
             Body::Stream(streaming) => streaming.phase == Phase::Finished,
             Body::Lines(lines) => lines.has_ended(),
             Body::Raft(body, _) => body.is_end_stream(),
@@ -92,10 +99,27 @@ impl http_body::Body for Body {
         match self {
             Body::Plain(Some(data)) => SizeHint::with_exact(data.remaining() as u64),
             Body::Empty | Body::Plain(None) => SizeHint::with_exact(0),
-            Body::Unary(..) | Body::Stream(_) | Body::Lines(_) => SizeHint::default(),
+            Body::Unary(..) | Body::Pieces(..) | Body::Stream(_) | Body::Lines(_) => {
+                SizeHint::default()
+            }
             Body::Raft(body, _) => body.size_hint(),
         }
     }
+}
+
+/// Returns the next piece of a message, or the trailers. Then `pieces` becomes `None`.
+fn poll_piece(
+    pieces: &mut Option<Box<ResponsePieces>>,
+    cx: &mut Context<'_>,
+) -> Poll<Option<HttpFrame<Frame>>> {
+    let Some(unsent) = pieces else { return Poll::Ready(None) };
+    Poll::Ready(Some(match std::task::ready!(unsent.poll_next(cx)) {
+        Ok(Some(bytes)) => HttpFrame::data(Frame::piece(bytes, unsent.reservation())),
+        end => {
+            *pieces = None;
+            HttpFrame::trailers(trailers(&end.map(drop)))
+        }
+    }))
 }
 
 type Handler = Pin<Box<dyn Future<Output = Result<(), Status>>>>;

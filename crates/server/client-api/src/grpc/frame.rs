@@ -1,6 +1,7 @@
 //! One piece of a response body.
 
 use std::io::IoSlice;
+use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use mainstay_grpc::{PREFIX_BYTES, prefix};
@@ -19,7 +20,7 @@ pub(crate) struct Frame {
     head: Bytes,
     tail: Tail,
     /// Memory reservation, returned after the last byte.
-    reservation: Option<ResponseReservation>,
+    reservation: Option<Arc<ResponseReservation>>,
     /// Counts the frame as unsent until its last byte is written.
     #[expect(dead_code, reason = "dropped with the frame")]
     unsent: Option<UnsentReservation>,
@@ -39,7 +40,12 @@ impl Frame {
     /// Attaches a memory reservation.
     pub(crate) fn with_reservation(self, keep: Option<ResponseReservation>) -> Frame {
         keep.iter().for_each(ResponseReservation::begin_counting);
-        Frame { reservation: keep, ..self }
+        Frame { reservation: keep.map(Arc::new), ..self }
+    }
+
+    /// Makes the frame of a piece, which shares the reservation of its message.
+    pub(crate) fn piece(bytes: Bytes, reservation: Arc<ResponseReservation>) -> Frame {
+        Frame { reservation: Some(reservation), ..Frame::plain(bytes) }
     }
 
     /// Counts the frame among the unsent bytes of its call.

@@ -1,6 +1,6 @@
 //! Serves one gRPC request, from its headers to its trailers.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -78,6 +78,7 @@ where
         client: Rc::clone(peer),
         timeout,
         reservation: Cell::default(),
+        pieces: Some(RefCell::default()),
     };
     let mut messages = Messages::new(body, encoding, message_bytes, peer.reservation());
     if method.kind != Kind::Unary {
@@ -151,7 +152,7 @@ async fn unary_response<S: Service>(
     if let Err(status) = unary(service, call, message, &mut out, &mut call_metrics).await {
         return error_response(StatusCode::OK, &status);
     }
-    let len = out.len() - PREFIX_BYTES;
+    let len = out.len() - PREFIX_BYTES + call.bytes_in_pieces();
     if len > RESPONSE_BYTES_MAX {
         let text = format!(
             "grpc: trying to send message larger than max ({len} vs. {RESPONSE_BYTES_MAX})"
@@ -162,7 +163,10 @@ async fn unary_response<S: Service>(
     call_metrics.sent(1);
     call_metrics.sent_bytes(len as u64);
     let message = Frame::plain(out.freeze()).with_reservation(call.reservation.take());
-    respond(Body::Unary(Some(message), Some(trailers(&Ok(())))))
+    respond(match call.pieces.as_ref().and_then(RefCell::take) {
+        Some(pieces) => Body::Pieces(Some(message), Some(Box::new(pieces))),
+        None => Body::Unary(Some(message), Some(trailers(&Ok(())))),
+    })
 }
 
 /// Runs a unary call within its timeout. The response is appended to `out`.

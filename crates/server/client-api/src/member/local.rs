@@ -19,7 +19,7 @@ use mainstay_driver::{
 };
 use mainstay_grpc::{Code, Status};
 use mainstay_lease::LeaseTable;
-use mainstay_mvcc::KeyIndex;
+use mainstay_mvcc::{KeyIndex, RangePieces};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use mainstay_types::limits::GRPC_OVERHEAD_BYTES;
 use mainstay_types::{KeyRange, LeaseId, MemberId, Version};
@@ -156,6 +156,10 @@ impl MemberApi for LocalMember {
         self.handle.view().count(&range) as u64
     }
 
+    fn estimated_bytes<T>(&self, _: &Authorized<T>, range: &pb::RangeRequest) -> usize {
+        usize::try_from(self.handle.view().estimated_bytes(range)).unwrap_or(usize::MAX)
+    }
+
     fn key_index<T>(&self, _: &Authorized<T>) -> KeyIndex {
         self.handle.view().key_index().clone()
     }
@@ -283,12 +287,21 @@ impl MemberApi for LocalMember {
     fn range(&self, request: &Authorized<pb::RangeRequest>) -> Result<RangeResult, Status> {
         let reply = self.handle.view().range(request).map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
-        Ok(RangeResult {
-            kvs: reply.kvs,
-            more: reply.more,
-            count: reply.count,
-            revision: reply.revision,
-        })
+        Ok(reply)
+    }
+
+    fn range_in_pieces(
+        &self,
+        request: &Authorized<pb::RangeRequest>,
+    ) -> Result<Option<(RangeResult, RangePieces)>, Status> {
+        let plan =
+            RangePieces::plan(self.handle.view(), request).map_err(IntoStatus::into_status)?;
+        self.recheck(request)?;
+        Ok(plan)
+    }
+
+    fn move_to_newest_view(&self, pieces: &mut RangePieces) -> bool {
+        pieces.move_to(self.handle.view())
     }
 
     fn read_txn(&self, request: &Authorized<pb::TxnRequest>) -> Result<pb::TxnResponse, Status> {

@@ -53,6 +53,7 @@ impl<S: Service> InternalClient<S> {
             client: peer,
             timeout: None,
             reservation: Cell::default(),
+            pieces: None,
         }
     }
 

@@ -15,8 +15,7 @@ use super::Services;
 use super::codec::{decode, encode, undecodable};
 use super::observation::Observation;
 use super::range::{
-    bytes_field_head, encode_range, estimated_bytes, fits_on_shard, has_revision_filter, is_plain,
-    key_of, range_len,
+    bytes_field_head, encode_range, fits_on_shard, has_revision_filter, is_plain, key_of, range_len,
 };
 use crate::api::{Call, ClientConn, IntoStatus, RequestMessages, ResponseSink};
 use crate::authz::{self, Authorized, Caller};
@@ -67,8 +66,12 @@ impl<M: MemberApi> Services<M> {
             seen.count = answer.kvs.len() as i64;
             return Ok(());
         }
+        let bytes = self.member().estimated_bytes(&request, &request);
+        let Some(request) = Box::pin(self.begin_pieces(call, (request, bytes), out, seen)).await?
+        else {
+            return Ok(());
+        };
         let (answers, cancel_token) = (&self.0.response_budget, &call.client.cancel);
-        let bytes = estimated_bytes(self.member(), &request, &request);
         let keep = answers.reserve(bytes, cancel_token).await;
         let turn = if keep.is_some() { answers.build_permit().await } else { None };
         // The response is encoded on the read pool too, because copying a large one would block the
@@ -217,8 +220,7 @@ impl<M: MemberApi> Services<M> {
             for op in txn.success.iter().chain(&txn.failure) {
                 match &op.request {
                     Some(Op::RequestRange(range)) if !range.range_end.is_empty() => {
-                        bytes =
-                            bytes.saturating_add(estimated_bytes(self.member(), request, range));
+                        bytes = bytes.saturating_add(self.member().estimated_bytes(request, range));
                     }
                     Some(Op::RequestTxn(nested)) => todo.push(nested),
                     _ => {}
@@ -366,7 +368,7 @@ impl<M: MemberApi> Services<M> {
         loop {
             piece(&mut chunk)?.set_limit(left.map_or(keys, |left| left.min(keys)));
             let budget = &self.0.response_budget;
-            let estimate = estimated_bytes(self.member(), &chunk, &chunk);
+            let estimate = self.member().estimated_bytes(&chunk, &chunk);
             let reservation = budget.reserve(estimate, &client.cancel).await;
             let mut answer = self.range_anywhere(&chunk).await?;
             let bytes = range_len(None, &answer);

@@ -75,29 +75,6 @@ pub(super) fn has_revision_filter(request: &RangeRequest) -> bool {
     bounds.iter().any(|bound| *bound != 0)
 }
 
-/// Returns the estimated size of a range response in bytes: the db's used bytes, multiplied by the
-/// range's share of all keys. The range must be part of the permitted request.
-pub(super) fn estimated_bytes<M: MemberApi, T>(
-    member: &M,
-    permitted: &Authorized<T>,
-    request: &RangeRequest,
-) -> usize {
-    if request.count_only || request.keys_only {
-        return 0;
-    }
-    let sizes = member.sizes();
-    let mut keys = sizes.keys;
-    // The number of keys in an older view is unknown, and may be higher.
-    if request.revision <= 0 {
-        keys = keys.min(member.count_keys(permitted, request));
-    }
-    if request.limit > 0 && is_plain(request) {
-        keys = keys.min(request.limit as u64);
-    }
-    let share = u128::from(sizes.db_in_use) * u128::from(keys) / u128::from(sizes.keys.max(1));
-    usize::try_from(share).unwrap_or(usize::MAX)
-}
-
 /// Returns whether a read is short enough for the shard's own thread. The range must be part of the
 /// permitted request.
 pub(super) fn fits_on_shard<M: MemberApi, T>(
@@ -109,7 +86,7 @@ pub(super) fn fits_on_shard<M: MemberApi, T>(
         return true;
     }
     has_few_keys(member, permitted, request)
-        && estimated_bytes(member, permitted, request) <= SHARD_RANGE_BYTES_MAX
+        && member.estimated_bytes(permitted, request) <= SHARD_RANGE_BYTES_MAX
 }
 
 fn has_few_keys<M: MemberApi, T>(

@@ -12,6 +12,7 @@ use mainstay_credentials::ClientOrigin;
 use mainstay_driver::stats::Stats;
 use mainstay_driver::{DbCopy, DiskState, Identity};
 use mainstay_grpc::{Status, errors};
+use mainstay_mvcc::RangePieces;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_testing::TIMEOUT;
@@ -199,6 +200,14 @@ impl MemberApi for Fake {
         self.0.kvs.lock().keys().filter(|key| range.contains(key)).count() as u64
     }
 
+    fn estimated_bytes<T>(&self, permitted: &Authorized<T>, request: &pb::RangeRequest) -> usize {
+        let sizes = self.sizes();
+        let limit = if request.limit > 0 { request.limit as u64 } else { u64::MAX };
+        let keys = self.count_keys(permitted, request).min(limit);
+        let has_values = !request.count_only && !request.keys_only;
+        (u64::from(has_values) * sizes.db_in_use * keys / sizes.keys.max(1)) as usize
+    }
+
     fn key_index<T>(&self, _: &Authorized<T>) -> mainstay_mvcc::KeyIndex {
         mainstay_mvcc::KeyIndex::default()
     }
@@ -347,6 +356,17 @@ impl MemberApi for Fake {
         let raw = found.iter().take(limit).map(|kv| Bytes::from(kv.encode_to_vec()));
         let kvs = if request.count_only { Vec::new() } else { raw.collect() };
         Ok(RangeResult { kvs, more: more && !request.count_only, count, revision })
+    }
+
+    fn range_in_pieces(
+        &self,
+        _: &Authorized<pb::RangeRequest>,
+    ) -> Result<Option<(RangeResult, RangePieces)>, Status> {
+        Ok(None)
+    }
+
+    fn move_to_newest_view(&self, _: &mut RangePieces) -> bool {
+        false
     }
 
     fn read_txn(&self, request: &Authorized<pb::TxnRequest>) -> Result<pb::TxnResponse, Status> {

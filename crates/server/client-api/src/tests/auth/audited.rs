@@ -229,6 +229,7 @@ fn calls_that_wait_take_no_room_from_others() {
             client: Rc::default(),
             timeout: None,
             reservation: Cell::default(),
+            pieces: None,
         };
         let mut waiting = Vec::new();
         for _ in 0..=AUDIT_RECORDS_WAITING_MAX {
