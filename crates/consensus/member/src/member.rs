@@ -410,7 +410,7 @@ impl MemberCore {
         if let Some(to) = self.policy.wants_compaction(index) {
             self.raft.compact(to);
         }
-        self.raft.compact_to_bytes(self.policy.catchup_bytes());
+        self.raft.compact_to_bytes(self.policy.catchup_bytes(self.raft.has_peers()));
         self.campaign_if_alone();
     }
 

@@ -137,7 +137,10 @@ impl SnapshotPolicy {
     }
 
     /// Returns how many bytes of applied entries may stay in memory now.
-    pub(crate) fn catchup_bytes(&self) -> u64 {
+    pub(crate) fn catchup_bytes(&self, has_peers: bool) -> u64 {
+        if !has_peers {
+            return self.catchup_bytes.min(limits::CATCHUP_ALONE_BYTES_MAX);
+        }
         self.catchup_bytes.saturating_mul(if self.sending.is_empty() { 1 } else { 4 })
     }
 

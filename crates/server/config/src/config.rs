@@ -249,6 +249,8 @@ pub struct BackendConfig {
     pub quota_bytes: Option<u64>,
     /// Maximum time between commits.
     pub batch_interval: Duration,
+    /// The same flag, for a member with few but steady writes.
+    pub batch_interval_max: Duration,
     /// Maximum number of operations between commits.
     pub batch_limit: u64,
 }

@@ -215,6 +215,7 @@ fn backend(source: &Source) -> Result<BackendConfig, Invalid> {
             bytes => u64::try_from(bytes).ok(),
         },
         batch_interval: source.duration_or("backend-batch-interval", 100)?,
+        batch_interval_max: source.duration_or("backend-batch-interval", 3_000)?,
         batch_limit: source.count_or("backend-batch-limit", 10_000)?,
         quota_auto_disarm_percent: source.uint("quota-auto-disarm-percent"),
         disk_reserve_megabytes: source.uint("disk-reserve-megabytes"),

@@ -94,6 +94,7 @@ impl Part for ApplyPart {
                 shared.consensus.run_pending(ThreadKind::Apply);
             }
             Some(ApplyCommand::TakeSnapshot) => applier.lock().take_snapshot(),
+            Some(ApplyCommand::TakeIndexCheckpoint) => applier.lock().take_index_checkpoint(),
             Some(ApplyCommand::PublishView) => applier.lock().publish_view(),
             Some(ApplyCommand::CheckCompaction) | None => {}
             Some(ApplyCommand::Stop) => return NextTurn::Never,
@@ -442,6 +443,15 @@ impl Applier {
         }
         shared.status.applied.store(self.applied.0.0, Ordering::Release);
         shared.update_transport();
+    }
+
+    /// Hands a checkpoint of the key index to its writer, which asks again if there is none now.
+    fn take_index_checkpoint(&self) {
+        let waits = self.machine.is_compacting()
+            && !self.shared.hooks.skips(Step::CheckpointAfterCompaction);
+        if !waits && !self.failed {
+            *self.shared.index_checkpoint.lock() = Some(self.machine.index_checkpoint());
+        }
     }
 
     /// Requests a `.snap` file, with the membership exactly at the applied index.

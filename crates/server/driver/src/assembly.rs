@@ -32,8 +32,9 @@ use crate::replies::pending_proposals::PendingProposals;
 use crate::shared::{AtomicStatus, RequestIds, Shared};
 use crate::startup::boot::Booted;
 use crate::stats::Stats;
-use crate::storage::committer::{Committer, OnlineDefrag};
+use crate::storage::committer::{Committer, OnlineDefrag, SmallCommits};
 use crate::storage::committer_handle::{BatchLimit, CommitterHandle};
+use crate::storage::index_writer::IndexWriter;
 use crate::storage::log_thread::{LogPart, LogWriter};
 use crate::storage::space_monitor::{MemberDirs, SpaceMonitor};
 use crate::storage::{page_damage, reserve};
@@ -68,6 +69,7 @@ pub enum PartName {
     Watch,
     WatchRead,
     CompactHash,
+    Index,
     Consensus,
     Background,
 }
@@ -81,6 +83,7 @@ impl PartName {
             PartName::Watch => "watch",
             PartName::WatchRead => "watch-read",
             PartName::CompactHash => "compact-hash",
+            PartName::Index => "index",
             PartName::Consensus => "consensus",
             PartName::Background => "background",
         }
@@ -154,6 +157,7 @@ impl Assembly {
             clock,
             events: EventQueue::default(),
             hashes,
+            index_checkpoint: Mutex::default(),
             transport,
             disk,
             hooks,
@@ -196,6 +200,8 @@ impl Assembly {
         let ((ready_sender, ready), running) = (tokio::sync::watch::channel(false), bounded(1));
         let background = BackgroundTasks::new(shared.clone(), running.1.clone(), ready_sender);
         parts.push((PartName::Background, Box::new(background)));
+        parts
+            .push((PartName::Index, Box::new(IndexWriter::new(shared.clone(), running.1.clone()))));
         Assembly { shared, applier, parts, ready, running }
     }
 }
@@ -208,12 +214,12 @@ fn init_shared(shared: &Arc<Shared>, applied: Index) {
     page_damage::register_handler(shared);
 }
 
-/// Creates the monitor of free disk space, with the reserve file.
 fn new_combiner() -> (Arc<Combiner>, Receiver<Command>) {
     let (sender, commands) = bounded(PROPOSALS_WAITING_MAX);
     (Arc::new(Combiner::new(sender)), commands)
 }
 
+/// Creates the monitor of free disk space, with the reserve file.
 fn new_space_monitor(options: &Options, disk: &Arc<dyn Disk>) -> SpaceMonitor {
     let bytes = options.disk_reserve_mib.saturating_mul(1 << 20);
     let reserve = reserve::Reserve::open(disk, &options.member_dir(), bytes);
@@ -272,6 +278,7 @@ fn new_committer(shared: &Arc<Shared>) -> Committer {
         snap_dir: shared.options.snap_path(),
         max_snapshots: shared.options.max_snapshots,
         interval: shared.options.backend_batch_interval,
+        small_commits: SmallCommits::new(shared.options.backend_batch_interval_max),
         limit: batch_limit(&shared.options),
     }
 }

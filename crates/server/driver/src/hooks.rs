@@ -72,6 +72,10 @@ pub enum Setting {
     DefragSliceBytes,
     /// Least free bytes that a requested defragmentation leaves in the file.
     DefragSlackBytes,
+    /// Least rows between two checkpoints of the key index.
+    CheckpointRows,
+    /// Revocations in the first batch of expired leases.
+    FirstRevocations,
 }
 
 /// A step that the simulator may leave out. A member may skip the steps that take a lock. Without
@@ -122,4 +126,6 @@ pub enum Step {
     DisarmFullDisk,
     /// Keep a waiting progress request when its stream makes another one.
     KeepOldestProgressRequest,
+    /// Take no checkpoint of the key index while a compaction runs.
+    CheckpointAfterCompaction,
 }

@@ -8,4 +8,5 @@ pub(crate) mod full_disk;
 pub(crate) mod lease_checkpoints;
 mod lease_expiry;
 pub(crate) mod leases;
+pub(crate) mod peer_support;
 pub(crate) mod version_monitor;

@@ -183,8 +183,8 @@ fn spawn_part(
     spawn(name.thread_name(), move || {
         let writes_disk = matches!(name, PartName::Log | PartName::Committer);
         let watch = || watched.add_current(part.inbox().wakeup_flag(), writes_disk);
-        // One turn hashes the whole store, which takes long, and no request waits for it.
-        let activity = (name != PartName::CompactHash).then(watch);
+        // One turn of these reads the whole store or index, and no request waits for it.
+        let activity = (!matches!(name, PartName::CompactHash | PartName::Index)).then(watch);
         part::run(&mut *part, &*clock, activity.as_deref());
     })
 }

@@ -52,6 +52,8 @@ pub struct Options {
     pub quota_bytes: i64,
     /// `--backend-batch-interval`.
     pub backend_batch_interval: Duration,
+    /// Time between two commits of a member with few but steady writes.
+    pub backend_batch_interval_max: Duration,
     /// `--backend-batch-limit`: operations.
     pub backend_batch_ops: usize,
     /// `--max-txn-ops`.
@@ -250,6 +252,11 @@ impl Options {
     pub fn checksums_path(&self) -> PathBuf {
         self.member_dir().join("mainstay").join("pages")
     }
+
+    /// Returns the path of the checkpoint of the key index.
+    pub fn index_path(&self) -> PathBuf {
+        self.checksums_path().with_file_name("index")
+    }
 }
 
 impl Default for Options {
@@ -281,6 +288,7 @@ impl Default for Options {
             max_wals: 5,
             quota_bytes: 0,
             backend_batch_interval: Duration::from_millis(100),
+            backend_batch_interval_max: Duration::from_secs(3),
             backend_batch_ops: l::BACKEND_BATCH_OPS_DEFAULT,
             max_txn_ops: l::TXN_OPS_DEFAULT,
             max_request_bytes: l::REQUEST_BYTES_DEFAULT,

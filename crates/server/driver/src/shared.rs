@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use mainstay_apply::{Alarms, Auth, TokenChange};
+use mainstay_apply::{Alarms, Auth, IndexCheckpoint, TokenChange};
 use mainstay_backend::Backend;
 use mainstay_credentials::SimpleTokens;
 use mainstay_env::{Clock, Disk};
@@ -82,6 +82,8 @@ pub(crate) struct Shared {
     pub(crate) request_ids: RequestIds,
     pub(crate) events: EventQueue,
     pub(crate) hashes: CompactionHashes,
+    /// A checkpoint on its way from the applier to the thread that writes it.
+    pub(crate) index_checkpoint: Mutex<Option<IndexCheckpoint>>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) hooks: Arc<dyn Hooks>,

@@ -62,6 +62,7 @@ pub(crate) fn options(config: &Config) -> Options {
             .quota_bytes
             .map_or(-1, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX)),
         backend_batch_interval: config.backend.batch_interval,
+        backend_batch_interval_max: config.backend.batch_interval_max,
         backend_batch_ops: count(config.backend.batch_limit),
         max_txn_ops: count(config.max_txn_ops),
         max_request_bytes: config.max_request_bytes,

@@ -173,7 +173,7 @@ const MEMBER: &[Flag] = &[
         Duration,
         "0s",
         "=",
-        "Longest time between two commits of the database. 0 means 100ms.",
+        "Longest time between two commits of the database. 0 means 100ms, and 3s while few writes keep coming.",
     ),
     row(
         Works,

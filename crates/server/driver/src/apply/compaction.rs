@@ -10,10 +10,11 @@ use mainstay_mvcc::COMPACTION_SLICE_ROWS;
 use super::{Applier, ApplyResults};
 use crate::request::ProposalResult;
 
-/// Most revisions that a compaction deletes in a second. Deleting rewrites pages beside the log,
-/// whose syncs should wait for one slice at most.
-const COMPACTED_REVISIONS_PER_SECOND: u32 = 20_000;
-
+/// Time for each deleted row, as a multiple of what its commit takes. The log has the disk alone
+/// for the rest of the time.
+const COMMIT_TIME_FACTOR: u32 = 2;
+/// Most time for each deleted row, so that a compaction goes on soon after a commit that has hung.
+const ROW_TIME_MAX: Duration = Duration::from_micros(500);
 /// Time between two checks whether a compaction is hashed.
 const HASH_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -96,13 +97,23 @@ impl Applier {
         }
         if slice.finished {
             self.end_compaction(slice.revision);
-        } else if self.shared.committer.has_waiting_defrag() {
-            // The client has a timeout. Entries still get half of the time.
+        } else if slice.deleted == 0 || self.shared.committer.has_waiting_defrag() {
+            // The slice has written nothing, or a client with a timeout waits. Entries still get
+            // half of the time.
             self.slice_due = Some(now + 2 * took);
         } else {
-            let pause = pause_after(slice.deleted, limit, self.shared.options.compaction_pause);
-            self.slice_due = Some(now + pause);
+            self.slice_due = Some(now + self.slice_interval(slice.deleted));
         }
+    }
+
+    /// Returns the time from the start of a slice to the start of the next: its share of
+    /// `--compaction-sleep-interval`, but at least the time for its deleted rows.
+    fn slice_interval(&self, deleted: usize) -> Duration {
+        let options = &self.shared.options;
+        let slices = options.compaction_batch.div_ceil(COMPACTION_SLICE_ROWS).max(1);
+        let share = options.compaction_pause / u32::try_from(slices).unwrap_or(u32::MAX);
+        let row_time = (COMMIT_TIME_FACTOR * self.shared.committer.time_per_op()).min(ROW_TIME_MAX);
+        share.max(row_time * deleted as u32)
     }
 
     fn append_slice(&self, batch: Batch, is_last: bool) {
@@ -147,29 +158,4 @@ impl Applier {
 
 fn millis(took: Duration) -> f64 {
     took.as_secs_f64() * 1e3
-}
-
-/// Returns the time from the start of one compaction slice to the start of the next: the slice's
-/// share of the pause for `batch` rows, but at least the time allowed for its deleted rows.
-fn pause_after(deleted: usize, batch: usize, pause: Duration) -> Duration {
-    let parts = batch.div_ceil(COMPACTION_SLICE_ROWS).max(1);
-    let rows = Duration::from_secs(deleted as u64) / COMPACTED_REVISIONS_PER_SECOND;
-    rows.max(pause / u32::try_from(parts).unwrap_or(u32::MAX))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_compaction_rests_for_its_part_of_the_pause_whatever_the_batch() {
-        let pause = Duration::from_millis(10);
-        assert_eq!(pause_after(0, 10 * COMPACTION_SLICE_ROWS, pause), pause / 10);
-        assert_eq!(pause_after(0, 1, pause), pause);
-        assert_eq!(pause_after(0, 0, pause), pause);
-        let rows = Duration::from_secs(100) / COMPACTED_REVISIONS_PER_SECOND;
-        assert_eq!(pause_after(100, usize::MAX, pause), rows, "a flag may say that much");
-        // 2^32 slices: their number does not fit what a duration is divided by.
-        assert_eq!(pause_after(0, COMPACTION_SLICE_ROWS << 32, pause), Duration::ZERO);
-    }
 }

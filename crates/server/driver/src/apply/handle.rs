@@ -16,6 +16,8 @@ use crate::threads::queue::{Receiver, Sender, bounded};
 pub(crate) enum ApplyCommand {
     Apply(Vec<Entry>),
     TakeSnapshot,
+    /// Take a checkpoint of the key index.
+    TakeIndexCheckpoint,
     /// Install a leader's snapshot, which is on the disk.
     InstallSnapshot(Snapshot),
     /// Check whether a slice of a compaction is due.
@@ -96,6 +98,10 @@ impl ApplyHandle {
         self.send_once(ApplyCommand::PublishView);
     }
 
+    pub(crate) fn take_index_checkpoint(&self) {
+        self.send_once(ApplyCommand::TakeIndexCheckpoint);
+    }
+
     /// Queues a command, in place of one of the same kind.
     fn send_once(&self, command: ApplyCommand) {
         let kind = std::mem::discriminant(&command);
@@ -108,7 +114,7 @@ impl ApplyHandle {
         self.commands.force_send(ApplyCommand::Stop);
     }
 
-    pub(super) fn is_stopping(&self) -> bool {
+    pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }
 }

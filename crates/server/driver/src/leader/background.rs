@@ -19,13 +19,13 @@ use crate::leader::auto_compaction::AutoCompactor;
 use crate::leader::corruption::{CorruptionChecker, InitialCheckError};
 use crate::leader::full_disk::FullDisk;
 use crate::leader::lease_checkpoints::LeaseCheckpoints;
-use crate::leader::lease_expiry::ExpiredLeases;
+use crate::leader::lease_expiry::LeaseExpiry;
 use crate::shared::Shared;
 use crate::storage::log_thread::warn_of_slow_sync;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver};
 
-/// Time between two checks for expired leases (etcd, lessor's loop).
+/// Time between two runs of the tasks.
 const TASK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a member waits for its own attributes before it proposes them again.
 const PUBLISH_RETRY: Duration = Duration::from_secs(2);
@@ -60,7 +60,7 @@ pub(crate) struct BackgroundTasks {
     full_disk: FullDisk,
     checkpoints: LeaseCheckpoints,
     handover: ApplierHandover,
-    expired: Option<ExpiredLeases>,
+    expiry: LeaseExpiry,
     next_tasks: Duration,
 }
 
@@ -107,7 +107,7 @@ impl BackgroundTasks {
             full_disk: FullDisk::default(),
             checkpoints: LeaseCheckpoints::default(),
             handover: ApplierHandover::default(),
-            expired: None,
+            expiry: LeaseExpiry::default(),
             next_tasks: now,
             shared,
         }
@@ -115,14 +115,12 @@ impl BackgroundTasks {
 
     /// Does the work that is due, and returns the time of the next turn.
     fn run_when_due(&mut self) -> Duration {
-        self.expired = self.expired.take().and_then(|leases| leases.revoke_when_read(&self.shared));
         let now = self.shared.clock.now();
         if now >= self.next_tasks {
             self.run_tasks();
             self.next_tasks = now + TASK_INTERVAL;
         }
-        let next_check = self.expired.as_ref().map(|leases| leases.next_check(now));
-        next_check.map_or(self.next_tasks, |check| check.min(self.next_tasks))
+        self.expiry.run(&self.shared, now).min(self.next_tasks)
     }
 
     fn run_tasks(&mut self) {
@@ -136,7 +134,6 @@ impl BackgroundTasks {
         let leads = self.shared.leads();
         self.compact(leads);
         if leads {
-            self.expired = self.expired.take().or_else(|| ExpiredLeases::find(&self.shared));
             self.checkpoints.run(&self.shared);
         } else {
             self.checkpoints.reset(&self.shared);

@@ -10,16 +10,15 @@
 //! Until all have confirmed, existing checkpoints are cleared, also with the gate off, and also
 //! those of a Go leader.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_lease::Checkpoint;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::LeaseId;
 use mainstay_types::limits::{LEASE_CHECKPOINT_ENTRIES_PER_RUN, LEASE_CHECKPOINTS_PER_ENTRY};
-use mainstay_types::{LeaseId, MemberId};
 
-use crate::peers::transport::{CallError, PeerAnswer, PeerCall, PendingAnswer};
+use crate::leader::peer_support::{ClusterSupport, PeerSupport};
 use crate::shared::Shared;
 
 /// How long a member may leave the question unanswered before existing checkpoints are cleared. A
@@ -28,29 +27,10 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Least time between two attempts to clear the existing checkpoints.
 const CLEAR_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Whether a peer clears checkpoints, and when it was last asked.
-#[derive(Clone, Copy, Debug)]
-struct PeerSupport {
-    asked_at: Duration,
-    clears: bool,
-}
-
-/// Whether the other members, taken together, clear checkpoints.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ClusterSupport {
-    /// All other members clear a checkpoint before they renew its lease.
-    All,
-    /// The given member has not answered over the current connection.
-    Unknown(MemberId),
-    /// The given member does not clear checkpoints.
-    Unsupported(MemberId),
-}
-
 /// A leader's state for lease checkpoints.
 #[derive(Default)]
 pub(crate) struct LeaseCheckpoints {
-    support: BTreeMap<MemberId, PeerSupport>,
-    queries: BTreeMap<MemberId, (Duration, PendingAnswer)>,
+    peers: PeerSupport,
     unknown_since: Option<Duration>,
     cleared_at: Option<Duration>,
     last_logged: Option<ClusterSupport>,
@@ -72,7 +52,7 @@ impl LeaseCheckpoints {
         if !gate {
             return self.clear(shared, now);
         }
-        let agreed = self.cluster_support(shared, now);
+        let agreed = self.peers.check(shared, |features| features.lease_checkpoints);
         self.log_change(agreed);
         shared.status.checkpoints.store(agreed == ClusterSupport::All, Ordering::Release);
         if agreed == ClusterSupport::All {
@@ -83,52 +63,6 @@ impl LeaseCheckpoints {
         if matches!(agreed, ClusterSupport::Unsupported(_)) || now >= since + REPLY_TIMEOUT {
             self.clear(shared, now);
         }
-    }
-
-    /// Returns whether all other members clear checkpoints. Asks every connected member whose
-    /// answer is missing. The responses count from the next turn on.
-    fn cluster_support(&mut self, shared: &Shared, now: Duration) -> ClusterSupport {
-        self.collect_replies();
-        let membership = shared.membership.load_full();
-        let me = shared.identity.member;
-        let others = || membership.members().map(|member| member.id).filter(|id| *id != me);
-        self.support.retain(|id, _| others().any(|other| other == *id));
-        let mut agreed = ClusterSupport::All;
-        for id in others() {
-            let connected = shared.transport.connected_for(id);
-            let word = self.support.get(&id).filter(|word| is_current(word, connected, now));
-            match word {
-                Some(word) if word.clears => {}
-                Some(_) => agreed = ClusterSupport::Unsupported(id),
-                None => {
-                    if connected.is_some() {
-                        let ask = || (now, shared.transport.call(id, PeerCall::Features));
-                        self.queries.entry(id).or_insert_with(ask);
-                    }
-                    if agreed == ClusterSupport::All {
-                        agreed = ClusterSupport::Unknown(id);
-                    }
-                }
-            }
-        }
-        agreed
-    }
-
-    /// Collects the responses that have arrived.
-    fn collect_replies(&mut self) {
-        use tokio::sync::oneshot::error::TryRecvError;
-        let words = &mut self.support;
-        self.queries.retain(|id, (asked, answer)| {
-            let clears = match answer.try_recv() {
-                Err(TryRecvError::Empty) => return true,
-                Ok(Ok(PeerAnswer::Features(about))) => about.lease_checkpoints,
-                // The member is reachable, but does not know the question.
-                Ok(Err(CallError::Refused { .. })) => false,
-                Ok(_) | Err(TryRecvError::Closed) => return false,
-            };
-            words.insert(*id, PeerSupport { asked_at: *asked, clears });
-            false
-        });
     }
 
     fn log_change(&mut self, agreed: ClusterSupport) {
@@ -167,12 +101,6 @@ impl LeaseCheckpoints {
     }
 }
 
-/// Returns whether a response still counts. The connection must be older than the question: then
-/// the process is still the one that answered.
-fn is_current(word: &PeerSupport, connected: Option<Duration>, now: Duration) -> bool {
-    connected.is_some_and(|connected| connected >= now.saturating_sub(word.asked_at))
-}
-
 fn propose_due(shared: &Shared) {
     for _ in 0..LEASE_CHECKPOINT_ENTRIES_PER_RUN {
         // Proposed under the timer's lock, so that no renewal's clearing overtakes the entry.
@@ -204,19 +132,4 @@ pub(crate) fn clear_request(ids: &[LeaseId]) -> pb::LeaseCheckpointRequest {
 
 fn entry(request: pb::LeaseCheckpointRequest) -> pb::InternalRaftRequest {
     pb::InternalRaftRequest { lease_checkpoint: Some(request), ..Default::default() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_word_counts_as_long_as_the_connection_stands() {
-        let word = PeerSupport { asked_at: Duration::from_secs(100), clears: true };
-        let now = Duration::from_secs(160);
-        assert!(is_current(&word, Some(Duration::from_secs(60)), now));
-        assert!(is_current(&word, Some(Duration::from_secs(500)), now));
-        assert!(!is_current(&word, Some(Duration::from_secs(59)), now), "it came back meanwhile");
-        assert!(!is_current(&word, None, now));
-    }
 }

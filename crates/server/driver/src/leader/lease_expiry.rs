@@ -3,61 +3,131 @@
 //! A linearizable read comes first. Without a quorum, a revocation would stay in the log, and take
 //! effect if this member is elected again. With an applier that lags, the id may belong to a lease
 //! that was granted again since.
+//!
+//! One batch is on its way at a time, so the rate follows what the cluster bears, and a client's
+//! write waits for one batch at most. etcd commits its db after each revocation, and refuses its
+//! clients while it lags. So a cluster with a member that may be etcd's gets etcd's rate.
 
 use std::time::Duration;
 
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::limits::LEASE_REVOKES_PER_RUN;
+use mainstay_types::limits::{LEASE_REVOKES_PER_BATCH, LEASE_REVOKES_PER_RUN};
 use mainstay_types::{LeaseId, Term};
-use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::sync::oneshot::error::TryRecvError;
 
-use crate::consensus::command::{Command, ReadReplySender};
-use crate::request::RequestError;
+use crate::consensus::command::PendingRead;
+use crate::hooks::Setting;
+use crate::leader::peer_support::{ClusterSupport, PeerSupport};
 use crate::shared::Shared;
 
-/// Shortest time between two checks whether the read is answered.
-const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(2);
+/// Time between two searches for expired leases, unless more are waiting (etcd, lessor's loop).
+const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+/// Shortest time between two checks of a batch.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_micros(500);
+/// A batch has one revocation for so much of the shortest time that a batch has taken. A cluster
+/// with long round trips thus gets large batches, and one that falls behind a lower rate.
+const TIME_PER_REVOCATION: Duration = Duration::from_micros(30);
 /// The user who may do everything.
 const ROOT: &str = "root";
 
-/// Expired leases whose revocation waits for the read.
-pub(crate) struct ExpiredLeases {
+/// A member's state for revoking expired leases.
+#[derive(Default)]
+pub(crate) struct LeaseExpiry {
+    batch: Option<Batch>,
+    next_search: Duration,
+    /// The shortest time that a batch has taken since the last pause or timeout.
+    fastest: Option<Duration>,
+    peers: PeerSupport,
+}
+
+/// Expired leases that are revoked together. The timer reports them again if anything fails.
+struct Batch {
     term: Term,
     ids: Vec<LeaseId>,
     found_at: Duration,
-    read: oneshot::Receiver<Result<(), RequestError>>,
+    /// Whether the next batch follows at once.
+    has_successor: bool,
+    /// `None` once the revocations are proposed.
+    read: Option<PendingRead>,
 }
 
-impl ExpiredLeases {
-    /// Begins the read, if leases have expired. The timer reports them again after a while if
-    /// anything fails.
-    pub(crate) fn find(shared: &Shared) -> Option<ExpiredLeases> {
+impl LeaseExpiry {
+    /// Does the work that is due, and returns the time of the next call.
+    pub(crate) fn run(&mut self, shared: &Shared, now: Duration) -> Duration {
+        let ended = self.batch.take_if(|batch| !batch.advance(shared));
+        if let Some(batch) = ended.filter(|batch| batch.has_successor) {
+            let took = now.saturating_sub(batch.found_at);
+            let fastest = self.fastest.filter(|_| took < SEARCH_INTERVAL);
+            self.fastest = Some(fastest.map_or(took, |fastest| fastest.min(took)));
+            self.next_search = now;
+        }
+        if self.batch.is_none() && now >= self.next_search {
+            self.next_search = now + SEARCH_INTERVAL;
+            self.batch = self.search(shared);
+            self.fastest.take_if(|_| !self.batch.as_ref().is_some_and(|batch| batch.has_successor));
+        }
+        match &self.batch {
+            // The pauses grow, because a read without a quorum takes long.
+            Some(batch) => now + CHECK_INTERVAL_MIN.max(now.saturating_sub(batch.found_at) / 2),
+            None => self.next_search,
+        }
+    }
+
+    /// Begins the read for a batch, if this member leads and leases have expired.
+    fn search(&mut self, shared: &Shared) -> Option<Batch> {
+        shared.leases.with_timer(|timer, _, _| timer.next_expiry())??;
+        let is_fast = self.peers.check(shared, |_| true) == ClusterSupport::All;
+        let limit = if is_fast { self.batch_size(shared) } else { LEASE_REVOKES_PER_RUN };
         let (ids, found_at, term) = shared
             .leases
-            .with_timer(|timer, now, term| (timer.expired(now, LEASE_REVOKES_PER_RUN), now, term))
+            .with_timer(|timer, now, term| (timer.expired(now, limit), now, term))
             .filter(|(ids, _, _)| !ids.is_empty())?;
-        let (slot, read) = ReadReplySender::new();
-        shared.consensus.try_send(Command::Read { slot }).ok()?;
-        Some(ExpiredLeases { term, ids, found_at, read })
+        let (has_successor, read) = (is_fast && ids.len() == limit, shared.begin_read().ok()?);
+        Some(Batch { term, ids, found_at, has_successor, read: Some(read) })
     }
 
-    /// Returns the time of the next [`ExpiredLeases::revoke_when_read`]. The pauses grow.
-    pub(crate) fn next_check(&self, now: Duration) -> Duration {
-        now + CHECK_INTERVAL_MIN.max(now.saturating_sub(self.found_at))
-    }
-
-    /// Proposes the revocations if the read is answered. Returns the leases if they still wait.
-    pub(crate) fn revoke_when_read(mut self, shared: &Shared) -> Option<ExpiredLeases> {
-        match self.read.try_recv() {
-            Ok(Ok(())) => {}
-            Err(TryRecvError::Empty) if shared.leads() => return Some(self),
-            _ => return None,
+    fn batch_size(&self, shared: &Shared) -> usize {
+        let (least, most) = LEASE_REVOKES_PER_BATCH.into_inner();
+        match self.fastest {
+            // The last batch may still be on its way.
+            Some(time) if time >= SEARCH_INTERVAL => LEASE_REVOKES_PER_RUN,
+            Some(time) => (time.div_duration_f64(TIME_PER_REVOCATION) as usize).clamp(least, most),
+            None => shared.hooks.tune(Setting::FirstRevocations, least as u64) as usize,
         }
-        shared
+    }
+}
+
+impl Batch {
+    /// Proposes the revocations once the read is answered. Returns whether the batch still waits,
+    /// for the read or for its last revocation.
+    fn advance(&mut self, shared: &Shared) -> bool {
+        match self.read.as_mut().map(PendingRead::try_recv) {
+            Some(Ok(Ok(()))) => self.propose(shared),
+            Some(Err(TryRecvError::Empty)) if shared.leads() => return true,
+            Some(_) => self.has_successor = false,
+            None => {}
+        }
+        // A proposal may be dropped. Behind an applier that lags, the next read waits.
+        let waits = shared.leases.with_timer(|timer, now, _| {
+            self.has_successor
+                && now < self.found_at + SEARCH_INTERVAL
+                && self.ids.last().is_some_and(|id| timer.is_expired(now, *id))
+        });
+        waits == Some(true)
+    }
+
+    fn propose(&mut self, shared: &Shared) {
+        self.read = None;
+        let ids = &mut self.ids;
+        if shared
             .leases
-            .with_timer(|timer, now, _| self.ids.retain(|id| timer.is_expired(now, *id)))?;
+            .with_timer(|timer, now, _| ids.retain(|id| timer.is_expired(now, *id)))
+            .is_none()
+        {
+            return;
+        }
         let header = root_header(shared);
-        for id in self.ids {
+        for id in ids {
             shared.stats.leases_expired.inc();
             let request = pb::InternalRaftRequest {
                 header: header.clone(),
@@ -66,7 +136,6 @@ impl ExpiredLeases {
             };
             shared.propose_as_leader(self.term, request);
         }
-        None
     }
 }
 

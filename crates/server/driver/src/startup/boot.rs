@@ -73,6 +73,8 @@ pub trait BootHooks {
     /// Receives the log behind the snapshot at `_from`, before it is used. `_damaged` is the number
     /// of `.snap` files that were set aside.
     fn log_read(&mut self, _from: Index, _damaged: usize, _replay: &mut Replay) {}
+    /// Receives the state that a checkpoint of the key index has given.
+    fn resumed(&mut self, _machine: &Machine) {}
 }
 
 impl BootHooks for () {}
@@ -271,15 +273,40 @@ fn defragment(options: &Options, backend: &Backend, threshold: u64) -> Result<()
     Ok(())
 }
 
-/// Opens the member's own db, with the checksums of its pages.
+fn own_db_options(options: &Options, Identity { cluster, member }: Identity) -> OpenOptions {
+    let checksums = ChecksumConfig { path: options.checksums_path(), cluster, member };
+    OpenOptions { no_sync: options.no_fsync, checksums: Some(checksums) }
+}
+
+/// Opens the member's own db from the checkpoint of its key index, if there is one that fits.
+fn resume_machine(disk: &Arc<dyn Disk>, options: &Options, identity: Identity) -> Option<Machine> {
+    let (db, path) = (options.db_path(), options.index_path());
+    disk.metadata(&path).ok()??;
+    let file = own_db_options(options, identity);
+    match Machine::resume(Arc::clone(disk), (&db, &path), file, apply_options(options)) {
+        Ok(machine) => {
+            tracing::info!(path = %path.display(), "loaded the checkpoint of the key index");
+            Some(machine)
+        }
+        Err(why) => {
+            tracing::info!(path = %path.display(), %why, "ignoring the checkpoint of the key index; reading the whole db");
+            // A db that was put back could reach the checkpoint's index with another history.
+            let directory = path.parent().expect("it lies in the member's directory");
+            if let Err(error) = disk.remove_file(&path).and_then(|()| disk.sync_dir(directory)) {
+                tracing::warn!(path = %path.display(), %error, "failed to remove the checkpoint of the key index");
+            }
+            None
+        }
+    }
+}
+
+/// Opens the member's own db, and compares every page with its checksum.
 pub(crate) fn open_machine(
     disk: &Arc<dyn Disk>,
     options: &Options,
     identity: Identity,
 ) -> Result<Machine, BootError> {
-    let Identity { cluster, member } = identity;
-    let checksums = ChecksumConfig { path: options.checksums_path(), cluster, member };
-    let file = OpenOptions { no_sync: options.no_fsync, checksums: Some(checksums) };
+    let file = own_db_options(options, identity);
     let machine =
         Machine::open(Arc::clone(disk), &options.db_path(), file, apply_options(options))?;
     log_checksum_state(&machine.backend().checksum_state(), options);
@@ -386,7 +413,9 @@ impl Start<'_> {
         let OpenedLog { snapshot, mut wal, mut replay, .. } = self.read_log(&mut trimmer)?;
         let identity =
             Identity { cluster: replay.metadata.cluster, member: replay.metadata.member };
-        let mut machine = open_machine(disk, options, identity)?;
+        let mut machine = resume_machine(disk, options, identity)
+            .inspect(|machine| self.hooks.resumed(machine))
+            .map_or_else(|| open_machine(disk, options, identity), Ok)?;
         finish_install(disk, options, snapshot.as_ref(), &mut machine)?;
         complete_membership(&mut machine, snapshot.as_ref(), &replay.entries)?;
         let backend = machine.backend().clone();

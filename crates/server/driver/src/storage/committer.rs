@@ -2,7 +2,8 @@
 //!
 //! The log is the only synchronous write of a request. The committer commits pending rows after
 //! `--backend-batch-interval`, or sooner when `--backend-batch-limit` operations or many bytes
-//! are pending. The thread also takes the snapshots that let log segments be removed, and shrinks the db file.
+//! are pending, or later after many [small commits](small_commits). The thread also takes the
+//! snapshots that let log segments be removed, and shrinks the db file.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,9 +34,11 @@ use crate::threads::stop::StopSignal;
 
 mod defrag_schedule;
 mod online_defrag;
+mod small_commits;
 
 pub(crate) use online_defrag::OnlineDefrag;
 use online_defrag::StepOutcome;
+pub(crate) use small_commits::SmallCommits;
 
 /// Reports an event to the consensus thread.
 pub(crate) type Notify = Arc<dyn Fn(MemberEvent) + Send + Sync>;
@@ -50,6 +53,7 @@ pub(crate) struct Committer {
     pub(crate) snap_dir: PathBuf,
     pub(crate) max_snapshots: usize,
     pub(crate) interval: Duration,
+    pub(crate) small_commits: SmallCommits,
     pub(crate) limit: BatchLimit,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) log: LogHandle,
@@ -140,7 +144,8 @@ impl Committer {
                 // A commit may have taken the rows since. The applier must report the next ones,
                 // because it waits for their commit.
                 commands.flags.notified_full.store(false, Ordering::SeqCst);
-                if !self.limit.is_reached(&self.backend) || self.space.is_db_full() {
+                if !self.limit.is_reached(&self.backend, &commands.flags) || self.space.is_db_full()
+                {
                     return StepOutcome::NothingCommitted;
                 }
                 self.commit(commands)
@@ -166,7 +171,14 @@ impl Committer {
                 StepOutcome::Committed(done) => done,
                 nothing => return nothing,
             },
-            None if due.is_some_and(|due| due <= now) => self.commit(commands),
+            None if due.is_some_and(|due| due <= now) => {
+                let bytes = self.backend.pending_bytes();
+                if !self.space.is_db_full() && !self.small_commits.allow(now, bytes) {
+                    *due = Some(now + self.interval);
+                    return StepOutcome::NothingCommitted;
+                }
+                self.commit(commands)
+            }
             Some(CommitCommand::Stop) | None => return StepOutcome::NothingCommitted,
         };
         // A snapshot that found the disk full follows the next commit.
@@ -199,8 +211,10 @@ impl Committer {
         if let Some(why) = self.backend.take_checksum_error() {
             tracing::warn!(why, "failed to keep the checksums of the database's pages");
         }
-        self.stats.backend_commit.observe(self.clock.now().saturating_sub(before));
+        let took = self.clock.now().saturating_sub(before);
+        self.stats.backend_commit.observe(took);
         if commands.is_compacting() {
+            commands.report_commit(done.ops, took);
             // The published view holds the freed pages. Without other traffic no new view replaces
             // it, and the file would grow by everything that a compaction rewrites.
             (self.publish_view)();

@@ -1,7 +1,8 @@
 //! Orders for the committer.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_backend::Backend;
@@ -20,6 +21,10 @@ pub(super) type ExportSender = oneshot::Sender<Result<DbExport, RequestError>>;
 /// command of each kind, and one for each follower.
 const CLIENT_COMMANDS_MAX: usize = 512;
 
+/// Most operations of a commit during a compaction. Each may rewrite a page, and a sync of the log
+/// waits for all of them.
+const COMPACTING_OPS_MAX: usize = 1_000;
+
 /// Amount of pending rows at which a commit does not wait for its interval.
 #[derive(Clone, Copy)]
 pub(crate) struct BatchLimit {
@@ -29,8 +34,10 @@ pub(crate) struct BatchLimit {
 }
 
 impl BatchLimit {
-    pub(super) fn is_reached(self, backend: &Backend) -> bool {
-        backend.pending_bytes() >= self.bytes || backend.pending_ops() >= self.ops
+    pub(super) fn is_reached(self, backend: &Backend, flags: &CommitFlags) -> bool {
+        let is_compacting = flags.compacting.load(Ordering::Acquire);
+        let ops = if is_compacting { self.ops.min(COMPACTING_OPS_MAX) } else { self.ops };
+        backend.pending_bytes() >= self.bytes || backend.pending_ops() >= ops
     }
 }
 
@@ -69,6 +76,8 @@ pub(super) struct CommitFlags {
     /// Number of queued commands of clients.
     client_commands: AtomicUsize,
     compacting: AtomicBool,
+    /// See [`CommitterHandle::time_per_op`].
+    nanos_per_op: AtomicU64,
     /// Whether a requested defragmentation waits for its turn.
     pub(super) defrag_waits: AtomicBool,
 }
@@ -96,6 +105,11 @@ impl CommitterHandle {
         self.flags.compacting.store(is, Ordering::Release);
     }
 
+    /// Returns the time that recent commits during a compaction took for each operation.
+    pub(crate) fn time_per_op(&self) -> Duration {
+        Duration::from_nanos(self.flags.nanos_per_op.load(Ordering::Relaxed))
+    }
+
     /// Returns whether a client's defragmentation waits, for a compaction or for another client's.
     pub(crate) fn has_waiting_defrag(&self) -> bool {
         self.flags.defrag_waits.load(Ordering::Acquire)
@@ -104,7 +118,7 @@ impl CommitterHandle {
     /// Reports that rows are pending. Called by the applier after each turn; never blocks.
     pub(crate) fn report_pending(&self, backend: &Backend) {
         let first = !self.flags.notified.swap(true, Ordering::AcqRel);
-        let full = self.limit.is_reached(backend)
+        let full = self.limit.is_reached(backend, &self.flags)
             && !self.flags.notified_full.swap(true, Ordering::AcqRel);
         if first || full {
             let is_same = |queued: &CommitCommand| matches!(queued, CommitCommand::RowsPending);
@@ -177,6 +191,14 @@ impl CommitQueue {
             self.flags.client_commands.fetch_sub(1, Ordering::AcqRel);
         }
         Some(command)
+    }
+
+    /// Adds a commit to the moving average of [`CommitterHandle::time_per_op`].
+    pub(super) fn report_commit(&self, ops: usize, took: Duration) {
+        let nanos =
+            u64::try_from(took.as_nanos()).unwrap_or(u64::MAX) / ops.max(COMPACTING_OPS_MAX) as u64;
+        let average = &self.flags.nanos_per_op;
+        average.store(average.load(Ordering::Relaxed) / 4 * 3 + nanos / 4, Ordering::Relaxed);
     }
 
     pub(super) fn is_compacting(&self) -> bool {

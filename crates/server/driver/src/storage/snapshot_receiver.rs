@@ -18,6 +18,9 @@ use mainstay_wal::snap;
 
 use crate::stats::Stats;
 
+/// Bytes between two syncs. The system would write gigabytes at once, and stall each log on the disk.
+const SYNC_BYTES: u64 = 4 << 20;
+
 /// Returns the path at which the db of the snapshot at `index` waits to be installed.
 pub fn received_db_path(snap_dir: &Path, index: Index) -> PathBuf {
     snap_dir.join(format!("{:016x}.snap.db", index.0))
@@ -111,8 +114,9 @@ impl SnapshotReceiver {
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let file = self.file.as_ref().ok_or(io::ErrorKind::NotFound)?;
         file.write_at(self.written, bytes)?;
+        let synced = self.written / SYNC_BYTES;
         self.written += bytes.len() as u64;
-        Ok(())
+        if self.written / SYNC_BYTES > synced { file.sync() } else { Ok(()) }
     }
 
     /// Checks that the file is an undamaged db, and contains exactly the expected index.

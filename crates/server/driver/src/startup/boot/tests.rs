@@ -27,6 +27,7 @@ fn options(data_dir: &str) -> Options {
         max_snapshots: 1,
         max_wals: 1,
         backend_batch_interval: Duration::from_millis(5),
+        backend_batch_interval_max: Duration::from_millis(5),
         ..Options::default()
     }
 }

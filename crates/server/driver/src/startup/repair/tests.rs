@@ -77,6 +77,7 @@ fn options() -> Options {
         max_snapshots: 1,
         max_wals: 2,
         backend_batch_interval: Duration::from_millis(5),
+        backend_batch_interval_max: Duration::from_millis(5),
         repair_timeout: Duration::ZERO,
         ..Options::default()
     }

@@ -4,5 +4,6 @@
 mod cluster;
 mod defrag;
 mod full_disk;
+mod lease_expiry;
 mod memory;
 mod stalls;
