@@ -17,8 +17,8 @@ use measure::{charts, fill, grpc_client, loads, process, report, rows, runner, s
 use options::{Command, Comparison, Rows, Run, Servers, Transports};
 use scenarios::compare::Pair;
 use scenarios::{
-    archive, big, cluster, compare, failover, hostile, insight, learner, leases, login,
-    maintenance, space,
+    archive, big, cluster, compare, failover, hostile, insight, large, learner, leases, login,
+    maintenance, scale, space,
 };
 
 /// Default duration of the measurement of a row.
@@ -48,6 +48,13 @@ async fn dispatch(command: &Command) -> anyhow::Result<()> {
             failover::failover(&pair(servers, 1, 1, 1)?, *times, fault.as_deref()).await
         }
         Command::Learner(servers) => learner::learner(&pair(servers, 1, 262_144, 4_096)?).await,
+        Command::Scale(servers) => {
+            let time = servers.size.seconds.unwrap_or(Duration::from_secs(20));
+            scale::scale(&Pair { time, ..pair(servers, 1, 5_000_000, 256)? }).await
+        }
+        Command::Large { servers, memory_mb } => {
+            large::large(&pair(servers, 1, 1_400_000, 10_240)?, memory_mb * 1_000_000).await
+        }
         Command::Space(servers) => space::space(&pair(servers, 1, 1_000_000, 1_024)?).await,
         Command::Chores { servers, only } => {
             let chosen = maintenance::Selection::read(only.as_deref())?;

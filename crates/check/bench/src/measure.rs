@@ -1,5 +1,6 @@
 //! Parts that the scenarios share: servers, loads, probes, statistics and tables.
 
+pub(crate) mod cgroup;
 pub(crate) mod charts;
 pub(crate) mod disk_probe;
 pub(crate) mod fanout;

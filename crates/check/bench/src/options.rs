@@ -39,6 +39,16 @@ pub(crate) enum Command {
         #[command(flatten)]
         transports: Transports,
     },
+    /// Measure the bytes that few puts write, the memory for large lists, and a start with five million keys.
+    Scale(Servers),
+    /// Load 16 GB into a member with little memory; restart, compact, defragment, save and replace it. Needs root.
+    Large {
+        #[command(flatten)]
+        servers: Servers,
+        /// Memory of each member, cached pages included.
+        #[arg(long, value_name = "MB", default_value_t = 2_000)]
+        memory_mb: u64,
+    },
     /// Measure the time from the loss of the leader to the next acknowledged put.
     Failover {
         #[command(flatten)]
@@ -111,7 +121,7 @@ pub(crate) struct Servers {
     /// The other `etcd`, which may be another build of ours.
     #[arg(long, value_name = "PROGRAM", required_unless_present = "alone")]
     pub(crate) theirs: Option<PathBuf>,
-    /// Run only our side (compare, cluster, chores).
+    /// Run only our side (compare, cluster, chores, scale, large).
     #[arg(long)]
     pub(crate) alone: bool,
     /// Further flags of our members, separated by spaces.

@@ -181,6 +181,18 @@ fn the_big_run_loads_kills_hashes_and_reads() {
 }
 
 #[test]
+fn the_run_for_scale_lists_writes_and_restarts() {
+    let directory = Directory::new("bench-scale");
+    let (ours, dir) = (our_etcd().display().to_string(), directory.path().display().to_string());
+    let sides = ["scale", "--ours", &ours, "--alone", "--ours-flags", PATIENT];
+    let size = ["--dir", &dir, "--keys", "1000", "--seconds", "0.2"];
+    let figures = table(&lines(&bench(&[&sides[..], &size].concat())));
+    for name in ["lists: CPU, s", "ready after a kill, s", "written for a put by the process, KB"] {
+        assert!(figures.iter().any(|row| row[0] == name), "{name} is missing: {figures:?}");
+    }
+}
+
+#[test]
 fn refuses_what_it_does_not_know() {
     for args in [
         &["compare", "--dir", "x", "--ours", "a", "--theirs", "b", "--rowz", "put@1"][..],

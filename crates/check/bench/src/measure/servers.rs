@@ -13,6 +13,7 @@ use rustls::ClientConfig;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
+use crate::measure::cgroup::Cgroup;
 use crate::measure::grpc_client::{Connection, Endpoint};
 use crate::measure::runner::Target;
 
@@ -181,13 +182,21 @@ impl Server {
 
     /// Starts the server without waiting.
     pub(crate) fn spawn(recipe: &Recipe<'_>) -> anyhow::Result<Server> {
+        Server::spawn_with(recipe, recipe.host.command(recipe.binary))
+    }
+
+    /// Starts the server in a cgroup without waiting.
+    pub(crate) fn spawn_in(recipe: &Recipe<'_>, cgroup: &Cgroup) -> anyhow::Result<Server> {
+        Server::spawn_with(recipe, cgroup.command(recipe.binary))
+    }
+
+    fn spawn_with(recipe: &Recipe<'_>, mut command: Command) -> anyhow::Result<Server> {
         let scheme = if recipe.certificates.is_some() { "https" } else { "http" };
         let address = format!("{}:{}", recipe.host.address(), recipe.ports.0);
         let client = format!("{scheme}://{address}");
         let peer = format!("http://{}", recipe.peer_address());
         let log_path = recipe.log();
         let log = fs::File::create(&log_path).with_context(|| log_path.display().to_string())?;
-        let mut command = recipe.host.command(recipe.binary);
         command
             .arg(format!("--name={}", recipe.name))
             .arg(format!("--data-dir={}", recipe.data_dir.display()))

@@ -24,7 +24,7 @@ const PUTS: usize = 100;
 const TXNS: usize = 100;
 /// Minimum number of leases per second that are granted and get their key. A slower run would see
 /// leases expire before all exist.
-const LEASES_PER_SECOND_MIN: u64 = 2_000;
+const LEASES_PER_SECOND_MIN: u64 = 4_000;
 /// Interval at which the remaining keys are counted.
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 /// Duration of the probes before the first measurement.

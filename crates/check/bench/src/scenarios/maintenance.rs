@@ -334,7 +334,8 @@ fn add_disk_probe(
     figures.add(position, format!("{when}: longest write of a bare file, ms"), longest);
 }
 
-async fn run_ctl(ctl: &Path, words: &[&str]) -> anyhow::Result<()> {
+/// Runs etcdctl or etcdutl.
+pub(crate) async fn run_ctl(ctl: &Path, words: &[&str]) -> anyhow::Result<()> {
     let output = Command::new(ctl).args(words).env("ETCDCTL_API", "3").output().await;
     let output = output.with_context(|| ctl.display().to_string())?;
     if output.status.success() {
