@@ -23,6 +23,8 @@ use crate::replies::{Replies, read_replies};
 /// Paths of a snapshot file, and of the directory restored from it.
 const FILE: &str = "/backup/snapshot.db";
 const RESTORED: &str = "/restored";
+/// Path of the checkpoint of the key index.
+const INDEX: &str = "/m/member/mainstay/index";
 /// Length of the SHA-256 checksum behind a snapshot.
 const TRAILER_BYTES: usize = 32;
 
@@ -39,6 +41,10 @@ pub enum Kind {
     DbInUse,
     /// File with the checksums of the db's pages.
     Sums,
+    /// Checkpoint of the key index.
+    Index,
+    /// The db, before a start from a checkpoint of the key index.
+    DbWithIndex,
     /// Snapshot file, before it is restored.
     Snapshot,
     /// Copy of a db without a checksum, restored with `--skip-hash-check`.
@@ -47,7 +53,7 @@ pub enum Kind {
 
 impl Kind {
     /// Distribution of the kinds. Log and db are more frequent.
-    const DRAWN: [Kind; 10] = [
+    const DRAWN: [Kind; 12] = [
         Kind::Wal,
         Kind::Wal,
         Kind::Wal,
@@ -56,6 +62,8 @@ impl Kind {
         Kind::DbInUse,
         Kind::Snap,
         Kind::Sums,
+        Kind::Index,
+        Kind::DbWithIndex,
         Kind::Snapshot,
         Kind::BareCopy,
     ];
@@ -99,12 +107,14 @@ impl Flip {
         let paths = match kind {
             Kind::Wal => named("/wal/"),
             Kind::Snap => named(".snap"),
-            Kind::Db | Kind::DbInUse => named("/snap/db"),
+            Kind::Db | Kind::DbInUse | Kind::DbWithIndex => named("/snap/db"),
+            Kind::Index => vec![INDEX.to_owned()],
             Kind::Sums => named("/mainstay/pages"),
             Kind::Snapshot | Kind::BareCopy => vec![FILE.to_owned()],
         };
         let path = paths[rng.below(paths.len() as u64) as usize].clone();
         let len = match kind {
+            Kind::Index => made.index.len(),
             Kind::Snapshot => made.snapshot.len(),
             Kind::BareCopy => made.snapshot.len() - TRAILER_BYTES,
             _ => made.disk.contents(&path).map_or(0, |bytes| bytes.len()),
@@ -172,7 +182,9 @@ impl fmt::Display for OutcomeCounts {
 #[must_use]
 pub fn classify(made: &Fixture, flip: &Flip) -> Outcome {
     let tried = catch_unwind(AssertUnwindSafe(|| match flip.kind {
-        Kind::Wal | Kind::Snap | Kind::Db | Kind::Sums => classify_before_start(made, flip),
+        Kind::Wal | Kind::Snap | Kind::Db | Kind::Sums | Kind::Index | Kind::DbWithIndex => {
+            classify_before_start(made, flip)
+        }
         Kind::DbInUse => classify_in_use(made, flip),
         Kind::Snapshot | Kind::BareCopy => classify_restored(made, flip),
     }));
@@ -237,6 +249,9 @@ fn compare(found: &Replies, right: &Replies, noticed: bool) -> Outcome {
 
 fn classify_before_start(made: &Fixture, flip: &Flip) -> Outcome {
     let disk = made.disk.copy();
+    if matches!(flip.kind, Kind::Index | Kind::DbWithIndex) {
+        disk.install(INDEX, &made.index);
+    }
     disk.flip(&flip.path, flip.at, flip.bit);
     let started = match start(&disk, DATA) {
         Ok(started) => started,
@@ -250,7 +265,10 @@ fn classify_before_start(made: &Fixture, flip: &Flip) -> Outcome {
         return Outcome::Wrong(format!("the log ends at {}, which nobody wrote", started.last));
     };
     match read_replies(&started.machine) {
-        Ok(found) => compare(&found, right, started.damage_detected),
+        Ok(found) => {
+            let has_dropped_index = flip.kind == Kind::Index && disk.contents(INDEX).is_none();
+            compare(&found, right, started.damage_detected || has_dropped_index)
+        }
         Err(why) => refused(flip, why.0),
     }
 }

@@ -1,6 +1,7 @@
 //! Builds a member's directory from a seed, with the crates that a real member uses.
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -35,6 +36,8 @@ const COMMIT: u64 = 60;
 const SNAPSHOTS: [u64; 3] = [300, 500, 700];
 /// Last entry in the db.
 const COMMITTED: u64 = 780;
+/// Last entry in the checkpoint of the key index.
+const CHECKPOINT: u64 = 750;
 /// Rows deleted by one step of a compaction.
 const SLICE: usize = 64;
 /// Term of all entries.
@@ -52,6 +55,8 @@ pub struct Fixture {
     pub expected: BTreeMap<Index, Replies>,
     /// Snapshot file of the committed db, with its checksum.
     pub snapshot: Vec<u8>,
+    /// A checkpoint of the key index, which is not on `disk`.
+    pub index: Vec<u8>,
 }
 
 pub(crate) fn member_dir() -> PathBuf {
@@ -218,8 +223,16 @@ impl Fixture {
     pub fn new(seed: u64) -> Fixture {
         let disk = SimDisk::new(seed);
         let mut maker = FixtureBuilder::new(&disk, seed);
+        let mut checkpoint = Vec::new();
         for index in 1..=ENTRIES {
             maker.add(Index(index));
+            if index == CHECKPOINT {
+                let written = maker
+                    .machine
+                    .index_checkpoint()
+                    .encode(&mut |block| checkpoint.write_all(block));
+                written.expect("it is in memory");
+            }
         }
         maker.save();
         let mut right = BTreeMap::new();
@@ -247,6 +260,7 @@ impl Fixture {
             without_unacknowledged: before,
             acknowledged: Index(ENTRIES),
             expected: right,
+            index: checkpoint,
             snapshot,
         }
     }

@@ -31,3 +31,16 @@ fn without_checksums_the_judge_complains() {
         .count();
     assert!(wrong > 10, "{wrong} wrong answers were noticed");
 }
+
+/// Tests the fixture: a start uses its checkpoint, unless a bit of it is flipped.
+#[test]
+fn only_a_damaged_checkpoint_of_the_index_is_dropped() {
+    let made = Fixture::new(1);
+    let flip = |number, kind| Flip::draw(&made, 1, number, Some(kind));
+    for number in 0..10 {
+        assert_eq!(classify(&made, &flip(number, Kind::Index)), Outcome::Healed);
+    }
+    let behind_the_end = Flip { at: made.index.len() as u64, ..flip(0, Kind::Index) };
+    let index = [&made.index[..], &[0]].concat();
+    assert_eq!(classify(&Fixture { index, ..made }, &behind_the_end), Outcome::Harmless);
+}

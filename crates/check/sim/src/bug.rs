@@ -172,6 +172,9 @@ bugs! {
     /// docs/design/watches.md.
     ProgressStarved = "progress-starved",
         "each progress request replaces the one before, which waits for a watch thread that lags";
+    /// docs/design/index-checkpoint.md.
+    IndexDuringCompaction = "index-during-compaction",
+        "a checkpoint of the key index is taken while a compaction has rows left to delete";
 }
 
 impl Bug {

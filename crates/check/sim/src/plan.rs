@@ -198,8 +198,19 @@ fn draw_faults(rng: &mut SimRng, is_small: bool) -> Vec<Fault> {
 /// other parts depend on it.
 fn draw_stalling_parts(rng: &mut SimRng) -> Vec<PartName> {
     use PartName::*;
-    let all =
-        [Apply, Apply, Apply, Log, Committer, Consensus, Background, Watch, WatchRead, CompactHash];
+    let all = [
+        Apply,
+        Apply,
+        Apply,
+        Log,
+        Committer,
+        Consensus,
+        Background,
+        Watch,
+        WatchRead,
+        CompactHash,
+        Index,
+    ];
     match rng.below(5) {
         0 => Vec::new(),
         1 | 2 => all.to_vec(),

@@ -105,10 +105,11 @@ pub fn real_program(peer: RealProgram) -> Option<PathBuf> {
 }
 
 /// Programs that tests start: name, argument that prints the version, and Debian's packages.
-const TOOLS: [(&str, &str, &str); 12] = [
+const TOOLS: [(&str, &str, &str); 13] = [
     ("bash", "--version", "bash"),
     ("busybox", "true", "busybox"),
     ("chromedriver", "--version", "chromium chromium-driver"),
+    ("curl", "--version", "curl"),
     ("dpkg-deb", "--version", "dpkg"),
     ("go", "version", "golang-go, 1.26 or later"),
     ("ip", "-V", "iproute2"),

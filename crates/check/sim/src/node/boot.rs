@@ -1,14 +1,17 @@
 //! Boot of a member: runs the driver's real boot on a simulated disk.
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mainstay_apply::Machine;
 use mainstay_driver::simulation::{Environment, SimulatedMember};
 use mainstay_driver::{BootHooks, Booted, Bootstrap, Options};
 use mainstay_env::{Disk, Rng as _};
 use mainstay_member::MemberConfig;
+use mainstay_mvcc::{StoreLoader, View};
 use mainstay_raft::Entry;
 use mainstay_types::{Index, MemberId};
 use mainstay_wal::{Replay, WalOptions};
@@ -33,6 +36,7 @@ pub(super) fn options(plan: &Plan, id: MemberId, bootstrap: Bootstrap) -> Option
         client_urls: vec![format!("http://n{id}:2379")],
         learners_max: 2,
         backend_batch_interval: Duration::from_micros(plan.commit),
+        backend_batch_interval_max: Duration::from_micros(plan.commit.max(3 * SECOND)),
         compaction_batch: 8,
         compaction_pause: Duration::from_millis(500),
         watch_progress_interval: Duration::from_secs(10),
@@ -72,7 +76,39 @@ fn check_snap_file(disk: &dyn Disk, from: Index) {
     assert!(was_written, "the log continues from snapshot {from}, which has no .snap file");
 }
 
+/// Checks that a checkpoint has given the index and the free pages that reading the whole db gives.
+fn check_resumed(machine: &Machine) -> anyhow::Result<()> {
+    let (view, mut loader) = (machine.view(), StoreLoader::default());
+    view.rows()
+        .for_each_row(i64::MAX, &mut |at, tombstone, value| loader.row(at, tombstone, value))?;
+    let problems = view.rows().reader().check()?;
+    assert!(problems.is_empty(), "the page checksums give wrong free pages: {problems:?}");
+    let loaded = loader.finish(machine.backend())?.store.view();
+    let records = |view: &View| {
+        let mut all = Vec::new();
+        let Ok(()) = view.key_index().encode::<Infallible>(usize::MAX, &mut |block| {
+            all.extend_from_slice(block);
+            Ok(())
+        });
+        (view.revision(), all)
+    };
+    // The checkpoint still has the rows that an unfinished compaction has deleted.
+    if !machine.is_compacting() {
+        assert!(
+            records(&view) == records(&loaded),
+            "the checkpoint gives another index than the db"
+        );
+    }
+    Ok(())
+}
+
 impl BootHooks for SimHooks<'_> {
+    fn resumed(&mut self, machine: &Machine) {
+        self.ctx.stats.count("starts from a checkpoint of the index");
+        // The power may fail during the boot, and a flipped bit is an error too.
+        let _ = check_resumed(machine);
+    }
+
     fn wal_options(&mut self, options: &mut WalOptions) {
         options.segment_bytes = self.ctx.plan.segment_bytes;
         options.sync = !self.ctx.has(Bug::AnswerBeforeSync);

@@ -10,7 +10,7 @@ use crate::ctx::Ctx;
 /// many.
 const ITEM_BYTES_MAX: u64 = 6_000;
 /// Kinds of orders for the apply thread that have neither entries nor a snapshot.
-const OTHER_APPLY_ORDERS: usize = 3;
+const OTHER_APPLY_ORDERS: usize = 4;
 
 impl RunningNode {
     /// Checks the limits after an event, before which raft had the status `before`.

@@ -159,6 +159,8 @@ impl Hooks for Observer {
             Setting::HistoryRevisions => 3,
             Setting::DefragSliceBytes => [4 << 10, 16 << 10, 1 << 20][rng.below(3) as usize],
             Setting::DefragSlackBytes => 4 << 10,
+            Setting::CheckpointRows => 1 + rng.below(40),
+            Setting::FirstRevocations => 1,
         }
     }
 

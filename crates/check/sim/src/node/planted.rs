@@ -76,6 +76,7 @@ impl PlantedBug {
             | (Bug::RenewByDeposed, Step::ConfirmLeader)
             | (Bug::RenewAfterApplied, Step::RenewBeforeApplied)
             | (Bug::CheckRenewalAfterApplied, Step::CheckRenewalAtOnce)
+            | (Bug::IndexDuringCompaction, Step::CheckpointAfterCompaction)
             | (Bug::LateCheckpoint, Step::ClearProposedCheckpoint) => true,
             (Bug::DiskAlarmStays, Step::DisarmFullDisk) => !self.seen.was_full,
             (Bug::LeaseNotExtended, Step::RestartCountdown) => self.seen.has_led,

@@ -12,7 +12,7 @@ const SEEDS: std::ops::Range<u64> = 300..340;
 const MORE_SEEDS_MAX: u64 = 260;
 
 /// Events that must occur, because a run without them proves nothing.
-const REQUIRED_EVENTS: [&str; 29] = [
+const REQUIRED_EVENTS: [&str; 30] = [
     "fault: thread stalled",
     "fault: thread slow",
     "full backlogs",
@@ -23,6 +23,7 @@ const REQUIRED_EVENTS: [&str; 29] = [
     "elections",
     "leaders deposed with kept proposals",
     "snapshots installed",
+    "starts from a checkpoint of the index",
     "members joined",
     "members removed",
     "leases expired",

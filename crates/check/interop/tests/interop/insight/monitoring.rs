@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-use mainstay_interop::{Directory, InteractiveProcess, Kind, Start, free_ports};
+use mainstay_interop::{Directory, Kind, Start};
 use mainstay_proto::Message as _;
 use mainstay_testing::{TIMEOUT, missing};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
@@ -97,31 +97,12 @@ fn a_sampled_call_joins_the_trace_of_its_caller() {
 #[test]
 #[ignore = "soak: needs the kube-apiserver of .ci/kubernetes"]
 fn one_trace_has_spans_of_kube_apiserver_and_of_the_member() {
-    let Some(programs) = std::env::var_os("MAINSTAY_KUBERNETES") else {
-        return missing("Kubernetes", "eval \"$(.ci/kubernetes DIR)\"");
-    };
     let (directory, (_runtime, address, spans)) = (Directory::new("traces"), collector());
     let member = traced_member(&directory, &address);
     let tracing = json!({ "apiVersion": "apiserver.config.k8s.io/v1", "kind": "TracingConfiguration", "endpoint": address, "samplingRatePerMillion": 1_000_000 });
-    let key = rcgen::KeyPair::generate().expect("a key");
-    for (name, text) in [
-        ("tracing", tracing.to_string()),
-        ("key", key.serialize_pem()),
-        ("public", key.public_key_pem()),
-    ] {
-        std::fs::write(directory.path().join(name), text).expect("a file");
-    }
-    let flags = format!(
-        "--etcd-servers=http://{} --secure-port={} --bind-address=127.0.0.1 --advertise-address=10.0.0.1 --cert-dir=. --tracing-config-file=tracing \
-         --service-account-issuer=test --service-account-key-file=public --service-account-signing-key-file=key",
-        member.endpoint(),
-        free_ports().0
-    );
-    let _server = InteractiveProcess::start(
-        Command::new(Path::new(&programs).join("../conda/bin/kube-apiserver"))
-            .args(flags.split(' '))
-            .current_dir(directory.path()),
-    );
+    std::fs::write(directory.path().join("tracing"), tracing.to_string()).expect("a file");
+    let flags = ["--tracing-config-file=tracing"];
+    let Some(_server) = crate::kube_apiserver::start(&directory, &member, &flags) else { return };
     // The API server creates its own namespaces through its own API.
     let (mut creations, mut transactions) = (BTreeSet::new(), BTreeSet::new());
     let deadline = std::time::Instant::now() + TIMEOUT;
