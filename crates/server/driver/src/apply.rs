@@ -220,6 +220,9 @@ impl Applier {
         if took > self.shared.options.warning_apply {
             self.warn_of_slow_entry(entry, outcome.as_ref().ok(), took);
         }
+        if let Some(running) = &mut self.compaction {
+            running.puts += counts.puts;
+        }
         let compacts = effects.compaction.is_some();
         if compacts {
             fail_point!("compactBeforeCommitScheduledCompact");

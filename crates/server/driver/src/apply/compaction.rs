@@ -15,6 +15,9 @@ use crate::request::ProposalResult;
 const COMMIT_TIME_FACTOR: u32 = 2;
 /// Most time for each deleted row, so that a compaction goes on soon after a commit that has hung.
 const ROW_TIME_MAX: Duration = Duration::from_micros(500);
+/// Rows that a compaction deletes at least for each row that clients write meanwhile. At a lower
+/// rate it would still run when the next one comes, and the db would grow for ever.
+const DELETIONS_PER_PUT: u64 = 2;
 /// Time between two checks whether a compaction is hashed.
 const HASH_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -26,6 +29,8 @@ pub(super) struct RunningCompaction {
     /// Later compactions are not waited for, or deletion might never begin.
     hashing_revision: Option<i64>,
     deleted: u64,
+    /// Keys that were put since the compaction began.
+    pub(super) puts: u64,
     /// How long slices that deleted nothing have held the index.
     index_time: Duration,
     /// Clients that wait for the end (`physical`), with their replies.
@@ -62,6 +67,7 @@ impl Applier {
             begun: now,
             hashing_revision: hashed,
             deleted: 0,
+            puts: 0,
             index_time: Duration::ZERO,
             waiting: Vec::new(),
         });
@@ -97,13 +103,18 @@ impl Applier {
         }
         if slice.finished {
             self.end_compaction(slice.revision);
-        } else if slice.deleted == 0 || self.shared.committer.has_waiting_defrag() {
-            // The slice has written nothing, or a client with a timeout waits. Entries still get
-            // half of the time.
+        } else if slice.deleted == 0 || self.is_compaction_urgent() {
+            // Entries still get half of the time.
             self.slice_due = Some(now + 2 * took);
         } else {
             self.slice_due = Some(now + self.slice_interval(slice.deleted));
         }
+    }
+
+    /// Returns whether the compaction falls behind the writes, or a client with a timeout waits.
+    fn is_compaction_urgent(&self) -> bool {
+        let lags = |running: &RunningCompaction| running.deleted < DELETIONS_PER_PUT * running.puts;
+        self.compaction.as_ref().is_some_and(lags) || self.shared.committer.has_waiting_defrag()
     }
 
     /// Returns the time from the start of a slice to the start of the next: its share of

@@ -172,8 +172,7 @@ impl Committer {
                 nothing => return nothing,
             },
             None if due.is_some_and(|due| due <= now) => {
-                let bytes = self.backend.pending_bytes();
-                if !self.space.is_db_full() && !self.small_commits.allow(now, bytes) {
+                if self.postpones_commit(now) {
                     *due = Some(now + self.interval);
                     return StepOutcome::NothingCommitted;
                 }
@@ -183,6 +182,20 @@ impl Committer {
         };
         // A snapshot that found the disk full follows the next commit.
         StepOutcome::Committed(result.and_then(|()| self.snapshot(commands)))
+    }
+
+    /// Returns whether the commit that is due has to wait, because it is small.
+    fn postpones_commit(&mut self, now: Duration) -> bool {
+        let bytes = self.backend.pending_bytes();
+        if self.space.is_db_full() || self.small_commits.allow(now, bytes) {
+            return false;
+        }
+        // `--force-new-cluster` drops the entries that neither the db nor the log knows to be
+        // committed. While writes go on, each tells the log about the ones before.
+        if self.small_commits.have_writes_paused(bytes) {
+            self.log.sync_commit_index();
+        }
+        true
     }
 
     fn end(&mut self, commands: &CommitQueue) {

@@ -47,6 +47,7 @@ enum LogCommand {
         mark: SnapshotMark,
         done: Box<dyn FnOnce() + Send>,
     },
+    SyncCommitIndex,
     /// Check whether a segment has to be prepared.
     CheckSegment,
     Stop,
@@ -173,6 +174,12 @@ impl LogHandle {
         self.commands.force_send(LogCommand::Snapshot { mark, done });
     }
 
+    /// Syncs a commit index that would otherwise wait for the next entry.
+    pub(crate) fn sync_commit_index(&self) {
+        // A full queue holds entries, which take the commit index with them.
+        let _ = self.commands.try_send(LogCommand::SyncCommitIndex);
+    }
+
     /// Returns the newest durable mark of the queued persists, if there is one since the last call.
     pub(crate) fn take_persisted(&self) -> Option<Mark> {
         self.log.persisted.lock().take()
@@ -275,6 +282,7 @@ impl LogPart {
                     self.on_recorded = Some(done);
                     return;
                 }
+                LogCommand::SyncCommitIndex => self.batch.get_or_insert_default().must_sync = true,
                 LogCommand::CheckSegment => {}
                 later => {
                     self.postponed = Some(later);

@@ -54,7 +54,7 @@ pub(super) struct PersistBatch {
     snapshot: Option<Box<Snapshot>>,
     hard_state: Option<HardState>,
     entries: Vec<Entry>,
-    must_sync: bool,
+    pub(super) must_sync: bool,
     /// Record of this member's own snapshot, written last.
     pub(super) record: Option<SnapshotMark>,
     /// Index up to which segments are released once the batch is durable.

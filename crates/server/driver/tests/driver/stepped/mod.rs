@@ -2,8 +2,10 @@
 //! passes.
 
 mod cluster;
+mod compaction;
 mod defrag;
 mod full_disk;
 mod lease_expiry;
 mod memory;
+mod small_commits;
 mod stalls;
