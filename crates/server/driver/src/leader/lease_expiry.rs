@@ -37,6 +37,8 @@ pub(crate) struct LeaseExpiry {
     next_search: Duration,
     /// The shortest time that a batch has taken since the last pause or timeout.
     fastest: Option<Duration>,
+    /// The time that the last batch has taken.
+    last: Duration,
     peers: PeerSupport,
 }
 
@@ -59,7 +61,7 @@ impl LeaseExpiry {
             let took = now.saturating_sub(batch.found_at);
             let fastest = self.fastest.filter(|_| took < SEARCH_INTERVAL);
             self.fastest = Some(fastest.map_or(took, |fastest| fastest.min(took)));
-            self.next_search = now;
+            (self.last, self.next_search) = (took, now);
         }
         if self.batch.is_none() && now >= self.next_search {
             self.next_search = now + SEARCH_INTERVAL;
@@ -87,14 +89,24 @@ impl LeaseExpiry {
     }
 
     fn batch_size(&self, shared: &Shared) -> usize {
-        let (least, most) = LEASE_REVOKES_PER_BATCH.into_inner();
+        let first = *LEASE_REVOKES_PER_BATCH.start() as u64;
         match self.fastest {
-            // The last batch may still be on its way.
-            Some(time) if time >= SEARCH_INTERVAL => LEASE_REVOKES_PER_RUN,
-            Some(time) => (time.div_duration_f64(TIME_PER_REVOCATION) as usize).clamp(least, most),
-            None => shared.hooks.tune(Setting::FirstRevocations, least as u64) as usize,
+            Some(fastest) => next_batch_size(fastest, self.last),
+            None => shared.hooks.tune(Setting::FirstRevocations, first) as usize,
         }
     }
+}
+
+/// Returns the size of a batch from the times that earlier batches have taken.
+fn next_batch_size(fastest: Duration, last: Duration) -> usize {
+    if fastest >= SEARCH_INTERVAL {
+        // The last batch may still be on its way.
+        return LEASE_REVOKES_PER_RUN;
+    }
+    // A disk that has become slow must not push the rate below etcd's.
+    let as_etcd = last.div_duration_f64(SEARCH_INTERVAL) * LEASE_REVOKES_PER_RUN as f64;
+    let (least, most) = LEASE_REVOKES_PER_BATCH.into_inner();
+    (fastest.div_duration_f64(TIME_PER_REVOCATION).max(as_etcd) as usize).clamp(least, most)
 }
 
 impl Batch {
@@ -145,4 +157,18 @@ fn root_header(shared: &Shared) -> Option<pb::RequestHeader> {
     let header =
         || pb::RequestHeader { id: 0, username: ROOT.to_owned(), auth_revision: auth.revision() };
     auth.is_enabled().then(header)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_that_become_slow_keep_the_rate_of_etcd() {
+        let size = |fastest, last| {
+            next_batch_size(Duration::from_millis(fastest), Duration::from_millis(last))
+        };
+        assert_eq!([size(1, 1), size(1, 250), size(900, 900)], [64, 250, 500]);
+        assert_eq!(size(100, 250), 2_048, "long round trips");
+    }
 }
