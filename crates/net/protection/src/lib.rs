@@ -71,7 +71,7 @@ table! {
     WaitingReads "waiting-read-bytes" 1, limits::WAITING_READS_BYTES_MAX,
         "refused a large read request, because too many wait on its shard";
     SlowReaderSeconds "slow-reader-seconds" 1, limits::SLOW_READER_SECONDS,
-        "closed a connection that did not read its large response while others waited";
+        "gave up a client that reads a large response too slowly, because memory for responses is short";
     WaitingLogins "waiting-logins" 1, limits::PASSWORDS_WAITING_MAX,
         "refused a login, because too many wait";
     PasswordGuesses "password-guesses" 1, limits::GUESSES_BURST,

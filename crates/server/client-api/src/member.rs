@@ -297,6 +297,13 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>>;
 
+    /// Runs short `work` on the threads for reads, before all that waits there. The caller limits
+    /// such work, so that threads are left.
+    fn first_on_read_pool<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = Result<T, Status>>;
+
     /// Runs slow `work` on a thread of low priority, which yields to requests when all cores are
     /// busy.
     fn on_low_priority_thread<T: Send + 'static>(

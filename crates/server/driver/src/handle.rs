@@ -410,6 +410,19 @@ impl Handle {
         answer.await.map_err(|_| RequestError::Stopped)
     }
 
+    /// Runs short `work` on the read pool, before all that waits there.
+    ///
+    /// # Errors
+    /// The errors of [`Handle::on_read_pool`].
+    pub async fn first_on_read_pool<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        let (job, answer) = with_reply(work);
+        self.shared.read_pool.run_first(job);
+        answer.await.map_err(|_| RequestError::Stopped)
+    }
+
     /// Runs `work` on a thread of low priority, for work that may take long.
     ///
     /// # Errors

@@ -21,7 +21,8 @@ use crate::options::{
 };
 use crate::{audit, auto_tls, insight, preflight, tokens, traces};
 
-/// Timeout for requests in progress after a signal. The whole shutdown is expected within 1.5 s.
+/// Timeout for requests in progress after a signal. Without large responses on their way, the
+/// whole shutdown is expected within 1.5 s.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Time in which a removed member still sends its last messages (etcd: 1 s).

@@ -1,5 +1,7 @@
 //! Members with much data: lists that leave in pieces, and starts from a checkpoint of the index.
 
+use std::time::Duration;
+
 use bytes::{BufMut as _, Bytes};
 use mainstay_client::Client;
 use mainstay_interop::{Directory, Kind, Member, Start};
@@ -107,6 +109,46 @@ async fn a_client_reads_many_lists_in_the_order_of_its_requests() {
         let response = read_list(list.await.expect("answered").into_body()).await;
         assert_eq!(response.kvs.len(), 4_000);
     }
+}
+
+/// The lists fill the budget, so their rests do not fit into it after the compaction.
+#[tokio::test]
+async fn lists_that_are_read_steadily_outlast_a_compaction() {
+    let directory = Directory::new("steady-lists");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let member = start.flag("--limits=slow-reader-seconds=4").run().expect("ours is there");
+    let client = connect(&member).await;
+    fill(&client, 0..8_000, 4_000, 0).await;
+    let mut bodies = Vec::new();
+    for list in begin_lists(&member, 170).await {
+        bodies.push(list.await.expect("answered").into_body());
+    }
+    let mut steady = bodies.remove(0);
+    compact(&client, delete(&client, "k", "l").await).await;
+    // A slow link: the list takes longer than the old view and a paused client are tolerated.
+    let (begun, mut bytes) = (tokio::time::Instant::now(), 0);
+    while let Some(data) = steady.data().await {
+        let data = data.expect("the list goes on");
+        bytes += data.len();
+        tokio::time::sleep_until(begun + Duration::from_micros(bytes as u64)).await;
+        steady.flow_control().release_capacity(data.len()).expect("open");
+    }
+    assert_eq!(steady.trailers().await.expect("ends").expect("there")["grpc-status"], "0");
+    assert_eq!(read_list(bodies.remove(0)).await.kvs.len(), 8_000);
+}
+
+#[tokio::test]
+async fn a_member_that_stops_lets_a_slow_client_finish_its_list() {
+    let directory = Directory::new("list-at-stop");
+    let member =
+        Start::new(Kind::Ours, &directory.path().join("m.etcd")).run().expect("ours is there");
+    fill(&connect(&member).await, 0..4_000, 4_000, 0).await;
+    let list = begin_lists(&member, 1).await.remove(0).await.expect("answered").into_body();
+    let stopped = tokio::task::spawn_blocking(|| member.stop());
+    // The client pauses for longer than a stop waits for small requests.
+    tokio::time::sleep(Duration::from_millis(1_200)).await;
+    assert_eq!(read_list(list).await.kvs.len(), 4_000);
+    stopped.await.expect("stops");
 }
 
 /// Asks for all keys several times on one connection.

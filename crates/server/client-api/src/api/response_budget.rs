@@ -19,6 +19,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 /// Interval at which a waiting call closes the connections of slow readers.
 const SLOW_READER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Most pieces that are built at the same time. They overtake other reads, so they must not occupy
+/// all threads of the read pool.
+const PIECE_BUILDS_MAX: usize = 4;
 
 /// The budget. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -78,14 +81,13 @@ fn builds_max() -> usize {
 
 impl ResponseBudget {
     fn new(max: usize) -> ResponseBudget {
-        let permits = || Arc::new(Semaphore::new(builds_max()));
         ResponseBudget(Arc::new(Inner {
             max,
             state: Mutex::default(),
             line: tokio::sync::Mutex::new(()),
             freed: Notify::new(),
-            build_permits: permits(),
-            piece_permits: permits(),
+            build_permits: Arc::new(Semaphore::new(builds_max())),
+            piece_permits: Arc::new(Semaphore::new(builds_max().min(PIECE_BUILDS_MAX))),
         }))
     }
 
@@ -161,7 +163,13 @@ impl ResponseBudget {
         ResponseReservation { budget: self.clone(), number, cancel: cancel_token.clone() }
     }
 
-    fn cancel_slow_readers(&self) {
+    /// Returns whether a large response is being built or sent.
+    pub(crate) fn is_in_use(&self) -> bool {
+        !self.0.state.lock().large.is_empty()
+    }
+
+    /// Closes the connections that read next to nothing. Called while a response waits for memory.
+    pub(crate) fn cancel_slow_readers(&self) {
         for large in self.0.state.lock().large.values_mut() {
             let Some((since, before)) = large.progress else { continue };
             let written = (large.written)(&large.cancel);

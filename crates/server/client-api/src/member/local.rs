@@ -319,6 +319,13 @@ impl MemberApi for LocalMember {
         self.handle.on_read_pool(move || work(&this)).await.map_err(IntoStatus::into_status)
     }
 
+    async fn first_on_read_pool<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        self.handle.first_on_read_pool(work).await.map_err(IntoStatus::into_status)
+    }
+
     async fn on_low_priority_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

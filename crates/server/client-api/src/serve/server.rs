@@ -341,6 +341,7 @@ impl<M: MemberApi> Server<M> {
         let running = RunningServer {
             shutdown_trigger,
             drain_timeout,
+            response_budget,
             threads,
             local_shards: Vec::new(),
             reload_thread,
@@ -482,10 +483,14 @@ fn record_refusals(audit_log: AuditLog) -> RefusalHook {
     })
 }
 
+/// Time for large responses at a shutdown (etcd, `ReqTimeout` with the default election timeout).
+const LARGE_RESPONSE_DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
+
 /// A running server. Dropping it does not stop the server. Use [`RunningServer::shutdown`].
 pub struct RunningServer {
     shutdown_trigger: ShutdownTrigger,
     drain_timeout: watch::Sender<Duration>,
+    response_budget: ResponseBudget,
     threads: Vec<JoinHandle<()>>,
     /// Each channel closes when a shard on an existing thread has ended.
     local_shards: Vec<std::sync::mpsc::Receiver<Infallible>>,
@@ -495,8 +500,12 @@ pub struct RunningServer {
 
 impl RunningServer {
     /// Shuts the server down: stops accepting, ends streaming calls, and gives unary calls up to
-    /// `deadline` to finish. Returns when every connection is closed.
-    pub fn shutdown(self, deadline: Duration) {
+    /// `deadline` to finish. Large responses on their way get etcd's time, seven seconds. Returns
+    /// when every connection is closed.
+    pub fn shutdown(self, mut deadline: Duration) {
+        if self.response_budget.is_in_use() {
+            deadline = deadline.max(LARGE_RESPONSE_DRAIN_TIMEOUT);
+        }
         // An error means that the shards have already ended.
         let _ = self.drain_timeout.send(deadline);
         self.shutdown_trigger.trigger();

@@ -35,6 +35,9 @@ const RESERVED_BYTES: usize = 3 * PIECE_BYTES;
 const MOVE_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after which a response tries to give up a view that a compaction has passed.
 const OLD_VIEW_TIME: Duration = Duration::from_secs(STALL_SECONDS_MAX);
+/// Multiple of `slow-reader-seconds` for which a client that keeps reading may hold such a view.
+/// The db cannot reuse the pages of the view meanwhile.
+const OLD_VIEW_PATIENCE: u32 = 10;
 
 impl<M: MemberApi> Services<M> {
     /// Appends the start of a response of about `bytes`, and gives `call` its other pieces. Returns
@@ -110,7 +113,7 @@ impl<M: MemberApi> PieceReader<M> {
         let bytes = self.wait_for_room(&mut pieces, sender).await?;
         self.reservation.stop_counting();
         let permit = self.budget.piece_permit().await;
-        let work = move |_: &M| {
+        let work = move || {
             let _permit = permit;
             let mut out = BytesMut::with_capacity(pieces.bytes_left().min(bytes + bytes / 16));
             while out.len() < bytes && pieces.keys_left() > 0 {
@@ -119,7 +122,8 @@ impl<M: MemberApi> PieceReader<M> {
             }
             Ok((out.freeze(), Some(pieces).filter(|it| it.keys_left() > 0)))
         };
-        self.member.on_read_pool(work).await?
+        // At the end of the queue, a response would wait for all other reads once for each piece.
+        self.member.first_on_read_pool(work).await?
     }
 
     /// Waits until the connection has taken the last piece, and keeps moving to the newest view.
@@ -136,10 +140,14 @@ impl<M: MemberApi> PieceReader<M> {
                 self.moved_at = Instant::now();
             }
             let age = self.moved_at.elapsed();
-            if age > OLD_VIEW_TIME && self.reservation.try_grow(pieces.bytes_left()) {
-                return Ok(pieces.bytes_left());
+            if age > OLD_VIEW_TIME {
+                if self.reservation.try_grow(pieces.bytes_left()) {
+                    return Ok(pieces.bytes_left());
+                }
+                self.budget.cancel_slow_readers();
             }
-            if has_waited && age > OLD_VIEW_TIME + Limit::SlowReaderSeconds.time() {
+            let patience = Limit::SlowReaderSeconds.time().saturating_mul(OLD_VIEW_PATIENCE);
+            if has_waited && age.saturating_sub(OLD_VIEW_TIME) > patience {
                 Limit::SlowReaderSeconds.refuse("");
                 let text = "a compaction has passed the response, and the member has no memory for its rest";
                 return Err(Status::new(Code::Unavailable, text));

@@ -382,6 +382,13 @@ impl MemberApi for Fake {
         Ok(work(self))
     }
 
+    async fn first_on_read_pool<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        Ok(work())
+    }
+
     async fn on_low_priority_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

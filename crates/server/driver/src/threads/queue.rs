@@ -109,6 +109,15 @@ impl<T> Sender<T> {
         self.push(self.0.state.lock(), item);
     }
 
+    /// Like [`Sender::force_send`], but the item is received before those that wait.
+    pub(crate) fn force_send_first(&self, item: T) {
+        let mut state = self.0.state.lock();
+        if !state.closed {
+            state.items.push_front(item);
+            self.wake(state);
+        }
+    }
+
     /// Like [`Sender::force_send`], but first removes the items that `item` makes obsolete, and
     /// returns them.
     pub(crate) fn send_replacing(&self, item: T, is_obsolete: impl Fn(&T) -> bool) -> Vec<T> {

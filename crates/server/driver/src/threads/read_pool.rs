@@ -59,7 +59,7 @@ struct Queue {
 
 impl Queue {
     fn new() -> (Queue, Receiver<PoolCommand>) {
-        let (sender, receiver) = bounded(QUEUE_MAX);
+        let (sender, receiver) = bounded(usize::MAX);
         (Queue { sender, places: Arc::new(Semaphore::new(QUEUE_MAX)) }, receiver)
     }
 
@@ -69,7 +69,6 @@ impl Queue {
             drop(place);
             work();
         };
-        // With a permit the queue has room, unless the threads are told to stop.
         self.sender.try_send(PoolCommand::Run(Box::new(job))).map_err(|_| RequestError::Stopped)
     }
 }
@@ -107,6 +106,11 @@ impl ReadPool {
     /// Queues work.
     pub(crate) async fn run(&self, work: Job) -> Result<(), RequestError> {
         self.queue.push(work).await
+    }
+
+    /// Queues work before all that waits. The caller limits such work, so that threads are left.
+    pub(crate) fn run_first(&self, work: Job) {
+        self.queue.sender.force_send_first(PoolCommand::Run(work));
     }
 
     /// Queues work for the thread of low priority. Other threads go first where all processors are
@@ -156,6 +160,22 @@ mod tests {
             job();
         });
         assert_eq!(queued, Ok(()));
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn work_that_goes_first_overtakes_the_queue_and_takes_no_place_in_it() {
+        let (pool, workers) = ReadPool::new(0);
+        let (first, done) = with_reply(|| ());
+        pool.run_first(first);
+        for _ in 0..QUEUE_MAX {
+            pool.run(Box::new(|| panic!("ran first"))).await.expect("there is room");
+        }
+        pool.run_first(Box::new(|| ()));
+        for _ in 0..2 {
+            let Ok(PoolCommand::Run(job)) = workers.work.recv() else { panic!("work is queued") };
+            job();
+        }
+        assert_eq!(done.await, Ok(()));
     }
 
     #[test]
