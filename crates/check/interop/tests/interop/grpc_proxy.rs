@@ -43,18 +43,27 @@ fn ours(endpoints: &str, flags: &[&str]) -> Proxy {
     proxy(&our_program("etcd"), endpoints, free_ports().0, flags)
 }
 
-/// Runs the steps through a proxy of this program, in front of a new real etcd.
+/// Renewal of a lease that exists. The real proxy drops the response if that arrives before the
+/// proxy has counted the request, and etcdctl then waits for a third of the lease's time (etcd,
+/// `recvLoop` and `keepAliveLoop` of `grpcproxy/lease.go`).
+const RENEWAL: &str = "lease keep-alive $LEASE --once";
+
+/// Runs the steps through a proxy of this program, in front of a new real etcd. Steps with the line
+/// `direct` go to the member.
 fn run_through_proxy(
     etcd: &Path,
     ctl: &Path,
     ports: [(u16, u16); 2],
     steps: &[Step],
+    direct: Option<&str>,
 ) -> Option<Vec<StepOutput>> {
     let mut session = Session::new(ctl, Kind::Real, ports[0])?;
     let proxy = proxy(etcd, &format!("127.0.0.1:{}", ports[0].0), ports[1].0, &[]);
     let endpoints: &'static str = proxy.address.clone().leak();
     let steps = steps.iter().cloned().map(|mut step| {
-        step.env.push(("ETCDCTL_ENDPOINTS", endpoints));
+        if direct != Some(&step.line) {
+            step.env.push(("ETCDCTL_ENDPOINTS", endpoints));
+        }
         step
     });
     Some(steps.map(|step| session.step(&step)).collect())
@@ -86,7 +95,7 @@ fn etcdctl_is_told_what_the_real_proxy_tells_it() {
         step("lease grant 1000"),
         step("put l x --lease=$LEASE"),
         step("lease timetolive $LEASE --keys"),
-        step("lease keep-alive --once $LEASE"),
+        step(RENEWAL),
         step("lease revoke $LEASE"),
         step("lease keep-alive --once $LEASE"),
         step("get l -w json"),
@@ -100,8 +109,8 @@ fn etcdctl_is_told_what_the_real_proxy_tells_it() {
         step("alarm list"),
     ];
     let ports = [free_ports(), free_ports()];
-    let Some(wanted) = run_through_proxy(&real, &ctl, ports, &steps) else { return };
-    let got = run_through_proxy(&our_program("etcd"), &ctl, ports, &steps)
+    let Some(wanted) = run_through_proxy(&real, &ctl, ports, &steps, Some(RENEWAL)) else { return };
+    let got = run_through_proxy(&our_program("etcd"), &ctl, ports, &steps, None)
         .expect("ours is never missing");
     for (wanted, got) in wanted.iter().zip(&got) {
         assert_eq!(got, wanted);
