@@ -175,6 +175,9 @@ bugs! {
     /// docs/design/index-checkpoint.md.
     IndexDuringCompaction = "index-during-compaction",
         "a checkpoint of the key index is taken while a compaction has rows left to delete";
+    /// docs/design/departures.md, responses in pieces.
+    PiecesOfTwoRevisions = "pieces-of-two-revisions",
+        "a list that a compaction has passed continues at the newest revision";
 }
 
 impl Bug {

@@ -304,6 +304,10 @@ impl Model {
         let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
         let more = kvs.len() > limit;
         kvs.truncate(limit);
+        if request.keys_only {
+            // etcd 3.7 answers from its index, which has no leases.
+            kvs.iter_mut().for_each(|kv| (kv.value, kv.lease) = (Bytes::new(), 0));
+        }
         pb::RangeResponse { header: None, kvs, more, count }
     }
 
@@ -354,6 +358,17 @@ impl Model {
             got.revision,
             op.revision_min
         );
+        self.check_content(from, request, got);
+        Some(got.revision)
+    }
+
+    /// Checks that a response has the pairs of the revision that it was read at.
+    pub(crate) fn check_content(
+        &self,
+        from: MemberId,
+        request: &pb::RangeRequest,
+        got: &RangeReply,
+    ) {
         let at = if request.revision > 0 { request.revision } else { got.revision };
         let must = self.read(request, at);
         let kvs: Vec<KeyValue> = got
@@ -367,7 +382,6 @@ impl Model {
             (must.count, must.more),
             "{from}: count of a read at {at}"
         );
-        Some(got.revision)
     }
 }
 

@@ -22,7 +22,7 @@ use super::observer::Observer;
 use super::paths::{DATA_DIR, snap_dir, wal_dir};
 use super::planted::{self, PlantedBug};
 use super::scheduler::Thread;
-use super::{Node, NodeEnd, NodeEvent, RunningNode, defrag};
+use super::{Node, NodeEnd, NodeEvent, RunningNode, defrag, lists};
 use crate::bug::Bug;
 use crate::ctx::Ctx;
 use crate::plan::{Plan, SECOND};
@@ -210,6 +210,8 @@ impl Node {
         ctx.log(|| format!("{} starts: applied {}, {:?}", self.id, node.applied, node.status));
         let pause = ctx.rng.below(defrag::PAUSE_MAX);
         node.after(ctx, pause, NodeEvent::Defrag);
+        let pause = ctx.rng.below(lists::PAUSE_MAX);
+        node.after(ctx, pause, NodeEvent::List);
         node.after(ctx, 0, NodeEvent::SetVersion);
         if let Err(death) = self.running.insert(node).check_digest(ctx) {
             self.end_with(ctx, death);
@@ -257,12 +259,14 @@ impl Node {
             woken: Arc::default(),
             streams: Default::default(),
             defrag: None,
+            list: None,
             status,
             applied,
             membership: member.handle.membership(),
             space: member.space(),
             last_commit_complete: false,
             received_snapshots: Vec::new(),
+            installs: 0,
             takes_snapshot: false,
             unproposed: Default::default(),
             check_conf: true,

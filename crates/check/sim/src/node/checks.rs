@@ -140,6 +140,7 @@ impl RunningNode {
         if let Some(index) = installed.last() {
             ctx.log(|| format!("{} installs the snapshot at {index}", self.id));
             ctx.stats.count("snapshots installed");
+            self.installs += 1;
             self.last_commit_complete = false;
             self.check_digest(ctx)?;
         }

@@ -8,6 +8,7 @@ mod checks;
 mod clock;
 mod defrag;
 mod limits;
+mod lists;
 mod observer;
 mod paths;
 mod planted;
@@ -36,6 +37,7 @@ use crate::plan::{MS, Time};
 pub(crate) use clock::RATE_ERROR_MAX;
 use clock::{Clocks, DriverClock};
 use defrag::Defrag;
+use lists::List;
 use observer::Observer;
 pub(crate) use observer::digest;
 pub(crate) use paths::snap_dir;
@@ -57,6 +59,8 @@ pub(crate) enum NodeEvent {
     EndStalls,
     /// Next step of a requested defragmentation.
     Defrag,
+    /// Next step of a list that is read in pieces.
+    List,
     /// Check whether the cluster has a version.
     SetVersion,
     /// A message from another member.
@@ -148,6 +152,7 @@ pub(crate) struct RunningNode {
     woken: Arc<WokenFlag>,
     streams: BTreeMap<StreamId, WatchStream>,
     defrag: Option<Defrag>,
+    list: Option<List>,
 
     // The member's state after the last event.
     pub(crate) status: NodeStatus,
@@ -158,6 +163,8 @@ pub(crate) struct RunningNode {
     pub(crate) last_commit_complete: bool,
     /// Indexes of a leader's snapshots that are not installed yet.
     received_snapshots: Vec<Index>,
+    /// Number of snapshots that this process has installed.
+    installs: u64,
     takes_snapshot: bool,
     /// Ids of the proposals that the driver has accepted, but not given to raft.
     unproposed: BTreeSet<u64>,
@@ -361,6 +368,7 @@ impl RunningNode {
             NodeEvent::EndStall(thread) => self.end_stall(ctx, thread),
             NodeEvent::EndStalls => (0..self.threads.len()).for_each(|n| self.end_stall(ctx, n)),
             NodeEvent::Defrag => self.poll_defrag(ctx)?,
+            NodeEvent::List => self.continue_list(ctx)?,
             NodeEvent::SetVersion => self.set_version(ctx),
             NodeEvent::Packet(packet) => self.receive(ctx, *packet)?,
             NodeEvent::SnapshotOutcome { to, ok } => self.handle().snapshot_sent(to, ok),

@@ -12,7 +12,7 @@ const SEEDS: std::ops::Range<u64> = 300..340;
 const MORE_SEEDS_MAX: u64 = 260;
 
 /// Events that must occur, because a run without them proves nothing.
-const REQUIRED_EVENTS: [&str; 30] = [
+const REQUIRED_EVENTS: [&str; 32] = [
     "fault: thread stalled",
     "fault: thread slow",
     "full backlogs",
@@ -24,6 +24,8 @@ const REQUIRED_EVENTS: [&str; 30] = [
     "leaders deposed with kept proposals",
     "snapshots installed",
     "starts from a checkpoint of the index",
+    "pieces read behind a compaction",
+    "pieces read behind a snapshot",
     "members joined",
     "members removed",
     "leases expired",
