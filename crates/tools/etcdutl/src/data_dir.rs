@@ -187,8 +187,25 @@ pub(crate) fn open_member_db_for_changes(run: &Context<'_>, path: &Path) -> Resu
         .map_err(to_failure)
 }
 
+/// Compares the pages of a db with the checksums of its member, if it lies in a data directory.
+pub(crate) fn compare_pages(
+    run: &mut Context<'_>,
+    db: &Path,
+) -> Result<(), mainstay_backend::bolt::Error> {
+    let Some(at) = ChecksumLocation::open_existing(Arc::clone(&run.disk), &checksum_path(db))
+    else {
+        return Ok(());
+    };
+    run.start_progress("comparing the pages with their checksums", db, 1);
+    Reader::open_with_checksums(&*run.disk, db, &at)?.0.scrub(0, u64::MAX).map(drop)
+}
+
 fn checksum_path(db: &Path) -> PathBuf {
-    directory_of(directory_of(db)).join("mainstay").join("pages")
+    let snap = directory_of(db);
+    // `.` and `..` do not name their parent.
+    let member =
+        snap.file_name().map_or_else(|| snap.join(".."), |_| directory_of(snap).to_owned());
+    member.join("mainstay").join("pages")
 }
 
 /// Removes the page checksums of a member's db, before another file replaces the db. Rewritten
@@ -240,5 +257,19 @@ pub(crate) fn copy_owner(of: &Path, to: &Path) {
         && (wanted.uid(), wanted.gid()) != (is.uid(), is.gid())
     {
         let _ = chown(to, Some(wanted.uid()), Some(wanted.gid()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_checksums_are_found_from_any_working_directory() {
+        for (db, member) in
+            [("m/snap/db", "m"), ("snap/db", "."), ("db", "./.."), ("../db", "../..")]
+        {
+            assert_eq!(checksum_path(Path::new(db)), Path::new(member).join("mainstay/pages"));
+        }
     }
 }

@@ -71,6 +71,8 @@ impl Survivor {
                         voters.insert(single.node);
                     }
                     ConfChangeKind::AddLearnerNode => drop(learners.insert(single.node)),
+                    // Every member refuses to remove the last voter.
+                    ConfChangeKind::RemoveNode if voters.iter().eq([&single.node]) => {}
                     ConfChangeKind::RemoveNode => {
                         voters.remove(&single.node);
                         learners.remove(&single.node);

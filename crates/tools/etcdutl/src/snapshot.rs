@@ -15,6 +15,7 @@ use mainstay_types::{Version, format_bytes};
 use mainstay_wal::WalOptions;
 
 use crate::context::OutputFormat;
+use crate::data_dir::compare_pages;
 use crate::encryption::Plain;
 use crate::{Context, Failure};
 
@@ -107,6 +108,14 @@ pub fn restore(line: &etcdutl::Restore, run: &mut Context<'_>) -> Result<(), Fai
     )
     .map_err(|why| Failure::error(why.to_string()))?;
     let plain = Plain::of(&asked.file, line.file.encryption_provider_config.as_deref())?;
+    if line.skip_hash_check {
+        // The restored member would take a damaged page as it is, and serve it.
+        compare_pages(run, &plain.path).map_err(|error| {
+            Failure::error(format!(
+                "{error}; restore a backup instead, or stop the member and run `etcdutl repair`"
+            ))
+        })?;
+    }
     let wanted = Restore {
         snapshot: &plain.path,
         data_dir: &asked.data_dir,

@@ -327,6 +327,7 @@ fn a_flipped_value_is_found_by_the_checksums_of_its_page() {
         "defrag --data-dir $D",
         "recover $D",
         "migrate --data-dir $D --target-version 3.6",
+        "snapshot restore $S --skip-hash-check --data-dir $D/restored",
     ] {
         let (_, message, _) = run(dir, line).failed();
         assert!(message.contains("checksum"), "{line}: {message}");
