@@ -52,8 +52,11 @@ pub struct Config {
     ///   smaller id.
     /// - A member that gets a pre-vote request from a member with a shorter log starts its own
     ///   pre-vote at the next tick.
+    /// - The timeout is shorter. In return it does not run while the own vote is written, and a
+    ///   candidate doubles it after each election that has timed out.
     ///
-    /// Needs `pre_vote`: pre-votes change no term, and members that hear a leader ignore them.
+    /// All but the pause for the own vote need `pre_vote`: pre-votes change no term, and members
+    /// that hear a leader ignore them.
     pub retry_elections_early: bool,
     /// The commit of a configuration change is synced before the change is applied, and before a
     /// leader tells its followers. A removed member stops, so a member that forgot the commit in a

@@ -12,6 +12,9 @@ use crate::raft::Raft;
 use crate::read::ReadRounds;
 use crate::{EntryKind, Message, MessageKind, Role};
 
+/// Most times that a candidate doubles its wait for votes.
+const DOUBLINGS_MAX: u32 = 3;
+
 /// The kinds of elections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CampaignType {
@@ -25,14 +28,20 @@ impl Raft {
     /// Advances the clock by one tick.
     pub fn tick(&mut self) {
         self.outbox.commit_due = true;
-        self.election_elapsed += 1;
+        if self.leader != MemberId::NONE {
+            self.timed_out_elections = 0;
+        }
+        self.election_elapsed += u32::from(!self.waits_for_own_vote());
         match self.role {
             Role::Leader => self.tick_leader(),
             Role::Follower | Role::PreCandidate | Role::Candidate => {
                 self.send_delayed_ack();
                 self.tick_early_campaign();
-                if self.is_promotable() && self.election_elapsed >= self.election_timeout {
+                if self.is_promotable() && self.election_elapsed >= self.ticks_until_campaign() {
                     self.election_elapsed = 0;
+                    if self.role == Role::Candidate && self.has_short_timeouts() {
+                        self.timed_out_elections = DOUBLINGS_MAX.min(self.timed_out_elections + 1);
+                    }
                     self.campaign();
                     if self.config.retry_elections_early {
                         self.schedule_campaign_retry();
@@ -40,6 +49,26 @@ impl Raft {
                 }
             }
         }
+    }
+
+    fn has_short_timeouts(&self) -> bool {
+        self.config.pre_vote && self.config.retry_elections_early
+    }
+
+    /// Whether the election waits for this member's disk. That time does not count, as in etcd,
+    /// whose ticks wait for the disk. A new campaign would void the vote before anybody has it.
+    fn waits_for_own_vote(&self) -> bool {
+        self.config.retry_elections_early
+            && self.leader == MemberId::NONE
+            && self.vote != MemberId::NONE
+            && self.outbox.durable_vote != (self.term, self.vote)
+    }
+
+    /// A candidate waits longer after each election that has timed out, because the disk of a voter
+    /// that it needs may be slower than the timeout.
+    fn ticks_until_campaign(&self) -> u32 {
+        let doublings = if self.role == Role::Candidate { self.timed_out_elections } else { 0 };
+        self.election_timeout.saturating_mul(1 << doublings)
     }
 
     /// Reports that `peer`'s process has exited. If `peer` led, this member forgets its leader and

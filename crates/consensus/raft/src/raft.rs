@@ -38,6 +38,8 @@ pub struct Raft {
     pub(crate) heartbeat_elapsed: u32,
     /// The current randomized election timeout, in ticks.
     pub(crate) election_timeout: u32,
+    /// Own elections that have timed out since a leader was known, up to a limit.
+    pub(crate) timed_out_elections: u32,
     /// Ticks until a pre-vote that does not wait for the election timeout, because the leader is
     /// gone or an election failed. 0 if none is scheduled.
     pub(crate) early_campaign_in: u32,
@@ -142,6 +144,7 @@ impl Raft {
             election_elapsed: 0,
             heartbeat_elapsed: 0,
             election_timeout: 0,
+            timed_out_elections: 0,
             early_campaign_in: 0,
             pre_vote_grants: Vec::new(),
             transferee: MemberId::NONE,

@@ -433,3 +433,15 @@ fn a_new_cluster_starts_from_its_own_log() {
     raft.persisted(output.mark);
     assert_eq!((raft.role(), raft.status().term), (Role::Leader, Term(2)));
 }
+
+/// Raft paper, 5.6: an election needs less time than its timeout, which a slow disk would prevent.
+#[test]
+fn a_candidate_without_pre_vote_waits_for_its_own_disk() {
+    let config = Config { pre_vote: false, retry_elections_early: true, ..Config::new(ME) };
+    let mut raft = core_with(config, 1, &[1]);
+    (0..100).for_each(|_| raft.tick());
+    assert_eq!(raft.hard_state().term, Term(2));
+    all_messages(&mut raft);
+    (0..100).for_each(|_| raft.tick());
+    assert_eq!(raft.hard_state().term, Term(3));
+}

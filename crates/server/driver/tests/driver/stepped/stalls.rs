@@ -156,3 +156,28 @@ fn a_deletion_is_applied_behind_the_rows_that_found_the_disk_full() {
     cluster.block_on(handle.propose(RequestField::DeleteRange, &delete)).expect("deleted");
     assert!(handle.backend().pending_bytes() > LIMIT);
 }
+
+#[test]
+fn voters_whose_syncs_take_longer_than_the_election_timeout_elect_a_leader() {
+    const STEP: Duration = Duration::from_millis(100);
+    for (slow_voters, sync) in [(1, 15 * STEP), (2, 15 * STEP), (1, 40 * STEP)] {
+        let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+        cluster.crash(leader);
+        let voters = [1, 2].map(|n| (leader + n) % 3);
+        let mut waited = [Duration::ZERO; 2];
+        let has_leader = (0..600).any(|_| {
+            for (n, waited) in voters.into_iter().zip(&mut waited).take(slow_voters) {
+                let has_work = !cluster.part(n, PartName::Log).inbox().is_empty();
+                *waited = if has_work { *waited + STEP } else { Duration::ZERO };
+                cluster.nodes[n].stalled = vec![PartName::Log];
+                if *waited > sync {
+                    cluster.part(n, PartName::Log).turn();
+                    *waited = Duration::ZERO;
+                }
+            }
+            cluster.run_for(STEP);
+            voters.iter().any(|n| cluster.handle(*n).leads())
+        });
+        assert!(has_leader, "{slow_voters} with syncs of {sync:?}");
+    }
+}
