@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use mainstay_backend::Batch;
 use mainstay_membership::Membership;
-use mainstay_raft::Entry;
+use mainstay_raft::{Entry, EntryKind};
 use mainstay_types::MemberId;
 
 use crate::entry::{Command, Request, decode};
@@ -62,6 +62,20 @@ impl Machine {
         self.membership = Arc::new(membership);
         self.members_to_repair.extend(&wrong);
         Ok(wrong)
+    }
+
+    /// Returns the members once the unapplied ones of `entries` are applied. A change in the log
+    /// may be refused.
+    ///
+    /// # Errors
+    /// When a change cannot be decoded.
+    pub fn membership_after(&self, entries: &[Entry]) -> Result<Membership, StopError> {
+        let (mut membership, applied) = (Membership::clone(&self.membership), self.applied().0);
+        for entry in entries.iter().filter(|it| it.index > applied && it.kind != EntryKind::Normal)
+        {
+            self.apply_to_membership(&mut membership, entry)?;
+        }
+        Ok(membership)
     }
 
     /// Applies the effect of an entry on a membership, as when the entry was first applied.

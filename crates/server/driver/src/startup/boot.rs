@@ -452,8 +452,12 @@ impl Start<'_> {
                 entries: &mut replay.entries,
                 snapshot_index,
             };
-            hard_state =
-                force_new_cluster::rewrite_log(&mut log, identity.member, &conf_state, hard_state)?;
+            hard_state = force_new_cluster::rewrite_log(
+                &mut log,
+                identity.member,
+                (&machine, &conf_state),
+                hard_state,
+            )?;
         }
         let last = replay.entries.last().map_or(snapshot_term, |entry| entry.term);
         let log = (&mut wal, &mut hard_state);

@@ -8,9 +8,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use mainstay_apply::Machine;
 use mainstay_membership::{Change, Member};
 use mainstay_raft::{
-    ConfChange, ConfChangeKind, ConfChangeV2, ConfState, Entry, EntryKind, HardState, StartError,
+    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, StartError,
 };
 use mainstay_types::{Index, MemberId};
 use mainstay_wal::Wal;
@@ -28,7 +29,7 @@ pub(super) struct LoadedLog<'a> {
 pub(super) fn rewrite_log(
     log: &mut LoadedLog<'_>,
     me: MemberId,
-    conf_state: &ConfState,
+    (machine, conf_state): (&Machine, &ConfState),
     state: HardState,
 ) -> Result<HardState, BootError> {
     let last = log.entries.last().map_or(log.snapshot_index, |entry| entry.index);
@@ -45,7 +46,11 @@ pub(super) fn rewrite_log(
         );
     }
     let last = log.entries.last().map_or(log.snapshot_index, |entry| entry.index);
-    let members = members(conf_state, log.entries)?;
+    let after = machine.membership_after(log.entries)?;
+    // A db that is older than its own configuration has no members yet.
+    let before = conf_state.voters.iter().chain(&conf_state.learners).copied();
+    let mut members: BTreeSet<MemberId> = before.filter(|id| !after.is_removed(*id)).collect();
+    members.extend(after.members().map(|member| member.id));
     let mut added = Vec::new();
     let mut append = |kind, node, context: Vec<u8>| {
         let index = Index(last.0 + 1 + added.len() as u64);
@@ -65,8 +70,7 @@ pub(super) fn rewrite_log(
             ..Member::default()
         };
         append(ConfChangeKind::AddNode, me, member.to_json());
-    } else if conf_state.learners.contains(&me) {
-        // Every member refuses this entry if the log has promoted this member before.
+    } else if after.member(me).map_or(conf_state.learners.contains(&me), |it| it.is_learner) {
         let promotion = Change::Promote(me).encode(0).context.unwrap_or_default();
         append(ConfChangeKind::AddNode, me, promotion.to_vec());
     }
@@ -83,28 +87,4 @@ pub(super) fn rewrite_log(
     log.wal.save(Some(&state), &added, true)?;
     log.entries.extend(added);
     Ok(state)
-}
-
-/// Returns the members of the cluster after all of `entries` are applied.
-fn members(conf_state: &ConfState, entries: &[Entry]) -> Result<BTreeSet<MemberId>, BootError> {
-    let lists = [&conf_state.voters, &conf_state.voters_outgoing, &conf_state.learners];
-    let mut members: BTreeSet<MemberId> = lists.into_iter().flatten().copied().collect();
-    for entry in entries {
-        let change = ConfChangeV2::of_entry(entry).map_err(|why| {
-            let index = entry.index;
-            BootError::Directory(format!("log entry {index} is no change of members: {why:?}"))
-        })?;
-        for single in change.into_iter().flat_map(|change| change.changes) {
-            match single.kind {
-                ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode => {
-                    members.insert(single.node);
-                }
-                ConfChangeKind::RemoveNode => {
-                    members.remove(&single.node);
-                }
-                ConfChangeKind::UpdateNode => {}
-            }
-        }
-    }
-    Ok(members)
 }

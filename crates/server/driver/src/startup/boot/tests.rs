@@ -6,9 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mainstay_apply::Machine;
 use mainstay_env::Disk;
 use mainstay_env_sim::{SimDisk, Unsynced};
-use mainstay_raft::{ConfState, Entry, HardState, Snapshot};
+use mainstay_membership::{Change, Member};
+use mainstay_proto::Message as _;
+use mainstay_raft::{ConfState, Entry, EntryKind, HardState, Snapshot};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
 use mainstay_wal::{Metadata, SnapshotMark, Wal, WalOptions, snap};
 
@@ -132,6 +135,36 @@ fn a_received_snapshot_without_its_file_is_started_from() {
     assert_eq!(log.replay.entries, [entry(10)]);
 }
 
+fn empty_machine() -> Machine {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+    boot(&disk, &options("/m"), 1, &mut SmallSegments).expect("starts").machine
+}
+
+#[test]
+fn a_forced_new_cluster_follows_what_the_changes_in_the_log_really_do() {
+    let (voter, me) = (MemberId(1), MemberId(2));
+    let add = |id: MemberId, is_learner| {
+        let peer_urls = vec![format!("http://{id}:2380")];
+        Change::Add(Member { id, peer_urls, is_learner, ..Member::default() })
+    };
+    let entry = |(index, change): (u64, Change)| {
+        let data = change.encode(0).encode_to_vec().into();
+        Entry { index: Index(index), term: Term(1), kind: EntryKind::ConfChange, data }
+    };
+    // The removal is refused, and the db does not know the learner yet.
+    let changes = [add(voter, false), Change::Remove(voter), add(me, true)];
+    let mut entries: Vec<Entry> = (1..).zip(changes).map(entry).collect();
+    let metadata = Metadata { member: me, cluster: ClusterId(2) };
+    let wal = Wal::create(Arc::new(SimDisk::new(1)), &options("/m").wal_path(), metadata);
+    let (mut wal, machine) = (wal.expect("a log"), empty_machine());
+    let state = HardState { term: Term(1), commit: Index(3), ..HardState::default() };
+    wal.save(Some(&state), &entries, true).expect("saves");
+    let mut log = LoadedLog { wal: &mut wal, entries: &mut entries, snapshot_index: Index(0) };
+    rewrite_log(&mut log, me, (&machine, &ConfState::default()), state).expect("rewritten");
+    let after = machine.membership_after(&entries).expect("changes");
+    assert_eq!((after.voters(), after.learners()), (vec![me], vec![]));
+}
+
 #[test]
 fn a_log_without_its_committed_end_is_not_forced_into_a_new_cluster() {
     let (disk, path) = (SimDisk::new(1), options("/m").wal_path());
@@ -141,7 +174,8 @@ fn a_log_without_its_committed_end_is_not_forced_into_a_new_cluster() {
     let state = HardState { term: Term(1), commit: Index(2), ..HardState::default() };
     let mut log = LoadedLog { wal: &mut wal, entries: &mut entries, snapshot_index: Index(0) };
     let before = disk.steps();
-    let refused = rewrite_log(&mut log, MemberId(1), &ConfState::default(), state);
+    let refused =
+        rewrite_log(&mut log, MemberId(1), (&empty_machine(), &ConfState::default()), state);
     let refused = refused.expect_err("entry 2 is missing").to_string();
     assert!(refused.contains("entries up to 2 are committed"), "{refused}");
     assert_eq!(disk.steps(), before, "nothing is written");
