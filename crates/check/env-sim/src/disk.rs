@@ -159,6 +159,11 @@ impl SimDisk {
         self.lock().failing.push((call, nth));
     }
 
+    /// Makes each read of this offset of a file fail with the system's EIO, until the next crash.
+    pub fn break_sector(&self, path: impl Into<PathBuf>, at: u64) {
+        self.lock().bad_sectors.push((path.into(), at));
+    }
+
     /// Limits the total length of all files. Growth beyond the limit fails with `StorageFull`.
     /// `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
@@ -377,6 +382,9 @@ impl Disk for SimDisk {
     }
 }
 
+/// Error number of a system that cannot read a sector.
+const EIO: i32 = 5;
+
 fn broken(what: &str) -> io::Error {
     io::Error::other(format!("simulated: EIO: {what} failed"))
 }
@@ -407,6 +415,10 @@ impl File for SimFile {
         state.check_power()?;
         if state.fails(FailingCall::Read) {
             return Err(broken("read"));
+        }
+        let read = at..at.saturating_add(buf.len() as u64);
+        if state.bad_sectors.iter().any(|(path, at)| *path == self.path && read.contains(at)) {
+            return Err(io::Error::from_raw_os_error(EIO));
         }
         Ok(state.node(self.inode).content.live.read(at, buf))
     }

@@ -53,6 +53,8 @@ pub(crate) struct State {
     pub(crate) hides_free_space: bool,
     /// Calls that will fail, each with the number of calls that succeed before.
     pub(crate) failing: Vec<(FailingCall, u64)>,
+    /// Files and offsets that cannot be read.
+    pub(crate) bad_sectors: Vec<(std::path::PathBuf, u64)>,
     pub(crate) slow: Option<SlowDisk>,
 }
 
@@ -91,6 +93,7 @@ impl State {
             capacity: None,
             hides_free_space: false,
             failing: Vec::new(),
+            bad_sectors: Vec::new(),
             slow: None,
         }
     }

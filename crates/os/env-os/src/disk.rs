@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,6 +14,9 @@ use rustix::io::Errno;
 
 use crate::direct_append::Appender;
 use crate::{gradual_truncate, lock};
+
+/// Unit of `st_blocks` (stat(2)).
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Mode of new files (etcd, `fileutil.PrivateFileMode`).
 const FILE_MODE: u32 = 0o600;
@@ -185,11 +188,14 @@ impl File for OsFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        if len == 0 {
+        // XFS needs free space for the whole range, also where the file has its blocks already.
+        let metadata = self.file.metadata()?;
+        let from = metadata.len().min(metadata.blocks() * STAT_BLOCK_BYTES);
+        if len <= from {
             return Ok(());
         }
         loop {
-            match fallocate(&self.file, FallocateFlags::empty(), 0, len) {
+            match fallocate(&self.file, FallocateFlags::empty(), from, len - from) {
                 Ok(()) => return Ok(()),
                 Err(Errno::INTR) => {}
                 // Some network and overlay file systems cannot reserve blocks. Then only the length

@@ -64,14 +64,21 @@ impl BatchGet<'_> {
                 rest = &rest[1..];
                 continue;
             }
-            let (run, after) = rest.split_at(self.adjacent_children(rest));
-            let bytes = self.read(run)?;
+            let mut run = &rest[..self.adjacent_children(rest)];
+            let bytes = match self.read(run) {
+                // The sector may belong to a free page between the children.
+                Err(error) if error.is_bad_sector() && run.len() > 1 => {
+                    run = &run[..1];
+                    self.read(run)?
+                }
+                read => read?,
+            };
             for part in run {
                 let child = self.child(page, part, &bytes, run[0].id)?;
                 let part = part.keys.clone();
                 self.node(&child, &keys[part.clone()], &mut out[part], depth + 1)?;
             }
-            rest = after;
+            rest = &rest[run.len()..];
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ pub enum Error {
         /// The system's error.
         source: io::Error,
     },
-    /// The disk has no space for a commit. The file is unchanged, and the caller may retry.
+    /// The disk has no space for a commit. No page in use is changed, and the caller may retry.
     #[error("{}: no space for {bytes} bytes: {source}", path.display())]
     Full {
         /// The file.
@@ -129,4 +129,15 @@ pub struct Problem {
     pub page: u64,
     /// Description of the problem.
     pub what: String,
+}
+
+/// Error number of a system that cannot read a sector.
+const EIO: i32 = 5;
+
+impl Error {
+    /// Returns whether the disk has failed to read or write a sector.
+    #[must_use]
+    pub fn is_bad_sector(&self) -> bool {
+        matches!(self, Error::Disk { source, .. } if source.raw_os_error() == Some(EIO))
+    }
 }

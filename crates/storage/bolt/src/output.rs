@@ -1,7 +1,7 @@
 //! Writes the pages of one commit. Adjacent pages are written with one call, and space is allocated
 //! first.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 
 use crate::checksums::page_checksum;
 use crate::error::{Error, Result};
@@ -84,11 +84,10 @@ impl<'a> Output<'a> {
         }
         let at = self.pager.offset(self.first);
         self.grow(at + self.buf.len() as u64)?;
-        let written = self.pager.file.write_at(at, &self.buf);
-        let doing = || format!("write of {} bytes at offset {at}", self.buf.len());
-        if let Err(source) = written {
-            *self.stopped = true;
-            return Err(self.pager.disk_error(doing(), source));
+        // A file of bbolt has holes, so a write may need space too.
+        if let Err(source) = self.pager.file.write_at(at, &self.buf) {
+            let doing = format!("write of {} bytes at offset {at}", self.buf.len());
+            return Err(self.failure(doing, *self.file_len, source));
         }
         let pages = self.buf.chunks_exact(self.pager.page_size);
         let sums: Vec<u32> =
@@ -123,17 +122,24 @@ impl<'a> Output<'a> {
             small if small < GROW_BYTES => small.next_power_of_two().max(LENGTH_MIN),
             large => (large + GROW_BYTES.min(large / GROW_PART)).next_multiple_of(size),
         };
-        self.pager.file.allocate(len).map_err(|source| match source.kind() {
-            // Nothing was written, so the commit may be retried.
+        let allocated = self.pager.file.allocate(len);
+        allocated
+            .map_err(|source| self.failure(format!("allocation of {len} bytes"), len, source))?;
+        *self.file_len = len;
+        Ok(())
+    }
+
+    /// Returns the error of a failed call, in a file that needs `bytes`.
+    fn failure(&mut self, doing: String, bytes: u64, source: io::Error) -> Error {
+        match source.kind() {
+            // Only free pages were written, so the commit may be retried.
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => {
-                Error::Full { path: self.pager.path.clone(), bytes: len, source }
+                Error::Full { path: self.pager.path.clone(), bytes, source }
             }
             _ => {
                 *self.stopped = true;
-                self.pager.disk_error(format!("allocation of {len} bytes"), source)
+                self.pager.disk_error(doing, source)
             }
-        })?;
-        *self.file_len = len;
-        Ok(())
+        }
     }
 }

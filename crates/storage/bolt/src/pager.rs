@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
@@ -16,8 +17,8 @@ use crate::page::{HEADER, Header, Kind, Page, PageView};
 /// Number of shards of the branch cache, so that reader threads do not contend for one lock.
 const SHARDS: usize = 16;
 
-/// Callback for damaged pages. Called on the thread that read the page, with the error that the
-/// reader gets.
+/// Callback for damaged pages and bad sectors. Called on the thread that read the page, with the
+/// error that the reader gets.
 pub type OnDamage = Arc<dyn Fn(&Error) + Send + Sync>;
 
 /// The file, and the state that its writer and all readers share.
@@ -111,9 +112,24 @@ impl Pager {
     /// Reads exactly `buf.len()` bytes from the start of page `id`.
     pub(crate) fn read_raw(&self, id: u64, buf: &mut [u8]) -> Result<()> {
         let at = self.offset(id);
-        self.file
-            .read_exact_at(at, buf)
-            .map_err(|e| self.disk_error(format!("read of {} bytes at offset {at}", buf.len()), e))
+        let Err(source) = self.file.read_exact_at(at, buf) else { return Ok(()) };
+        let error = self.disk_error(format!("read of {} bytes at offset {at}", buf.len()), source);
+        if error.is_bad_sector() {
+            self.report_bad_sector(id..id + buf.len().div_ceil(self.page_size) as u64);
+        }
+        Err(error)
+    }
+
+    /// Reports the first of these pages that is in use and cannot be read. A long read also covers
+    /// free pages, which no start would find or repair.
+    fn report_bad_sector(&self, pages: Range<u64>) {
+        let Some(callback) = self.on_damage.get() else { return };
+        let mut page = vec![0; self.page_size];
+        let mut errors = pages.filter(|id| self.checksums.get(*id) != UNKNOWN).filter_map(|id| {
+            let source = self.file.read_exact_at(self.offset(id), &mut page).err()?;
+            Some(self.disk_error(format!("read of page {id}"), source))
+        });
+        errors.find(Error::is_bad_sector).inspect(|error| callback(error));
     }
 
     /// Verifies the checksums of pages from `first` on. The caller's snapshot must use these pages.

@@ -367,7 +367,11 @@ impl<'a> Walk<'a> {
         let held = (self.window.bytes().len() / size) as u64;
         if id < self.window_first || id >= self.window_first + held {
             let pages = self.run_length(parent, i);
-            self.fill(id, pages)?;
+            match self.fill(id, pages) {
+                // The sector may belong to a free page between the children.
+                Err(error) if error.is_bad_sector() && pages > 1 => self.fill(id, 1)?,
+                filled => filled?,
+            }
         }
         let start = (id - self.window_first) as usize * size;
         let first = &self.window.bytes()[start..start + size];

@@ -9,8 +9,11 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use crate::fault::{Injection, Tmpfs};
+use crate::fault::{Injection, SmallDisk};
 use crate::patient;
+use mainstay_bolt::{Bolt, WriteBatch};
+use mainstay_env_os::OsDisk;
+use mainstay_interop::cluster::{Implementation, Plan};
 use mainstay_interop::{Directory, Figures, Kind, Load, Member, RealProgram, Start, real_program};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
@@ -181,6 +184,70 @@ fn a_damaged_page_is_data_loss_and_the_rest_is_served() {
     assert!(asked.stdout.is_empty(), "something was served");
 }
 
+/// The marker would keep a cluster down whose shared device has failed for a moment.
+#[test]
+fn a_page_that_cannot_be_read_ends_a_member_without_a_marker_and_without_a_checkpoint() {
+    let Some(mut cluster) = Plan::new("bad-sector", &[Implementation::Ours; 3]).start() else {
+        return;
+    };
+    let node = &cluster.nodes[0];
+    let (files, endpoint) = (node.dir().join("member/mainstay"), node.endpoint());
+    fs::write(files.join("index"), "a checkpoint").expect("writes");
+    let (pid, db) = (node.pid().expect("it runs"), FaultyFile::Db.path(node.dir()));
+    let Some(injection) = Injection::into(pid, "pread64", "EIO", &db) else { return };
+    // Another read may end the member first.
+    let _ = LoadOnMember::new(1).runtime.block_on(async {
+        let client = mainstay_client::Client::connect(&endpoint, &patient::options()).await.ok()?;
+        let mut pieces = client.maintenance().snapshot(pb::SnapshotRequest {}).await.ok()?;
+        while pieces.get_mut().message().await.ok()?.is_some() {}
+        Some(())
+    });
+    assert!(!cluster.wait_ended(0).success());
+    drop(injection);
+    assert!(cluster.nodes[0].log().contains("The next start reads every page"));
+    assert!(!files.join("index").exists() && !files.join("damaged").exists());
+    cluster.spawn(0, &[]);
+    cluster.wait_healthy(0);
+}
+
+fn commit_megabytes(bolt: &mut Bolt, key: usize, count: usize) -> Result<(), mainstay_bolt::Error> {
+    let mut batch = WriteBatch::new();
+    batch.create_bucket(b"key");
+    batch.put(b"key", key.to_string().into(), vec![7; count << 20].into());
+    bolt.commit(batch).map(drop)
+}
+
+/// etcd lengthens its db without allocating blocks.
+#[test]
+fn a_commit_into_a_hole_of_the_db_can_be_repeated_after_a_full_disk() {
+    let directory = Directory::new("db-with-hole");
+    let Some(disk) = SmallDisk::tmpfs(directory.path(), 16) else { return };
+    let db = disk.path().join("db");
+    let open = || Bolt::open(&OsDisk, &db, Default::default()).expect("opens");
+    drop(open());
+    fs::File::options().write(true).open(&db).and_then(|it| it.set_len(8 << 20)).expect("grows");
+    let mut bolt = open();
+    disk.fill();
+    let refused = commit_megabytes(&mut bolt, 1, 2);
+    assert!(matches!(refused, Err(mainstay_bolt::Error::Full { .. })), "{refused:?}");
+    disk.free_space();
+    commit_megabytes(&mut bolt, 1, 2).expect("there is room");
+    assert_eq!(bolt.check().expect("reads"), []);
+}
+
+#[test]
+#[ignore = "soak: needs a loop device, and XFS in the kernel"]
+fn a_db_grows_beyond_half_of_a_disk_with_xfs() {
+    let directory = Directory::new("xfs");
+    let Some(disk) = SmallDisk::xfs(directory.path(), 320) else { return };
+    let mut bolt = Bolt::open(&OsDisk, &disk.path().join("db"), Default::default()).expect("opens");
+    let mut key = 0;
+    while bolt.reader().size() < 190 << 20 {
+        key += 1;
+        commit_megabytes(&mut bolt, key, 1).expect("there is room");
+    }
+}
+
 /// The error of a cluster that cannot go on.
 const NO_SPACE: &str = "etcdserver: no space left on device: the disk of a member is full";
 
@@ -188,7 +255,7 @@ const NO_SPACE: &str = "etcdserver: no space left on device: the disk of a membe
 /// frees space, and expects accepted writes.
 fn check_full_disk(name: &str, megabytes: u64, place: impl Fn(Start, &Path) -> Start) {
     let directory = Directory::new(name);
-    let Some(disk) = Tmpfs::new(directory.path(), megabytes) else { return };
+    let Some(disk) = SmallDisk::tmpfs(directory.path(), megabytes) else { return };
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let start = place(start, disk.path()).flag("--snapshot-count=500");
     let member = start.run().expect("ours is there");

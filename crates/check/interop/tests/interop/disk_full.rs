@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::fault::Tmpfs;
+use crate::fault::SmallDisk;
 use crate::patient;
 use mainstay_client::Client;
 use mainstay_interop::cluster::{Cluster, Implementation, Load as Loads, Plan};
@@ -112,7 +112,7 @@ impl LoadOnMember {
 
 /// Returns a data directory on the disk, behind a symbolic link, so that the member's own log file
 /// is on another disk.
-fn data_dir_on(disk: &Tmpfs, dir: &Path) -> PathBuf {
+fn data_dir_on(disk: &SmallDisk, dir: &Path) -> PathBuf {
     let there = disk.path().join("m.etcd");
     fs::create_dir_all(&there).expect("a directory");
     symlink(there, dir).expect("a link");
@@ -128,7 +128,7 @@ fn metric(member: &Member, name: &str) -> f64 {
 #[test]
 fn a_lone_member_goes_on_by_itself_when_there_is_room() {
     let directory = Directory::new("disk-full");
-    let Some(disk) = Tmpfs::new(directory.path(), MEGABYTES) else { return };
+    let Some(disk) = SmallDisk::tmpfs(directory.path(), MEGABYTES) else { return };
     let dir = data_dir_on(&disk, &directory.path().join("m.etcd"));
     let start = Start::new(Kind::Ours, &dir).flag("--snapshot-count=500");
     let member = start.run().expect("ours is there");
@@ -163,7 +163,7 @@ fn a_lone_member_goes_on_by_itself_when_there_is_room() {
 #[test]
 fn a_lone_member_whose_log_has_no_room_waits_and_loses_nothing() {
     let directory = Directory::new("disk-brim");
-    let Some(disk) = Tmpfs::new(directory.path(), MEGABYTES) else { return };
+    let Some(disk) = SmallDisk::tmpfs(directory.path(), MEGABYTES) else { return };
     let dir = data_dir_on(&disk, &directory.path().join("m.etcd"));
     let start = Start::new(Kind::Ours, &dir);
     let member = start.run().expect("ours is there");
@@ -206,10 +206,10 @@ fn a_lone_member_whose_log_has_no_room_waits_and_loses_nothing() {
 fn start_with_small_disk(
     others: Implementation,
     directory: &Directory,
-) -> Option<(Tmpfs, Cluster)> {
+) -> Option<(SmallDisk, Cluster)> {
     let mut cluster = Plan::new("disk-full-3", &[others, others, Implementation::Ours]).start()?;
     cluster.wait_all_healthy();
-    let disk = Tmpfs::new(directory.path(), MEGABYTES)?;
+    let disk = SmallDisk::tmpfs(directory.path(), MEGABYTES)?;
     cluster.stop(2);
     let dir = cluster.directory().join("m3.etcd");
     let there = disk.path().join("m3.etcd");
@@ -233,7 +233,7 @@ fn page(cluster: &Cluster, path: &str) -> String {
 }
 
 /// Fills the disk of the third member, and waits until that member has stepped aside.
-fn fill_and_step_aside(disk: &Tmpfs, cluster: &mut Cluster) {
+fn fill_and_step_aside(disk: &SmallDisk, cluster: &mut Cluster) {
     disk.fill();
     cluster.eventually("another member leads", |c| c.leader_now().filter(|leader| *leader != 2));
     let reason = "[-]disk_space failed: etcdserver: the disk of this member is full";
@@ -297,7 +297,7 @@ fn a_member_whose_log_has_no_room_sends_its_clients_to_go_members_and_comes_back
 #[test]
 fn etcd_ends_and_has_its_data_when_there_is_room() {
     let directory = Directory::new("disk-full-etcd");
-    let Some(disk) = Tmpfs::new(directory.path(), MEGABYTES) else { return };
+    let Some(disk) = SmallDisk::tmpfs(directory.path(), MEGABYTES) else { return };
     let dir = data_dir_on(&disk, &directory.path().join("m.etcd"));
     let start = Start::new(Kind::Real, &dir);
     let Some(member) = start.run() else { return };

@@ -82,29 +82,39 @@ fn is_traced(pid: u32) -> bool {
 
 /// Small disk in a separate mount namespace. The disk disappears with the process that holds the
 /// namespace, even if the test is killed.
-pub(crate) struct Tmpfs {
+pub(crate) struct SmallDisk {
     holder: Child,
     path: PathBuf,
 }
 
-/// Mounts the disk, reports this, and waits until standard input is closed.
-const MOUNT_SCRIPT: &str = r#"mount -t tmpfs -o "size=$2" tmpfs "$1" && echo mounted && cat"#;
-
-impl Tmpfs {
+impl SmallDisk {
     /// Mounts a disk of this size at `directory`. Returns `None` after recording that the system
     /// allows no mounts.
     ///
     /// # Panics
     /// Mounting is not allowed although `MAINSTAY_REQUIRE_PEERS` is set.
-    pub(crate) fn new(directory: &Path, megabytes: u64) -> Option<Tmpfs> {
+    pub(crate) fn tmpfs(directory: &Path, megabytes: u64) -> Option<SmallDisk> {
+        SmallDisk::mount(r#"mount -t tmpfs -o "size=$2" tmpfs "$1""#, directory, megabytes)
+    }
+
+    /// Mounts a disk like [`SmallDisk::tmpfs`], with XFS, which needs 300 MB.
+    pub(crate) fn xfs(directory: &Path, megabytes: u64) -> Option<SmallDisk> {
+        tool("mkfs.xfs")?;
+        let script = r#"truncate -s "$2" "$1.img" && mkfs.xfs -q "$1.img" && mount "$1.img" "$1""#;
+        SmallDisk::mount(script, directory, megabytes)
+    }
+
+    /// Runs `script` with the mount point and the size, in a shell that stays until it is killed.
+    fn mount(script: &str, directory: &Path, megabytes: u64) -> Option<SmallDisk> {
+        let script = format!("{script} && echo mounted && cat");
         let at = directory.join("disk");
         fs::create_dir_all(&at).unwrap_or_else(|e| panic!("{}: {e}", at.display()));
         for flags in ["-m", "-rm"] {
             let mut command = Command::new("unshare");
             command
-                .args([flags, "--propagation", "private", "sh", "-c", MOUNT_SCRIPT, "sh"])
+                .args([flags, "--propagation", "private", "sh", "-c", &script, "sh"])
                 .arg(&at)
-                .arg(format!("{megabytes}m"))
+                .arg(format!("{megabytes}M"))
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .stderr(Stdio::null());
@@ -117,7 +127,7 @@ impl Tmpfs {
                 // Access the disk from outside, through the holder's root directory.
                 let root = PathBuf::from(format!("/proc/{}/root", holder.id()));
                 let path = root.join(at.strip_prefix("/").expect("absolute"));
-                return Some(Tmpfs { holder, path });
+                return Some(SmallDisk { holder, path });
             }
             // The process may have ended already.
             let _ = holder.kill();
@@ -157,7 +167,7 @@ impl Tmpfs {
     }
 }
 
-impl Drop for Tmpfs {
+impl Drop for SmallDisk {
     fn drop(&mut self) {
         // The process may have ended already.
         let _ = self.holder.kill();

@@ -81,7 +81,7 @@ pub fn marker_path(member_dir: &Path) -> PathBuf {
 }
 
 /// Writes the marker at `path`, in the place of any other. The marker is durable when this function
-/// returns.
+/// returns. On a full disk it is an empty file, which needs no block.
 ///
 /// # Errors
 /// The error of the disk.
@@ -93,7 +93,12 @@ pub fn write_marker(disk: &dyn Disk, path: &Path, damage: &Damage) -> io::Result
         offset: damage.offset,
         what: damage.what.chars().take(DESCRIPTION_CHARS_MAX).collect(),
     };
-    write_json_line(disk, path, FORMAT, &serde_json::to_string(&line)?)
+    write_json_line(disk, path, FORMAT, &serde_json::to_string(&line)?).or_else(|_| {
+        if disk.metadata(path)?.is_none() {
+            disk.open(path, OpenMode::CreateNew)?.sync()?;
+        }
+        disk.sync_dir(path.parent().ok_or(io::ErrorKind::InvalidInput)?)
+    })
 }
 
 /// Writes one line of text at `path`, in the place of any other file: `format`, the CRC-32C of the

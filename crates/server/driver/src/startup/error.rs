@@ -115,15 +115,12 @@ impl BootError {
     }
 }
 
-/// Error number of a system that cannot read a sector.
-const EIO: i32 = 5;
-
 /// Returns whether the db is damaged, and not just unreachable or full.
 pub(super) fn is_damage(error: &BackendError) -> bool {
     use mainstay_bolt::Error;
     match error {
-        BackendError::Bolt(Error::Disk { source, .. }) => source.raw_os_error() == Some(EIO),
-        BackendError::Bolt(error) => matches!(error, Error::Damaged { .. } | Error::NotBolt { .. }),
+        BackendError::Bolt(Error::Damaged { .. } | Error::NotBolt { .. }) => true,
+        BackendError::Bolt(error) => error.is_bad_sector(),
         BackendError::Revision(_) | BackendError::Row { .. } => true,
         BackendError::ReplaceFailed { .. } | BackendError::Disk { .. } => false,
     }

@@ -8,8 +8,12 @@
 //! - Alone, or with `--repair-from-peers=false`, the member continues with all undamaged pages. No
 //!   alarm is raised: etcd's CORRUPT refuses every read and write in the cluster, and so would take
 //!   the readable data from the clients as well.
+//!
+//! A page that the disk cannot read gets no marker. All members may share a device that fails for a
+//! moment, and none would be left to give its db. The next start reads every page instead.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -35,8 +39,33 @@ pub(crate) fn register_handler(shared: &Arc<Shared>) {
                 drop(met);
                 report_damage(&shared, path, (*page, *offset), expected);
             }
+        } else {
+            report_bad_sector(&shared, error);
         }
     }));
+}
+
+fn can_repair(shared: &Shared) -> bool {
+    let others = shared.membership.load().voters().iter().any(|id| *id != shared.identity.member);
+    others && shared.options.repair_from_peers
+}
+
+fn report_bad_sector(shared: &Shared, error: &Error) {
+    if !can_repair(shared) || shared.stop.reason().is_some() {
+        return;
+    }
+    // A start from the checkpoint would not read the page, and so not repair it.
+    let checkpoint = shared.options.index_path();
+    match shared.disk.remove_file(&checkpoint) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            tracing::error!(path = %checkpoint.display(), %error, "failed to remove the checkpoint of the key index");
+        }
+        _ => {}
+    }
+    shared.stop.fail(format!(
+        "{error}. The next start reads every page, and fetches the database from another member if \
+         that fails too"
+    ));
 }
 
 fn report_damage(shared: &Shared, path: &Path, (page, offset): (u64, u64), what: &str) {
@@ -47,9 +76,7 @@ fn report_damage(shared: &Shared, path: &Path, (page, offset): (u64, u64), what:
         what,
         "found a damaged page of the database; nothing of it is answered"
     );
-    let me = shared.identity.member;
-    let others = shared.membership.load().voters().iter().any(|id| *id != me);
-    if !others || !shared.options.repair_from_peers {
+    if !can_repair(shared) {
         tracing::warn!(
             "intact pages are still served; `etcdutl repair` says what can be saved, a snapshot \
              restores the rest"
@@ -58,7 +85,7 @@ fn report_damage(shared: &Shared, path: &Path, (page, offset): (u64, u64), what:
     }
     let damage = Damage {
         cluster: shared.identity.cluster,
-        member: me,
+        member: shared.identity.member,
         file: path.display().to_string(),
         offset,
         what: what.to_owned(),

@@ -65,7 +65,7 @@ impl Scrub {
                 }
                 Err(error) => {
                     tracing::warn!(%error, "failed to verify the pages of the database");
-                    break;
+                    return true;
                 }
             };
             let pause = Duration::from_secs_f64((scrubbed * page_bytes) as f64 / rate as f64);

@@ -593,3 +593,38 @@ fn a_commit_by_another_program_ends_the_lineage() {
     let after = open(&disk).lineage();
     assert!(resume(&disk, before).is_none() && resume(&disk, after).is_some());
 }
+
+#[test]
+fn a_bad_sector_counts_only_in_a_page_that_is_in_use() {
+    let (disk, keys) = (SimDisk::new(1), (0..200).map(|n| format!("{n:03}")).collect::<Vec<_>>());
+    let mut bolt = open(&disk);
+    // The second commit leaves free pages between the leaves of the first.
+    for step in [1, 12] {
+        let mut batch = WriteBatch::new();
+        batch.create_bucket(b"b");
+        for key in keys.iter().step_by(step) {
+            batch.put(b"b", key.clone().into(), vec![step as u8; 200].into());
+        }
+        bolt.commit(batch).unwrap();
+    }
+    drop(bolt);
+    let image = open(&disk).reader().file_image();
+    let mut bytes = vec![0; image.len() as usize];
+    image.read_at(0, &mut bytes).unwrap();
+    drop(image);
+    let pages = || (0..).step_by(1024).zip(bytes.chunks(1024));
+    pages().filter(|(_, page)| *page == [0; 1024]).for_each(|(at, _)| disk.break_sector(PATH, at));
+
+    let (bolt, reports) = (open(&disk), Arc::new(Mutex::new(0)));
+    let counted = Arc::clone(&reports);
+    bolt.on_damage(Arc::new(move |_| *counted.lock().unwrap() += 1));
+    let bucket = bolt.reader().bucket(b"b").unwrap().unwrap();
+    assert!(bucket.get_many(&keys).unwrap().iter().all(Option::is_some));
+    bucket.for_each_row(&mut |_, _| {}).unwrap();
+    assert!(bolt.reader().file_image().read_at(0, &mut bytes.clone()).is_err());
+    assert_eq!(*reports.lock().unwrap(), 0);
+
+    pages().for_each(|(at, _)| disk.break_sector(PATH, at));
+    assert!(bucket.get_many(&keys).is_err_and(|error| error.is_bad_sector()));
+    assert!(*reports.lock().unwrap() > 0);
+}
