@@ -101,6 +101,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let led = handle.leads() && handle.membership().voters().len() > 1;
     runtime.block_on(prepare_shutdown(config, &end, &handle));
     let is_handed_over = led && matches!(end, StopCause::Signal(_));
+    handle.stop_lease_expiry();
     close_listeners(config, serving, is_handed_over);
     archive.into_iter().for_each(|archive| archive.finish(&handle));
     collector.finish();

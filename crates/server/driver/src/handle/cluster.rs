@@ -265,6 +265,12 @@ impl Handle {
         }
     }
 
+    /// Keeps this member from revoking expired leases. Call before it stops taking renewals. The
+    /// next leader begins the countdown anew.
+    pub fn stop_lease_expiry(&self) {
+        self.shared.leases.stop_expiry();
+    }
+
     /// Members, this one included, that have been reachable for at least `least`.
     pub fn connected(&self, least: Duration) -> Vec<MemberId> {
         let me = self.shared.identity.member;

@@ -65,7 +65,7 @@ impl LeaseExpiry {
         }
         if self.batch.is_none() && now >= self.next_search {
             self.next_search = now + SEARCH_INTERVAL;
-            self.batch = self.search(shared);
+            self.batch = self.search(shared, now);
             self.fastest.take_if(|_| !self.batch.as_ref().is_some_and(|batch| batch.has_successor));
         }
         match &self.batch {
@@ -76,14 +76,14 @@ impl LeaseExpiry {
     }
 
     /// Begins the read for a batch, if this member leads and leases have expired.
-    fn search(&mut self, shared: &Shared) -> Option<Batch> {
+    fn search(&mut self, shared: &Shared, found_at: Duration) -> Option<Batch> {
         shared.leases.with_timer(|timer, _, _| timer.next_expiry())??;
         let is_fast = self.peers.check(shared, |_| true) == ClusterSupport::All;
         let limit = if is_fast { self.batch_size(shared) } else { LEASE_REVOKES_PER_RUN };
-        let (ids, found_at, term) = shared
+        let (ids, term) = shared
             .leases
-            .with_timer(|timer, now, term| (timer.expired(now, limit), now, term))
-            .filter(|(ids, _, _)| !ids.is_empty())?;
+            .with_timer(|timer, now, term| (timer.expired(now, limit), term))
+            .filter(|(ids, _)| !ids.is_empty() && !shared.leases.has_stopped_expiry())?;
         let (has_successor, read) = (is_fast && ids.len() == limit, shared.begin_read().ok()?);
         Some(Batch { term, ids, found_at, has_successor, read: Some(read) })
     }
@@ -122,7 +122,7 @@ impl Batch {
         // A proposal may be dropped. Behind an applier that lags, the next read waits.
         let waits = shared.leases.with_timer(|timer, now, _| {
             self.has_successor
-                && now < self.found_at + SEARCH_INTERVAL
+                && shared.clock.now() < self.found_at + SEARCH_INTERVAL
                 && self.ids.last().is_some_and(|id| timer.is_expired(now, *id))
         });
         waits == Some(true)

@@ -36,3 +36,16 @@ fn members_that_may_be_those_of_etcd_get_its_rate() {
     cluster.drop_queries();
     assert_eq!(revoked_in_a_second(&mut cluster, leader), 1_000);
 }
+
+#[test]
+fn a_member_that_is_about_to_stop_revokes_no_lease() {
+    let (mut cluster, leader) = Cluster::serving(1, &Options::default());
+    let handle = cluster.handle(leader);
+    let request = pb::LeaseGrantRequest { id: 1, ttl: 3 };
+    let mut grant = Box::pin(handle.propose(RequestField::LeaseGrant, &request));
+    drop(cluster.poll(grant.as_mut()));
+    cluster.run_until("it is granted", |_| handle.lease_table().len() == 1);
+    handle.stop_lease_expiry();
+    cluster.run_for(Duration::from_secs(7));
+    assert_eq!(handle.lease_table().len(), 1);
+}
