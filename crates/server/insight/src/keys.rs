@@ -83,9 +83,9 @@ impl KeySelection {
             (Order::Size, _) => -sizes.live_bytes.cast_signed(),
             (Order::Version, _) => -version,
         };
-        if !self.request.contains.is_empty()
-            && memchr::memmem::find(key, &self.request.contains).is_none()
-        {
+        // A search reads all of `part` first, which may be megabytes long.
+        let part = &self.request.contains;
+        if part.len() > key.len() || !part.is_empty() && memchr::memmem::find(key, part).is_none() {
             return;
         }
         self.count += 1;
@@ -152,4 +152,20 @@ pub fn history(
     };
     let revisions = kept.by_ref().take(row_limit(request.limit)).map(message).collect();
     pb::HistoryResponse { revisions, more: kept.next().is_some(), compact_revision: compacted }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reading the text once for each key would take hours.
+    #[test]
+    fn a_search_for_a_long_text_is_quick_among_short_keys() {
+        let contains = vec![b'k'; 2 << 20].into();
+        let mut selection = KeySelection::new(pb::KeysRequest { contains, ..Default::default() });
+        for _ in 0..1_000_000 {
+            selection.add(b"k", KeySummary { sizes: Default::default(), version: 1, revision: 2 });
+        }
+        assert_eq!(selection.finish().count, 0);
+    }
 }
