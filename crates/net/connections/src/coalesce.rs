@@ -103,10 +103,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<IO> {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let mut inner = self.0.borrow_mut();
-        ready!(inner.poll_capacity(cx))?;
-        inner.buffer.extend_from_slice(buf);
-        Poll::Ready(Ok(buf.len()))
+        self.poll_write_vectored(cx, &[io::IoSlice::new(buf)])
     }
 
     fn poll_write_vectored(
@@ -118,8 +115,10 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<IO> {
         ready!(inner.poll_capacity(cx))?;
         let mut count = 0;
         for buf in bufs {
-            inner.buffer.extend_from_slice(buf);
-            count += buf.len();
+            // The rest of a large body stays with its owner, who counts it until it is written.
+            let taken = &buf[..buf.len().min(CONNECTION_WRITE_BUFFER_BYTES_MAX - count)];
+            inner.buffer.extend_from_slice(taken);
+            count += taken.len();
         }
         Poll::Ready(Ok(count))
     }
@@ -200,5 +199,12 @@ mod tests {
         gather.write_all(b"an answer").await.expect("there is room");
         poll_fn(|cx| gather.poll_write_buffer(cx)).await.expect("it goes out");
         assert_eq!(&gone.borrow()[..], b"an answer");
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn a_large_body_is_taken_in_parts() {
+        let (io, _unread) = tokio::io::duplex(1);
+        let taken = CoalescedWrites::new(io).write(&vec![0; 1 << 20]).await;
+        assert_eq!(taken.ok(), Some(CONNECTION_WRITE_BUFFER_BYTES_MAX));
     }
 }

@@ -366,6 +366,9 @@ fn http2_builder<M: MemberApi>(shard: &ShardContext<M>) -> http2::Builder<LocalE
 
 /// Common interface of hyper's HTTP/1 and HTTP/2 connections.
 trait Connection {
+    /// Whether the output of the last poll may be part of a response that the client still reads.
+    const ENDS_WITH_RESPONSE: bool;
+
     /// Runs the connection to its end. For HTTP/1, the caller has to close the socket.
     fn poll_run(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<hyper::Result<()>>;
     fn start_shutdown(self: Pin<&mut Self>);
@@ -381,6 +384,8 @@ where
     S: Unpin,
     S::Future: Unpin,
 {
+    const ENDS_WITH_RESPONSE: bool = true;
+
     fn poll_run(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<hyper::Result<()>> {
         self.get_mut().poll_without_shutdown(cx)
     }
@@ -399,6 +404,8 @@ where
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     E: hyper::rt::bounds::Http2ServerConnExec<S::Future, B>,
 {
+    const ENDS_WITH_RESPONSE: bool = false;
+
     fn poll_run(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<hyper::Result<()>> {
         self.poll(cx)
     }
@@ -443,7 +450,12 @@ where
     .await;
     // Sends the output of the last poll.
     let writing = poll_fn(|cx| io.poll_write_buffer(cx));
-    let _ = tokio::time::timeout(FINAL_WRITE_TIMEOUT, writing).await;
+    if C::ENDS_WITH_RESPONSE && outcome.is_ok() {
+        // With `Connection: close`, a slow client gets as much time as without.
+        let _ = writing.await;
+    } else {
+        let _ = tokio::time::timeout(FINAL_WRITE_TIMEOUT, writing).await;
+    }
     outcome
 }
 
@@ -456,5 +468,33 @@ impl<F: Future<Output = ()> + 'static> Executor<F> for LocalExecutor {
         // The task lives as long as its call, and no task awaits it. An async block around the
         // future would store it twice and copy it once more.
         drop(tokio::task::spawn_local(future));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test(flavor = "current_thread", start_paused = true)]
+    async fn a_client_that_pauses_gets_the_whole_last_response_of_its_connection() {
+        let ((io, mut client), (_trigger, shutdown)) = (tokio::io::duplex(256), Shutdown::pair());
+        let body = "x".repeat(10_000);
+        let serving = async {
+            let writes = CoalescedWrites::new(io);
+            let respond = |_| std::future::ready(Ok::<_, io::Error>(Response::new(body.clone())));
+            let io = hyper_util::rt::TokioIo::new(writes.clone());
+            let connection = pin!(http1::Builder::new().serve_connection(io, service_fn(respond)));
+            drive(connection, &writes, &PollTick::default(), &shutdown).await.expect("served");
+        };
+        let reading = async {
+            client.write_all(b"GET / HTTP/1.1\r\nconnection: close\r\n\r\n").await.expect("sent");
+            tokio::time::sleep(6 * FINAL_WRITE_TIMEOUT).await;
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.expect("read");
+            response
+        };
+        assert!(tokio::join!(serving, reading).1.ends_with(&body));
     }
 }
