@@ -23,6 +23,14 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
+    /// Returns the length of the first key and the end together.
+    pub fn key_bytes(&self) -> usize {
+        match &self.end {
+            RangeEnd::Before(end) => self.start.len() + end.len(),
+            RangeEnd::Single | RangeEnd::Unbounded => self.start.len(),
+        }
+    }
+
     /// Returns the range with a single key.
     pub fn single(key: Bytes) -> KeyRange {
         KeyRange { start: key, end: RangeEnd::Single }

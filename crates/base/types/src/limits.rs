@@ -93,6 +93,9 @@ pub const WATCH_OUTBOX_BYTES_MAX: usize = 8 << 20;
 /// responses switch to reading history. An event counts for each stream in which it waits, although
 /// the streams share it.
 pub const WATCH_OUTBOXES_BYTES_MAX: usize = 64 << 20;
+/// Memory of all watchers with their keys, in bytes (ours; etcd has no limit). This is enough for
+/// four million watchers. Further ones are refused.
+pub const WATCHERS_BYTES_MAX: usize = 2 << 30;
 /// Watch streams whose tasks are woken in one go (ours). Responses of other calls may have to wait
 /// for them.
 pub const WATCH_WAKES_PER_BATCH: usize = 16;
@@ -224,13 +227,16 @@ pub const EMPTY_FRAMES_PER_SECOND: u32 = 500;
 /// Estimated size of a range response in bytes up to which a shard reads it on its own thread
 /// (ours).
 pub const SHARD_RANGE_BYTES_MAX: usize = 1 << 20;
-/// Large requests of reads that may wait on one shard, for the applier or the read pool, in bytes
-/// (ours). Further large ones are refused, because waiting would keep them in memory.
+/// Large requests that may wait on one shard, apart from writes of keys, in bytes (ours).
+/// Further large ones are refused, because waiting would keep them in memory.
 pub const WAITING_READS_BYTES_MAX: usize = 256 << 20;
 /// Size in bytes from which the request of a read counts as large (ours).
 pub const LARGE_READ_REQUEST_BYTES: usize = 16 << 10;
 /// Size in bytes from which a response counts as large and needs a memory reservation (ours).
 pub const LARGE_RESPONSE_BYTES: usize = 1 << 20;
+/// Bytes of unread large responses from which a call gets an error instead of a large response
+/// (ours). Reads of keys wait at [`LARGE_RESPONSES_BYTES_MAX`].
+pub const UNREAD_RESPONSES_BYTES_MAX: usize = 2 << 30;
 /// Size in bytes from which a range response is read and sent in pieces of
 /// [`LARGE_RESPONSE_BYTES`] (ours).
 pub const RANGE_IN_PIECES_BYTES_MIN: usize = 4 << 20;

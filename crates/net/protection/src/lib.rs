@@ -69,9 +69,13 @@ table! {
     WaitingWrites "waiting-write-bytes" 1, limits::PROPOSALS_BLOCKED_BYTES_MAX,
         "refused a write, because too many wait for the disk or for other members";
     WaitingReads "waiting-read-bytes" 1, limits::WAITING_READS_BYTES_MAX,
-        "refused a large read request, because too many wait on its shard";
+        "refused a large request, because too many wait on its shard";
+    WatcherBytes "watcher-bytes" 1, limits::WATCHERS_BYTES_MAX,
+        "refused a watcher, because the others take too much memory";
     SlowReaderSeconds "slow-reader-seconds" 1, limits::SLOW_READER_SECONDS,
         "gave up a client that reads a large response too slowly, because memory for responses is short";
+    UnreadResponses "unread-response-bytes" 1, limits::UNREAD_RESPONSES_BYTES_MAX,
+        "dropped the large response of a request that was executed, because too many are unread";
     WaitingLogins "waiting-logins" 1, limits::PASSWORDS_WAITING_MAX,
         "refused a login, because too many wait";
     PasswordGuesses "password-guesses" 1, limits::GUESSES_BURST,

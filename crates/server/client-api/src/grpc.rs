@@ -19,7 +19,9 @@ use crate::api::{Call, RequestMessages, ResponseSink};
 
 pub(crate) use body::{Body, HandlerOutput, Lines, Streaming};
 pub(crate) use frame::Frame;
-pub(crate) use serve::{SingleMessage, is_grpc, refuse_without_name, serve, streaming, unary};
+pub(crate) use serve::{
+    SingleMessage, check_response_len, is_grpc, refuse_without_name, serve, streaming, unary,
+};
 
 /// Handler of all calls.
 pub(crate) trait Service: Clone + 'static {

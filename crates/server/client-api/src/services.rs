@@ -37,6 +37,7 @@ use mainstay_connections::Shutdown;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status, errors};
 use mainstay_insight::Insight;
+use mainstay_protection::Limit;
 use mainstay_proto::etcdserverpb::ResponseHeader;
 use mainstay_types::MemberId;
 
@@ -342,6 +343,17 @@ impl<M: MemberApi> Services<M> {
         }
     }
 
+    /// Waits until a shutdown ends a stream, and returns its status. Renewals go on while large
+    /// responses delay the shutdown, because their client may know no other member.
+    async fn until_stream_ends(&self, rpc: Rpc) -> Status {
+        self.0.shutdown.wait().await;
+        if rpc == Rpc::LeaseKeepAlive {
+            // Boxed, because each of thousands of streams has this future.
+            Box::pin(self.0.response_budget.until_unused()).await;
+        }
+        errors::STOPPED.status()
+    }
+
     /// Waits until there was no leader for [`NO_LEADER_ROUNDS`] election timeouts.
     async fn until_leader_lost(&self) {
         let mut rounds = 0;
@@ -418,12 +430,34 @@ impl<M: MemberApi> Services<M> {
         let result = match call.method.rpc {
             Rpc::Range => self.range(caller, call, request, out, &mut seen).await,
             Rpc::Put => self.put(caller, request, out, &mut seen).await,
-            Rpc::Txn => Box::pin(self.txn(caller, request, out, &mut seen)).await,
+            Rpc::Txn => Box::pin(self.txn(caller, call, request, out, &mut seen)).await,
             Rpc::DeleteRange => Box::pin(self.delete_range(caller, request, out, &mut seen)).await,
-            _ => Box::pin(self.dispatch_rare(caller, call, request, out)).await,
+            // Logins, locks and reports wait in queues that count calls, not bytes.
+            _ => match self.0.waiting_reads.reserve(request.len()) {
+                Ok(_reservation) => Box::pin(self.dispatch_rare(caller, call, request, out)).await,
+                Err(status) => Err(status),
+            },
         };
-        seen.end(&result, out.len().saturating_sub(before) + call.bytes_in_pieces());
+        let bytes = out.len().saturating_sub(before);
+        let result = result.and_then(|()| self.count_response(call, bytes));
+        seen.end(&result, bytes + call.bytes_in_pieces());
         result
+    }
+
+    /// Counts a response in the budget until it is sent. Only reads of keys have waited for the
+    /// budget. Other calls cannot be repeated, or must not wait for lists. So their responses take
+    /// memory beyond the budget, up to a limit.
+    fn count_response(&self, call: &Call, bytes: usize) -> Result<(), Status> {
+        let (budget, reservation) = (&self.0.response_budget, call.reservation.take());
+        let is_covered = reservation.is_some() || ResponseBudget::covers(0, bytes);
+        if !is_covered && budget.taken() >= Limit::UnreadResponses.size() {
+            Limit::UnreadResponses.refuse("");
+            budget.cancel_slow_readers();
+            let text = "mainstay: the request was executed, but too many responses are unread to keep its own";
+            return Err(Status::new(Code::ResourceExhausted, text));
+        }
+        call.reservation.set(budget.settle(reservation, bytes, &call.client.cancel));
+        Ok(())
     }
 
     /// Serves a stream of an authorized caller.
@@ -444,7 +478,7 @@ impl<M: MemberApi> Services<M> {
         tokio::select! {
             biased;
             result = serving => this.count_unreadable(rpc, result),
-            () = this.0.shutdown.wait() => Err(errors::STOPPED.status()),
+            status = this.until_stream_ends(rpc) => Err(status),
             () = this.until_leader_lost(), if requires_leader => Err(errors::NO_LEADER.status()),
         }
     }

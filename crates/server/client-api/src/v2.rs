@@ -27,6 +27,7 @@ use mainstay_protection::Limit;
 use mainstay_proto::etcdserverpb as pb;
 use pb::response_op::Response as Answered;
 
+use crate::api::ResponseBudget;
 use crate::gateway::gateway_metadata;
 use crate::gateway::unknown_length;
 use crate::grpc::{Body, Frame, Service};
@@ -63,6 +64,7 @@ enum BodyError {
 /// The v2 API of one shard.
 pub(crate) struct V2<S> {
     services: S,
+    response_budget: ResponseBudget,
     /// Maximum length of a request body in bytes.
     body_max: usize,
 }
@@ -70,8 +72,8 @@ pub(crate) struct V2<S> {
 impl<S: Service> V2<S> {
     /// Makes the API for values of up to `message` bytes. An escaped byte in a form takes three
     /// bytes.
-    pub(crate) fn new(services: S, message: usize) -> V2<S> {
-        V2 { services, body_max: message.saturating_mul(3) }
+    pub(crate) fn new(services: S, response_budget: ResponseBudget, message: usize) -> V2<S> {
+        V2 { services, response_budget, body_max: message.saturating_mul(3) }
     }
 
     /// Answers a request below `/v2/`.
@@ -163,7 +165,12 @@ impl<S: Service> V2<S> {
         if silent {
             (event.node, event.prev) = (None, None);
         }
-        let mut response = json_response(status, event.text(since_epoch()));
+        // The read has waited for the budget, and has returned its reservation since.
+        let text = event.text(since_epoch());
+        let reservation = self.response_budget.settle(None, text.len(), &asked.client.cancel);
+        let mut response = json_response(status, Vec::new());
+        *response.body_mut() =
+            Body::Plain(Some(Frame::plain(text.into()).with_reservation(reservation)));
         response.headers_mut().insert(INDEX, revision.into());
         Ok(response)
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_env::Clock;
-use mainstay_types::RangeEnd;
+use mainstay_protection::Limit;
 use mainstay_types::limits::{
     WATCH_EVENTS_PER_YIELD, WATCH_OUTBOX_RESPONSES_MAX, WATCH_QUEUE_BYTES_MAX,
 };
@@ -72,10 +72,7 @@ impl WatchCommand {
     /// Returns the length of the command's keys.
     fn key_bytes(&self) -> usize {
         let WatchCommand::Create(Create { range, .. }) = self else { return 0 };
-        match &range.end {
-            RangeEnd::Before(end) => range.start.len() + end.len(),
-            RangeEnd::Single | RangeEnd::Unbounded => range.start.len(),
-        }
+        range.key_bytes()
     }
 }
 
@@ -587,6 +584,12 @@ impl Worker {
         // Revisions that clients may have read count as past, even if their batch is still queued.
         self.hub.observe_store(self.port.history.revision());
         match command {
+            WatchCommand::Create(_) if self.hub.watcher_bytes() >= Limit::WatcherBytes.size() => {
+                Limit::WatcherBytes.refuse("");
+                let reason =
+                    "mainstay: the watchers of this member have reached --limits=watcher-bytes";
+                self.hub.refuse(stream, reason.into(), &mut self.port);
+            }
             WatchCommand::Create(create) => self.hub.create(stream, create, &mut self.port),
             WatchCommand::Refuse(reason) => self.hub.refuse(stream, reason, &mut self.port),
             WatchCommand::Cancel(id) => self.hub.cancel(stream, id, &mut self.port),

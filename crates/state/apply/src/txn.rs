@@ -4,9 +4,13 @@
 //!   transactions.
 //! - All operations on the chosen path are checked, so that the execution cannot fail halfway.
 //! - The operations are executed. Reads see the earlier writes of the transaction.
+//!
+//! Once a response is longer than [`RESPONSE_BYTES_MAX`], further pairs are not read. The caller
+//! must not send such a response.
 
-use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_proto::{Message as _, etcdserverpb as pb};
+use mainstay_types::limits::RESPONSE_BYTES_MAX;
 use mainstay_types::{KeyRange, LeaseId};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as Op;
@@ -96,7 +100,8 @@ pub(crate) fn txn(
     evaluate_comparisons(writes, &request, &mut path)?;
     check(writes, &request, &mut path.iter())?;
     writes.end_comparisons();
-    let mut response = execute(writes, request, &mut path.iter(), local)?;
+    let mut room = local.then_some(RESPONSE_BYTES_MAX);
+    let mut response = execute(writes, request, &mut path.iter(), &mut room)?;
     response.header = header(writes.revision());
     Ok(response)
 }
@@ -111,12 +116,17 @@ pub(crate) fn read_only_txn(
     check(reads, request, &mut path.iter())?;
     let succeeded = path[0];
     let ops = if succeeded { &request.success } else { &request.failure };
-    let mut responses = Vec::with_capacity(ops.len());
+    let (mut responses, mut bytes) = (Vec::with_capacity(ops.len()), 0);
     for op in ops {
         let Some(Op::RequestRange(range)) = &op.request else {
             unreachable!("the caller has made sure that it only reads");
         };
-        responses.push(respond(Response::ResponseRange(reads.range(range)?)));
+        let response = reads.range(range)?;
+        bytes += response.encoded_len();
+        responses.push(respond(Response::ResponseRange(response)));
+        if bytes > RESPONSE_BYTES_MAX {
+            break;
+        }
     }
     Ok(pb::TxnResponse { header: header(reads.revision()), succeeded, responses })
 }
@@ -261,16 +271,19 @@ fn check_lease(reads: &impl Reads, put: &pb::PutRequest) -> Result<(), ApplyErro
     Ok(())
 }
 
+/// Executes the operations on the path. `room` is the number of bytes that the response may still
+/// take, or `None` if nobody gets its pairs.
 fn execute<'p>(
     writes: &mut impl Writes,
     txn: pb::TxnRequest,
     path: &mut impl Iterator<Item = &'p bool>,
-    local: bool,
+    room: &mut Option<usize>,
 ) -> Result<pb::TxnResponse, ApplyError> {
     let succeeded = *path.next().expect("the path has one step per transaction on it");
     let ops = if succeeded { txn.success } else { txn.failure };
     let mut responses = Vec::with_capacity(ops.len());
     for op in ops {
+        let local = room.is_some();
         let response = match op.request {
             Some(Op::RequestRange(range)) if local => {
                 Response::ResponseRange(writes.range(&range)?)
@@ -287,13 +300,16 @@ fn execute<'p>(
                 Response::ResponseDeleteRange(delete_range(writes, delete, local)?)
             }
             Some(Op::RequestTxn(nested)) => {
-                Response::ResponseTxn(execute(writes, nested, path, local)?)
+                Response::ResponseTxn(execute(writes, nested, path, room)?)
             }
             None => {
                 responses.push(pb::ResponseOp { response: None });
                 continue;
             }
         };
+        if !matches!(response, Response::ResponseTxn(_)) {
+            *room = room.and_then(|room| room.checked_sub(response.encoded_len()));
+        }
         responses.push(respond(response));
     }
     // The header of a nested transaction stays empty. The caller sets the outermost header at the

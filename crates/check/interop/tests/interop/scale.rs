@@ -6,7 +6,11 @@ use bytes::{BufMut as _, Bytes};
 use mainstay_client::Client;
 use mainstay_interop::{Directory, Kind, Member, Start};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
-use mainstay_testing::until;
+use mainstay_testing::{TIMEOUT, until};
+use pb::request_op::Request as Op;
+use pb::watch_request::RequestUnion;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::patient;
 
@@ -20,7 +24,7 @@ async fn fill(client: &Client, keys: std::ops::Range<usize>, value_bytes: usize,
         let (key, value) = (format!("k{n:07}").into(), vec![n as u8; n % (value_bytes + 1)].into());
         let lease = if n.is_multiple_of(3) { lease } else { 0 };
         let put = pb::PutRequest { key, value, lease, ..Default::default() };
-        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+        pb::RequestOp { request: Some(Op::RequestPut(put)) }
     };
     for keys in keys.collect::<Vec<_>>().chunks(128) {
         let txn = pb::TxnRequest {
@@ -138,21 +142,154 @@ async fn lists_that_are_read_steadily_outlast_a_compaction() {
 }
 
 #[tokio::test]
-async fn a_member_that_stops_lets_a_slow_client_finish_its_list() {
+async fn a_member_that_stops_lets_a_slow_client_finish_its_list_and_renews_leases_meanwhile() {
     let directory = Directory::new("list-at-stop");
     let member =
         Start::new(Kind::Ours, &directory.path().join("m.etcd")).run().expect("ours is there");
-    fill(&connect(&member).await, 0..4_000, 4_000, 0).await;
+    let client = connect(&member).await;
+    fill(&client, 0..4_000, 4_000, 0).await;
+    let renewal = pb::LeaseKeepAliveRequest { id: grant(&client, 1).await };
+    let (renewals, unsent) = tokio::sync::mpsc::unbounded_channel();
+    renewals.send(renewal).expect("open");
+    let renewed = client.lease().lease_keep_alive(UnboundedReceiverStream::new(unsent)).await;
+    let mut renewed = renewed.expect("a stream").into_inner();
+    renewed.message().await.expect("renewed");
     let list = begin_lists(&member, 1).await.remove(0).await.expect("answered").into_body();
     let stopped = tokio::task::spawn_blocking(|| member.stop());
     // The client pauses for longer than a stop waits for small requests.
     tokio::time::sleep(Duration::from_millis(1_200)).await;
+    renewals.send(renewal).expect("open");
+    assert_eq!(renewed.message().await.expect("still renewed").map(|it| it.ttl), Some(9_000));
     assert_eq!(read_list(list).await.kvs.len(), 4_000);
     stopped.await.expect("stops");
 }
 
+fn txn(ops: Vec<Op>) -> pb::TxnRequest {
+    let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+    pb::TxnRequest { success, ..Default::default() }
+}
+
+#[tokio::test]
+async fn unread_responses_of_writes_have_a_limit() {
+    let directory = Directory::new("unread-writes");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let start = start.flag("--limits=unread-response-bytes=4MiB").flag("--enable-v2");
+    let member = start.run().expect("ours is there");
+    let client = connect(&member).await;
+    let write = |reads| {
+        let value = vec![1; 1 << 20].into();
+        let put = Op::RequestPut(pb::PutRequest { key: "k".into(), value, ..Default::default() });
+        txn([vec![put], vec![Op::RequestRange(all_keys()); reads]].concat())
+    };
+    let unread = begin_calls(&member, "Txn", &write(8).encode_to_vec(), 1).await.remove(0).await;
+    let refused = client.kv().txn(write(3)).await.expect_err("the limit is reached");
+    assert!(refused.message().contains("the request was executed"), "{refused}");
+    client.kv().txn(write(1)).await.expect("one value always passes");
+    assert_eq!(range(&client, all_keys()).await.kvs[0].version, 3);
+    drop(unread);
+
+    let send = async |line: &str, body: &str| {
+        let address = member.endpoint().replace("http://", "");
+        let mut socket = tokio::net::TcpStream::connect(address).await.expect("connects");
+        let head = "host: m\r\ncontent-type: application/x-www-form-urlencoded\r\ncontent-length";
+        let request = format!("{line} HTTP/1.1\r\n{head}: {}\r\n\r\n{body}", body.len());
+        socket.write_all(request.as_bytes()).await.expect("sent");
+        socket.read_u8().await.expect("answered");
+        socket
+    };
+    for n in 0..16 {
+        send(&format!("PUT /v2/keys/{n}"), &format!("value={}", "v".repeat(1 << 20))).await;
+    }
+    let everything = r#"{"key": "AA==", "range_end": "AA=="}"#;
+    for (line, body) in [("GET /v2/keys/", ""), ("POST /v3/kv/range", everything)] {
+        let end = tokio::time::Instant::now() + TIMEOUT;
+        while client.kv().txn(write(3)).await.is_err() {
+            assert!(tokio::time::Instant::now() < end, "a closed connection keeps its memory");
+        }
+        let _unread = send(line, body).await;
+        client.kv().txn(write(3)).await.expect_err(line);
+    }
+}
+
+#[tokio::test]
+async fn a_transaction_reads_the_last_key_of_a_large_range_many_times() {
+    let directory = Directory::new("sorted-pages");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let member = start.flag("--max-txn-ops=5000").run().expect("ours is there");
+    let client = connect(&member).await;
+    for (key, bytes) in [("k1", 1 << 20), ("k2", 1)] {
+        let put =
+            pb::PutRequest { key: key.into(), value: vec![1; bytes].into(), ..Default::default() };
+        client.kv().put(put).await.expect("put");
+    }
+    let last = pb::RangeRequest { limit: 1, sort_order: 2, ..all_keys() };
+    client.kv().txn(txn(vec![Op::RequestRange(last); 5_000])).await.expect("a short response");
+}
+
+/// A client that reads nothing is closed only while calls wait for the budget.
+#[tokio::test]
+async fn transactions_and_lists_of_long_keys_wait_for_the_budget_of_responses() {
+    let directory = Directory::new("response-budget");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let member = start.flag("--limits=slow-reader-seconds=1").run().expect("ours is there");
+    let client = connect(&member).await;
+    let put = |key: Vec<u8>| pb::PutRequest { key: key.into(), ..Default::default() };
+    for n in 0..8 {
+        client.kv().put(put([vec![b'k'; 1 << 20], vec![n]].concat())).await.expect("put");
+    }
+    let keys = pb::RangeRequest { keys_only: true, ..all_keys() };
+    let calls = [
+        ("Range", keys.encode_to_vec()),
+        ("RangeStream", keys.encode_to_vec()),
+        ("Txn", txn(vec![Op::RequestRange(keys)]).encode_to_vec()),
+    ];
+    let closed = || {
+        let metrics = member.http_get("/metrics").expect("metrics");
+        let name = "mainstay_refusals_total{reason=\"slow-reader-seconds\"} ";
+        metrics.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned)
+    };
+    for (method, request) in calls {
+        let (before, end) = (closed(), tokio::time::Instant::now() + TIMEOUT);
+        let _unread = begin_calls(&member, method, &request, 200).await;
+        while closed() == before {
+            assert!(tokio::time::Instant::now() < end, "no call of {method} waits");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn watchers_have_a_limit_in_bytes() {
+    let directory = Directory::new("watcher-bytes");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let member = start.flag("--limits=watcher-bytes=8KiB").run().expect("ours is there");
+    let create = |bytes| {
+        let key = vec![1; bytes].into();
+        RequestUnion::CreateRequest(pb::WatchCreateRequest { key, ..Default::default() })
+    };
+    let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 });
+    let requests = [create(8 << 10), create(1), cancel, create(1)];
+    let requests = requests.map(|it| pb::WatchRequest { request_union: Some(it) });
+    let responses = connect(&member).await.watch().watch(tokio_stream::iter(requests)).await;
+    let mut responses = responses.expect("a stream").into_inner();
+    for is_refused in [false, true, false, false] {
+        let response = responses.message().await.expect("open").expect("open");
+        assert_eq!(response.cancel_reason.contains("watcher-bytes"), is_refused, "{response:?}");
+    }
+}
+
 /// Asks for all keys several times on one connection.
 async fn begin_lists(member: &Member, count: usize) -> Vec<h2::client::ResponseFuture> {
+    begin_calls(member, "Range", &all_keys().encode_to_vec(), count).await
+}
+
+/// Makes a call of the KV service several times on one connection.
+async fn begin_calls(
+    member: &Member,
+    method: &str,
+    request: &[u8],
+    count: usize,
+) -> Vec<h2::client::ResponseFuture> {
     let address = member.endpoint().replace("http://", "");
     let socket = tokio::net::TcpStream::connect(&address).await.expect("connects");
     let handshake =
@@ -160,11 +297,11 @@ async fn begin_lists(member: &Member, count: usize) -> Vec<h2::client::ResponseF
     let (mut sender, connection) = handshake.await.expect("HTTP/2");
     tokio::spawn(connection);
     let mut message = vec![0];
-    message.put_u32(all_keys().encoded_len() as u32);
-    message.extend(all_keys().encode_to_vec());
+    message.put_u32(request.len() as u32);
+    message.extend(request);
     let mut lists = Vec::new();
     for _ in 0..count {
-        let head = http::Request::post(format!("http://{address}/etcdserverpb.KV/Range"));
+        let head = http::Request::post(format!("http://{address}/etcdserverpb.KV/{method}"));
         let head = head.header("content-type", "application/grpc").body(()).expect("valid");
         sender = sender.ready().await.expect("open");
         let (response, mut body) = sender.send_request(head, false).expect("sent");

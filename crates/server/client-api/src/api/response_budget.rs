@@ -126,9 +126,24 @@ impl ResponseBudget {
         }
     }
 
-    /// Reserves memory for a response that is already built, and larger than estimated. Ignores the
-    /// limit.
-    pub(crate) fn reserve_unchecked(
+    /// Returns whether a response of `bytes` may be sent with the reservation for `estimate`. A
+    /// read whose response is larger drops it, and reserves anew.
+    pub(crate) fn covers(estimate: usize, bytes: usize) -> bool {
+        bytes / 2 <= estimate.max(LARGE_RESPONSE_BYTES)
+    }
+
+    /// Returns the reservation for a response that is built and has `bytes`. Ignores the limit.
+    pub(crate) fn settle(
+        &self,
+        reservation: Option<ResponseReservation>,
+        bytes: usize,
+        cancel_token: &CancelToken,
+    ) -> Option<ResponseReservation> {
+        let resized = reservation.inspect(|it| it.resize(bytes));
+        resized.or_else(|| self.reserve_unchecked(bytes, cancel_token))
+    }
+
+    fn reserve_unchecked(
         &self,
         bytes: usize,
         cancel_token: &CancelToken,
@@ -163,9 +178,25 @@ impl ResponseBudget {
         ResponseReservation { budget: self.clone(), number, cancel: cancel_token.clone() }
     }
 
+    /// Returns the reserved bytes, which may exceed the budget.
+    pub(crate) fn taken(&self) -> usize {
+        self.0.state.lock().taken
+    }
+
     /// Returns whether a large response is being built or sent.
     pub(crate) fn is_in_use(&self) -> bool {
         !self.0.state.lock().large.is_empty()
+    }
+
+    /// Waits until no large response is being built or sent.
+    pub(crate) async fn until_unused(&self) {
+        loop {
+            let freed = self.0.freed.notified();
+            if !self.is_in_use() {
+                return;
+            }
+            freed.await;
+        }
     }
 
     /// Closes the connections that read next to nothing. Called while a response waits for memory.
@@ -188,7 +219,7 @@ impl ResponseBudget {
 impl ResponseReservation {
     /// Corrects the reservation to the final size of the response, which the client has to read
     /// from now on.
-    pub(crate) fn resize(&self, bytes: usize) {
+    fn resize(&self, bytes: usize) {
         let mut state = self.budget.0.state.lock();
         let Some(large) = state.large.get_mut(&self.number) else { return };
         large.progress = Some((Instant::now(), (large.written)(&large.cancel)));

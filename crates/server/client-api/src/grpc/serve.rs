@@ -153,11 +153,8 @@ async fn unary_response<S: Service>(
         return error_response(StatusCode::OK, &status);
     }
     let len = out.len() - PREFIX_BYTES + call.bytes_in_pieces();
-    if len > RESPONSE_BYTES_MAX {
-        let text = format!(
-            "grpc: trying to send message larger than max ({len} vs. {RESPONSE_BYTES_MAX})"
-        );
-        return error_response(StatusCode::OK, &Status::new(Code::ResourceExhausted, text));
+    if let Err(status) = check_response_len(len) {
+        return error_response(StatusCode::OK, &status);
     }
     out[..PREFIX_BYTES].copy_from_slice(&prefix(len));
     call_metrics.sent(1);
@@ -167,6 +164,16 @@ async fn unary_response<S: Service>(
         Some(pieces) => Body::Pieces(Some(message), Some(Box::new(pieces))),
         None => Body::Unary(Some(message), Some(trailers(&Ok(())))),
     })
+}
+
+/// Refuses a response of `len` bytes that is too long to send, in the words of grpc-go.
+pub(crate) fn check_response_len(len: usize) -> Result<(), Status> {
+    if len <= RESPONSE_BYTES_MAX {
+        return Ok(());
+    }
+    let text =
+        format!("grpc: trying to send message larger than max ({len} vs. {RESPONSE_BYTES_MAX})");
+    Err(Status::new(Code::ResourceExhausted, text))
 }
 
 /// Runs a unary call within its timeout. The response is appended to `out`.

@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
+use std::ops::RangeInclusive;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
@@ -98,7 +99,11 @@ pub(crate) async fn serve(
                     continue;
                 }
                 if watched.needs_recheck && response.body == Body::Created {
-                    watched.recheck(&authorizer, &mut link);
+                    watched.recheck_ids(
+                        response.watch_id..=response.watch_id,
+                        &authorizer,
+                        &mut link,
+                    );
                 }
                 if let Some(delay) = fail_delay!("beforeSendWatchResponse") {
                     tokio::time::sleep(delay).await;
@@ -201,13 +206,23 @@ struct Range {
 impl PermittedRanges {
     /// Checks the permission of every watcher, and cancels those that have lost it.
     fn recheck(&mut self, authorizer: &impl WatchAuthorizer, link: &mut impl WatchLink) {
+        self.recheck_ids(i64::MIN..=i64::MAX, authorizer, link);
+    }
+
+    fn recheck_ids(
+        &mut self,
+        ids: RangeInclusive<i64>,
+        authorizer: &impl WatchAuthorizer,
+        link: &mut impl WatchLink,
+    ) {
         let revoked = &mut self.revoked;
-        self.watchers.retain(|&watch_id, (ordinal, range)| {
-            let Err(reason) = authorizer.recheck(&range.key, &range.end) else { return true };
-            revoked.insert(watch_id, reason);
-            link.send(WatchCommand::Revoke { watch_id, ordinal: *ordinal });
-            false
+        let lost = self.watchers.extract_if(ids, |&watch_id, (_, range)| {
+            let outcome = authorizer.recheck(&range.key, &range.end);
+            outcome.map_err(|reason| revoked.insert(watch_id, reason)).is_err()
         });
+        for (watch_id, (ordinal, _)) in lost {
+            link.send(WatchCommand::Revoke { watch_id, ordinal });
+        }
         // Requested watchers are checked once the hub has created them.
         self.needs_recheck = !self.requested.is_empty();
     }

@@ -415,11 +415,11 @@ impl<M: MemberApi> Server<M> {
                 shutdown.clone(),
                 (Arc::clone(&config.insight), number),
                 audit_log,
-                response_budget,
+                response_budget.clone(),
             );
             let gateway = || Gateway::new(services.clone(), &counters, message_bytes);
             let gateway = config.gateway.then(gateway);
-            let v2 = || V2::new(services.clone(), message_bytes);
+            let v2 = || V2::new(services.clone(), response_budget, message_bytes);
             let v2 = config.v2.then(v2);
             ShardContext {
                 http: Http { member, access, registry, gateway, v2, pprof: config.pprof },

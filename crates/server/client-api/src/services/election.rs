@@ -88,7 +88,9 @@ impl<M: MemberApi> Services<M> {
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let Some(request) = requests.next().await else { return Ok(()) };
-        let request: LeaderRequest = decode(request?)?;
+        let request = request?;
+        let _reservation = self.0.waiting_reads.reserve(request.len())?;
+        let request: LeaderRequest = decode(request)?;
         let client = InternalClient::new(self.clone(), call);
         observe(&client, &prefix_of(&request.name), &mut responses).await
     }

@@ -24,8 +24,6 @@ impl<M: MemberApi> Services<M> {
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
-        // A request waits in a queue that counts jobs, not bytes.
-        let _reservation = self.0.waiting_reads.reserve(request.len())?;
         match rpc {
             Rpc::Usage => {
                 encode(out, &self.walk_index(caller, request, mainstay_insight::usage).await?)

@@ -6,8 +6,8 @@ use std::time::Instant;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use mainstay_apply::{ApplyError, check, classify, nested, quota};
 use mainstay_driver::DiskState;
-use mainstay_grpc::{Code, Status, errors};
-use mainstay_proto::etcdserverpb as pb;
+use mainstay_grpc::{Status, errors};
+use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::{GRPC_OVERHEAD_BYTES, RESPONSE_BYTES_MAX};
 use pb::request_op::Request as Op;
 
@@ -17,8 +17,12 @@ use super::observation::Observation;
 use super::range::{
     bytes_field_head, encode_range, fits_on_shard, has_revision_filter, is_plain, key_of, range_len,
 };
-use crate::api::{Call, ClientConn, IntoStatus, RequestMessages, ResponseSink};
+use crate::api::{
+    Call, ClientConn, IntoStatus, RequestMessages, ResponseBudget, ResponseReservation,
+    ResponseSink,
+};
 use crate::authz::{self, Authorized, Caller};
+use crate::grpc::check_response_len;
 use crate::member::{MemberApi, RangeResult};
 use crate::metrics::Kind;
 
@@ -59,51 +63,68 @@ impl<M: MemberApi> Services<M> {
         }
         seen.confirm();
         let request = self.authorize(caller, request).await?;
-        if fits_on_shard(self.member(), &request, &request) {
+        let bytes = if fits_on_shard(self.member(), &request, &request) {
             let answer = self.range_here(&request)?;
-            let header = self.header_at(answer.revision);
-            encode_range(out, Some(&header), &answer);
-            seen.count = answer.kvs.len() as i64;
-            return Ok(());
-        }
-        let bytes = self.member().estimated_bytes(&request, &request);
-        let Some(request) = Box::pin(self.begin_pieces(call, (request, bytes), out, seen)).await?
-        else {
-            return Ok(());
+            let bytes = range_len(None, &answer);
+            if ResponseBudget::covers(0, bytes) {
+                let header = self.header_at(answer.revision);
+                encode_range(out, Some(&header), &answer);
+                seen.count = answer.kvs.len() as i64;
+                return Ok(());
+            }
+            bytes
+        } else {
+            self.member().estimated_bytes(&request, &request)
         };
-        let (answers, cancel_token) = (&self.0.response_budget, &call.client.cancel);
-        let keep = answers.reserve(bytes, cancel_token).await;
-        let turn = if keep.is_some() { answers.build_permit().await } else { None };
-        // The response is encoded on the read pool too, because copying a large one would block the
-        // shard.
-        let mut appended = std::mem::take(out);
-        let mut header = self.header_at(0);
-        let registry = Arc::clone(&self.0.registry);
-        let work = move |member: &M| {
-            // The permit is returned once the response is built, even if the caller has
-            // disconnected.
-            let _turn = turn;
-            let start = Instant::now();
-            let answer = member.range(&request);
-            member.stats().ranges.inc();
-            registry.requests.record_range(start, answer.is_ok());
-            answer.map(|answer| {
-                header.revision = answer.revision;
-                encode_range(&mut appended, Some(&header), &answer);
-                (appended, answer.kvs.len() as i64, Some(start))
-            })
-        };
-        seen.read_from = None;
-        (*out, seen.count, seen.read_from) = self.member().on_read_pool(work).await??;
-        let bytes = out.len();
-        match &keep {
-            Some(keep) => keep.resize(bytes),
-            None => call.reservation.set(answers.reserve_unchecked(bytes, cancel_token)),
+        Box::pin(self.read_long(call, (request, bytes), out, seen)).await
+    }
+
+    /// Reads a range of about `bytes` on the read pool, within the budget for responses.
+    async fn read_long(
+        &self,
+        call: &Call,
+        (mut request, mut bytes): (Authorized<pb::RangeRequest>, usize),
+        out: &mut BytesMut,
+        seen: &mut Observation<'_, M>,
+    ) -> Result<(), Status> {
+        let budget = &self.0.response_budget;
+        loop {
+            let Some(whole) = self.begin_pieces(call, (request, bytes), out, seen).await? else {
+                return Ok(());
+            };
+            let reservation = budget.reserve(bytes, &call.client.cancel).await;
+            let turn = if reservation.is_some() { budget.build_permit().await } else { None };
+            // The response is encoded on the read pool too, because copying a large one would block
+            // the shard.
+            let (mut appended, mut header) = (std::mem::take(out), self.header_at(0));
+            let registry = Arc::clone(&self.0.registry);
+            let work = move |member: &M| {
+                // The permit is returned once the response is built, even if the caller has
+                // disconnected.
+                let _turn = turn;
+                let start = Instant::now();
+                let answer = member.range(&whole);
+                member.stats().ranges.inc();
+                registry.requests.record_range(start, answer.is_ok());
+                answer.map(|answer| {
+                    let len = range_len(None, &answer);
+                    if ResponseBudget::covers(bytes, len) {
+                        header.revision = answer.revision;
+                        encode_range(&mut appended, Some(&header), &answer);
+                    }
+                    (whole, appended, len, answer.kvs.len() as i64, Some(start))
+                })
+            };
+            let len;
+            seen.read_from = None;
+            (request, *out, len, seen.count, seen.read_from) =
+                self.member().on_read_pool(work).await??;
+            if ResponseBudget::covers(bytes, len) {
+                call.reservation.set(reservation);
+                return Ok(());
+            }
+            bytes = len;
         }
-        if keep.is_some() {
-            call.reservation.set(keep);
-        }
-        Ok(())
     }
 
     /// Reads on the current thread.
@@ -113,6 +134,25 @@ impl<M: MemberApi> Services<M> {
         self.member().stats().ranges.inc();
         self.registry().requests.record_range(start, answer.is_ok());
         answer
+    }
+
+    /// Reads a chunk of a RangeStream, within the budget for responses.
+    async fn read_chunk(
+        &self,
+        request: &Arc<Authorized<pb::RangeRequest>>,
+        client: &ClientConn,
+    ) -> Result<(RangeResult, Option<ResponseReservation>), Status> {
+        let budget = &self.0.response_budget;
+        let mut bytes = self.member().estimated_bytes(request, request);
+        loop {
+            let reservation = budget.reserve(bytes, &client.cancel).await;
+            let answer = self.range_anywhere(request).await?;
+            let len = range_len(None, &answer);
+            if ResponseBudget::covers(bytes, len) {
+                return Ok((answer, budget.settle(reservation, len, &client.cancel)));
+            }
+            bytes = len;
+        }
     }
 
     /// Reads short ranges on the current thread, and others on the read pool.
@@ -176,12 +216,14 @@ impl<M: MemberApi> Services<M> {
         self.registry().requests.record(Kind::DeleteRange, seen.start, reply.is_ok());
         let mut reply = reply?;
         reply.header = self.complete_header(reply.header);
+        check_response_len(reply.encoded_len())?;
         encode(out, &reply)
     }
 
     pub(super) async fn txn(
         &self,
         caller: &Caller,
+        call: &Call,
         request: Bytes,
         out: &mut BytesMut,
         seen: &mut Observation<'_, M>,
@@ -194,7 +236,7 @@ impl<M: MemberApi> Services<M> {
             .map_err(IntoStatus::into_status)?;
         let (kind, reply) = if classify::is_read_only(&request) {
             let _reservation = self.0.waiting_reads.reserve(bytes)?;
-            (Kind::ReadonlyTxn, self.read_txn(caller, request, seen).await)
+            (Kind::ReadonlyTxn, self.read_txn(caller, call, request, seen).await)
         } else {
             let request = self.authorize(caller, request).await?;
             self.check_response_size(&request)?;
@@ -202,51 +244,55 @@ impl<M: MemberApi> Services<M> {
                 super::prefix_quota::puts_any(&request, test)
             })
             .await?;
-            (Kind::Txn, self.member().txn(request).await)
+            (Kind::Txn, self.member().txn(request).await.map(|reply| (reply, None)))
         };
-        reply.iter().for_each(|reply| seen.set_outcome(reply));
+        reply.iter().for_each(|(reply, _)| seen.set_outcome(reply));
         self.registry().requests.record(kind, seen.start, reply.is_ok());
-        let mut reply = reply?;
+        let (mut reply, reservation) = reply?;
         reply.header = self.complete_header(reply.header);
+        check_response_len(reply.encoded_len())?;
+        call.reservation.set(reservation);
         encode(out, &reply)
     }
 
-    /// Refuses a transaction whose response would be too large to send. Without the check, every
-    /// member would first apply its writes. The size is estimated from the ranges of both branches.
-    /// Up to half of the estimate may be old revisions, so only half of it counts.
+    /// Refuses a transaction whose response is certain to be too long, before gigabytes are read
+    /// for it. Only whole ranges at the current revision count, and only the smaller branch.
     fn check_response_size(&self, request: &Authorized<pb::TxnRequest>) -> Result<(), Status> {
-        let (mut bytes, mut todo) = (0_usize, vec![&**request]);
-        while let Some(txn) = todo.pop() {
-            for op in txn.success.iter().chain(&txn.failure) {
-                match &op.request {
-                    Some(Op::RequestRange(range)) if !range.range_end.is_empty() => {
-                        bytes = bytes.saturating_add(self.member().estimated_bytes(request, range));
-                    }
-                    Some(Op::RequestTxn(nested)) => todo.push(nested),
-                    _ => {}
-                }
-            }
+        let bytes = |ops: &[pb::RequestOp]| {
+            let ranges = ops.iter().map_while(|op| match &op.request {
+                Some(Op::RequestRange(range)) => Some(Some(range)),
+                // Later ranges may find less.
+                Some(Op::RequestDeleteRange(_) | Op::RequestTxn(_)) => None,
+                Some(Op::RequestPut(_)) | None => Some(None),
+            });
+            let whole = ranges.flatten().filter(|it| {
+                !it.range_end.is_empty() && (it.limit, it.revision) == (0, 0) && is_plain(it)
+            });
+            whole
+                .map(|it| self.member().estimated_bytes(request, it))
+                .fold(0, usize::saturating_add)
+        };
+        let mut least = bytes(&request.success);
+        if !request.compare.is_empty() {
+            least = least.min(bytes(&request.failure));
         }
-        if bytes / 2 > RESPONSE_BYTES_MAX {
-            let text = format!(
-                "grpc: trying to send message larger than max ({bytes} vs. {RESPONSE_BYTES_MAX})"
-            );
-            return Err(Status::new(Code::ResourceExhausted, text));
-        }
-        Ok(())
+        // The estimate is too high for very small pairs.
+        if least / 2 > RESPONSE_BYTES_MAX { check_response_len(least) } else { Ok(()) }
     }
 
+    /// Returns the response of a transaction that only reads, and its reservation.
     async fn read_txn(
         &self,
         caller: &Caller,
+        call: &Call,
         request: pb::TxnRequest,
         seen: &mut Observation<'_, M>,
-    ) -> Result<pb::TxnResponse, Status> {
+    ) -> Result<(pb::TxnResponse, Option<ResponseReservation>), Status> {
         if !classify::is_serializable(&request) {
             self.member().linearizable().await?;
         }
         seen.confirm();
-        let request = self.authorize(caller, request).await?;
+        let request = Arc::new(self.authorize(caller, request).await?);
         self.check_response_size(&request)?;
         let compares_keys = request.compare.iter().all(|compare| compare.range_end.is_empty());
         let mut ops = request.success.iter().chain(&request.failure);
@@ -255,18 +301,26 @@ impl<M: MemberApi> Services<M> {
                 Some(Op::RequestRange(range)) => fits_on_shard(self.member(), &request, range),
                 _ => true,
             });
-        let compares = request.compare.len();
-        let reply = if short {
-            self.member().read_txn(&request)
-        } else {
-            self.member().on_read_pool(move |member: &M| member.read_txn(&request)).await?
-        };
-        if let Ok(reply) = &reply {
-            let ranges = compares + reply.responses.len();
+        // Most responses are small, and estimates are far too high for sorted pages.
+        let mut bytes = 0;
+        loop {
+            let reservation = self.0.response_budget.reserve(bytes, &call.client.cancel).await;
+            let reply = if short && reservation.is_none() {
+                self.member().read_txn(&request)?
+            } else {
+                let request = Arc::clone(&request);
+                self.member().on_read_pool(move |member: &M| member.read_txn(&request)).await??
+            };
+            let ranges = request.compare.len() + reply.responses.len();
             self.member().stats().ranges.inc_by(ranges as u64);
             self.member().stats().txns.inc_by(u64::from(ranges > 1));
+            let len = reply.encoded_len();
+            check_response_len(len)?;
+            if ResponseBudget::covers(bytes, len) {
+                return Ok((reply, reservation));
+            }
+            bytes = len;
         }
-        reply
     }
 
     pub(super) async fn compact(
@@ -330,8 +384,10 @@ impl<M: MemberApi> Services<M> {
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let Some(request) = requests.next().await else { return Ok(()) };
-        let mut seen = Observation::begin(self, caller, call, &request.clone()?);
-        let request: pb::RangeRequest = decode(request?)?;
+        let request = request?;
+        let _reservation = self.0.waiting_reads.reserve(request.len())?;
+        let mut seen = Observation::begin(self, caller, call, &request);
+        let request: pb::RangeRequest = decode(request)?;
         seen.set_range(&request);
         check::range(&request).map_err(IntoStatus::into_status)?;
         if !has_default_order(&request) {
@@ -367,15 +423,8 @@ impl<M: MemberApi> Services<M> {
         let mut first: Option<(i64, i64)> = None;
         loop {
             piece(&mut chunk)?.set_limit(left.map_or(keys, |left| left.min(keys)));
-            let budget = &self.0.response_budget;
-            let estimate = self.member().estimated_bytes(&chunk, &chunk);
-            let reservation = budget.reserve(estimate, &client.cancel).await;
-            let mut answer = self.range_anywhere(&chunk).await?;
-            let bytes = range_len(None, &answer);
-            *sent_bytes += bytes;
-            let reservation = reservation
-                .inspect(|it| it.resize(bytes))
-                .or_else(|| budget.reserve_unchecked(bytes, &client.cancel));
+            let (mut answer, reservation) = self.read_chunk(&chunk, client).await?;
+            *sent_bytes += range_len(None, &answer);
             // The first chunk determines the revision of all further reads, and the count in the
             // last chunk.
             let (revision, total) = *first.get_or_insert((answer.revision, answer.count));

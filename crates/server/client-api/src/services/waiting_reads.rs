@@ -1,4 +1,4 @@
-//! Memory limit for the requests of reads that wait for the applier or the read pool.
+//! Memory limit for the requests of calls that wait: reads, and all others but writes of keys.
 
 use std::cell::Cell;
 
@@ -6,7 +6,7 @@ use mainstay_grpc::{Status, errors};
 use mainstay_protection::Limit;
 use mainstay_types::limits::LARGE_READ_REQUEST_BYTES;
 
-/// Counts the bytes of the large read requests of one shard.
+/// Counts the bytes of the large requests of one shard.
 #[derive(Default)]
 pub(super) struct WaitingReads(Cell<usize>);
 

@@ -402,7 +402,16 @@ fn large_requests_of_waiting_reads_have_a_limit() {
             waiting.spawn(async move { client.call(RANGE, &hanging).await.code });
             eventually(|| state.hung.load(Ordering::SeqCst) == count).await;
         }
-        assert_error(&client.call(RANGE, &large).await, errors::TOO_MANY_REQUESTS);
+        // All of these requests have bytes in their first field.
+        for path in [
+            RANGE,
+            "/etcdserverpb.KV/RangeStream",
+            "/etcdserverpb.Auth/Authenticate",
+            "/v3lockpb.Lock/Lock",
+            "/v3electionpb.Election/Observe",
+        ] {
+            assert_error(&client.call(path, &large).await, errors::TOO_MANY_REQUESTS);
+        }
         let _: pb::RangeResponse = client.call(RANGE, &small).await.ok();
         waiting.shutdown().await;
         eventually(|| state.hung.load(Ordering::SeqCst) == 0).await;

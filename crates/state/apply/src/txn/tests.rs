@@ -311,3 +311,30 @@ fn a_key_deleted_from_under_an_ignored_value_is_taken_for_empty() {
     model.run(then(vec![delete_op("a", "\0"), ignore])).unwrap();
     assert!(model.now()[&b"b"[..]].value.is_empty());
 }
+
+#[test]
+fn no_pair_is_read_for_a_response_that_is_too_long_already() {
+    let op = |op| pb::RequestOp { request: Some(op) };
+    let put = |key: &'static str, bytes| {
+        let value = vec![0; bytes].into();
+        op(Op::RequestPut(pb::PutRequest { key: key.into(), value, ..Default::default() }))
+    };
+    let get = op(Op::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() }));
+    let reads = pb::TxnRequest { success: vec![get; 3_000], ..Default::default() };
+    let pairs = |response: &pb::TxnResponse| {
+        let ranges = response.responses.iter().filter_map(|op| match &op.response {
+            Some(Response::ResponseRange(range)) => Some(range.kvs.len()),
+            _ => None,
+        });
+        ranges.sum::<usize>()
+    };
+    // All pairs share the memory of one value.
+    let success = [vec![put("a", 1 << 20)], reads.success.clone(), vec![put("b", 1)]].concat();
+    let mut model = Model::new();
+    let written = model.run(pb::TxnRequest { success, ..Default::default() }).expect("applied");
+    assert_eq!(model.now().len(), 2, "all writes are executed");
+    for response in [written, read_only_txn(&model, &reads).expect("read")] {
+        assert_eq!(pairs(&response), 2_048);
+        assert!(response.encoded_len() > RESPONSE_BYTES_MAX);
+    }
+}
