@@ -93,6 +93,9 @@ pub const WATCH_OUTBOX_BYTES_MAX: usize = 8 << 20;
 /// responses switch to reading history. An event counts for each stream in which it waits, although
 /// the streams share it.
 pub const WATCH_OUTBOXES_BYTES_MAX: usize = 64 << 20;
+/// Large watch responses that clients have not read, in bytes, give or take two responses (ours;
+/// etcd has no limit). Further ones wait. A response that streams share counts once.
+pub const WATCH_RESPONSES_BYTES_MAX: usize = 512 << 20;
 /// Memory of all watchers with their keys, in bytes (ours; etcd has no limit). This is enough for
 /// four million watchers. Further ones are refused.
 pub const WATCHERS_BYTES_MAX: usize = 2 << 30;
@@ -232,6 +235,12 @@ pub const SHARD_RANGE_BYTES_MAX: usize = 1 << 20;
 pub const WAITING_READS_BYTES_MAX: usize = 256 << 20;
 /// Size in bytes from which the request of a read counts as large (ours).
 pub const LARGE_READ_REQUEST_BYTES: usize = 16 << 10;
+/// Size in bytes up to which an unread response counts in no budget (ours). Such responses are
+/// part of the memory of a call, so the limits for calls and connections bound them.
+pub const SMALL_RESPONSE_BYTES_MAX: usize = 32 << 10;
+/// Unread responses that are neither small nor large, in bytes (ours). Further ones are treated as
+/// large ones.
+pub const MEDIUM_RESPONSES_BYTES_MAX: usize = 128 << 20;
 /// Size in bytes from which a response counts as large and needs a memory reservation (ours).
 pub const LARGE_RESPONSE_BYTES: usize = 1 << 20;
 /// Bytes of unread large responses from which a call gets an error instead of a large response

@@ -58,6 +58,9 @@ bugs! {
     /// #17780's kin: a revision split between two responses.
     WatchLostWhenFull = "watch-lost-when-full",
         "events for a full outbox are dropped";
+    /// docs/design/watches.md.
+    WatchNeverResumed = "watch-never-resumed",
+        "a stream that has waited for the memory of a response gets no further events";
     /// Raft thesis, 4.1, as etcd does it.
     ConfAtAppend = "conf-at-append",
         "a configuration change takes effect when it is appended";

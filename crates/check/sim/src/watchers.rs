@@ -49,7 +49,9 @@ impl World {
             let paused = node.faults.paused;
             node.running
                 .as_mut()
-                .filter(|incarnation| incarnation.number == number)
+                .filter(|incarnation| {
+                    incarnation.number == number && incarnation.has_stream(stream)
+                })
                 .map(|incarnation| (incarnation, paused))
         });
         let Some((incarnation, paused)) = incarnation else {
@@ -87,7 +89,8 @@ impl World {
         }
         match self.ctx.rng.below(if watcher.progress.is_some() { 400 } else { 40 }) {
             0 | 1 => _ = incarnation.watch_progress(&mut self.ctx, stream),
-            2 => {
+            // A new stream would hide that this one gets no events any more.
+            2 if !self.faults_ended => {
                 incarnation.watch_close(stream);
                 watcher.at = None;
             }

@@ -72,6 +72,8 @@ table! {
         "refused a large request, because too many wait on its shard";
     WatcherBytes "watcher-bytes" 1, limits::WATCHERS_BYTES_MAX,
         "refused a watcher, because the others take too much memory";
+    WatchResponses "watch-response-bytes" 1 << 20, limits::WATCH_RESPONSES_BYTES_MAX,
+        "closed a connection that did not read its watch responses while others waited for memory";
     SlowReaderSeconds "slow-reader-seconds" 1, limits::SLOW_READER_SECONDS,
         "gave up a client that reads a large response too slowly, because memory for responses is short";
     UnreadResponses "unread-response-bytes" 1, limits::UNREAD_RESPONSES_BYTES_MAX,

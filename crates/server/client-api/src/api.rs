@@ -11,4 +11,5 @@ pub use call::{Call, ClientConn};
 pub(crate) use into_status::IntoStatus;
 pub(crate) use pieces::{PieceSender, ResponsePieces};
 pub(crate) use response_budget::{ResponseBudget, ResponseReservation};
+pub(crate) use stream::bytes_with_source;
 pub use stream::{RequestMessages, ResponseSink};

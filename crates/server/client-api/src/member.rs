@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply};
 use mainstay_credentials::ClientOrigin;
-use mainstay_driver::{DbCopy, DiskState, Identity, Watchers};
+use mainstay_driver::{DbCopy, DiskState, Identity, WatchClient, Watchers};
 use mainstay_grpc::Status;
 use mainstay_lease::LeaseTable;
 use mainstay_mvcc::{KeyIndex, RangePieces};
@@ -127,8 +127,8 @@ pub trait WatchAuthorizer: 'static {
     /// Returns whether the ranges of watchers must be kept for [`WatchAuthorizer::recheck`].
     fn needs_recheck(&self) -> bool;
 
-    /// Returns the name of the client, for reports.
-    fn client(&self) -> Option<Arc<str>>;
+    /// Returns the client of the stream.
+    fn client(&self) -> Option<Arc<dyn WatchClient>>;
 }
 
 /// The owner of a token.

@@ -449,7 +449,7 @@ impl<M: MemberApi> Services<M> {
     /// memory beyond the budget, up to a limit.
     fn count_response(&self, call: &Call, bytes: usize) -> Result<(), Status> {
         let (budget, reservation) = (&self.0.response_budget, call.reservation.take());
-        let is_covered = reservation.is_some() || ResponseBudget::covers(0, bytes);
+        let is_covered = reservation.is_some() || budget.covers(None, bytes);
         if !is_covered && budget.taken() >= Limit::UnreadResponses.size() {
             Limit::UnreadResponses.refuse("");
             budget.cancel_slow_readers();

@@ -15,6 +15,7 @@ mod watch;
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,7 +28,7 @@ use mainstay_protection::Limit;
 use mainstay_proto::etcdserverpb as pb;
 use pb::response_op::Response as Answered;
 
-use crate::api::ResponseBudget;
+use crate::api::{ResponseBudget, bytes_with_source};
 use crate::gateway::gateway_metadata;
 use crate::gateway::unknown_length;
 use crate::grpc::{Body, Frame, Service};
@@ -345,9 +346,10 @@ fn wait_for_event<M: MemberApi, S: Service>(
     let feed = LineStream::new(|lines| async move {
         let mut watching = calls.open_watch(create);
         // If the watch ends, the response ends too, and the client sends a new request.
-        while let Ok(response) = watching.next().await {
+        while let Ok(response) = watching.next().await.map(Arc::new) {
             for event in wanted.matching_events(&response.events) {
-                lines.send(event.text(since_epoch())).await;
+                let line = bytes_with_source(event.text(since_epoch()), Arc::clone(&response));
+                lines.send(Frame::plain(line)).await;
                 if !stream {
                     return;
                 }

@@ -64,6 +64,10 @@ pub enum Setting {
     OutboxResponses,
     /// Most bytes of events that wait for the watch thread. Read once, at the start.
     WatchQueueBytes,
+    /// Most bytes of large watch responses that are unread. Read once, at the start.
+    WatchResponseBytes,
+    /// Most bytes of a watch response without a reservation. Read once, at the start.
+    SmallWatchResponseBytes,
     /// Most inputs of one turn of the watch thread.
     WatchInputs,
     /// Most revisions of one read for watchers.
@@ -102,6 +106,8 @@ pub enum Step {
     ReportCompaction,
     /// Tell the watch hub that an outbox has refused a response.
     ReportFullOutbox,
+    /// Tell the watch hub that a stream which waited for memory may go on.
+    ResumeWaitingStream,
     /// Read through raft while a lone voter has learners.
     CountLearners,
     /// Confirm the leadership before renewing a lease.

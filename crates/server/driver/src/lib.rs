@@ -56,7 +56,7 @@ pub use startup::error::BootError;
 pub use startup::repair::{RepairCounts, boot_with_repair};
 pub use storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
 pub use threads::stop::StopReason;
-pub use watch::{WatchCommand, WatchStream, Watchers};
+pub use watch::{WatchClient, WatchCommand, WatchStream, Watchers};
 
 /// Fewest threads of the read pool, which has one for each processor.
 const READ_THREADS_MIN: usize = 2;

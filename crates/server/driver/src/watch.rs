@@ -4,11 +4,13 @@
 //! watch thread through one queue, in order. Responses go to one bounded outbox per
 //! stream, which the stream's task empties. A second thread reads old revisions, so that a disk
 //! never delays new events. Publishing never waits: events that do not fit into the queue are read
-//! from history later. Streams wait while the queue has too many commands.
+//! from history later. Streams wait while the queue has too many commands, or while too many large
+//! responses are unread.
 
 mod command_budget;
 pub(crate) mod history;
 mod outbox;
+mod response_budget;
 #[cfg(test)]
 mod tests;
 
@@ -23,11 +25,12 @@ use bytes::Bytes;
 use mainstay_env::Clock;
 use mainstay_protection::Limit;
 use mainstay_types::limits::{
-    WATCH_EVENTS_PER_YIELD, WATCH_OUTBOX_RESPONSES_MAX, WATCH_QUEUE_BYTES_MAX,
+    SMALL_RESPONSE_BYTES_MAX, WATCH_EVENTS_PER_YIELD, WATCH_OUTBOX_RESPONSES_MAX,
+    WATCH_QUEUE_BYTES_MAX,
 };
 use mainstay_watch::{
-    Config, Create, EventBatch, HistoryError, HistoryRead, HistorySlice, Hub, Port, PreviousError,
-    ReadId, Response, StreamId, WatcherState,
+    Body, Config, Create, EventBatch, HistoryError, HistoryRead, HistorySlice, Hub, Port,
+    PreviousError, ReadId, Response, StreamId, WatcherState,
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -40,6 +43,8 @@ use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 use command_budget::{CommandBudget, Reservation};
 use history::HistorySource;
 use outbox::{Outbox, OutboxEnd};
+use response_budget::ResponseBudget;
+pub use response_budget::WatchClient;
 
 /// Most events of one apply turn that are published inline. An event counts once, and once more for
 /// each of its watchers.
@@ -156,10 +161,16 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
     let ((inputs, input_queue), (reads, read_queue)) = (bounded(usize::MAX), bounded(usize::MAX));
     let state = Arc::new(HubState::default());
     let (revision, compact_revision) = (history.revision(), history.compact_revision());
+    let budget = ResponseBudget::new(
+        hooks.tune(Setting::WatchResponseBytes, Limit::WatchResponses.get()) as usize,
+        hooks.tune(Setting::SmallWatchResponseBytes, SMALL_RESPONSE_BYTES_MAX as u64) as usize,
+        Arc::clone(&clock),
+    );
     let worker = Arc::new(Mutex::new(Worker {
         hub: Hub::new(Config { revision, compact_revision, progress_interval, seed }),
         port: HubPort {
             offered: 0,
+            budget,
             outboxes: BTreeMap::new(),
             history: Arc::clone(&history),
             reads,
@@ -191,7 +202,12 @@ impl WatchHandle {
             && let Some(worker) = worker.upgrade()
             && let Some(mut worker) = worker.try_lock()
         {
+            let deadline = worker.port.budget.next_deadline();
             published = worker.publish_inline(&batches);
+            // The watch thread may sleep, and must learn that a stream waits for memory now.
+            if worker.port.budget.next_deadline() != deadline {
+                self.request_check();
+            }
         }
         batches.into_iter().skip(published).for_each(|batch| self.publish(batch));
     }
@@ -299,9 +315,9 @@ pub struct WatchStream {
 }
 
 impl WatchStream {
-    /// Names the client of the stream, for reports.
-    pub fn set_client(&self, name: Arc<str>) {
-        self.outbox.client.get_or_init(|| name);
+    /// Sets the client of the stream. Call it before the first command.
+    pub fn set_client(&self, client: Arc<dyn WatchClient>) {
+        self.outbox.client.get_or_init(|| client);
     }
 
     /// Passes a command to the hub. Wait for [`WatchStream::poll_ready`] first, which bounds a
@@ -385,6 +401,7 @@ impl Drop for WatchStream {
 /// I/O of the watch hub: the outboxes, the store and the metrics.
 struct HubPort {
     outboxes: BTreeMap<StreamId, OutboxEnd>,
+    budget: ResponseBudget,
     history: Arc<dyn HistorySource>,
     reads: Sender<HistoryRead>,
     stats: Arc<Stats>,
@@ -404,6 +421,7 @@ impl HubPort {
 
     /// Closes a stream. Events that are left in the outbox no longer count as pending.
     fn close(&mut self, stream: StreamId) {
+        self.budget.remove(stream);
         if let Some(end) = self.outboxes.remove(&stream) {
             self.adjust_pending(end.0.drain().iter().map(events_of).sum(), -1);
         }
@@ -415,12 +433,17 @@ fn events_of(response: &Response) -> u64 {
 }
 
 impl Port for HubPort {
-    fn try_send(&mut self, stream: StreamId, response: Response) -> bool {
+    fn try_send(&mut self, stream: StreamId, mut response: Response) -> bool {
         self.offered += 1;
         if self.offered.is_multiple_of(WATCH_EVENTS_PER_YIELD) {
             mainstay_env_os::yield_core();
         }
         let Some(end) = self.outboxes.get(&stream) else { return true };
+        if let Body::Events(events) = &mut response.body
+            && !self.budget.reserve(stream, end.0.client.get(), events)
+        {
+            return false;
+        }
         let events = events_of(&response);
         self.adjust_pending(events, 1);
         let taken = end.0.offer(response);
@@ -503,9 +526,20 @@ impl Part for WatchPart {
         if shared.batch_bytes.load(Ordering::Relaxed) == 0 {
             hub.skip_to(shared.skipped_to.load(Ordering::SeqCst), port);
         }
-        hub.tick(clock.now(), port);
-        let next =
-            if hub.work(port) { NextTurn::Now } else { NextTurn::OnInput(hub.next_deadline()) };
+        let now = clock.now();
+        for stream in port.budget.check(now) {
+            if !port.hooks.skips(Step::ResumeWaitingStream) {
+                hub.outbox_drained(stream);
+            }
+        }
+        hub.tick(now, port);
+        let next = if hub.work(port) {
+            NextTurn::Now
+        } else {
+            NextTurn::OnInput(
+                hub.next_deadline().into_iter().chain(port.budget.next_deadline()).min(),
+            )
+        };
         worker.update_gauges();
         next
     }
@@ -569,7 +603,7 @@ impl Worker {
             }
             Input::History(id, result) => self.hub.history_done(id, result, &mut self.port),
             Input::Report(first, slot, _reservation) => {
-                let client = |stream| self.port.outboxes.get(&stream)?.0.client.get().cloned();
+                let client = |stream| Some(self.port.outboxes.get(&stream)?.0.client.get()?.name());
                 let watchers = self.hub.watchers_in(first..first + REPORT_SLOTS);
                 // A cancelled caller has dropped its receiver.
                 let _ =
@@ -614,5 +648,6 @@ impl Worker {
         self.stats.watch_streams.set(gauge(numbers.streams));
         self.stats.watchers.set(gauge(numbers.watchers));
         self.stats.slow_watchers.set(gauge(numbers.slow_watchers));
+        self.stats.waiting_watch_streams.set(gauge(self.port.budget.waiting_streams()));
     }
 }

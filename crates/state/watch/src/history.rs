@@ -210,7 +210,7 @@ impl Hub {
                     if group.hits.is_empty() {
                         touched.push(number);
                     }
-                    group.hits.push((b as u32, e as u32));
+                    group.hits.push(b as u32, e as u32);
                 });
             }
         }

@@ -10,7 +10,7 @@ use mainstay_types::KeyRange;
 
 use crate::event::{EventBatch, EventKind, PreviousError, Shared};
 use crate::history::{HistoryRead, ReadId, Reader};
-use crate::index::WatcherIndex;
+use crate::index::{Hits, WatcherIndex};
 use crate::recent::Recent;
 use crate::response::{Body, Events, Response};
 
@@ -401,7 +401,7 @@ impl Hub {
                 if group.hits.is_empty() {
                     touched.push(number);
                 }
-                group.hits.push((0, n as u32));
+                group.hits.push(0, n as u32);
             });
         }
         let mut shared = Shared::published(batch);
@@ -693,19 +693,21 @@ pub(crate) struct EncodedSelections {
 }
 
 impl EncodedSelections {
-    /// Returns the selected events among `hits`, which are (batch, event) positions in order.
+    /// Returns the selected events among `hits`.
     pub(crate) fn get(
         &mut self,
         want: EventSelection,
-        hits: &[(u32, u32)],
+        hits: &Hits,
         batches: &mut [Shared],
         port: &mut dyn Port,
     ) -> Result<Option<Events>, PreviousError> {
         if let Some((_, events)) = self.entries.iter().rev().find(|known| known.0 == want) {
             return Ok(events.clone());
         }
+        // Watchers come in the order of their revisions, so no later one needs these lists.
+        self.entries.retain(|(known, _)| known.from == want.from);
         let mut list = Vec::new();
-        for &(batch, event) in hits {
+        for (batch, event) in hits.iter() {
             let shared = &mut batches[batch as usize];
             let unwanted = match shared.batch.events[event as usize].kind {
                 EventKind::Put => want.filters.no_put,

@@ -4,6 +4,7 @@
 //! they are.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use mainstay_types::{KeyRange, RangeEnd};
@@ -16,7 +17,35 @@ pub(crate) struct Group {
     /// The members in a deterministic, but arbitrary order.
     pub(crate) members: Vec<u32>,
     /// The events for the group, used only during one delivery.
-    pub(crate) hits: Vec<(u32, u32)>,
+    pub(crate) hits: Hits,
+}
+
+/// Positions of events as (batch, event), in order. Consecutive events take one entry, so that a
+/// deletion of a million keys does not need a million entries in each group.
+#[derive(Default)]
+pub(crate) struct Hits(Vec<(u32, Range<u32>)>);
+
+impl Hits {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn push(&mut self, batch: u32, event: u32) {
+        match self.0.last_mut() {
+            Some((last, events)) if *last == batch && events.end == event => events.end += 1,
+            _ => self.0.push((batch, event..event + 1)),
+        }
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, u32)> {
+        self.0.iter().flat_map(|(batch, events)| events.clone().map(|event| (*batch, event)))
+    }
+
+    /// Removes all positions. Only the memory for a usual revision stays with the group.
+    pub(crate) fn clear(&mut self) {
+        self.0.clear();
+        self.0.shrink_to(4);
+    }
 }
 
 /// Groups by key and by range.
@@ -68,7 +97,7 @@ impl WatcherIndex {
     }
 
     fn new_group(&mut self, range: &KeyRange) -> u32 {
-        let new = Group { range: range.clone(), members: Vec::new(), hits: Vec::new() };
+        let new = Group { range: range.clone(), members: Vec::new(), hits: Hits::default() };
         let group = match self.free.pop() {
             Some(group) => {
                 self.groups[group as usize] = new;

@@ -25,5 +25,5 @@ mod tail;
 pub use event::{Event, EventBatch, EventKind, PreviousError};
 pub use history::{HistoryError, HistoryRead, HistorySlice, ReadId};
 pub use hub::{Config, Create, Filters, Hub, Port, StreamId, WatchCounts, WatcherState};
-pub use response::{Body, Events, Header, Message, NO_WATCHER, Response};
+pub use response::{Body, Events, Header, Message, NO_WATCHER, ReservedEvents, Response};
 pub use tail::Tail;

@@ -1,6 +1,7 @@
 //! Responses to watchers, and their encoding as `etcdserverpb.WatchResponse`.
 
 use std::borrow::Cow;
+use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
@@ -9,13 +10,29 @@ use crate::tail::Tail;
 
 /// Encoded events, shared by all watchers with the same selection. Each one is a complete `events`
 /// field: tag, length, `mvccpb.Event`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub enum Events {
     /// A single event, the most frequent case, without an allocated list.
     One(Bytes),
     /// Several events, in order.
     Many(Arc<[Bytes]>),
+    /// Events whose memory is reserved until the last clone and the last [`Tail`] are dropped.
+    Reserved(Arc<dyn ReservedEvents>),
 }
+
+/// Events together with a reservation for their memory, which the user of the hub has made.
+pub trait ReservedEvents: Debug + Send + Sync {
+    /// Returns the encoded events in order.
+    fn as_slice(&self) -> &[Bytes];
+}
+
+impl PartialEq for Events {
+    fn eq(&self, other: &Events) -> bool {
+        self.as_slice() == other.as_slice()
+    }
+}
+
+impl Eq for Events {}
 
 impl Events {
     /// Returns the encoded events in order.
@@ -23,6 +40,7 @@ impl Events {
         match self {
             Events::One(event) => std::slice::from_ref(event),
             Events::Many(events) => events,
+            Events::Reserved(events) => events.as_slice(),
         }
     }
 
@@ -193,12 +211,10 @@ impl<'a> Message<'a> {
 
     /// Returns the encoded events of this message.
     pub fn tail(&self) -> Tail {
-        match (&self.response.body, self.events) {
-            (_, []) => Tail::default(),
-            (Body::Events(Events::Many(all)), events @ [_, _, ..]) => {
-                Tail::run(all, self.from, events.len())
-            }
-            (_, [event, ..]) => event.clone().into(),
+        match &self.response.body {
+            Body::Events(Events::One(event)) => event.clone().into(),
+            Body::Events(all) => Tail::run(all, self.from, self.events.len()),
+            _ => Tail::default(),
         }
     }
 

@@ -1,12 +1,14 @@
 //! The encoded events of one message, as a [`Buf`].
 
 use std::io::IoSlice;
-use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
+use crate::response::Events;
+
 /// The end of a message: its encoded events, one after the other. The memory is shared with other
-/// messages. Each `Tail` has its own read position, and reading copies nothing.
+/// messages. Each `Tail` has its own read position, and reading copies nothing. A tail that was
+/// read to its end still keeps the reservation of its events.
 #[derive(Clone, Debug)]
 pub struct Tail(TailEvents);
 
@@ -20,7 +22,7 @@ enum TailEvents {
 /// A part of a list of events.
 #[derive(Clone, Debug)]
 struct EventRun {
-    events: Arc<[Bytes]>,
+    events: Events,
     /// Position of the current event in the list.
     at: usize,
     /// Number of bytes read of the current event.
@@ -31,10 +33,10 @@ struct EventRun {
 
 impl Tail {
     /// Creates a tail of `count` events from number `from` on.
-    pub(crate) fn run(events: &Arc<[Bytes]>, from: usize, count: usize) -> Tail {
-        let left = events[from..from + count].iter().map(Bytes::len).sum();
+    pub(crate) fn run(events: &Events, from: usize, count: usize) -> Tail {
+        let left = events.as_slice()[from..from + count].iter().map(Bytes::len).sum();
         Tail(TailEvents::Many(Box::new(EventRun {
-            events: Arc::clone(events),
+            events: events.clone(),
             at: from,
             read: 0,
             left,
@@ -67,7 +69,7 @@ impl Buf for Tail {
         match &self.0 {
             TailEvents::One(bytes) => bytes,
             TailEvents::Many(run) if run.left == 0 => &[],
-            TailEvents::Many(run) => &run.events[run.at][run.read..],
+            TailEvents::Many(run) => &run.events.as_slice()[run.at][run.read..],
         }
     }
 
@@ -80,7 +82,7 @@ impl Buf for Tail {
             return usize::from(some);
         };
         let (mut left, mut read, mut filled) = (run.left, run.read, 0);
-        for (event, slot) in run.events[run.at..].iter().zip(out) {
+        for (event, slot) in run.events.as_slice()[run.at..].iter().zip(out) {
             if left == 0 {
                 break;
             }
@@ -100,7 +102,7 @@ impl Buf for Tail {
         assert!(count <= run.left, "{count} of {} bytes", run.left);
         run.left -= count;
         while count > 0 {
-            let rest = run.events[run.at].len() - run.read;
+            let rest = run.events.as_slice()[run.at].len() - run.read;
             if count < rest {
                 run.read += count;
                 return;
@@ -117,9 +119,11 @@ mod tests {
 
     #[test]
     fn a_run_reads_the_same_in_steps_of_any_size() {
-        let list: Arc<[Bytes]> = ["left out", "one", "three", "4", "not this"]
-            .map(|event| Bytes::from_static(event.as_bytes()))
-            .into();
+        let list = Events::Many(
+            ["left out", "one", "three", "4", "not this"]
+                .map(|event| Bytes::from_static(event.as_bytes()))
+                .into(),
+        );
         let run = || Tail::run(&list, 1, 3);
         for step in 1..12 {
             let (mut tail, mut seen) = (run(), Vec::new());

@@ -10,6 +10,7 @@ use mainstay_testing::{TIMEOUT, until};
 use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::patient;
@@ -181,24 +182,20 @@ async fn unread_responses_of_writes_have_a_limit() {
         let put = Op::RequestPut(pb::PutRequest { key: "k".into(), value, ..Default::default() });
         txn([vec![put], vec![Op::RequestRange(all_keys()); reads]].concat())
     };
-    let unread = begin_calls(&member, "Txn", &write(8).encode_to_vec(), 1).await.remove(0).await;
+    let unread = begin_calls(&member, "KV/Txn", &write(8).encode_to_vec(), 1).await.remove(0).await;
     let refused = client.kv().txn(write(3)).await.expect_err("the limit is reached");
     assert!(refused.message().contains("the request was executed"), "{refused}");
     client.kv().txn(write(1)).await.expect("one value always passes");
     assert_eq!(range(&client, all_keys()).await.kvs[0].version, 3);
     drop(unread);
 
-    let send = async |line: &str, body: &str| {
-        let address = member.endpoint().replace("http://", "");
-        let mut socket = tokio::net::TcpStream::connect(address).await.expect("connects");
-        let head = "host: m\r\ncontent-type: application/x-www-form-urlencoded\r\ncontent-length";
-        let request = format!("{line} HTTP/1.1\r\n{head}: {}\r\n\r\n{body}", body.len());
-        socket.write_all(request.as_bytes()).await.expect("sent");
-        socket.read_u8().await.expect("answered");
-        socket
-    };
     for n in 0..16 {
-        send(&format!("PUT /v2/keys/{n}"), &format!("value={}", "v".repeat(1 << 20))).await;
+        begin_http(
+            &member,
+            &format!("PUT /v2/keys/{n}"),
+            &format!("value={}", "v".repeat(1 << 20)),
+        )
+        .await;
     }
     let everything = r#"{"key": "AA==", "range_end": "AA=="}"#;
     for (line, body) in [("GET /v2/keys/", ""), ("POST /v3/kv/range", everything)] {
@@ -206,7 +203,7 @@ async fn unread_responses_of_writes_have_a_limit() {
         while client.kv().txn(write(3)).await.is_err() {
             assert!(tokio::time::Instant::now() < end, "a closed connection keeps its memory");
         }
-        let _unread = send(line, body).await;
+        let _unread = begin_http(&member, line, body).await;
         client.kv().txn(write(3)).await.expect_err(line);
     }
 }
@@ -228,7 +225,7 @@ async fn a_transaction_reads_the_last_key_of_a_large_range_many_times() {
 
 /// A client that reads nothing is closed only while calls wait for the budget.
 #[tokio::test]
-async fn transactions_and_lists_of_long_keys_wait_for_the_budget_of_responses() {
+async fn transactions_single_values_and_lists_of_long_keys_wait_for_the_budget_of_responses() {
     let directory = Directory::new("response-budget");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.flag("--limits=slow-reader-seconds=1").run().expect("ours is there");
@@ -237,20 +234,22 @@ async fn transactions_and_lists_of_long_keys_wait_for_the_budget_of_responses() 
     for n in 0..8 {
         client.kv().put(put([vec![b'k'; 1 << 20], vec![n]].concat())).await.expect("put");
     }
+    let medium = pb::PutRequest { value: vec![1; 1_000_000].into(), ..put("medium".into()) };
+    client.kv().put(medium).await.expect("put");
     let keys = pb::RangeRequest { keys_only: true, ..all_keys() };
     let calls = [
-        ("Range", keys.encode_to_vec()),
-        ("RangeStream", keys.encode_to_vec()),
-        ("Txn", txn(vec![Op::RequestRange(keys)]).encode_to_vec()),
+        ("KV/Range", keys.encode_to_vec()),
+        (
+            "KV/Range",
+            pb::RangeRequest { key: "medium".into(), ..Default::default() }.encode_to_vec(),
+        ),
+        ("KV/RangeStream", keys.encode_to_vec()),
+        ("KV/Txn", txn(vec![Op::RequestRange(keys)]).encode_to_vec()),
     ];
-    let closed = || {
-        let metrics = member.http_get("/metrics").expect("metrics");
-        let name = "mainstay_refusals_total{reason=\"slow-reader-seconds\"} ";
-        metrics.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned)
-    };
+    let closed = || refusals(&member, "slow-reader-seconds");
     for (method, request) in calls {
         let (before, end) = (closed(), tokio::time::Instant::now() + TIMEOUT);
-        let _unread = begin_calls(&member, method, &request, 200).await;
+        let _unread = begin_calls(&member, method, &request, 800).await;
         while closed() == before {
             assert!(tokio::time::Instant::now() < end, "no call of {method} waits");
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -278,12 +277,101 @@ async fn watchers_have_a_limit_in_bytes() {
     }
 }
 
-/// Asks for all keys several times on one connection.
-async fn begin_lists(member: &Member, count: usize) -> Vec<h2::client::ResponseFuture> {
-    begin_calls(member, "Range", &all_keys().encode_to_vec(), count).await
+/// Two unread responses fill the budget. A third watcher waits until one of them is disconnected.
+#[tokio::test]
+async fn unread_watch_responses_have_a_limit_in_every_protocol() {
+    for protocol in ["gRPC", "JSON", "websocket", "v2"] {
+        let directory = Directory::new("watch-responses");
+        let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--enable-v2");
+        let start = start.flag("--limits=watch-response-bytes=1MiB,slow-reader-seconds=1");
+        let member = start.run().expect("ours is there");
+        for n in 0..8 {
+            let value = format!("value={}", "v".repeat(1 << 20));
+            begin_http(&member, &format!("PUT /v2/keys/{n}"), &value).await;
+        }
+        let client = connect(&member).await;
+        let start_revision = delete(&client, "etcd-v2/", "etcd-v20").await;
+        let (key, range_end) = ("\0".into(), "\0".into());
+        let create = pb::WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            prev_kv: true,
+            ..Default::default()
+        };
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let json = format!(
+            r#"{{"create_request":{{"key":"AA==","range_end":"AA==","start_revision":{start_revision},"prev_kv":true}}}}"#
+        );
+        let v2 = format!(
+            "GET /v2/keys/?wait=true&recursive=true&stream=true&waitIndex={start_revision}"
+        );
+        let mut unread: Vec<Box<dyn std::any::Any>> = Vec::new();
+        for _ in 0..2 {
+            let sent = || metric(&member, "etcd_debugging_mvcc_events_total");
+            let before = sent();
+            unread.push(match protocol {
+                "gRPC" => {
+                    let mut calls =
+                        begin_calls(&member, "Watch/Watch", &request.encode_to_vec(), 1).await;
+                    Box::new(calls.remove(0).await.expect("created"))
+                }
+                "JSON" => Box::new(begin_http(&member, "POST /v3/watch", &json).await),
+                "websocket" => Box::new(begin_websocket(&member, &json).await),
+                _ => Box::new(begin_http(&member, &v2, "").await),
+            });
+            until("the stream has its response", || sent() > before);
+        }
+        assert_eq!(refusals(&member, "watch-response-bytes"), 0, "{protocol}: nobody waits");
+        let responses = client.watch().watch(tokio_stream::iter([request])).await;
+        let mut responses = responses.expect("a stream").into_inner();
+        assert!(responses.message().await.expect("open").expect("open").created);
+        let response = tokio::time::timeout(TIMEOUT, responses.message()).await.expect(protocol);
+        assert!(response.expect("open").expect("open").encoded_len() > 8 << 20);
+        assert!(refusals(&member, "watch-response-bytes") > 0, "{protocol} has reserved nothing");
+    }
 }
 
-/// Makes a call of the KV service several times on one connection.
+fn metric(member: &Member, name: &str) -> u64 {
+    let metrics = member.http_get("/metrics").expect("metrics");
+    let value = metrics.lines().find_map(|line| line.strip_prefix(name)).expect(name);
+    value.trim().parse().expect("a count")
+}
+
+fn refusals(member: &Member, limit: &str) -> u64 {
+    metric(member, &format!("mainstay_refusals_total{{reason=\"{limit}\"}}"))
+}
+
+/// Sends an HTTP/1 request, and reads one byte of the response.
+async fn begin_http(member: &Member, line: &str, body: &str) -> TcpStream {
+    let head = "host: m\r\ncontent-type: application/x-www-form-urlencoded\r\ncontent-length";
+    begin_request(member, &format!("{line} HTTP/1.1\r\n{head}: {}\r\n\r\n{body}", body.len())).await
+}
+
+/// Opens a websocket for watches, and sends a message of at most 125 bytes.
+async fn begin_websocket(member: &Member, message: &str) -> TcpStream {
+    let head = "GET /v3/watch HTTP/1.1\r\nhost: m\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
+        sec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
+    let mut socket = begin_request(member, head).await;
+    let masked_text = [0x81, 0x80 | message.len() as u8, 0, 0, 0, 0];
+    socket.write_all(&[&masked_text, message.as_bytes()].concat()).await.expect("sent");
+    socket
+}
+
+async fn begin_request(member: &Member, request: &str) -> TcpStream {
+    let address = member.endpoint().replace("http://", "");
+    let mut socket = TcpStream::connect(address).await.expect("connects");
+    socket.write_all(request.as_bytes()).await.expect("sent");
+    socket.read_u8().await.expect("answered");
+    socket
+}
+
+/// Asks for all keys several times on one connection.
+async fn begin_lists(member: &Member, count: usize) -> Vec<h2::client::ResponseFuture> {
+    begin_calls(member, "KV/Range", &all_keys().encode_to_vec(), count).await
+}
+
+/// Makes a call such as `KV/Range` several times on one connection.
 async fn begin_calls(
     member: &Member,
     method: &str,
@@ -291,7 +379,7 @@ async fn begin_calls(
     count: usize,
 ) -> Vec<h2::client::ResponseFuture> {
     let address = member.endpoint().replace("http://", "");
-    let socket = tokio::net::TcpStream::connect(&address).await.expect("connects");
+    let socket = TcpStream::connect(&address).await.expect("connects");
     let handshake =
         h2::client::Builder::new().initial_connection_window_size(1 << 30).handshake(socket);
     let (mut sender, connection) = handshake.await.expect("HTTP/2");
@@ -301,7 +389,7 @@ async fn begin_calls(
     message.extend(request);
     let mut lists = Vec::new();
     for _ in 0..count {
-        let head = http::Request::post(format!("http://{address}/etcdserverpb.KV/{method}"));
+        let head = http::Request::post(format!("http://{address}/etcdserverpb.{method}"));
         let head = head.header("content-type", "application/grpc").body(()).expect("valid");
         sender = sender.ready().await.expect("open");
         let (response, mut body) = sender.send_request(head, false).expect("sent");

@@ -15,6 +15,7 @@ mod planted;
 mod requests;
 mod scheduler;
 mod transport;
+mod watch_connection;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -150,7 +151,7 @@ pub(crate) struct RunningNode {
     remotes: BTreeSet<MemberId>,
     tasks: Vec<Task>,
     woken: Arc<WokenFlag>,
-    streams: BTreeMap<StreamId, WatchStream>,
+    streams: BTreeMap<StreamId, (WatchStream, Arc<watch_connection::WatchConnection>)>,
     defrag: Option<Defrag>,
     list: Option<List>,
 
@@ -349,6 +350,7 @@ impl RunningNode {
         self.check_state(ctx)?;
         self.check_limits(ctx, &before);
         self.poll_tasks(ctx)?;
+        self.streams.retain(|_, (_, connection)| !connection.is_closed());
         if stop.is_some() {
             ctx.stats.count("members removed");
             return Err(NodeEnd::Removed);

@@ -66,6 +66,7 @@ impl PlantedBug {
             | (Bug::StateWithEntries, Step::CommitReceivedSnapshot)
             | (Bug::SnapshotAhead, Step::CommitBeforeSnapshot)
             | (Bug::WatchLostAtCompaction, Step::ReportCompaction)
+            | (Bug::WatchNeverResumed, Step::ResumeWaitingStream)
             | (Bug::WatchLostWhenFull, Step::ReportFullOutbox)
             | (Bug::ReadBesideLearner, Step::CountLearners)
             | (Bug::OverlayUnbounded, Step::WaitForDb)

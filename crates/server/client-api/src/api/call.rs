@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use http::HeaderMap;
 use mainstay_connections::{Admission, CancelToken, MessageReservation};
+use mainstay_driver::WatchClient;
 use mainstay_grpc::method::Method;
 use mainstay_grpc::{Status, errors};
 use mainstay_insight::Insight;
+use mainstay_protection::Limit;
 
 use super::pieces::ResponsePieces;
 use super::response_budget::ResponseReservation;
@@ -66,6 +68,14 @@ pub struct Call {
 }
 
 impl Call {
+    /// Returns the client of a watch stream, with its `name` for reports.
+    pub(crate) fn watch_client(&self, name: Arc<str>) -> Arc<dyn WatchClient> {
+        // A protocol needs whole responses because it converts them.
+        let needs_copies = self.pieces.is_none();
+        let (address, cancel) = (self.client.address.clone(), self.client.cancel.clone());
+        Arc::new(WatchConnection { name, address, cancel, needs_copies })
+    }
+
     /// Returns the length of the pieces that follow the response.
     pub(crate) fn bytes_in_pieces(&self) -> usize {
         let bytes =
@@ -105,5 +115,35 @@ impl Call {
         let Some(value) = self.metadata.get("client-api-version") else { return Ok("unknown") };
         std::str::from_utf8(value.as_bytes())
             .map_err(|_| errors::INVALID_CLIENT_API_VERSION.status())
+    }
+}
+
+/// The connection of a watch stream, as the watch thread sees it.
+#[derive(Debug)]
+struct WatchConnection {
+    name: Arc<str>,
+    address: String,
+    cancel: CancelToken,
+    needs_copies: bool,
+}
+
+impl WatchClient for WatchConnection {
+    fn name(&self) -> Arc<str> {
+        Arc::clone(&self.name)
+    }
+
+    fn needs_copies(&self) -> bool {
+        self.needs_copies
+    }
+
+    fn written_bytes(&self) -> u64 {
+        self.cancel.written()
+    }
+
+    fn disconnect(&self) {
+        if !self.cancel.is_cancelled() {
+            self.cancel.cancel();
+            Limit::WatchResponses.refuse(&self.address);
+        }
     }
 }

@@ -4,6 +4,9 @@
 //! bytes, or room for a few of its pieces, before it is built. A call without a
 //! reservation waits. While calls wait, connections that have read next to nothing for 30
 //! seconds are closed. Small responses, which are nearly all, need no reservation.
+//!
+//! Medium responses, such as a single value, have memory of their own and do not wait behind lists.
+//! While that memory is taken, they are treated as large ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +15,8 @@ use std::time::{Duration, Instant};
 use mainstay_connections::CancelToken;
 use mainstay_protection::Limit;
 use mainstay_types::limits::{
-    LARGE_RESPONSE_BYTES, LARGE_RESPONSES_BYTES_MAX, SLOW_READER_BYTES_MIN,
+    LARGE_RESPONSE_BYTES, LARGE_RESPONSES_BYTES_MAX, MEDIUM_RESPONSES_BYTES_MAX,
+    SLOW_READER_BYTES_MIN, SMALL_RESPONSE_BYTES_MAX,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -43,7 +47,10 @@ struct Inner {
 
 #[derive(Debug, Default)]
 struct State {
+    /// Bytes of large responses.
     taken: usize,
+    /// Bytes of medium responses.
+    medium: usize,
     /// Reservations by number, so in the order in which they were made.
     large: BTreeMap<u64, LargeResponse>,
     next: u64,
@@ -65,6 +72,8 @@ struct LargeResponse {
 pub(crate) struct ResponseReservation {
     budget: ResponseBudget,
     number: u64,
+    /// Size of a medium response, which has no [`LargeResponse`]. 0 for a large one.
+    medium_bytes: usize,
     cancel: CancelToken,
 }
 
@@ -104,13 +113,13 @@ impl ResponseBudget {
     }
 
     /// Waits until about `bytes` are reserved for a response on the connection of `cancel_token`.
-    /// Returns `None` for a small response.
+    /// Returns `None` for a response that need not wait.
     pub(crate) async fn reserve(
         &self,
         bytes: usize,
         cancel_token: &CancelToken,
     ) -> Option<ResponseReservation> {
-        if bytes < LARGE_RESPONSE_BYTES {
+        if bytes < LARGE_RESPONSE_BYTES && self.covers(None, bytes) {
             return None;
         }
         // Only the first waiter tries, so that smaller responses cannot overtake it for ever.
@@ -126,10 +135,17 @@ impl ResponseBudget {
         }
     }
 
-    /// Returns whether a response of `bytes` may be sent with the reservation for `estimate`. A
-    /// read whose response is larger drops it, and reserves anew.
-    pub(crate) fn covers(estimate: usize, bytes: usize) -> bool {
-        bytes / 2 <= estimate.max(LARGE_RESPONSE_BYTES)
+    /// Returns whether a response of `bytes` may be sent with this reservation, or without one.
+    /// Otherwise a read drops its response, and reserves anew.
+    pub(crate) fn covers(&self, reservation: Option<&ResponseReservation>, bytes: usize) -> bool {
+        if bytes <= SMALL_RESPONSE_BYTES_MAX {
+            return true;
+        }
+        let state = self.0.state.lock();
+        match reservation.and_then(|it| state.large.get(&it.number)) {
+            Some(large) => bytes / 2 <= large.bytes,
+            None => bytes / 2 <= LARGE_RESPONSE_BYTES && state.medium < MEDIUM_RESPONSES_BYTES_MAX,
+        }
     }
 
     /// Returns the reservation for a response that is built and has `bytes`. Ignores the limit.
@@ -148,8 +164,17 @@ impl ResponseBudget {
         bytes: usize,
         cancel_token: &CancelToken,
     ) -> Option<ResponseReservation> {
-        let keep = (bytes >= LARGE_RESPONSE_BYTES).then(|| self.put(bytes, cancel_token));
-        keep.inspect(|keep| keep.resize(bytes))
+        if bytes <= SMALL_RESPONSE_BYTES_MAX {
+            return None;
+        }
+        if !self.covers(None, bytes) {
+            return Some(self.put(bytes, cancel_token)).inspect(|it| it.resize(bytes));
+        }
+        let mut state = self.0.state.lock();
+        let (number, cancel) = (state.next, cancel_token.clone());
+        state.next += 1;
+        state.medium += bytes;
+        Some(ResponseReservation { budget: self.clone(), number, medium_bytes: bytes, cancel })
     }
 
     /// Reserves `bytes` if they fit. A response larger than half of the budget waits only for that
@@ -175,7 +200,12 @@ impl ResponseBudget {
             cancel: cancel_token.clone(),
         };
         state.large.insert(number, large);
-        ResponseReservation { budget: self.clone(), number, cancel: cancel_token.clone() }
+        ResponseReservation {
+            budget: self.clone(),
+            number,
+            medium_bytes: 0,
+            cancel: cancel_token.clone(),
+        }
     }
 
     /// Returns the reserved bytes, which may exceed the budget.
@@ -183,12 +213,13 @@ impl ResponseBudget {
         self.0.state.lock().taken
     }
 
-    /// Returns whether a large response is being built or sent.
+    /// Returns whether a medium or large response is being built or sent.
     pub(crate) fn is_in_use(&self) -> bool {
-        !self.0.state.lock().large.is_empty()
+        let state = self.0.state.lock();
+        !state.large.is_empty() || state.medium > 0
     }
 
-    /// Waits until no large response is being built or sent.
+    /// Waits until no medium or large response is being built or sent.
     pub(crate) async fn until_unused(&self) {
         loop {
             let freed = self.0.freed.notified();
@@ -269,6 +300,7 @@ impl Drop for ResponseReservation {
         if let Some(large) = state.large.remove(&self.number) {
             state.taken -= large.bytes;
         }
+        state.medium -= self.medium_bytes;
         drop(state);
         self.budget.0.freed.notify_waiters();
     }
@@ -299,6 +331,22 @@ mod tests {
         drop(small.await.expect("large"));
         let state = answers.0.state.lock();
         assert_eq!((state.taken, state.large.len()), (0, 0));
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn medium_responses_wait_only_while_their_own_memory_is_taken() {
+        const MEDIUM: usize = LARGE_RESPONSE_BYTES / 2;
+        let (budget, token) = (ResponseBudget::new(BIG), CancelToken::default());
+        let waits = |bytes| budget.reserve(bytes, &token).now_or_never().is_none();
+        let (_list, mut unread) = (budget.settle(None, BIG, &token), Vec::new());
+        for _ in 0..MEDIUM_RESPONSES_BYTES_MAX / MEDIUM {
+            assert!(!waits(MEDIUM) && budget.covers(None, MEDIUM));
+            unread.push(budget.settle(None, MEDIUM, &token));
+        }
+        assert!(waits(MEDIUM) && !budget.covers(None, MEDIUM));
+        assert!(!waits(SMALL_RESPONSE_BYTES_MAX));
+        unread.pop();
+        assert!(!waits(MEDIUM));
     }
 
     #[test]

@@ -65,3 +65,16 @@ pub trait ResponseSink: 'static {
         self.send_parts(message, Tail::default())
     }
 }
+
+/// Returns `copy` as bytes that keep `source` alive, and so its memory reservation.
+pub(crate) fn bytes_with_source(copy: impl Into<Bytes>, source: impl Send + 'static) -> Bytes {
+    struct WithSource<S>(Bytes, S);
+
+    impl<S> AsRef<[u8]> for WithSource<S> {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+
+    Bytes::from_owner(WithSource(copy.into(), source))
+}

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use mainstay_apply::AuthError;
 use mainstay_audit::{AuditLog, RequestSummary};
+use mainstay_driver::WatchClient;
 use mainstay_grpc::{Status, errors};
 use mainstay_proto::etcdserverpb as pb;
 
@@ -120,8 +121,8 @@ impl<M: MemberApi> WatchAuthorizer for StreamAuth<M> {
         seen.map(drop).map_err(|(status, _)| cancel_reason(&status))
     }
 
-    fn client(&self) -> Option<Arc<str>> {
-        Some(Arc::clone(&self.client))
+    fn client(&self) -> Option<Arc<dyn WatchClient>> {
+        Some(self.call.watch_client(Arc::clone(&self.client)))
     }
 
     fn needs_recheck(&self) -> bool {

@@ -3,7 +3,6 @@
 use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
 
-use bytes::Buf as _;
 use http::StatusCode;
 use mainstay_grpc::{Code, Status};
 use mainstay_json as json;
@@ -32,32 +31,37 @@ impl JsonStream {
     }
 
     /// Returns the next line, including its newline.
-    pub(crate) async fn next(&mut self) -> Option<Vec<u8>> {
+    pub(crate) async fn next(&mut self) -> Option<Frame> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    fn result(&self, mut message: Frame) -> Result<Vec<u8>, Status> {
-        message.skip_prefix();
+    fn result(&self, message: &[u8]) -> Result<Vec<u8>, Status> {
         let mut line = b"{\"result\":".to_vec();
-        let message = message.copy_to_bytes(message.remaining());
-        json::write(&self.descriptor, &message, &mut line).map_err(encode_error)?;
+        json::write(&self.descriptor, message, &mut line).map_err(encode_error)?;
         line.extend_from_slice(b"}\n");
         Ok(line)
     }
 }
 
 impl Lines for JsonStream {
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Vec<u8>>> {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
         if self.ended {
             return Poll::Ready(None);
         }
         let line = match ready!(self.streaming.poll_next(cx)) {
-            Some(HandlerOutput::Message(message)) => self.result(message).map_err(Some),
+            Some(HandlerOutput::Message(message)) => {
+                message.convert(|it| self.result(it)).map_err(Some)
+            }
             Some(HandlerOutput::End(Err(status))) => Err(Some(status)),
             Some(HandlerOutput::End(Ok(()))) | None => Err(None),
         };
         self.ended = line.is_err();
-        Poll::Ready(line.map_or_else(|end| end.map(|status| error_line(&status)), Some))
+        Poll::Ready(
+            line.map_or_else(
+                |end| end.map(|status| Frame::plain(error_line(&status).into())),
+                Some,
+            ),
+        )
     }
 
     fn has_ended(&self) -> bool {

@@ -13,7 +13,7 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
@@ -23,10 +23,11 @@ use mainstay_connections::MessageReservation;
 use mainstay_grpc::Status;
 use mainstay_types::base64;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tungstenite::Utf8Bytes;
 use tungstenite::handshake::derive_accept_key;
 use tungstenite::protocol::CloseFrame;
-use tungstenite::protocol::frame::coding::CloseCode;
-use tungstenite::{Message, Utf8Bytes};
+use tungstenite::protocol::frame::FrameHeader;
+use tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 
 use super::metadata::gateway_metadata;
 use super::requests::unknown_length;
@@ -139,16 +140,16 @@ async fn serve(
     let ended = async {
         let mut many = match socket.run_with_input(feed, begun).await? {
             Ok(StartedCall::Stream(lines)) => lines,
-            Ok(StartedCall::Unary(text, _keep)) => return socket.send(&text).await,
+            Ok(StartedCall::Unary(text, _keep)) => return socket.send(&text[..]).await,
             Err(status) => {
                 let mut text = Vec::new();
                 json_stream::write_error(&status, &mut text);
-                return socket.send(&text).await;
+                return socket.send(&text[..]).await;
             }
         };
         while let Some(line) = socket.run_with_input(feed, many.next()).await? {
-            let line = line.strip_suffix(b"\n").unwrap_or(&line);
-            socket.send(line).await?;
+            let without_newline = line.remaining() - 1;
+            socket.send(line.take(without_newline)).await?;
         }
         Ok(())
     };
@@ -246,9 +247,16 @@ impl WebSocket {
         Ok(self.io.flush().await?)
     }
 
-    async fn send(&mut self, json: &[u8]) -> Result<(), SessionEnd> {
-        let message = Message::text(String::from_utf8_lossy(json).into_owned());
-        self.protocol.send(message).map_err(|_| SessionEnd::Closed)?;
+    /// Sends a text message. The text bypasses the buffers of the protocol, which would copy it and
+    /// keep their largest size for the rest of the session.
+    async fn send(&mut self, json: impl Buf) -> Result<(), SessionEnd> {
+        if !self.protocol.can_write() {
+            return Err(SessionEnd::Closed);
+        }
+        let header = FrameHeader { opcode: OpCode::Data(Data::Text), ..FrameHeader::default() };
+        let buffers = self.protocol.get_mut();
+        header.format(json.remaining() as u64, buffers).expect("memory takes all that is written");
+        self.io.write_all_buf(&mut (&mut buffers.outbox).chain(json)).await?;
         self.flush().await
     }
 }

@@ -45,7 +45,7 @@ pub(crate) enum Body {
 /// A stream of lines: messages of a handler as JSON, or events of the v2 API.
 pub(crate) trait Lines {
     /// Returns the next line, including its newline, or `None` after the last.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Vec<u8>>>;
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>>;
 
     /// Returns whether the last line was taken.
     fn has_ended(&self) -> bool;
@@ -71,10 +71,7 @@ impl http_body::Body for Body {
                 None => std::task::ready!(poll_piece(pieces, cx)),
             },
             Body::Stream(streaming) => return streaming.poll_frame(cx).map(|frame| frame.map(Ok)),
-            Body::Lines(lines) => {
-                let line = std::task::ready!(lines.poll_next(cx));
-                line.map(|line| HttpFrame::data(Frame::plain(line.into())))
-            }
+            Body::Lines(lines) => std::task::ready!(lines.poll_next(cx)).map(HttpFrame::data),
             Body::Raft(body, _) => {
                 let frame = std::task::ready!(body.as_mut().poll_frame(cx));
                 frame.map(|Ok(frame)| frame.map_data(Frame::plain))

@@ -55,9 +55,14 @@ impl Frame {
 }
 
 impl Frame {
-    /// Removes gRPC's prefix, for protocols that frame messages in another way.
-    pub(crate) fn skip_prefix(&mut self) {
-        self.prefix_sent = PREFIX_BYTES;
+    /// Converts the message for another protocol than gRPC. The new frame keeps all reservations.
+    pub(crate) fn convert<E>(
+        mut self,
+        convert: impl FnOnce(&[u8]) -> Result<Vec<u8>, E>,
+    ) -> Result<Frame, E> {
+        let mut message = (&mut self.head).chain(&mut self.tail);
+        let head = convert(&message.copy_to_bytes(message.remaining()))?.into();
+        Ok(Frame { prefix_sent: PREFIX_BYTES, head, ..self })
     }
 }
 

@@ -501,7 +501,7 @@ impl MemberApi for LocalMember {
     ) -> impl Future<Output = Result<(), Status>> {
         let this = self.clone();
         let link = Link { stream: self.handle.watch_stream(), handle: self.handle.clone() };
-        authorizer.client().into_iter().for_each(|name| link.stream.set_client(name));
+        authorizer.client().into_iter().for_each(|client| link.stream.set_client(client));
         let header = move || {
             let identity = this.handle.identity();
             Header {

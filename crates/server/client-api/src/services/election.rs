@@ -18,7 +18,7 @@ use super::internal_client::{
     prefix_of,
 };
 use super::wait_queue::{CallerState, QueueEntry, wait_in_queue};
-use crate::api::{Call, RequestMessages, ResponseSink};
+use crate::api::{Call, RequestMessages, ResponseReservation, ResponseSink, bytes_with_source};
 use crate::grpc::Service;
 use crate::member::MemberApi;
 
@@ -92,7 +92,8 @@ impl<M: MemberApi> Services<M> {
         let _reservation = self.0.waiting_reads.reserve(request.len())?;
         let request: LeaderRequest = decode(request)?;
         let client = InternalClient::new(self.clone(), call);
-        observe(&client, &prefix_of(&request.name), &mut responses).await
+        let reserve = |bytes| self.0.response_budget.settle(None, bytes, &call.client.cancel);
+        observe(&client, &prefix_of(&request.name), reserve, &mut responses).await
     }
 }
 
@@ -100,9 +101,11 @@ fn no_leader_key() -> Status {
     Status::new(Code::Unknown, "\"leader\" field must be provided")
 }
 
+/// Sends each value of each leader. `reserve` counts a message whose read has waited for the budget.
 async fn observe<S: Service>(
     client: &InternalClient<S>,
     prefix: &Bytes,
+    reserve: impl Fn(usize) -> Option<ResponseReservation>,
     responses: &mut impl ResponseSink,
 ) -> Result<(), Status> {
     loop {
@@ -113,7 +116,10 @@ async fn observe<S: Service>(
         };
         let after = header.as_ref().map_or(0, |header| header.revision) + 1;
         let mut watching = client.watch(kv.key.clone(), Bytes::new(), after);
-        send_leader(responses, header, kv).await;
+        let message = leader_message(header, kv);
+        // The message keeps the pair, which is as large.
+        let reservation = reserve(2 * message.len());
+        responses.send_reserved(message, reservation).await;
         'leads: loop {
             let response = watching.next().await?;
             for event in response.events {
@@ -121,16 +127,17 @@ async fn observe<S: Service>(
                     break 'leads;
                 }
                 if let Some(kv) = event.kv {
-                    send_leader(responses, response.header, kv).await;
+                    responses.send(leader_message(response.header, kv)).await;
                 }
             }
         }
     }
 }
 
-async fn send_leader(responses: &mut impl ResponseSink, header: Header, kv: KeyValue) {
+/// Encodes a response, which keeps the reservation of the watch response that `kv` is from.
+fn leader_message(header: Header, kv: KeyValue) -> Bytes {
     let message = LeaderResponse { header, kv: Some(kv) };
-    responses.send(message.encode_to_vec().into()).await;
+    bytes_with_source(message.encode_to_vec(), message)
 }
 
 /// Waits for the first key below a prefix that had no keys at `header`'s revision.

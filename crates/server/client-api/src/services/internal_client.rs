@@ -19,7 +19,7 @@ use mainstay_proto::{Message, etcdserverpb as pb};
 use mainstay_watch::Tail;
 use pb::range_request::{SortOrder, SortTarget};
 
-use crate::api::{Call, ClientConn, ResponseSink};
+use crate::api::{Call, ClientConn, ResponseSink, bytes_with_source};
 use crate::grpc::{Service, SingleMessage};
 
 /// Client for internal calls in the name of one caller.
@@ -125,6 +125,8 @@ impl<S: Service> InternalClient<S> {
     ) -> Result<(), Status> {
         let newest = pb::RangeRequest {
             max_create_revision: revision,
+            // Each waiting call would keep a copy of the value.
+            keys_only: true,
             ..by_creation(prefix, SortOrder::Descend)
         };
         loop {
@@ -218,7 +220,7 @@ pub(crate) struct WatchHandle {
 }
 
 impl WatchHandle {
-    /// Returns the next response.
+    /// Returns the next response. Its keys and values keep the memory of the response reserved.
     ///
     /// # Errors
     /// The watcher was cancelled, or the stream has ended.
@@ -257,7 +259,7 @@ fn watcher_lost() -> Status {
 struct WatchResponses(Rc<RefCell<VecDeque<Bytes>>>);
 
 impl ResponseSink for WatchResponses {
-    async fn send_parts(&mut self, head: Bytes, tail: Tail) {
+    async fn send_parts(&mut self, head: Bytes, mut tail: Tail) {
         // No waker is needed, because the reader polls the stream again after it takes a response.
         poll_fn(|_| {
             let waits = !self.0.borrow().is_empty();
@@ -265,8 +267,8 @@ impl ResponseSink for WatchResponses {
         })
         .await;
         let len = head.len() + tail.remaining();
-        let message = head.chain(tail).copy_to_bytes(len);
-        self.0.borrow_mut().push_back(message);
+        let message = head.chain(&mut tail).copy_to_bytes(len);
+        self.0.borrow_mut().push_back(bytes_with_source(message, tail));
     }
 }
 

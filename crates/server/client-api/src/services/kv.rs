@@ -18,8 +18,7 @@ use super::range::{
     bytes_field_head, encode_range, fits_on_shard, has_revision_filter, is_plain, key_of, range_len,
 };
 use crate::api::{
-    Call, ClientConn, IntoStatus, RequestMessages, ResponseBudget, ResponseReservation,
-    ResponseSink,
+    Call, ClientConn, IntoStatus, RequestMessages, ResponseReservation, ResponseSink,
 };
 use crate::authz::{self, Authorized, Caller};
 use crate::grpc::check_response_len;
@@ -66,7 +65,7 @@ impl<M: MemberApi> Services<M> {
         let bytes = if fits_on_shard(self.member(), &request, &request) {
             let answer = self.range_here(&request)?;
             let bytes = range_len(None, &answer);
-            if ResponseBudget::covers(0, bytes) {
+            if self.0.response_budget.covers(None, bytes) {
                 let header = self.header_at(answer.revision);
                 encode_range(out, Some(&header), &answer);
                 seen.count = answer.kvs.len() as i64;
@@ -98,6 +97,7 @@ impl<M: MemberApi> Services<M> {
             // the shard.
             let (mut appended, mut header) = (std::mem::take(out), self.header_at(0));
             let registry = Arc::clone(&self.0.registry);
+            let (budget, cancel) = (budget.clone(), call.client.cancel.clone());
             let work = move |member: &M| {
                 // The permit is returned once the response is built, even if the caller has
                 // disconnected.
@@ -108,22 +108,23 @@ impl<M: MemberApi> Services<M> {
                 registry.requests.record_range(start, answer.is_ok());
                 answer.map(|answer| {
                     let len = range_len(None, &answer);
-                    if ResponseBudget::covers(bytes, len) {
+                    // The response counts at once, because its shard may stall.
+                    let settled = budget.covers(reservation.as_ref(), len).then(|| {
                         header.revision = answer.revision;
                         encode_range(&mut appended, Some(&header), &answer);
-                    }
-                    (whole, appended, len, answer.kvs.len() as i64, Some(start))
+                        reservation.or_else(|| budget.settle(None, len, &cancel))
+                    });
+                    (whole, appended, len, settled, answer.kvs.len() as i64, Some(start))
                 })
             };
-            let len;
+            let settled;
             seen.read_from = None;
-            (request, *out, len, seen.count, seen.read_from) =
+            (request, *out, bytes, settled, seen.count, seen.read_from) =
                 self.member().on_read_pool(work).await??;
-            if ResponseBudget::covers(bytes, len) {
+            if let Some(reservation) = settled {
                 call.reservation.set(reservation);
                 return Ok(());
             }
-            bytes = len;
         }
     }
 
@@ -148,7 +149,7 @@ impl<M: MemberApi> Services<M> {
             let reservation = budget.reserve(bytes, &client.cancel).await;
             let answer = self.range_anywhere(request).await?;
             let len = range_len(None, &answer);
-            if ResponseBudget::covers(bytes, len) {
+            if budget.covers(reservation.as_ref(), len) {
                 return Ok((answer, budget.settle(reservation, len, &client.cancel)));
             }
             bytes = len;
@@ -316,7 +317,7 @@ impl<M: MemberApi> Services<M> {
             self.member().stats().txns.inc_by(u64::from(ranges > 1));
             let len = reply.encoded_len();
             check_response_len(len)?;
-            if ResponseBudget::covers(bytes, len) {
+            if self.0.response_budget.covers(reservation.as_ref(), len) {
                 return Ok((reply, reservation));
             }
             bytes = len;

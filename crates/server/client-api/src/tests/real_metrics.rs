@@ -154,6 +154,7 @@ const TABLE: &[(&str, Expected)] = &[
     ("mainstay_db_pending_bytes", Passing),
     ("mainstay_proposals_blocked_bytes", Zero),
     ("mainstay_raft_unapplied_bytes", Passing),
+    ("mainstay_watch_streams_waiting", Zero),
     ("mainstay_stuck_threads", Passing),
     ("mainstay_disk_free_bytes", Something),
     ("mainstay_disk_full", Zero),

@@ -14,6 +14,7 @@ use mainstay_types::limits::{
 use mainstay_watch::{Body, Response};
 use parking_lot::{Mutex, MutexGuard};
 
+use super::response_budget::WatchClient;
 use crate::replies::mailbox::Mailbox;
 
 pub(super) struct Outbox {
@@ -24,8 +25,8 @@ pub(super) struct Outbox {
     all_bytes: Arc<AtomicUsize>,
     /// Mailbox of the thread that the task runs on, if that thread gathers.
     mailbox: Option<Arc<Mailbox>>,
-    /// Name of the client, for reports.
-    pub(super) client: OnceLock<Arc<str>>,
+    /// The client, if it has a connection.
+    pub(super) client: OnceLock<Arc<dyn WatchClient>>,
 }
 
 #[derive(Default)]

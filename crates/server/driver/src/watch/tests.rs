@@ -77,7 +77,7 @@ impl HistorySource for Store {
     }
 }
 
-struct FrozenClock;
+pub(super) struct FrozenClock;
 
 impl Clock for FrozenClock {
     fn now(&self) -> Duration {

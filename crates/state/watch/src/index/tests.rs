@@ -32,3 +32,12 @@ fn keys_and_ranges_are_found_together() {
     assert!(again.0 <= all.0, "slots are used again");
     assert_eq!(matching_groups(&mut index, b"aa"), [5]);
 }
+
+#[test]
+fn consecutive_hits_take_one_entry() {
+    let positions: Vec<_> = (0..1_000).map(|n| (0, n)).chain([(1, 1_000), (1, 1_002)]).collect();
+    let mut hits = Hits::default();
+    positions.iter().for_each(|&(batch, event)| hits.push(batch, event));
+    assert!(hits.iter().eq(positions));
+    assert_eq!(hits.0.len(), 3);
+}

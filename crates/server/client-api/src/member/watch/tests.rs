@@ -41,7 +41,7 @@ impl WatchLink for FakeStream {
 }
 
 impl WatchAuthorizer for FakeStream {
-    fn client(&self) -> Option<std::sync::Arc<str>> {
+    fn client(&self) -> Option<std::sync::Arc<dyn mainstay_driver::WatchClient>> {
         None
     }
 
