@@ -20,7 +20,8 @@
 //! 2. The record is complete with another length field, or with one bit flipped. If a power cut can
 //!    explain the wrong bytes (zeros up to the end of their sector) and no later sync is proved,
 //!    the record is *mended*. Torn or damaged, keeping it is right. Otherwise the record is
-//!    damaged, and the error names the field or bit.
+//!    damaged, and the error names the field or bit. An entry that may have lost more than four
+//!    bytes is never mended, because its checksum can match a flipped bit by chance.
 //! 3. The record's missing bytes are not zeros, or a later sync is proved, or the segment is not
 //!    the last one: damage.
 //! 4. Otherwise the tail is torn. Valid records may follow (page 2 was written, page 1 was not),
@@ -29,6 +30,8 @@
 //! One case is undecidable from the bytes: damage that zeroes the end of a sector within the last
 //! synced save. Such damage looks exactly like a torn write and is reported as one. A `.broken`
 //! file keeps the removed bytes.
+
+use std::ops::Range;
 
 use crate::record::{Content, FRAMING_BYTES_MAX, Kind, LENGTH_BYTES, Length, Record};
 use crate::zeros::used_len;
@@ -60,6 +63,9 @@ pub(crate) enum Diagnosis {
 /// five flipped bits can look like a single other one, with a chance of one in a million. In longer
 /// records, three are enough.
 const FLIP_PROOF_BYTES_MAX: u64 = 512;
+
+/// Most consecutive bytes in which a CRC-32 detects every change.
+const CRC_BURST_BYTES: usize = 4;
 
 /// A segment and the position in it without a valid record.
 pub(crate) struct Suspect<'a> {
@@ -105,7 +111,18 @@ impl Suspect<'_> {
             }
         }
         if let Some(flipped) = self.flipped_bit(length) {
-            return self.wrong_bit(flipped, &following);
+            let lost =
+                self.lost_bytes_of_entry(record).filter(|_| following.synced_before.is_none());
+            let Some(lost) = lost.filter(|lost| lost.len() > CRC_BURST_BYTES) else {
+                return self.wrong_bit(flipped, &following);
+            };
+            // One in 400 torn entries of 1.4 MB has the checksum of a flipped bit. If in doubt, the
+            // entry counts as damaged, because it may have been acknowledged.
+            let is_cut_off = following.count == 0 && end + CRC_BURST_BYTES < lost.end;
+            let is_in_lost_sector = self.zeros_from(flipped.0) == flipped.0 - flipped.0 % SECTOR;
+            if !is_cut_off && !is_in_lost_sector {
+                return self.describe_damage(length, record);
+            }
         }
         if !self.last || !self.may_have_lost_bytes(length, record) {
             return self.describe_damage(length, record);
@@ -235,11 +252,23 @@ impl Suspect<'_> {
         }
         // The padding is always zero.
         let end = claimed as usize - length.padding as usize;
+        self.zeroed_ranges(end).next().is_some()
+    }
+
+    /// Returns the range from the first to the last byte that a power cut can have lost of `record`,
+    /// if that is an entry.
+    fn lost_bytes_of_entry(&self, record: Option<Record<'_>>) -> Option<Range<usize>> {
+        let entry = record.filter(|record| self.last && record.kind == Kind::Entry)?;
+        self.zeroed_ranges(self.at + LENGTH_BYTES + entry.len)
+            .reduce(|all, next| all.start..next.end)
+    }
+
+    /// Returns the parts of the record before offset `end` that are zero up to the end of a sector.
+    fn zeroed_ranges(&self, end: usize) -> impl Iterator<Item = Range<usize>> {
         let sectors = (self.at / SECTOR..end.div_ceil(SECTOR)).map(|sector| sector * SECTOR);
-        sectors.into_iter().any(|sector| {
-            let sector_end = (sector + SECTOR).min(end);
-            self.zeros_from(sector.max(self.at)).max(self.at) < sector_end
-        })
+        sectors
+            .map(move |sector| self.zeros_from(sector).max(self.at)..(sector + SECTOR).min(end))
+            .filter(|zeros| !zeros.is_empty())
     }
 
     /// Examines the records after the bad one.

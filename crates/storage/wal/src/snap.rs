@@ -98,6 +98,9 @@ pub fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<SnapName>, WalError> {
     Ok(snaps)
 }
 
+/// The error number of a read from a bad sector.
+const EIO: i32 = 5;
+
 /// Reads one `.snap` file.
 ///
 /// # Errors
@@ -106,13 +109,18 @@ pub fn load(disk: &dyn Disk, dir: &Path, name: SnapName) -> Result<Snapshot, Wal
     let path = dir.join(name.to_string());
     let file = disk.open(&path, OpenMode::Read).context("open", &path)?;
     let mut bytes = vec![0; file.len().context("measure", &path)? as usize];
-    file.read_exact_at(0, &mut bytes).context("read", &path)?;
     let corrupt = |expected: &str, found: String| WalError::Corrupt {
         file: path.clone(),
         offset: 0,
         expected: expected.into(),
         found,
     };
+    match file.read_exact_at(0, &mut bytes) {
+        Err(error) if error.raw_os_error() == Some(EIO) => {
+            return Err(corrupt("a snapshot", format!("an unreadable sector: {error}")));
+        }
+        read => read.context("read", &path)?,
+    }
     if bytes.is_empty() {
         return Err(corrupt("a snapshot", "an empty file".into()));
     }

@@ -535,7 +535,11 @@ impl Wal {
         if self.options.sync {
             let Segment { file, path, .. } =
                 self.segments.back().expect("the log always has a tail segment");
-            file.sync().context("sync", path)?;
+            file.sync().context("sync", path).inspect_err(|_| {
+                // The page cache keeps the records, but no later sync writes them. The next start
+                // must not find them there. The error of the sync is the one to report.
+                let _ = file.set_len(self.offset).and_then(|()| file.allocate(self.allocated));
+            })?;
         }
         self.notify_observer(Step::Done);
         self.offset += bytes as u64;

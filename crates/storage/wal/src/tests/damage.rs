@@ -227,6 +227,7 @@ fn zeros_from_any_byte_on_are_a_torn_tail() {
             bytes[from..].fill(0);
             let replay = log.read(&bytes).unwrap();
             let (entries, state, end) = log.prefix(from);
+            assert!(log.whole.entries.starts_with(&replay.entries), "{from}");
             if replay.completed_records > 0 {
                 // Only one bit was lost, and it was restored.
                 assert!(replay.entries.len() >= entries.len());
@@ -243,6 +244,37 @@ fn zeros_from_any_byte_on_are_a_torn_tail() {
                 assert!(torn.offset as usize >= end, "{from}");
                 assert!(torn.copy.is_some());
             }
+        }
+    }
+}
+
+#[test]
+fn a_torn_entry_with_the_checksum_of_a_flipped_bit_is_not_mended() {
+    // The lost bytes, the byte whose flipped bit would explain the checksum, and the verdict.
+    for (lost, flipped, is_torn) in [
+        (1024..4096, 2000, true),
+        (1024..4096, 700, true),
+        (1024..2048, 2000, true),
+        (1024..2048, 700, false),
+    ] {
+        let disk = SimDisk::new(1);
+        let mut wal = create(&disk, small_segments(1 << 20));
+        wal.save(Some(&state(1, 1, 0)), &[entry(1, 1, vec![7; 3000])], true).unwrap();
+        wal.close().unwrap();
+        let log = Log::of(disk);
+        let mut bytes = [&log.bytes[..], &[0; 2000]].concat();
+        bytes[lost.clone()].fill(0);
+        // Stores the checksum that lost bytes of the right values would have given.
+        bytes[flipped] ^= 1;
+        let record = |n: usize| Record::parse(&bytes[log.starts[n] + LENGTH_BYTES..]).unwrap();
+        let crc = crc32c::crc32c_append(record(2).crc, record(3).data);
+        assert!(crc.min(record(3).crc) >= 1 << 28, "both are varints of five bytes");
+        let mut field = &mut bytes[log.starts[3] + LENGTH_BYTES + 3..];
+        mainstay_proto::prost::encoding::encode_varint(crc.into(), &mut field);
+        bytes[flipped] ^= 1;
+        match log.read(&bytes) {
+            Ok(replay) => assert!(is_torn && replay.entries.is_empty(), "{lost:?} {flipped}"),
+            Err(error) => assert!(!is_torn && error.is_corrupt(), "{lost:?} {flipped}: {error}"),
         }
     }
 }

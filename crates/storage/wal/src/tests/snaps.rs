@@ -100,3 +100,10 @@ fn old_ones_are_purged() {
     let empty = snap::save(&disk, snap_dir(), &Snapshot::default()).unwrap_err();
     assert!(matches!(empty, WalError::Invalid(_)));
 }
+
+#[test]
+fn a_bad_sector_counts_as_damage() {
+    let (disk, marks) = with_snaps(2);
+    disk.break_sector("/snap/0000000000000002-0000000000000014.snap", 0);
+    assert_eq!(snap::load_newest(&disk, snap_dir(), &marks).unwrap().0, Some(snapshot(1, 10)));
+}

@@ -189,6 +189,22 @@ fn nothing_is_written_after_a_failure() {
 }
 
 #[test]
+fn a_restart_after_a_failed_sync_does_not_trust_the_page_cache() {
+    for seed in 0..20 {
+        let disk = SimDisk::new(seed);
+        let mut wal = create(&disk, WalOptions::default());
+        dir().ancestors().for_each(|above| disk.sync_dir(above).unwrap());
+        disk.fail(FailingCall::Sync, 1);
+        wal.save(Some(&state(1, 1, 0)), &[entry(1, 1, vec![7; 20_000])], true).unwrap_err();
+        drop(wal);
+        let (mut wal, replay) = open(&disk, &ZERO, WalOptions::default()).unwrap();
+        let acknowledged = [entry(2, replay.entries.len() as u64 + 1, "b")];
+        wal.save(Some(&state(2, 1, 0)), &acknowledged, true).unwrap();
+        assert!(read(&disk.crash(), dir(), &ZERO).unwrap().entries.ends_with(&acknowledged));
+    }
+}
+
+#[test]
 fn unreadable_records_are_refused() {
     let disk = SimDisk::new(1);
     let mut wal = create(&disk, WalOptions::default());

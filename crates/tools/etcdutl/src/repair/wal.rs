@@ -341,6 +341,12 @@ impl ReadableLog {
 /// Returns the record with one bit of its data corrected, if that explains the checksum. Two
 /// flipped bits are mistaken for one with a probability of about a record's bits out of 2^32.
 fn without_flip(before: u32, frame: &Frame) -> Option<Frame> {
+    // A torn record has such zeros, and its checksum may match a flipped bit by the same chance.
+    if frame.data.ends_with(&[0; 5])
+        || frame.data.chunks(256).any(|half_sector| half_sector == [0; 256])
+    {
+        return None;
+    }
     let differs = crc32c::crc32c_append(before, &frame.data) ^ frame.crc;
     // The change in the checksum depends only on the bit's distance from the end.
     let mut adds: [u32; 8] = std::array::from_fn(|bit| flipped_byte(1 << bit));
