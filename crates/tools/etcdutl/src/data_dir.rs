@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backend::bolt::{Bolt, ChecksumLocation, Options, Reader};
+use mainstay_backend::bolt::{Bolt, ChecksumLocation, ChecksumState, Options, Reader};
 use mainstay_cli::args::NoArguments;
 use mainstay_cli::etcdutl::Directories;
 use mainstay_cli::json::Object;
@@ -168,6 +168,7 @@ pub(crate) fn open_db(run: &Context<'_>, path: &Path) -> Result<Reader, Failure>
 /// Opens a db like [`open_db`], and compares its pages with the member's checksums if they belong
 /// to this file.
 pub(crate) fn open_member_db(run: &Context<'_>, path: &Path) -> Result<Reader, Failure> {
+    check_damage_marker(run, path)?;
     let checksums = checksum_path(path);
     match ChecksumLocation::open_existing(Arc::clone(&run.disk), &checksums) {
         Some(at) => {
@@ -182,6 +183,7 @@ pub(crate) fn open_member_db(run: &Context<'_>, path: &Path) -> Result<Reader, F
 /// Opens a db like [`open_member_db`] for changes. Every page is checked first, and the checksums
 /// are kept up to date. Without checksums, later readers could not detect damaged pages.
 pub(crate) fn open_member_db_for_changes(run: &Context<'_>, path: &Path) -> Result<Bolt, Failure> {
+    check_damage_marker(run, path)?;
     let checksums = ChecksumLocation::open_existing(Arc::clone(&run.disk), &checksum_path(path));
     Bolt::open_with_checksums(&*run.disk, path, Options::default(), checksums, b"", &mut |_, _| {})
         .map_err(to_failure)
@@ -198,6 +200,28 @@ pub(crate) fn compare_pages(
     };
     run.start_progress("comparing the pages with their checksums", db, 1);
     Reader::open_with_checksums(&*run.disk, db, &at)?.0.scrub(0, u64::MAX).map(drop)
+}
+
+/// Refuses a db in which its member has found damage, unless the checksums can show the damage too.
+/// After a full disk or a power cut they may be outdated.
+pub(crate) fn check_damage_marker(run: &Context<'_>, db: &Path) -> Result<(), Failure> {
+    let checksums = checksum_path(db);
+    let marker = checksums.with_file_name("damaged");
+    if !db.ends_with("db") || !matches!(run.disk.metadata(&marker), Ok(Some(_))) {
+        return Ok(());
+    }
+    if let Some(at) = ChecksumLocation::open_existing(Arc::clone(&run.disk), &checksums)
+        && let (_, ChecksumState::Valid) =
+            Reader::open_with_checksums(&*run.disk, db, &at).map_err(to_failure)?
+    {
+        return Ok(());
+    }
+    Err(Failure::error(format!(
+        "{}: its member has found damage, and no checksums are left that show where. Use another \
+         member or a backup. To accept values that may be wrong, remove {}",
+        db.display(),
+        marker.display()
+    )))
 }
 
 fn checksum_path(db: &Path) -> PathBuf {

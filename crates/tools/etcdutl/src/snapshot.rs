@@ -15,7 +15,7 @@ use mainstay_types::{Version, format_bytes};
 use mainstay_wal::WalOptions;
 
 use crate::context::OutputFormat;
-use crate::data_dir::compare_pages;
+use crate::data_dir::{check_damage_marker, compare_pages};
 use crate::encryption::Plain;
 use crate::{Context, Failure};
 
@@ -110,6 +110,7 @@ pub fn restore(line: &etcdutl::Restore, run: &mut Context<'_>) -> Result<(), Fai
     let plain = Plain::of(&asked.file, line.file.encryption_provider_config.as_deref())?;
     if line.skip_hash_check {
         // The restored member would take a damaged page as it is, and serve it.
+        check_damage_marker(run, &plain.path)?;
         compare_pages(run, &plain.path).map_err(|error| {
             Failure::error(format!(
                 "{error}; restore a backup instead, or stop the member and run `etcdutl repair`"

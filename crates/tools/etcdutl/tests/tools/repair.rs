@@ -341,6 +341,24 @@ fn a_flipped_value_is_found_by_the_checksums_of_its_page() {
     run(dir, "verify --data-dir $D").ok();
 }
 
+#[test]
+fn a_db_with_a_damage_marker_and_without_checksums_is_refused() {
+    let directory = Directory::new();
+    let dir = &directory.0;
+    DirSpec::default().make(dir);
+    fs::create_dir_all(dir.join("member/mainstay")).expect("made");
+    fs::write(dir.join("member/mainstay/damaged"), "").expect("written");
+    for line in [
+        "repair --data-dir $D",
+        "defrag --data-dir $D",
+        "recover $D",
+        "snapshot restore $S --skip-hash-check --data-dir $D/restored",
+    ] {
+        let (_, message, _) = run(dir, line).failed();
+        assert!(message.contains("has found damage"), "{line}: {message}");
+    }
+}
+
 /// A member of 3.7 starts without the file, and 3.8 writes none.
 #[test]
 fn a_directory_of_3_7_needs_no_snap_file() {
