@@ -81,8 +81,8 @@ impl Repair<'_> {
         Err(FetchError::NotYet("the others name ever more members".to_owned()))
     }
 
-    /// Returns the highest term of `others`. If the responses name members that were not asked,
-    /// replaces `others` by the named members and returns `None`.
+    /// Returns the highest term of `others`. If the responses name members that were not asked, or
+    /// new URLs of a silent one, replaces `others` by the named members and returns `None`.
     fn highest_term_of(
         &self,
         surviving: &SurvivingLog,
@@ -105,7 +105,8 @@ impl Repair<'_> {
                 Err(no) => drop(refused.insert(id, no)),
             }
         }
-        if named.keys().any(|id| !others.contains_key(id)) {
+        let has_moved = |id| refused.contains_key(id) && named.get(id) != others.get(id);
+        if named.keys().any(|id| !others.contains_key(id) || has_moved(id)) {
             *others = named;
             return Ok(None);
         }

@@ -79,6 +79,17 @@ impl SurvivingLog {
     /// Opens the log like a normal start. A damaged log is opened as far as it is readable.
     /// `is_cut` means that the db contains entries beyond the end of the log.
     pub(super) fn open(repair: &Repair<'_>, is_cut: bool) -> Result<SurvivingLog, BootError> {
+        let log = SurvivingLog::open_readable(repair, is_cut)?;
+        // A start that has met other damage first has not compared the db with the log.
+        let applied = applied_in_db(&**repair.disk, repair.options);
+        if log.lacks_end() || applied <= log.last().max(log.min_index) {
+            return Ok(log);
+        }
+        drop(log);
+        SurvivingLog::open_without_newest(repair)
+    }
+
+    fn open_readable(repair: &Repair<'_>, is_cut: bool) -> Result<SurvivingLog, BootError> {
         match SurvivingLog::open_intact(repair) {
             Err(BootError::Wal(error)) if error.is_corrupt() => SurvivingLog::open_damaged(repair),
             Ok(SurvivingLog { log: LogState::Intact(wal), .. }) if is_cut || wal.may_lack_end() => {

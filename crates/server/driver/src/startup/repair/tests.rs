@@ -23,6 +23,9 @@ use crate::startup::test_member::{SmallSegments, TestMember};
 /// A function that damages a disk.
 type DamageFn<'a> = &'a dyn Fn(&SimDisk);
 
+/// A URL at which any member answers.
+const NEW_URL: &str = "http://10.0.0.9:2380";
+
 /// A peer that gives one db.
 struct Donor {
     db: Vec<u8>,
@@ -62,9 +65,11 @@ impl Transport for Donor {
 
     fn query_terms(&self, ask: &TermQuery) -> Vec<(MemberId, Result<TermReport, FetchError>)> {
         let none = || FetchError::NotYet("it has no quorum".to_owned());
-        let answer =
-            |id| (id, self.term_report.clone().filter(|_| id == MemberId(7)).ok_or_else(none));
-        ask.others.iter().map(|(id, _)| answer(*id)).collect()
+        let answer = |(id, urls): &(MemberId, Vec<String>)| {
+            let is_reached = *id == MemberId(7) || *urls == [NEW_URL];
+            (*id, self.term_report.clone().filter(|_| is_reached).ok_or_else(none))
+        };
+        ask.others.iter().map(answer).collect()
     }
 }
 
@@ -634,4 +639,36 @@ fn a_note_about_another_member_is_dropped() {
     let (_, mended) = start(&disk, &world.ahead).expect("starts");
     assert_eq!(mended, RepairCounts::default());
     assert_eq!(read_marker(&disk, &path).expect("reads"), Marker::None);
+}
+
+#[test]
+fn a_damaged_db_does_not_hide_that_the_log_has_lost_its_end() {
+    let world = fixture();
+    write(&world.disk, &options().db_path(), &world.ahead.db);
+    write(&world.disk, &marker_path(&options().member_dir()), b"");
+    let refused = start(&world.disk, &world.equal).map(drop).expect_err("it must not vote");
+    assert!(refused.to_string().contains("must report their term"), "{refused}");
+}
+
+#[test]
+fn a_member_that_has_moved_is_asked_for_its_term_at_its_new_url() {
+    let disk = fixture().disk;
+    let at = |id, url: &str| Member {
+        id,
+        peer_urls: vec![url.into()],
+        is_learner: true,
+        ..Member::default()
+    };
+    let mut member = TestMember::start(&disk, &Options { learners_max: 2, ..options() });
+    let (handle, added) = (member.handle(), Change::Add(at(MemberId(8), "http://10.0.0.8:2380")));
+    member.block_on(handle.change_membership(&added)).expect("adds");
+    (0..20).for_each(|number| member.put(number));
+    let members =
+        [handle.identity().member, MemberId(7), MemberId(8)].map(|id| at(id, NEW_URL)).into();
+    member.stop();
+    let (disk, term_report) = (disk.copy(), Some(TermReport { term: Term(9), members }));
+    let giver = Donor { term_report, ..donor(&disk) };
+    without_newest_segment(&disk);
+    without_db(&disk);
+    assert_eq!(start(&disk, &giver).expect("repaired").1, RepairCounts { dbs: 1, logs: 1 });
 }
