@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_apply::Machine;
+use mainstay_apply::{CheckpointError, LoadError, Machine};
 use mainstay_backend::bolt::ChecksumState;
 use mainstay_backend::{Backend, BackendError, ChecksumConfig, OpenOptions};
 use mainstay_env::Disk;
@@ -279,14 +279,22 @@ fn own_db_options(options: &Options, Identity { cluster, member }: Identity) -> 
 }
 
 /// Opens the member's own db from the checkpoint of its key index, if there is one that fits.
-fn resume_machine(disk: &Arc<dyn Disk>, options: &Options, identity: Identity) -> Option<Machine> {
+fn resume_machine(
+    disk: &Arc<dyn Disk>,
+    options: &Options,
+    identity: Identity,
+) -> Result<Option<Machine>, BootError> {
     let (db, path) = (options.db_path(), options.index_path());
-    disk.metadata(&path).ok()??;
+    let Ok(Some(_)) = disk.metadata(&path) else { return Ok(None) };
     let file = own_db_options(options, identity);
     match Machine::resume(Arc::clone(disk), (&db, &path), file, apply_options(options)) {
         Ok(machine) => {
             tracing::info!(path = %path.display(), "loaded the checkpoint of the key index");
-            Some(machine)
+            Ok(Some(machine))
+        }
+        // A second sync would succeed without writing what the first one has lost.
+        Err(CheckpointError::Load(LoadError::Backend(error))) if is_failed_sync(&error) => {
+            Err(error.into())
         }
         Err(why) => {
             tracing::info!(path = %path.display(), %why, "ignoring the checkpoint of the key index; reading the whole db");
@@ -295,9 +303,13 @@ fn resume_machine(disk: &Arc<dyn Disk>, options: &Options, identity: Identity) -
             if let Err(error) = disk.remove_file(&path).and_then(|()| disk.sync_dir(directory)) {
                 tracing::warn!(path = %path.display(), %error, "failed to remove the checkpoint of the key index");
             }
-            None
+            Ok(None)
         }
     }
+}
+
+fn is_failed_sync(error: &BackendError) -> bool {
+    matches!(error, BackendError::Bolt(mainstay_bolt::Error::Disk { doing, .. }) if doing == "sync")
 }
 
 /// Opens the member's own db, and compares every page with its checksum.
@@ -413,7 +425,7 @@ impl Start<'_> {
         let OpenedLog { snapshot, mut wal, mut replay, .. } = self.read_log(&mut trimmer)?;
         let identity =
             Identity { cluster: replay.metadata.cluster, member: replay.metadata.member };
-        let mut machine = resume_machine(disk, options, identity)
+        let mut machine = resume_machine(disk, options, identity)?
             .inspect(|machine| self.hooks.resumed(machine))
             .map_or_else(|| open_machine(disk, options, identity), Ok)?;
         finish_install(disk, options, snapshot.as_ref(), &mut machine)?;

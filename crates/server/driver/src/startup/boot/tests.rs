@@ -345,3 +345,16 @@ fn streams_are_told_of_the_users_of_a_snapshot_before_its_view_is_published() {
         assert!(!is_published());
     });
 }
+
+#[test]
+fn a_start_from_a_checkpoint_does_not_repeat_a_failed_sync() {
+    let (disk, options) = (SimDisk::new(1), options("/m"));
+    TestMember::start(&disk, &options).stop();
+    let (Booted { machine, identity, .. }, mut bytes) = (start(&disk.copy(), &options), Vec::new());
+    let mut append = |block: &[u8]| std::io::Write::write_all(&mut bytes, block);
+    machine.index_checkpoint().encode(&mut append).expect("in memory");
+    disk.install(options.index_path(), &bytes);
+    disk.fail(mainstay_env_sim::FailingCall::Sync, 1);
+    let resumed = super::resume_machine(&(Arc::new(disk) as _), &options, identity);
+    assert!(resumed.is_err_and(|error| error.to_string().contains("sync")));
+}
