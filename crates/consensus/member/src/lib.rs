@@ -31,6 +31,7 @@ mod input;
 mod member;
 mod policy;
 mod proposals;
+mod read_requests;
 mod snapshot_backoff;
 
 pub use effect::{Effect, RefuseReason};

@@ -9,6 +9,7 @@ use mainstay_types::{Index, MemberId, Term, limits};
 use crate::handover::{DiskHandover, strands_last_voter};
 use crate::policy::SnapshotPolicy;
 use crate::proposals::{Forwarded, Proposal, WaitQueue};
+use crate::read_requests::ReadRequests;
 use crate::snapshot_backoff::SnapshotBackoff;
 use crate::{Effect, Input, MemberConfig, RefuseReason};
 
@@ -46,6 +47,7 @@ pub struct MemberCore {
     refusing_peer: Option<(MemberId, u64, u64)>,
     pending_read: Option<PendingRead>,
     newest_read: u64,
+    read_requests: ReadRequests,
     handover: DiskHandover,
     snapshot_backoff: SnapshotBackoff,
     /// Leader and term that were reported last.
@@ -95,6 +97,7 @@ impl MemberCore {
             refusing_peer: None,
             pending_read: None,
             newest_read: 0,
+            read_requests: ReadRequests::default(),
             handover: DiskHandover::default(),
             snapshot_backoff: SnapshotBackoff::default(),
             last_reported_leader: None,
@@ -381,16 +384,14 @@ impl MemberCore {
 
     fn request_read_index(&mut self, ctx: u64) {
         self.pending_read = Some(PendingRead { ctx, requested_at: self.now });
+        let number = self.read_requests.next(ctx);
         // Without a leader the read is repeated later, see `retry_read_index`.
-        let _ = self.raft.read_index(self.config.read_epoch.wrapping_add(ctx));
+        let _ = self.raft.read_index(self.config.read_epoch.wrapping_add(number));
     }
 
     fn read_confirmed(&mut self, wire: u64, index: Index, effects: &mut Vec<Effect>) {
-        let ctx = wire.wrapping_sub(self.config.read_epoch);
-        // Unknown contexts belong to reads of an earlier run of this member.
-        if ctx == 0 || ctx > self.newest_read {
-            return;
-        }
+        let number = wire.wrapping_sub(self.config.read_epoch);
+        let Some(ctx) = self.read_requests.confirm(number) else { return };
         if self.pending_read.is_some_and(|reading| reading.ctx <= ctx) {
             self.pending_read = None;
         }

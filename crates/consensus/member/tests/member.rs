@@ -472,6 +472,19 @@ fn heartbeat(leader: MemberId, term: Term) -> Input {
 }
 
 #[test]
+fn a_repeated_read_has_a_new_context() {
+    let (mut member, mut requests) = (member(3, |_| {}), Vec::new());
+    member.feed(Input::ReadIndex(1));
+    for _ in 0..7 {
+        member.feed(heartbeat(MemberId(2), Term(5)));
+        member.feed(Input::Tick);
+        requests.extend(sent_messages(&mut member));
+    }
+    requests.retain(|message| message.kind == MessageKind::ReadIndex);
+    assert_ne!(requests[0], requests[1]);
+}
+
+#[test]
 fn a_read_is_asked_of_the_next_leader_as_soon_as_there_is_one() {
     let asked = |messages: Vec<Message>| -> Vec<MemberId> {
         let reads = messages.into_iter().filter(|m| m.kind == MessageKind::ReadIndex);
