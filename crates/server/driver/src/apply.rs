@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_apply::{
-    Applied, ConfEffect, Effects, Machine, MemberChange, Reply, StopError, loggable,
+    Applied, ConfEffect, Effects, LeaseChange, Machine, MemberChange, Reply, StopError, loggable,
 };
 use mainstay_failpoints::fail_point;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -67,6 +67,7 @@ struct ApplyResults {
     replies: Vec<(u64, ProposalResult)>,
     events: Vec<Arc<EventBatch>>,
     compacted: Option<i64>,
+    has_granted_lease: bool,
 }
 
 /// The part of the apply thread. Ends when stopped, or when an entry cannot be applied.
@@ -184,6 +185,10 @@ impl Applier {
         }
         let (mut turn, mut count) = (ApplyResults::default(), 0);
         for entry in entries.iter().take(APPLY_BATCH_ENTRIES_MAX) {
+            // A new lease counts down already, so its reply must not wait for a slow entry.
+            if turn.has_granted_lease && inline::may_be_slow(entry) {
+                break;
+            }
             if let Err(reason) = self.apply_one(entry, &mut turn) {
                 tracing::error!(%reason, "failed to apply");
                 self.shared.stop.fail(reason.to_string());
@@ -235,6 +240,7 @@ impl Applier {
         }
         self.shared.hooks.after_rows(&self.machine);
         self.shared.leases.apply(&leases);
+        turn.has_granted_lease |= leases.iter().any(|it| matches!(it, LeaseChange::Granted(_)));
         if let Some(batch) = event_batch(events) {
             turn.events.push(Arc::new(batch));
         }

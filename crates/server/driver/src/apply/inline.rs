@@ -21,6 +21,7 @@ const HEADER: u32 = 100;
 const PUT: u32 = RequestField::Put as u32;
 const DELETE_RANGE: u32 = RequestField::DeleteRange as u32;
 const TXN: u32 = RequestField::Txn as u32;
+const LEASE_GRANT: u32 = RequestField::LeaseGrant as u32;
 const TXN_COMPARE: u32 = 1;
 const OP_RANGE: u32 = 1;
 const OP_PUT: u32 = 2;
@@ -38,6 +39,11 @@ pub(crate) fn are_quick(entries: &[Entry], is_lone_leader: bool) -> bool {
     entries.len() <= ENTRIES_MAX
         && entries.iter().map(|entry| entry.data.len()).sum::<usize>() <= BYTES_MAX
         && entries.iter().all(is_quick)
+}
+
+/// Returns whether an entry is neither a quick one nor the grant of a lease.
+pub(super) fn may_be_slow(entry: &Entry) -> bool {
+    !are_quick(std::slice::from_ref(entry), false) && lacks(&entry.data, LEASE_GRANT)
 }
 
 /// Returns whether an InternalRaftRequest is a put, a delete or a short transaction, without a

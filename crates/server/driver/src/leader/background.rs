@@ -97,6 +97,8 @@ impl BackgroundTasks {
         ready: watch::Sender<bool>,
     ) -> BackgroundTasks {
         let now = shared.clock.now();
+        // A member may lead long before it accepts clients, such as during the corruption check.
+        shared.leases.set_paused(true);
         BackgroundTasks {
             stop,
             ready,
@@ -166,6 +168,7 @@ impl BackgroundTasks {
                 // Waits for the other members, but no task has to run before their responses.
                 CorruptionChecker::initial_check(&self.shared)?;
             }
+            self.shared.leases.set_paused(false);
             self.ready.send_replace(true);
             return Ok(());
         }

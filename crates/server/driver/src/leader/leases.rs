@@ -26,6 +26,8 @@ pub(crate) struct LeaseTimers {
     confirmed_at: Mutex<Option<(Duration, Duration)>>,
     /// Set when the member no longer takes renewals, because it is about to stop.
     has_stopped_expiry: AtomicBool,
+    /// Set while the member takes no renewals yet, because it is starting.
+    is_paused: AtomicBool,
 }
 
 #[derive(Default)]
@@ -61,7 +63,15 @@ impl LeaseTimers {
             leadership: Mutex::default(),
             confirmed_at: Mutex::new(None),
             has_stopped_expiry: AtomicBool::new(false),
+            is_paused: AtomicBool::new(false),
         }
+    }
+
+    /// Stops the countdown of this and any later term, or lets it go on.
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        // The time up to now counts as before.
+        self.with_timer(|_, _, _| self.is_paused.store(is_paused, Ordering::SeqCst));
+        self.is_paused.store(is_paused, Ordering::SeqCst);
     }
 
     /// Keeps this member from revoking expired leases, for good.
@@ -132,7 +142,12 @@ impl LeaseTimers {
         let term = state.term?;
         // The time is read under the lock. With an older time, a thread that has stalled could
         // renew a lease whose revocation is proposed.
-        let now = state.timer_time(asked, self.clock.now());
+        let now = self.clock.now();
+        if self.is_paused.load(Ordering::SeqCst) {
+            let used_at = std::mem::replace(&mut state.used_at, now);
+            state.paused += now.saturating_sub(used_at);
+        }
+        let now = state.timer_time(asked, now);
         Some(work(state.timer.as_mut()?, now, term))
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mainstay_driver::simulation::PartName;
 use mainstay_driver::{Options, RequestField};
 use mainstay_proto::etcdserverpb as pb;
 
@@ -48,4 +49,35 @@ fn a_member_that_is_about_to_stop_revokes_no_lease() {
     handle.stop_lease_expiry();
     cluster.run_for(Duration::from_secs(7));
     assert_eq!(handle.lease_table().len(), 1);
+}
+
+#[test]
+fn leases_count_down_only_once_their_leader_accepts_clients() {
+    let (mut cluster, leader) = Cluster::serving(1, &Options::default());
+    let request = pb::LeaseGrantRequest { id: 1, ttl: 3 };
+    cluster.block_on(cluster.handle(leader).propose(RequestField::LeaseGrant, &request)).unwrap();
+    cluster.crash(leader);
+    cluster.start(leader);
+    cluster.nodes[leader].stalled.push(PartName::Background);
+    cluster.run_for(Duration::from_secs(10));
+    cluster.nodes[leader].stalled.clear();
+    cluster.run_for(Duration::from_secs(2));
+    let handle = cluster.handle(leader);
+    assert_eq!(handle.lease_table().len(), 1);
+    cluster.run_until("it expires", |_| handle.lease_table().is_empty());
+}
+
+#[test]
+fn a_grant_is_answered_before_a_slow_entry_behind_it_is_applied() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    let (handle, request) = (cluster.handle(leader), pb::LeaseGrantRequest { id: 1, ttl: 3 });
+    cluster.nodes[leader].stalled = vec![PartName::Log, PartName::Apply];
+    let mut grant = Box::pin(handle.propose(RequestField::LeaseGrant, &request));
+    let mut put = Box::pin(cluster.send_put(leader, 300 << 10));
+    cluster.run_for(Duration::from_millis(300));
+    cluster.nodes[leader].stalled = vec![PartName::Apply];
+    cluster.run_for(Duration::from_millis(300));
+    assert!(cluster.poll(grant.as_mut()).is_none(), "both entries wait for the apply thread");
+    cluster.part(leader, PartName::Apply).turn();
+    assert!(cluster.poll(grant.as_mut()).is_some() && cluster.poll(put.as_mut()).is_none());
 }
