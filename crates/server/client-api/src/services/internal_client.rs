@@ -133,7 +133,13 @@ impl<S: Service> InternalClient<S> {
             let found = self.range(&newest).await?;
             let Some(kv) = found.kvs.into_iter().next() else { return Ok(()) };
             let from = found.header.map_or(0, |header| header.revision);
-            let mut watching = self.watch(kv.key, Bytes::new(), from);
+            let mut watching = self.open_watch(pb::WatchCreateRequest {
+                key: kv.key,
+                start_revision: from,
+                // A large value may wait for memory, and would delay the deletion behind it.
+                filters: vec![pb::watch_create_request::FilterType::Noput.into()],
+                ..Default::default()
+            });
             while !watching.next().await?.events.iter().any(is_delete) {}
         }
     }

@@ -19,6 +19,9 @@ use parking_lot::Mutex;
 
 /// Interval at which waiting streams are resumed and slow readers are disconnected.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for which a stream may pass the line after its wait. With only one response for each wait,
+/// a busy watcher would starve the watchers of its stream that read history.
+const TURN_TIME: Duration = Duration::from_secs(1);
 /// Memory of events together with their copy in JSON, as a multiple of their size.
 const COPY_FACTOR: usize = 3;
 /// Time for which a connection that reads other data may leave a response unread, as a multiple of
@@ -49,6 +52,8 @@ pub(super) struct ResponseBudget {
     line: BTreeMap<u64, (StreamId, usize)>,
     /// Places of the streams that wait or were resumed. A stream keeps its place until it reserves.
     places: BTreeMap<StreamId, u64>,
+    /// The end of the last turn of each stream that has waited.
+    turns: BTreeMap<StreamId, Duration>,
     /// The last number that a place or a response has got.
     serial: u64,
     next_check: Duration,
@@ -104,6 +109,7 @@ impl ResponseBudget {
             unread: Arc::default(),
             line: BTreeMap::new(),
             places: BTreeMap::new(),
+            turns: BTreeMap::new(),
             serial: 0,
             next_check: Duration::ZERO,
         }
@@ -132,9 +138,11 @@ impl ResponseBudget {
         };
         // One huge response on a slow link must not stop all others.
         let bytes = bytes.min(self.bytes_max.div_ceil(2));
-        let mut unread = self.unread.lock();
+        let (now, mut unread) = (self.clock.now(), self.unread.lock());
         if !unread.shares.contains_key(&memory) {
-            let has_turn = self.line.is_empty() || self.places.contains_key(&stream);
+            let has_turn = self.line.is_empty()
+                || self.places.contains_key(&stream)
+                || self.turns.get(&stream).is_some_and(|end| now < *end);
             if !has_turn || unread.bytes >= self.bytes_max {
                 self.line.insert(*self.places.entry(stream).or_insert(number), (stream, bytes));
                 return false;
@@ -143,20 +151,23 @@ impl ResponseBudget {
         }
         *unread.shares.entry(memory).or_default() += 1;
         if let Some(client) = client.cloned() {
-            let reserved_at = self.clock.now();
-            let progress = (reserved_at, client.written_bytes());
-            unread.readers.insert(number, Reader { client, reserved_at, progress });
+            let progress = (now, client.written_bytes());
+            unread.readers.insert(number, Reader { client, reserved_at: now, progress });
         }
         drop(unread);
-        self.remove(stream);
+        if self.places.contains_key(&stream) {
+            self.remove(stream);
+            self.turns.insert(stream, now + TURN_TIME);
+        }
         let unread = Arc::clone(&self.unread);
         let reservation = Reservation { events: events.clone(), unread, number, memory, bytes };
         *events = Events::Reserved(Arc::new(reservation));
         true
     }
 
-    /// Takes a stream out of the line.
+    /// Takes a stream out of the line, and ends its turn.
     pub(super) fn remove(&mut self, stream: StreamId) {
+        self.turns.remove(&stream);
         if let Some(place) = self.places.remove(&stream) {
             self.line.remove(&place);
         }
@@ -182,7 +193,8 @@ impl ResponseBudget {
         self.next_check = now + CHECK_INTERVAL;
         let mut unread = self.unread.lock();
         let mut expected = unread.bytes;
-        while expected < self.bytes_max
+        // The last quarter is for further responses in the turns of these streams.
+        while expected < self.bytes_max / 4 * 3
             && let Some((_, (stream, bytes))) = self.line.pop_first()
         {
             expected += bytes;
@@ -307,7 +319,8 @@ mod tests {
         budget.remove(StreamId(5));
         assert_eq!(budget.check(2 * CHECK_INTERVAL), [StreamId(4)]);
         assert_eq!(budget.check(3 * CHECK_INTERVAL), [StreamId(3)], "4 may have no watcher left");
-        let third = reserve(&mut budget, 3, large()).expect("resumed");
+        reserve(&mut budget, 3, large()).expect("resumed");
+        let third = reserve(&mut budget, 3, large()).expect("another watcher in the same turn");
         assert!(reserve(&mut budget, 4, large()).is_none());
         drop(third);
         assert_eq!(budget.check(4 * CHECK_INTERVAL), [StreamId(4)], "4 has kept its place");
