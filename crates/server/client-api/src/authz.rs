@@ -207,6 +207,27 @@ pub(crate) async fn authenticate<M: MemberApi>(member: &M, call: &Call) -> Resul
     }
 }
 
+/// Waits until a read may be served, and returns its caller as of the users and roles then. A
+/// member that lagged has identified `caller` with older ones, or before authentication was on.
+///
+/// # Errors
+/// The error of the read, or `invalid auth token`.
+pub(crate) async fn confirm_read<'c, M: MemberApi>(
+    member: &M,
+    call: &Call,
+    caller: &'c Caller,
+    is_serializable: bool,
+) -> Result<Cow<'c, Caller>, Status> {
+    if is_serializable {
+        return Ok(Cow::Borrowed(caller));
+    }
+    member.linearizable().await?;
+    if !member.auth_enabled() || caller.identity().revision == member.auth().revision() {
+        return Ok(Cow::Borrowed(caller));
+    }
+    caller::identify_now(member, call).map(Cow::Owned)
+}
+
 /// Checks the caller against the access rule in the call's row.
 ///
 /// # Errors

@@ -224,6 +224,9 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     /// invalid.
     fn token_owner(&self, token: &str) -> Option<TokenOwner>;
 
+    /// Returns whether a token has a valid signature, and an auth revision above this member's.
+    fn is_token_ahead(&self, token: &str) -> bool;
+
     /// Returns whether tokens are simple ones, which are created by log entries.
     fn has_simple_tokens(&self) -> bool;
 

@@ -126,7 +126,13 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Ca
         // After a timeout the token is treated as unknown.
         let _ = tokio::time::timeout(timeout, applied).await;
     }
-    identify_now(member, call)
+    let caller = identify_now(member, call);
+    if caller.is_err() && call.token().is_some_and(|token| member.is_token_ahead(token)) {
+        // This member may not know the token's user or password yet.
+        Box::pin(member.linearizable()).await?;
+        return identify_now(member, call);
+    }
+    caller
 }
 
 /// Like [`identify`], but does not wait for a token that this member may not know yet.

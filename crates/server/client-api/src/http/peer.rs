@@ -100,7 +100,9 @@ async fn promote<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<
         return with_cluster_id(&http.member, error(StatusCode::NOT_FOUND, &text));
     };
     let request = Authorized::from_member(MemberPromoteRequest { id: number });
-    let response = match forward_to_leader::promote(&http.member, &request).await {
+    let token =
+        asked.request.headers().get(http::header::AUTHORIZATION).and_then(|it| it.to_str().ok());
+    let response = match forward_to_leader::promote(&http.member, &request, token).await {
         Ok(members) => with_type("application/json", members_json(&members)),
         Err(status) => {
             tracing::warn!(

@@ -233,6 +233,10 @@ impl MemberApi for LocalMember {
         self.login.token_owner(&self.handle, token)
     }
 
+    fn is_token_ahead(&self, token: &str) -> bool {
+        self.login.signed_revision(token).is_some_and(|revision| revision > self.auth().revision())
+    }
+
     fn has_simple_tokens(&self) -> bool {
         self.handle.has_simple_tokens()
     }

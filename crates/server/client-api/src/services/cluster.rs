@@ -11,8 +11,8 @@ use mainstay_types::MemberId;
 
 use super::Services;
 use super::codec::{decode, encode};
-use crate::api::IntoStatus;
-use crate::authz::{AccessRule, Authorized, Caller};
+use crate::api::{Call, IntoStatus};
+use crate::authz::{self, AccessRule, Authorized, Caller};
 use crate::member::MemberApi;
 use crate::services::forward_to_leader;
 use crate::services::peer_urls::peer_urls;
@@ -21,15 +21,16 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn member_list(
         &self,
         caller: &Caller,
+        call: &Call,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: pb::MemberListRequest = decode(request)?;
         let mut request = self.authorize(caller, request).await?;
         if request.linearizable {
-            self.member().linearizable().await?;
             // The member may have learned meanwhile that authentication is on.
-            request = self.authorize(caller, *request).await?;
+            let caller = authz::confirm_read(self.member(), call, caller, false).await?;
+            request = self.authorize(&caller, *request).await?;
         }
         let members = self.member().members(&request).await?;
         encode(out, &pb::MemberListResponse { header: self.bare_header(), members })
@@ -108,12 +109,13 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn member_promote(
         &self,
         caller: &Caller,
+        call: &Call,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: pb::MemberPromoteRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
-        let members = forward_to_leader::promote(self.member(), &request).await?;
+        let members = forward_to_leader::promote(self.member(), &request, call.token()).await?;
         let members = members.iter().map(to_proto).collect();
         encode(out, &pb::MemberPromoteResponse { header: self.bare_header(), members })
     }

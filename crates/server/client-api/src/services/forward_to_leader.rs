@@ -80,6 +80,7 @@ async fn wait_until_applied<M: MemberApi>(member: &M) -> Result<(), Status> {
 pub(crate) async fn promote<M: MemberApi>(
     member: &M,
     request: &Authorized<pb::MemberPromoteRequest>,
+    token: Option<&str>,
 ) -> Result<Vec<mainstay_membership::Member>, Status> {
     let handle_reply = |answer| match answer {
         Ok(PeerAnswer::Promoted(members)) => LeaderReply::Final(Ok(members)),
@@ -96,7 +97,8 @@ pub(crate) async fn promote<M: MemberApi>(
         }
         _ => LeaderReply::Retry,
     };
-    let question = PeerCall::Promote { member: MemberId(request.id) };
+    let question =
+        PeerCall::Promote { member: MemberId(request.id), token: token.map(str::to_owned) };
     forward_to_leader(member, || promote_if_leader(member, request), &question, handle_reply).await
 }
 

@@ -57,11 +57,9 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
         seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
-        if !request.serializable {
-            self.member().linearizable().await?;
-        }
+        let caller = authz::confirm_read(self.member(), call, caller, request.serializable).await?;
         seen.confirm();
-        let request = self.authorize(caller, request).await?;
+        let request = self.authorize(&caller, request).await?;
         let bytes = if fits_on_shard(self.member(), &request, &request) {
             let answer = self.range_here(&request)?;
             let bytes = range_len(None, &answer);
@@ -289,11 +287,11 @@ impl<M: MemberApi> Services<M> {
         request: pb::TxnRequest,
         seen: &mut Observation<'_, M>,
     ) -> Result<(pb::TxnResponse, Option<ResponseReservation>), Status> {
-        if !classify::is_serializable(&request) {
-            self.member().linearizable().await?;
-        }
+        let caller =
+            authz::confirm_read(self.member(), call, caller, classify::is_serializable(&request))
+                .await?;
         seen.confirm();
-        let request = Arc::new(self.authorize(caller, request).await?);
+        let request = Arc::new(self.authorize(&caller, request).await?);
         self.check_response_size(&request)?;
         let compares_keys = request.compare.iter().all(|compare| compare.range_end.is_empty());
         let mut ops = request.success.iter().chain(&request.failure);
@@ -399,10 +397,8 @@ impl<M: MemberApi> Services<M> {
             let text = "RangeStream does not support revision filters";
             return Err(Status::unimplemented(text));
         }
-        if !request.serializable {
-            self.member().linearizable().await?;
-        }
-        let request = self.authorize(caller, request).await?;
+        let caller = authz::confirm_read(self.member(), call, caller, request.serializable).await?;
+        let request = self.authorize(&caller, request).await?;
         seen.confirm();
         let result =
             self.send_chunks(request, &call.client, &mut responses, &mut seen.response_bytes).await;

@@ -171,8 +171,12 @@ fn a_follower_asks_the_leader_to_promote() {
         member.queue_answer(Err(CallError::Unreachable("away".into())));
         member.queue_answer(refused(500, r#"{"message":"Internal Server Error"}"#));
         member.queue_answer(Ok(PeerAnswer::Promoted(Vec::new())));
-        let _: pb::MemberPromoteResponse = client.call(PROMOTE, &promote).await.ok();
-        let question = (MemberId(0xb), PeerCall::Promote { member: MemberId(7) });
+        let mut request = client.request(PROMOTE);
+        request.headers_mut().insert("token", "t.1".parse().expect("a header"));
+        let message = super::client::frame(&promote.encode_to_vec());
+        let _: pb::MemberPromoteResponse = client.send(request, message).await.ok();
+        let question =
+            (MemberId(0xb), PeerCall::Promote { member: MemberId(7), token: Some("t.1".into()) });
         assert_eq!(member.requests(), vec![question; 3]);
         member.queue_answer(refused(404, "membership: ID not found"));
         assert_error(&client.call(PROMOTE, &promote).await, errors::MEMBER_NOT_FOUND);

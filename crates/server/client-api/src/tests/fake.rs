@@ -276,6 +276,10 @@ impl MemberApi for Fake {
         Some(TokenOwner { user, revision: None, ends_with_password: true })
     }
 
+    fn is_token_ahead(&self, token: &str) -> bool {
+        token == "ahead"
+    }
+
     fn has_simple_tokens(&self) -> bool {
         false
     }

@@ -189,6 +189,8 @@ pub enum PeerCall {
     Promote {
         /// The learner.
         member: MemberId,
+        /// The token of the client, which a leader of etcd checks again.
+        token: Option<String>,
     },
     /// GET `/downgrade/enabled`.
     DowngradeEnabled,

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, HeaderValue};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request};
 use mainstay_driver::{CallError, PeerAnswer, PeerCall, PeerFeatures, PeerHash};
 use mainstay_membership::Member;
@@ -50,7 +50,7 @@ fn request(shared: &Shared, origin: &Origin, call: &PeerCall) -> Request<Request
         PeerCall::Version => (get, "/version".to_owned(), Bytes::new(), None),
         PeerCall::DowngradeEnabled => (get, "/downgrade/enabled".to_owned(), Bytes::new(), None),
         PeerCall::Features => (get, FEATURES_PATH.to_owned(), Bytes::new(), None),
-        PeerCall::Promote { member } => {
+        PeerCall::Promote { member, .. } => {
             (post, format!("/members/promote/{}", member.0), Bytes::new(), None)
         }
         PeerCall::HashKv { revision } => {
@@ -75,6 +75,11 @@ fn request(shared: &Shared, origin: &Origin, call: &PeerCall) -> Request<Request
     let mut request = Peer::request(shared, origin, method, &path, RequestBody::whole(body));
     if let Some(kind) = kind {
         request.headers_mut().insert(CONTENT_TYPE, kind);
+    }
+    if let PeerCall::Promote { token: Some(token), .. } = call
+        && let Ok(token) = HeaderValue::from_str(token)
+    {
+        request.headers_mut().insert(AUTHORIZATION, token);
     }
     request
 }
@@ -272,7 +277,7 @@ mod tests {
 
     #[test]
     fn members_after_a_promotion() {
-        let call = PeerCall::Promote { member: MemberId(1) };
+        let call = PeerCall::Promote { member: MemberId(1), token: None };
         let body = br#"[{"id":18446744073709551615,"peerURLs":["http://a:1"],"name":"m"}]"#;
         let Ok(PeerAnswer::Promoted(members)) = parsed(&call, 200, body) else {
             panic!("it is a list of members")

@@ -314,5 +314,7 @@ fn check_queries(node: &Node, go: MemberId, follower: &mut Follower, attempts: u
     assert_eq!(ask(PeerCall::LeaseTimes { lease, keys: true }), Ok(none));
     let body = "membership: can only promote a learner member".to_owned();
     let refused = Err(CallError::Refused { status: 412, body });
-    until("the leader promotes no voter", || ask(PeerCall::Promote { member: go }) == refused);
+    until("the leader promotes no voter", || {
+        ask(PeerCall::Promote { member: go, token: None }) == refused
+    });
 }

@@ -77,6 +77,12 @@ impl Login {
         }
     }
 
+    /// Returns the auth revision of a token with a valid signature.
+    pub(super) fn signed_revision(&self, token: &str) -> Option<u64> {
+        let Tokens::Signed(jwt) = &self.tokens else { return None };
+        Some(jwt.verify(token, wall_clock()).ok()?.revision)
+    }
+
     /// Returns the highest bcrypt cost of any user. A failed login costs this much time for every
     /// name, so that the time does not reveal which users exist.
     fn highest_cost(&self, auth: &Auth) -> u32 {

@@ -265,3 +265,32 @@ fn a_change_of_users_during_the_check_of_a_renewal_does_not_end_its_stream() {
         assert!(state.auth_after_lease_check.lock().is_none(), "the users have changed");
     });
 }
+
+#[test]
+fn a_member_that_lags_serves_the_reads_of_valid_users() {
+    let (member, lagging) = (member("auth-lag-valid"), super::super::fake::Running::plain());
+    run(async {
+        let (client, off) = (Client::connect(&member.address).await, member.auth());
+        let root = enable(&client).await;
+        let without_eve = member.auth();
+        let add = pb::AuthUserAddRequest {
+            name: "eve".into(),
+            password: "x".into(),
+            ..Default::default()
+        };
+        change(&client, &root, "UserAdd", &add).await;
+        let grant = pb::AuthUserGrantRoleRequest { user: "eve".into(), role: "root".into() };
+        change(&client, &root, "UserGrantRole", &grant).await;
+        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
+        for (applied, token, user) in
+            [(&off, "t", "root"), (&without_eve, "t", "root"), (&without_eve, "ahead", "eve")]
+        {
+            state.tokens.lock().insert(token.into(), user.into());
+            *state.auth.lock() = applied.clone();
+            *state.committed_auth.lock() = Some(member.auth());
+            let answer = send(&client, token, "/etcdserverpb.KV/Range", range.encode_to_vec());
+            let _: pb::RangeResponse = answer.await.ok();
+        }
+    });
+}
