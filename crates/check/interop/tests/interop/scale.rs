@@ -280,32 +280,32 @@ async fn watchers_have_a_limit_in_bytes() {
 /// Two unread responses fill the budget. A third watcher waits until one of them is disconnected.
 #[tokio::test]
 async fn unread_watch_responses_have_a_limit_in_every_protocol() {
+    let directory = Directory::new("watch-responses");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--enable-v2");
+    let start = start.flag("--limits=watch-response-bytes=1MiB,slow-reader-seconds=1");
+    let member = start.run().expect("ours is there");
+    for n in 0..8 {
+        let value = format!("value={}", "v".repeat(1 << 20));
+        begin_http(&member, &format!("PUT /v2/keys/{n}"), &value).await;
+    }
+    let start_revision = delete(&connect(&member).await, "etcd-v2/", "etcd-v20").await;
+    let (key, range_end) = ("\0".into(), "\0".into());
+    let create = pb::WatchCreateRequest {
+        key,
+        range_end,
+        start_revision,
+        prev_kv: true,
+        ..Default::default()
+    };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let json = format!(
+        r#"{{"create_request":{{"key":"AA==","range_end":"AA==","start_revision":{start_revision},"prev_kv":true}}}}"#
+    );
+    let v2 =
+        format!("GET /v2/keys/?wait=true&recursive=true&stream=true&waitIndex={start_revision}");
+    member.stop();
     for protocol in ["gRPC", "JSON", "websocket", "v2"] {
-        let directory = Directory::new("watch-responses");
-        let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--enable-v2");
-        let start = start.flag("--limits=watch-response-bytes=1MiB,slow-reader-seconds=1");
         let member = start.run().expect("ours is there");
-        for n in 0..8 {
-            let value = format!("value={}", "v".repeat(1 << 20));
-            begin_http(&member, &format!("PUT /v2/keys/{n}"), &value).await;
-        }
-        let client = connect(&member).await;
-        let start_revision = delete(&client, "etcd-v2/", "etcd-v20").await;
-        let (key, range_end) = ("\0".into(), "\0".into());
-        let create = pb::WatchCreateRequest {
-            key,
-            range_end,
-            start_revision,
-            prev_kv: true,
-            ..Default::default()
-        };
-        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let json = format!(
-            r#"{{"create_request":{{"key":"AA==","range_end":"AA==","start_revision":{start_revision},"prev_kv":true}}}}"#
-        );
-        let v2 = format!(
-            "GET /v2/keys/?wait=true&recursive=true&stream=true&waitIndex={start_revision}"
-        );
         let mut unread: Vec<Box<dyn std::any::Any>> = Vec::new();
         for _ in 0..2 {
             let sent = || metric(&member, "etcd_debugging_mvcc_events_total");
@@ -323,12 +323,14 @@ async fn unread_watch_responses_have_a_limit_in_every_protocol() {
             until("the stream has its response", || sent() > before);
         }
         assert_eq!(refusals(&member, "watch-response-bytes"), 0, "{protocol}: nobody waits");
-        let responses = client.watch().watch(tokio_stream::iter([request])).await;
+        let responses =
+            connect(&member).await.watch().watch(tokio_stream::iter([request.clone()])).await;
         let mut responses = responses.expect("a stream").into_inner();
         assert!(responses.message().await.expect("open").expect("open").created);
         let response = tokio::time::timeout(TIMEOUT, responses.message()).await.expect(protocol);
         assert!(response.expect("open").expect("open").encoded_len() > 8 << 20);
         assert!(refusals(&member, "watch-response-bytes") > 0, "{protocol} has reserved nothing");
+        member.kill();
     }
 }
 
