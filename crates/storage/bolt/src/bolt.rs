@@ -408,6 +408,8 @@ impl OpenedFile {
                 // A killed process may have left its last meta page in the cache alone. The next
                 // commit overwrites pages of the state before it.
                 if !options.no_sync {
+                    meta::rewrite(&*file, &meta::read_current(&*file, path)?)
+                        .map_err(|e| fail("write the meta page", e))?;
                     file.sync().map_err(|e| fail("sync", e))?;
                 }
                 file

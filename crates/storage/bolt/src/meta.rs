@@ -1,5 +1,6 @@
 //! The two meta pages, of which the newer valid one describes the current state.
 
+use std::io;
 use std::path::Path;
 
 use bytes::BufMut;
@@ -123,6 +124,20 @@ fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
     })
+}
+
+/// Writes a meta again as it is. After a failed sync the page cache still shows it, but no later
+/// sync would write it.
+pub(crate) fn rewrite(file: &dyn File, meta: &Meta) -> io::Result<()> {
+    let (mut buf, at) = ([0; HEADER + META_BYTES], meta.slot() * u64::from(meta.page_size));
+    let n = file.read_at(at, &mut buf)?;
+    match file.write_at(at, &buf[..n]) {
+        // A file system that copies on write may have no room, and the db must still open.
+        Err(e) if matches!(e.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+            Ok(())
+        }
+        written => written,
+    }
 }
 
 /// Reads the meta in the other slot, if it is valid.

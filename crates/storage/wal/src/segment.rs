@@ -56,6 +56,8 @@ impl Segment {
 pub(crate) struct SegmentEnd {
     /// The offset after the last record.
     pub(crate) offset: u64,
+    /// The offset from which records may not have been synced.
+    pub(crate) last_save: u64,
     /// The running checksum.
     pub(crate) crc: u32,
     /// Whether anything but zeros follows.
@@ -122,6 +124,7 @@ pub(crate) fn read_segment(
     let mut position = RecordPosition { file: &segment.path, offset: 0 };
     let mut crc = 0;
     let mut ordinal = 0_u64;
+    let (mut last_save, mut last_kinds) = (0, [Kind::Crc; 2]);
     loop {
         let found = match reader.frame(position.offset)? {
             Some((record, end)) if record.has_valid_crc(crc) => {
@@ -161,13 +164,17 @@ pub(crate) fn read_segment(
                 // cannot tear them.
                 return Err(position.corrupt("the head of a segment", &format!("{examined}")));
             }
-            return Ok(examined.into_end(&position, crc, reader.completions));
+            return Ok(examined.into_end(&position, last_save, crc, reader.completions));
         };
         check_position(&position, ordinal, kind)?;
         if kind == Kind::Crc {
             check_chain(&position, segment.name, before, stored)?;
         }
-        crc = stored;
+        // A hard state ends a save of entries, which is synced before the next record is written.
+        if last_kinds == [Kind::Entry, Kind::State] {
+            last_save = position.offset;
+        }
+        (crc, last_kinds) = (stored, [last_kinds[1], kind]);
         match reader.content(kind, position.offset).map_err(|why| position.decode_error(why)) {
             Ok(content) => visit.on_content(&position, content)?,
             Err(error) if error.is_corrupt() && may_skip => {
@@ -315,6 +322,7 @@ impl Tail {
     fn into_end(
         self,
         position: &RecordPosition<'_>,
+        last_save: u64,
         crc: u32,
         corrections: Vec<(u64, Vec<u8>)>,
     ) -> SegmentEnd {
@@ -331,6 +339,7 @@ impl Tail {
         };
         SegmentEnd {
             offset,
+            last_save,
             crc,
             dirty: !matches!(self, Tail::Zeros),
             torn,

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -535,11 +536,7 @@ impl Wal {
         if self.options.sync {
             let Segment { file, path, .. } =
                 self.segments.back().expect("the log always has a tail segment");
-            file.sync().context("sync", path).inspect_err(|_| {
-                // The page cache keeps the records, but no later sync writes them. The next start
-                // must not find them there. The error of the sync is the one to report.
-                let _ = file.set_len(self.offset).and_then(|()| file.allocate(self.allocated));
-            })?;
+            file.sync().context("sync", path)?;
         }
         self.notify_observer(Step::Done);
         self.offset += bytes as u64;
@@ -663,6 +660,9 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(name)
 }
 
+/// Bytes of a segment that are copied at once.
+const PIECE_BYTES: u64 = 1 << 20;
+
 /// Completes mended records, fills everything after the last record with zeros, and syncs. Returns
 /// the path of a torn segment's copy.
 ///
@@ -692,6 +692,11 @@ pub(crate) fn clean_tail(
     for (at, bytes) in &end.completions {
         file.write_at(*at, bytes).context("write", path)?;
     }
+    match rewrite(tail, end.last_save..end.offset) {
+        // A file system that copies on write may have no room, and the member must still start.
+        Err(error) if error.is_full() => {}
+        other => other?,
+    }
     if end.dirty {
         let len = file.len().context("measure", path)?;
         file.set_len(end.offset).context("cut", path)?;
@@ -705,13 +710,23 @@ pub(crate) fn clean_tail(
     Ok(copy)
 }
 
+/// Writes bytes of a segment again as they are. After a failed sync the page cache still shows
+/// them, but no later sync would write them.
+fn rewrite(Segment { file, path, .. }: &Segment, bytes: Range<u64>) -> Result<(), WalError> {
+    for at in bytes.clone().step_by(PIECE_BYTES as usize) {
+        let mut piece = vec![0; PIECE_BYTES.min(bytes.end - at) as usize];
+        file.read_exact_at(at, &mut piece).context("read", path)?;
+        file.write_at(at, &piece).context("write", path)?;
+    }
+    Ok(())
+}
+
 fn copy_broken(
     disk: &dyn Disk,
     dir: &Path,
     tail: &Segment,
     (path, len): (&Path, u64),
 ) -> Result<(), WalError> {
-    const PIECE_BYTES: u64 = 1 << 20;
     if disk.metadata(path).context("look at", path)?.is_some() {
         disk.remove_file(path).context("remove", path)?;
     }

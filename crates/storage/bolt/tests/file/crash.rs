@@ -109,6 +109,19 @@ fn a_power_cut_after_a_killed_commit_leaves_a_whole_state() {
 }
 
 #[test]
+fn a_meta_page_whose_sync_failed_is_on_the_disk_after_the_next_open() {
+    for seed in 0..20 {
+        let (disk, mut state) = (SimDisk::new(seed), State::new());
+        let mut bolt = open(&disk, 1024);
+        disk.fail(FailingCall::Sync, 2);
+        bolt.commit(Generator::new(3).batch(&mut state)).unwrap_err();
+        drop(bolt);
+        assert_eq!(read_all(&open(&disk, 1024).reader()), state);
+        assert_eq!(read_all(&open(&disk.crash(), 1024).reader()), state);
+    }
+}
+
+#[test]
 fn a_failed_write_or_sync_stops_the_writer() {
     for (call, nth) in [
         (FailingCall::Sync, 1),

@@ -197,6 +197,8 @@ fn a_restart_after_a_failed_sync_does_not_trust_the_page_cache() {
         disk.fail(FailingCall::Sync, 1);
         wal.save(Some(&state(1, 1, 0)), &[entry(1, 1, vec![7; 20_000])], true).unwrap_err();
         drop(wal);
+        disk.fail(FailingCall::Sync, 1);
+        assert!(open(&disk, &ZERO, WalOptions::default()).is_err());
         let (mut wal, replay) = open(&disk, &ZERO, WalOptions::default()).unwrap();
         let acknowledged = [entry(2, replay.entries.len() as u64 + 1, "b")];
         wal.save(Some(&state(2, 1, 0)), &acknowledged, true).unwrap();
