@@ -39,7 +39,7 @@ mod zeros;
 
 pub use error::WalError;
 pub use record::{Metadata, SnapshotMark};
-pub use replay::{Replay, exists, owner, read, valid_snapshots};
+pub use replay::{Replay, exists, has_replaced_entry, owner, read, valid_snapshots};
 pub use segment::TornTail;
 pub use tail::TailReader;
 pub use wal::{Observer, Step, Wal, WalOptions, WhenFull};

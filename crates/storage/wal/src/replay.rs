@@ -370,3 +370,13 @@ pub(crate) fn open(
     let replay = collector.finish(dir, &end)?;
     Ok(OpenedLog { segments, replay, end, last_index })
 }
+
+/// Returns whether the log has another entry than the one that its db has `applied` last. The log
+/// has then lost the saves that replaced its uncommitted entries, although it is long enough.
+///
+/// A db without a term has 0. Committed entries are not compared, because etcd 3.4 leaves the term
+/// of a db outdated.
+pub fn has_replaced_entry(entries: &[Entry], commit: Index, applied: (Index, Term)) -> bool {
+    let (index, term) = applied;
+    index > commit && term.0 > 0 && entries.iter().any(|it| it.index == index && it.term != term)
+}

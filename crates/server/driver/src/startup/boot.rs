@@ -18,7 +18,7 @@ use mainstay_env::Disk;
 use mainstay_member::{MemberConfig, MemberCore};
 use mainstay_membership as membership;
 use mainstay_raft::{ConfState, HardState, InitialVoter, LogStart, Snapshot};
-use mainstay_types::{Index, MemberId, format_bytes};
+use mainstay_types::{Index, MemberId, Term, format_bytes};
 use mainstay_wal::{Metadata, Replay, Wal, WalOptions, snap};
 
 use crate::apply::membership::complete_membership;
@@ -431,8 +431,7 @@ impl Start<'_> {
         finish_install(disk, options, snapshot.as_ref(), &mut machine)?;
         complete_membership(&mut machine, snapshot.as_ref(), &replay.entries)?;
         let backend = machine.backend().clone();
-        let applied =
-            check_applied_index(machine.applied().0, snapshot.as_ref(), &replay.entries, &db)?;
+        let applied = check_applied_index(machine.applied(), snapshot.as_ref(), &replay, &db)?;
         if applied < trimmer.trimmed {
             let text = format!("{} was replaced during this start: start again", db.display());
             return Err(BootError::Directory(text));
@@ -583,13 +582,16 @@ fn remove_unused_received(
 
 /// Returns the applied index, which must lie in the log.
 fn check_applied_index(
-    applied: Index,
+    (applied, term): (Index, Term),
     snapshot: Option<&Snapshot>,
-    entries: &[mainstay_raft::Entry],
+    Replay { entries, hard_state, .. }: &Replay,
     db: &Path,
 ) -> Result<Index, BootError> {
     let snapshot_index = snapshot.map(|s| s.index).unwrap_or_default();
-    let last = entries.last().map_or(snapshot_index, |entry| entry.index);
+    let last = match mainstay_wal::has_replaced_entry(entries, hard_state.commit, (applied, term)) {
+        true => hard_state.commit,
+        false => entries.last().map_or(snapshot_index, |entry| entry.index),
+    };
     if applied > last {
         return Err(BootError::LogCut { db: db.to_owned(), applied, last });
     }

@@ -66,7 +66,7 @@ pub enum BootError {
         db: PathBuf,
         /// The last entry in it.
         applied: Index,
-        /// The last entry of the log.
+        /// The last entry of the log, without those that the db contradicts.
         last: Index,
     },
     /// The parts of the directory contradict each other, or this member cannot use them.

@@ -26,7 +26,7 @@ pub(super) async fn handle<B>(shared: &Shared, request: &Request<B>) -> Response
                     term = answer.term.0,
                     "reported the term to a member that has lost the end of its log"
                 );
-                ok_response(Bytes::from(term_query::to_json(&answer)))
+                ok_response(Bytes::from(term_query::to_json(&answer, shared.local().member())))
             }
             Err(why) => error_response(StatusCode::SERVICE_UNAVAILABLE, &why.to_string()),
         },

@@ -36,7 +36,7 @@ async fn query_member(
 ) -> (MemberId, Result<TermReport, FetchError>) {
     let mut last = Refusal::temporary("the peer has no URL that can be dialed");
     for origin in urls.iter().filter_map(|url| parse_peer_url(url)) {
-        match timeout(ANSWER_TIMEOUT, query_url(caller, &origin)).await {
+        match timeout(ANSWER_TIMEOUT, query_url(caller, &origin, id)).await {
             Ok(Ok(answer)) => return (id, Ok(answer)),
             Ok(Err(no)) => last = no,
             Err(_) => last = Refusal::temporary(format!("{origin}: no answer")),
@@ -49,17 +49,22 @@ async fn query_member(
     )
 }
 
-async fn query_url(caller: &QueryClient<'_>, origin: &Origin) -> Result<TermReport, Refusal> {
+async fn query_url(
+    caller: &QueryClient<'_>,
+    origin: &Origin,
+    id: MemberId,
+) -> Result<TermReport, Refusal> {
     let (_connection, response) = caller.get(origin, TERM_PATH).await?;
     let (_, body) = caller.check_response(response).await?;
     let body = Limited::new(body, PEER_RESPONSE_BYTES_MAX).collect().await;
     let body = body.map_err(|error| Refusal::temporary(error.to_string()))?.to_bytes();
-    from_json(&body).map_err(Refusal::temporary)
+    from_json(&body, id).map_err(Refusal::temporary)
 }
 
-/// Encodes a response as JSON.
-pub(crate) fn to_json(answer: &TermReport) -> Vec<u8> {
-    let mut json = format!(r#"{{"term":{},"members":["#, answer.term.0).into_bytes();
+/// Encodes the response of member `from` as JSON.
+pub(crate) fn to_json(answer: &TermReport, from: MemberId) -> Vec<u8> {
+    let mut json =
+        format!(r#"{{"from":{},"term":{},"members":["#, from.0, answer.term.0).into_bytes();
     for (at, member) in answer.members.iter().enumerate() {
         json.extend_from_slice(if at > 0 { b"," } else { b"" });
         json.extend_from_slice(&member.to_json());
@@ -73,14 +78,20 @@ pub(crate) fn to_json(answer: &TermReport) -> Vec<u8> {
 enum ReportError {
     #[error("an answer without a term")]
     NoTerm,
+    #[error("member {0} answers at this URL")]
+    OtherMember(MemberId),
     #[error("an answer without members")]
     NoMembers,
     #[error(transparent)]
     Json(#[from] serde_json::Error),
 }
 
-fn from_json(body: &[u8]) -> Result<TermReport, ReportError> {
+fn from_json(body: &[u8], asked: MemberId) -> Result<TermReport, ReportError> {
     let json: Value = serde_json::from_slice(body)?;
+    // A URL may have passed to another member. Earlier builds do not name themselves.
+    if let Some(from) = json.get("from").and_then(Value::as_u64).filter(|id| *id != asked.0) {
+        return Err(ReportError::OtherMember(MemberId(from)));
+    }
     let term = json.get("term").and_then(Value::as_u64).ok_or(ReportError::NoTerm)?;
     let members = json.get("members").and_then(Value::as_array);
     let members = members.ok_or(ReportError::NoMembers)?.iter();
@@ -98,10 +109,12 @@ mod tests {
         let member = |id| Member { id: MemberId(id), name: "a\"b".into(), ..Member::default() };
         for members in [vec![], vec![member(1)], vec![member(u64::MAX), member(7)]] {
             let answer = TermReport { term: Term(u64::MAX), members };
-            assert_eq!(from_json(&to_json(&answer)).expect("a report"), answer);
+            let json = to_json(&answer, MemberId(7));
+            assert!(from_json(&json, MemberId(8)).is_err());
+            assert_eq!(from_json(&json, MemberId(7)).expect("a report"), answer);
         }
         for nonsense in ["", "[]", "{}", r#"{"term":-1,"members":[]}"#, r#"{"term":1}"#] {
-            assert!(from_json(nonsense.as_bytes()).is_err(), "{nonsense}");
+            assert!(from_json(nonsense.as_bytes(), MemberId(7)).is_err(), "{nonsense}");
         }
     }
 }

@@ -14,7 +14,7 @@ use mainstay_wal::{Metadata, SnapshotMark, Wal, WalError, WalOptions, snap};
 use super::Repair;
 use super::replacement_db::PeerUrls;
 use crate::startup::error::BootError;
-use crate::startup::log::{OpenedLog, applied_in_db, mark_of};
+use crate::startup::log::{OpenedLog, applied_in_damaged_db, mark_of};
 use crate::{Identity, Options};
 
 /// The surviving log, open and locked during the repair.
@@ -81,8 +81,10 @@ impl SurvivingLog {
     pub(super) fn open(repair: &Repair<'_>, is_cut: bool) -> Result<SurvivingLog, BootError> {
         let log = SurvivingLog::open_readable(repair, is_cut)?;
         // A start that has met other damage first has not compared the db with the log.
-        let applied = applied_in_db(&**repair.disk, repair.options);
-        if log.lacks_end() || applied <= log.last().max(log.min_index) {
+        let applied = applied_in_damaged_db(repair.disk, repair.options);
+        let has_applied = applied.0 <= log.last().max(log.min_index)
+            && !mainstay_wal::has_replaced_entry(&log.entries, log.hard_state.commit, applied);
+        if log.lacks_end() || has_applied {
             return Ok(log);
         }
         drop(log);
@@ -127,7 +129,11 @@ impl SurvivingLog {
 
     fn open_damaged(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
         let path = repair.options.wal_path();
-        match Salvage::open(repair.disk, &path, applied_in_db(&**repair.disk, repair.options)) {
+        match Salvage::open(
+            repair.disk,
+            &path,
+            applied_in_damaged_db(repair.disk, repair.options).0,
+        ) {
             Err(error) if error.is_corrupt() => {
                 let salvage = Salvage::open_without_end(repair.disk, &path)?;
                 SurvivingLog::from_salvage(repair, salvage, LogEnd::Damaged)

@@ -672,3 +672,30 @@ fn a_member_that_has_moved_is_asked_for_its_term_at_its_new_url() {
     without_db(&disk);
     assert_eq!(start(&disk, &giver).expect("repaired").1, RepairCounts { dbs: 1, logs: 1 });
 }
+
+#[test]
+fn replaced_entries_do_not_hide_that_the_log_has_lost_its_end() {
+    let world = fixture();
+    let mut wal = start(&world.disk, &world.equal).expect("starts").0.wal;
+    let (term, kind) = (wal.hard_state().term, mainstay_raft::EntryKind::Normal);
+    let entry = |index| Entry { term, index: Index(index), kind, data: Default::default() };
+    let replaced: Vec<_> = (wal.last_index().0 + 1..=world.ahead.index.0).map(entry).collect();
+    wal.save(None, &replaced, true).expect("saved");
+    let disk = world.disk.copy();
+    write(&disk, &options().db_path(), &world.ahead.db);
+    for what in ["an intact db", "a damage marker"] {
+        let refused = start(&disk, &world.equal).map(drop).expect_err(what);
+        assert!(refused.to_string().contains("must report their term"), "{what}: {refused}");
+        write(&disk, &marker_path(&options().member_dir()), b"");
+    }
+}
+
+#[test]
+fn a_damaged_applied_index_is_not_taken_for_a_lost_end_of_the_log() {
+    let (world, key) = (fixture(), mainstay_backend::meta::CONSISTENT_INDEX);
+    for (at, _) in db_of(&world.disk).windows(key.len()).enumerate().filter(|it| it.1 == key) {
+        world.disk.flip(options().db_path(), (at + key.len()) as u64, 0);
+    }
+    let (_, counts) = start(&world.disk, &world.equal).expect("no term is needed");
+    assert_eq!(counts, RepairCounts { dbs: 1, logs: 0 });
+}
