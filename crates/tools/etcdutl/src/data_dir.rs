@@ -206,7 +206,7 @@ pub(crate) fn compare_pages(
 /// After a full disk or a power cut they may be outdated.
 pub(crate) fn check_damage_marker(run: &Context<'_>, db: &Path) -> Result<(), Failure> {
     let checksums = checksum_path(db);
-    let marker = checksums.with_file_name("damaged");
+    let marker = damage_marker_path(db);
     if !db.ends_with("db") || !matches!(run.disk.metadata(&marker), Ok(Some(_))) {
         return Ok(());
     }
@@ -222,6 +222,11 @@ pub(crate) fn check_damage_marker(run: &Context<'_>, db: &Path) -> Result<(), Fa
         db.display(),
         marker.display()
     )))
+}
+
+/// Returns the file in which a member records that its db is damaged.
+pub(crate) fn damage_marker_path(db: &Path) -> PathBuf {
+    checksum_path(db).with_file_name("damaged")
 }
 
 fn checksum_path(db: &Path) -> PathBuf {

@@ -54,13 +54,17 @@ impl Survivor {
         self.state.commit.0.max(self.applied)
     }
 
-    /// Returns voters and learners after all entries are applied.
-    fn members(&self) -> Result<(BTreeSet<MemberId>, BTreeSet<MemberId>), Failure> {
+    /// Returns voters and learners after the entries up to index `last` are applied.
+    fn members(&self, last: u64) -> Result<(BTreeSet<MemberId>, BTreeSet<MemberId>), Failure> {
         let state = &self.conf_state;
         let mut voters: BTreeSet<MemberId> =
             state.voters.iter().chain(&state.voters_outgoing).copied().collect();
         let mut learners: BTreeSet<MemberId> = state.learners.iter().copied().collect();
-        for entry in self.entries.iter().filter(|entry| entry.index.0 > self.conf_index) {
+        for entry in self
+            .entries
+            .iter()
+            .filter(|entry| (self.conf_index + 1..=last).contains(&entry.index.0))
+        {
             let change = ConfChangeV2::of_entry(entry).map_err(|_| {
                 to_failure(format!("log entry {} is no change of members", entry.index))
             })?;
@@ -107,7 +111,7 @@ pub(crate) fn run(line: &Recover, run: &mut Context<'_>) -> Result<(), Failure> 
     report::survivors(run, &survivors);
     let best = survivors.iter().max_by_key(|survivor| survivor.last());
     let best = best.ok_or_else(|| Failure::bad_args("no directory"))?;
-    let (voters, learners) = best.members()?;
+    let (voters, learners) = best.members(u64::MAX)?;
     if !voters.contains(&best.member) {
         return Err(to_failure(format!(
             "{}: the longest log is that of member {}, which has no vote; leave it out",
@@ -115,7 +119,9 @@ pub(crate) fn run(line: &Recover, run: &mut Context<'_>) -> Result<(), Failure> 
             best.member
         )));
     }
-    let mut conclusions = report::Conclusions::of(best, &survivors, &voters);
+    // The others may have replaced a change that is not committed.
+    let (committed_voters, _) = best.members(best.committed())?;
+    let mut conclusions = report::Conclusions::of(best, &survivors, [&voters, &committed_voters]);
     conclusions.print(run);
     let made = match line.apply {
         false => {
@@ -153,6 +159,9 @@ fn read(run: &mut Context<'_>, root: &Path, dir: &DataDir) -> Result<Survivor, F
         return Err(damaged(format!("{}: page {page}: {what}", dir.db.display())));
     }
     let db = describe(run, dir)?;
+    if db.contradicts(&replay.entries, replay.hard_state.commit) {
+        return Err(damaged(format!("{}: the log has lost its end", root.display())));
+    }
     let hash = hashkv::of(&reader, 0)?;
     let member = replay.metadata.member;
     let named = db.membership.member(member).map(|member| member.name.clone());

@@ -214,7 +214,10 @@ fn log(
         match mainstay_wal::read(&*run.disk, &dir.wal, mark) {
             Ok(replay) => {
                 let last = replay.entries.last().map_or(mark.index, |entry| entry.index);
-                if last.0 < applied {
+                if last.0 < applied
+                    || db
+                        .is_some_and(|db| db.contradicts(&replay.entries, replay.hard_state.commit))
+                {
                     continue;
                 }
                 if let Some(torn) = replay.torn_tail {

@@ -74,7 +74,7 @@ impl Conclusions {
     pub(super) fn of(
         best: &Survivor,
         survivors: &[Survivor],
-        voters: &BTreeSet<MemberId>,
+        possible_voters: [&BTreeSet<MemberId>; 2],
     ) -> Conclusions {
         let (term, last) = best.last();
         let longest = format!("{}, up to index {last} of term {term}", best.root.display());
@@ -88,9 +88,15 @@ impl Conclusions {
             Some(format!("entries {from} to {to} of {root}, which were never committed"))
         });
         let dropped = dropped.collect();
-        let alive = survivors.iter().filter(|survivor| voters.contains(&survivor.member)).count();
-        let (all, quorum) = (voters.len(), voters.len() / 2 + 1);
-        let lost = all.saturating_sub(alive);
+        let [newest, committed] = possible_voters.map(|voters| {
+            let alive =
+                survivors.iter().filter(|survivor| voters.contains(&survivor.member)).count();
+            (voters.len().saturating_sub(alive), voters.len() / 2 + 1, voters.len())
+        });
+        let (lost, quorum, all) = match committed {
+            (lost, quorum, _) if lost >= quorum => committed,
+            _ => newest,
+        };
         let known = survivors.iter().map(Survivor::committed).max().unwrap_or(0);
         let mut missing = Vec::new();
         if known > last {

@@ -8,11 +8,11 @@ use mainstay_backend::bolt::{Bolt, Options, Reader, WriteBatch};
 use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
 use mainstay_membership::Membership;
 use mainstay_proto::{Message as _, authpb, leasepb};
-use mainstay_raft::ConfState;
-use mainstay_types::{MemberId, Version};
+use mainstay_raft::{ConfState, Entry};
+use mainstay_types::{Index, MemberId, Term, Version};
 
 use super::{Plan, Step};
-use crate::data_dir::{DataDir, open_db, open_member_db, to_failure};
+use crate::data_dir::{DataDir, check_damage_marker, open_db, open_member_db, to_failure};
 use crate::page_file::{BRANCH, BucketValue, LEAF, Node, PageFile};
 use crate::{Context, Failure};
 
@@ -35,6 +35,12 @@ pub(crate) struct Db {
 }
 
 impl Db {
+    /// Returns whether the db has applied an entry that replaced one of `entries`.
+    pub(crate) fn contradicts(&self, entries: &[Entry], commit: Index) -> bool {
+        let applied = (Index(self.applied.0), Term(self.applied.1));
+        mainstay_wal::has_replaced_entry(entries, commit, applied)
+    }
+
     pub(super) fn voters(&self) -> usize {
         self.conf_state.as_ref().map_or(0, |state| state.voters.len())
     }
@@ -164,6 +170,7 @@ pub(super) fn examine(
         ));
         return Ok(None);
     }
+    check_damage_marker(run, &dir.db)?;
     run.start_progress("checking every page of the db", &dir.db, 2);
     let mut db = Db::default();
     let mut salvage = Salvage::of(run, dir, &pages);

@@ -10,7 +10,9 @@ use mainstay_wal::{Wal, WalError};
 
 use super::wal::Restart;
 use super::{Plan, Step, db};
-use crate::data_dir::{DataDir, copy_owner, directory_of, path_error, to_failure};
+use crate::data_dir::{
+    DataDir, copy_owner, damage_marker_path, directory_of, path_error, to_failure,
+};
 use crate::{Context, Failure, wal_scan};
 
 /// Size of the copy buffer, in bytes.
@@ -104,7 +106,14 @@ fn rebuild_db(run: &mut Context<'_>, dir: &DataDir, kept: &Path) -> Result<(), F
     copy(run, &dir.db, &kept.join("db"), length(run, &dir.db)?)?;
     copy_owner(&dir.db, &next);
     rename(run, &next, &dir.db)?;
-    sync(run, &dir.snap)
+    sync(run, &dir.snap)?;
+    // The member's marker describes the old db.
+    let marker = damage_marker_path(&dir.db);
+    if run.disk.metadata(&marker).map_err(|e| path_error("stat", &marker, &e))?.is_some() {
+        rename(run, &marker, &kept.join("damaged"))?;
+        sync(run, directory_of(&marker))?;
+    }
+    Ok(())
 }
 
 fn rename_snap(run: &mut Context<'_>, dir: &DataDir, name: SnapName) -> Result<(), Failure> {

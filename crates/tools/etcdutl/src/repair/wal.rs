@@ -86,7 +86,13 @@ pub(super) fn restart(
         Ok(membership) => membership,
         Err(what) => return refuse(&what.to_string()),
     };
-    let (entries, lost) = readable.entries_after(applied, db.voters() <= 1);
+    let (mut entries, lost) = readable.entries_after(applied, db.voters() <= 1);
+    if readable.ends_before(db) {
+        entries.clear();
+        plan.lost.push(format!(
+            "the end of the log, perhaps with acknowledged entries behind index {applied} and a vote"
+        ));
+    }
     report_losses(&readable, applied, lost, db.voters(), plan);
     let state = readable.hard_state(&entries, (applied, term));
     let mark = SnapshotMark {
@@ -288,6 +294,15 @@ impl ReadableLog {
         let keep = last.entries.partition_point(|before| before.index < entry.index);
         last.entries.truncate(keep);
         last.entries.push(entry);
+    }
+
+    /// Returns whether the log ends before the last entry that the db has applied.
+    fn ends_before(&self, db: &Db) -> bool {
+        let commit = self.state.commit.unwrap_or(0);
+        let entries = self.runs.last().map_or(&[][..], |run| &run.entries);
+        let last = entries.last().map_or(0, |entry| entry.index.0);
+        last.max(commit).max(self.newest_mark) < db.applied.0
+            || db.contradicts(entries, Index(commit))
     }
 
     /// Returns term, vote and commit index for the new log, from the kept entries and the db's

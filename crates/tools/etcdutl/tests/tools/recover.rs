@@ -3,9 +3,11 @@
 use std::fs;
 
 use mainstay_env_os::OsDisk;
-use mainstay_raft::EntryKind;
-use mainstay_types::Index;
-use mainstay_wal::{read, valid_snapshots};
+use mainstay_membership::Change;
+use mainstay_proto::Message as _;
+use mainstay_raft::{Entry, EntryKind};
+use mainstay_types::{Index, MemberId, Term};
+use mainstay_wal::{Wal, read, valid_snapshots};
 
 use crate::fixture::{DirSpec, Directory, run, tree};
 
@@ -95,4 +97,18 @@ fn directories_that_do_not_belong_together_are_refused() {
     fs::remove_dir_all(directory.0.join("m2/member/wal")).expect("removed");
     let line = format!("recover {} {}", dirs[0], dirs[1]);
     assert!(run(&directory.0, &line).failed().1.contains("no such file or directory"));
+}
+
+#[test]
+fn a_removal_that_is_not_committed_rules_out_no_missing_entries() {
+    let directory = Directory::new();
+    let dirs = survivors(&directory, &[40], &DirSpec { voters: 3, ..DirSpec::default() });
+    let (disk, path) = (std::sync::Arc::new(OsDisk::new()), directory.0.join("m1/member/wal"));
+    let (mut wal, _) = Wal::open(disk, &path, &Default::default()).expect("a sound log");
+    let data = Change::Remove(MemberId(3)).encode(1).encode_to_vec().into();
+    let removal = Entry { term: Term(2), index: Index(41), kind: EntryKind::ConfChange, data };
+    wal.save(None, &[removal], true).expect("saved");
+    wal.close().expect("closed");
+    let (_, _, out) = run(&directory.0, &format!("recover {}", dirs[0])).failed();
+    assert!(out.contains("missing: perhaps entries"), "{out}");
 }

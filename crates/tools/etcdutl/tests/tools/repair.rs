@@ -166,7 +166,7 @@ fn the_db_ahead_of_a_log_that_was_cut_goes_on() {
         .make(&directory.0);
     fs::remove_file(segments(&directory.0).pop().expect("a segment")).expect("removed");
     let out = dry_run(&directory.0);
-    assert!(out.contains("behind index 400") && out.contains("lost: nothing"), "{out}");
+    assert!(out.contains("behind index 400") && out.contains("lost: the end of the log"), "{out}");
     apply(&directory.0);
     assert_eq!(log(&directory.0), (400, vec![]));
 }
@@ -334,6 +334,7 @@ fn a_flipped_value_is_found_by_the_checksums_of_its_page() {
     }
     let out = dry_run(dir);
     assert!(out.contains("checksum") && out.contains("lost: "), "{out}");
+    fs::write(dir.join("member/mainstay/damaged"), "").expect("the marker of its member");
     apply(dir);
     // Without checksums the damage cannot be detected.
     flip(&db, find(&db, &[b'v'; 300]).expect("a value") + 100, 1);
@@ -357,6 +358,20 @@ fn a_db_with_a_damage_marker_and_without_checksums_is_refused() {
         let (_, message, _) = run(dir, line).failed();
         assert!(message.contains("has found damage"), "{line}: {message}");
     }
+    let db = dir.join("member/snap/db");
+    flip(&db, find(&db, &[b'v'; 50]).expect("a value") / 4096 * 4096 + 8, 6);
+    let (_, message, _) = run(dir, "repair --data-dir $D --apply").failed();
+    assert!(message.contains("has found damage"), "beside a broken page header: {message}");
+}
+
+#[test]
+fn a_log_that_ends_before_its_db_may_have_lost_more() {
+    let (short, whole) = (Directory::new(), Directory::new());
+    DirSpec { entries: 30, applied: 30, voters: 3, ..DirSpec::default() }.make(&short.0);
+    DirSpec { applied: 35, voters: 3, ..DirSpec::default() }.make(&whole.0);
+    fs::copy(whole.0.join("member/snap/db"), short.0.join("member/snap/db")).expect("copied");
+    let out = dry_run(&short.0);
+    assert!(out.contains("lost: the end of the log") && out.contains("add it again"), "{out}");
 }
 
 /// A member of 3.7 starts without the file, and 3.8 writes none.
