@@ -74,6 +74,9 @@ pub struct Options {
     pub compact_hash_check_every: Option<Duration>,
     /// Gate `InitialCorruptCheck`: compare with the others before serving.
     pub initial_corrupt_check: bool,
+    /// Whether leases count down only from `Handle::start_lease_countdown` on, and not as soon as
+    /// the member is ready.
+    pub defers_lease_countdown: bool,
     /// `--downgrade-check-time`: how often a leader checks whether a downgrade is complete.
     pub downgrade_check_every: Option<Duration>,
     /// Gate `LeaseCheckpoint` and `--lease-checkpoint-interval`: how often the remaining time of a
@@ -298,6 +301,7 @@ impl Default for Options {
             corrupt_check_every: None,
             compact_hash_check_every: None,
             initial_corrupt_check: false,
+            defers_lease_countdown: false,
             downgrade_check_every: Some(Duration::from_secs(5)),
             lease_checkpoint_every: None,
             persist_lease_checkpoints: false,

@@ -87,6 +87,7 @@ pub(crate) fn options(config: &Config) -> Options {
         simple_token_ttl: None,
         persist_lease_checkpoints: config.gates.on(Gate::LeaseCheckpointPersist),
         initial_corrupt_check: config.gates.on(Gate::InitialCorruptCheck),
+        defers_lease_countdown: true,
         quota_auto_disarm_percent: config.backend.quota_auto_disarm_percent,
         disk_reserve_mib: config.backend.disk_reserve_megabytes,
         bootstrap_defrag_threshold_mib: config.backend.bootstrap_defrag_threshold_megabytes,

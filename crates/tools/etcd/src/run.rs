@@ -94,6 +94,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     announce_listeners(config, &driver, &bound);
     let serve = serve_clients(config, &mut driver, archive.as_mut(), |driver| {
         ready.send_replace(true);
+        driver.handle().start_lease_countdown();
         announce_ready(driver, &bound);
         greet(config, driver.is_new());
     });

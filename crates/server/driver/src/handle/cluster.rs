@@ -265,6 +265,11 @@ impl Handle {
         }
     }
 
+    /// Lets leases count down. Call once the member is ready and takes renewals.
+    pub fn start_lease_countdown(&self) {
+        self.shared.leases.set_paused(false);
+    }
+
     /// Keeps this member from revoking expired leases. Call before it stops taking renewals. The
     /// next leader begins the countdown anew.
     pub fn stop_lease_expiry(&self) {

@@ -168,7 +168,7 @@ impl BackgroundTasks {
                 // Waits for the other members, but no task has to run before their responses.
                 CorruptionChecker::initial_check(&self.shared)?;
             }
-            self.shared.leases.set_paused(false);
+            self.shared.leases.set_paused(self.shared.options.defers_lease_countdown);
             self.ready.send_replace(true);
             return Ok(());
         }
