@@ -198,7 +198,14 @@ only_root! {
 /// # Errors
 /// `invalid auth token`.
 pub(crate) async fn authenticate<M: MemberApi>(member: &M, call: &Call) -> Result<Caller, Status> {
-    if !member.auth_enabled() || call.method.access == AccessLevel::Public {
+    if call.method.access == AccessLevel::Public {
+        return Ok(Caller::anonymous());
+    }
+    if caller::must_catch_up(member, call) {
+        // Without a quorum, the users and roles at hand decide.
+        let _ = Box::pin(member.linearizable()).await;
+    }
+    if !member.auth_enabled() {
         return Ok(Caller::anonymous());
     }
     match caller::identify(member, call).await {
@@ -208,13 +215,12 @@ pub(crate) async fn authenticate<M: MemberApi>(member: &M, call: &Call) -> Resul
 }
 
 /// Waits until a read may be served, and returns its caller as of the users and roles then. A
-/// member that lagged has identified `caller` with older ones, or before authentication was on.
+/// member that lagged has identified `caller` with older ones.
 ///
 /// # Errors
-/// The error of the read, or `invalid auth token`.
+/// The error of the read, or that of [`Caller::refresh`].
 pub(crate) async fn confirm_read<'c, M: MemberApi>(
     member: &M,
-    call: &Call,
     caller: &'c Caller,
     is_serializable: bool,
 ) -> Result<Cow<'c, Caller>, Status> {
@@ -225,7 +231,24 @@ pub(crate) async fn confirm_read<'c, M: MemberApi>(
     if !member.auth_enabled() || caller.identity().revision == member.auth().revision() {
         return Ok(Cow::Borrowed(caller));
     }
-    caller::identify_now(member, call).map(Cow::Owned)
+    caller.refresh(member).map(Cow::Owned)
+}
+
+/// Checks a request that a member of etcd has forwarded with its client's token. That member may lag.
+///
+/// # Errors
+/// As [`authorize`].
+pub(crate) async fn authorize_forwarded<M: MemberApi, T: AccessRule>(
+    member: &M,
+    token: &str,
+    request: T,
+) -> Result<Authorized<T>, Status> {
+    member.linearizable().await?;
+    let caller = match member.auth_enabled() {
+        true => caller::identify_by_token(member, token.strip_prefix("Bearer ").unwrap_or(token))?,
+        false => Caller::anonymous(),
+    };
+    authorize_now(member, &caller, request).map_err(|(status, _)| status)
 }
 
 /// Checks the caller against the access rule in the call's row.

@@ -224,8 +224,8 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     /// invalid.
     fn token_owner(&self, token: &str) -> Option<TokenOwner>;
 
-    /// Returns whether a token has a valid signature, and an auth revision above this member's.
-    fn is_token_ahead(&self, token: &str) -> bool;
+    /// Returns the auth revision of a token with a valid signature.
+    fn signed_revision(&self, token: &str) -> Option<u64>;
 
     /// Returns whether tokens are simple ones, which are created by log entries.
     fn has_simple_tokens(&self) -> bool;

@@ -212,7 +212,7 @@ impl<M: MemberApi> Services<M> {
             Rpc::LeaseRevoke => self.lease_revoke(caller, request, out).await,
             Rpc::LeaseTimeToLive => self.lease_time_to_live(caller, request, out).await,
             Rpc::LeaseLeases => self.lease_leases(caller, out).await,
-            Rpc::MemberList => self.member_list(caller, call, request, out).await,
+            Rpc::MemberList => self.member_list(caller, request, out).await,
             Rpc::MemberAdd => self.member_add(caller, request, out).await,
             Rpc::MemberRemove => self.member_remove(caller, request, out).await,
             Rpc::MemberUpdate => self.member_update(caller, request, out).await,

@@ -46,8 +46,8 @@ pub use archive::ArchiveLink;
 pub use handle::{Handle, RaftStatus};
 pub use options::{AutoCompaction, Bootstrap, ByteLimits, Options};
 pub use peers::transport::{
-    CallError, DbCopy, DbExport, DbRequest, FetchError, FetchedDb, NoPeers, PeerAnswer, PeerCall,
-    PeerFeatures, PeerHash, PendingAnswer, TermQuery, TermReport, Transport,
+    AUTHORIZED_HEADER, CallError, DbCopy, DbExport, DbRequest, FetchError, FetchedDb, NoPeers,
+    PeerAnswer, PeerCall, PeerFeatures, PeerHash, PendingAnswer, TermQuery, TermReport, Transport,
 };
 pub use request::{DiskState, Identity, LeaseTimes, RequestError, RequestField};
 pub use startup::boot::{BootHooks, Booted, boot, refuse_without_log};

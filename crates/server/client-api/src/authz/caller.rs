@@ -5,6 +5,7 @@ use std::time::Duration;
 use mainstay_apply::{AuthError, AuthInfo, Password};
 use mainstay_audit::AuthMethod;
 use mainstay_credentials::{fingerprint, token_index};
+use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Status, errors};
 
 use crate::api::{Call, IntoStatus};
@@ -108,6 +109,25 @@ impl Caller {
     }
 }
 
+/// Returns whether the token of a call shows that this member lags, and the call would fail for that.
+pub(super) fn must_catch_up<M: MemberApi>(member: &M, call: &Call) -> bool {
+    let (Some(token), rpc) = (call.token(), call.method.rpc) else { return false };
+    if !member.auth_enabled() {
+        // Turning authentication on keeps its revision, and turning it off raises it.
+        let is_newer = token_index(token).is_some_and(|at| at > member.raft_status().applied.0)
+            || member.signed_revision(token).is_some_and(|at| at >= member.auth().revision());
+        // A lease could expire during the wait.
+        return is_newer && rpc != Rpc::LeaseKeepAlive;
+    }
+    let is_known = || {
+        let owner = member.token_owner(token);
+        owner.is_some_and(|it| member.auth().password_of(&it.user) != Password::NoUser)
+    };
+    // Reads of leases need the token's revision, and do not wait before they check it.
+    member.signed_revision(token).is_some_and(|at| at > member.auth().revision())
+        && (matches!(rpc, Rpc::LeaseTimeToLive | Rpc::LeaseLeases) || !is_known())
+}
+
 /// Identifies the caller by its token. The certificate counts only if there is no token.
 pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Caller, Status> {
     if let Some(token) = call.token()
@@ -126,13 +146,7 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Ca
         // After a timeout the token is treated as unknown.
         let _ = tokio::time::timeout(timeout, applied).await;
     }
-    let caller = identify_now(member, call);
-    if caller.is_err() && call.token().is_some_and(|token| member.is_token_ahead(token)) {
-        // This member may not know the token's user or password yet.
-        Box::pin(member.linearizable()).await?;
-        return identify_now(member, call);
-    }
-    caller
+    identify_now(member, call)
 }
 
 /// Like [`identify`], but does not wait for a token that this member may not know yet.
@@ -150,7 +164,7 @@ pub(super) fn identify_now<M: MemberApi>(member: &M, call: &Call) -> Result<Call
     })
 }
 
-fn identify_by_token<M: MemberApi>(member: &M, token: &str) -> Result<Caller, Status> {
+pub(super) fn identify_by_token<M: MemberApi>(member: &M, token: &str) -> Result<Caller, Status> {
     let invalid = || {
         tracing::warn!("token-fingerprint" = fingerprint(token), "invalid auth token");
         errors::INVALID_AUTH_TOKEN.status()

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Response, StatusCode};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use mainstay_driver::AUTHORIZED_HEADER;
 use mainstay_grpc::errors::{self, EtcdError};
 use mainstay_membership as membership;
 use mainstay_proto::etcdserverpb::{HashKvRequest, MemberPromoteRequest};
@@ -19,7 +20,7 @@ use super::request::HttpRequest;
 use super::response::{CLUSTER_ID, error, not_found, only_get, with_cluster_id, with_type};
 use super::time::{rfc3339, since_epoch};
 use super::{Http, version};
-use crate::authz::Authorized;
+use crate::authz::{self, Authorized};
 use crate::grpc::Body;
 use crate::member::MemberApi;
 use crate::services::forward_to_leader;
@@ -99,10 +100,18 @@ async fn promote<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<
         let text = format!("member {id} not found in cluster");
         return with_cluster_id(&http.member, error(StatusCode::NOT_FOUND, &text));
     };
-    let request = Authorized::from_member(MemberPromoteRequest { id: number });
-    let token =
-        asked.request.headers().get(http::header::AUTHORIZATION).and_then(|it| it.to_str().ok());
-    let response = match forward_to_leader::promote(&http.member, &request, token).await {
+    let (request, headers) = (MemberPromoteRequest { id: number }, asked.request.headers());
+    let token = headers.get(http::header::AUTHORIZATION).and_then(|it| it.to_str().ok());
+    let promotion = async {
+        // Older members, and those with a user from a certificate, send no token.
+        let request =
+            match token.filter(|it| !it.is_empty() && !headers.contains_key(AUTHORIZED_HEADER)) {
+                Some(token) => authz::authorize_forwarded(&http.member, token, request).await?,
+                None => Authorized::from_member(request),
+            };
+        forward_to_leader::promote(&http.member, &request, token).await
+    };
+    let response = match promotion.await {
         Ok(members) => with_type("application/json", members_json(&members)),
         Err(status) => {
             tracing::warn!(

@@ -233,8 +233,8 @@ impl MemberApi for LocalMember {
         self.login.token_owner(&self.handle, token)
     }
 
-    fn is_token_ahead(&self, token: &str) -> bool {
-        self.login.signed_revision(token).is_some_and(|revision| revision > self.auth().revision())
+    fn signed_revision(&self, token: &str) -> Option<u64> {
+        self.login.signed_revision(token)
     }
 
     fn has_simple_tokens(&self) -> bool {

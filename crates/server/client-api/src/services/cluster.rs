@@ -21,7 +21,6 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn member_list(
         &self,
         caller: &Caller,
-        call: &Call,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
@@ -29,7 +28,7 @@ impl<M: MemberApi> Services<M> {
         let mut request = self.authorize(caller, request).await?;
         if request.linearizable {
             // The member may have learned meanwhile that authentication is on.
-            let caller = authz::confirm_read(self.member(), call, caller, false).await?;
+            let caller = authz::confirm_read(self.member(), caller, false).await?;
             request = self.authorize(&caller, *request).await?;
         }
         let members = self.member().members(&request).await?;

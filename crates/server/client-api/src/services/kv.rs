@@ -57,7 +57,7 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
         seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
-        let caller = authz::confirm_read(self.member(), call, caller, request.serializable).await?;
+        let caller = authz::confirm_read(self.member(), caller, request.serializable).await?;
         seen.confirm();
         let request = self.authorize(&caller, request).await?;
         let bytes = if fits_on_shard(self.member(), &request, &request) {
@@ -288,8 +288,7 @@ impl<M: MemberApi> Services<M> {
         seen: &mut Observation<'_, M>,
     ) -> Result<(pb::TxnResponse, Option<ResponseReservation>), Status> {
         let caller =
-            authz::confirm_read(self.member(), call, caller, classify::is_serializable(&request))
-                .await?;
+            authz::confirm_read(self.member(), caller, classify::is_serializable(&request)).await?;
         seen.confirm();
         let request = Arc::new(self.authorize(&caller, request).await?);
         self.check_response_size(&request)?;
@@ -397,7 +396,7 @@ impl<M: MemberApi> Services<M> {
             let text = "RangeStream does not support revision filters";
             return Err(Status::unimplemented(text));
         }
-        let caller = authz::confirm_read(self.member(), call, caller, request.serializable).await?;
+        let caller = authz::confirm_read(self.member(), caller, request.serializable).await?;
         let request = self.authorize(&caller, request).await?;
         seen.confirm();
         let result =

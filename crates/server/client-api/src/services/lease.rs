@@ -76,7 +76,8 @@ impl<M: MemberApi> Services<M> {
         let mut reply = forward_to_leader::lease_times(self.member(), &request).await?;
         if request.keys {
             // The leader's keys may be newer than the users that this member knows.
-            self.member().linearizable().await?;
+            let caller = authz::confirm_read(self.member(), caller, false).await?;
+            let request = authz::authorize_user(self.member(), &caller, *request)?;
             self.recheck(&request)?;
             authz::check_keys_readable(self.member(), request.identity(), &reply.keys)?;
         }

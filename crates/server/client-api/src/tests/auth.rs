@@ -22,7 +22,7 @@ use crate::member::Login;
 const AUTH: &str = "/etcdserverpb.Auth";
 
 /// Starts a member with a low bcrypt cost.
-fn member(name: &str) -> RealMember {
+pub(super) fn member(name: &str) -> RealMember {
     RealMember::start_logging_in(name, Options::default(), local(), Login::new(4))
 }
 

@@ -276,8 +276,8 @@ impl MemberApi for Fake {
         Some(TokenOwner { user, revision: None, ends_with_password: true })
     }
 
-    fn is_token_ahead(&self, token: &str) -> bool {
-        token == "ahead"
+    fn signed_revision(&self, token: &str) -> Option<u64> {
+        (token == "ahead").then_some(u64::MAX)
     }
 
     fn has_simple_tokens(&self) -> bool {

@@ -177,6 +177,24 @@ fn learners_are_promoted_for_other_members() {
 }
 
 #[test]
+fn the_token_of_a_forwarded_promotion_is_checked() {
+    let (peer, with_root) = (PeerListener::start(), super::auth::member("peer-promote"));
+    run(async {
+        super::auth::enable(&super::client::Client::connect(&with_root.address).await).await;
+        let state = &peer.server.member.0;
+        *state.auth.lock() = with_root.auth();
+        state.tokens.lock().extend(["root", "deleted"].map(|user| (user.into(), user.into())));
+        // Only a permitted request learns that there is no such member.
+        for (token, status) in
+            [("root", 404), ("deleted", 500), ("old\r\nx-mainstay-authorized: true", 404)]
+        {
+            let header = format!("authorization: {token}\r\n");
+            assert_eq!(peer.ask_with("POST", "/members/promote/77", &header, b"").await.0, status);
+        }
+    });
+}
+
+#[test]
 fn hashes_are_told_to_members_of_this_cluster() {
     let peer = PeerListener::start();
     run(async {

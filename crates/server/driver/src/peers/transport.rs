@@ -163,6 +163,10 @@ pub struct DbExport {
     pub copy: Arc<dyn DbCopy>,
 }
 
+/// Header of a [`PeerCall::Promote`] whose sender has checked the client against the newest users
+/// and roles. The leader then need not know the token, which may have expired there.
+pub const AUTHORIZED_HEADER: &str = "x-mainstay-authorized";
+
 /// Query to another member (http.md 3.3).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerCall {

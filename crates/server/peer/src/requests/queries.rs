@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request};
-use mainstay_driver::{CallError, PeerAnswer, PeerCall, PeerFeatures, PeerHash};
+use mainstay_driver::{AUTHORIZED_HEADER, CallError, PeerAnswer, PeerCall, PeerFeatures, PeerHash};
 use mainstay_membership::Member;
 use mainstay_proto::{etcdserverpb as pb, leasepb};
 use mainstay_types::url::Origin;
@@ -80,6 +80,7 @@ fn request(shared: &Shared, origin: &Origin, call: &PeerCall) -> Request<Request
         && let Ok(token) = HeaderValue::from_str(token)
     {
         request.headers_mut().insert(AUTHORIZATION, token);
+        request.headers_mut().insert(AUTHORIZED_HEADER, HeaderValue::from_static("true"));
     }
     request
 }

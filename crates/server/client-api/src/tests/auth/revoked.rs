@@ -283,14 +283,26 @@ fn a_member_that_lags_serves_the_reads_of_valid_users() {
         change(&client, &root, "UserGrantRole", &grant).await;
         let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
         let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
-        for (applied, token, user) in
-            [(&off, "t", "root"), (&without_eve, "t", "root"), (&without_eve, "ahead", "eve")]
-        {
+        let keys = pb::LeaseTimeToLiveRequest { id: 1, keys: true }.encode_to_vec();
+        let calls = [
+            ("KV/Range", range.encode_to_vec()),
+            ("Lease/LeaseTimeToLive", keys),
+            ("Maintenance/Alarm", Vec::new()),
+        ];
+        for (applied, token, user) in [
+            (&off, "t.99999", "root"),
+            (&off, "ahead", "root"),
+            (&without_eve, "t", "root"),
+            (&without_eve, "ahead", "eve"),
+        ] {
             state.tokens.lock().insert(token.into(), user.into());
-            *state.auth.lock() = applied.clone();
-            *state.committed_auth.lock() = Some(member.auth());
-            let answer = send(&client, token, "/etcdserverpb.KV/Range", range.encode_to_vec());
-            let _: pb::RangeResponse = answer.await.ok();
+            for (method, request) in calls.clone() {
+                *state.auth.lock() = applied.clone();
+                *state.committed_auth.lock() = Some(member.auth());
+                let answer =
+                    send(&client, token, &format!("/etcdserverpb.{method}"), request).await;
+                assert_eq!(answer.text, "", "{method} {token}");
+            }
         }
     });
 }
