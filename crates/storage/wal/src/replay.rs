@@ -371,12 +371,11 @@ pub(crate) fn open(
     Ok(OpenedLog { segments, replay, end, last_index })
 }
 
-/// Returns whether the log has another entry than the one that its db has `applied` last. The log
+/// Returns whether the log has an older entry than the one that its db has `applied` last. The log
 /// has then lost the saves that replaced its uncommitted entries, although it is long enough.
 ///
-/// A db without a term has 0. Committed entries are not compared, because etcd 3.4 leaves the term
-/// of a db outdated.
+/// A lower term in the db proves nothing, because etcd 3.4 does not write that term.
 pub fn has_replaced_entry(entries: &[Entry], commit: Index, applied: (Index, Term)) -> bool {
     let (index, term) = applied;
-    index > commit && term.0 > 0 && entries.iter().any(|it| it.index == index && it.term != term)
+    index > commit && entries.iter().any(|it| it.index == index && it.term < term)
 }

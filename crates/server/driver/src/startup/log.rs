@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_backend::{Bucket, meta};
-use mainstay_bolt::{ChecksumLocation, Reader};
 use mainstay_env::Disk;
 use mainstay_raft::{Entry, Snapshot};
 use mainstay_types::{Index, Term};
@@ -60,28 +59,15 @@ impl OpenedLog {
     }
 }
 
-/// Returns the applied index in the db before the db is opened, or 0 if it cannot be read.
-pub(crate) fn applied_in_db(disk: &dyn Disk, options: &Options) -> Index {
-    let reader = Reader::open(disk, &options.db_path());
-    Index(reader.map_or(0, |reader| meta_number(&reader, meta::CONSISTENT_INDEX)))
-}
-
-/// Like [`applied_in_db`] with the term, for a db that may be damaged. Pages are compared with
-/// their checksums.
-pub(crate) fn applied_in_damaged_db(disk: &Arc<dyn Disk>, options: &Options) -> (Index, Term) {
-    let db = options.db_path();
-    let reader = match ChecksumLocation::open_existing(Arc::clone(disk), &options.checksums_path())
-    {
-        Some(checksums) => Reader::open_with_checksums(&**disk, &db, &checksums).map(|it| it.0),
-        None => Reader::open(&**disk, &db),
+/// Returns the applied index and its term before the db is opened, or 0 for what cannot be read.
+/// Checksums are ignored, so that other damage on the page cannot hide a lost end of the log.
+pub(crate) fn applied_in_db(disk: &dyn Disk, options: &Options) -> (Index, Term) {
+    let reader = mainstay_bolt::Reader::open(disk, &options.db_path()).ok();
+    let number = |key| {
+        let row = reader.as_ref()?.get(Bucket::Meta.name(), key).ok()??;
+        Some(u64::from_be_bytes(*row.first_chunk()?))
     };
-    let number = |key| reader.as_ref().map_or(0, |reader| meta_number(reader, key));
-    (Index(number(meta::CONSISTENT_INDEX)), Term(number(meta::TERM)))
-}
-
-fn meta_number(reader: &Reader, key: &[u8]) -> u64 {
-    let row = reader.get(Bucket::Meta.name(), key).ok().flatten();
-    row.and_then(|row| row.first_chunk().copied()).map_or(0, u64::from_be_bytes)
+    (Index(number(meta::CONSISTENT_INDEX).unwrap_or(0)), Term(number(meta::TERM).unwrap_or(0)))
 }
 
 /// Returns the record of a snapshot in the log.

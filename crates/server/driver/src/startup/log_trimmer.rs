@@ -29,7 +29,7 @@ pub(super) struct LogTrimmer {
 impl LogTrimmer {
     pub(super) fn new(disk: &dyn Disk, options: &Options) -> LogTrimmer {
         // Nothing is dropped without this index. Opening the db reports its errors later.
-        let applied = applied_in_db(disk, options);
+        let (applied, _) = applied_in_db(disk, options);
         LogTrimmer { applied, budget: 2 * options.limits.snapshot, trimmed: Index(0) }
     }
 

@@ -447,3 +447,15 @@ fn the_copy_of_a_torn_end_does_not_fill_the_disk() {
         assert_eq!(disk.paths().iter().filter(|path| path.ends_with(".broken")).count(), copies);
     }
 }
+
+#[test]
+fn only_a_newer_term_in_the_db_shows_a_replaced_entry() {
+    let is_replaced = |term| {
+        crate::has_replaced_entry(
+            &[entry(2, 5, "")],
+            Index(4),
+            (Index(5), mainstay_types::Term(term)),
+        )
+    };
+    assert_eq!([0, 1, 2, 3].map(is_replaced), [false, false, false, true]);
+}

@@ -228,8 +228,9 @@ impl Repair<'_> {
             }
         };
         // A db that is ahead of a log with a known end may belong to another member.
-        let fits =
-            surviving.may_reach(found.index) && surviving.fit(found.index, found.term).is_ok();
+        let fits = surviving.may_reach(found.index)
+            && surviving.may_have_term(found.index, found.term)
+            && surviving.fit(found.index, found.term).is_ok();
         fits.then_some(found)
     }
 

@@ -14,7 +14,7 @@ use mainstay_wal::{Metadata, SnapshotMark, Wal, WalError, WalOptions, snap};
 use super::Repair;
 use super::replacement_db::PeerUrls;
 use crate::startup::error::BootError;
-use crate::startup::log::{OpenedLog, applied_in_damaged_db, mark_of};
+use crate::startup::log::{OpenedLog, applied_in_db, mark_of};
 use crate::{Identity, Options};
 
 /// The surviving log, open and locked during the repair.
@@ -81,7 +81,7 @@ impl SurvivingLog {
     pub(super) fn open(repair: &Repair<'_>, is_cut: bool) -> Result<SurvivingLog, BootError> {
         let log = SurvivingLog::open_readable(repair, is_cut)?;
         // A start that has met other damage first has not compared the db with the log.
-        let applied = applied_in_damaged_db(repair.disk, repair.options);
+        let applied = applied_in_db(&**repair.disk, repair.options);
         let has_applied = applied.0 <= log.last().max(log.min_index)
             && !mainstay_wal::has_replaced_entry(&log.entries, log.hard_state.commit, applied);
         if log.lacks_end() || has_applied {
@@ -129,11 +129,7 @@ impl SurvivingLog {
 
     fn open_damaged(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
         let path = repair.options.wal_path();
-        match Salvage::open(
-            repair.disk,
-            &path,
-            applied_in_damaged_db(repair.disk, repair.options).0,
-        ) {
+        match Salvage::open(repair.disk, &path, applied_in_db(&**repair.disk, repair.options).0) {
             Err(error) if error.is_corrupt() => {
                 let salvage = Salvage::open_without_end(repair.disk, &path)?;
                 SurvivingLog::from_salvage(repair, salvage, LogEnd::Damaged)
@@ -186,6 +182,13 @@ impl SurvivingLog {
     /// Returns whether a db that ends with `index` may belong to this log.
     pub(super) fn may_reach(&self, index: Index) -> bool {
         self.end == LogEnd::Damaged || index <= self.last()
+    }
+
+    /// Returns whether `term` may be that of entry `index`. etcd 3.4 leaves the term in a db missing
+    /// or outdated, and no leader could continue a log that starts with such a term.
+    pub(super) fn may_have_term(&self, index: Index, term: Term) -> bool {
+        let committed = self.term_at(index.min(self.hard_state.commit)).unwrap_or_default();
+        term >= committed.max(Term(1))
     }
 
     /// Returns whether the log itself has to be repaired.

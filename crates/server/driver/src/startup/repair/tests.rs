@@ -691,11 +691,15 @@ fn replaced_entries_do_not_hide_that_the_log_has_lost_its_end() {
 }
 
 #[test]
-fn a_damaged_applied_index_is_not_taken_for_a_lost_end_of_the_log() {
-    let (world, key) = (fixture(), mainstay_backend::meta::CONSISTENT_INDEX);
-    for (at, _) in db_of(&world.disk).windows(key.len()).enumerate().filter(|it| it.1 == key) {
-        world.disk.flip(options().db_path(), (at + key.len()) as u64, 0);
-    }
-    let (_, counts) = start(&world.disk, &world.equal).expect("no term is needed");
-    assert_eq!(counts, RepairCounts { dbs: 1, logs: 0 });
+fn a_log_does_not_start_anew_from_a_db_without_a_term() {
+    let world = fixture();
+    let mut batch = mainstay_bolt::WriteBatch::new();
+    batch.put(b"meta", "term".into(), vec![0; 8].into());
+    let db = mainstay_bolt::Bolt::open(&world.disk, &options().db_path(), Default::default());
+    db.expect("a db").commit(batch).expect("written");
+    corrupt_log_end(&world.disk);
+    let me = mainstay_wal::owner(&world.disk, &options().wal_path()).expect("a log").member;
+    let members = [me, MemberId(7)].map(|id| Member { id, ..Member::default() }).into();
+    let giver = Donor { term_report: Some(TermReport { term: Term(9), members }), ..world.equal };
+    assert_eq!(start(&world.disk, &giver).expect("repaired").1, RepairCounts { dbs: 1, logs: 1 });
 }
