@@ -162,6 +162,9 @@ fn read(run: &mut Context<'_>, root: &Path, dir: &DataDir) -> Result<Survivor, F
     if db.contradicts(&replay.entries, replay.hard_state.commit) {
         return Err(damaged(format!("{}: the log has lost its end", root.display())));
     }
+    if dir.is_db_behind(run, db.applied.0, &mark) {
+        return Err(damaged(format!("{}: the db is older than its log", root.display())));
+    }
     let hash = hashkv::of(&reader, 0)?;
     let member = replay.metadata.member;
     let named = db.membership.member(member).map(|member| member.name.clone());

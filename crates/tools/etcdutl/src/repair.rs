@@ -212,6 +212,14 @@ fn log(
     let mut why = None;
     for mark in newest {
         match mainstay_wal::read(&*run.disk, &dir.wal, mark) {
+            Ok(_) if dir.is_db_behind(run, applied, mark) => {
+                let what =
+                    format!("it ends at index {applied}, before the snapshot at {}", mark.index);
+                plan.damaged.push((dir.db.clone(), None, what));
+                plan.refused.push("the db is older than its log: restore a backup, or remove this member from the \
+                     cluster and add it again".to_owned());
+                return Ok(());
+            }
             Ok(replay) => {
                 let last = replay.entries.last().map_or(mark.index, |entry| entry.index);
                 if last.0 < applied

@@ -409,7 +409,9 @@ impl<'p> Salvage<'p> {
         }
         let mut rows = std::collections::BTreeMap::new();
         for id in (2..self.pages.high_water()).filter(|id| !self.reached.contains(id)) {
-            let Ok(node) = self.pages.node(id)? else { continue };
+            let Ok(node) = self.pages.node(id)?.and_then(|node| self.verified(id, node)) else {
+                continue;
+            };
             if node.header.flags != LEAF || node.fault().is_some() {
                 continue;
             }

@@ -304,20 +304,56 @@ fn the_log_may_lie_elsewhere() {
     assert!(marks.iter().any(|mark| mark.index == Index(30)));
 }
 
-/// A changed value still looks valid. Only the member's page checksums reveal the damage, and all
-/// tools that would copy the value check them.
-#[test]
-fn a_flipped_value_is_found_by_the_checksums_of_its_page() {
+/// Returns the paths of the db and of its new page checksums.
+fn add_checksums(dir: &Path) -> (std::path::PathBuf, std::path::PathBuf) {
     use mainstay_backend::{Backend, ChecksumConfig, OpenOptions};
     use mainstay_types::{ClusterId, MemberId};
-    let directory = Directory::new();
-    let dir = &directory.0;
-    DirSpec { applied: 38, value_bytes: 700, ..DirSpec::default() }.make(dir);
     let (db, path) = (dir.join("member/snap/db"), dir.join("member/mainstay/pages"));
     let sums = ChecksumConfig { path: path.clone(), cluster: ClusterId(1), member: MemberId(1) };
     let options = OpenOptions { checksums: Some(sums), ..OpenOptions::default() };
     let disk = std::sync::Arc::new(OsDisk::new());
     drop(Backend::open(disk, &db, options, &mut |_, _, _| {}).expect("a db"));
+    (db, path)
+}
+
+#[test]
+fn pages_under_a_damaged_branch_are_compared_with_their_checksums() {
+    let directory = Directory::new();
+    let dir = &directory.0;
+    DirSpec { entries: 4000, applied: 4000, value_bytes: 200, ..DirSpec::default() }.make(dir);
+    let (db, _) = add_checksums(dir);
+    let bytes = fs::read(&db).expect("a db");
+    let is_branch = |id: &usize| bytes[id * 4096 + 8] == 1;
+    let first_child =
+        |id: usize| usize::from_le_bytes(*bytes[id * 4096 + 24..].first_chunk().expect("a page"));
+    let root = (2..bytes.len() / 4096).filter(is_branch).find(|id| is_branch(&first_child(*id)));
+    let branch = first_child(root.expect("three levels"));
+    let leaf = first_child(branch) * 4096;
+    let value = bytes[leaf..].windows(9).position(|it| it == [b'v'; 9]).expect("a value");
+    overwrite(&db, leaf + value, b"rotten");
+    overwrite(&db, branch * 4096 + 8, &[0xff; 8]);
+    assert!(apply(dir).contains("nothing points to"));
+    assert_eq!(find(&db, b"rotten"), None);
+}
+
+#[test]
+fn a_db_that_is_older_than_an_intact_log_is_refused() {
+    let directory = Directory::new();
+    DirSpec { applied: 10, snapshots: vec![30], ..DirSpec::default() }.make(&directory.0);
+    for line in ["repair --data-dir $D", "recover $D"] {
+        let (_, message, out) = run(&directory.0, line).failed();
+        assert!(format!("{out}{message}").contains("older than its log"), "{out}{message}");
+    }
+}
+
+/// A changed value still looks valid. Only the member's page checksums reveal the damage, and all
+/// tools that would copy the value check them.
+#[test]
+fn a_flipped_value_is_found_by_the_checksums_of_its_page() {
+    let directory = Directory::new();
+    let dir = &directory.0;
+    DirSpec { applied: 38, value_bytes: 700, ..DirSpec::default() }.make(dir);
+    let (db, path) = add_checksums(dir);
     run(dir, "verify --data-dir $D").ok();
     assert_eq!(run(dir, "repair --data-dir $D").ok(), "nothing is damaged\n");
     let at = find(&db, &[b'v'; 300]).expect("a value");
