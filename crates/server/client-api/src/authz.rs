@@ -36,6 +36,7 @@ use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, permission};
 use mainstay_grpc::Status;
 use mainstay_grpc::method::AccessLevel;
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
+use mainstay_types::MemberId;
 use pb::alarm_request::AlarmAction;
 
 use crate::api::{Call, IntoStatus};
@@ -201,9 +202,11 @@ pub(crate) async fn authenticate<M: MemberApi>(member: &M, call: &Call) -> Resul
     if call.method.access == AccessLevel::Public {
         return Ok(Caller::anonymous());
     }
-    if caller::must_catch_up(member, call) {
-        // Without a quorum, the users and roles at hand decide.
-        let _ = Box::pin(member.linearizable()).await;
+    if caller::must_catch_up(member, call) && member.raft_status().leader != MemberId::NONE {
+        // A token from before a restore looks newer too, and its call may need no quorum. So the
+        // wait is short, and afterwards the users and roles at hand decide.
+        let timeout = member.settings().election_timeout;
+        let _ = Box::pin(tokio::time::timeout(timeout, member.linearizable())).await;
     }
     if !member.auth_enabled() {
         return Ok(Caller::anonymous());

@@ -304,5 +304,10 @@ fn a_member_that_lags_serves_the_reads_of_valid_users() {
                 assert_eq!(answer.text, "", "{method} {token}");
             }
         }
+        *state.auth.lock() = off;
+        state.reads_hang.store(true, std::sync::atomic::Ordering::SeqCst);
+        let local = pb::RangeRequest { serializable: true, ..range }.encode_to_vec();
+        let answer = soon(send(&client, "t.99999", "/etcdserverpb.KV/Range", local)).await;
+        assert_eq!(answer.text, "", "a token from before a restore needs no quorum");
     });
 }
