@@ -54,6 +54,13 @@ impl Reader {
         Ok(Scrubbed { pages, next: Some(at) })
     }
 
+    /// Returns whether a page has a checksum. In a file that was opened with valid checksums, these
+    /// are exactly the pages of its trees.
+    #[must_use]
+    pub fn has_checksum(&self, page: u64) -> bool {
+        self.pager().checksums.get(page) != UNKNOWN
+    }
+
     /// Verifies pages that the caller has read by other means. Returns a description of the first
     /// difference, or `None` if there is none or no checksum is known.
     #[must_use]

@@ -36,8 +36,7 @@ pub(crate) struct DataDir {
 
 impl DataDir {
     /// Returns whether a db that has `applied` entries is too old for a log that begins at `mark`.
-    /// A start would replace the db by the one that came with a leader's snapshot. An index of 0 is
-    /// unknown.
+    /// A start would replace the db by the one that came with a leader's snapshot.
     pub(crate) fn is_db_behind(
         &self,
         run: &Context<'_>,
@@ -45,7 +44,7 @@ impl DataDir {
         mark: &SnapshotMark,
     ) -> bool {
         let received = self.snap.join(format!("{:016x}.snap.db", mark.index.0));
-        (1..mark.index.0).contains(&applied) && matches!(run.disk.metadata(&received), Ok(None))
+        applied < mark.index.0 && matches!(run.disk.metadata(&received), Ok(None))
     }
 
     /// Returns the paths for `--data-dir` and `--wal-dir`.

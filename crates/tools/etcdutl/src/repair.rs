@@ -212,7 +212,7 @@ fn log(
     let mut why = None;
     for mark in newest {
         match mainstay_wal::read(&*run.disk, &dir.wal, mark) {
-            Ok(_) if dir.is_db_behind(run, applied, mark) => {
+            Ok(_) if db.is_some() && dir.is_db_behind(run, applied, mark) => {
                 let what =
                     format!("it ends at index {applied}, before the snapshot at {}", mark.index);
                 plan.damaged.push((dir.db.clone(), None, what));

@@ -114,7 +114,7 @@ impl UnreadableRange {
             let from = revision(&self.from).unwrap_or_else(|| "the first".to_owned());
             let until = revision(&self.until).unwrap_or_else(|| "the last".to_owned());
             return format!(
-                "revisions of the key space from {from} to {until}, those that lie on page {}; \
+                "revisions of the key space from {from} to {until}, those on or below page {}; \
                  a key whose newest revision is among them shows an older one",
                 self.page
             );
@@ -204,6 +204,13 @@ pub(super) fn examine(
             plan.refused.push(missing("the page with the names of the buckets cannot be read"));
         } else if unreadable.bucket == Bucket::Meta.name() {
             plan.refused.push(missing("the db has lost its applied index"));
+        } else if unreadable.bucket == Bucket::Key.name() && unreadable.until.is_none() {
+            plan.warnings.push(format!(
+                "the newest revisions may be lost, and would be given out again. Before clients \
+                 return, make a new member of the repaired db: etcdutl snapshot restore {} \
+                 --skip-hash-check --bump-revision 1000000000 --mark-compacted --data-dir NEW",
+                dir.db.display()
+            ));
         }
         plan.lost.push(unreadable.describe());
     }
@@ -389,15 +396,18 @@ impl<'p> Salvage<'p> {
     /// Searches unreachable leaves for rows of the lost parts of the bucket `key`, and returns
     /// their number.
     ///
-    /// Only parts that end before the newest rows count, because the newest rows on such pages may
-    /// never have been committed. Only revisions above the last compaction count, because others
-    /// may have been deleted.
+    /// Checksums tell which leaves are in use. Without them, a leaf may be a free one. Then only
+    /// parts that end before the newest rows count, because newer rows may never have been committed.
+    /// Only revisions above the last compaction count then, because others may have been deleted.
     fn orphans(&mut self, compacted: i64) -> Result<usize, Failure> {
-        let key = Bucket::Key.name();
+        let (key, mut ids) = (Bucket::Key.name(), 2..self.pages.high_water());
+        let checksums =
+            self.checksums.as_ref().filter(|it| ids.clone().any(|id| it.has_checksum(id)));
+        let compacted = if checksums.is_some() { 0 } else { compacted };
         let lost: Vec<Span> = self
             .unreadable
             .iter()
-            .filter(|unreadable| unreadable.bucket == key && unreadable.until.is_some())
+            .filter(|it| it.bucket == key && (checksums.is_some() || it.until.is_some()))
             .map(|unreadable| Span {
                 bucket: unreadable.bucket.clone(),
                 from: unreadable.from.clone(),
@@ -408,10 +418,17 @@ impl<'p> Salvage<'p> {
             return Ok(0);
         }
         let mut rows = std::collections::BTreeMap::new();
-        for id in (2..self.pages.high_water()).filter(|id| !self.reached.contains(id)) {
+        let may_be_lost = |id: &u64| {
+            !self.reached.contains(id) && checksums.is_none_or(|it| it.has_checksum(*id))
+        };
+        while let Some(id) = ids.find(may_be_lost) {
             let Ok(node) = self.pages.node(id)?.and_then(|node| self.verified(id, node)) else {
                 continue;
             };
+            if checksums.is_some() {
+                // The further pages of a long value may look like leaves.
+                ids.start += u64::from(node.header.overflow);
+            }
             if node.header.flags != LEAF || node.fault().is_some() {
                 continue;
             }

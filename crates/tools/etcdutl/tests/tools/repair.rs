@@ -326,13 +326,18 @@ fn pages_under_a_damaged_branch_are_compared_with_their_checksums() {
     let is_branch = |id: &usize| bytes[id * 4096 + 8] == 1;
     let first_child =
         |id: usize| usize::from_le_bytes(*bytes[id * 4096 + 24..].first_chunk().expect("a page"));
-    let root = (2..bytes.len() / 4096).filter(is_branch).find(|id| is_branch(&first_child(*id)));
-    let branch = first_child(root.expect("three levels"));
-    let leaf = first_child(branch) * 4096;
+    // Older versions of the root lie on free pages.
+    let roots: Vec<_> = (2..bytes.len() / 4096)
+        .filter(is_branch)
+        .filter(|id| is_branch(&first_child(*id)))
+        .collect();
+    let leaf = first_child(first_child(roots[0])) * 4096;
     let value = bytes[leaf..].windows(9).position(|it| it == [b'v'; 9]).expect("a value");
     overwrite(&db, leaf + value, b"rotten");
-    overwrite(&db, branch * 4096 + 8, &[0xff; 8]);
-    assert!(apply(dir).contains("nothing points to"));
+    roots.iter().for_each(|root| overwrite(&db, root * 4096 + 8, &[0xff; 8]));
+    assert!(apply(dir).contains("--bump-revision"));
+    let rows = run(dir, "dump-db iterate-bucket $D key").ok().lines().count();
+    assert_eq!(rows, 3999 - usize::from(bytes[leaf + 10]), "only the rotten leaf is lost");
     assert_eq!(find(&db, b"rotten"), None);
 }
 
