@@ -229,7 +229,7 @@ impl Repair<'_> {
         };
         // A db that is ahead of a log with a known end may belong to another member.
         let fits = surviving.may_reach(found.index)
-            && surviving.may_have_term(found.index, found.term)
+            && surviving.trusts_term(&found.snapshot)
             && surviving.fit(found.index, found.term).is_ok();
         fits.then_some(found)
     }

@@ -6,7 +6,7 @@ use mainstay_backend::Bucket;
 use mainstay_env::Disk;
 use mainstay_membership::{Member, V2Snapshot};
 use mainstay_raft::{ConfChangeKind, ConfChangeV2, Entry, HardState, Snapshot};
-use mainstay_types::{Index, MemberId, Term};
+use mainstay_types::{Index, MemberId, Term, Version};
 use mainstay_wal::salvage::Salvage;
 use mainstay_wal::snap::SnapName;
 use mainstay_wal::{Metadata, SnapshotMark, Wal, WalError, WalOptions, snap};
@@ -184,11 +184,12 @@ impl SurvivingLog {
         self.end == LogEnd::Damaged || index <= self.last()
     }
 
-    /// Returns whether `term` may be that of entry `index`. etcd 3.4 leaves the term in a db missing
-    /// or outdated, and no leader could continue a log that starts with such a term.
-    pub(super) fn may_have_term(&self, index: Index, term: Term) -> bool {
-        let committed = self.term_at(index.min(self.hard_state.commit)).unwrap_or_default();
-        term >= committed.max(Term(1))
+    /// Returns whether the term in the snapshot of a db is right. etcd 3.4 leaves it missing or
+    /// outdated, and no leader could continue a log that starts with such a term.
+    pub(super) fn trusts_term(&self, db: &Snapshot) -> bool {
+        let version = V2Snapshot::parse(&db.data).ok().and_then(|it| it.membership.version());
+        let is_old = db.term.0 == 0 || version.is_some_and(|it| it < Version::major_minor(3, 5));
+        !is_old || self.term_at(db.index) == Some(db.term)
     }
 
     /// Returns whether the log itself has to be repaired.
