@@ -36,7 +36,6 @@ use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, permission};
 use mainstay_grpc::Status;
 use mainstay_grpc::method::AccessLevel;
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
-use mainstay_types::MemberId;
 use pb::alarm_request::AlarmAction;
 
 use crate::api::{Call, IntoStatus};
@@ -202,7 +201,7 @@ pub(crate) async fn authenticate<M: MemberApi>(member: &M, call: &Call) -> Resul
     if call.method.access == AccessLevel::Public {
         return Ok(Caller::anonymous());
     }
-    if caller::must_catch_up(member, call) && member.raft_status().leader != MemberId::NONE {
+    if caller::must_catch_up(member, call) {
         // A token from before a restore looks newer too, and its call may need no quorum. So the
         // wait is short, and afterwards the users and roles at hand decide.
         let timeout = member.settings().election_timeout;
