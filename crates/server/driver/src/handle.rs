@@ -454,9 +454,11 @@ impl Handle {
     /// member stops.
     pub async fn defragment(&self) -> Result<(), RequestError> {
         // etcd defragments without a quorum too, and a full disk may need that to catch up.
+        // After the whole request timeout, etcdctl would have given up before the work begins.
+        let timeout = self.request_timeout() / 2;
         let is_current = self.raft_status().leader != MemberId::NONE
             && !self.shared.space.is_log_waiting()
-            && self.linearizable().await.is_ok();
+            && matches!(tokio::time::timeout(timeout, self.linearizable()).await, Ok(Ok(())));
         if !is_current {
             tracing::warn!("defragmenting without the newest entries: a compaction may be missing");
         }
