@@ -205,12 +205,7 @@ pub(super) fn examine(
         } else if unreadable.bucket == Bucket::Meta.name() {
             plan.refused.push(missing("the db has lost its applied index"));
         } else if unreadable.bucket == Bucket::Key.name() && unreadable.until.is_none() {
-            plan.warnings.push(format!(
-                "the newest revisions may be lost, and would be given out again. Before clients \
-                 return, make a new member of the repaired db: etcdutl snapshot restore {} \
-                 --skip-hash-check --bump-revision 1000000000 --mark-compacted --data-dir NEW",
-                dir.db.display()
-            ));
+            plan.warnings.push(reused_revisions_warning(dir));
         }
         plan.lost.push(unreadable.describe());
     }
@@ -222,6 +217,15 @@ pub(super) fn examine(
     }
     plan.steps.push(Step::RebuildDb);
     Ok(Some(db))
+}
+
+fn reused_revisions_warning(dir: &DataDir) -> String {
+    format!(
+        "the newest revisions may be lost, and would be given out again. Before clients \
+         return, make a new member of the repaired db: etcdutl snapshot restore {} \
+         --skip-hash-check --bump-revision 1000000000 --mark-compacted --data-dir NEW",
+        dir.db.display()
+    )
 }
 
 fn damage(
