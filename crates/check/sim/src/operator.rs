@@ -132,8 +132,12 @@ impl World {
         let knows_nobody = |node: &Node| {
             let Some(running) = &node.running else { return false };
             let voters = running.membership.voters();
+            // A member without the end of its log starts only once there is a leader.
+            let can_hear = |other: &&Node| other.running.is_some() || !other.faults.lost_log_end;
             running.status.role == Role::Candidate
-                && staying().all(|other| other.id == node.id || !voters.contains(&other.id))
+                && staying()
+                    .filter(can_hear)
+                    .all(|other| other.id == node.id || !voters.contains(&other.id))
         };
         if self.ctx.plan.pre_vote || !staying().any(knows_nobody) {
             return;
