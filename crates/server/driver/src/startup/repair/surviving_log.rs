@@ -189,7 +189,8 @@ impl SurvivingLog {
     pub(super) fn trusts_term(&self, db: &Snapshot) -> bool {
         let version = V2Snapshot::parse(&db.data).ok().and_then(|it| it.membership.version());
         let is_old = db.term.0 == 0 || version.is_some_and(|it| it < Version::major_minor(3, 5));
-        !is_old || self.term_at(db.index) == Some(db.term)
+        let is_newest = !self.lacks_end() && db.term == self.hard_state.term;
+        !is_old || is_newest || self.term_at(db.index) == Some(db.term)
     }
 
     /// Returns whether the log itself has to be repaired.
