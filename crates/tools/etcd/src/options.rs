@@ -35,15 +35,12 @@ fn count(number: u64) -> usize {
 }
 
 pub(crate) fn options(config: &Config) -> Options {
+    let peer_urls = texts(&config.initial_advertise_peer_urls);
     Options {
         name: config.name.clone(),
         data_dir: config.data_dir.clone(),
         wal_dir: config.wal_dir.clone(),
-        bootstrap: Bootstrap::single(
-            &config.name,
-            texts(&config.initial_advertise_peer_urls),
-            &config.initial_cluster_token,
-        ),
+        bootstrap: Bootstrap::single(&config.name, peer_urls, &config.initial_cluster_token),
         force_new_cluster: config.force_new_cluster,
         hold_cluster_version: config.hold_cluster_version,
         learners_max: count(config.max_learners),
