@@ -117,10 +117,16 @@ pub fn restore(line: &etcdutl::Restore, run: &mut Context<'_>) -> Result<(), Fai
             ))
         })?;
     }
+    let data_dir: PathBuf = asked.data_dir.components().collect();
+    // The restore compares the two paths as text, to learn whether the log lies in the directory.
+    let wal_dir = match resolved(&asked.wal_dir).strip_prefix(resolved(&data_dir)) {
+        Ok(below) => data_dir.join(below),
+        Err(_) => asked.wal_dir.clone(),
+    };
     let wanted = Restore {
         snapshot: &plain.path,
-        data_dir: &asked.data_dir,
-        wal_dir: Some(&asked.wal_dir),
+        data_dir: &data_dir,
+        wal_dir: Some(&wal_dir),
         initial_members: &initial_members,
         skip_hash_check: line.skip_hash_check,
         bump_revision: asked.bump_revision,
@@ -137,6 +143,13 @@ pub fn restore(line: &etcdutl::Restore, run: &mut Context<'_>) -> Result<(), Fai
     run.info("restored snapshot", asked.fields());
     next_steps::print(run, &asked.data_dir, &restored);
     Ok(())
+}
+
+/// Returns an absolute path, without symbolic links in the part that exists.
+fn resolved(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let via = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
+    path.ancestors().find_map(via).unwrap_or(path)
 }
 
 /// Values of the flags, checked before the disk is read.

@@ -1,6 +1,6 @@
 //! Reads the state of a damaged db, and saves its valid rows.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::anyhow;
 use bytes::Bytes;
@@ -222,7 +222,8 @@ pub(super) fn examine(
 fn reused_revisions_warning(dir: &DataDir) -> String {
     format!(
         "the newest revisions may be lost, and would be given out again. Before clients \
-         return, make a new member of the repaired db: etcdutl snapshot restore {} \
+         return, start this member and stop it cleanly, so that its db has the whole log. Then \
+         make a new member of that db: etcdutl snapshot restore {} \
          --skip-hash-check --bump-revision 1000000000 --mark-compacted --data-dir NEW",
         dir.db.display()
     )
@@ -248,6 +249,10 @@ struct Salvage<'p> {
     unreadable: Vec<UnreadableRange>,
     /// Rows of the bucket `key` on unreachable pages.
     orphans: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Depth of the leaves of the bucket `key`, which is the same for all.
+    leaf_depth: Option<usize>,
+    /// Depth of each page that cannot be read.
+    unreadable_depths: BTreeMap<u64, usize>,
 }
 
 /// Part of a bucket that a page may contain.
@@ -276,6 +281,8 @@ impl<'p> Salvage<'p> {
             reached: BTreeSet::new(),
             unreadable: Vec::new(),
             orphans: Vec::new(),
+            leaf_depth: None,
+            unreadable_depths: BTreeMap::new(),
         }
     }
 
@@ -306,11 +313,15 @@ impl<'p> Salvage<'p> {
         let node = match node {
             Ok(node) => node,
             Err(why) => {
+                self.unreadable_depths.insert(id, depth);
                 self.add_unreadable(span, id, why.to_string());
                 return Ok(());
             }
         };
         self.reached.extend(id..=id + u64::from(node.header.overflow));
+        if node.header.flags == LEAF && span.bucket == Bucket::Key.name() {
+            self.leaf_depth = Some(depth);
+        }
         match (node.header.flags, node.fault()) {
             (LEAF, fault) => self.leaf(id, &node, fault, span, visit),
             (BRANCH, None) => self.branch(id, &node, span, depth, visit),
@@ -408,10 +419,14 @@ impl<'p> Salvage<'p> {
         let checksums =
             self.checksums.as_ref().filter(|it| ids.clone().any(|id| it.has_checksum(id)));
         let compacted = if checksums.is_some() { 0 } else { compacted };
+        // No leaf in use lies below a leaf, but a client's value in it may look like one.
+        let is_leaf =
+            |page| self.leaf_depth.is_some_and(|it| self.unreadable_depths.get(&page) == Some(&it));
         let lost: Vec<Span> = self
             .unreadable
             .iter()
-            .filter(|it| it.bucket == key && (checksums.is_some() || it.until.is_some()))
+            .filter(|it| it.bucket == key)
+            .filter(|it| if checksums.is_some() { !is_leaf(it.page) } else { it.until.is_some() })
             .map(|unreadable| Span {
                 bucket: unreadable.bucket.clone(),
                 from: unreadable.from.clone(),
@@ -421,18 +436,18 @@ impl<'p> Salvage<'p> {
         if lost.is_empty() {
             return Ok(0);
         }
-        let mut rows = std::collections::BTreeMap::new();
+        let mut rows = BTreeMap::new();
         let may_be_lost = |id: &u64| {
-            !self.reached.contains(id) && checksums.is_none_or(|it| it.has_checksum(*id))
+            (!self.reached.contains(id) || self.unreadable_depths.contains_key(id))
+                && checksums.is_none_or(|it| it.has_checksum(*id))
         };
         while let Some(id) = ids.find(may_be_lost) {
-            let Ok(node) = self.pages.node(id)?.and_then(|node| self.verified(id, node)) else {
-                continue;
-            };
-            if checksums.is_some() {
+            let Ok(node) = self.pages.node(id)? else { continue };
+            if checksums.is_some() && node.header.flags == LEAF {
                 // The further pages of a long value may look like leaves.
                 ids.start += u64::from(node.header.overflow);
             }
+            let Ok(node) = self.verified(id, node) else { continue };
             if node.header.flags != LEAF || node.fault().is_some() {
                 continue;
             }

@@ -433,3 +433,36 @@ fn a_directory_of_3_7_needs_no_snap_file() {
     let out = run(&directory.0, "check v2store --data-dir $D").ok();
     assert_eq!(out, "No custom content found in v2store.\n");
 }
+
+#[test]
+fn a_value_that_looks_like_a_leaf_gives_no_rows() {
+    let directory = Directory::new();
+    let dir = &directory.0;
+    DirSpec { value_bytes: 20_000, ..DirSpec::default() }.make(dir);
+    let (db, pages) = (dir.join("member/snap/db"), run(dir, "bbolt pages $S").ok());
+    let mut bytes = fs::read(&db).expect("a db");
+    let leaves = pages.lines().filter(|line| line.contains("leaf"));
+    let mut ids = leaves.filter_map(|line| line.split(' ').next()?.parse::<usize>().ok());
+    let id = ids.find(|id| bytes[id * 4096 + 12] > 1).expect("a leaf of several pages");
+    // The second page gets a copy of the first, with only the first row and without its value.
+    let (first, second) = (id * 4096, (id + 1) * 4096);
+    bytes.copy_within(first..second, second);
+    bytes[second..][..8].copy_from_slice(&(id as u64 + 1).to_le_bytes());
+    bytes[second + 10..][..6].copy_from_slice(&[1, 0, 0, 0, 0, 0]);
+    bytes[second + 28..][..4].fill(0);
+    fs::write(&db, bytes).expect("written");
+    add_checksums(dir);
+    overwrite(&db, first, &[0; 16]);
+    assert!(!dry_run(dir).contains("nothing points to"));
+}
+
+#[test]
+fn a_db_is_restored_however_the_paths_are_spelled() {
+    let directory = Directory::new();
+    let dir = &directory.0;
+    DirSpec::default().make(dir);
+    std::os::unix::fs::symlink(dir, dir.join("link")).expect("a link");
+    for paths in ["$D/a/.", "$D/b --wal-dir $D/link/b/wal"] {
+        run(dir, &format!("snapshot restore $S --skip-hash-check --data-dir {paths}")).ok();
+    }
+}
