@@ -121,7 +121,8 @@ pub fn restore(line: &etcdutl::Restore, run: &mut Context<'_>) -> Result<(), Fai
     // The restore compares the two paths as text, to learn whether the log lies in the directory.
     let wal_dir = match resolved(&asked.wal_dir).strip_prefix(resolved(&data_dir)) {
         Ok(below) => data_dir.join(below),
-        Err(_) => asked.wal_dir.clone(),
+        Err(_) if asked.wal_dir.iter().any(|name| name == "..") => resolved(&asked.wal_dir),
+        Err(_) => asked.wal_dir.components().collect(),
     };
     let wanted = Restore {
         snapshot: &plain.path,
@@ -145,11 +146,16 @@ pub fn restore(line: &etcdutl::Restore, run: &mut Context<'_>) -> Result<(), Fai
     Ok(())
 }
 
-/// Returns an absolute path, without symbolic links in the part that exists.
+/// Returns an absolute path, without `..`, and without symbolic links in the part that exists.
 fn resolved(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    let via = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
-    path.ancestors().find_map(via).unwrap_or(path)
+    path.iter().fold(PathBuf::new(), |above, name| {
+        let next = match above.parent() {
+            Some(parent) if name == ".." => parent.to_owned(),
+            _ => above.join(name),
+        };
+        next.canonicalize().unwrap_or(next)
+    })
 }
 
 /// Values of the flags, checked before the disk is read.

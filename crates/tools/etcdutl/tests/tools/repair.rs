@@ -334,6 +334,8 @@ fn pages_under_a_damaged_branch_are_compared_with_their_checksums() {
     let leaf = first_child(first_child(roots[0])) * 4096;
     let value = bytes[leaf..].windows(9).position(|it| it == [b'v'; 9]).expect("a value");
     overwrite(&db, leaf + value, b"rotten");
+    // A wrong number of further pages must not hide the next leaves.
+    overwrite(&db, leaf + 12, &[64]);
     roots.iter().for_each(|root| overwrite(&db, root * 4096 + 8, &[0xff; 8]));
     assert!(apply(dir).contains("--bump-revision"));
     let rows = run(dir, "dump-db iterate-bucket $D key").ok().lines().count();
@@ -462,7 +464,8 @@ fn a_db_is_restored_however_the_paths_are_spelled() {
     let dir = &directory.0;
     DirSpec::default().make(dir);
     std::os::unix::fs::symlink(dir, dir.join("link")).expect("a link");
-    for paths in ["$D/a/.", "$D/b --wal-dir $D/link/b/wal"] {
+    for paths in ["$D/a/.", "$D/b --wal-dir $D/link/b/wal", "$D/c --wal-dir $D/c/../w"] {
         run(dir, &format!("snapshot restore $S --skip-hash-check --data-dir {paths}")).ok();
     }
+    assert!(dir.join("b/wal").exists() && dir.join("w").exists());
 }
