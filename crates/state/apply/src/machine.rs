@@ -270,6 +270,11 @@ impl Machine {
         self.applied
     }
 
+    /// Sets the term of the last applied entry. The caller must append the batch, if there is one.
+    pub fn correct_term(&mut self, term: Term) -> Option<Batch> {
+        (std::mem::replace(&mut self.applied.1, term) != term).then(|| Batch::new(self.applied))
+    }
+
     /// Returns the raft configuration for the present membership. A member uses this configuration
     /// at its start and ignores those in files, as etcd 3.7 does.
     pub fn conf_state(&self) -> ConfState {

@@ -436,6 +436,7 @@ impl Start<'_> {
             let text = format!("{} was replaced during this start: start again", db.display());
             return Err(BootError::Directory(text));
         }
+        correct_term(&mut machine, snapshot.as_ref(), &replay);
         remove_unused_received(&**disk, &options.snap_path(), applied)?;
         // The db is rewritten only after these checks. A db whose newest meta page is damaged opens
         // with an older state, and the newer data can be saved only while the file is not
@@ -578,6 +579,18 @@ fn remove_unused_received(
         }
     }
     Ok(())
+}
+
+/// Gives the db the term of its last entry from the log. etcd 3.4 leaves that term missing or
+/// outdated, and a member that got such a db would start its log with a wrong term.
+fn correct_term(machine: &mut Machine, snapshot: Option<&Snapshot>, log: &Replay) {
+    let entries = log.entries.iter().map(|it| (it.index, it.term));
+    let mut known = entries.chain(snapshot.map(|it| (it.index, it.term)));
+    if let Some((_, term)) = known.find(|(index, _)| *index == machine.applied().0)
+        && let Some(batch) = machine.correct_term(term)
+    {
+        machine.backend().append(batch);
+    }
 }
 
 /// Returns the applied index, which must lie in the log.

@@ -690,13 +690,28 @@ fn replaced_entries_do_not_hide_that_the_log_has_lost_its_end() {
     }
 }
 
-#[test]
-fn a_log_does_not_start_anew_from_a_db_without_a_term() {
+/// Returns a fixture whose db has no term, like one of etcd 3.4.
+fn fixture_without_term() -> Fixture {
     let world = fixture();
     let mut batch = mainstay_bolt::WriteBatch::new();
     batch.put(b"meta", "term".into(), vec![0; 8].into());
     let db = mainstay_bolt::Bolt::open(&world.disk, &options().db_path(), Default::default());
     db.expect("a db").commit(batch).expect("written");
+    world
+}
+
+#[test]
+fn a_db_without_a_term_gets_that_of_its_log_before_others_get_the_db() {
+    let world = fixture_without_term();
+    let backend = start(&world.disk, &world.equal).expect("starts").0.backend;
+    backend.commit().expect("commits");
+    let state = mainstay_apply::committed_state(&backend).expect("readable");
+    assert_eq!(state.snapshot.term, world.equal.term);
+}
+
+#[test]
+fn a_log_does_not_start_anew_from_a_db_without_a_term() {
+    let world = fixture_without_term();
     corrupt_log_end(&world.disk);
     let me = mainstay_wal::owner(&world.disk, &options().wal_path()).expect("a log").member;
     let members = [me, MemberId(7)].map(|id| Member { id, ..Member::default() }).into();
