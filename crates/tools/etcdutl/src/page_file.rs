@@ -256,6 +256,14 @@ impl Node {
         Some((start, u32_at(&self.bytes, key)? as usize, value))
     }
 
+    /// Returns whether the last element ends on the last page, which confirms the number of pages.
+    pub(crate) fn fills_its_pages(&self, page_size: usize) -> bool {
+        let last = usize::from(self.header.count).checked_sub(1).and_then(|i| self.extent(i));
+        last.is_some_and(|(at, key, value)| {
+            (at + key + value).next_multiple_of(page_size) == self.bytes.len()
+        })
+    }
+
     /// Returns element `i` of a leaf; `None` if it exceeds the page.
     pub(crate) fn row(&self, i: usize) -> Option<Row<'_>> {
         let (start, key, value) = self.extent(i)?;

@@ -444,7 +444,9 @@ impl<'p> Salvage<'p> {
         while let Some(id) = ids.find(may_be_lost) {
             let Ok(node) = self.pages.node(id)? else { continue };
             let first_page = &node.bytes[..self.pages.page_size as usize];
-            if checksums.is_some_and(|it| it.check_pages(id, first_page).is_none()) {
+            if checksums.is_some_and(|it| {
+                it.check_pages(id, first_page).is_none() || node.fills_its_pages(first_page.len())
+            }) {
                 // The further pages of a long value may look like leaves.
                 ids.start += u64::from(node.header.overflow);
             }

@@ -454,6 +454,14 @@ fn a_value_that_looks_like_a_leaf_gives_no_rows() {
     bytes[second + 28..][..4].fill(0);
     fs::write(&db, bytes).expect("written");
     add_checksums(dir);
+    let intact = fs::read(&db).expect("a db");
+    flip(&db, first + 2_000, 1);
+    for branch in (0..intact.len()).step_by(4096).filter(|at| intact[at + 8] == 1) {
+        flip(&db, branch + 4_095, 1);
+    }
+    let others = 39 - intact[first + 10];
+    assert!(dry_run(dir).contains(&format!(" {others} rows of the lost part")));
+    fs::write(&db, intact).expect("written");
     overwrite(&db, first, &[0; 16]);
     assert!(!dry_run(dir).contains("nothing points to"));
 }
