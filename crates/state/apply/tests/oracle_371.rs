@@ -289,6 +289,7 @@ fn raw(error: &ApplyError) -> String {
             AuthError::UserNotFound => "auth: user not found",
             AuthError::RoleExists => "auth: role already exists",
             AuthError::RoleNotFound => "auth: role not found",
+            AuthError::NameTooLong => unreachable!("etcd ends at such a name"),
             AuthError::RoleEmpty => "auth: role name is empty",
             AuthError::Failed => "auth: authentication failed, invalid user ID or password",
             AuthError::PermissionNotGiven => "auth: permission not given",

@@ -10,6 +10,7 @@ use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, Role, User};
 use mainstay_proto::name::{stored, text};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
+use mainstay_types::limits::BOLT_KEY_BYTES_MAX;
 
 use crate::row::{ENABLED, REVISION, Rows, read_flags, read_role, read_user};
 use crate::{AuthError, AuthInfo, Intervals, RowError, gosort, password};
@@ -383,7 +384,7 @@ impl Auth {
     /// Adds a user.
     ///
     /// # Errors
-    /// When the name is empty or taken, or when the password cannot be stored.
+    /// When the name is empty, too long or taken, or when the password cannot be stored.
     pub fn add_user(
         &mut self,
         request: &pb::AuthUserAddRequest,
@@ -392,6 +393,9 @@ impl Auth {
         let pb::AuthUserAddRequest { name, password, options, hashed_password } = request;
         if name.is_empty() {
             return Err(AuthError::UserEmpty);
+        }
+        if stored(name).len() > BOLT_KEY_BYTES_MAX {
+            return Err(AuthError::NameTooLong);
         }
         if self.users.contains_key(&*stored(name)) {
             return Err(AuthError::UserExists);
@@ -495,10 +499,13 @@ impl Auth {
     /// Adds a role without permissions.
     ///
     /// # Errors
-    /// When the name is empty or taken.
+    /// When the name is empty, too long or taken.
     pub fn add_role(&mut self, name: &str, batch: &mut Batch) -> Result<(), AuthError> {
         if name.is_empty() {
             return Err(AuthError::RoleEmpty);
+        }
+        if stored(name).len() > BOLT_KEY_BYTES_MAX {
+            return Err(AuthError::NameTooLong);
         }
         if self.roles.contains_key(&*stored(name)) {
             return Err(AuthError::RoleExists);

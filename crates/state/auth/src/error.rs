@@ -28,6 +28,12 @@ pub enum AuthError {
     /// The name of the role to add is empty.
     #[error("etcdserver: role name is empty")]
     RoleEmpty,
+    /// The name of the user or role to add cannot be a key of the db. etcd ends instead.
+    #[error(
+        "mainstay: the name is too long; use at most {} bytes",
+        mainstay_types::limits::BOLT_KEY_BYTES_MAX
+    )]
+    NameTooLong,
     /// A token was requested for a user that no longer exists or has no password.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     Failed,

@@ -42,6 +42,7 @@ impl IntoStatus for AuthError {
             AuthError::RoleNotFound => errors::ROLE_NOT_FOUND,
             AuthError::RoleEmpty => errors::ROLE_EMPTY,
             AuthError::Failed => errors::AUTH_FAILED,
+            AuthError::NameTooLong => return Status::new(Code::InvalidArgument, self.to_string()),
             AuthError::Password => return unnamed(&self),
             AuthError::PermissionNotGiven => errors::PERMISSION_NOT_GIVEN,
             AuthError::PermissionDenied => errors::PERMISSION_DENIED,

@@ -148,6 +148,9 @@ fn names_must_be_there_once() {
     assert_eq!(auth.add_user(&user(""), b), Err(AuthError::UserEmpty));
     assert_eq!(auth.add_user(&user("alice"), b), Err(AuthError::UserExists));
     assert_eq!(auth.add_role("", b), Err(AuthError::RoleEmpty));
+    let long = "n".repeat(mainstay_types::limits::BOLT_KEY_BYTES_MAX + 1);
+    assert_eq!(auth.add_user(&user(&long), b), Err(AuthError::NameTooLong));
+    assert_eq!(auth.add_role(&long, b), Err(AuthError::NameTooLong));
     assert_eq!(auth.add_role("r", b), Err(AuthError::RoleExists));
     assert_eq!(auth.delete_user("x", b), Err(AuthError::UserNotFound));
     assert_eq!(auth.grant_role("x", "y", b), Err(AuthError::UserNotFound));

@@ -11,7 +11,7 @@ use mainstay_credentials::{
 use mainstay_driver::{Handle, RequestError, RequestField as F};
 use mainstay_grpc::{Code, Status, errors};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::limits::BCRYPT_COST_DEFAULT;
+use mainstay_types::limits::{BCRYPT_COST_DEFAULT, BOLT_KEY_BYTES_MAX};
 use parking_lot::Mutex;
 
 use super::{LocalMember, unexpected_reply};
@@ -119,6 +119,19 @@ fn jwt_owner(jwt: &Jwt, handle: &Handle, token: &str) -> Option<TokenOwner> {
     }
     let ends_with_password = claims.password.is_some();
     Some(TokenOwner { user: claims.user, revision: Some(claims.revision), ends_with_password })
+}
+
+/// Keeps a name that is too long out of the log, because the entry would end every member of etcd.
+fn check_name_length(request: &AuthRequest) -> Result<(), Status> {
+    match request {
+        AuthRequest::UserAdd(pb::AuthUserAddRequest { name, .. })
+        | AuthRequest::RoleAdd(pb::AuthRoleAddRequest { name })
+            if name.len() > BOLT_KEY_BYTES_MAX =>
+        {
+            Err(AuthError::NameTooLong.into_status())
+        }
+        _ => Ok(()),
+    }
 }
 
 fn password_status(error: PasswordError) -> Status {
@@ -241,6 +254,7 @@ impl LocalMember {
         request: AuthRequest,
     ) -> Result<Reply, Status> {
         use AuthRequest as A;
+        check_name_length(&request)?;
         let handle = &self.handle;
         let reply = match request {
             A::Enable => {
