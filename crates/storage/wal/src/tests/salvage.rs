@@ -7,7 +7,7 @@ use mainstay_raft::{Entry, HardState};
 use mainstay_types::Index;
 
 use super::support::*;
-use crate::record::Encoder;
+use crate::record::{Encoder, FRAMING_BYTES_MAX};
 use crate::salvage::Salvage;
 use crate::zeros::used_len;
 use crate::{SnapshotMark, WalError};
@@ -267,4 +267,24 @@ fn the_middle_of_a_torn_value_is_not_taken_for_the_log() {
     drop(salvage);
     // The same bytes behind a hole that the db proves to be synced are the log.
     assert_eq!(Salvage::open(&shared(&disk), dir(), Index(2)).unwrap().last(), Index(4));
+}
+
+/// With a lower index, a repair would drop acknowledged entries. With a higher one, it would wait
+/// for an entry that an idle cluster never gets.
+#[test]
+fn a_damaged_last_snapshot_record_needs_a_db_of_its_index() {
+    for index in [1, 100] {
+        let disk = SimDisk::new(1);
+        let mut wal = create(&disk, small_segments(20_000));
+        wal.save(Some(&state(1, 1, 1)), &[entry(1, 1, b"value".to_vec())], true).unwrap();
+        let path = last_segment(&disk);
+        let start = used_len(&disk.contents(&path).unwrap()).next_multiple_of(8);
+        wal.save_received(&mark(1, index), Some(state(2, 1, index))).unwrap();
+        wal.close().unwrap();
+        let mut bytes = disk.contents(&path).unwrap();
+        bytes[start + FRAMING_BYTES_MAX] ^= 0x55;
+        disk.install(&path, &bytes);
+        let salvage = Salvage::open(&shared(&disk), dir(), Index(0)).unwrap();
+        assert_eq!((salvage.damage().len(), salvage.min_index()), (1, Index(index)));
+    }
 }
