@@ -241,7 +241,8 @@ pub(crate) fn damage_marker_path(db: &Path) -> PathBuf {
     checksum_path(db).with_file_name("damaged")
 }
 
-fn checksum_path(db: &Path) -> PathBuf {
+/// Returns the file with the page checksums of a member's db.
+pub(crate) fn checksum_path(db: &Path) -> PathBuf {
     let snap = directory_of(db);
     // `.` and `..` do not name their parent.
     let member =

@@ -11,7 +11,7 @@ use mainstay_wal::{Wal, WalError};
 use super::wal::Restart;
 use super::{Plan, Step, db};
 use crate::data_dir::{
-    DataDir, copy_owner, damage_marker_path, directory_of, path_error, to_failure,
+    DataDir, checksum_path, copy_owner, damage_marker_path, directory_of, path_error, to_failure,
 };
 use crate::{Context, Failure, wal_scan};
 
@@ -107,11 +107,15 @@ fn rebuild_db(run: &mut Context<'_>, dir: &DataDir, kept: &Path) -> Result<(), F
     copy_owner(&dir.db, &next);
     rename(run, &next, &dir.db)?;
     sync(run, &dir.snap)?;
-    // The member's marker describes the old db.
-    let marker = damage_marker_path(&dir.db);
-    if run.disk.metadata(&marker).map_err(|e| path_error("stat", &marker, &e))?.is_some() {
-        rename(run, &marker, &kept.join("damaged"))?;
-        sync(run, directory_of(&marker))?;
+    // Checksums and marker describe the old db. Without them it would pass for intact, so they go
+    // last.
+    for (path, name) in
+        [(checksum_path(&dir.db), "pages"), (damage_marker_path(&dir.db), "damaged")]
+    {
+        if run.disk.metadata(&path).map_err(|e| path_error("stat", &path, &e))?.is_some() {
+            rename(run, &path, &kept.join(name))?;
+            sync(run, directory_of(&path))?;
+        }
     }
     Ok(())
 }

@@ -381,7 +381,7 @@ fn a_flipped_value_is_found_by_the_checksums_of_its_page() {
     apply(dir);
     // Without checksums the damage cannot be detected.
     flip(&db, find(&db, &[b'v'; 300]).expect("a value") + 100, 1);
-    fs::remove_file(path).expect("its file");
+    assert!(!path.exists(), "the checksums belonged to the old db");
     run(dir, "verify --data-dir $D").ok();
 }
 
