@@ -386,6 +386,13 @@ pub const DEFRAGMENTS_WAITING_MAX: usize = 1024;
 /// Copies of the db that a member sends at the same time, to members that need a repair (ours).
 pub const PEER_DB_TRANSFERS_MAX: usize = 2;
 
+/// Bytes of users and roles, beyond which a member proposes no more of them (ours).
+pub const AUTH_BYTES_MAX: usize = 256 << 20;
+
+/// Active alarms, beyond which a client can activate no further one (ours). A member has at most
+/// two.
+pub const ALARMS_MAX: usize = 1024;
+
 /// Simple tokens that a member stores. Beyond that, the least recently used ones are removed
 /// (ours).
 pub const SIMPLE_TOKENS_MAX: usize = 100_000;

@@ -84,6 +84,10 @@ table! {
         "refused a login, because its address has tried too many passwords of the user";
     SimpleTokens "simple-tokens" 8, limits::SIMPLE_TOKENS_MAX,
         "removed the least recently used tokens, whose clients must log in again";
+    AuthBytes "auth-bytes" 1, limits::AUTH_BYTES_MAX,
+        "refused a user, role or grant, because users and roles take too much memory";
+    Alarms "alarms" 1, limits::ALARMS_MAX,
+        "refused an alarm of a client, because too many are active";
     SnapshotRate "snapshot-bytes-per-second" 0, limits::PEER_SNAPSHOT_BYTES_PER_SECOND_MIN,
         "ended a snapshot that arrived too slowly";
     ProxyBytes "proxy-bytes" 1, limits::PROXY_BYTES_MAX,

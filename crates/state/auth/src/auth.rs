@@ -19,6 +19,8 @@ use crate::{AuthError, AuthInfo, Intervals, RowError, gosort, password};
 const ROOT: &str = "root";
 /// The auth revision before the first change (semantics 11.1).
 const FIRST_REVISION: u64 = 1;
+/// Estimated memory of a user, role or grant besides its encoded bytes.
+const ITEM_BYTES: usize = 128;
 
 /// Users, roles, the auth revision, and whether authentication is enabled. A clone costs one
 /// pointer per user and role, so readers can get an immutable copy.
@@ -30,6 +32,8 @@ pub struct Auth {
     stored: bool,
     users: BTreeMap<Bytes, Arc<Account>>,
     roles: BTreeMap<Bytes, Arc<Role>>,
+    /// See [`Auth::bytes`].
+    bytes: usize,
 }
 
 /// Omits the rows, because they contain password hashes.
@@ -47,7 +51,7 @@ impl fmt::Debug for Auth {
 impl Default for Auth {
     fn default() -> Auth {
         let (users, roles) = (BTreeMap::new(), BTreeMap::new());
-        Auth { enabled: false, revision: FIRST_REVISION, stored: false, users, roles }
+        Auth { enabled: false, revision: FIRST_REVISION, stored: false, users, roles, bytes: 0 }
     }
 }
 
@@ -132,10 +136,12 @@ impl Auth {
         }
         for (key, value) in rows.users {
             let user = read_user(&key, value)?;
+            auth.bytes += user_bytes(&user);
             auth.users.insert(Bytes::copy_from_slice(&key), Account::new(user));
         }
         for (key, value) in rows.roles {
             let role = read_role(&key, value)?;
+            auth.bytes += role_bytes(&role);
             auth.roles.insert(Bytes::copy_from_slice(&key), Arc::new(role));
         }
         Ok(auth)
@@ -150,6 +156,11 @@ impl Auth {
     /// revision.
     pub fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// Returns the estimated memory of all users and roles.
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Returns the names of all users, sorted.
@@ -419,7 +430,7 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(AuthError::InvalidManagement);
         }
-        self.account(name)?;
+        self.bytes -= user_bytes(&self.account(name)?.user);
         self.users.remove(&*stored(name));
         batch.delete(Bucket::AuthUsers, bytes(name));
         self.next_revision(batch);
@@ -523,7 +534,7 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(AuthError::InvalidManagement);
         }
-        self.role(name)?;
+        self.bytes -= role_bytes(self.role(name)?);
         self.roles.remove(&*stored(name));
         batch.delete(Bucket::AuthRoles, bytes(name));
         let accounts = self.users.values();
@@ -592,13 +603,19 @@ impl Auth {
 
     fn put_user(&mut self, user: User, batch: &mut Batch) {
         batch.put(Bucket::AuthUsers, user.name.clone(), user.encode_to_vec());
-        self.users.insert(user.name.clone(), Account::new(user));
+        self.bytes += user_bytes(&user);
+        if let Some(old) = self.users.insert(user.name.clone(), Account::new(user)) {
+            self.bytes -= user_bytes(&old.user);
+        }
     }
 
     fn put_role(&mut self, role: Role, batch: &mut Batch) {
         batch.put(Bucket::AuthRoles, role.name.clone(), role.encode_to_vec());
         let name = text(&role.name);
-        self.roles.insert(role.name.clone(), Arc::new(role));
+        self.bytes += role_bytes(&role);
+        if let Some(old) = self.roles.insert(role.name.clone(), Arc::new(role)) {
+            self.bytes -= role_bytes(&old);
+        }
         for account in self.users.values_mut().filter(|account| account.has_role(&name)) {
             *account = Account::new(account.user.clone());
         }
@@ -613,6 +630,14 @@ impl Auth {
     fn write_revision(&self, batch: &mut Batch) {
         batch.put(Bucket::Auth, REVISION, self.revision.to_be_bytes().to_vec());
     }
+}
+
+fn user_bytes(user: &User) -> usize {
+    user.encoded_len() + (1 + user.roles.len()) * ITEM_BYTES
+}
+
+fn role_bytes(role: &Role) -> usize {
+    role.encoded_len() + (1 + role.key_permission.len()) * ITEM_BYTES
 }
 
 /// Returns the user without a role, or `None` when the user does not have the role.

@@ -277,6 +277,48 @@ async fn watchers_have_a_limit_in_bytes() {
     }
 }
 
+#[tokio::test]
+async fn users_roles_and_alarms_have_limits() {
+    use pb::alarm_request::AlarmAction;
+    let directory = Directory::new("auth-bytes");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let member = start.flag("--limits=auth-bytes=8KiB,alarms=1").run().expect("ours is there");
+    let client = connect(&member).await;
+    let (mut auth, large) = (client.auth(), "r".repeat(8 << 10));
+    let user = |name: &str| pb::AuthUserAddRequest { name: name.into(), ..Default::default() };
+    let hash = |bytes| pb::AuthUserChangePasswordRequest {
+        name: "first".into(),
+        hashed_password: "A".repeat(bytes),
+        ..Default::default()
+    };
+    auth.user_add(user("first")).await.expect("has room");
+    auth.role_add(pb::AuthRoleAddRequest { name: large.clone() }).await.expect("has room");
+    let grant = pb::AuthUserGrantRoleRequest { user: "first".into(), role: large.clone() };
+    for refusal in [
+        auth.user_add(user("second")).await.err(),
+        auth.user_grant_role(grant).await.err(),
+        auth.user_change_password(hash(84)).await.err(),
+        auth.role_add(pb::AuthRoleAddRequest { name: "r".into() }).await.err(),
+        auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest::default()).await.err(),
+    ] {
+        assert!(refusal.expect("refused").message().contains("--limits=auth-bytes"));
+    }
+    auth.user_change_password(hash(80)).await.expect("needs no room");
+    auth.role_delete(pb::AuthRoleDeleteRequest { role: large }).await.expect("needs no room");
+    auth.user_add(user("second")).await.expect("has room again");
+
+    for (action, member_id, is_accepted) in [
+        (AlarmAction::Activate, 1, true),
+        (AlarmAction::Activate, 2, false),
+        (AlarmAction::Deactivate, 1, true),
+        (AlarmAction::Activate, 2, true),
+    ] {
+        let alarm = pb::AlarmType::Nospace.into();
+        let request = pb::AlarmRequest { action: action.into(), member_id, alarm };
+        assert_eq!(client.maintenance().alarm(request).await.is_ok(), is_accepted, "{request:?}");
+    }
+}
+
 /// Two unread responses fill the budget. A third watcher waits until one of them is disconnected.
 #[tokio::test]
 async fn unread_watch_responses_have_a_limit_in_every_protocol() {

@@ -5,6 +5,7 @@ use mainstay_apply::{AuthRequest, Reply};
 use mainstay_credentials::ClientOrigin;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
+use mainstay_protection::Limit;
 use mainstay_proto::etcdserverpb as pb;
 
 use super::Services;
@@ -12,6 +13,9 @@ use super::codec::{decode, encode};
 use crate::api::Call;
 use crate::authz::Caller;
 use crate::member::MemberApi;
+
+/// Length of a bcrypt hash in base64, as a client may send it instead of a password.
+const HASH_BYTES: usize = 80;
 
 /// Completes the header of a reply of the Auth service, and encodes the reply. A reply of another
 /// service is a bug in this program.
@@ -38,6 +42,12 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request = read(rpc, request)?;
         let request = self.authorize(caller, request).await?;
+        // The check precedes the proposal, because members of Go apply every such entry.
+        if needs_memory(&request) && self.member().auth().bytes() >= Limit::AuthBytes.size() {
+            Limit::AuthBytes.refuse("");
+            let text = "mainstay: users and roles are too large: delete some, or raise --limits=auth-bytes";
+            return Err(Status::new(Code::ResourceExhausted, text));
+        }
         let reply = self.member().change_auth(request).await?;
         encode_reply!(
             self,
@@ -75,6 +85,16 @@ impl<M: MemberApi> Services<M> {
         let mut reply = self.member().authenticate(request, from).await?;
         reply.header = self.complete_header(reply.header);
         encode(out, &reply)
+    }
+}
+
+/// Returns whether a request makes users or roles grow. A password can always be changed.
+fn needs_memory(request: &AuthRequest) -> bool {
+    use AuthRequest as A;
+    match request {
+        A::UserAdd(_) | A::UserGrantRole(_) | A::RoleAdd(_) | A::RoleGrantPermission(_) => true,
+        A::UserChangePassword(change) => change.hashed_password.len() > HASH_BYTES,
+        _ => false,
     }
 }
 

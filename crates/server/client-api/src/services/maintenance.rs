@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 use mainstay_driver::{DbCopy, DiskState};
 use mainstay_grpc::{Code, Status, errors};
 use mainstay_membership::{Downgrade, versions};
+use mainstay_protection::Limit;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::SNAPSHOT_BLOB_BYTES;
 use mainstay_types::{ETCD_VERSION, MemberId, Version};
@@ -33,6 +34,14 @@ impl<M: MemberApi> Services<M> {
         let start = Instant::now();
         let request: pb::AlarmRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
+        if request.action() == pb::alarm_request::AlarmAction::Activate
+            && self.member().alarms().await?.len() >= Limit::Alarms.size()
+        {
+            Limit::Alarms.refuse("");
+            let text =
+                "mainstay: too many alarms are active: disarm some, or raise --limits=alarms";
+            return Err(Status::new(Code::ResourceExhausted, text));
+        }
         let reply = self.member().alarm(request).await;
         self.registry().requests.record(Kind::Alarm, start, reply.is_ok());
         let mut reply = reply?;

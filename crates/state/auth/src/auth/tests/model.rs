@@ -346,6 +346,9 @@ proptest! {
             prop_assert_eq!(outcome, wanted, "{:?}", change);
             prop_assert_eq!(got, expected, "{:?}", change);
             prop_assert_eq!(auth.is_enabled(), model.enabled);
+            let users = auth.users.values().map(|account| user_bytes(&account.user));
+            let roles = auth.roles.values().map(|role| role_bytes(role));
+            prop_assert_eq!(auth.bytes(), users.chain(roles).sum::<usize>());
             // The ages 0 to 3 mean: the empty identity, one change behind, current, and one change
             // ahead.
             let revision = if age == 0 { 0 } else { auth.revision() + age - 2 };
