@@ -28,10 +28,9 @@ pub(crate) struct ResyncPoint {
     pub(crate) end: usize,
 }
 
-/// Maximum length of a hard state's data in bytes: three numbers with their tags.
-const STATE_BYTES_MAX: usize = 33;
-/// Maximum length in bytes of damaged data that is taken for a snapshot record. It fits 20 members.
-const SNAPSHOT_BYTES_MAX: usize = 256;
+/// Maximum length in bytes of damaged data that is taken for a hard state. No checksum covers the
+/// kind, so longer data may be an entry that writes a key. Usual hard states are shorter.
+const STATE_BYTES_MAX: usize = 20;
 
 /// Finds the next valid record after the damaged position `at`. `before` is the running checksum
 /// there.
@@ -53,13 +52,11 @@ fn after_one_record(bytes: &[u8], at: usize, before: u32) -> Option<ResyncPoint>
             valid_frame(bytes, end).is_some_and(|(record, _)| record.has_valid_crc(*crc))
         };
         if let Some(crc) = [stored, computed].into_iter().flatten().find(goes_on) {
-            let is_no_entry = |record: &Record<'_>| match record.kind {
-                Kind::State => record.data.len() <= STATE_BYTES_MAX,
-                Kind::Snapshot => record.data.len() <= SNAPSHOT_BYTES_MAX,
-                Kind::Metadata | Kind::Entry | Kind::Crc => false,
+            let is_state = |record: &Record<'_>| {
+                record.kind == Kind::State && record.data.len() <= STATE_BYTES_MAX
             };
             // If the checksum fits, the damaged part may be the kind itself.
-            let sure = record.filter(is_no_entry).filter(|record| !record.has_valid_crc(before));
+            let sure = record.filter(is_state).filter(|record| !record.has_valid_crc(before));
             return Some(ResyncPoint { gap: Gap::One(sure.map(|record| record.kind)), crc, end });
         }
     }

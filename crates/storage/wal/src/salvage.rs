@@ -366,12 +366,10 @@ impl IntactLog {
         if !self.damage.is_empty() && (!self.has_state || many) {
             return Err(self.damage.swap_remove(0));
         }
-        if let Some(gap) = self.open.take() {
+        if self.open.take().is_some() {
             // One damaged record without an entry after it: at most the next entry is lost, or a
             // leader's snapshot, which the hard state has then committed.
-            let last = self.last.unwrap_or_default();
-            let last = if gap == Gap::One(Some(Kind::Snapshot)) { last } else { last.next() };
-            self.last = Some(last.max(self.hard_state.commit));
+            self.last = Some(self.last.unwrap_or_default().next().max(self.hard_state.commit));
             self.entries.clear();
         }
         Ok(())

@@ -7,7 +7,7 @@ use mainstay_raft::{Entry, HardState};
 use mainstay_types::Index;
 
 use super::support::*;
-use crate::record::{Encoder, FRAMING_BYTES_MAX};
+use crate::record::{Encoder, FRAMING_BYTES_MAX, LENGTH_BYTES};
 use crate::salvage::Salvage;
 use crate::zeros::used_len;
 use crate::{SnapshotMark, WalError};
@@ -269,11 +269,11 @@ fn the_middle_of_a_torn_value_is_not_taken_for_the_log() {
     assert_eq!(Salvage::open(&shared(&disk), dir(), Index(2)).unwrap().last(), Index(4));
 }
 
-/// With a lower index, a repair would drop acknowledged entries. With a higher one, it would wait
-/// for an entry that an idle cluster never gets.
+/// With a lower index, a repair would drop acknowledged entries. The record may also have been the
+/// next entry.
 #[test]
 fn a_damaged_last_snapshot_record_needs_a_db_of_its_index() {
-    for index in [1, 100] {
+    for (index, needed) in [(1, 2), (100, 100)] {
         let disk = SimDisk::new(1);
         let mut wal = create(&disk, small_segments(20_000));
         wal.save(Some(&state(1, 1, 1)), &[entry(1, 1, b"value".to_vec())], true).unwrap();
@@ -285,6 +285,26 @@ fn a_damaged_last_snapshot_record_needs_a_db_of_its_index() {
         bytes[start + FRAMING_BYTES_MAX] ^= 0x55;
         disk.install(&path, &bytes);
         let salvage = Salvage::open(&shared(&disk), dir(), Index(0)).unwrap();
-        assert_eq!((salvage.damage().len(), salvage.min_index()), (1, Index(index)));
+        assert_eq!((salvage.damage().len(), salvage.min_index()), (1, Index(needed)));
+    }
+}
+
+#[test]
+fn a_damaged_last_entry_counts_whatever_kind_it_claims() {
+    for kind in [1, 2, 3, 5] {
+        let disk = SimDisk::new(1);
+        let mut wal = create(&disk, small_segments(20_000));
+        wal.save(Some(&state(1, 1, 1)), &[entry(1, 1, b"value".to_vec())], true).unwrap();
+        let path = last_segment(&disk);
+        let start = used_len(&disk.contents(&path).unwrap()).next_multiple_of(8);
+        wal.save(Some(&state(2, 1, 1)), &[entry(1, 2, vec![b'v'; 16])], true).unwrap();
+        wal.close().unwrap();
+        let mut bytes = disk.contents(&path).unwrap();
+        bytes[start + LENGTH_BYTES + 1] = kind;
+        // The first byte of the checksum.
+        bytes[start + LENGTH_BYTES + 3] ^= 0x15;
+        disk.install(&path, &bytes);
+        let salvage = Salvage::open(&shared(&disk), dir(), Index(0)).unwrap();
+        assert_eq!(salvage.min_index(), Index(2), "kind {kind}");
     }
 }

@@ -254,8 +254,10 @@ impl ReadableLog {
         if !fits || self.record(frame).is_none() {
             self.unreadable += 1;
             // If only the kind is wrong, the checksum still matches. So a record of another kind
-            // with a wrong checksum was no entry.
-            self.broken |= !matches!(frame.kind, STATE | SNAPSHOT | METADATA);
+            // with a wrong checksum was no entry, unless both are damaged and its data is an entry's.
+            let entry = raftpb::Entry::decode(frame.data.clone());
+            self.broken |= !matches!(frame.kind, STATE | SNAPSHOT | METADATA)
+                || entry.is_ok_and(|entry| entry.index.is_some() && entry.data.is_some());
         }
     }
 

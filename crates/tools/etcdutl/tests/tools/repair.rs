@@ -132,6 +132,25 @@ fn a_log_damaged_behind_what_the_db_has_says_what_is_lost() {
 }
 
 #[test]
+fn a_last_entry_with_a_damaged_kind_and_value_is_reported_as_lost() {
+    let directory = Directory::new();
+    DirSpec { applied: 39, ..DirSpec::default() }.make(&directory.0);
+    let segment = segments(&directory.0).pop().expect("a segment");
+    let key = find(&segment, b"key00040").expect("it is there");
+    let bytes = fs::read(&segment).expect("a file");
+    let begins =
+        |at: &usize, kind| at.is_multiple_of(8) && bytes[*at..].starts_with(&[8, kind, 16]);
+    let entry = (0..key).rfind(|at| begins(at, 2)).expect("the record of the entry");
+    overwrite(&segment, entry + 1, &[5]);
+    overwrite(&segment, key, b"KEY");
+    // The commit index must not give the entry away.
+    let state = (key..bytes.len()).find(|at| begins(at, 3)).expect("the last hard state");
+    overwrite(&segment, state + 3, &[bytes[state + 3] ^ 0x15]);
+    let out = dry_run(&directory.0);
+    assert!(out.contains("lost: entries 40 to 40"), "{out}");
+}
+
+#[test]
 fn a_length_field_that_is_nonsense_is_passed_over() {
     let directory = Directory::new();
     DirSpec { applied: 39, ..DirSpec::default() }.make(&directory.0);
