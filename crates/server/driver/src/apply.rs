@@ -153,6 +153,13 @@ impl Applier {
         if applier.machine.is_compacting() {
             applier.begin_compaction(None);
         }
+        let membership = applier.machine.membership();
+        let target = &membership.downgrade().target;
+        if applied.0 > Index(0) && membership.version().is_some_and(|it| it.to_string() == *target)
+        {
+            // A crash may have come between the commit of the lower version and its snapshot.
+            applier.snapshot_for_downgrade();
+        }
         applier.publish_checkpoint();
         applier
     }
@@ -266,6 +273,9 @@ impl Applier {
             let term = self.applied.1;
             shared.leases.promote(term, self.machine.leases().leases(), extend);
         }
+        if effects.snapshot_now {
+            self.snapshot_for_downgrade();
+        }
         if effects.membership_changed {
             let before = shared.membership.swap(Arc::clone(self.machine.membership()));
             changes::log_version(before.version(), self.machine.membership().version());
@@ -291,9 +301,6 @@ impl Applier {
             // A new right must not open a view from before the grant, with keys deleted since.
             shared.view.store(self.machine.view());
             shared.publish_auth(self.machine.auth());
-        }
-        if effects.snapshot_now {
-            self.take_snapshot();
         }
     }
 
@@ -463,8 +470,15 @@ impl Applier {
         }
     }
 
+    /// Requests the snapshot that keeps an older etcd from replaying entries of a newer version.
+    /// Call before the lower cluster version is published.
+    fn snapshot_for_downgrade(&self) {
+        self.shared.status.downgrade_index.store(self.applied.0.0, Ordering::Release);
+        self.take_snapshot();
+    }
+
     /// Requests a `.snap` file, with the membership exactly at the applied index.
-    fn take_snapshot(&mut self) {
+    fn take_snapshot(&self) {
         let (index, term) = self.applied;
         self.shared.committer.snapshot(SnapshotRequest {
             index,

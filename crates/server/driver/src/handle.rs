@@ -20,7 +20,7 @@ use mainstay_membership::Membership;
 use mainstay_mvcc::{HashKv, MvccError, View};
 use mainstay_protection::Limit;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::{Index, MemberId, Term};
+use mainstay_types::{ETCD_VERSION, Index, MemberId, Term, Version};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
@@ -486,6 +486,17 @@ impl Handle {
     /// Members, cluster version, downgrade job, as of the last applied entry.
     pub fn membership(&self) -> Arc<Membership> {
         self.shared.membership.load_full()
+    }
+
+    /// Returns the storage version, which etcd 3.5 does not have. It follows the cluster version,
+    /// but falls only once the older etcd can start on this directory. Operators wait for that.
+    pub fn storage_version(&self) -> Option<Version> {
+        let mut version = self.membership().version()?;
+        let is_downgrading = self.shared.status.downgrade_index.load(Ordering::Acquire) != 0;
+        if is_downgrading && version < ETCD_VERSION.without_patch() {
+            version.minor += 1;
+        }
+        (version >= Version::major_minor(3, 6)).then_some(version)
     }
 
     /// Raised alarms, as of the last applied entry.

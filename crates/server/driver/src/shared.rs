@@ -287,6 +287,9 @@ pub(crate) struct AtomicStatus {
     pub(crate) awaits_round: AtomicBool,
     /// Bytes of peers' messages that wait for the consensus thread.
     pub(crate) inbox_bytes: AtomicUsize,
+    /// Index that a snapshot must reach before an etcd of the lowered cluster version can start on
+    /// this directory, or 0. The applier sets the index, and consensus clears it.
+    pub(crate) downgrade_index: AtomicU64,
     pub(crate) proposals_failed: AtomicU64,
     /// Second of the member's clock in which the timeout of a read was last logged.
     pub(crate) read_timeout_logged_at: AtomicU64,

@@ -276,8 +276,7 @@ impl MemberApi for LocalMember {
     }
 
     fn storage_version(&self) -> Option<Version> {
-        // The storage version follows the cluster version. etcd 3.5 has no key for it.
-        self.cluster_version().filter(|version| *version >= Version::major_minor(3, 6))
+        self.handle.storage_version()
     }
 
     async fn linearizable(&self) -> Result<(), Status> {

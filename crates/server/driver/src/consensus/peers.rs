@@ -83,7 +83,12 @@ impl Consensus {
                 MemberEvent::ConfChanged(index, change) => {
                     self.feed(Input::ConfChangeApplied { index, change });
                 }
-                MemberEvent::SnapshotTaken { index } => self.feed(Input::SnapshotTaken { index }),
+                MemberEvent::SnapshotTaken { index } => {
+                    let clear = |needed| (needed <= index.0).then_some(0);
+                    let needed = &self.shared.status.downgrade_index;
+                    let _ = needed.fetch_update(Ordering::AcqRel, Ordering::Acquire, clear);
+                    self.feed(Input::SnapshotTaken { index });
+                }
                 MemberEvent::SnapshotReady { to, snapshot, db } => {
                     self.outgoing_snapshots.insert(to, db);
                     self.feed(Input::SnapshotReady { to, snapshot });

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use mainstay_driver::simulation::PartName;
 use mainstay_driver::{ByteLimits, Options, RequestField, received_db_path};
-use mainstay_proto::{Message as _, authpb, etcdserverpb as pb};
+use mainstay_proto::{Message as _, authpb, etcdserverpb as pb, membershippb};
 use mainstay_raft::{Entry, Message, MessageKind, Snapshot};
-use mainstay_types::{Index, MemberId, Term};
+use mainstay_types::{Index, MemberId, Term, Version};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
 
@@ -179,5 +179,34 @@ fn voters_whose_syncs_take_longer_than_the_election_timeout_elect_a_leader() {
             voters.iter().any(|n| cluster.handle(*n).leads())
         });
         assert!(has_leader, "{slow_voters} with syncs of {sync:?}");
+    }
+}
+
+#[test]
+fn the_storage_version_falls_only_with_a_snapshot_also_after_a_crash() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    let (n, handle) = ((leader + 1) % 3, cluster.handle(leader));
+    let has_version = |cluster: &Cluster, minor| {
+        cluster.handle(n).storage_version() == Some(Version::major_minor(3, minor))
+    };
+    cluster.nodes[n].stalled = vec![PartName::Committer];
+    let job = membershippb::DowngradeInfoSetRequest { enabled: true, ver: "3.6.0".into() };
+    cluster.block_on(handle.propose(RequestField::DowngradeInfoSet, &job)).expect("enabled");
+    let version = membershippb::ClusterVersionSetRequest { ver: job.ver };
+    cluster.block_on(handle.propose(RequestField::ClusterVersionSet, &version)).expect("set");
+    for part in [PartName::Committer, PartName::Log] {
+        cluster.nodes[n].stalled = vec![part];
+        cluster.run_for(Duration::from_secs(2));
+        assert!(has_version(&cluster, 7), "while {part:?} stalls");
+    }
+    cluster.nodes[n].stalled.clear();
+    // The second start takes the same snapshot again.
+    for _ in 0..2 {
+        cluster.crash(n);
+        cluster.start(n);
+        cluster.run_until("the version falls", |cluster| has_version(cluster, 6));
+        let node = &cluster.nodes[n];
+        let marks = mainstay_wal::valid_snapshots(&node.disk, Path::new("/m/member/wal"));
+        assert!(marks.expect("a log").iter().any(|mark| mark.index > Index(0)));
     }
 }
