@@ -140,6 +140,8 @@ pub(super) struct WatchCoalescer {
     watcher_count: usize,
     /// Header of the last response.
     header: pb::ResponseHeader,
+    /// Highest compacted revision that the cluster has named.
+    compacted: i64,
     output: Vec<Output>,
 }
 
@@ -251,7 +253,7 @@ impl WatchCoalescer {
                 let wanted = upstream.watchers.iter().filter_map(next).map(|watcher| watcher.next);
                 upstream.start = wanted.min().unwrap_or(0).max(at + 1);
             }
-            self.request_watch(id);
+            self.request_watch(id, true);
         }
     }
 
@@ -314,17 +316,20 @@ impl WatchCoalescer {
         let (start, watchers) = (watcher.next, BTreeSet::new());
         let upstream = UpstreamWatch { sharing_key, start, at: None, past: 0, watchers };
         self.upstream_watches.insert(id, upstream);
-        self.request_watch(id);
+        self.request_watch(id, watcher.created);
         id
     }
 
-    fn request_watch(&mut self, id: UpstreamWatchId) {
+    fn request_watch(&mut self, id: UpstreamWatchId, is_resumed: bool) {
         let Some(upstream) = self.upstream_watches.get(&id) else { return };
+        // A member answers no progress request while a watch starts at a future revision. So a
+        // resumed watch repeats one revision, whose events its watchers skip.
+        let repeats = is_resumed && upstream.start > self.compacted.max(1);
         let sharing_key = upstream.sharing_key.clone();
         let create = pb::WatchCreateRequest {
             key: sharing_key.key,
             range_end: sharing_key.range_end,
-            start_revision: upstream.start,
+            start_revision: upstream.start - i64::from(repeats),
             // Progress responses move the start revision forward while no events arrive. Otherwise
             // it might be compacted before the stream is reopened.
             progress_notify: true,
@@ -365,7 +370,11 @@ impl WatchCoalescer {
         }
         // A watch that is no longer in the table is being canceled already.
         let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
-        let at = if upstream.start == 0 { self.header.revision } else { upstream.start - 1 };
+        let at = if upstream.start == 0 {
+            self.header.revision
+        } else {
+            upstream.start.saturating_sub(1)
+        };
         (upstream.at, upstream.past) = (Some(at), self.header.revision);
         for &(client, number) in &upstream.watchers {
             let Some(watcher) = watcher(&mut self.clients, client, number) else { continue };
@@ -385,10 +394,12 @@ impl WatchCoalescer {
     fn handle_canceled(&mut self, id: UpstreamWatchId, response: pb::WatchResponse) {
         let Some(upstream) = self.remove_upstream_watch(id) else { return };
         self.watcher_count -= upstream.watchers.len();
+        self.compacted = self.compacted.max(response.compact_revision);
         for (client, number) in upstream.watchers {
             let watchers = self.clients.get_mut(&client);
             let gone = watchers.and_then(|watchers| watchers.by_id.remove(&number));
-            let Some(watcher) = gone else { continue };
+            let Some(mut watcher) = gone else { continue };
+            watcher.next = watcher.next.max(upstream.start);
             if response.compact_revision > 0 && watcher.next >= response.compact_revision {
                 // Only other watchers need the compacted revisions, so this one moves to a new
                 // watch.
@@ -441,7 +452,9 @@ impl WatchCoalescer {
         upstream.at = upstream.at.max(Some(self.header.revision));
         for &(client, number) in &upstream.watchers {
             let watcher = watcher(&mut self.clients, client, number);
-            if watcher.is_some_and(|watcher| watcher.progress_notify) {
+            // A watcher that is ahead of the member would resume too early, and get events twice.
+            let next = self.header.revision.saturating_add(1);
+            if watcher.is_some_and(|watcher| watcher.progress_notify && watcher.next <= next) {
                 let head = pb::WatchResponse { watch_id: number, ..response.clone() };
                 self.output
                     .push(Output::Respond(client, ClientResponse { head, events: Bytes::new() }));

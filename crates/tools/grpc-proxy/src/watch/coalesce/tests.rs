@@ -389,3 +389,43 @@ fn a_compacted_watch_is_canceled_so_that_progress_requests_are_answered_again() 
     let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 });
     assert_eq!(last.request_union, Some(cancel));
 }
+
+#[test]
+fn a_resumed_watch_starts_at_an_existing_revision_unless_that_is_compacted() {
+    let starts = |relay: &mut WatchCoalescer| -> Vec<i64> {
+        let start = |out| match out {
+            Output::RequestUpstream(request) => match request.request_union? {
+                RequestUnion::CreateRequest(create) => Some(create.start_revision),
+                _ => None,
+            },
+            other => panic!("the client notices nothing: {other:?}"),
+        };
+        relay.take_output().into_iter().filter_map(start).collect()
+    };
+    let head = |revision| Cluster { keys: vec![0; revision], ..Cluster::default() }.head(1);
+    let mut relay = WatchCoalescer::default();
+    relay.create(1, create("a", 0));
+    relay.handle_response(pb::WatchResponse { created: true, ..head(3) });
+    relay.handle_response(head(5));
+    relay.take_output();
+    relay.resume_watches();
+    assert_eq!(starts(&mut relay), [5]);
+    relay.handle_response(pb::WatchResponse { created: true, ..head(6) });
+    relay.handle_response(pb::WatchResponse { canceled: true, compact_revision: 6, ..head(6) });
+    assert_eq!(starts(&mut relay), [6]);
+}
+
+#[test]
+fn progress_of_a_member_that_lags_does_not_set_a_watcher_back() {
+    let head = |revision| Cluster { keys: vec![0; revision], ..Cluster::default() }.head(1);
+    let mut relay = WatchCoalescer::default();
+    let request =
+        pb::WatchCreateRequest { start_revision: 18, progress_notify: true, ..create("a", 0) };
+    relay.create(1, request);
+    relay.handle_response(pb::WatchResponse { created: true, ..head(6) });
+    relay.take_output();
+    for (revision, responses) in [(16, 0), (17, 1)] {
+        relay.handle_response(head(revision));
+        assert_eq!(take_responses(&mut relay).len(), responses);
+    }
+}
