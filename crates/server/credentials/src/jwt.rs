@@ -15,7 +15,6 @@ mod keys;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
@@ -32,6 +31,8 @@ pub use keys::Method;
 
 /// Name of the claim that only our tokens have.
 const PASSWORD_CLAIM: &str = "mainstay_password";
+/// Time between two checks of the key files.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reasons to refuse a token, with golang-jwt's texts. Never contains the token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -103,8 +104,6 @@ pub fn wall_clock() -> Duration {
 pub struct Jwt {
     options: JwtOptions,
     keys: ArcSwap<Keys>,
-    /// The second in which the key files were last checked for changes.
-    files_checked_at: AtomicU64,
     key_files: Mutex<KeyFileState>,
     verified_tokens: RwLock<HashMap<Box<str>, Arc<VerifiedToken>>>,
 }
@@ -167,13 +166,7 @@ impl Jwt {
         let current = Arc::new(Key::load(&options)?);
         let keys = ArcSwap::from_pointee(Keys { current, former: None });
         let read = Mutex::new(KeyFileState { taken, refused: Vec::new() });
-        Ok(Jwt {
-            options,
-            keys,
-            files_checked_at: AtomicU64::new(0),
-            key_files: read,
-            verified_tokens: RwLock::default(),
-        })
+        Ok(Jwt { options, keys, key_files: read, verified_tokens: RwLock::default() })
     }
 
     /// Returns whether there is a key for signing.
@@ -197,7 +190,6 @@ impl Jwt {
         hash: &[u8],
         now: Duration,
     ) -> Result<String, JwtSignError> {
-        self.reload_changed_keys(now.as_secs());
         let keys = self.keys.load();
         if !keys.current.signs() {
             return Err(JwtSignError::VerifyOnly);
@@ -221,7 +213,6 @@ impl Jwt {
     /// The reason why the token is invalid.
     pub fn verify(&self, token: &str, now: Duration) -> Result<JwtClaims, JwtError> {
         let now = now.as_secs();
-        self.reload_changed_keys(now);
         if let Some(known) = self.verified_tokens.read().get(token).map(Arc::clone) {
             return known.check_time(now).map(|()| known.claims.clone());
         }
@@ -273,12 +264,24 @@ impl Jwt {
         if until.is_some_and(lasts) { Err(JwtError::Signature) } else { Ok(read) }
     }
 
-    /// Reloads the keys if their files have changed. Checks the files at most once a second.
-    fn reload_changed_keys(&self, now: u64) {
-        if self.files_checked_at.swap(now, Ordering::Relaxed) == now {
-            return;
-        }
-        let Some(mut read) = self.key_files.try_lock() else { return };
+    /// Starts the thread that reloads changed keys until `self` is dropped. On a shard, a file that
+    /// hangs would stop all requests.
+    ///
+    /// # Errors
+    /// The thread could not be started.
+    pub fn start_reloading(self: &Arc<Jwt>) -> std::io::Result<()> {
+        let jwt = Arc::downgrade(self);
+        let reload = move || loop {
+            std::thread::sleep(RELOAD_INTERVAL);
+            let Some(jwt) = jwt.upgrade() else { return };
+            jwt.reload_changed_keys(wall_clock);
+        };
+        std::thread::Builder::new().name("token-keys".to_owned()).spawn(reload).map(drop)
+    }
+
+    /// Reloads the keys if their files have changed. Calls `now` after the files were read.
+    fn reload_changed_keys(&self, now: impl Fn() -> Duration) {
+        let mut read = self.key_files.lock();
         let stamps = stamps(&self.options);
         if stamps == read.taken {
             return;
@@ -291,11 +294,13 @@ impl Jwt {
                     return;
                 }
                 // No token of the previous key expires later than this.
-                let end = now.saturating_add(self.options.ttl.as_secs()).saturating_add(1);
+                let end =
+                    now().as_secs().saturating_add(self.options.ttl.as_secs()).saturating_add(1);
                 let former = Some((Arc::clone(&before.current), end));
                 let mut remembered = self.verified_tokens.write();
                 self.keys.store(Arc::new(Keys { current: Arc::new(key), former }));
                 remembered.clear();
+                drop(remembered);
                 tracing::info!("the keys of tokens have changed");
             }
             Err(error) if stamps != read.refused => {

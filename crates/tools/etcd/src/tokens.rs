@@ -1,5 +1,6 @@
 //! Login and tokens of clients, as `--auth-token` describes them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_client_api::Login;
@@ -47,8 +48,11 @@ fn login_setup(config: &Config) -> Result<LoginSetup, TokenOptionError> {
     })
 }
 
-fn signed(options: JwtOptions) -> Result<Jwt, TokenOptionError> {
-    let jwt = Jwt::load(options)?;
+fn signed(options: JwtOptions) -> Result<Arc<Jwt>, TokenOptionError> {
+    let jwt = Arc::new(Jwt::load(options)?);
+    if let Err(error) = jwt.start_reloading() {
+        tracing::error!(%error, "changed keys of tokens will be read only at the next start");
+    }
     if !jwt.signs() {
         tracing::info!(
             "without a private key this member makes no tokens and only accepts tokens of other \

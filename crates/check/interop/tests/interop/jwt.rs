@@ -216,6 +216,23 @@ fn options_that_are_wrong_stop_both() {
 }
 
 #[test]
+fn a_key_file_that_hangs_stops_no_request() {
+    let directory = Directory::new("jwt-hangs");
+    let [private, _] = key_pair(directory.path(), "HS256");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
+    let member = start.flag(&flag("HS256", &format!("priv-key={private}"))).run().expect("ours");
+    set_up(&member);
+    std::fs::remove_file(&private).expect("removed");
+    assert!(std::process::Command::new("mkfifo").arg(&private).status().expect("runs").success());
+    // The pipe opens once the member reads it, and that read then hangs.
+    let writer = std::thread::spawn(|| std::fs::File::create(private).expect("opens"));
+    let is_served = || put(&member, &token_of(&member, "root", "canary-of-root")).0 == 200;
+    mainstay_testing::until("the member reads the pipe", || is_served() && writer.is_finished());
+    assert!(is_served());
+    member.stop();
+}
+
+#[test]
 fn keys_change_while_it_runs() {
     let directory = Directory::new("jwt-keys");
     let [private, public] = key_pair(directory.path(), "ES256");

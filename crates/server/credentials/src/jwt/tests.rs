@@ -355,8 +355,10 @@ fn keys_are_read_again_and_former_tokens_last_their_time() {
     let old = jwt.sign("alice", 7, b"", NOW).expect("signed");
     // With only one of the two files replaced, the old keys stay in use.
     directory.put("private", &second.private);
+    jwt.reload_changed_keys(|| second_on(1));
     assert!(jwt.verify(&old, second_on(1)).is_ok());
     directory.put("public", &second.public);
+    jwt.reload_changed_keys(|| second_on(2));
     let new = jwt.sign("alice", 8, b"", second_on(2)).expect("signed");
     assert!(jwt.verify(&old, second_on(3)).is_ok(), "tokens that were given stay good");
     assert_eq!(load(&text).expect("keys").verify(&old, second_on(3)), Err(JwtError::Signature));
@@ -374,6 +376,7 @@ fn keys_are_read_again_and_former_tokens_last_their_time() {
     assert!(jwt.verify(&short, second_on(63)).is_err());
     // A rewritten file with the same content changes nothing.
     directory.put("public", &second.public);
+    jwt.reload_changed_keys(|| second_on(5));
     assert!(jwt.verify(&new, second_on(5)).is_ok());
     assert!(
         jwt.keys.load().former.as_ref().is_some_and(|(_, end)| *end == second_on(63).as_secs())

@@ -56,8 +56,8 @@ impl Login {
 
     /// Switches to signed tokens.
     #[must_use]
-    pub fn with_jwt(self, jwt: Jwt) -> Login {
-        Login { tokens: Tokens::Signed(Arc::new(jwt)), ..self }
+    pub fn with_jwt(self, jwt: Arc<Jwt>) -> Login {
+        Login { tokens: Tokens::Signed(jwt), ..self }
     }
 
     /// Disables tokens, so that no client can log in.
