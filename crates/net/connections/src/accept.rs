@@ -95,7 +95,7 @@ pub struct AcceptLoop {
 impl AcceptLoop {
     /// Runs an accept thread on the current thread until the server stops. `acceptors` distribute
     /// new connections to `negotiators` in turn. This thread negotiates the connections that arrive
-    /// in `new_connections`.
+    /// in `new_connections`. `report_progress` runs beside them.
     ///
     /// # Errors
     /// The runtime could not be built.
@@ -105,13 +105,25 @@ impl AcceptLoop {
         acceptors: Vec<(usize, Acceptor)>,
         negotiators: Vec<mpsc::UnboundedSender<NewConnection>>,
         new_connections: mpsc::UnboundedReceiver<NewConnection>,
+        report_progress: impl Future<Output = ()>,
     ) -> io::Result<()> {
         // Applies to the current thread only. Without permission, the thread keeps its normal
         // priority.
         let _ = rustix::process::setpriority_process(None, NICENESS);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            // The blocking pool only reads certificate files.
+            .max_blocking_threads(1)
+            .thread_name("handshake-files")
+            .enable_all()
+            .build()?;
         let serving = self.serve(number, acceptors, negotiators, new_connections);
-        LocalSet::new().block_on(&runtime, serving);
+        // As a task, the report would wait behind thousands of handshakes.
+        LocalSet::new().block_on(&runtime, async {
+            tokio::select! {
+                () = serving => {}
+                () = report_progress => {}
+            }
+        });
         Ok(())
     }
 
@@ -366,8 +378,8 @@ async fn tls_handshake(
         Limit::HandshakeSeconds.refuse(remote);
         io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out")
     };
-    let acceptor = TlsAcceptor::from(tls.current());
-    let accepted = tokio::time::timeout(accept_loop.handshake_timeout, acceptor.accept(io)).await;
+    let accepting = async { TlsAcceptor::from(tls.reloaded().await?).accept(io).await };
+    let accepted = tokio::time::timeout(accept_loop.handshake_timeout, accepting).await;
     let stream = accepted.map_err(timed_out)?.map_err(|error| {
         if is_refusal(&error) {
             permission_denied(reason(&error))

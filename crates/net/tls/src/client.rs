@@ -56,9 +56,9 @@ impl ClientTls {
         self.config.current()
     }
 
-    /// Reloads changed files, even if no connection is made. Must be called about every second.
+    /// Reloads changed files. Must be called about every second, on a thread that may block.
     pub fn reload_if_changed(&self) {
-        self.config.current();
+        self.config.reload_if_changed();
         if let Some(revoked) = &self.revoked {
             revoked.reload_if_changed();
         }

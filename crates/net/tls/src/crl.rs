@@ -30,13 +30,14 @@ pub(super) struct RevocationList {
     side: &'static str,
     path: PathBuf,
     expiry: Arc<Expiry>,
+    /// State of the file at the last reload, successful or not. Locked during a reload.
+    stamp: Mutex<Option<FileStamp>>,
+    /// Never locked while a file is read, because shards and the peer thread take this lock.
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
-    /// State of the file at the last reload, successful or not.
-    stamp: Option<FileStamp>,
     serials: BTreeSet<Vec<u8>>,
     /// Open connections, by a running number.
     connections: BTreeMap<u64, OpenConnection>,
@@ -117,11 +118,12 @@ impl RevocationList {
         let CrlFile { serials, validity: term } = CrlFile::read(path)?;
         let expiry = Arc::clone(expiry);
         expiry.update(side, TlsMaterial::Revocations, path, term);
-        let state = State { stamp, serials, connections: BTreeMap::new(), next: 0 };
+        let state = State { serials, connections: BTreeMap::new(), next: 0 };
         Ok(Arc::new(RevocationList {
             side,
             path: path.to_owned(),
             expiry,
+            stamp: Mutex::new(stamp),
             state: Mutex::new(state),
         }))
     }
@@ -129,15 +131,12 @@ impl RevocationList {
     /// Reloads the file if it has changed, and closes the connections whose certificates are now
     /// revoked. An invalid file changes nothing.
     pub(super) fn reload_if_changed(&self) {
-        self.reload_locked(&mut self.state.lock());
-    }
-
-    fn reload_locked(&self, state: &mut State) {
+        let mut loaded = self.stamp.lock();
         let stamp = FileStamp::of(&self.path);
-        if state.stamp == stamp {
+        if *loaded == stamp {
             return;
         }
-        state.stamp = stamp;
+        *loaded = stamp;
         let lists = match CrlFile::read(&self.path) {
             Ok(lists) => lists,
             Err(error) => {
@@ -151,17 +150,16 @@ impl RevocationList {
             }
         };
         self.expiry.update(self.side, TlsMaterial::Revocations, &self.path, lists.validity);
+        let revoked = lists.serials.len();
+        let mut state = self.state.lock();
         state.serials = lists.serials;
-        tracing::info!(
-            path = %self.path.display(),
-            revoked = state.serials.len(),
-            "list of revoked certificates read again"
-        );
         let serials = &state.serials;
         let is_revoked =
             |open: &&OpenConnection| open.serials.iter().any(|one| serials.contains(one));
         let ended =
             state.connections.values().filter(is_revoked).map(|open| open.cancel.cancel()).count();
+        drop(state);
+        tracing::info!(path = %self.path.display(), revoked, "list of revoked certificates read again");
         if ended > 0 {
             tracing::warn!(
                 path = %self.path.display(),
@@ -176,9 +174,8 @@ impl RevocationList {
     /// # Errors
     /// One of the certificates is revoked. The text is Go's.
     pub(super) fn check(&self, shown: &[&CertificateDer<'_>]) -> Result<(), Rejection> {
-        let mut state = self.state.lock();
-        self.reload_locked(&mut state);
-        check_serials(&state, &serials_of(shown)?)
+        let serials = serials_of(shown)?;
+        check_serials(&self.state.lock(), &serials)
     }
 
     /// Registers a connection with these certificates, unless one of them is revoked.
@@ -191,7 +188,6 @@ impl RevocationList {
     ) -> Result<RevocationGuard, Rejection> {
         let serials = serials_of(&shown.iter().collect::<Vec<_>>())?;
         let mut state = self.state.lock();
-        self.reload_locked(&mut state);
         check_serials(&state, &serials)?;
         // The check and the registration share one lock, so that a later reload finds this
         // connection.
@@ -254,4 +250,28 @@ fn plain(mut serial: &[u8]) -> &[u8] {
         serial = rest;
     }
     serial
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_testing::{Directory, until};
+
+    use super::*;
+
+    #[test]
+    fn connections_begin_and_end_while_the_file_hangs() {
+        let directory = Directory::new("crl-hangs");
+        let path = directory.path().join("crl");
+        assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
+        let state = State { serials: BTreeSet::new(), connections: BTreeMap::new(), next: 0 };
+        let (expiry, stamp, state) = (Arc::default(), Mutex::default(), Mutex::new(state));
+        let list = Arc::new(RevocationList { side: "peer", path, expiry, stamp, state });
+        std::thread::scope(|scope| {
+            scope.spawn(|| list.reload_if_changed());
+            // The pipe opens once the reload reads it, and that read then hangs.
+            let _writer = std::fs::File::create(&list.path).unwrap();
+            let connection = scope.spawn(|| drop(list.register_connection(&[]).unwrap()));
+            until("the connection has ended", || connection.is_finished());
+        });
+    }
 }

@@ -152,9 +152,13 @@ impl<C> HotReload<C> {
         })
     }
 
-    /// Returns the configuration. If the files have changed, reloads them first. Keeps the old
-    /// configuration if they are invalid.
+    /// Returns the configuration of the last reload, without a lock or a look at the files.
     fn current(&self) -> Arc<C> {
+        self.config.load_full()
+    }
+
+    /// Reloads the files if they have changed. Keeps the old configuration if they are invalid.
+    fn reload_if_changed(&self) {
         // Stamps from before the lock could be older than those of another thread's reload.
         let mut read = self.loaded_stamps.lock();
         let stamps = self.files.stamps();
@@ -171,6 +175,5 @@ impl<C> HotReload<C> {
                 }
             }
         }
-        self.config.load_full()
     }
 }

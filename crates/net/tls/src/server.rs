@@ -8,6 +8,7 @@ use mainstay_certificates::{Certificate, with_reason};
 use rustls::ServerConfig;
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
@@ -16,10 +17,14 @@ use super::{HotReload, RevocationGuard, TlsError, TlsSettings, common_name, load
 
 use crate::errors::Rejection;
 
+/// Most checks of the files that wait in blocking pools. A check outlives an abandoned handshake.
+const QUEUED_CHECKS_MAX: usize = 1024;
+
 /// Server side of TLS for one listener. Files are reloaded when they change.
 pub struct ServerTls {
     config: HotReload<ServerConfig>,
     crl: Option<Arc<RevocationList>>,
+    queued_checks: Arc<Semaphore>,
 }
 
 impl ServerTls {
@@ -33,6 +38,7 @@ impl ServerTls {
         Ok(ServerTls {
             config: HotReload::load(files, Box::new(load::server_config))?,
             crl: revoked,
+            queued_checks: Arc::new(Semaphore::new(QUEUED_CHECKS_MAX)),
         })
     }
 
@@ -45,20 +51,32 @@ impl ServerTls {
         &self,
         io: IO,
     ) -> io::Result<(TlsStream<IO>, Option<RevocationGuard>)> {
-        let stream = TlsAcceptor::from(self.current()).accept(io).await.map_err(with_reason)?;
+        let stream =
+            TlsAcceptor::from(self.config.current()).accept(io).await.map_err(with_reason)?;
         let let_in = self.register_connection(stream.get_ref().1.peer_certificates());
         Ok((stream, let_in.map_err(io::Error::other)?))
     }
 
-    /// Returns the configuration for the next handshake.
-    pub fn current(&self) -> Arc<ServerConfig> {
-        self.config.current()
+    /// Reloads changed files on the runtime's blocking pool, and returns the configuration. So, as
+    /// in etcd, the first handshake after a change uses the new files.
+    ///
+    /// # Errors
+    /// The runtime shuts down.
+    pub async fn reloaded(self: &Arc<Self>) -> io::Result<Arc<ServerConfig>> {
+        let permit = Arc::clone(&self.queued_checks).acquire_owned().await;
+        let this = Arc::clone(self);
+        tokio::task::spawn_blocking(move || {
+            this.reload_if_changed();
+            drop(permit);
+        })
+        .await?;
+        Ok(self.config.current())
     }
 
-    /// Reloads changed files, even if no client connects, and warns of certificates that expire
-    /// soon.
-    pub fn reload_if_changed(&self) {
-        self.config.current();
+    /// Reloads changed files, and warns of certificates that expire soon. A file may hang, so the
+    /// calling thread must not serve connections.
+    pub(super) fn reload_if_changed(&self) {
+        self.config.reload_if_changed();
         if let Some(revoked) = &self.crl {
             revoked.reload_if_changed();
         }

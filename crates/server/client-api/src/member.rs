@@ -155,6 +155,11 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
         std::future::pending()
     }
 
+    /// Shows the watchdog that the calling thread runs its tasks. Never resolves.
+    fn report_progress(&self) -> impl Future<Output = ()> {
+        std::future::pending()
+    }
+
     /// Returns the ids of the cluster and the member.
     fn identity(&self) -> Identity;
 

@@ -5,7 +5,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
@@ -16,7 +16,7 @@ use mainstay_connections::Keepalive;
 use mainstay_env_os::StopSignals;
 use mainstay_grpc_proxy::{ConnectionSettings, Listener, Proxy, Resolver, Settings};
 use mainstay_log::{json_strings, level_named};
-use mainstay_tls::{ServerTls, TlsSettings, TlsVersion};
+use mainstay_tls::{ReloadThread, ServerTls, TlsSettings, TlsVersion};
 use signal_hook::consts::SIGTERM;
 use tokio::task::LocalSet;
 
@@ -95,7 +95,7 @@ async fn start(line: &GrpcProxy) -> anyhow::Result<i32> {
     limits.map_err(|e| anyhow!("--limits: {e}"))?.apply();
     let address = line.listen_addr.as_str();
     let files = listener_files(line)?;
-    let tls = files.clone().map(ServerTls::load).transpose()?.map(Rc::new);
+    let tls = files.clone().map(ServerTls::load).transpose()?.map(Arc::new);
     let socket = listen(address).map_err(|e| anyhow!("--listen-addr: {address}: {e}"))?;
     let address = socket.local_addr()?;
     tracing::info!(%address, "listening for gRPC proxy client requests");
@@ -118,6 +118,7 @@ async fn start(line: &GrpcProxy) -> anyhow::Result<i32> {
     }
 
     descriptors::monitor()?;
+    let _reload = ReloadThread::start(listeners.iter().filter_map(|it| it.tls.as_ref()))?;
     let mut signals = StopSignals::listen()?;
     let ended = std::cell::Cell::new(SIGTERM);
     let stop = async { ended.set(signals.recv().await) };
@@ -187,7 +188,7 @@ fn listener_files(line: &GrpcProxy) -> anyhow::Result<Option<TlsSettings>> {
 
 fn metrics_listener(
     line: &GrpcProxy,
-    tls: Option<Rc<ServerTls>>,
+    tls: Option<Arc<ServerTls>>,
 ) -> anyhow::Result<Option<Listener>> {
     let url = line.metrics_addr.as_str();
     if url.is_empty() {

@@ -33,15 +33,13 @@ use crate::upstream::LocalExecutor;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after the system refused to accept a connection.
 const REFUSED_PAUSE: Duration = Duration::from_millis(100);
-/// Interval at which the certificate files are checked for changes.
-const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Socket that accepts clients.
 pub struct Listener {
     /// The bound socket.
     pub socket: TcpListener,
     /// TLS configuration; `None` for plain text.
-    pub tls: Option<Rc<ServerTls>>,
+    pub tls: Option<Arc<ServerTls>>,
     /// Whether the listener serves only health and metrics, and no calls.
     pub metrics_only: bool,
 }
@@ -66,14 +64,6 @@ impl Proxy {
     ) {
         let permits = Arc::new(Semaphore::new(connections_max()));
         for listener in listeners {
-            if let Some(tls) = listener.tls.clone() {
-                spawn_local(async move {
-                    loop {
-                        tls.reload_if_changed();
-                        tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;
-                    }
-                });
-            }
             // Probes have connections of their own, out of the reserved descriptors.
             let permits = match listener.metrics_only {
                 true => Arc::new(Semaphore::new(RESERVED_FDS as usize / 2)),

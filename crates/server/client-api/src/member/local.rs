@@ -128,6 +128,10 @@ impl MemberApi for LocalMember {
         self.handle.run_mailbox().await;
     }
 
+    async fn report_progress(&self) {
+        self.handle.report_progress().await;
+    }
+
     fn identity(&self) -> Identity {
         self.handle.identity()
     }

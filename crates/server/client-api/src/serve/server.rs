@@ -381,9 +381,11 @@ impl<M: MemberApi> Server<M> {
         for (number, new_connections) in new_connections.into_iter().enumerate() {
             let (accept_loop, acceptors) = (accept_loop.clone(), std::mem::take(&mut acceptors));
             let negotiators = if acceptors.is_empty() { Vec::new() } else { negotiators.clone() };
-            let name = format!("accept-{number}");
+            let (name, member) = (format!("accept-{number}"), self.member.clone());
             threads.push(std::thread::Builder::new().name(name).spawn(move || {
-                if let Err(error) = accept_loop.run(number, acceptors, negotiators, new_connections)
+                let report = member.report_progress();
+                if let Err(error) =
+                    accept_loop.run(number, acceptors, negotiators, new_connections, report)
                 {
                     tracing::error!(error = %error, "no accept thread is running");
                 }
