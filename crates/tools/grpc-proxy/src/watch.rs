@@ -33,7 +33,7 @@ use crate::metrics::Metrics;
 use crate::namespace::Namespace;
 use crate::outbox::{Outbox, Reader};
 use crate::upstream::{Upstream, refusal};
-use coalesce::{ClientId, Output, WatchCoalescer, Watchers};
+use coalesce::{ClientId, NO_WATCH, Output, WatchCoalescer, Watchers};
 
 /// Pause before a broken upstream stream is reopened.
 const RETRY: Duration = Duration::from_millis(100);
@@ -243,12 +243,6 @@ impl Watches {
                 let kvs = response.events.iter_mut();
                 let kvs = kvs.flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv));
                 self.namespace.strip(kvs);
-                let is_progress = response.watch_id == -1 && !response.created;
-                // Detached clients do not get this response, so progress is requested again for
-                // them.
-                if is_progress && upstream_stream.detached.borrow().is_empty() {
-                    upstream_stream.progress_pending.set(false);
-                }
                 self.with_coalescer(upstream_stream, |coalescer| {
                     coalescer.handle_response(response)
                 });
@@ -310,6 +304,8 @@ impl Watches {
                         }
                         if refusal.head.created {
                             outbox.wake_writers();
+                        } else if refusal.head.watch_id == NO_WATCH {
+                            upstream_stream.progress_pending.set(false);
                         }
                         if outbox.is_full() {
                             behind.push(client);

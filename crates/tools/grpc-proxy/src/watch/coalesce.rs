@@ -25,8 +25,9 @@ pub(super) type ClientId = u64;
 /// Id of an upstream watch. The proxy assigns these ids, from 1 on.
 type UpstreamWatchId = i64;
 
-/// Id in the response to a watch that was refused (clientv3, `InvalidWatchID`).
-const NO_WATCH: i64 = -1;
+/// Id in the response to a watch that was refused (clientv3, `InvalidWatchID`), and to a progress
+/// request.
+pub(super) const NO_WATCH: i64 = -1;
 /// Clients that allow fragments get more bytes of events than this in several messages (etcd's
 /// default of `--max-request-bytes`, with gRPC's overhead).
 const FRAGMENT_BYTES: usize = (REQUEST_BYTES_DEFAULT + GRPC_OVERHEAD_BYTES) as usize;
@@ -59,6 +60,14 @@ struct Watcher {
     progress_notify: bool,
     fragment: bool,
     upstream_watch: UpstreamWatchId,
+}
+
+impl Watcher {
+    /// Returns whether a client that resumes behind `revision` would get events twice. Such a
+    /// watcher must not get that revision as its progress.
+    fn is_ahead_of(&self, revision: i64) -> bool {
+        self.next > revision.saturating_add(1)
+    }
 }
 
 /// Watchers of one client, by the client's ids.
@@ -277,9 +286,11 @@ impl WatchCoalescer {
             {
                 upstream.at = upstream.at.max(Some(self.header.revision));
             }
-            let clients: Vec<ClientId> = self.clients.keys().copied().collect();
-            for client in clients {
-                self.respond(client, response.clone());
+            for (&client, watchers) in &self.clients {
+                if !watchers.by_id.values().any(|it| it.is_ahead_of(self.header.revision)) {
+                    let response = ClientResponse { head: response.clone(), events: Bytes::new() };
+                    self.output.push(Output::Respond(client, response));
+                }
             }
         } else {
             self.handle_progress(response.watch_id, &response);
@@ -452,9 +463,8 @@ impl WatchCoalescer {
         upstream.at = upstream.at.max(Some(self.header.revision));
         for &(client, number) in &upstream.watchers {
             let watcher = watcher(&mut self.clients, client, number);
-            // A watcher that is ahead of the member would resume too early, and get events twice.
-            let next = self.header.revision.saturating_add(1);
-            if watcher.is_some_and(|watcher| watcher.progress_notify && watcher.next <= next) {
+            if watcher.is_some_and(|it| it.progress_notify && !it.is_ahead_of(self.header.revision))
+            {
                 let head = pb::WatchResponse { watch_id: number, ..response.clone() };
                 self.output
                     .push(Output::Respond(client, ClientResponse { head, events: Bytes::new() }));

@@ -424,7 +424,8 @@ fn progress_of_a_member_that_lags_does_not_set_a_watcher_back() {
     relay.create(1, request);
     relay.handle_response(pb::WatchResponse { created: true, ..head(6) });
     relay.take_output();
-    for (revision, responses) in [(16, 0), (17, 1)] {
+    for (revision, responses) in [(16, 0), (17, 2)] {
+        relay.handle_response(pb::WatchResponse { watch_id: NO_WATCH, ..head(revision) });
         relay.handle_response(head(revision));
         assert_eq!(take_responses(&mut relay).len(), responses);
     }
