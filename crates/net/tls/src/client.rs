@@ -58,10 +58,10 @@ impl ClientTls {
 
     /// Reloads changed files. Must be called about every second, on a thread that may block.
     pub fn reload_if_changed(&self) {
-        self.config.reload_if_changed();
         if let Some(revoked) = &self.revoked {
             revoked.reload_if_changed();
         }
+        self.config.reload_if_changed();
     }
 
     /// Registers a connection after its handshake. `shown` are the certificates of the server. The

@@ -16,11 +16,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Waker};
 
 use mainstay_certificates::{Certificate, RevokedSerials};
+use mainstay_env_os::ReloadedFiles;
 use parking_lot::Mutex;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 
-use super::FileStamp;
 use super::errors::{CrlError, Rejection};
 use super::expiry::{Expiry, TlsMaterial, Validity};
 
@@ -30,8 +30,8 @@ pub(super) struct RevocationList {
     side: &'static str,
     path: PathBuf,
     expiry: Arc<Expiry>,
-    /// State of the file at the last reload, successful or not. Locked during a reload.
-    stamp: Mutex<Option<FileStamp>>,
+    /// Locked during a reload.
+    file: Mutex<ReloadedFiles>,
     /// Never locked while a file is read, because shards and the peer thread take this lock.
     state: Mutex<State>,
 }
@@ -114,7 +114,7 @@ impl RevocationList {
         path: &Path,
         expiry: &Arc<Expiry>,
     ) -> Result<Arc<RevocationList>, CrlError> {
-        let stamp = FileStamp::of(path);
+        let file = Mutex::new(ReloadedFiles::new([path]));
         let CrlFile { serials, validity: term } = CrlFile::read(path)?;
         let expiry = Arc::clone(expiry);
         expiry.update(side, TlsMaterial::Revocations, path, term);
@@ -123,7 +123,7 @@ impl RevocationList {
             side,
             path: path.to_owned(),
             expiry,
-            stamp: Mutex::new(stamp),
+            file,
             state: Mutex::new(state),
         }))
     }
@@ -131,15 +131,11 @@ impl RevocationList {
     /// Reloads the file if it has changed, and closes the connections whose certificates are now
     /// revoked. An invalid file changes nothing.
     pub(super) fn reload_if_changed(&self) {
-        let mut loaded = self.stamp.lock();
-        let stamp = FileStamp::of(&self.path);
-        if *loaded == stamp {
-            return;
-        }
-        *loaded = stamp;
-        let lists = match CrlFile::read(&self.path) {
-            Ok(lists) => lists,
-            Err(error) => {
+        let mut file = self.file.lock();
+        let lists = match file.reload(|| CrlFile::read(&self.path)) {
+            None => return,
+            Some(Ok(lists)) => lists,
+            Some(Err(error)) => {
                 self.expiry.count_failure(self.side);
                 tracing::warn!(
                     path = %self.path.display(),
@@ -262,10 +258,11 @@ mod tests {
     fn connections_begin_and_end_while_the_file_hangs() {
         let directory = Directory::new("crl-hangs");
         let path = directory.path().join("crl");
+        let file = Mutex::new(ReloadedFiles::new([&path]));
         assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
         let state = State { serials: BTreeSet::new(), connections: BTreeMap::new(), next: 0 };
-        let (expiry, stamp, state) = (Arc::default(), Mutex::default(), Mutex::new(state));
-        let list = Arc::new(RevocationList { side: "peer", path, expiry, stamp, state });
+        let (expiry, state) = (Arc::default(), Mutex::new(state));
+        let list = Arc::new(RevocationList { side: "peer", path, expiry, file, state });
         std::thread::scope(|scope| {
             scope.spawn(|| list.reload_if_changed());
             // The pipe opens once the reload reads it, and that read then hangs.

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use mainstay_env_os::FileStamp;
+use mainstay_env_os::ReloadedFiles;
 use parking_lot::Mutex;
 
 use crl::RevocationList;
@@ -122,10 +122,6 @@ impl TlsSettings {
         let required = [self.cert_file.as_path(), self.key_file.as_path()];
         required.into_iter().chain(self.trusted_ca_file.as_deref())
     }
-
-    fn stamps(&self) -> Vec<Option<FileStamp>> {
-        self.paths().map(FileStamp::of).collect()
-    }
 }
 
 /// Builds a configuration from files.
@@ -136,20 +132,15 @@ struct HotReload<C> {
     files: TlsSettings,
     build: BuildConfig<C>,
     config: ArcSwap<C>,
-    /// State of the files at the last reload, successful or not.
-    loaded_stamps: Mutex<Vec<Option<FileStamp>>>,
+    /// Locked during a reload.
+    reloaded: Mutex<ReloadedFiles>,
 }
 
 impl<C> HotReload<C> {
     fn load(files: TlsSettings, make: BuildConfig<C>) -> Result<HotReload<C>, TlsError> {
-        let stamps = files.stamps();
+        let reloaded = Mutex::new(ReloadedFiles::new(files.paths()));
         let config = make(&files)?;
-        Ok(HotReload {
-            files,
-            build: make,
-            config: ArcSwap::new(config),
-            loaded_stamps: Mutex::new(stamps),
-        })
+        Ok(HotReload { files, build: make, config: ArcSwap::new(config), reloaded })
     }
 
     /// Returns the configuration of the last reload, without a lock or a look at the files.
@@ -159,20 +150,16 @@ impl<C> HotReload<C> {
 
     /// Reloads the files if they have changed. Keeps the old configuration if they are invalid.
     fn reload_if_changed(&self) {
-        // Stamps from before the lock could be older than those of another thread's reload.
-        let mut read = self.loaded_stamps.lock();
-        let stamps = self.files.stamps();
-        if *read != stamps {
-            *read = stamps;
-            match (self.build)(&self.files) {
-                Ok(config) => {
-                    tracing::info!(cert = %self.files.cert_file.display(), "certificates read again");
-                    self.config.store(config);
-                }
-                Err(error) => {
-                    self.files.expiry.count_failure(self.files.side());
-                    tracing::warn!(error = %error, "kept the old certificates");
-                }
+        let mut reloaded = self.reloaded.lock();
+        match reloaded.reload(|| (self.build)(&self.files)) {
+            None => {}
+            Some(Ok(config)) => {
+                self.config.store(config);
+                tracing::info!(cert = %self.files.cert_file.display(), "certificates read again");
+            }
+            Some(Err(error)) => {
+                self.files.expiry.count_failure(self.files.side());
+                tracing::warn!(error = %error, "kept the old certificates");
             }
         }
     }

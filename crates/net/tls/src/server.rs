@@ -48,11 +48,11 @@ impl ServerTls {
     /// # Errors
     /// The client does not speak TLS, or its certificate is refused.
     pub async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(
-        &self,
+        self: &Arc<Self>,
         io: IO,
     ) -> io::Result<(TlsStream<IO>, Option<RevocationGuard>)> {
         let stream =
-            TlsAcceptor::from(self.config.current()).accept(io).await.map_err(with_reason)?;
+            TlsAcceptor::from(self.reloaded().await?).accept(io).await.map_err(with_reason)?;
         let let_in = self.register_connection(stream.get_ref().1.peer_certificates());
         Ok((stream, let_in.map_err(io::Error::other)?))
     }
@@ -76,10 +76,10 @@ impl ServerTls {
     /// Reloads changed files, and warns of certificates that expire soon. A file may hang, so the
     /// calling thread must not serve connections.
     pub(super) fn reload_if_changed(&self) {
-        self.config.reload_if_changed();
         if let Some(revoked) = &self.crl {
             revoked.reload_if_changed();
         }
+        self.config.reload_if_changed();
         self.config.files.expiry.warn();
     }
 

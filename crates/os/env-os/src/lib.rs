@@ -25,7 +25,7 @@ pub use blocking::Blocking;
 pub use clock::OsClock;
 pub use descriptors::{descriptor_limit, open_descriptors, spawn_child};
 pub use disk::{OsDisk, OsFile};
-pub use file_stamp::FileStamp;
+pub use file_stamp::{FileStamp, ReloadedFiles};
 pub use memory::memory_limit;
 pub use process_times::{ProcessTimes, RunQueueWaits};
 pub use read_file::read_file;

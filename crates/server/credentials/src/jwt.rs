@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
-use mainstay_env_os::FileStamp;
+use mainstay_env_os::ReloadedFiles;
 use mainstay_types::base64;
 use mainstay_types::limits::JWTS_CACHED_MAX;
 use parking_lot::{Mutex, RwLock};
@@ -104,7 +104,7 @@ pub fn wall_clock() -> Duration {
 pub struct Jwt {
     options: JwtOptions,
     keys: ArcSwap<Keys>,
-    key_files: Mutex<KeyFileState>,
+    key_files: Mutex<ReloadedFiles>,
     verified_tokens: RwLock<HashMap<Box<str>, Arc<VerifiedToken>>>,
 }
 
@@ -119,21 +119,6 @@ struct Keys {
     current: Arc<Key>,
     /// The previous key, and the second from which its tokens are no longer valid.
     former: Option<(Arc<Key>, u64)>,
-}
-
-/// State of the key files at the last reload.
-struct KeyFileState {
-    taken: Vec<Option<FileStamp>>,
-    /// State of the files when they were last invalid.
-    refused: Vec<Option<FileStamp>>,
-}
-
-fn stamps(options: &JwtOptions) -> Vec<Option<FileStamp>> {
-    [&options.public, &options.private]
-        .into_iter()
-        .flatten()
-        .map(|path| FileStamp::of(path))
-        .collect()
 }
 
 /// A token with a valid signature.
@@ -162,11 +147,11 @@ impl Jwt {
     /// A file cannot be read or contains no suitable key, no key is configured, or the keys do not
     /// match.
     pub fn load(options: JwtOptions) -> Result<Jwt, TokenOptionError> {
-        let taken = stamps(&options);
+        let key_files =
+            Mutex::new(ReloadedFiles::new(options.public.iter().chain(&options.private)));
         let current = Arc::new(Key::load(&options)?);
         let keys = ArcSwap::from_pointee(Keys { current, former: None });
-        let read = Mutex::new(KeyFileState { taken, refused: Vec::new() });
-        Ok(Jwt { options, keys, key_files: read, verified_tokens: RwLock::default() })
+        Ok(Jwt { options, keys, key_files, verified_tokens: RwLock::default() })
     }
 
     /// Returns whether there is a key for signing.
@@ -281,15 +266,10 @@ impl Jwt {
 
     /// Reloads the keys if their files have changed. Calls `now` after the files were read.
     fn reload_changed_keys(&self, now: impl Fn() -> Duration) {
-        let mut read = self.key_files.lock();
-        let stamps = stamps(&self.options);
-        if stamps == read.taken {
-            return;
-        }
-        match Key::load(&self.options) {
-            Ok(key) => {
+        let mut files = self.key_files.lock();
+        match files.reload(|| Key::load(&self.options)) {
+            Some(Ok(key)) => {
                 let before = self.keys.load_full();
-                read.taken = stamps;
                 if key.is_same(&before.current) {
                     return;
                 }
@@ -303,12 +283,11 @@ impl Jwt {
                 drop(remembered);
                 tracing::info!("the keys of tokens have changed");
             }
-            Err(error) if stamps != read.refused => {
+            Some(Err(error)) => {
                 let detail = error.detail().unwrap_or_default();
                 tracing::warn!(%error, detail, "the keys of tokens have changed and cannot be used; the previous keys are kept");
-                read.refused = stamps;
             }
-            Err(_) => {}
+            None => {}
         }
     }
 }

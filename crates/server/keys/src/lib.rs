@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use age::stream::StreamWriter;
 use mainstay_archive::Cipher;
-use mainstay_env_os::FileStamp;
+use mainstay_env_os::ReloadedFiles;
 use parking_lot::Mutex;
 
 pub use key_file::KeyError;
@@ -39,7 +39,7 @@ pub fn is_encrypted(path: &Path) -> io::Result<bool> {
 pub struct Keys {
     /// `None` stands for a file with only `identity`.
     path: Option<PathBuf>,
-    loaded: Mutex<Option<(Option<FileStamp>, Arc<Providers>)>>,
+    loaded: Mutex<Option<(ReloadedFiles, Arc<Providers>)>>,
 }
 
 /// A writer that encrypts, or that passes plain bytes on if `identity` is the first provider.
@@ -61,15 +61,17 @@ impl Keys {
 
     fn providers(&self) -> Result<Arc<Providers>, KeyError> {
         let Some(path) = &self.path else { return Ok(Arc::new(Providers::plain())) };
-        let (stamp, mut loaded) = (FileStamp::of(path), self.loaded.lock());
+        let mut loaded = self.loaded.lock();
         match &mut *loaded {
-            None => Ok(Arc::clone(&loaded.insert((stamp, Arc::new(Providers::read(path)?))).1)),
-            Some((known, providers)) => {
-                if std::mem::replace(known, stamp) != stamp {
-                    match Providers::read(path) {
-                        Ok(new) => *providers = Arc::new(new),
-                        Err(error) => tracing::warn!(%error, "the former keys stay in use"),
-                    }
+            None => {
+                let first = (ReloadedFiles::new([path]), Arc::new(Providers::read(path)?));
+                Ok(Arc::clone(&loaded.insert(first).1))
+            }
+            Some((file, providers)) => {
+                match file.reload(|| Providers::read(path)) {
+                    None => {}
+                    Some(Ok(new)) => *providers = Arc::new(new),
+                    Some(Err(error)) => tracing::warn!(%error, "the former keys stay in use"),
                 }
                 Ok(Arc::clone(providers))
             }

@@ -38,7 +38,9 @@ pub(crate) fn run(line: &GrpcProxy, args: &[OsString]) -> ExitCode {
         return print_texts(1, "", &format!("etcd: opening the log: {e}\n"));
     }
     startup_log::running(&shown(args));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    // The blocking pool only reads certificate files.
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build();
     let ended = runtime
         .map_err(Into::into)
         .and_then(|runtime| LocalSet::new().block_on(&runtime, start(line)));
