@@ -318,6 +318,12 @@ impl PeerUrls {
         }
     }
 
+    /// Adds a member, and keeps its earlier URLs too.
+    pub(super) fn add_urls(&mut self, mut member: Member) {
+        member.peer_urls.extend(self.members.remove(&member.id).unwrap_or_default());
+        self.add(&member);
+    }
+
     /// Adds a member unless its id is known, or one of its URLs was added before.
     pub(super) fn add_if_new(&mut self, member: &Member) {
         let is_seen = member.peer_urls.iter().any(|url| self.seen.contains(url));

@@ -291,16 +291,19 @@ impl SurvivingLog {
         };
         for entry in changes.iter().filter(|entry| entry.index > self.base().0) {
             let Ok(Some(change)) = ConfChangeV2::of_entry(entry) else { continue };
+            // A change that may never take effect must not hide a member or its URLs.
+            let is_committed = entry.index <= self.hard_state.commit;
             for one in &change.changes {
                 match one.kind {
-                    ConfChangeKind::RemoveNode => known.remove(one.node),
+                    ConfChangeKind::RemoveNode if is_committed => known.remove(one.node),
+                    ConfChangeKind::RemoveNode => {}
                     ConfChangeKind::AddNode
                     | ConfChangeKind::AddLearnerNode
-                    | ConfChangeKind::UpdateNode => {
-                        if let Ok(member) = Member::from_json(&change.context) {
-                            known.add(&member);
-                        }
-                    }
+                    | ConfChangeKind::UpdateNode => match Member::from_json(&change.context) {
+                        Ok(member) if is_committed => known.add(&member),
+                        Ok(member) => known.add_urls(member),
+                        Err(_) => {}
+                    },
                 }
             }
         }

@@ -718,3 +718,22 @@ fn a_log_does_not_start_anew_from_a_db_without_a_term() {
     let giver = Donor { term_report: Some(TermReport { term: Term(9), members }), ..world.equal };
     assert_eq!(start(&world.disk, &giver).expect("repaired").1, RepairCounts { dbs: 1, logs: 1 });
 }
+
+#[test]
+fn an_uncommitted_change_hides_no_donor() {
+    use mainstay_raft::{ConfChange, ConfChangeKind, EntryKind};
+    for kind in [ConfChangeKind::RemoveNode, ConfChangeKind::UpdateNode] {
+        let world = fixture();
+        let mut wal = start(&world.disk, &world.equal).expect("starts").0.wal;
+        let context = format!(r#"{{"id":7,"peerURLs":["{NEW_URL}"]}}"#).into();
+        let data = ConfChange { id: 1, kind, node: MemberId(7), context }.encode();
+        let (term, index) = (wal.hard_state().term, wal.last_index().next());
+        let entry = Entry { term, index, kind: EntryKind::ConfChange, data };
+        wal.save(None, &[entry], true).expect("saved");
+        let disk = world.disk.copy();
+        without_db(&disk);
+        start(&disk, &world.equal).expect("is repaired");
+        let asked = world.equal.asked.lock().expect("no panic holds it").pop().expect("asked");
+        assert!(asked.others[0].1.iter().any(|url| url == "http://10.0.0.2:2380"), "{kind:?}");
+    }
+}
