@@ -124,6 +124,8 @@ impl AcceptLoop {
                 () = report_progress => {}
             }
         });
+        // A file that hangs must not delay the shutdown.
+        runtime.shutdown_background();
         Ok(())
     }
 

@@ -4,7 +4,6 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::ServerTls;
@@ -12,10 +11,10 @@ use super::ServerTls;
 /// Interval between two checks.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Handle of the thread, which ends when this is dropped.
+/// Handle of the thread, which ends when this is dropped. Nothing waits for that end, because a
+/// file may hang.
 pub struct ReloadThread {
-    stop: Option<Sender<()>>,
-    thread: Option<JoinHandle<()>>,
+    _stop: Sender<()>,
 }
 
 impl ReloadThread {
@@ -41,17 +40,7 @@ impl ReloadThread {
                 all.iter().for_each(|tls| tls.reload_if_changed());
             }
         };
-        let thread = std::thread::Builder::new().name("certificates".to_owned()).spawn(reload)?;
-        Ok(Some(ReloadThread { stop: Some(stop), thread: Some(thread) }))
-    }
-}
-
-impl Drop for ReloadThread {
-    fn drop(&mut self) {
-        drop(self.stop.take());
-        let ended = self.thread.take().map(JoinHandle::join);
-        if ended.is_some_and(|ended| ended.is_err()) {
-            tracing::error!("the thread that reloads certificates has panicked");
-        }
+        std::thread::Builder::new().name("certificates".to_owned()).spawn(reload)?;
+        Ok(Some(ReloadThread { _stop: stop }))
     }
 }

@@ -25,6 +25,10 @@ use crate::{audit, auto_tls, insight, preflight, tokens, traces};
 /// whole shutdown is expected within 1.5 s.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(800);
 
+/// Time after which a shutdown ends the process, whatever it waits for. Large responses and the
+/// archive need less together, and a kubelet waits longer.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Time in which a removed member still sends its last messages (etcd: 1 s).
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
 
@@ -99,6 +103,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
         greet(config, driver.is_new());
     });
     let end = runtime.block_on(stop_cause(&mut signals, &handle, serve));
+    limit_shutdown(&end);
     let led = handle.leads() && handle.membership().voters().len() > 1;
     runtime.block_on(prepare_shutdown(config, &end, &handle));
     let is_handed_over = led && matches!(end, StopCause::Signal(_));
@@ -167,6 +172,28 @@ async fn stop_cause(
         why = serve => StopCause::Member(StopReason::Failed(format!("{why:#}"))),
         signal = signals.recv() => StopCause::Signal(signal),
         reason = handle.stopped() => StopCause::Member(reason),
+    }
+}
+
+/// Ends the process after [`SHUTDOWN_TIMEOUT`], which is as safe as a crash. A member that waits for
+/// a stuck thread could otherwise lead for good, without expiring leases.
+fn limit_shutdown(end: &StopCause) {
+    let (code, cause) = match end {
+        StopCause::Signal(number) => (1, signal_name(*number).to_owned()),
+        StopCause::Member(reason @ StopReason::Removed) => (0, reason.to_string()),
+        StopCause::Member(StopReason::Failed(reason)) => (1, reason.clone()),
+    };
+    let log =
+        move || tracing::error!(cause, "a thread or the disk delays the shutdown; exiting now");
+    let exit = move || {
+        std::thread::sleep(SHUTDOWN_TIMEOUT);
+        // On another thread, because the logger may be stuck as well.
+        let _ = std::thread::Builder::new().spawn(log);
+        std::thread::sleep(DRAIN_TIMEOUT);
+        std::process::exit(code)
+    };
+    if let Err(error) = std::thread::Builder::new().name("shutdown".to_owned()).spawn(exit) {
+        tracing::warn!(%error, "this shutdown has no time limit");
     }
 }
 

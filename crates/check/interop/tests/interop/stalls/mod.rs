@@ -21,9 +21,10 @@ use std::time::{Duration, SystemTime};
 
 use mainstay_client::Login;
 use mainstay_interop::cluster::{Cluster, Implementation, Plan};
-use mainstay_interop::{Directory, missing};
+use mainstay_interop::signal::{self, Signal};
+use mainstay_interop::{Directory, Kind, Start, missing};
 use mainstay_proto::{authpb, etcdserverpb as pb};
-use mainstay_testing::{TIMEOUT, until};
+use mainstay_testing::{TIMEOUT, until, until_some};
 
 use clients::{Clients, prefix_end};
 use hold::Hold;
@@ -37,6 +38,23 @@ const PASSWORD: &str = "canary-of-stalls";
 fn short_holds_break_no_promise() {
     let longest_hold = Duration::from_millis(1_500);
     check(&Schedule { is_mixed: false, is_long: false, cycles: 1, longest_hold }, 1);
+}
+
+#[test]
+fn a_shutdown_does_not_wait_for_a_held_thread_for_good() {
+    let directory = Directory::new("held-shutdown");
+    let member = Start::new(Kind::Ours, &directory.path().join("m.etcd")).run().expect("ours");
+    let is_shard = |(name, _): &(String, _)| name == "shard-0";
+    let (_, shard) =
+        until_some("a shard", || hold::threads(member.pid()).into_iter().find(is_shard));
+    let Ok(hold) = Hold::start(shard, 2 * TIMEOUT) else {
+        return missing("the right to use ptrace", "run the tests with CAP_SYS_PTRACE");
+    };
+    assert!(signal::send(member.pid(), Signal::TERM));
+    // The held thread stays in the list until its tracer lets it go.
+    until("the other threads end", || hold::threads(member.pid()).iter().all(is_shard));
+    drop(hold);
+    assert_eq!(member.ended().code(), Some(1));
 }
 
 #[test]
