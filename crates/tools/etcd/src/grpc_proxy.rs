@@ -41,9 +41,12 @@ pub(crate) fn run(line: &GrpcProxy, args: &[OsString]) -> ExitCode {
     // The blocking pool only reads certificate files.
     let runtime =
         tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build();
-    let ended = runtime
-        .map_err(Into::into)
-        .and_then(|runtime| LocalSet::new().block_on(&runtime, start(line)));
+    let ended = runtime.map_err(Into::into).and_then(|runtime| {
+        let ended = LocalSet::new().block_on(&runtime, start(line));
+        // A file that hangs must not delay the end.
+        runtime.shutdown_background();
+        ended
+    });
     match ended.and_then(|signal| Ok(end_by(signal)?)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => print_texts(1, "", &format!("{e}\n")),
