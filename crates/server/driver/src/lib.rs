@@ -116,10 +116,10 @@ impl Driver {
         self.is_new
     }
 
-    /// Resolves once the member has published itself and can serve, or has stopped.
-    pub async fn ready(&mut self) {
-        // An error means that the member stopped. `Handle::stopped` gives the reason.
-        let _ = self.ready.wait_for(|ready| *ready).await;
+    /// Resolves once the member has published itself and can serve. Returns `false` if the start
+    /// has failed instead, for which [`Handle::stopped`] gives the reason.
+    pub async fn ready(&mut self) -> bool {
+        self.ready.wait_for(|ready| *ready).await.is_ok()
     }
 
     /// Stops the threads in the order in which work flows through them. At the end, everything

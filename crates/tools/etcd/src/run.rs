@@ -150,7 +150,10 @@ async fn serve_clients(
     archive: Option<&mut Archiving>,
     accept: impl FnOnce(&Driver),
 ) -> anyhow::Error {
-    driver.ready().await;
+    if !driver.ready().await {
+        // The initial corruption check may have failed, so no client must be served.
+        return std::future::pending().await;
+    }
     let Some(archive) = archive else {
         accept(driver);
         return std::future::pending().await;

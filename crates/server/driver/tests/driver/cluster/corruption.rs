@@ -104,3 +104,15 @@ fn sound_members_stay_without_an_alarm() {
     }
     assert_eq!(corrupt(&cluster), [0u64; 0]);
 }
+
+#[test]
+fn a_member_that_fails_its_initial_check_is_never_ready() {
+    let (mut cluster, wrong) = damaged("initial");
+    cluster.start(0);
+    cluster.start(2);
+    cluster.elect();
+    cluster.wait_ready();
+    cluster.initial_check = true;
+    cluster.start(1);
+    assert!(!block_on(cluster.drivers.get_mut(&wrong).expect("it runs").ready()));
+}

@@ -140,6 +140,8 @@ pub(crate) struct Cluster {
     pub(crate) compare: (Option<Duration>, Option<Duration>),
     /// Gate `LeaseCheckpoint` of members that start from now on.
     pub(crate) checkpoints: Option<Duration>,
+    /// Whether a start compares its hash with those of the others.
+    pub(crate) initial_check: bool,
     /// How often leaders check whether a downgrade is complete.
     pub(crate) downgrade_check: Option<Duration>,
     /// The election timeout of members that start from now on. Without one, only
@@ -188,6 +190,7 @@ impl Cluster {
             drivers: BTreeMap::new(),
             compare: (None, None),
             checkpoints: None,
+            initial_check: false,
             downgrade_check: None,
             election: None,
             term: Term(0),
@@ -265,6 +268,7 @@ impl Cluster {
             initial_election_tick_advance: self.election.is_some(),
             corrupt_check_every: self.compare.0,
             compact_hash_check_every: self.compare.1,
+            initial_corrupt_check: self.initial_check,
             downgrade_check_every: self.downgrade_check,
             lease_checkpoint_every: self.checkpoints,
             persist_lease_checkpoints: self.checkpoints.is_some(),
