@@ -102,7 +102,12 @@ impl Consensus {
     }
 
     /// Sends messages to other members. The transport drops those to unknown members.
-    pub(super) fn send(&mut self, messages: Vec<Message>) {
+    pub(super) fn send(&mut self, mut messages: Vec<Message>) {
+        if self.pending_install.is_some() {
+            // As in etcd, a follower is silent until its log has the snapshot. The leader would
+            // repeat an append at each response, and at last send further snapshots.
+            messages.retain(|message| message.kind != MessageKind::HeartbeatResp);
+        }
         let messages = self.send_snapshots_apart(messages);
         if !messages.is_empty() {
             self.shared.transport.send(messages);

@@ -210,3 +210,23 @@ fn the_storage_version_falls_only_with_a_snapshot_also_after_a_crash() {
         assert!(marks.expect("a log").iter().any(|mark| mark.index > Index(0)));
     }
 }
+
+#[test]
+fn a_follower_whose_log_stalls_gets_only_one_snapshot() {
+    let options = Options { snapshot_catchup_entries: 2, ..Options::default() };
+    let (mut cluster, leader) = Cluster::serving(3, &options);
+    let n = (leader + 1) % 3;
+    let write = |cluster: &mut Cluster| {
+        (0..300).for_each(|_| drop(cluster.send_put(leader, 1)));
+        cluster.run_for(Duration::from_secs(40));
+    };
+    cluster.crash(n);
+    write(&mut cluster);
+    cluster.nodes[n].stalled = vec![PartName::Log];
+    cluster.start(n);
+    (0..4).for_each(|_| write(&mut cluster));
+    assert_eq!(cluster.nodes[n].snapshots, 1);
+    cluster.nodes[n].stalled.clear();
+    let revision = cluster.handle(leader).view().revision();
+    cluster.run_until("it catches up", |cluster| cluster.handle(n).view().revision() == revision);
+}
