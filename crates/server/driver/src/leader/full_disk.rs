@@ -69,6 +69,8 @@ pub(crate) struct FullDisk {
     read: Option<PendingRead>,
     /// Time since which no such read has succeeded.
     unconfirmed_since: Option<Duration>,
+    /// Time until which a slow read is explained by an applier that lags for other reasons than space.
+    applier_lags_until: Duration,
     next_transfer: Duration,
     /// The state that was logged last.
     logged: DiskState,
@@ -93,7 +95,9 @@ impl FullDisk {
         // If the whole cluster stands still, clients are best served by its errors.
         let is_behind =
             self.is_behind(shared, (is_full || was_behind) && (has_leader || !is_needed));
-        if is_behind != was_behind {
+        // A slow entry is slow on all members. If the needed ones left, no lease could be renewed.
+        let stays = is_needed && !was_behind && self.only_applier_lags(shared);
+        if is_behind != was_behind && !stays {
             shared.out_of_service.send_replace(is_behind);
             log_service(is_behind);
         }
@@ -161,6 +165,18 @@ impl FullDisk {
         }
         let since = *self.unconfirmed_since.get_or_insert(now);
         now >= since + BEHIND_ELECTIONS * shared.options.election_timeout
+    }
+
+    /// Returns whether committed entries wait, or have just waited, for an applier that could run.
+    fn only_applier_lags(&mut self, shared: &Shared) -> bool {
+        let (now, status) = (shared.clock.now(), &shared.status);
+        if status.applied.load(Ordering::Acquire) < status.committed.load(Ordering::Acquire)
+            && shared.backend.pending_bytes() < shared.options.limits.overlay_on_full_disk()
+            && !shared.space.is_log_waiting()
+        {
+            self.applier_lags_until = now + BEHIND_ELECTIONS * shared.options.election_timeout;
+        }
+        now < self.applier_lags_until
     }
 
     fn log_state(&mut self, shared: &Shared) {

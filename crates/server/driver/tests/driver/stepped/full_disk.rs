@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mainstay_apply::ApplyError;
+use mainstay_driver::simulation::PartName;
 use mainstay_driver::{DiskState, Options, RequestError, RequestField};
 use mainstay_membership::Change;
 use mainstay_proto::etcdserverpb as pb;
@@ -167,4 +168,23 @@ fn a_member_without_room_for_a_snapshot_gets_few_of_them() {
     assert!(is_out_of_service(&cluster, full));
     cluster.nodes[full].disk.set_capacity(None);
     cluster.run_until("it serves again", |cluster| !is_out_of_service(cluster, full));
+}
+
+#[test]
+fn needed_members_stay_in_service_while_their_appliers_lag() {
+    let (mut cluster, _) = Cluster::serving(3, &Options::default());
+    (0..3).for_each(|n| fill(&mut cluster, n));
+    cluster.run_for(SETTLING);
+    let leader = cluster.leader();
+    // Too large to be applied inline.
+    drop(cluster.send_put(leader, 300 << 10));
+    for stalled in [vec![PartName::Apply], Vec::new()] {
+        cluster.nodes.iter_mut().for_each(|node| node.stalled.clone_from(&stalled));
+        for _ in 0..150 {
+            cluster.run_for(Duration::from_millis(100));
+            assert!(!(0..3).any(|n| is_out_of_service(&cluster, n)), "{stalled:?}");
+        }
+        let status = cluster.handle(leader).raft_status();
+        assert_eq!(status.applied == status.committed, stalled.is_empty());
+    }
 }
