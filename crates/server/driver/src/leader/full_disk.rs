@@ -85,7 +85,7 @@ impl FullDisk {
         shared.space.refresh();
         let voters = shared.membership.load().voters();
         let (is_full, has_alarm) = (shared.space.is_full(), shared.alarms.load().has_full_disk());
-        let was_behind = *shared.out_of_service.borrow();
+        let was_out = *shared.out_of_service.borrow();
         self.observe(shared, &voters, is_full || has_alarm);
         let (quorum, is_voter) = (voters.len() / 2 + 1, voters.contains(&shared.identity.member));
         let may_have_room = self.others.values().filter(|voter| !voter.lacks_room(shared)).count();
@@ -93,13 +93,13 @@ impl FullDisk {
         shared.status.disk_is_needed.store(is_needed, Ordering::Release);
         let has_leader = shared.status.leader.load(Ordering::Acquire) != 0;
         // If the whole cluster stands still, clients are best served by its errors.
-        let is_behind =
-            self.is_behind(shared, (is_full || was_behind) && (has_leader || !is_needed));
+        let is_behind = self.is_behind(shared, (is_full || was_out) && (has_leader || !is_needed));
         // A slow entry is slow on all members. If the needed ones left, no lease could be renewed.
-        let stays = is_needed && !was_behind && self.only_applier_lags(shared);
-        if is_behind != was_behind && !stays {
-            shared.out_of_service.send_replace(is_behind);
-            log_service(is_behind);
+        let stays = is_needed && self.only_applier_lags(shared);
+        let is_out = is_behind && !stays;
+        if is_out != was_out {
+            shared.out_of_service.send_replace(is_out);
+            log_service(is_out);
         }
         // A member that is behind may count voters that were replaced long ago.
         if is_full && is_needed && !has_alarm && has_leader && has_started && !is_behind {
@@ -217,8 +217,8 @@ impl FullDisk {
     }
 }
 
-fn log_service(is_behind: bool) {
-    if is_behind {
+fn log_service(is_out: bool) {
+    if is_out {
         tracing::warn!(
             "this member cannot keep up on a full disk: closing the connections of clients, which \
              go on at other members"

@@ -188,3 +188,15 @@ fn needed_members_stay_in_service_while_their_appliers_lag() {
         assert_eq!(status.applied == status.committed, stalled.is_empty());
     }
 }
+
+#[test]
+fn a_member_whose_applier_lags_returns_to_service_once_it_is_needed() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    let full = (leader + 1) % 3;
+    cluster.nodes[full].stalled = vec![PartName::Apply];
+    cluster.put(leader, 300 << 10).expect("has room");
+    fill(&mut cluster, full);
+    cluster.run_until("it leaves", |cluster| is_out_of_service(cluster, full));
+    fill(&mut cluster, leader);
+    cluster.run_until("it returns", |cluster| !is_out_of_service(cluster, full));
+}
