@@ -419,6 +419,20 @@ fn has_one_bit(bytes: &[u8]) -> bool {
     ones.next() == Some(1) && ones.next().is_none()
 }
 
+/// Returns the data of a record with its one flipped bit corrected. `before` is the running checksum
+/// before the record, which the caller must have verified: an error in it looks like one in the first
+/// four bytes of the data. Returns `None` if the data is too long to be sure of the bit.
+pub fn without_flipped_bit(before: u32, data: &[u8], stored: u32) -> Option<Vec<u8>> {
+    if data.len() as u64 > FLIP_PROOF_BYTES_MAX {
+        return None;
+    }
+    let difference = crc32c::crc32c_append(before, data) ^ stored;
+    let (distance, bit) = flipped_data_bit(difference, data.len())?;
+    let mut corrected = data.to_vec();
+    corrected[data.len() - 1 - distance] ^= 1 << bit;
+    Some(corrected)
+}
+
 /// Finds the flipped bit of data from the `difference` of the checksums: (number of bytes after it,
 /// bit). A flipped bit changes a CRC by a value that depends only on the number of following bits.
 /// The values are distinct for data of less than 2^31 bits.

@@ -37,6 +37,7 @@ mod tail;
 mod wal;
 mod zeros;
 
+pub use damage::without_flipped_bit;
 pub use error::WalError;
 pub use record::{Metadata, SnapshotMark};
 pub use replay::{Replay, exists, has_replaced_entry, owner, read, valid_snapshots};

@@ -36,6 +36,35 @@ struct EntryRun {
     commit: u64,
 }
 
+/// The running checksum before a record.
+#[derive(Clone, Copy)]
+enum RunningCrc {
+    /// The record before has this checksum, and its data confirms it.
+    Verified(u32),
+    /// Either the stored checksum of the record before is right, or the computed one.
+    Doubtful { stored: u32, computed: u32 },
+}
+
+impl RunningCrc {
+    fn candidates(self) -> [u32; 2] {
+        match self {
+            RunningCrc::Verified(crc) => [crc; 2],
+            RunningCrc::Doubtful { stored, computed } => [stored, computed],
+        }
+    }
+
+    /// Returns the record and its true checksum, if one flipped bit explains the mismatch.
+    fn correct(self, frame: &Frame) -> Option<Frame> {
+        let RunningCrc::Verified(before) = self else { return None };
+        let computed = crc32c::crc32c_append(before, &frame.data);
+        if (computed ^ frame.crc).is_power_of_two() {
+            return Some(Frame { crc: computed, ..frame.clone() });
+        }
+        let data = mainstay_wal::without_flipped_bit(before, &frame.data, frame.crc)?;
+        Some(Frame { data: data.into(), ..frame.clone() })
+    }
+}
+
 /// Readable part of a log.
 #[derive(Default)]
 struct ReadableLog {
@@ -204,7 +233,9 @@ impl ReadableLog {
         let (names, _) = wal_scan::names(run, &dir.wal)?;
         let mut readable =
             ReadableLog { runs: vec![EntryRun::default()], ..ReadableLog::default() };
-        let mut crc = None;
+        // A log whose first segment still exists begins with the checksum 0.
+        let has_first = names.first().is_some_and(|name| name.starts_with("0000000000000000-"));
+        let mut crc = has_first.then_some(RunningCrc::Verified(0));
         for name in names {
             let segment = wal_scan::load(run, &dir.wal, &name)?;
             readable.segment(&segment, &mut crc);
@@ -212,7 +243,7 @@ impl ReadableLog {
         Ok(readable)
     }
 
-    fn segment(&mut self, segment: &Segment, crc: &mut Option<u32>) {
+    fn segment(&mut self, segment: &Segment, crc: &mut Option<RunningCrc>) {
         let mut offset = 0;
         loop {
             match segment.frame(offset) {
@@ -226,27 +257,30 @@ impl ReadableLog {
                     self.unreadable += 1;
                     self.broken = true;
                     let Some(next) = anchor(segment, offset + 8) else { return };
-                    *crc = Some(next.crc);
+                    *crc = Some(RunningCrc::Verified(next.crc));
                     offset = next.end;
                 }
             }
         }
     }
 
-    fn frame(&mut self, frame: &Frame, crc: &mut Option<u32>) {
+    fn frame(&mut self, frame: &Frame, crc: &mut Option<RunningCrc>) {
+        let before = *crc;
+        let computed = |before| crc32c::crc32c_append(before, &frame.data);
+        let candidates = before.map_or([frame.crc; 2], |it| it.candidates().map(computed));
+        let fits = before.is_some() && candidates.contains(&frame.crc);
+        *crc = Some(match fits {
+            true => RunningCrc::Verified(frame.crc),
+            false => RunningCrc::Doubtful { stored: frame.crc, computed: candidates[0] },
+        });
         if frame.kind == CRC {
-            if crc.is_some_and(|crc| crc != frame.crc) {
-                self.broken = true;
-            }
-            *crc = Some(frame.crc);
+            self.broken |= before.is_some() && !fits;
             return;
         }
-        let fits = crc.is_some_and(|crc| crc32c::crc32c_append(crc, &frame.data) == frame.crc);
-        let corrected = crc.filter(|_| !fits).and_then(|crc| without_flip(crc, frame));
-        *crc = Some(frame.crc);
-        if let Some(corrected) = corrected
+        if let Some(corrected) = before.filter(|_| !fits).and_then(|it| it.correct(frame))
             && self.record(&corrected).is_some()
         {
+            *crc = Some(RunningCrc::Verified(corrected.crc));
             self.corrected += 1;
             return;
         }
@@ -353,34 +387,6 @@ impl ReadableLog {
         let gone = if self.broken { gone.max(last + 1) } else { gone };
         (kept, (gone > last).then_some((last + 1, gone)))
     }
-}
-
-/// Returns the record with one bit of its data corrected, if that explains the checksum. Two
-/// flipped bits are mistaken for one with a probability of about a record's bits out of 2^32.
-fn without_flip(before: u32, frame: &Frame) -> Option<Frame> {
-    // A torn record has such zeros, and its checksum may match a flipped bit by the same chance.
-    if frame.data.ends_with(&[0; 5])
-        || frame.data.chunks(256).any(|half_sector| half_sector == [0; 256])
-    {
-        return None;
-    }
-    let differs = crc32c::crc32c_append(before, &frame.data) ^ frame.crc;
-    // The change in the checksum depends only on the bit's distance from the end.
-    let mut adds: [u32; 8] = std::array::from_fn(|bit| flipped_byte(1 << bit));
-    for at in (0..frame.data.len()).rev() {
-        if let Some(bit) = adds.iter().position(|adds| *adds == differs) {
-            let mut data = frame.data.to_vec();
-            data[at] ^= 1 << bit;
-            return Some(Frame { data: data.into(), ..frame.clone() });
-        }
-        adds = adds.map(|adds| (adds >> 8) ^ flipped_byte(adds as u8));
-    }
-    None
-}
-
-/// Returns the CRC-32C of one byte, without initial and final values.
-fn flipped_byte(byte: u8) -> u32 {
-    (0..8).fold(u32::from(byte), |crc, _| (crc >> 1) ^ (0x82f6_3b78 & (crc & 1).wrapping_neg()))
 }
 
 /// Returns whether the rest has any bytes other than zeros.

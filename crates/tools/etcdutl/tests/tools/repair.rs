@@ -496,3 +496,35 @@ fn a_db_is_restored_however_the_paths_are_spelled() {
     }
     assert!(dir.join("b/wal").exists() && dir.join("w").exists());
 }
+
+/// To a CRC, a wrong checksum before a record looks like a flipped bit in its first four bytes.
+#[test]
+fn a_damaged_checksum_changes_no_record() {
+    let directory = Directory::new();
+    DirSpec { applied: 30, ..DirSpec::default() }.make(&directory.0);
+    let content = |dir: &Path| {
+        let (disk, wal) = (OsDisk::new(), dir.join("member/wal"));
+        let mark = valid_snapshots(&disk, &wal).expect("a sound log").pop().expect("a mark");
+        let mut replay = read(&disk, &wal, &mark).expect("a sound log");
+        replay.entries.retain(|entry| entry.index.0 > 30);
+        (replay.metadata, replay.hard_state, replay.entries)
+    };
+    let wanted = content(&directory.0);
+    let segment = &segments(&directory.0)[0];
+    let (bytes, key) = (fs::read(segment).expect("a file"), find(segment, b"key00035").unwrap());
+    let record = |kind| {
+        let begins = |at: &usize| at.is_multiple_of(8) && bytes[*at..].starts_with(&[8, kind, 16]);
+        (0..key).rfind(begins).expect("a record of this kind")
+    };
+    // Metadata, an entry, a hard state, and the checksum at the head.
+    for (kind, bit) in [1, 2, 3, 4].into_iter().flat_map(|kind| [(kind, 0), (kind, 3)]) {
+        let directory = Directory::new();
+        DirSpec { applied: 30, ..DirSpec::default() }.make(&directory.0);
+        // The checksum at the head has one byte. A flip in the second byte of another one looks like
+        // a flip in the value of the next record's first field.
+        flip(&segments(&directory.0)[0], record(kind) + if kind == 4 { 3 } else { 4 }, bit + 1);
+        assert!(dry_run(&directory.0).contains("lost: nothing"), "kind {kind}");
+        apply(&directory.0);
+        assert!(content(&directory.0) == wanted, "kind {kind}, bit {bit}");
+    }
+}
