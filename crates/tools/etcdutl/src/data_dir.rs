@@ -241,6 +241,11 @@ pub(crate) fn damage_marker_path(db: &Path) -> PathBuf {
     checksum_path(db).with_file_name("damaged")
 }
 
+/// Returns the file in which a member records that it has lost the end of its log.
+pub(crate) fn lost_log_marker_path(db: &Path) -> PathBuf {
+    checksum_path(db).with_file_name("forgotten")
+}
+
 /// Returns the file with the page checksums of a member's db.
 pub(crate) fn checksum_path(db: &Path) -> PathBuf {
     let snap = directory_of(db);

@@ -21,7 +21,9 @@ use mainstay_raft::{ConfChangeKind, ConfChangeV2, ConfState, Entry, HardState};
 use mainstay_types::{ClusterId, MemberId};
 use mainstay_wal::{SnapshotMark, snap};
 
-use crate::data_dir::{DataDir, lock_db, lock_wal, open_member_db, to_failure};
+use crate::data_dir::{
+    DataDir, lock_db, lock_wal, lost_log_marker_path, open_member_db, to_failure,
+};
 use crate::repair::describe;
 use crate::{Context, Failure, hashkv};
 
@@ -41,6 +43,8 @@ struct Survivor {
     conf_index: u64,
     applied: u64,
     revision: i64,
+    /// Whether the member has lost the end of its log, and may not have caught up since.
+    may_lack_entries: bool,
 }
 
 impl Survivor {
@@ -179,6 +183,7 @@ fn read(run: &mut Context<'_>, root: &Path, dir: &DataDir) -> Result<Survivor, F
         conf_index: db.applied.0,
         applied: db.applied.0,
         revision: hash.revision,
+        may_lack_entries: !matches!(run.disk.metadata(&lost_log_marker_path(&dir.db)), Ok(None)),
         mark,
     };
     // The db is older than a snapshot from a leader, or than etcd 3.5.

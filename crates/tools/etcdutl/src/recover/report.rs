@@ -89,8 +89,8 @@ impl Conclusions {
         });
         let dropped = dropped.collect();
         let [newest, committed] = possible_voters.map(|voters| {
-            let alive =
-                survivors.iter().filter(|survivor| voters.contains(&survivor.member)).count();
+            let whole = survivors.iter().filter(|survivor| !survivor.may_lack_entries);
+            let alive = whole.filter(|survivor| voters.contains(&survivor.member)).count();
             (voters.len().saturating_sub(alive), voters.len() / 2 + 1, voters.len())
         });
         let (lost, quorum, all) = match committed {
@@ -102,13 +102,17 @@ impl Conclusions {
         if known > last {
             missing.push(format!("entries {} to {known}, which were committed", last + 1));
         }
+        let absent = match survivors.iter().any(|survivor| survivor.may_lack_entries) {
+            true => "are not here or have lost the end of their log",
+            false => "are not here",
+        };
         missing.push(match lost < quorum {
             true => format!(
-                "nothing else that was acknowledged: {lost} of {all} voting members are not here, \
+                "nothing else that was acknowledged: {lost} of {all} voting members {absent}, \
                  and {quorum} have each write"
             ),
             false => format!(
-                "perhaps entries behind index {last}: {lost} of {all} voting members are not here, \
+                "perhaps entries behind index {last}: {lost} of {all} voting members {absent}, \
                  and {quorum} of them may have had a write alone"
             ),
         });

@@ -112,3 +112,14 @@ fn a_removal_that_is_not_committed_rules_out_no_missing_entries() {
     let (_, _, out) = run(&directory.0, &format!("recover {}", dirs[0])).failed();
     assert!(out.contains("missing: perhaps entries"), "{out}");
 }
+
+#[test]
+fn a_survivor_that_has_lost_the_end_of_its_log_proves_nothing() {
+    let directory = Directory::new();
+    let plan = DirSpec { voters: 3, applied: 35, ..DirSpec::default() };
+    let dirs = survivors(&directory, &[40, 38], &plan);
+    fs::create_dir_all(format!("{}/member/mainstay", dirs[1])).expect("a directory");
+    fs::write(format!("{}/member/mainstay/forgotten", dirs[1]), "").expect("a file");
+    let (_, _, out) = run(&directory.0, &format!("recover {} {}", dirs[0], dirs[1])).failed();
+    assert!(out.contains("missing: perhaps entries behind index 40: 2 of 3"), "{out}");
+}
