@@ -88,19 +88,19 @@ impl Salvage {
     /// may be lost. Nothing is changed.
     ///
     /// # Errors
-    /// When no segment names the owner, the log is locked, or the disk fails.
+    /// When the head of every segment is damaged, the log is locked, or the disk fails.
     pub fn open_without_end(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Salvage, WalError> {
         let (segments, mut intact) = all_segments(disk, dir)?;
-        match read_all(&segments, &mut intact) {
+        // The damage, or a missing newest segment, ends the reading.
+        let damage = match read_all(&segments, &mut intact) {
             Err(error) if !error.is_corrupt() => return Err(error),
-            // The damage, or a missing newest segment, ends the reading.
-            Err(_) | Ok(_) => {}
-        }
+            read => read.err(),
+        };
         // Each segment begins with the metadata.
         let heads = || segments.iter().rev().find_map(|segment| owner_of(segment).ok());
         intact.metadata = intact.metadata.or_else(heads);
         if intact.metadata.is_none() {
-            return Err(missing_owner_error(dir));
+            return Err(damage.unwrap_or_else(|| missing_owner_error(dir)));
         }
         intact.keep_valid_marks(&segments);
         // The new segment must not continue the checksum of the old ones. While they exist, it
@@ -267,6 +267,9 @@ impl RecordVisitor for IntactLog {
                     // Later entries continue the snapshot.
                     self.entries.clear();
                     self.last = Some(mark.index);
+                    // The snapshot covers the one entry that may be lost. An interrupted restart
+                    // leaves such a record.
+                    self.open.take_if(|gap| *gap != Gap::Many);
                 }
                 self.marks.push((mark, position.file.to_owned()));
             }

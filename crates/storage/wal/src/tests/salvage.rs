@@ -308,3 +308,31 @@ fn a_damaged_last_entry_counts_whatever_kind_it_claims() {
         assert_eq!(salvage.min_index(), Index(2), "kind {kind}");
     }
 }
+
+/// Nobody may be able to write a further entry, so the second attempt must not ask for one.
+#[test]
+fn an_interrupted_restart_needs_no_newer_db() {
+    let disk = SimDisk::new(1);
+    let mut wal = create(&disk, small_segments(20_000));
+    let entries = [entry(1, 1, b"value".to_vec()), entry(1, 2, vec![b'v'; 1_000])];
+    wal.save(Some(&state(1, 1, 2)), &entries, true).unwrap();
+    wal.close().unwrap();
+    let path = last_segment(&disk);
+    disk.flip(&path, 700, 0);
+    let damaged = disk.contents(&path).unwrap();
+    for _ in 0..2 {
+        disk.install(&path, &damaged);
+        let salvage = Salvage::open(&shared(&disk), dir(), Index(2)).unwrap();
+        assert_eq!(salvage.min_index(), Index(2));
+        salvage.restart(&shared(&disk), &mark(1, 2), state(1, 1, 2), &[]).unwrap();
+    }
+}
+
+#[test]
+fn damage_in_the_head_of_the_only_segment_is_named() {
+    let disk = SimDisk::new(1);
+    create(&disk, small_segments(20_000)).close().unwrap();
+    disk.flip(last_segment(&disk), 38, 1);
+    let error = Salvage::open_without_end(&shared(&disk), dir()).err();
+    assert!(matches!(error, Some(WalError::Corrupt { .. })), "{error:?}");
+}

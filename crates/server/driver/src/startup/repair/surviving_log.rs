@@ -131,7 +131,13 @@ impl SurvivingLog {
         let path = repair.options.wal_path();
         match Salvage::open(repair.disk, &path, applied_in_db(&**repair.disk, repair.options).0) {
             Err(error) if error.is_corrupt() => {
-                let salvage = Salvage::open_without_end(repair.disk, &path)?;
+                let salvage = match Salvage::open_without_end(repair.disk, &path) {
+                    Err(error) if error.is_corrupt() => {
+                        let why = "the damaged part names the member and its cluster";
+                        return Err(repair.not_repaired(error.to_string(), why));
+                    }
+                    salvage => salvage?,
+                };
                 SurvivingLog::from_salvage(repair, salvage, LogEnd::Damaged)
             }
             salvage => SurvivingLog::from_salvage(repair, salvage?, LogEnd::Known),
