@@ -274,6 +274,7 @@ fn new_committer(shared: &Arc<Shared>) -> Committer {
         stats: Arc::clone(&shared.stats),
         stop: shared.stop.clone(),
         space: shared.space.clone(),
+        checksums_due: None,
         requested_snapshot: None,
         snap_dir: shared.options.snap_path(),
         max_snapshots: shared.options.max_snapshots,

@@ -206,6 +206,16 @@ impl Bolt {
         self.checksum_file.as_mut()?.failure()
     }
 
+    /// Stores the page checksums again, if that has failed. Returns whether they are stored now.
+    pub fn retry_checksums(&mut self) -> bool {
+        // After a failed sync, the table may not describe the file.
+        let Some(file) = self.checksum_file.as_mut().filter(|_| !self.stopped) else { return true };
+        file.has_failed = false;
+        self.refresh_checksum_file();
+        self.take_checksum_error();
+        self.checksum_file.as_ref().is_none_or(|file| !file.has_failed)
+    }
+
     /// Sets the callback for damaged pages. Only the first call has an effect.
     pub fn on_damage(&self, callback: OnDamage) {
         // An error means that a callback is already set.

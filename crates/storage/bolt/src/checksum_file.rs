@@ -42,8 +42,6 @@ const RUN_BYTES: usize = 12;
 /// Minimum size of the appended records, in bytes, at which the file is rewritten. For a large db,
 /// the size of the table is the limit.
 const APPENDED_BYTES: u64 = 1 << 20;
-/// Number of commits between a failure and the next attempt.
-const RETRY_COMMITS: u32 = 64;
 
 /// Location and owner of the page checksums.
 #[derive(Clone)]
@@ -421,8 +419,8 @@ pub(crate) struct ChecksumFile {
     end: u64,
     /// Number of bytes after the first record.
     appended: u64,
-    /// Number of commits until the next attempt after a failure.
-    retry_in_commits: u32,
+    /// Whether a write has failed, and nobody has asked for another attempt.
+    pub(crate) has_failed: bool,
     /// Whether an outdated file could not be removed.
     removal_pending: bool,
     /// The last failure, until it is reported.
@@ -442,7 +440,7 @@ impl ChecksumFile {
             file: None,
             end: 0,
             appended: 0,
-            retry_in_commits: 0,
+            has_failed: false,
             removal_pending: false,
             failure: None,
         };
@@ -458,7 +456,7 @@ impl ChecksumFile {
 
     /// Whether the file must be written, because there is none or it has become too long.
     pub(crate) fn needs_rewrite(&self, pages: u64) -> bool {
-        self.retry_in_commits == 0
+        !self.has_failed
             && (self.file.is_none()
                 || self.appended > APPENDED_BYTES.max(4 * pages)
                 // The db has become much smaller.
@@ -543,7 +541,6 @@ impl ChecksumFile {
 
     /// Appends the checksums of a transaction's pages, before its meta page is written.
     pub(crate) fn append(&mut self, record: Record) {
-        self.retry_in_commits = self.retry_in_commits.saturating_sub(1);
         let Some(file) = &self.file else { return };
         let bytes = record.into_frame();
         match file.write_at(self.end, &bytes) {
@@ -555,11 +552,11 @@ impl ChecksumFile {
         }
     }
 
-    /// Stops storing checksums for a while. The remaining file belongs to an older transaction, so
-    /// the next start drops it.
+    /// Stops storing checksums until the next attempt. The remaining file belongs to an older
+    /// transaction, so a start before that drops it.
     fn fail(&mut self, error: &io::Error) {
         self.file = None;
-        self.retry_in_commits = RETRY_COMMITS;
+        self.has_failed = true;
         self.failure = Some(format!("{}: {error}", self.at.path.display()));
     }
 

@@ -341,7 +341,7 @@ fn log_checksum_state(found: &ChecksumState, options: &Options) {
                 why,
                 "pages-that-differ" = differ,
                 "took the pages of the db as they are: the checksums are not those of this db \
-                 (another etcd wrote to it, it was replaced, or the power was cut)"
+                 (another etcd wrote to it, it was replaced, the disk was full, or the power was cut)"
             );
         }
     }

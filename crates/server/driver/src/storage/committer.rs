@@ -62,6 +62,8 @@ pub(crate) struct Committer {
     pub(crate) stop: StopSignal,
     pub(crate) hooks: Arc<dyn Hooks>,
     pub(crate) space: SpaceMonitor,
+    /// Time of the next attempt to store the page checksums, after a failure.
+    pub(crate) checksums_due: Option<Duration>,
     /// Requested snapshot that is not on the disk yet.
     pub(crate) requested_snapshot: Option<SnapshotRequest>,
     /// Publishes the newest view again, so that older views hold no page of the file.
@@ -114,8 +116,10 @@ impl Part for CommitPart {
                 return NextTurn::Never;
             }
         }
+        committer.keep_checksums();
         let defrag = &committer.online_defrag;
-        NextTurn::OnInput(earliest(*due, earliest(defrag.due, defrag.check_at)))
+        let chores = earliest(committer.checksums_due, earliest(defrag.due, defrag.check_at));
+        NextTurn::OnInput(earliest(*due, chores))
     }
 
     fn inbox(&self) -> &dyn Inbox {
@@ -198,12 +202,26 @@ impl Committer {
         true
     }
 
+    /// Reports a failure to store the page checksums, and tries again once the disk has room. A start
+    /// without them takes a damaged page for intact.
+    fn keep_checksums(&mut self) {
+        let now = self.clock.now();
+        if let Some(why) = self.backend.take_checksum_error() {
+            tracing::warn!(why, "failed to keep the checksums of the database's pages");
+            self.checksums_due = Some(now + RETRY);
+        } else if self.checksums_due.is_some_and(|due| due <= now) {
+            let is_stored = !self.space.is_full() && self.backend.retry_checksums();
+            self.checksums_due = (!is_stored).then_some(now + RETRY);
+        }
+    }
+
     fn end(&mut self, commands: &CommitQueue) {
         self.stop_defrag();
         if let Err(failure) = self.commit(commands) {
             let error = failure.to_string();
             tracing::error!(%error, "failed to commit at the end; the log has it all");
         }
+        self.backend.retry_checksums();
     }
 
     fn commit(&self, commands: &CommitQueue) -> Result<(), Failure> {
@@ -221,9 +239,6 @@ impl Committer {
         }
         let before = self.clock.now();
         let done = self.backend.commit_moving(bytes).map_err(Failure::of_commit)?;
-        if let Some(why) = self.backend.take_checksum_error() {
-            tracing::warn!(why, "failed to keep the checksums of the database's pages");
-        }
         let took = self.clock.now().saturating_sub(before);
         self.stats.backend_commit.observe(took);
         if commands.is_compacting() {

@@ -60,10 +60,15 @@ impl Backend {
         writer.as_ref().map(|bolt| bolt.checksum_state().clone()).unwrap_or_default()
     }
 
-    /// Returns, once, the last error while checksums were stored. The db is not affected. Later
-    /// commits retry, and a restart before that drops the checksums.
+    /// Returns, once, the last error while checksums were stored. The db is not affected. A
+    /// restart before [`Backend::retry_checksums`] has succeeded drops the checksums.
     pub fn take_checksum_error(&self) -> Option<String> {
         self.0.writer.lock().as_mut()?.take_checksum_error()
+    }
+
+    /// Stores the checksums again, if that has failed. Returns whether they are stored now.
+    pub fn retry_checksums(&self) -> bool {
+        self.0.writer.lock().as_mut().is_none_or(|bolt| bolt.retry_checksums())
     }
 
     /// Returns the page size in bytes.

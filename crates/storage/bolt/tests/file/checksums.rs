@@ -500,9 +500,9 @@ fn trouble_with_the_sums_is_not_trouble_with_the_file() {
     bolt.commit(batch).unwrap();
     assert!(bolt.take_checksum_error().is_some_and(|why| why.contains(CHECKSUM_PATH)));
     assert!(is_dropped(&open_copy(&disk)), "they stayed behind");
-    for _ in 0..80 {
-        bolt.commit(generator.batch(&mut state)).unwrap();
-    }
+    bolt.commit(generator.batch(&mut state)).unwrap();
+    assert!(bolt.retry_checksums());
+    bolt.commit(generator.batch(&mut state)).unwrap();
     assert_eq!(bolt.take_checksum_error(), None);
     drop(bolt);
     assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid);

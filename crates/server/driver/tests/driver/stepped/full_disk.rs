@@ -5,6 +5,7 @@ use std::time::Duration;
 use mainstay_apply::ApplyError;
 use mainstay_driver::simulation::PartName;
 use mainstay_driver::{DiskState, Options, RequestError, RequestField};
+use mainstay_env::Disk as _;
 use mainstay_membership::Change;
 use mainstay_proto::etcdserverpb as pb;
 
@@ -199,4 +200,31 @@ fn a_member_whose_applier_lags_returns_to_service_once_it_is_needed() {
     cluster.run_until("it leaves", |cluster| is_out_of_service(cluster, full));
     fill(&mut cluster, leader);
     cluster.run_until("it returns", |cluster| !is_out_of_service(cluster, full));
+}
+
+#[test]
+fn a_full_lone_member_stays_in_service_while_raft_stalls() {
+    let (mut cluster, _) = Cluster::serving(1, &Options::default());
+    fill(&mut cluster, 0);
+    cluster.run_for(SETTLING);
+    // A lone voter syncs its log on this thread.
+    cluster.nodes[0].stalled = vec![PartName::Consensus];
+    cluster.run_for(SETTLING);
+    assert!(!is_out_of_service(&cluster, 0));
+}
+
+/// Without its checksums, the next start would take a damaged page for intact.
+#[test]
+fn page_checksums_are_stored_again_once_the_disk_has_room() {
+    let (mut cluster, _) = Cluster::serving(1, &Options::default());
+    cluster.crash(0);
+    let (disk, path) = (cluster.nodes[0].disk.clone(), cluster.nodes[0].options.checksums_path());
+    disk.remove_file(&path).expect("the member has stored checksums");
+    disk.set_capacity(Some(disk.used()));
+    cluster.start(0);
+    cluster.run_for(SETTLING);
+    let is_stored = || disk.metadata(&path).is_ok_and(|found| found.is_some());
+    assert!(!is_stored());
+    disk.set_capacity(None);
+    cluster.run_until("they are stored without a write", |_| is_stored());
 }
