@@ -33,8 +33,8 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: CampaignRequest = decode(request)?;
         let client = InternalClient::new(self.clone(), call);
-        let reply = wait_in_queue(Candidate::enter(client, request), self.until_shutdown()).await?;
-        encode(out, &reply)
+        let (lease, enter) = (request.lease, Candidate::enter(client, request));
+        encode(out, &wait_in_queue(lease, enter, self.until_shutdown()).await?)
     }
 
     pub(super) async fn proclaim(
@@ -200,7 +200,6 @@ struct Candidate<S> {
     client: InternalClient<S>,
     prefix: Bytes,
     leader: LeaderKey,
-    is_new: bool,
     header: Header,
 }
 
@@ -236,16 +235,12 @@ impl<S: Service> Candidate<S> {
             }
         }
         let leader = LeaderKey { name, key, rev, lease };
-        Ok(Candidate { client, prefix, leader, is_new, header })
+        Ok(Candidate { client, prefix, leader, header })
     }
 }
 
 impl<S: Service> QueueEntry for Candidate<S> {
     type Reply = CampaignResponse;
-
-    fn is_new(&self) -> bool {
-        self.is_new
-    }
 
     async fn wait_until_first(&mut self) -> Result<CampaignResponse, Status> {
         self.client.wait_for_deletes(&self.prefix, self.leader.rev - 1).await?;

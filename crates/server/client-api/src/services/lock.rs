@@ -27,8 +27,8 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: LockRequest = decode(request)?;
         let client = InternalClient::new(self.clone(), call);
-        let reply = wait_in_queue(LockEntry::enter(client, request), self.until_shutdown()).await?;
-        encode(out, &reply)
+        let (lease, enter) = (request.lease, LockEntry::enter(client, request));
+        encode(out, &wait_in_queue(lease, enter, self.until_shutdown()).await?)
     }
 
     pub(super) async fn unlock(
@@ -50,7 +50,6 @@ struct LockEntry<S> {
     key: Bytes,
     /// Revision at which the key was created.
     revision: i64,
-    is_new: bool,
     /// Header of the transaction, if the key was the first one at once.
     first: Option<Option<pb::ResponseHeader>>,
 }
@@ -72,8 +71,7 @@ impl<S: Service> LockEntry<S> {
             failure: vec![operation(Op::RequestRange(own)), owner()],
         };
         let mut reply = client.txn(&txn).await?;
-        let is_new = reply.succeeded;
-        let revision = if is_new {
+        let revision = if reply.succeeded {
             reply.header.as_ref().map_or(0, |header| header.revision)
         } else {
             first_of(&mut reply, 0).map_or(0, |kv| kv.create_revision)
@@ -81,16 +79,12 @@ impl<S: Service> LockEntry<S> {
         let owner = first_of(&mut reply, 1);
         let is_first = owner.is_none_or(|owner| owner.create_revision == revision);
         let first = is_first.then_some(reply.header);
-        Ok(LockEntry { client, prefix, key, revision, is_new, first })
+        Ok(LockEntry { client, prefix, key, revision, first })
     }
 }
 
 impl<S: Service> QueueEntry for LockEntry<S> {
     type Reply = LockResponse;
-
-    fn is_new(&self) -> bool {
-        self.is_new
-    }
 
     async fn wait_until_first(&mut self) -> Result<LockResponse, Status> {
         let header = match self.first.take() {

@@ -1,9 +1,12 @@
 //! Waiting queue for locks and elections, whose caller may disconnect.
 //!
 //! The holder of a lock, or the leader of an election, owns the oldest key below a prefix. Other
-//! callers create a key and wait until all older keys are deleted. The transaction that creates the
-//! key may be in progress when the caller disconnects. So a separate task runs all steps, and
-//! deletes the key if the caller is gone.
+//! callers create a key and wait until all older keys are deleted. A caller that disconnects while it
+//! waits gives up its key.
+//!
+//! A caller may repeat its call on another member, with the same lease and so with the same key. A
+//! member that lags must not delete that key, or two callers hold the lock. So, as in etcd, the key
+//! stays if the caller has left before the wait began, or after it ended.
 
 use std::future::Future;
 
@@ -14,9 +17,6 @@ use tokio::sync::oneshot;
 pub(super) trait QueueEntry: 'static {
     /// Response for the caller once the key is the first.
     type Reply: 'static;
-
-    /// Returns whether this call has created the key, and not an earlier call with the same lease.
-    fn is_new(&self) -> bool;
 
     /// Waits until the key is the first.
     fn wait_until_first(&mut self) -> impl Future<Output = Result<Self::Reply, Status>>;
@@ -32,9 +32,10 @@ pub(super) enum CallerState {
     Disconnected,
 }
 
-/// Creates a key and waits until it is the first. If this future is dropped, the key is given up,
-/// even if its creation is still in progress.
+/// Creates a key and waits until it is the first. `lease` is that of the request. A call without one
+/// cannot be repeated, so its key is given up whenever its caller leaves.
 pub(super) async fn wait_in_queue<P: QueueEntry>(
+    lease: i64,
     enter: impl Future<Output = Result<P, Status>> + 'static,
     stopped: impl Future<Output = Status> + 'static,
 ) -> Result<P::Reply, Status> {
@@ -45,16 +46,19 @@ pub(super) async fn wait_in_queue<P: QueueEntry>(
             // If the caller is gone, the error is dropped.
             Err(status) => return drop(sender.send(Err(status))),
         };
+        let may_be_repeated = lease != 0;
+        if may_be_repeated && sender.is_closed() {
+            return;
+        }
         let waited = tokio::select! {
             biased;
+            waited = entry.wait_until_first() => waited.map_err(|status| (CallerState::Connected, status)),
             () = sender.closed() => Err((CallerState::Disconnected, gone())),
             status = stopped => Err((CallerState::Disconnected, status)),
-            waited = entry.wait_until_first() => waited.map_err(|status| (CallerState::Connected, status)),
         };
         match waited {
             Ok(reply) => {
-                // A key that already existed belongs to an earlier call, so it stays.
-                if sender.send(Ok(reply)).is_err() && entry.is_new() {
+                if sender.send(Ok(reply)).is_err() && !may_be_repeated {
                     entry.give_up(CallerState::Disconnected).await;
                 }
             }
@@ -70,4 +74,56 @@ pub(super) async fn wait_in_queue<P: QueueEntry>(
 
 fn gone() -> Status {
     Status::new(Code::Canceled, "context canceled")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::pending;
+    use std::rc::Rc;
+
+    use super::*;
+
+    /// A key that is first at once or never, and notes whether it was given up.
+    struct Key {
+        is_first: bool,
+        is_given_up: Rc<Cell<bool>>,
+    }
+
+    impl QueueEntry for Key {
+        type Reply = ();
+
+        async fn wait_until_first(&mut self) -> Result<(), Status> {
+            if self.is_first { Ok(()) } else { pending().await }
+        }
+
+        async fn give_up(&mut self, _: CallerState) {
+            self.is_given_up.set(true);
+        }
+    }
+
+    /// Returns whether the key is given up if its caller leaves while the key is being created.
+    fn is_given_up(lease: i64, is_first: bool) -> bool {
+        let key = Key { is_first, is_given_up: Rc::default() };
+        let is_given_up = Rc::clone(&key.is_given_up);
+        let tasks = tokio::task::LocalSet::new();
+        tasks.spawn_local(async move {
+            let call = wait_in_queue(lease, async { Ok(key) }, pending());
+            tokio::select! {
+                biased;
+                _ = call => panic!("the key cannot exist yet"),
+                () = async {} => {}
+            }
+        });
+        tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(tasks);
+        is_given_up.get()
+    }
+
+    #[test]
+    fn an_abandoned_call_keeps_the_key_that_its_repetition_may_hold() {
+        for is_first in [false, true] {
+            assert!(!is_given_up(7, is_first));
+            assert!(is_given_up(0, is_first));
+        }
+    }
 }
