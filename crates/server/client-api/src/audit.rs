@@ -37,9 +37,8 @@ pub(crate) struct PendingRecord {
 }
 
 impl PendingRecord {
-    /// Begins the record of a call, once the log has room for it. Returns `None` if the policy
-    /// excludes the call.
-    pub(crate) async fn start(
+    /// Begins the record of a call. Returns `None` if the policy excludes the call.
+    pub(crate) fn new(
         audit_log: Option<&AuditLog>,
         call: &Call,
         request: Option<&Bytes>,
@@ -50,11 +49,15 @@ impl PendingRecord {
             return None;
         }
         let begun = Instant::now();
-        // The slot is not kept: calls may wait for hours, and would block all other records.
-        drop(audit_log.reserve().await);
         let request = Rc::new(RefCell::new(request.cloned()));
         let (audit_log, rpc) = (audit_log.clone(), call.method.rpc);
         Some(PendingRecord { audit_log, rpc, request, record: Some(record), begun })
+    }
+
+    /// Waits until the log has room, so that no call is executed while its record would be lost.
+    pub(crate) async fn wait_for_room(&self) {
+        // The slot is not kept: calls may wait for hours, and would block all other records.
+        drop(self.audit_log.reserve().await);
     }
 
     /// Sets the caller of the record.

@@ -67,6 +67,8 @@ struct Inner<M> {
     /// Memory budget for large responses.
     response_budget: ResponseBudget,
     waiting_reads: WaitingReads,
+    /// Requests that wait for the audit log. Counted apart, so that waiting reads refuse no write.
+    waiting_for_audit: WaitingReads,
     /// API version of the last caller, and its counters.
     last_client: RefCell<Option<(Option<HeaderValue>, Arc<VersionCalls>)>>,
 }
@@ -101,6 +103,7 @@ impl<M: MemberApi> Services<M> {
             audit_log,
             response_budget: answers,
             waiting_reads: WaitingReads::default(),
+            waiting_for_audit: WaitingReads::default(),
             last_client,
         }))
     }
@@ -380,7 +383,11 @@ impl<M: MemberApi> Services<M> {
 impl<M: MemberApi> Service for Services<M> {
     async fn unary(&self, call: &Call, request: Bytes, out: &mut BytesMut) -> Result<(), Status> {
         let mut pending_record =
-            PendingRecord::start(self.0.audit_log.as_ref(), call, Some(&request)).await;
+            PendingRecord::new(self.0.audit_log.as_ref(), call, Some(&request));
+        if let Some(pending_record) = &pending_record {
+            let _reservation = self.0.waiting_for_audit.reserve(request.len())?;
+            pending_record.wait_for_room().await;
+        }
         let before = out.len();
         let result = match self.check_call(call, true, &mut pending_record).await {
             Ok(caller) => self.dispatch_unary(&caller, call, request, out).await,
@@ -399,7 +406,10 @@ impl<M: MemberApi> Service for Services<M> {
         R: RequestMessages,
         W: ResponseSink,
     {
-        let mut pending_record = PendingRecord::start(self.0.audit_log.as_ref(), &call, None).await;
+        let mut pending_record = PendingRecord::new(self.0.audit_log.as_ref(), &call, None);
+        if let Some(pending_record) = &pending_record {
+            pending_record.wait_for_room().await;
+        }
         let result = match self.check_call(&call, false, &mut pending_record).await {
             Ok(caller) => {
                 if matches!(call.method.rpc, Rpc::Watch | Rpc::LeaseKeepAlive) {

@@ -6,13 +6,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use mainstay_audit::{AuditLog, Policy, Settings};
-use mainstay_grpc::errors::PERMISSION_DENIED;
+use mainstay_grpc::errors::{PERMISSION_DENIED, TOO_MANY_REQUESTS};
 use mainstay_grpc::method::Rpc;
 use mainstay_proto::prost::Message as _;
 use mainstay_proto::v3electionpb::CampaignRequest;
 use mainstay_proto::{RPCS, etcdserverpb as pb};
 use mainstay_testing::TIMEOUT;
-use mainstay_types::limits::AUDIT_RECORDS_WAITING_MAX;
+use mainstay_types::limits::{AUDIT_RECORDS_WAITING_MAX, WAITING_READS_BYTES_MAX};
 use serde_json::{Value, json};
 
 use super::super::client::{Client, get, run};
@@ -233,14 +233,36 @@ fn calls_that_wait_take_no_room_from_others() {
         };
         let mut waiting = Vec::new();
         for _ in 0..=AUDIT_RECORDS_WAITING_MAX {
-            let begun = PendingRecord::start(Some(&audited.trail), &call, None);
-            let begun = tokio::time::timeout(TIMEOUT, begun).await;
-            waiting.push(begun.expect("there is room").expect("it is recorded"));
+            let begun = PendingRecord::new(Some(&audited.trail), &call, None).expect("recorded");
+            tokio::time::timeout(TIMEOUT, begun.wait_for_room()).await.expect("there is room");
+            waiting.push(begun);
         }
         let begun = waiting.len();
         for noted in waiting {
             noted.end(Ok(()), &[]).await;
         }
         assert_eq!(audited.lines().await.len(), begun);
+    });
+}
+
+#[test]
+fn large_requests_that_wait_for_the_audit_log_have_a_limit() {
+    let audited = audited("audit-full");
+    run(async {
+        let client = Client::connect(&audited.member.address).await;
+        let slots: Vec<_> = std::iter::from_fn(|| audited.trail.try_reserve()).collect();
+        let large = pb::RangeRequest { key: vec![1; 1 << 20].into(), ..Default::default() };
+        let mut calls = tokio::task::JoinSet::new();
+        for _ in 0..=WAITING_READS_BYTES_MAX >> 20 {
+            let (client, large) = (client.clone(), large.clone());
+            calls.spawn(async move { client.call("/etcdserverpb.KV/Range", &large).await });
+        }
+        let first = tokio::time::timeout(TIMEOUT, calls.join_next()).await.expect("one is refused");
+        first
+            .expect("a call")
+            .expect("no panic")
+            .assert_refused(TOO_MANY_REQUESTS.code, TOO_MANY_REQUESTS.text);
+        calls.shutdown().await;
+        drop(slots);
     });
 }
