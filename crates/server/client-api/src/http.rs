@@ -37,6 +37,8 @@ pub(crate) struct Http<M> {
     pub(crate) v2: Option<V2<Services<M>>>,
     /// `--enable-pprof`.
     pub(crate) pprof: bool,
+    /// Whether the start has ended. The metrics listeners answer before that.
+    pub(crate) accepts_clients: tokio::sync::watch::Receiver<bool>,
 }
 
 /// A profiler within the process would unwind stacks in a signal handler, which can end a member.

@@ -19,6 +19,8 @@ use crate::metrics::health::{Check, ENDPOINTS};
 const PROGRESS: &str = "progress";
 /// Name of the check for a full disk, which also shows only when it fails.
 const DISK_SPACE: &str = "disk_space";
+/// Name of the check for the end of the start, which also shows only when it fails.
+const STARTED: &str = "started";
 
 /// Answers a health endpoint. Returns `None` for other paths.
 pub(super) async fn handle<M: MemberApi>(
@@ -52,18 +54,22 @@ pub(super) async fn handle<M: MemberApi>(
         if let Some(refusal) = only_get(asked) {
             return Some(refusal);
         }
-        let is_checked = |name| rest.is_empty() && !asked.query("exclude").any(|out| out == name);
+        let is_checked =
+            |name: &str| rest.is_empty() && !asked.query("exclude").any(|out| out == name);
         let is_liveness = *endpoint == "livez";
         let problems = [
             (DISK_SPACE, full_disk(&http.member, is_liveness)),
             (PROGRESS, stuck_threads(&http.member, is_liveness)),
+            (STARTED, starting(http, is_liveness)),
         ];
+        let failures: String = problems
+            .into_iter()
+            .filter(|(name, _)| is_checked(name))
+            .filter_map(|(name, why)| Some(format!("[-]{name} failed: {}\n", why?)))
+            .collect();
         // Answered at once, because the other checks would wait for the disk or the stuck thread.
-        for (name, why) in problems {
-            if let Some(why) = why.filter(|_| is_checked(name)) {
-                let line = format!("[-]{name} failed: {why}\n");
-                return Some(error(StatusCode::SERVICE_UNAVAILABLE, &line));
-            }
+        if !failures.is_empty() {
+            return Some(error(StatusCode::SERVICE_UNAVAILABLE, &failures));
         }
         return Some(run(http, asked, position, &chosen).await);
     }
@@ -76,6 +82,13 @@ fn full_disk<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
     let is_aside = member.disk_state() == DiskState::SteppedAside;
     let fails = !is_liveness && (is_aside || *member.out_of_service().borrow());
     fails.then(|| DISK_IS_FULL.to_owned())
+}
+
+/// Says why a member is not ready before it accepts clients. Its initial corruption check may still
+/// fail, for example.
+fn starting<M: MemberApi>(http: &Http<M>, is_liveness: bool) -> Option<String> {
+    let fails = !is_liveness && !*http.accepts_clients.borrow();
+    fails.then(|| "this member accepts no clients yet".to_owned())
 }
 
 /// Names the stuck threads, if there are any. A liveness probe fails only for a deadlock, because a
@@ -183,7 +196,7 @@ async fn read<M: MemberApi>(member: &M, serializable: bool) -> Result<(), Status
 
 async fn health<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<Body> {
     let counters = &http.registry.health;
-    match health_problem(&http.member, asked).await {
+    match health_problem(http, asked).await {
         None => {
             counters.success.inc();
             with_type(TEXT, r#"{"health":"true","reason":""}"#)
@@ -199,7 +212,8 @@ async fn health<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<B
 }
 
 /// Returns the reason why the member is not healthy, if it is not.
-async fn health_problem<M: MemberApi>(member: &M, asked: &HttpRequest) -> Option<String> {
+async fn health_problem<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Option<String> {
+    let member = &http.member;
     let excluded: Vec<String> = asked.query("exclude").collect();
     let serializable = asked.query("serializable").next().is_some_and(|value| value == "true");
     let alarms = match member.alarms().await {
@@ -222,7 +236,7 @@ async fn health_problem<M: MemberApi>(member: &M, asked: &HttpRequest) -> Option
         return Some("RAFT NO LEADER".to_owned());
     }
     // Older manifests use the serializable check as their liveness probe.
-    if let Some(why) = full_disk(member, serializable) {
+    if let Some(why) = full_disk(member, serializable).or_else(|| starting(http, serializable)) {
         return Some(why);
     }
     if let Some(why) = stuck_threads(member, serializable) {

@@ -408,7 +408,7 @@ impl<M: MemberApi> Server<M> {
         let (member, shutdown) = (self.member.clone(), shutdown.clone());
         let (config, raft) = (self.config.clone(), self.raft.clone());
         let (audit_log, response_budget) = (self.audit_log.clone(), response_budget.clone());
-        let message_bytes = self.message_bytes();
+        let (message_bytes, accepts_clients) = (self.message_bytes(), self.accepts_clients.clone());
         move || {
             let counters = GrpcCounters::new(Arc::clone(&registry.shards[number]));
             let services = Services::new(
@@ -424,7 +424,15 @@ impl<M: MemberApi> Server<M> {
             let v2 = || V2::new(services.clone(), response_budget, message_bytes);
             let v2 = config.v2.then(v2);
             ShardContext {
-                http: Http { member, access, registry, gateway, v2, pprof: config.pprof },
+                http: Http {
+                    member,
+                    access,
+                    registry,
+                    gateway,
+                    v2,
+                    pprof: config.pprof,
+                    accepts_clients,
+                },
                 services,
                 counters,
                 message_bytes,

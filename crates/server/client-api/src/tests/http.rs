@@ -276,3 +276,23 @@ fn an_idle_connection_stays_and_half_a_head_does_not() {
         assert!(begun.elapsed() >= header_timeout / 2, "a head that has just begun has its time");
     });
 }
+
+#[test]
+fn a_member_that_accepts_no_clients_yet_is_alive_and_not_ready() {
+    let (ready, accepts_clients) = tokio::sync::watch::channel(false);
+    let config = ServerConfig { metrics_urls: vec!["http://127.0.0.1:0".into()], ..local() };
+    let server =
+        Running::with(Fake::default(), config, |it| it.accept_clients_when(accepts_clients));
+    let address = host(&server.metrics[0]);
+    run(async {
+        for status in [503, 200] {
+            for path in ["/readyz", "/health"] {
+                assert_eq!(get(&address, path).await.0, status, "{path}");
+            }
+            for path in ["/livez", "/health?serializable=true"] {
+                assert_eq!(get(&address, path).await.0, 200, "{path}");
+            }
+            ready.send_replace(true);
+        }
+    });
+}
