@@ -364,9 +364,14 @@ impl Handle {
         }
     }
 
+    /// Waits for the hash of the compaction at `revision`, if that is being computed.
+    pub async fn until_compaction_hashed(&self, revision: i64) {
+        self.shared.hashes.until_computed(revision).await;
+    }
+
     /// Returns the hash of the key space up to `revision`, where 0 means the newest. The hash of a
     /// compacted revision was stored before its rows were deleted (etcd, `HashByRev`). Reads the
-    /// whole history, so call it on the read pool.
+    /// whole history, so call it on the read pool, after [`Handle::until_compaction_hashed`].
     ///
     /// # Errors
     /// A compacted or future revision, or a disk that fails.

@@ -475,6 +475,7 @@ impl MemberApi for LocalMember {
 
     async fn hash_kv(&self, request: &Authorized<pb::HashKvRequest>) -> Result<HashKv, Status> {
         let revision = request.revision;
+        self.handle.until_compaction_hashed(revision).await;
         self.on_read_pool(move |this| {
             let view = this.handle.view();
             let hash = this.handle.hash_kv(revision).map_err(IntoStatus::into_status)?;

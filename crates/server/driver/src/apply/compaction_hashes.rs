@@ -9,7 +9,8 @@ use std::sync::Arc;
 use mainstay_env::Disk;
 use mainstay_env_os::yield_core;
 use mainstay_mvcc::{HashKv, MvccError, View};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
@@ -65,7 +66,7 @@ impl Part for HashPart {
 #[derive(Default)]
 struct Inner {
     table: Mutex<Table>,
-    done: Condvar,
+    done: Notify,
 }
 
 #[derive(Default)]
@@ -124,18 +125,25 @@ impl CompactionHashes {
         table.store += 1;
         table.known.clear();
         drop(table);
-        self.inner.done.notify_all();
+        self.inner.done.notify_waiters();
     }
 
-    /// Returns the hash of the compaction at exactly `revision`, if there is one. Blocks while that
-    /// hash is being computed, so do not call it on a thread that serves clients.
-    pub(crate) fn get(&self, revision: i64) -> Option<HashKv> {
-        let mut table = self.inner.table.lock();
+    /// Waits until the compaction at `revision` is not being hashed.
+    pub(crate) async fn until_computed(&self, revision: i64) {
         loop {
-            match table.known.get(&revision)? {
-                HashState::Hash(hash) => return Some(*hash),
-                HashState::Computing => self.inner.done.wait(&mut table),
+            let done = self.inner.done.notified();
+            if !self.is_computing(revision) {
+                return;
             }
+            done.await;
+        }
+    }
+
+    /// Returns the hash of the compaction at exactly `revision`, if it is finished.
+    pub(crate) fn get(&self, revision: i64) -> Option<HashKv> {
+        match self.inner.table.lock().known.get(&revision)? {
+            HashState::Hash(hash) => Some(*hash),
+            HashState::Computing => None,
         }
     }
 
@@ -188,7 +196,7 @@ impl Inner {
             table.evict_oldest();
         }
         drop(table);
-        self.done.notify_all();
+        self.done.notify_waiters();
         is_current
     }
 }
@@ -215,12 +223,25 @@ mod tests {
         table.store
     }
 
+    /// Otherwise each repeated request would take a thread of the read pool.
+    #[test]
+    fn a_request_waits_for_a_hash_without_a_thread() {
+        let (hashes, _) = CompactionHashes::new(Arc::new(mainstay_env_sim::SimDisk::new(1)));
+        let store = begin(&hashes);
+        assert_eq!(hashes.get(5), None);
+        let mut waiting = std::pin::pin!(hashes.until_computed(5));
+        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+        assert!(waiting.as_mut().poll(&mut context).is_pending());
+        hashes.inner.finish(store, 5, Ok(HASH));
+        assert!(waiting.poll(&mut context).is_ready());
+    }
+
     #[test]
     fn a_hash_of_a_replaced_store_is_dropped() {
         let (hashes, _) = CompactionHashes::new(Arc::new(mainstay_env_sim::SimDisk::new(1)));
         let before = begin(&hashes);
         hashes.clear();
-        assert_eq!(hashes.get(5), None, "without waiting");
+        assert_eq!(hashes.get(5), None);
         // The same compaction, in the store that has taken its place.
         let after = begin(&hashes);
         hashes.inner.finish(before, 5, Ok(HashKv { hash: 8, ..HASH }));
