@@ -380,7 +380,7 @@ async fn tls_handshake(
         Limit::HandshakeSeconds.refuse(remote);
         io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out")
     };
-    let accepting = async { TlsAcceptor::from(tls.reloaded().await?).accept(io).await };
+    let accepting = async { TlsAcceptor::from(tls.reloaded().await).accept(io).await };
     let accepted = tokio::time::timeout(accept_loop.handshake_timeout, accepting).await;
     let stream = accepted.map_err(timed_out)?.map_err(|error| {
         if is_refusal(&error) {

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mainstay_certificates::{Certificate, with_reason};
 use rustls::ServerConfig;
@@ -19,6 +20,8 @@ use crate::errors::Rejection;
 
 /// Most checks of the files that wait in blocking pools. A check outlives an abandoned handshake.
 const QUEUED_CHECKS_MAX: usize = 1024;
+/// Longest wait of a handshake for the check. A follower may need a new connection to renew a lease.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Server side of TLS for one listener. Files are reloaded when they change.
 pub struct ServerTls {
@@ -52,25 +55,27 @@ impl ServerTls {
         io: IO,
     ) -> io::Result<(TlsStream<IO>, Option<RevocationGuard>)> {
         let stream =
-            TlsAcceptor::from(self.reloaded().await?).accept(io).await.map_err(with_reason)?;
+            TlsAcceptor::from(self.reloaded().await).accept(io).await.map_err(with_reason)?;
         let let_in = self.register_connection(stream.get_ref().1.peer_certificates());
         Ok((stream, let_in.map_err(io::Error::other)?))
     }
 
     /// Reloads changed files on the runtime's blocking pool, and returns the configuration. So, as
-    /// in etcd, the first handshake after a change uses the new files.
-    ///
-    /// # Errors
-    /// The runtime shuts down.
-    pub async fn reloaded(self: &Arc<Self>) -> io::Result<Arc<ServerConfig>> {
-        let permit = Arc::clone(&self.queued_checks).acquire_owned().await;
+    /// in etcd, the first handshake after a change uses the new files. While a file hangs, the files
+    /// that were read last are used.
+    pub async fn reloaded(self: &Arc<Self>) -> Arc<ServerConfig> {
         let this = Arc::clone(self);
-        tokio::task::spawn_blocking(move || {
-            this.reload_if_changed();
-            drop(permit);
-        })
-        .await?;
-        Ok(self.config.current())
+        let check = async move {
+            let permit = Arc::clone(&this.queued_checks).acquire_owned().await;
+            let reload = move || {
+                this.reload_if_changed();
+                drop(permit);
+            };
+            tokio::task::spawn_blocking(reload).await
+        };
+        // The task also fails when the runtime shuts down, and the handshake ends then.
+        let _ = tokio::time::timeout(CHECK_TIMEOUT, check).await;
+        self.config.current()
     }
 
     /// Reloads changed files, and warns of certificates that expire soon. A file may hang, so the

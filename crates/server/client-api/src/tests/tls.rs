@@ -272,6 +272,23 @@ fn certificates_are_read_again_when_they_change() {
 }
 
 #[test]
+fn a_certificate_file_that_hangs_stops_no_handshake() {
+    let (dir, authority) = (scratch("reload-hangs"), Authority::new());
+    let server = serve(files(&dir, &authority.leaf()));
+    let (pipe, cert) = (dir.join("pipe"), dir.join("cert.pem"));
+    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().expect("runs").success());
+    std::fs::rename(&pipe, &cert).expect("renamed");
+    // The pipe opens once a reload reads it, and that read then hangs.
+    let writer = std::fs::File::create(&cert).expect("opened");
+    run(async {
+        let config = client_config(authority.roots(), None, &["h2"]);
+        connect(&server.address(), config).await.expect("a handshake");
+    });
+    std::fs::remove_dir_all(&dir).expect("removed");
+    drop(writer);
+}
+
+#[test]
 fn versions_are_bounded() {
     let (dir, authority) = (scratch("versions"), Authority::new());
     let mut files = files(&dir, &authority.leaf());
