@@ -89,7 +89,7 @@ pub(crate) struct Dialer {
     tls: Option<Arc<ClientTls>>,
     /// How long connecting may take.
     timeout: Duration,
-    /// How long written data may stay unacknowledged.
+    /// How long written data may stay unacknowledged. Zero leaves that to the system.
     write_timeout: Duration,
     /// Local address of connections, if the system does not choose it.
     local_addr: Option<IpAddr>,
@@ -103,6 +103,11 @@ impl Dialer {
     pub(crate) fn new(tls: Option<ClientTls>, options: &Options) -> Dialer {
         let Options { dial_timeout: timeout, write_timeout, local_addr, .. } = *options;
         Dialer { tls: tls.map(Arc::new), timeout, write_timeout, local_addr }
+    }
+
+    /// Returns a dialer for callers that limit the time of their writes themselves.
+    pub(crate) fn without_write_timeout(&self) -> Dialer {
+        Dialer { tls: self.tls.clone(), write_timeout: Duration::ZERO, ..*self }
     }
 
     /// Opens a connection to `origin`, which ends when it is dropped.

@@ -71,7 +71,7 @@ async fn post(shared: &Shared, peer: &Peer, message: &Message) -> Result<(), NoR
         request
     };
     let result = match peer.pool.request(&shared.dialer, &origin, request).await {
-        Ok(answer) => check_response(shared, peer, &answer).map_err(NoResponse::MaybeSent),
+        Ok(answer) => check_response(shared, peer, message, &answer).map_err(NoResponse::MaybeSent),
         Err(error) => Err(error),
     };
     match &result {
@@ -86,10 +86,11 @@ async fn post(shared: &Shared, peer: &Peer, message: &Message) -> Result<(), NoR
 /// [`Rejected::Mismatch`]: crate::shared::Rejected::Mismatch
 const MISMATCH: &str = "mismatch member";
 
-/// Checks the response to a POST (http.md 3.6).
+/// Checks the response to the POST of `message` (http.md 3.6).
 pub(crate) fn check_response(
     shared: &Shared,
     peer: &Peer,
+    message: &Message,
     answer: &FullResponse,
 ) -> io::Result<()> {
     let text = answer.text();
@@ -99,6 +100,8 @@ pub(crate) fn check_response(
         // Another member has taken over the address of one that left, and a change of the
         // membership will follow. Go's members take this response for their own removal, and stop.
         (403, text) if text.contains(MISMATCH) => text.to_owned(),
+        // A forwarded message names its first sender, and the refusal is about that member.
+        (403, text) if message.from != me.1 => text.to_owned(),
         (403, _) => {
             shared.local().report_removed();
             REMOVED.to_owned()

@@ -114,7 +114,8 @@ async fn post(
     let mut head = BytesMut::new();
     encode_plain(message, &mut head);
     let answer = async {
-        let mut connection = shared.dialer.connect(&origin).await?;
+        // The peer reads nothing while it syncs, and Linux counts that as a write that times out.
+        let mut connection = shared.dialer.without_write_timeout().connect(&origin).await?;
         let (parts, body) = mpsc::channel(1);
         let body = RequestBody::Parts(body);
         let mut request = Peer::request(shared, &origin, Method::POST, "/raft/snapshot", body);
@@ -127,7 +128,7 @@ async fn post(
         reading.map_err(|_| timed_out("the answer does not end"))?
     };
     let answer: io::Result<FullResponse> = answer.await;
-    let result = answer.and_then(|answer| check_response(shared, peer, &answer));
+    let result = answer.and_then(|answer| check_response(shared, peer, message, &answer));
     if result.is_err() {
         peer.picker.unreachable(&origin);
     }

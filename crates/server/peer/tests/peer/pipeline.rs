@@ -10,7 +10,7 @@ use mainstay_raft::{Message, MessageKind};
 use mainstay_types::MemberId;
 use mainstay_types::limits::PEER_STREAM_QUEUE_MAX;
 
-use crate::support::{Node, TIMEOUT, cluster, numbered, refusing_url, wait};
+use crate::support::{Node, Recorded, TIMEOUT, cluster, numbered, refusing_url, wait};
 
 /// A peer that refuses streams, accepts messages, and records their bodies.
 struct RecordingPeer {
@@ -136,4 +136,16 @@ fn proposals_that_wait_for_a_stream_that_ends_are_given_back() {
     let unsent = a.fake.wait_until(|seen| Some(numbers(&seen.unsent)));
     let twice: Vec<&u64> = unsent.iter().filter(|number| arrived.contains(number)).collect();
     assert!(twice.is_empty(), "arrived and given back: {twice:?}");
+}
+
+#[test]
+fn a_forwarded_message_of_a_removed_member_stops_no_other_one() {
+    let (follower, leader, removed) = (Node::start(1), Node::start(2), Node::start(3));
+    // The leader opens no stream to a member that it does not know, so messages are posted.
+    leader.update_members(&[leader.as_member()]);
+    leader.fake.removed.lock().insert(removed.id());
+    follower.update_members(&[follower.as_member(), leader.as_member()]);
+    follower.transport.send(vec![numbered(MessageKind::ReadIndex, &removed, &leader, 1)]);
+    let is_removed = |seen: &mut Recorded| seen.unreachable.pop().map(|_| seen.reported_removed);
+    assert!(!follower.fake.wait_until(is_removed));
 }

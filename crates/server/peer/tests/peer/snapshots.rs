@@ -46,7 +46,7 @@ impl DbCopy for Db {
     }
 }
 
-fn snapshot(from: &Node, to: &Node) -> Message {
+pub(crate) fn snapshot(from: &Node, to: &Node) -> Message {
     let conf_state = ConfState { voters: vec![MemberId(1), MemberId(2)], ..ConfState::default() };
     let snapshot =
         Snapshot { data: "{\"v2\":true}".into(), index: Index(1_000), term: Term(6), conf_state };

@@ -13,6 +13,7 @@ use mainstay_peer::Options;
 use mainstay_raft::{Entry, MessageKind};
 use mainstay_types::MemberId;
 
+use crate::snapshots::{Db, snapshot};
 use crate::support::{CLUSTER, FakeMember, Listener, Node, Recorded, numbered, wait};
 
 const SHORT: Duration = Duration::from_millis(300);
@@ -20,6 +21,8 @@ const SHORT: Duration = Duration::from_millis(300);
 const LONG: Duration = Duration::from_secs(3_600);
 /// Time after which a POST fails, whatever the write timeout is.
 const POST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which a snapshot may stall.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn with_timeouts(timeout: Duration) -> Node {
     let tune = |options| Options { read_timeout: timeout, write_timeout: timeout, ..options };
@@ -111,4 +114,23 @@ fn connections_that_take_no_bytes_are_closed_after_the_write_timeout() {
     }
     let failed = long.0.fake.wait_until(|seen| Some(failures(seen)));
     assert!(failed == 0 || begun.elapsed() >= POST_TIMEOUT);
+}
+
+/// A follower reads nothing while it syncs a part of the snapshot.
+#[test]
+fn a_snapshot_outlasts_the_write_timeout() {
+    let (node, other) = (with_timeouts(SHORT), Node::start(2));
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    set_peer(&node, &listener);
+    let begun = Instant::now();
+    node.transport.send_snapshot(snapshot(&node, &other), Db::whole(16 << 20));
+    // Messages that run into the write timeout tell that it has passed.
+    for times in 1..=3 {
+        let mut message = numbered(MessageKind::App, &node, &other, 1);
+        message.entries = vec![Entry { data: vec![7; 16 << 20].into(), ..Entry::default() }];
+        node.transport.send(vec![message]);
+        node.fake.wait_until(|seen| (seen.unreachable.len() >= times).then_some(()));
+    }
+    let has_ended = node.fake.wait_until(|seen| Some(!seen.snapshots_sent.is_empty()));
+    assert!(!has_ended || begun.elapsed() >= STALL_TIMEOUT);
 }
