@@ -5,8 +5,8 @@
 //! waits gives up its key.
 //!
 //! A caller may repeat its call on another member, with the same lease and so with the same key. A
-//! member that lags must not delete that key, or two callers hold the lock. So, as in etcd, the key
-//! stays if the caller has left before the wait began, or after it ended.
+//! member that lags must not delete that key, or two callers hold the lock. So, as in etcd, a
+//! call ends with its caller until the wait begins, and keeps its key once the wait has ended.
 
 use std::future::Future;
 
@@ -39,37 +39,45 @@ pub(super) async fn wait_in_queue<P: QueueEntry>(
     enter: impl Future<Output = Result<P, Status>> + 'static,
     stopped: impl Future<Output = Status> + 'static,
 ) -> Result<P::Reply, Status> {
-    let (mut sender, receiver) = oneshot::channel();
-    let task = async move {
-        let mut entry = match enter.await {
-            Ok(entry) => entry,
-            // If the caller is gone, the error is dropped.
-            Err(status) => return drop(sender.send(Err(status))),
-        };
-        let may_be_repeated = lease != 0;
-        if may_be_repeated && sender.is_closed() {
-            return;
-        }
-        let waited = tokio::select! {
-            biased;
-            waited = entry.wait_until_first() => waited.map_err(|status| (CallerState::Connected, status)),
-            () = sender.closed() => Err((CallerState::Disconnected, gone())),
-            status = stopped => Err((CallerState::Disconnected, status)),
-        };
-        match waited {
-            Ok(reply) => {
-                if sender.send(Ok(reply)).is_err() && !may_be_repeated {
-                    entry.give_up(CallerState::Disconnected).await;
-                }
+    let (sender, receiver) = oneshot::channel();
+    if lease == 0 {
+        drop(tokio::task::spawn_local(async move {
+            match enter.await {
+                Ok(entry) => wait(entry, stopped, sender, false).await,
+                // If the caller is gone, the error is dropped.
+                Err(status) => drop(sender.send(Err(status))),
             }
-            Err((caller, status)) => {
-                entry.give_up(caller).await;
-                let _ = sender.send(Err(status));
-            }
-        }
-    };
-    drop(tokio::task::spawn_local(task));
+        }));
+    } else {
+        drop(tokio::task::spawn_local(wait(enter.await?, stopped, sender, true)));
+    }
     receiver.await.unwrap_or_else(|_| Err(gone()))
+}
+
+/// Waits until the key is the first, and tells the caller. Gives the key up if the caller leaves.
+async fn wait<P: QueueEntry>(
+    mut entry: P,
+    stopped: impl Future<Output = Status>,
+    mut sender: oneshot::Sender<Result<P::Reply, Status>>,
+    may_be_repeated: bool,
+) {
+    let waited = tokio::select! {
+        biased;
+        waited = entry.wait_until_first() => waited.map_err(|status| (CallerState::Connected, status)),
+        () = sender.closed() => Err((CallerState::Disconnected, gone())),
+        status = stopped => Err((CallerState::Disconnected, status)),
+    };
+    match waited {
+        Ok(reply) => {
+            if sender.send(Ok(reply)).is_err() && !may_be_repeated {
+                entry.give_up(CallerState::Disconnected).await;
+            }
+        }
+        Err((caller, status)) => {
+            entry.give_up(caller).await;
+            let _ = sender.send(Err(status));
+        }
+    }
 }
 
 fn gone() -> Status {
@@ -102,28 +110,37 @@ mod tests {
         }
     }
 
-    /// Returns whether the key is given up if its caller leaves while the key is being created.
-    fn is_given_up(lease: i64, is_first: bool) -> bool {
+    /// Lets the caller leave before the key exists or, with `is_slow` false, just afterwards. Returns
+    /// whether the key is created, and whether it is given up.
+    fn abandon(lease: i64, is_slow: bool, is_first: bool) -> [bool; 2] {
         let key = Key { is_first, is_given_up: Rc::default() };
-        let is_given_up = Rc::clone(&key.is_given_up);
+        let outcome = [Rc::<Cell<bool>>::default(), Rc::clone(&key.is_given_up)];
+        let is_created = Rc::clone(&outcome[0]);
+        let enter = async move {
+            if is_slow {
+                tokio::task::yield_now().await;
+            }
+            is_created.set(true);
+            Ok(key)
+        };
         let tasks = tokio::task::LocalSet::new();
         tasks.spawn_local(async move {
-            let call = wait_in_queue(lease, async { Ok(key) }, pending());
+            let call = wait_in_queue(lease, enter, pending());
             tokio::select! {
                 biased;
-                _ = call => panic!("the key cannot exist yet"),
+                _ = call => panic!("the wait cannot have ended"),
                 () = async {} => {}
             }
         });
         tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(tasks);
-        is_given_up.get()
+        outcome.map(|flag| flag.get())
     }
 
     #[test]
-    fn an_abandoned_call_keeps_the_key_that_its_repetition_may_hold() {
-        for is_first in [false, true] {
-            assert!(!is_given_up(7, is_first));
-            assert!(is_given_up(0, is_first));
-        }
+    fn an_abandoned_call_leaves_the_key_alone_that_its_repetition_may_hold() {
+        assert_eq!(abandon(7, true, true), [false, false], "no write follows the caller's end");
+        assert_eq!(abandon(7, false, true), [true, false], "the key holds the lock");
+        assert_eq!(abandon(7, false, false), [true, true], "the key waits");
+        assert_eq!(abandon(0, true, true), [true, true], "nobody else knows the lease");
     }
 }
