@@ -67,8 +67,9 @@ struct Inner<M> {
     /// Memory budget for large responses.
     response_budget: ResponseBudget,
     waiting_reads: WaitingReads,
-    /// Requests that wait for the audit log. Counted apart, so that waiting reads refuse no write.
-    waiting_for_audit: WaitingReads,
+    /// Requests whose checks wait, for the audit log or for a member that lags. Counted apart, so
+    /// that waiting reads refuse no write.
+    waiting_for_checks: WaitingReads,
     /// API version of the last caller, and its counters.
     last_client: RefCell<Option<(Option<HeaderValue>, Arc<VersionCalls>)>>,
 }
@@ -103,7 +104,7 @@ impl<M: MemberApi> Services<M> {
             audit_log,
             response_budget: answers,
             waiting_reads: WaitingReads::default(),
-            waiting_for_audit: WaitingReads::default(),
+            waiting_for_checks: WaitingReads::default(),
             last_client,
         }))
     }
@@ -384,12 +385,14 @@ impl<M: MemberApi> Service for Services<M> {
     async fn unary(&self, call: &Call, request: Bytes, out: &mut BytesMut) -> Result<(), Status> {
         let mut pending_record =
             PendingRecord::new(self.0.audit_log.as_ref(), call, Some(&request));
+        let reservation = self.0.waiting_for_checks.reserve(request.len())?;
         if let Some(pending_record) = &pending_record {
-            let _reservation = self.0.waiting_for_audit.reserve(request.len())?;
             pending_record.wait_for_room().await;
         }
         let before = out.len();
-        let result = match self.check_call(call, true, &mut pending_record).await {
+        let caller = self.check_call(call, true, &mut pending_record).await;
+        drop(reservation);
+        let result = match caller {
             Ok(caller) => self.dispatch_unary(&caller, call, request, out).await,
             Err(status) => Err(status),
         };
@@ -407,7 +410,10 @@ impl<M: MemberApi> Service for Services<M> {
         W: ResponseSink,
     {
         let mut pending_record = PendingRecord::new(self.0.audit_log.as_ref(), &call, None);
-        if let Some(pending_record) = &pending_record {
+        // A lease could expire during the wait.
+        if let Some(pending_record) = &pending_record
+            && call.method.rpc != Rpc::LeaseKeepAlive
+        {
             pending_record.wait_for_room().await;
         }
         let result = match self.check_call(&call, false, &mut pending_record).await {

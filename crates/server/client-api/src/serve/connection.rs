@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http::header::{AUTHORIZATION, CONNECTION};
+use http::header::CONNECTION;
 use http::{HeaderMap, HeaderValue, Request, Response, Version};
 use hyper::body::{Body as _, Incoming};
 use hyper::rt::Executor;
@@ -219,18 +219,12 @@ struct ConnectionContext<M> {
 impl<M: MemberApi> ConnectionContext<M> {
     /// Returns whether a successful response to this request proves that the client has access.
     /// While authentication is on, a request that needs no credentials proves nothing.
-    fn proves_access(&self, path: &str, headers: &HeaderMap, http1: bool) -> bool {
+    /// Nor does a token, because some calls ignore it. `check_access` looks at tokens.
+    fn proves_access(&self, path: &str, http1: bool) -> bool {
         let is_call = !http1 || path.starts_with("/v3");
-        let member = &self.shard.http.member;
-        !member.auth_enabled()
+        !self.shard.http.member.auth_enabled()
             || self.client.common_name.is_some()
-            // A call with a token succeeds only if the token is valid. Other paths ignore these
-            // headers.
-            || is_call
-                && (headers.contains_key(if http1 { "grpc-metadata-token" } else { "token" })
-                    || headers.contains_key(AUTHORIZATION)
-                    || path.ends_with("/Authenticate")
-                    || path.ends_with("/authenticate"))
+            || is_call && (path.ends_with("/Authenticate") || path.ends_with("/authenticate"))
     }
 
     /// Trusts a client with a valid token before its request is read. Without authentication the
@@ -252,7 +246,7 @@ impl<M: MemberApi> ConnectionContext<M> {
         if !self.admission.is_trusted() {
             self.check_access(headers);
         }
-        !self.admission.is_trusted() && self.proves_access(path, headers, http1)
+        !self.admission.is_trusted() && self.proves_access(path, http1)
     }
 }
 

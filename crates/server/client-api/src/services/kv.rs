@@ -183,12 +183,14 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
         seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
+        let reservation = self.0.waiting_for_checks.reserve(request.len())?;
         let request: pb::PutRequest = decode(request)?;
         seen.set_key("put", &request.key, true);
         self.check_quota(caller, &request, quota::put_cost(&request)).await?;
         check::put(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
         self.check_prefix_quotas(&request, |test| test(&request.key)).await?;
+        drop(reservation);
         let reply = self.member().put(request).await;
         seen.revision = reply.as_ref().ok().and_then(|it| it.header).map_or(0, |it| it.revision);
         self.registry().requests.record(Kind::Put, seen.start, reply.is_ok());
@@ -204,10 +206,12 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
         seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
+        let reservation = self.0.waiting_for_checks.reserve(request.len())?;
         let request: pb::DeleteRangeRequest = decode(request)?;
         seen.set_key("delete", &request.key, request.range_end.is_empty());
         check::delete_range(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
+        drop(reservation);
         let reply = self.member().delete_range(request).await;
         if let Some(reply) = reply.as_ref().ok().filter(|it| it.deleted > 0) {
             (seen.revision, seen.count) = (reply.header.map_or(0, |it| it.revision), reply.deleted);
@@ -228,12 +232,14 @@ impl<M: MemberApi> Services<M> {
         seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
         let bytes = request.len();
+        let unchecked = self.0.waiting_for_checks.reserve(bytes)?;
         let request = nested::decode_txn(request).map_err(undecodable)?;
         seen.set_txn(&request);
         self.check_quota(caller, &request, quota::txn_cost(&request)).await?;
         check::txn(&request, self.member().settings().max_txn_ops)
             .map_err(IntoStatus::into_status)?;
         let (kind, reply) = if classify::is_read_only(&request) {
+            drop(unchecked);
             let _reservation = self.0.waiting_reads.reserve(bytes)?;
             (Kind::ReadonlyTxn, self.read_txn(caller, call, request, seen).await)
         } else {
@@ -243,6 +249,7 @@ impl<M: MemberApi> Services<M> {
                 super::prefix_quota::puts_any(&request, test)
             })
             .await?;
+            drop(unchecked);
             (Kind::Txn, self.member().txn(request).await.map(|reply| (reply, None)))
         };
         reply.iter().for_each(|(reply, _)| seen.set_outcome(reply));

@@ -223,6 +223,25 @@ fn connections_without_a_login_are_closed_for_others() {
 }
 
 #[test]
+fn a_public_call_with_a_forged_token_makes_no_connection_trusted() {
+    let (config, login) = (with_connections(6), Login::new(4));
+    let member = RealMember::start_logging_in("forged-token", Options::default(), config, login);
+    run(async {
+        let root = Client::connect(&member.address).await;
+        enable(&root).await;
+        let mut crowd = Vec::new();
+        for _ in 0..5 {
+            let client = Client::connect(&member.address).await;
+            let mut check = client.request("/grpc.health.v1.Health/Check");
+            check.headers_mut().insert("token", http::HeaderValue::from_static("x"));
+            assert_eq!(client.send(check, super::client::frame(&[])).await.code, 0);
+            crowd.push(client);
+        }
+        log_in(&Client::connect(&member.address).await, "root").await;
+    });
+}
+
+#[test]
 fn connections_with_a_successful_call_stay_open() {
     let server = Running::start(with_connections(8));
     run(async {

@@ -266,3 +266,18 @@ fn large_requests_that_wait_for_the_audit_log_have_a_limit() {
         drop(slots);
     });
 }
+
+#[test]
+fn a_full_audit_log_delays_no_renewal() {
+    let audited = audited("audit-renewal");
+    run(async {
+        let client = Client::connect(&audited.member.address).await;
+        let _slots: Vec<_> = std::iter::from_fn(|| audited.trail.try_reserve()).collect();
+        let renewal = async {
+            let mut stream = Stream::open(&client, "", "/etcdserverpb.Lease/LeaseKeepAlive").await;
+            stream.send(&pb::LeaseKeepAliveRequest { id: 1 }.encode_to_vec());
+            stream.next().await.expect("a response");
+        };
+        tokio::time::timeout(TIMEOUT, renewal).await.expect("it does not wait");
+    });
+}
