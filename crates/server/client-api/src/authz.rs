@@ -357,7 +357,12 @@ pub(crate) async fn authorize_lease<M: MemberApi, T>(
     // A renewal that passes must not wait for the applier, because the lease may expire meanwhile.
     let renews =
         || what == LeaseAccess::Renew && member.may_renew(caller.identity(), lease) == Some(true);
-    if auth.check_admin(caller.identity()).is_err() && !renews() {
+    let has_passed = auth.check_admin(caller.identity()).is_ok() || renews();
+    if has_passed && what == LeaseAccess::Renew {
+        // No second check, which would refuse a token that is newer than this member's users.
+        return Ok(Authorized::new(request, caller.identity().clone(), auth.is_enabled()));
+    }
+    if !has_passed {
         // A member that lags may not know all keys of the lease, or a permission that was granted.
         member.linearizable().await?;
         caller = caller.refresh(member)?;

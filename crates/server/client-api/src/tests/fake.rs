@@ -273,7 +273,9 @@ impl MemberApi for Fake {
 
     fn token_owner(&self, token: &str) -> Option<TokenOwner> {
         let user = self.0.tokens.lock().get(token)?.clone();
-        Some(TokenOwner { user, revision: None, ends_with_password: true })
+        // A token of etcd, from a member that has applied more changes of users.
+        let revision = (token == "newer").then_some(u64::MAX);
+        Some(TokenOwner { user, revision, ends_with_password: revision.is_none() })
     }
 
     fn signed_revision(&self, token: &str) -> Option<u64> {

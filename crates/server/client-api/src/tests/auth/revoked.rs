@@ -267,6 +267,21 @@ fn a_change_of_users_during_the_check_of_a_renewal_does_not_end_its_stream() {
 }
 
 #[test]
+fn a_member_that_lags_renews_a_lease_for_a_newer_token() {
+    let (member, lagging) = (member("auth-newer-renewal"), super::super::fake::Running::plain());
+    run(async {
+        bob(&Client::connect(&member.address).await).await;
+        let state = &lagging.member.0;
+        *state.auth.lock() = member.auth();
+        state.tokens.lock().insert("newer".into(), "bob".into());
+        let client = Client::connect(&lagging.address()).await;
+        let mut alive = Stream::open(&client, "newer", KEEP_ALIVE).await;
+        alive.send(&pb::LeaseKeepAliveRequest { id: 4 }.encode_to_vec());
+        soon(alive.next()).await.expect("an answer");
+    });
+}
+
+#[test]
 fn a_member_that_lags_serves_the_reads_of_valid_users() {
     let (member, lagging) = (member("auth-lag-valid"), super::super::fake::Running::plain());
     run(async {
