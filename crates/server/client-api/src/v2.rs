@@ -285,6 +285,11 @@ async fn change<S: Service>(
                 return Err(V2Error::new(Code::InvalidField, "a read changes nothing"));
             }
         };
+        // Watchers get no `expire` for a node whose key is replaced. If a revocation succeeds, the
+        // transaction may fail, and the next view lacks the node.
+        for lease in view.overdue.iter().filter(|_| matches!(operation, Operation::Put(_))) {
+            revoke(calls, Some(*lease)).await;
+        }
         let lease = match plan.ttl {
             Some(ttl) => Some(grant(calls, ttl).await?),
             None => None,
@@ -313,7 +318,7 @@ async fn grant<S: Service>(calls: &InternalClient<S>, ttl: Duration) -> Result<i
     Ok(granted.map_err(|status| internal_error(&status))?.id)
 }
 
-/// Revokes a lease without keys. If that fails, the lease expires on its own.
+/// Revokes a lease that no node needs. If that fails, the lease expires on its own.
 async fn revoke<S: Service>(calls: &InternalClient<S>, lease: Option<i64>) {
     if let Some(id) = lease {
         let request = pb::LeaseRevokeRequest { id };

@@ -235,6 +235,22 @@ fn a_time_to_live_ends_a_node_and_what_is_in_it() {
     });
 }
 
+/// A new leader extends leases, so a key may outlive its node.
+#[test]
+fn an_expired_node_has_its_event_before_it_is_replaced() {
+    let member = start("v2-overdue");
+    run(async {
+        let base64 = |text: &str| mainstay_types::base64::encode(text.as_bytes());
+        let (key, value) = (base64("etcd-v2/a"), base64(r#"{"value":"1","expiresMillis":1}"#));
+        post(&member.address, "/v3/lease/grant", r#"{"ID":7,"TTL":600}"#).await;
+        let put = json!({"key": key, "value": value, "lease": 7}).to_string();
+        post(&member.address, "/v3/kv/put", &put).await;
+        assert_eq!(ask(&member.address, "PUT /a value=2&prevExist=false").await.0, 201);
+        let (_, first) = ask(&member.address, "GET /a?wait=true&waitIndex=3").await;
+        assert_eq!(first["action"], "expire");
+    });
+}
+
 /// The names in a queue are in the order in which the keys were added.
 #[test]
 fn names_in_a_queue_follow_each_other() {

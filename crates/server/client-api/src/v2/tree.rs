@@ -115,6 +115,8 @@ pub(super) struct View {
     nodes: BTreeMap<String, StoredNode>,
     /// Last revisions of all keys that were read, including keys that are not valid nodes.
     changed: BTreeMap<Bytes, i64>,
+    /// Leases of nodes that have expired and still have their keys. A new leader extends leases.
+    pub(super) overdue: Vec<i64>,
 }
 
 /// A node and its lease.
@@ -128,12 +130,15 @@ impl View {
     pub(super) fn new(revision: i64, now: Duration, mut kvs: Vec<KeyValue>) -> View {
         // Directories sort before their nodes.
         kvs.sort_by(|a, b| a.key.cmp(&b.key));
-        let mut view = View { revision, now, nodes: BTreeMap::new(), changed: BTreeMap::new() };
+        let (nodes, changed, overdue) = Default::default();
+        let mut view = View { revision, now, nodes, changed, overdue };
         for kv in kvs {
             view.changed.insert(kv.key.clone(), kv.mod_revision);
             let Some(node) = node(&kv) else { continue };
             let is_over = node.expires.is_some_and(|end| end <= now);
-            if !is_over && view.holds(&node) {
+            if is_over && kv.lease != 0 {
+                view.overdue.push(kv.lease);
+            } else if !is_over && view.holds(&node) {
                 view.nodes.insert(node.path.clone(), StoredNode { node, lease: kv.lease });
             }
         }
