@@ -97,6 +97,11 @@ pub trait File: Send + Sync {
             )),
         }
     }
+    /// Reads like [`File::read_exact_at`], but from the disk and not from the system's cache, where
+    /// the file system allows that.
+    fn read_uncached_at(&self, at: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.read_exact_at(at, buf)
+    }
     /// Writes all of `buf` at `at`, extending the file when needed.
     fn write_at(&self, at: u64, buf: &[u8]) -> io::Result<()>;
     /// Writes like [`File::write_at`], for a log that is synced after each write. Only zeros may

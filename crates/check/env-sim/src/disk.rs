@@ -164,6 +164,11 @@ impl SimDisk {
         self.lock().bad_sectors.push((path.into(), at));
     }
 
+    /// Flips a bit of a file that only uncached reads see, until the next crash.
+    pub fn flip_behind_cache(&self, path: impl Into<PathBuf>, at: u64) {
+        self.lock().hidden_flips.push((path.into(), at));
+    }
+
     /// Limits the total length of all files. Growth beyond the limit fails with `StorageFull`.
     /// `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
@@ -421,6 +426,16 @@ impl File for SimFile {
             return Err(io::Error::from_raw_os_error(EIO));
         }
         Ok(state.node(self.inode).content.live.read(at, buf))
+    }
+
+    fn read_uncached_at(&self, at: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.read_exact_at(at, buf)?;
+        for (path, flipped) in &self.disk.lock().hidden_flips {
+            if *path == self.path && (at..at + buf.len() as u64).contains(flipped) {
+                buf[(flipped - at) as usize] ^= 1;
+            }
+        }
+        Ok(())
     }
 
     fn write_at(&self, at: u64, buf: &[u8]) -> io::Result<()> {

@@ -55,6 +55,8 @@ pub(crate) struct State {
     pub(crate) failing: Vec<(FailingCall, u64)>,
     /// Files and offsets that cannot be read.
     pub(crate) bad_sectors: Vec<(std::path::PathBuf, u64)>,
+    /// Files and offsets at which the disk has another byte than the cache.
+    pub(crate) hidden_flips: Vec<(std::path::PathBuf, u64)>,
     pub(crate) slow: Option<SlowDisk>,
 }
 
@@ -94,6 +96,7 @@ impl State {
             hides_free_space: false,
             failing: Vec::new(),
             bad_sectors: Vec::new(),
+            hidden_flips: Vec::new(),
             slow: None,
         }
     }

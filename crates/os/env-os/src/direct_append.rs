@@ -11,8 +11,8 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 
 use rustix::fs::{OFlags, fstatfs};
 
-/// Alignment of direct writes, in memory and in the file. The page cache writes such blocks too.
-const BLOCK_BYTES: usize = 4096;
+/// Alignment of direct I/O, in memory and in the file. The page cache writes such blocks too.
+pub(crate) const BLOCK_BYTES: usize = 4096;
 /// Size of the longest direct write, with its zeros.
 const WRITE_BYTES_MAX: usize = 128 << 10;
 /// Longest append that is followed by zeros. Longer ones come from heavy loads, which need the
@@ -57,6 +57,13 @@ fn may_fit_without_zeros(error: &io::Error) -> bool {
     matches!(error.kind(), InvalidInput | StorageFull | QuotaExceeded | FileTooLarge)
 }
 
+/// Opens a file once more, for direct I/O.
+pub(crate) fn open_direct(file: &fs::File, options: &mut fs::OpenOptions) -> io::Result<fs::File> {
+    // The file may have another name by now.
+    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    options.custom_flags(OFlags::DIRECT.bits().cast_signed()).open(path)
+}
+
 /// A second descriptor of a file, opened for direct I/O.
 #[derive(Debug)]
 pub(crate) struct DirectFile {
@@ -75,10 +82,7 @@ impl DirectFile {
         if !FILE_SYSTEMS.contains(&kind) {
             return None;
         }
-        // The file may have another name by now.
-        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let flags = OFlags::DIRECT.bits().cast_signed();
-        let file = fs::OpenOptions::new().write(true).custom_flags(flags).open(path).ok()?;
+        let file = open_direct(file, fs::OpenOptions::new().write(true)).ok()?;
         let memory = vec![0; WRITE_BYTES_MAX + BLOCK_BYTES].into();
         Some(DirectFile { file, memory, end: None, written_to: 0 })
     }

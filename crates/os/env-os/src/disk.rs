@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, statvfs};
 use rustix::io::Errno;
 
-use crate::direct_append::Appender;
+use crate::direct_append::{Appender, BLOCK_BYTES, open_direct};
 use crate::{gradual_truncate, lock};
 
 /// Unit of `st_blocks` (stat(2)).
@@ -167,6 +167,25 @@ impl File for OsFile {
         }
         run_io_hook();
         Ok(done)
+    }
+
+    fn read_uncached_at(&self, at: u64, buf: &mut [u8]) -> io::Result<()> {
+        let Ok(direct) = open_direct(&self.file, fs::OpenOptions::new().read(true)) else {
+            return self.read_exact_at(at, buf);
+        };
+        let mut memory = vec![0; buf.len() + BLOCK_BYTES];
+        let aligned = memory.as_ptr().align_offset(BLOCK_BYTES);
+        let blocks = &mut memory[aligned..aligned + buf.len()];
+        match direct.read_exact_at(blocks, at) {
+            // The range is not aligned to the disk's blocks.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                return self.read_exact_at(at, buf);
+            }
+            read => read?,
+        }
+        buf.copy_from_slice(blocks);
+        run_io_hook();
+        Ok(())
     }
 
     fn write_at(&self, at: u64, buf: &[u8]) -> io::Result<()> {

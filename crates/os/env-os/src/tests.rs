@@ -82,6 +82,20 @@ fn bytes_come_back() {
 }
 
 #[test]
+fn an_uncached_read_sees_unsynced_writes_at_any_alignment() {
+    let scratch = Scratch::new();
+    let file = scratch.create("a");
+    let bytes: Vec<u8> = (0..3 * 4096).map(|n| (n % 251) as u8).collect();
+    file.write_at(0, &bytes).unwrap();
+    for range in [4096..3 * 4096, 1024..2048, 3..10] {
+        let mut buf = vec![0; range.len()];
+        file.read_uncached_at(range.start as u64, &mut buf).unwrap();
+        assert!(buf == bytes[range]);
+    }
+    assert!(file.read_uncached_at(2 * 4096, &mut [0; 2 * 4096]).is_err());
+}
+
+#[test]
 fn names_change() {
     let scratch = Scratch::new();
     let disk = OsDisk::new();

@@ -479,9 +479,11 @@ impl ChecksumFile {
         match self.replace(&bytes) {
             Ok(file) => {
                 (self.end, self.appended) = (bytes.len() as u64, 0);
-                self.file = Some(file);
+                (self.file, self.removal_pending) = (Some(file), false);
             }
             Err(error) => {
+                // It may not exist. If it stays, the next attempt removes it.
+                let _ = self.at.disk.remove_file(&self.at.path.with_extension("tmp"));
                 // The old file may contain a transaction that is not in the db.
                 self.removal_pending = self.remove().is_err();
                 self.fail(&error);

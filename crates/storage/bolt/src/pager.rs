@@ -17,6 +17,9 @@ use crate::page::{HEADER, Header, Kind, Page, PageView};
 /// Number of shards of the branch cache, so that reader threads do not contend for one lock.
 const SHARDS: usize = 16;
 
+/// A way to read bytes of the file: with the system's cache, or without it.
+type ReadAt = fn(&(dyn File + 'static), u64, &mut [u8]) -> io::Result<()>;
+
 /// Callback for damaged pages and bad sectors. Called on the thread that read the page, with the
 /// error that the reader gets.
 pub type OnDamage = Arc<dyn Fn(&Error) + Send + Sync>;
@@ -111,22 +114,26 @@ impl Pager {
 
     /// Reads exactly `buf.len()` bytes from the start of page `id`.
     pub(crate) fn read_raw(&self, id: u64, buf: &mut [u8]) -> Result<()> {
+        self.read_with(File::read_exact_at, id, buf)
+    }
+
+    fn read_with(&self, read: ReadAt, id: u64, buf: &mut [u8]) -> Result<()> {
         let at = self.offset(id);
-        let Err(source) = self.file.read_exact_at(at, buf) else { return Ok(()) };
+        let Err(source) = read(&*self.file, at, buf) else { return Ok(()) };
         let error = self.disk_error(format!("read of {} bytes at offset {at}", buf.len()), source);
         if error.is_bad_sector() {
-            self.report_bad_sector(id..id + buf.len().div_ceil(self.page_size) as u64);
+            self.report_bad_sector(read, id..id + buf.len().div_ceil(self.page_size) as u64);
         }
         Err(error)
     }
 
     /// Reports the first of these pages that is in use and cannot be read. A long read also covers
     /// free pages, which no start would find or repair.
-    fn report_bad_sector(&self, pages: Range<u64>) {
+    fn report_bad_sector(&self, read: ReadAt, pages: Range<u64>) {
         let Some(callback) = self.on_damage.get() else { return };
         let mut page = vec![0; self.page_size];
         let mut errors = pages.filter(|id| self.checksums.get(*id) != UNKNOWN).filter_map(|id| {
-            let source = self.file.read_exact_at(self.offset(id), &mut page).err()?;
+            let source = read(&*self.file, self.offset(id), &mut page).err()?;
             Some(self.disk_error(format!("read of page {id}"), source))
         });
         errors.find(Error::is_bad_sector).inspect(|error| callback(error));
@@ -151,11 +158,26 @@ impl Pager {
     /// is damaged only if the writer has not overwritten it meanwhile. The pages must lie below the
     /// end of the caller's snapshot. With `clears`, pages without a checksum become zeros.
     pub(crate) fn read_stable(&self, first: u64, buf: &mut [u8], clears: bool) -> Result<()> {
+        self.read_stable_with(File::read_exact_at, first, buf, clears)
+    }
+
+    /// Reads like [`Pager::read_stable`], from the disk. The system's cache would hide its damage.
+    pub(crate) fn read_uncached(&self, first: u64, buf: &mut [u8]) -> Result<()> {
+        self.read_stable_with(File::read_uncached_at, first, buf, false)
+    }
+
+    fn read_stable_with(
+        &self,
+        read: ReadAt,
+        first: u64,
+        buf: &mut [u8],
+        clears: bool,
+    ) -> Result<()> {
         let pages = (buf.len() / self.page_size) as u64;
         let before: Vec<u32> = (first..first + pages).map(|id| self.checksums.get(id)).collect();
-        self.read_raw(first, buf)?;
-        let read = (first..).zip(buf.chunks_exact_mut(self.page_size));
-        for ((id, page), expected) in read.zip(before) {
+        self.read_with(read, first, buf)?;
+        let found = (first..).zip(buf.chunks_exact_mut(self.page_size));
+        for ((id, page), expected) in found.zip(before) {
             if expected == UNKNOWN {
                 if clears {
                     page.fill(0);
@@ -169,7 +191,7 @@ impl Pager {
                 continue;
             }
             // During a stall, the page may have been used twice, and have its old bytes again.
-            self.read_raw(id, page)?;
+            self.read_with(read, id, page)?;
             if is_wrong(page) {
                 let found = page_checksum(id, page);
                 return Err(self.damage_error(id, describe_mismatch(expected, found)));

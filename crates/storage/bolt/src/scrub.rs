@@ -24,7 +24,7 @@ pub struct Scrubbed {
 }
 
 impl Reader {
-    /// Reads pages from `from` on and verifies their checksums, at most `most` of them. Covers the
+    /// Reads pages from `from` on from the disk, and verifies their checksums, at most `most` of them. Covers the
     /// pages that any snapshot uses. Pages that are overwritten meanwhile are ignored.
     ///
     /// # Errors
@@ -47,7 +47,7 @@ impl Reader {
                 continue;
             }
             buf.resize(run * pager.page_size, 0);
-            pager.read_stable(first, &mut buf, false)?;
+            pager.read_uncached(first, &mut buf)?;
             pages += run as u64;
             at = first + run as u64;
         }

@@ -45,6 +45,9 @@ pub(crate) type Notify = Arc<dyn Fn(MemberEvent) + Send + Sync>;
 
 /// Time between two attempts to write to a full disk.
 const RETRY: Duration = Duration::from_secs(1);
+/// Time between two attempts to store the page checksums. A failed one takes the last blocks of a full
+/// disk for a moment.
+const CHECKSUMS_RETRY: Duration = Duration::from_secs(2);
 
 /// State of the committer thread.
 pub(crate) struct Committer {
@@ -202,16 +205,15 @@ impl Committer {
         true
     }
 
-    /// Reports a failure to store the page checksums, and tries again once the disk has room. A start
+    /// Reports a failure to store the page checksums, and tries again when that is due. A start
     /// without them takes a damaged page for intact.
     fn keep_checksums(&mut self) {
         let now = self.clock.now();
         if let Some(why) = self.backend.take_checksum_error() {
             tracing::warn!(why, "failed to keep the checksums of the database's pages");
-            self.checksums_due = Some(now + RETRY);
+            self.checksums_due = Some(now + CHECKSUMS_RETRY);
         } else if self.checksums_due.is_some_and(|due| due <= now) {
-            let is_stored = !self.space.is_full() && self.backend.retry_checksums();
-            self.checksums_due = (!is_stored).then_some(now + RETRY);
+            self.checksums_due = (!self.backend.retry_checksums()).then_some(now + CHECKSUMS_RETRY);
         }
     }
 

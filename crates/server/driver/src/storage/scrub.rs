@@ -63,6 +63,12 @@ impl Scrub {
                     at = page + 1;
                     slice
                 }
+                Err(BackendError::Bolt(error)) if error.is_bad_sector() => {
+                    tracing::warn!(%error, "failed to verify some pages of the database");
+                    damaged += 1;
+                    at += slice;
+                    slice
+                }
                 Err(error) => {
                     tracing::warn!(%error, "failed to verify the pages of the database");
                     return true;

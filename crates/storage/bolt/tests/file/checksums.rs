@@ -628,3 +628,26 @@ fn a_bad_sector_counts_only_in_a_page_that_is_in_use() {
     assert!(bucket.get_many(&keys).is_err_and(|error| error.is_bad_sector()));
     assert!(*reports.lock().unwrap() > 0);
 }
+
+/// A power cut empties the cache and may drop the checksums, so nothing else would find the damage.
+#[test]
+fn a_scrub_finds_damage_behind_the_cache() {
+    let (disk, _) = sample(9, 25);
+    let reader = open(&disk).reader();
+    let page = (2..).find(|page| reader.has_checksum(*page)).unwrap();
+    disk.flip_behind_cache(PATH, page * 1024 + 100);
+    let found = reader.scrub(0, u64::MAX);
+    assert!(matches!(found, Err(Error::Damaged { page: it, .. }) if it == page), "{found:?}");
+}
+
+#[test]
+fn checksums_that_were_stored_at_last_are_not_removed() {
+    let disk = cut_short();
+    disk.fail(FailingCall::Sync, 2);
+    disk.fail(FailingCall::SyncDir, 1);
+    let mut bolt = open(&disk);
+    assert!(bolt.take_checksum_error().is_some() && bolt.retry_checksums());
+    bolt.commit(row(b"six")).unwrap();
+    drop(bolt);
+    assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid);
+}
