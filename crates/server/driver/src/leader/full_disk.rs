@@ -69,8 +69,8 @@ pub(crate) struct FullDisk {
     read: Option<PendingRead>,
     /// Time since which no such read has succeeded.
     unconfirmed_since: Option<Duration>,
-    /// Time until which a slow read is explained by an applier that lags for other reasons than space.
-    applier_lags_until: Duration,
+    /// Time until which a slow read is explained by a thread that lags for other reasons than space.
+    thread_lags_until: Duration,
     next_transfer: Duration,
     /// The state that was logged last.
     logged: DiskState,
@@ -94,8 +94,8 @@ impl FullDisk {
         let has_leader = shared.status.leader.load(Ordering::Acquire) != 0;
         // If the whole cluster stands still, clients are best served by its errors.
         let is_behind = self.is_behind(shared, (is_full || was_out) && (has_leader || !is_needed));
-        // A slow entry is slow on all members. If the needed ones left, no lease could be renewed.
-        let stays = is_needed && self.only_applier_lags(shared);
+        // If the needed members left for a slow entry or sync, no lease could be renewed.
+        let stays = is_needed && self.only_thread_lags(shared);
         let is_out = is_behind && !stays;
         if is_out != was_out {
             shared.out_of_service.send_replace(is_out);
@@ -167,16 +167,20 @@ impl FullDisk {
         now >= since + BEHIND_ELECTIONS * shared.options.election_timeout
     }
 
-    /// Returns whether committed entries wait, or have just waited, for an applier that could run.
-    fn only_applier_lags(&mut self, shared: &Shared) -> bool {
+    /// Returns whether a slow read is due to a thread that has, or has just had, room for its work.
+    /// An idle follower may instead lack the room for a snapshot.
+    fn only_thread_lags(&mut self, shared: &Shared) -> bool {
         let (now, status) = (shared.clock.now(), &shared.status);
-        if status.applied.load(Ordering::Acquire) < status.committed.load(Ordering::Acquire)
+        let has_work = shared.leads()
+            || shared.log.progress().is_writing()
+            || status.applied.load(Ordering::Acquire) < status.committed.load(Ordering::Acquire);
+        if has_work
             && shared.backend.pending_bytes() < shared.options.limits.overlay_on_full_disk()
             && !shared.space.is_log_waiting()
         {
-            self.applier_lags_until = now + BEHIND_ELECTIONS * shared.options.election_timeout;
+            self.thread_lags_until = now + BEHIND_ELECTIONS * shared.options.election_timeout;
         }
-        now < self.applier_lags_until
+        now < self.thread_lags_until
     }
 
     fn log_state(&mut self, shared: &Shared) {

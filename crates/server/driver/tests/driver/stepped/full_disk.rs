@@ -215,8 +215,9 @@ fn a_full_lone_member_stays_in_service_while_raft_stalls() {
 
 /// Without its checksums, the next start would take a damaged page for intact.
 #[test]
-fn page_checksums_are_stored_again_once_the_disk_has_room() {
-    let (mut cluster, _) = Cluster::serving(1, &Options::default());
+fn page_checksums_are_stored_again_once_they_fit() {
+    let (mut cluster, _) =
+        Cluster::serving(1, &Options { disk_reserve_mib: 0, ..Options::default() });
     cluster.crash(0);
     let (disk, path) = (cluster.nodes[0].disk.clone(), cluster.nodes[0].options.checksums_path());
     disk.remove_file(&path).expect("the member has stored checksums");
@@ -225,6 +226,24 @@ fn page_checksums_are_stored_again_once_the_disk_has_room() {
     cluster.run_for(SETTLING);
     let is_stored = || disk.metadata(&path).is_ok_and(|found| found.is_some());
     assert!(!is_stored());
-    disk.set_capacity(None);
+    // Too little for the disk to count as having room.
+    disk.set_capacity(Some(disk.used() + (4 << 20)));
     cluster.run_until("they are stored without a write", |_| is_stored());
+}
+
+#[test]
+fn a_member_without_room_for_its_snapshot_stays_out_of_service_when_it_is_needed() {
+    let options =
+        Options { snapshot_catchup_entries: 10, disk_reserve_mib: 0, ..Options::default() };
+    let (mut cluster, leader) = Cluster::serving(3, &options);
+    let full = (leader + 1) % 3;
+    cluster.crash(full);
+    (0..200).for_each(|_| drop(cluster.put(leader, 100).expect("two are a quorum")));
+    cluster.start(full);
+    fill(&mut cluster, full);
+    cluster.run_for(SETTLING);
+    fill(&mut cluster, (leader + 2) % 3);
+    cluster.run_for(SETTLING);
+    assert_eq!(cluster.handle(full).disk_state(), DiskState::Needed);
+    assert!(is_out_of_service(&cluster, full));
 }
