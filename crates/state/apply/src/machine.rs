@@ -249,7 +249,9 @@ impl Machine {
             Some(member) => batch.put(Bucket::Members, key, member.to_json()),
             None => {
                 batch.delete(Bucket::Members, key.clone());
-                batch.put(Bucket::MembersRemoved, key, &b"removed"[..]);
+                if self.membership.is_removed(id) {
+                    batch.put(Bucket::MembersRemoved, key, &b"removed"[..]);
+                }
             }
         }
     }

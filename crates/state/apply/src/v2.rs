@@ -55,10 +55,9 @@ impl Machine {
             membership.set_version(version);
         }
         let known = membership.members().chain(self.membership.members()).map(|member| member.id);
-        let wrong: BTreeSet<MemberId> = known
-            .filter(|id| membership.member(*id) != self.membership.member(*id))
-            .filter(|id| membership.member(*id).is_some() || membership.is_removed(*id))
-            .collect();
+        // A restore by etcd 3.4 also leaves the rows of the old cluster's members.
+        let wrong: BTreeSet<MemberId> =
+            known.filter(|id| membership.member(*id) != self.membership.member(*id)).collect();
         self.membership = Arc::new(membership);
         self.members_to_repair.extend(&wrong);
         Ok(wrong)
@@ -86,7 +85,10 @@ impl Machine {
     ) -> Result<(), StopError> {
         match decode(entry)?.command {
             Command::ConfChange { change, .. } => {
-                if membership.validate(&change, self.options.learners_max).is_ok() {
+                if membership
+                    .validate(&change, self.learners_max_at(entry, change.member()))
+                    .is_ok()
+                {
                     membership.apply(change);
                 }
             }
@@ -100,6 +102,19 @@ impl Machine {
             Command::Request(_) | Command::FirstOfTerm => {}
         }
         Ok(())
+    }
+
+    /// Returns a limit of learners with which an entry about member `id` has its original result.
+    /// `--max-learners` may have changed since the entry was applied, so the rows decide.
+    fn learners_max_at(&self, entry: &Entry, id: MemberId) -> usize {
+        if entry.index > self.applied().0 {
+            self.options.learners_max
+        } else if self.membership.member(id).is_some() || self.membership.is_removed(id) {
+            usize::MAX
+        } else {
+            // A row may be missing, and the first learner needs none as a proof.
+            self.options.learners_max.min(1)
+        }
     }
 
     /// Corrects the rows that [`Machine::adopt_v2_membership`] found to be wrong.

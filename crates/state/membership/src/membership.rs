@@ -179,6 +179,13 @@ impl Membership {
         }
     }
 
+    /// Marks these members as learners, as far as they exist.
+    pub fn mark_learners(&mut self, ids: &[MemberId]) {
+        for member in self.members.values_mut() {
+            member.is_learner |= ids.contains(&member.id);
+        }
+    }
+
     /// Applies the attributes that a member published and returns the changed member. If the member
     /// was removed in the meantime, the result is `None`.
     pub fn update_attributes(

@@ -20,7 +20,7 @@ pub(crate) fn complete_membership(
         // the db are used.
         Some(snapshot) if snapshot.data.is_empty() => return Ok(()),
         Some(snapshot) => {
-            let v2 = V2Snapshot::parse(&snapshot.data).map_err(|error| {
+            let mut v2 = V2Snapshot::parse(&snapshot.data).map_err(|error| {
                 let text = format!("the v2 store of the snapshot cannot be read: {error}");
                 BootError::Directory(text)
             })?;
@@ -30,6 +30,8 @@ pub(crate) fn complete_membership(
                      them with the etcd that wrote them (docs/v2.md, etcdutl check v2store)"
                 );
             }
+            // After `member update`, only raft's configuration in etcd 3.5 knows a learner as one.
+            v2.membership.mark_learners(&snapshot.conf_state.learners);
             v2.membership
         }
         None => Membership::default(),

@@ -40,9 +40,13 @@ fn disk(storage_version: Option<&'static str>) -> SimDisk {
 }
 
 fn open(disk: &SimDisk) -> Machine {
+    open_with_learners(disk, 1)
+}
+
+fn open_with_learners(disk: &SimDisk, learners_max: usize) -> Machine {
     let options = Options {
         lease_ttl_min: 2,
-        learners_max: 1,
+        learners_max,
         quota: Quota::from_flag(0),
         persist_checkpoints: false,
         allow_auth: false,
@@ -132,4 +136,30 @@ fn a_member_that_the_rows_lack_or_have_too_much_is_mended() {
         v2.members().collect::<Vec<_>>()
     );
     assert!(machine.membership().is_removed(MemberId(2)));
+}
+
+#[test]
+fn rows_of_a_cluster_before_a_restore_are_deleted() {
+    let disk = disk(None);
+    let mut machine = open(&disk);
+    machine.adopt_v2_membership(Membership::new([member(7, false)]), &[]).unwrap();
+    let batch = machine.take_repair_batch().unwrap();
+    machine.backend().append(batch);
+    machine.backend().commit().unwrap();
+    drop(machine);
+    let machine = open(&disk);
+    assert_eq!(machine.conf_state().voters, [MemberId(7)]);
+    assert!(machine.conf_state().learners.is_empty());
+    assert!(!machine.membership().is_removed(MemberId(1)));
+}
+
+#[test]
+fn another_limit_of_learners_changes_no_applied_result() {
+    // The rows know the learners 2 and 3, so both were accepted. Learner 4 was refused.
+    let log = [2, 3, 4].map(|id| change(id - 1, &Change::Add(member(id, true))));
+    for learners_max in [1, 3] {
+        let mut machine = open_with_learners(&disk(None), learners_max);
+        machine.adopt_v2_membership(Membership::new([member(1, false)]), &log).unwrap();
+        assert_eq!(machine.conf_state().learners, [MemberId(2), MemberId(3)]);
+    }
 }

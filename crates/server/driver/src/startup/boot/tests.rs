@@ -358,3 +358,21 @@ fn a_start_from_a_checkpoint_does_not_repeat_a_failed_sync() {
     let resumed = super::resume_machine(&(Arc::new(disk) as _), &options, identity);
     assert!(resumed.is_err_and(|error| error.to_string().contains("sync")));
 }
+
+#[test]
+fn a_learner_that_etcd_3_5_has_updated_gets_no_vote() {
+    let (voter, learner) = (MemberId(1), MemberId(2));
+    let members = [voter, learner].map(|id| Member { id, ..Member::default() });
+    let snapshot = Snapshot {
+        data: mainstay_membership::Membership::new(members).to_v2_json().into(),
+        conf_state: ConfState {
+            voters: vec![voter],
+            learners: vec![learner],
+            ..ConfState::default()
+        },
+        ..Snapshot::default()
+    };
+    let mut machine = empty_machine();
+    super::complete_membership(&mut machine, Some(&snapshot), &[]).expect("completed");
+    assert_eq!(machine.conf_state(), snapshot.conf_state);
+}
