@@ -9,6 +9,7 @@ mod tests;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_apply::{CheckpointError, LoadError, Machine};
@@ -368,6 +369,12 @@ impl Start<'_> {
         let election_ticks = u32::try_from(options.election_ticks()).unwrap_or(u32::MAX);
         let mut config = MemberConfig::new(me);
         config.raft.election_tick = election_ticks.max(2);
+        let ticks = |time: Duration| time.div_duration_f64(options.tick).round().max(1.0) as u64;
+        config.proposal_timeout_ticks = ticks(options.request_timeout());
+        // The defaults are for ticks of 100 ms.
+        for default in [&mut config.read_retry_ticks, &mut config.compaction_hold_ticks] {
+            *default = ticks(Duration::from_millis(100 * *default));
+        }
         config.raft.pre_vote = options.pre_vote;
         config.raft.seed = self.seed;
         config.read_epoch = self.seed << 32;

@@ -230,3 +230,15 @@ fn a_follower_whose_log_stalls_gets_only_one_snapshot() {
     let revision = cluster.handle(leader).view().revision();
     cluster.run_until("it catches up", |cluster| cluster.handle(n).view().revision() == revision);
 }
+
+#[test]
+fn a_write_waits_for_a_leader_however_short_the_ticks_are() {
+    let options = Options { tick: Duration::from_millis(10), ..Options::default() };
+    let (mut cluster, leader) = Cluster::serving(2, &options);
+    let follower = 1 - leader;
+    cluster.crash(leader);
+    cluster.run_for(Duration::from_secs(3));
+    let mut put = Box::pin(cluster.send_put(follower, 100));
+    cluster.run_for(Duration::from_secs(2));
+    assert!(cluster.poll(put.as_mut()).is_none());
+}
