@@ -463,6 +463,16 @@ impl MemberCore {
         self.raft.conf_state()
     }
 
+    /// Returns whether proposals of this member wait for a leader, or for room in the backlog.
+    pub fn has_waiting_proposals(&self) -> bool {
+        self.queued.front().is_some()
+    }
+
+    /// Drops the waiting proposals whose ids are abandoned.
+    pub fn drop_waiting_proposals(&mut self, is_abandoned: impl Fn(u64) -> bool) {
+        self.queued.retain(|(id, _)| !is_abandoned(*id));
+    }
+
     /// Returns whether this member leads, is a quorum by itself, and has committed in its term.
     /// Then its commit index covers everything that was ever acknowledged, and reads need no
     /// confirmation.

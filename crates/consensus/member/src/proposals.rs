@@ -69,6 +69,12 @@ impl<T> WaitQueue<T> {
         self.items.front().map(|(expires_at, _, item)| (*expires_at, item))
     }
 
+    /// Removes the items for which `is_kept` is false.
+    pub(crate) fn retain(&mut self, is_kept: impl Fn(&T) -> bool) {
+        self.items.retain(|(_, _, item)| is_kept(item));
+        self.bytes = self.items.iter().map(|(_, bytes, _)| bytes).sum();
+    }
+
     /// Removes the oldest item if it expires at `tick` or before.
     pub(crate) fn pop_until(&mut self, tick: u64) -> Option<T> {
         let (_, bytes, item) = self.items.pop_front_if(|(expires_at, ..)| *expires_at <= tick)?;

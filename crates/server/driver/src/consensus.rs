@@ -19,7 +19,7 @@ mod peers;
 mod reads;
 mod rounds;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -73,6 +73,8 @@ pub(crate) struct Consensus {
     /// Proposals that wait for the next round. Raft has not seen them, so a change of leader
     /// affects them like proposals that arrive later.
     pub(crate) kept: Vec<Command>,
+    /// Ids of proposals that had a caller when they began to wait in `member`.
+    awaited: Vec<u64>,
     /// Applied index last reported to `member`.
     applied: Index,
     /// Time of the last warning about late heartbeats.
@@ -130,6 +132,7 @@ impl Consensus {
             next_tick,
             next_round: None,
             kept: Vec::new(),
+            awaited: Vec::new(),
             applied,
             warned_late: None,
             only_member_since: None,
@@ -197,7 +200,7 @@ impl Consensus {
     fn execute_command(&mut self, command: Command) {
         self.shared.consensus.count_taken(command.proposal_bytes());
         match command {
-            Command::Propose { id, data } => self.feed(Input::Propose { id, data }),
+            Command::Propose { id, data } => self.propose(id, Input::Propose { id, data }),
             Command::ProposeAsLeader { id, term, data, on_commit } => {
                 let index = self.member.status().last.next();
                 self.feed(Input::ProposeAsLeader { id, term, data });
@@ -209,7 +212,7 @@ impl Consensus {
                 // The previous change may have been answered since this turn began. Raft drops a
                 // change unless it knows that the previous one is applied.
                 self.poll_applied();
-                self.feed(Input::ProposeConfChange { id, change });
+                self.propose(id, Input::ProposeConfChange { id, change });
             }
             Command::Read { slot } => self.new_reads.push(slot),
             Command::Peer { message, bytes } => self.receive_message(message, bytes),
@@ -223,6 +226,23 @@ impl Consensus {
             }
             Command::Wake => {}
             Command::Stop => self.stopping = true,
+        }
+    }
+
+    fn propose(&mut self, id: u64, proposal: Input) {
+        self.feed(proposal);
+        if self.member.has_waiting_proposals() && self.shared.pending_proposals.is_pending(id) {
+            self.awaited.push(id);
+        }
+    }
+
+    /// Drops waiting proposals whose callers have left, as etcd does. The key of a lock that is
+    /// written after its call has timed out would keep everybody else waiting.
+    fn drop_abandoned_proposals(&mut self) {
+        let has_left = |id: &mut u64| !self.shared.pending_proposals.is_pending(*id);
+        let abandoned: BTreeSet<u64> = self.awaited.extract_if(.., has_left).collect();
+        if !abandoned.is_empty() {
+            self.member.drop_waiting_proposals(|id| abandoned.contains(&id));
         }
     }
 
@@ -377,6 +397,7 @@ impl Consensus {
         self.count_late_heartbeats(now);
         self.feed(Input::Tick);
         self.drop_cancelled_reads();
+        self.drop_abandoned_proposals();
         self.warn_of_slow_reads(now);
         self.shared.stats.unapplied_bytes.set(self.member.memory().unapplied as i64);
         // After a pause (SIGSTOP, a stalled machine) missed ticks are not made up for, because they

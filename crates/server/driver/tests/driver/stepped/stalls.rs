@@ -242,3 +242,19 @@ fn a_write_waits_for_a_leader_however_short_the_ticks_are() {
     cluster.run_for(Duration::from_secs(2));
     assert!(cluster.poll(put.as_mut()).is_none());
 }
+
+#[test]
+fn a_write_that_waits_for_a_leader_ends_with_its_caller() {
+    let (mut cluster, leader) = Cluster::serving(2, &Options::default());
+    let follower = 1 - leader;
+    cluster.crash(leader);
+    cluster.run_for(Duration::from_secs(3));
+    let (before, put) =
+        (cluster.handle(follower).view().revision(), cluster.send_put(follower, 100));
+    cluster.run_for(Duration::from_millis(500));
+    drop(put);
+    cluster.run_for(Duration::from_millis(200));
+    cluster.start(leader);
+    cluster.put(follower, 100).expect("a leader is elected in time");
+    assert_eq!(cluster.handle(follower).view().revision(), before + 1);
+}
