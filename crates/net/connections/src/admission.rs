@@ -1,6 +1,6 @@
 //! Admission control: connections wait for memory, and only stalled ones are closed.
 //!
-//! A connection is untrusted until it shows a certificate or a token, or one of its calls succeeds.
+//! A connection is untrusted until it shows a certificate or a valid token, or logs in.
 //! Without authentication a complete request is enough.
 //!
 //! - An untrusted connection reserves memory before a handshake and before a request, and waits in

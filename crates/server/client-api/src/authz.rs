@@ -358,8 +358,8 @@ pub(crate) async fn authorize_lease<M: MemberApi, T>(
     let renews =
         || what == LeaseAccess::Renew && member.may_renew(caller.identity(), lease) == Some(true);
     let has_passed = auth.check_admin(caller.identity()).is_ok() || renews();
-    if has_passed && what == LeaseAccess::Renew {
-        // No second check, which would refuse a token that is newer than this member's users.
+    if has_passed && what == LeaseAccess::Renew && caller.identity().revision > auth.revision() {
+        // The second check would refuse a token that is newer than this member's users.
         return Ok(Authorized::new(request, caller.identity().clone(), auth.is_enabled()));
     }
     if !has_passed {

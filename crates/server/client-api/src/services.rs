@@ -142,6 +142,10 @@ impl<M: MemberApi> Services<M> {
             return Err(errors::NO_LEADER.status());
         }
         let caller = authz::authenticate(self.member(), call).await?;
+        if !caller.identity().user.is_empty() {
+            // A member that lagged did not know the token when the request arrived.
+            call.client.mark_trusted();
+        }
         if let Some(pending_record) = pending_record {
             pending_record.set_caller(&caller);
         }
@@ -410,13 +414,16 @@ impl<M: MemberApi> Service for Services<M> {
         W: ResponseSink,
     {
         let mut pending_record = PendingRecord::new(self.0.audit_log.as_ref(), &call, None);
+        let reservation = self.0.waiting_for_checks.reserve(requests.buffered_bytes())?;
         // A lease could expire during the wait.
         if let Some(pending_record) = &pending_record
             && call.method.rpc != Rpc::LeaseKeepAlive
         {
             pending_record.wait_for_room().await;
         }
-        let result = match self.check_call(&call, false, &mut pending_record).await {
+        let caller = self.check_call(&call, false, &mut pending_record).await;
+        drop(reservation);
+        let result = match caller {
             Ok(caller) => {
                 if matches!(call.method.rpc, Rpc::Watch | Rpc::LeaseKeepAlive) {
                     pending_record.take().into_iter().for_each(PendingRecord::discard);

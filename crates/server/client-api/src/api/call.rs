@@ -45,6 +45,11 @@ impl ClientConn {
         Arc::clone(last.as_ref().map_or(insight.other_clients(), |(_, name)| name))
     }
 
+    /// Ends the limits for untrusted connections, because the client has proved who it is.
+    pub(crate) fn mark_trusted(&self) {
+        self.admission.iter().for_each(|admission| admission.mark_trusted());
+    }
+
     /// Returns an empty reservation for the messages of one call.
     pub(crate) fn reservation(&self) -> MessageReservation {
         self.admission.clone().map(MessageReservation::new).unwrap_or_default()

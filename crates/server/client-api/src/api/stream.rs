@@ -29,11 +29,20 @@ pub trait RequestMessages: 'static {
     fn next(&mut self) -> impl Future<Output = Option<Result<Bytes, Status>>> {
         poll_fn(|cx| self.poll_next(cx))
     }
+
+    /// Returns the length of a message that was read ahead, and that no other limit counts.
+    fn buffered_bytes(&self) -> usize {
+        0
+    }
 }
 
 impl<R: RequestMessages> RequestMessages for Box<R> {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         R::poll_next(self, cx)
+    }
+
+    fn buffered_bytes(&self) -> usize {
+        R::buffered_bytes(self)
     }
 }
 

@@ -133,12 +133,12 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Ca
     if let Some(token) = call.token()
         && let Some(index) = token_index(token).filter(|_| member.has_simple_tokens())
     {
-        // The entry that created the token may not be applied here yet.
+        // The token names the entry before its login, which may not be applied here yet.
         let timeout = call.timeout.unwrap_or(Duration::MAX);
         let timeout = timeout.min(member.settings().request_timeout);
         let applied = async {
             let mut pause = APPLIED_CHECK_PAUSE;
-            while member.raft_status().applied.0 < index {
+            while member.raft_status().applied.0 <= index && member.token_owner(token).is_none() {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(APPLIED_CHECK_PAUSE_MAX);
             }

@@ -246,6 +246,10 @@ impl crate::api::RequestMessages for SingleMessage {
     ) -> std::task::Poll<Option<Result<Bytes, Status>>> {
         std::task::Poll::Ready(self.0.take().map(Ok))
     }
+
+    fn buffered_bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, Bytes::len)
+    }
 }
 
 /// Counts messages as the handler takes them.

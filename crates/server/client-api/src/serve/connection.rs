@@ -217,16 +217,6 @@ struct ConnectionContext<M> {
 }
 
 impl<M: MemberApi> ConnectionContext<M> {
-    /// Returns whether a successful response to this request proves that the client has access.
-    /// While authentication is on, a request that needs no credentials proves nothing.
-    /// Nor does a token, because some calls ignore it. `check_access` looks at tokens.
-    fn proves_access(&self, path: &str, http1: bool) -> bool {
-        let is_call = !http1 || path.starts_with("/v3");
-        !self.shard.http.member.auth_enabled()
-            || self.client.common_name.is_some()
-            || is_call && (path.ends_with("/Authenticate") || path.ends_with("/authenticate"))
-    }
-
     /// Trusts a client with a valid token before its request is read. Without authentication the
     /// request has to be complete.
     fn check_access(&self, headers: &HeaderMap) {
@@ -241,12 +231,14 @@ impl<M: MemberApi> ConnectionContext<M> {
     }
 
     /// Looks at the headers of a new request. Returns whether a successful response would make the
-    /// client trusted.
-    fn begin_request(&self, path: &str, headers: &HeaderMap, http1: bool) -> bool {
+    /// client trusted. While authentication is on, that needs a certificate: many requests succeed
+    /// for everybody. The services trust a client whose login or token they accept.
+    fn begin_request(&self, headers: &HeaderMap) -> bool {
         if !self.admission.is_trusted() {
             self.check_access(headers);
         }
-        !self.admission.is_trusted() && self.proves_access(path, http1)
+        !self.admission.is_trusted()
+            && (!self.shard.http.member.auth_enabled() || self.client.common_name.is_some())
     }
 }
 
@@ -264,7 +256,7 @@ async fn http2_request<M: MemberApi>(
         ListenerKind::ClientHttp | ListenerKind::Metrics | ListenerKind::Peer => false,
     };
     if grpc {
-        let proves_access = context.begin_request(request.uri().path(), request.headers(), false);
+        let proves_access = context.begin_request(request.headers());
         let call = context.calls.enter();
         // With TLS gRPC is a part of etcd's HTTP server, which needs no name.
         let needs_name = !context.client.tls || context.listener == ListenerKind::ClientGrpc;
@@ -296,7 +288,7 @@ async fn http1_request<M: MemberApi>(
     request: Request<Incoming>,
 ) -> Result<Response<Body>, Infallible> {
     let _open = OpenRequest::begin(&context.admission);
-    let proves_access = context.begin_request(request.uri().path(), request.headers(), true);
+    let proves_access = context.begin_request(request.headers());
     if request.body().is_end_stream() {
         context.admission.park();
     }

@@ -37,8 +37,9 @@ pub(super) async fn watch(
     mut responses: impl ResponseSink,
 ) -> Result<(), Status> {
     let Some(request) = requests.next().await else { return Ok(()) };
-    let request: HealthCheckRequest = decode(request?)?;
-    if request.service != ALL_SERVICES {
+    // The name may be long, and must not stay in memory for as long as the stream.
+    let is_known = decode::<HealthCheckRequest>(request?)?.service == ALL_SERVICES;
+    if !is_known {
         let unknown = response(ServingStatus::ServiceUnknown);
         responses.send(Bytes::from(unknown.encode_to_vec())).await;
         return std::future::pending().await;

@@ -204,22 +204,24 @@ fn a_crowd_that_says_nothing_makes_room() {
 /// headers the request has.
 #[test]
 fn connections_without_a_login_are_closed_for_others() {
-    let config = with_connections(6);
-    let login = Login::new(4);
-    let member = RealMember::start_logging_in("untrusted-auth", Options::default(), config, login);
-    run(async {
-        let root = Client::connect(&member.address).await;
-        enable(&root).await;
-        let mut crowd = Vec::new();
-        for _ in 0..6 {
-            let mut socket = TcpStream::connect(&member.address).await.expect("it is queued");
-            let text = "GET /version HTTP/1.1\r\nhost: m\r\ntoken: x\r\nauthorization: x\r\n\r\n";
-            socket.write_all(text.as_bytes()).await.expect("sent");
-            crowd.push(socket);
-        }
-        let client = Client::connect(&member.address).await;
-        log_in(&client, "root").await;
-    });
+    for (name, line) in [("get", "GET /version"), ("options", "OPTIONS /v3/auth/authenticate")] {
+        let (name, config) = (format!("untrusted-{name}"), with_connections(6));
+        let member = RealMember::start_logging_in(&name, Options::default(), config, Login::new(4));
+        run(async {
+            let root = Client::connect(&member.address).await;
+            enable(&root).await;
+            let mut crowd = Vec::new();
+            for _ in 0..6 {
+                let mut socket = TcpStream::connect(&member.address).await.expect("it is queued");
+                let text =
+                    format!("{line} HTTP/1.1\r\nhost: m\r\ntoken: x\r\nauthorization: x\r\n\r\n");
+                socket.write_all(text.as_bytes()).await.expect("sent");
+                crowd.push(socket);
+            }
+            let client = Client::connect(&member.address).await;
+            log_in(&client, "root").await;
+        });
+    }
 }
 
 #[test]
