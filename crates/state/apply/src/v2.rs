@@ -8,14 +8,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mainstay_backend::Batch;
+use mainstay_backend::{Batch, Bucket};
 use mainstay_membership::Membership;
-use mainstay_raft::{Entry, EntryKind};
+use mainstay_raft::{ConfState, Entry, EntryKind};
 use mainstay_types::MemberId;
 
 use crate::entry::{Command, Request, decode};
 use crate::machine::{EntryContext, Machine};
-use crate::{EntryFault, StopError};
+use crate::{EntryFault, LoadError, StopError};
 
 impl Machine {
     /// Replaces the membership from the rows with that of the v2 store, if etcd 3.5 wrote the rows.
@@ -54,13 +54,29 @@ impl Machine {
         {
             membership.set_version(version);
         }
-        let known = membership.members().chain(self.membership.members()).map(|member| member.id);
-        // A restore by etcd 3.4 also leaves the rows of the old cluster's members.
-        let wrong: BTreeSet<MemberId> =
-            known.filter(|id| membership.member(*id) != self.membership.member(*id)).collect();
+        // A restore by etcd 3.4 also leaves the rows of the old cluster, whose ids may come again.
+        let rows = &*self.membership;
+        let known = membership.members().chain(rows.members()).map(|member| member.id);
+        let wrong: BTreeSet<MemberId> = known
+            .filter(|id| {
+                membership.member(*id) != rows.member(*id)
+                    || membership.is_removed(*id) != rows.is_removed(*id)
+            })
+            .collect();
         self.membership = Arc::new(membership);
         self.members_to_repair.extend(&wrong);
         Ok(wrong)
+    }
+
+    /// Returns [`has_outdated_rows`] for a machine that was just opened.
+    ///
+    /// # Errors
+    /// When the db cannot be read.
+    pub fn has_outdated_member_rows(&self) -> Result<bool, LoadError> {
+        let row = self.backend().snapshot().meta()?.conf_state;
+        let conf_state = row.and_then(|json| parse_conf_state(&json));
+        Ok(self.storage_version().is_none()
+            && conf_state.is_some_and(|it| has_outdated_rows(&self.membership, &it)))
     }
 
     /// Returns the members once the unapplied ones of `entries` are applied. A change in the log
@@ -120,7 +136,7 @@ impl Machine {
     /// Corrects the rows that [`Machine::adopt_v2_membership`] found to be wrong.
     pub(crate) fn repair_member_rows(&mut self, turn: &mut EntryContext) {
         for id in std::mem::take(&mut self.members_to_repair) {
-            self.write_member(&mut turn.batch, id);
+            self.repair_member(&mut turn.batch, id);
         }
     }
 
@@ -130,9 +146,47 @@ impl Machine {
     pub fn take_repair_batch(&mut self) -> Option<Batch> {
         let wrong = std::mem::take(&mut self.members_to_repair);
         let mut batch = Batch::new(self.applied());
-        wrong.iter().for_each(|id| self.write_member(&mut batch, *id));
+        wrong.iter().for_each(|id| self.repair_member(&mut batch, *id));
         (!wrong.is_empty()).then_some(batch)
     }
+
+    fn repair_member(&self, batch: &mut Batch, id: MemberId) {
+        self.write_member(batch, id);
+        if !self.membership.is_removed(id) {
+            batch.delete(Bucket::MembersRemoved, id.to_string());
+        }
+    }
+}
+
+/// Returns whether rows of members, as etcd 3.5 leaves them, differ from the row `confState`. Only
+/// the v2 store and the log know the members then.
+pub fn has_outdated_rows(rows: &Membership, conf_state: &ConfState) -> bool {
+    let known = |ids: &[MemberId], is_learner| {
+        let rows: Option<Vec<_>> = ids.iter().map(|id| rows.member(*id)).collect();
+        Some(rows?.iter().all(|member| member.is_learner == is_learner))
+    };
+    // A configuration with other members is left over from before a restore.
+    let roles = known(&conf_state.voters, false).zip(known(&conf_state.learners, true));
+    let count = conf_state.voters.len() + conf_state.learners.len();
+    count > 0 && roles.is_some_and(|fit| fit != (true, true) || rows.members().len() != count)
+}
+
+/// Parses the row `confState`, which is Go's JSON of raft's configuration.
+pub fn parse_conf_state(json: &[u8]) -> Option<ConfState> {
+    let value: serde_json::Value = serde_json::from_slice(json).ok()?;
+    let ids = |name: &str| -> Option<Vec<MemberId>> {
+        let Some(list) = value.get(name).filter(|list| !list.is_null()) else {
+            return Some(Vec::new());
+        };
+        list.as_array()?.iter().map(|id| id.as_u64().map(MemberId)).collect()
+    };
+    Some(ConfState {
+        voters: ids("voters")?,
+        learners: ids("learners")?,
+        voters_outgoing: ids("voters_outgoing")?,
+        learners_next: ids("learners_next")?,
+        auto_leave: value.get("auto_leave").and_then(serde_json::Value::as_bool).unwrap_or(false),
+    })
 }
 
 #[cfg(test)]

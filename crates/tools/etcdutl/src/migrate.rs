@@ -44,7 +44,8 @@ pub(crate) fn run(line: &Migrate, run: &mut Context<'_>) -> Result<(), Failure> 
     })?;
     // Check the migration, which `--force` can override, step by step.
     let migration = plan(current, target)
-        .and_then(|steps| may_go_down(current, target, needed).map(|()| steps));
+        .and_then(|steps| may_go_down(current, target, needed).map(|()| steps))
+        .and_then(|steps| may_go_up(run, &dir, current).map(|()| steps));
     let steps = match migration {
         Ok(steps) => steps,
         Err(failure) if line.force => {
@@ -119,6 +120,21 @@ fn plan(current: Version, target: Version) -> Result<Vec<Version>, Failure> {
         true => (current.minor + 1..=target.minor).map(line).collect(),
         false => (target.minor..current.minor).rev().map(line).collect(),
     })
+}
+
+/// Refuses a db of 3.5 with outdated rows of members, which later versions believe.
+fn may_go_up(run: &Context<'_>, dir: &DataDir, current: Version) -> Result<(), Failure> {
+    if current != V3_5 {
+        return Ok(());
+    }
+    let db = crate::repair::describe(run, dir)?;
+    if db.conf_state.is_some_and(|it| mainstay_apply::has_outdated_rows(&db.membership, &it)) {
+        return Err(Failure::error(
+            "cannot upgrade storage: etcd 3.5 has left the rows of members outdated; start this \
+             member once with Mainstay, which corrects them",
+        ));
+    }
+    Ok(())
 }
 
 fn may_go_down(current: Version, target: Version, needed: Option<Version>) -> Result<(), Failure> {

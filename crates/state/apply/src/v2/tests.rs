@@ -142,15 +142,15 @@ fn a_member_that_the_rows_lack_or_have_too_much_is_mended() {
 fn rows_of_a_cluster_before_a_restore_are_deleted() {
     let disk = disk(None);
     let mut machine = open(&disk);
-    machine.adopt_v2_membership(Membership::new([member(7, false)]), &[]).unwrap();
+    machine.adopt_v2_membership(Membership::new([member(3, false)]), &[]).unwrap();
     let batch = machine.take_repair_batch().unwrap();
     machine.backend().append(batch);
     machine.backend().commit().unwrap();
     drop(machine);
     let machine = open(&disk);
-    assert_eq!(machine.conf_state().voters, [MemberId(7)]);
+    assert_eq!(machine.conf_state().voters, [MemberId(3)]);
     assert!(machine.conf_state().learners.is_empty());
-    assert!(!machine.membership().is_removed(MemberId(1)));
+    assert_eq!(machine.membership().removed().len(), 0, "the id 3 is in use again");
 }
 
 #[test]
@@ -161,5 +161,20 @@ fn another_limit_of_learners_changes_no_applied_result() {
         let mut machine = open_with_learners(&disk(None), learners_max);
         machine.adopt_v2_membership(Membership::new([member(1, false)]), &log).unwrap();
         assert_eq!(machine.conf_state().learners, [MemberId(2), MemberId(3)]);
+    }
+}
+
+#[test]
+fn rows_are_outdated_if_the_configuration_of_their_cluster_differs() {
+    let rows = Membership::new([member(1, false), member(2, true)]);
+    for (json, is_outdated) in [
+        (r#"{"voters":[1],"learners":[2]}"#, false),
+        (r#"{"voters":[1,2]}"#, true),
+        (r#"{"voters":[1]}"#, true),
+        (r#"{"voters":[8,9]}"#, false),
+        ("{}", false),
+    ] {
+        let conf_state = super::parse_conf_state(json.as_bytes()).unwrap();
+        assert_eq!(super::has_outdated_rows(&rows, &conf_state), is_outdated, "{json}");
     }
 }

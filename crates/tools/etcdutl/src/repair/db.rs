@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::anyhow;
 use bytes::Bytes;
+use mainstay_apply::parse_conf_state;
 use mainstay_backend::bolt::{Bolt, Options, Reader, WriteBatch};
 use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
 use mainstay_membership::Membership;
@@ -52,7 +53,7 @@ impl Db {
             match key {
                 meta::CONSISTENT_INDEX => self.applied.0 = number(),
                 meta::TERM => self.applied.1 = number(),
-                meta::CONF_STATE => self.conf_state = conf_state(value),
+                meta::CONF_STATE => self.conf_state = parse_conf_state(value),
                 meta::STORAGE_VERSION => {
                     self.storage = std::str::from_utf8(value).ok().and_then(|v| v.parse().ok());
                 }
@@ -74,24 +75,6 @@ impl Db {
             _ => Ok(()),
         };
     }
-}
-
-/// Parses a configuration from Go's JSON.
-fn conf_state(json: &[u8]) -> Option<ConfState> {
-    let value: serde_json::Value = serde_json::from_slice(json).ok()?;
-    let ids = |name: &str| -> Option<Vec<MemberId>> {
-        let Some(list) = value.get(name).filter(|list| !list.is_null()) else {
-            return Some(Vec::new());
-        };
-        list.as_array()?.iter().map(|id| id.as_u64().map(MemberId)).collect()
-    };
-    Some(ConfState {
-        voters: ids("voters")?,
-        learners: ids("learners")?,
-        voters_outgoing: ids("voters_outgoing")?,
-        learners_next: ids("learners_next")?,
-        auto_leave: value.get("auto_leave").and_then(serde_json::Value::as_bool).unwrap_or(false),
-    })
 }
 
 /// Unreadable part of a bucket.
@@ -504,7 +487,7 @@ fn row_fault(bucket: &[u8], key: &[u8], value: &[u8]) -> Option<String> {
     let fits = match bucket {
         b if b == Bucket::Meta.name() => match key {
             meta::CONSISTENT_INDEX | meta::TERM => value.len() == 8,
-            meta::CONF_STATE => conf_state(value).is_some(),
+            meta::CONF_STATE => parse_conf_state(value).is_some(),
             meta::SCHEDULED_COMPACT_REV | meta::FINISHED_COMPACT_REV => {
                 decode_revision(value).is_ok()
             }

@@ -114,6 +114,21 @@ fn hashkv_is_that_of_a_server() {
 }
 
 #[test]
+fn migrate_refuses_outdated_rows_of_members() {
+    use mainstay_backend::bolt::{Bolt, WriteBatch};
+    let directory = Directory::new();
+    DirSpec { voters: 2, ..DirSpec::default() }.make(&directory.0);
+    let mut batch = WriteBatch::new();
+    batch.put(b"members", "2".into(), r#"{"id":2,"peerURLs":[],"isLearner":true}"#.into());
+    let db = Bolt::open(&OsDisk::new(), &directory.0.join("member/snap/db"), Default::default());
+    db.expect("a db").commit(batch).expect("written");
+    let line = "migrate --data-dir $D --target-version 3.6";
+    let (_, message, _) = run(&directory.0, line).failed();
+    assert!(message.contains("rows of members outdated"), "{message}");
+    run(&directory.0, &format!("{line} --force")).ok();
+}
+
+#[test]
 fn migrate_goes_up_and_down() {
     let directory = Directory::new();
     DirSpec { snapshots: vec![30], ..DirSpec::default() }.make(&directory.0);

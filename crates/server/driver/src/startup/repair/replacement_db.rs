@@ -34,6 +34,8 @@ enum VerifyError {
     State(#[from] mainstay_apply::LoadError),
     #[error("member {0} is not in the cluster any more")]
     Removed(MemberId),
+    #[error("etcd 3.5 has left its rows of members outdated, so only `etcdutl repair` can use it")]
+    OutdatedMembers,
 }
 
 /// Reason why the db of another member is refused.
@@ -270,6 +272,10 @@ impl Repair<'_> {
             }
         };
         let state = mainstay_apply::committed_state(machine.backend())?;
+        // The new log would make these rows the truth, with a promoted member as a learner.
+        if machine.has_outdated_member_rows()? {
+            return Err(VerifyError::OutdatedMembers);
+        }
         let snapshot = state.snapshot;
         let me = surviving.identity.member;
         let conf = &snapshot.conf_state;

@@ -737,3 +737,19 @@ fn an_uncommitted_change_hides_no_donor() {
         assert!(asked.others[0].1.iter().any(|url| url == "http://10.0.0.2:2380"), "{kind:?}");
     }
 }
+
+#[test]
+fn a_log_does_not_start_anew_from_outdated_rows_of_members() {
+    let world = fixture();
+    let me = mainstay_wal::owner(&world.disk, &options().wal_path()).expect("a log").member;
+    // As etcd 3.5 leaves it after a promotion of member 7.
+    let mut batch = mainstay_bolt::WriteBatch::new();
+    batch.put(b"meta", "confState".into(), format!(r#"{{"voters":[{},7]}}"#, me.0).into());
+    batch.delete(b"meta", "storageVersion".into());
+    let db = mainstay_bolt::Bolt::open(&world.disk, &options().db_path(), Default::default());
+    db.expect("a db").commit(batch).expect("written");
+    corrupt_log_end(&world.disk);
+    let members = [me, MemberId(7)].map(|id| Member { id, ..Member::default() }).into();
+    let giver = Donor { term_report: Some(TermReport { term: Term(9), members }), ..world.equal };
+    assert_eq!(start(&world.disk, &giver).expect("repaired").1, RepairCounts { dbs: 1, logs: 1 });
+}
