@@ -10,7 +10,7 @@ use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
 use mainstay_membership::Membership;
 use mainstay_proto::{Message as _, authpb, leasepb};
 use mainstay_raft::{ConfState, Entry};
-use mainstay_types::{Index, MemberId, Term, Version};
+use mainstay_types::{Index, Term, Version};
 
 use super::{Plan, Step};
 use crate::data_dir::{DataDir, check_damage_marker, open_db, open_member_db, to_failure};
