@@ -267,7 +267,7 @@ impl Handle {
 
     /// Lets leases count down. Call once the member is ready and takes renewals.
     pub fn start_lease_countdown(&self) {
-        self.shared.leases.set_paused(false);
+        self.shared.leases.set_starting(false);
     }
 
     /// Keeps this member from revoking expired leases. Call before it stops taking renewals. The

@@ -98,7 +98,7 @@ impl BackgroundTasks {
     ) -> BackgroundTasks {
         let now = shared.clock.now();
         // A member may lead long before it accepts clients, such as during the corruption check.
-        shared.leases.set_paused(true);
+        shared.leases.set_starting(true);
         BackgroundTasks {
             stop,
             ready,
@@ -168,7 +168,7 @@ impl BackgroundTasks {
                 // Waits for the other members, but no task has to run before their responses.
                 CorruptionChecker::initial_check(&self.shared)?;
             }
-            self.shared.leases.set_paused(self.shared.options.defers_lease_countdown);
+            self.shared.leases.set_starting(self.shared.options.defers_lease_countdown);
             self.ready.send_replace(true);
             return Ok(());
         }

@@ -98,6 +98,8 @@ impl FullDisk {
         let stays = is_needed && self.only_thread_lags(shared);
         let is_out = is_behind && !stays;
         if is_out != was_out {
+            // The others may be out of service too, and then no renewal reaches this leader.
+            shared.leases.set_out_of_service(is_out);
             shared.out_of_service.send_replace(is_out);
             log_service(is_out);
         }

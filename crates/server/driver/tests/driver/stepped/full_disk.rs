@@ -247,3 +247,30 @@ fn a_member_without_room_for_its_snapshot_stays_out_of_service_when_it_is_needed
     assert_eq!(cluster.handle(full).disk_state(), DiskState::Needed);
     assert!(is_out_of_service(&cluster, full));
 }
+
+#[test]
+fn leases_do_not_count_down_while_their_leader_is_out_of_service() {
+    let (mut cluster, _) =
+        Cluster::serving(3, &Options { disk_reserve_mib: 0, ..Options::default() });
+    let leader = cluster.leader();
+    let (handle, grant) = (cluster.handle(leader), pb::LeaseGrantRequest { id: 1, ttl: 15 });
+    cluster.block_on(handle.propose(RequestField::LeaseGrant, &grant)).expect("granted");
+    cluster.nodes.iter_mut().for_each(|node| node.stalled = vec![PartName::Apply]);
+    drop(cluster.send_put(leader, 300 << 10));
+    cluster.run_for(Duration::from_millis(100));
+    // These entries do not fit into the logs.
+    cluster.nodes.iter().for_each(|node| node.disk.set_capacity(Some(node.disk.used())));
+    let puts: Vec<_> = (0..4).map(|_| cluster.send_put(leader, 1 << 20)).collect();
+    cluster.run_until("all leave", |cluster| (0..3).all(|n| is_out_of_service(cluster, n)));
+    cluster.run_for(SETTLING);
+    drop(puts);
+
+    for node in &mut cluster.nodes {
+        node.disk.set_capacity(None);
+        node.stalled.clear();
+    }
+    cluster.run_until("it returns", |cluster| !is_out_of_service(cluster, leader));
+    cluster.run_for(Duration::from_secs(2));
+    assert_eq!((cluster.leader(), handle.lease_table().len()), (leader, 1));
+    cluster.run_until("it expires", |_| handle.lease_table().is_empty());
+}
