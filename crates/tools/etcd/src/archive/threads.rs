@@ -141,13 +141,19 @@ fn keep(
     link: &Arc<ArchiveLink>,
     position: &std::sync::Weak<ArcSwapOption<Position>>,
 ) {
-    lower_priority();
-    OsDisk.set_io_hook(yield_core);
+    let make_way = std::sync::Once::new();
     let mut failures = Failures::new(
         Some(Arc::clone(link)),
         "failed to write a base of the archive, or to clean it up",
     );
     while let Some(position) = position.upgrade().map(|position| position.load_full()) {
+        // Nothing can be restored without a base, so a busy machine must not starve the first one.
+        if link.stats.base.get() != 0 {
+            make_way.call_once(|| {
+                lower_priority();
+                OsDisk.set_io_hook(yield_core);
+            });
+        }
         let step = position.map_or(Ok(()), |position| keeper.step(&position));
         if let Some(listing) = keeper.listing() {
             let seconds = |millis: Option<u64>| (millis.unwrap_or(0) / 1000).cast_signed();
