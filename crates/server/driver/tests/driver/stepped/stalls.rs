@@ -249,8 +249,9 @@ fn a_write_that_waits_for_a_leader_ends_with_its_caller() {
     let follower = 1 - leader;
     cluster.crash(leader);
     cluster.run_for(Duration::from_secs(3));
-    let (before, put) =
-        (cluster.handle(follower).view().revision(), cluster.send_put(follower, 100));
+    let before = cluster.handle(follower).view().revision();
+    let mut put = Box::pin(cluster.send_put(follower, 100));
+    assert!(cluster.poll(put.as_mut()).is_none());
     cluster.run_for(Duration::from_millis(500));
     drop(put);
     cluster.run_for(Duration::from_millis(200));
