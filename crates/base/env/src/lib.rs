@@ -123,7 +123,7 @@ pub trait File: Send + Sync {
     fn start_writeback(&self, _at: u64, _len: u64) {}
 
     /// Tells the system that these bytes will not be read again soon, so that it can drop them from
-    /// its cache.
+    /// its cache. A length of 0 means the rest of the file.
     fn drop_cache(&self, _at: u64, _len: u64) {}
 }
 

@@ -18,6 +18,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mainstay_backend::bolt::Error;
+use mainstay_env::OpenMode;
 use parking_lot::Mutex;
 
 use crate::shared::Shared;
@@ -62,6 +63,10 @@ fn report_bad_sector(shared: &Shared, error: &Error) {
         }
         _ => {}
     }
+    // Nor would a start that finds the page in the system's cache, which the scrub bypasses.
+    if let Ok(db) = shared.disk.open(&shared.options.db_path(), OpenMode::Read) {
+        db.drop_cache(0, 0);
+    }
     shared.stop.fail(format!(
         "{error}. The next start reads every page, and fetches the database from another member if \
          that fails too"
@@ -78,8 +83,8 @@ fn report_damage(shared: &Shared, path: &Path, (page, offset): (u64, u64), what:
     );
     if !can_repair(shared) {
         tracing::warn!(
-            "intact pages are still served; `etcdutl repair` says what can be saved, a snapshot \
-             restores the rest"
+            "intact pages are still served; try `etcdctl snapshot save` now, while the system's \
+             cache may hold a good copy; otherwise `etcdutl repair` says what can be saved"
         );
         return;
     }
