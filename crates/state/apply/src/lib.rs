@@ -39,4 +39,4 @@ pub use op::Op;
 pub use reply::{
     Applied, Compaction, ConfEffect, Effects, LeaseChange, MemberChange, Reply, Token, TokenChange,
 };
-pub use v2::{has_outdated_rows, parse_conf_state};
+pub use v2::parse_conf_state;

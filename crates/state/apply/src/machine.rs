@@ -263,7 +263,7 @@ impl Machine {
     }
 
     /// Returns the storage version, which data of etcd 3.5 does not have.
-    pub(crate) fn storage_version(&self) -> Option<Version> {
+    pub fn storage_version(&self) -> Option<Version> {
         self.storage_version
     }
 
@@ -357,7 +357,7 @@ struct ConfStateJson {
     auto_leave: bool,
 }
 
-fn conf_state_json(conf_state: &ConfState) -> Vec<u8> {
+pub(crate) fn conf_state_json(conf_state: &ConfState) -> Vec<u8> {
     let ids = |ids: &[MemberId]| ids.iter().map(|id| id.0).collect();
     gojson::to_vec(&ConfStateJson {
         voters: ids(&conf_state.voters),

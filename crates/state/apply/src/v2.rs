@@ -8,13 +8,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mainstay_backend::{Batch, Bucket};
+use mainstay_backend::{Batch, Bucket, meta};
 use mainstay_membership::Membership;
 use mainstay_raft::{ConfState, Entry, EntryKind};
 use mainstay_types::MemberId;
 
 use crate::entry::{Command, Request, decode};
-use crate::machine::{EntryContext, Machine};
+use crate::machine::{EntryContext, Machine, conf_state_json};
 use crate::{EntryFault, LoadError, StopError};
 
 impl Machine {
@@ -68,15 +68,29 @@ impl Machine {
         Ok(wrong)
     }
 
-    /// Returns [`has_outdated_rows`] for a machine that was just opened.
+    /// Returns whether the row `confState` names the same voters and learners as the membership.
+    /// Either may be wrong otherwise: a restore keeps the row of the old cluster, etcd 3.4 does not
+    /// write it, and etcd 3.5 leaves the rows of members outdated.
     ///
     /// # Errors
     /// When the db cannot be read.
-    pub fn has_outdated_member_rows(&self) -> Result<bool, LoadError> {
+    pub fn has_matching_conf_state(&self) -> Result<bool, LoadError> {
         let row = self.backend().snapshot().meta()?.conf_state;
-        let conf_state = row.and_then(|json| parse_conf_state(&json));
-        Ok(self.storage_version().is_none()
-            && conf_state.is_some_and(|it| has_outdated_rows(&self.membership, &it)))
+        Ok(row.and_then(|json| parse_conf_state(&json)).unwrap_or_default() == self.conf_state())
+    }
+
+    /// Returns a batch that corrects the row `confState`, if it is wrong. The caller must have
+    /// called [`Machine::adopt_v2_membership`], and must append the batch.
+    ///
+    /// # Errors
+    /// When the db cannot be read.
+    pub fn conf_state_repair(&self) -> Result<Option<Batch>, LoadError> {
+        if self.membership.members().len() == 0 || self.has_matching_conf_state()? {
+            return Ok(None);
+        }
+        let mut batch = Batch::new(self.applied());
+        batch.put(Bucket::Meta, meta::CONF_STATE, conf_state_json(&self.conf_state()));
+        Ok(Some(batch))
     }
 
     /// Returns the members once the unapplied ones of `entries` are applied. A change in the log
@@ -156,19 +170,6 @@ impl Machine {
             batch.delete(Bucket::MembersRemoved, id.to_string());
         }
     }
-}
-
-/// Returns whether rows of members, as etcd 3.5 leaves them, differ from the row `confState`. Only
-/// the v2 store and the log know the members then.
-pub fn has_outdated_rows(rows: &Membership, conf_state: &ConfState) -> bool {
-    let known = |ids: &[MemberId], is_learner| {
-        let rows: Option<Vec<_>> = ids.iter().map(|id| rows.member(*id)).collect();
-        Some(rows?.iter().all(|member| member.is_learner == is_learner))
-    };
-    // A configuration with other members is left over from before a restore.
-    let roles = known(&conf_state.voters, false).zip(known(&conf_state.learners, true));
-    let count = conf_state.voters.len() + conf_state.learners.len();
-    count > 0 && roles.is_some_and(|fit| fit != (true, true) || rows.members().len() != count)
 }
 
 /// Parses the row `confState`, which is Go's JSON of raft's configuration.

@@ -179,10 +179,10 @@ impl Membership {
         }
     }
 
-    /// Marks these members as learners, as far as they exist.
+    /// Marks these members as learners, and all others as voters.
     pub fn mark_learners(&mut self, ids: &[MemberId]) {
         for member in self.members.values_mut() {
-            member.is_learner |= ids.contains(&member.id);
+            member.is_learner = ids.contains(&member.id);
         }
     }
 

@@ -3,6 +3,7 @@
 
 pub mod archive;
 mod bbolt;
+mod configuration;
 mod context;
 mod data_dir;
 pub mod defrag;

@@ -10,6 +10,7 @@ use mainstay_proto::{Message as _, etcdserverpb};
 use mainstay_raft::EntryKind;
 use mainstay_types::{ETCD_VERSION, Version};
 
+use crate::configuration::Configuration;
 use crate::data_dir::{
     DataDir, lock_db, no_arguments, open_db, open_member_db_for_changes, to_failure,
 };
@@ -128,7 +129,13 @@ fn may_go_up(run: &Context<'_>, dir: &DataDir, current: Version) -> Result<(), F
         return Ok(());
     }
     let db = crate::repair::describe(run, dir)?;
-    if db.conf_state.is_some_and(|it| mainstay_apply::has_outdated_rows(&db.membership, &it)) {
+    let mark = dir.newest_mark(run)?;
+    let entries = mainstay_wal::read(&*run.disk, &dir.wal, &mark).map_err(to_failure)?.entries;
+    let (voters, learners) =
+        Configuration::read(run, dir, &db, &mark)?.after(&entries, db.applied.0)?;
+    if voters.into_iter().ne(db.membership.voters())
+        || learners.into_iter().ne(db.membership.learners())
+    {
         return Err(Failure::error(
             "cannot upgrade storage: etcd 3.5 has left the rows of members outdated; start this \
              member once with Mainstay, which corrects them",

@@ -17,10 +17,11 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use mainstay_cli::etcdutl::Recover;
-use mainstay_raft::{ConfChangeKind, ConfChangeV2, ConfState, Entry, HardState};
+use mainstay_raft::{Entry, HardState};
 use mainstay_types::{ClusterId, MemberId};
-use mainstay_wal::{SnapshotMark, snap};
+use mainstay_wal::SnapshotMark;
 
+use crate::configuration::Configuration;
 use crate::data_dir::{
     DataDir, lock_db, lock_wal, lost_log_marker_path, open_member_db, to_failure,
 };
@@ -37,10 +38,7 @@ struct Survivor {
     state: HardState,
     mark: SnapshotMark,
     entries: Vec<Entry>,
-    /// Configuration at `mark` or at the db's applied index, whichever is newer.
-    conf_state: ConfState,
-    /// Index of `conf_state`.
-    conf_index: u64,
+    configuration: Configuration,
     applied: u64,
     revision: i64,
     /// Whether the member has lost the end of its log, and may not have caught up since.
@@ -60,36 +58,7 @@ impl Survivor {
 
     /// Returns voters and learners after the entries up to index `last` are applied.
     fn members(&self, last: u64) -> Result<(BTreeSet<MemberId>, BTreeSet<MemberId>), Failure> {
-        let state = &self.conf_state;
-        let mut voters: BTreeSet<MemberId> =
-            state.voters.iter().chain(&state.voters_outgoing).copied().collect();
-        let mut learners: BTreeSet<MemberId> = state.learners.iter().copied().collect();
-        for entry in self
-            .entries
-            .iter()
-            .filter(|entry| (self.conf_index + 1..=last).contains(&entry.index.0))
-        {
-            let change = ConfChangeV2::of_entry(entry).map_err(|_| {
-                to_failure(format!("log entry {} is no change of members", entry.index))
-            })?;
-            for single in change.into_iter().flat_map(|change| change.changes) {
-                match single.kind {
-                    ConfChangeKind::AddNode => {
-                        learners.remove(&single.node);
-                        voters.insert(single.node);
-                    }
-                    ConfChangeKind::AddLearnerNode => drop(learners.insert(single.node)),
-                    // Every member refuses to remove the last voter.
-                    ConfChangeKind::RemoveNode if voters.iter().eq([&single.node]) => {}
-                    ConfChangeKind::RemoveNode => {
-                        voters.remove(&single.node);
-                        learners.remove(&single.node);
-                    }
-                    ConfChangeKind::UpdateNode => {}
-                }
-            }
-        }
-        Ok((voters, learners))
+        self.configuration.after(&self.entries, last)
     }
 }
 
@@ -172,32 +141,19 @@ fn read(run: &mut Context<'_>, root: &Path, dir: &DataDir) -> Result<Survivor, F
     let hash = hashkv::of(&reader, 0)?;
     let member = replay.metadata.member;
     let named = db.membership.member(member).map(|member| member.name.clone());
-    let mut survivor = Survivor {
+    let survivor = Survivor {
         root: root.to_owned(),
         member,
         name: named.unwrap_or_default(),
         cluster: replay.metadata.cluster,
         state: replay.hard_state,
         entries: replay.entries,
-        conf_state: db.conf_state.unwrap_or_default(),
-        conf_index: db.applied.0,
+        configuration: Configuration::read(run, dir, &db, &mark)?,
         applied: db.applied.0,
         revision: hash.revision,
         may_lack_entries: !matches!(run.disk.metadata(&lost_log_marker_path(&dir.db)), Ok(None)),
         mark,
     };
-    // The db is older than a snapshot from a leader, or than etcd 3.5.
-    if survivor.mark.index.0 > survivor.applied || survivor.conf_state.voters.is_empty() {
-        let name = snap::SnapName { term: survivor.mark.term, index: survivor.mark.index };
-        if let Some(conf_state) = &survivor.mark.conf_state {
-            survivor.conf_state = conf_state.clone();
-        } else if name.index.0 > 0 {
-            // Logs of 3.4 have the members only in the file.
-            let snapshot = snap::load(&*run.disk, &dir.snap, name).map_err(to_failure)?;
-            survivor.conf_state = snapshot.conf_state;
-        }
-        survivor.conf_index = survivor.mark.index.0;
-    }
     let last = survivor.last().1;
     if survivor.applied > last {
         return Err(damaged(format!(

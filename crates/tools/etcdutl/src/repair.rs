@@ -29,7 +29,7 @@ use crate::data_dir::{DataDir, lock_db, lock_wal, no_arguments, to_failure};
 use crate::{Context, Failure};
 use wal::Restart;
 
-pub(crate) use db::describe;
+pub(crate) use db::{Db, describe};
 pub(crate) use execute::copy;
 
 /// First storage version whose members start without the `.snap` file of the newest snapshot.
@@ -184,7 +184,7 @@ fn snaps(run: &mut Context<'_>, dir: &DataDir, plan: &mut Plan) -> Result<Vec<Sn
 fn log(
     run: &mut Context<'_>,
     dir: &DataDir,
-    db: Option<&db::Db>,
+    db: Option<&Db>,
     broken: &[SnapName],
     plan: &mut Plan,
 ) -> Result<(), Failure> {
@@ -248,7 +248,7 @@ fn log(
 fn restart(
     run: &mut Context<'_>,
     dir: &DataDir,
-    db: Option<&db::Db>,
+    db: Option<&Db>,
     why: Option<WalError>,
     plan: &mut Plan,
 ) -> Result<(), Failure> {

@@ -1,4 +1,4 @@
-//! Completes the replicated membership where etcd 3.5 has left it behind.
+//! Completes the replicated membership where etcd 3.5 or a restore has left it behind.
 
 use mainstay_apply::Machine;
 use mainstay_membership::{Membership, V2Snapshot};
@@ -7,10 +7,23 @@ use mainstay_types::MemberId;
 
 use crate::startup::error::BootError;
 
-/// Completes the membership of a directory from etcd 3.5, which does not keep the members' rows up
-/// to date. 3.5 boots from the v2 store in `.snap` and the log after it. `entries` are the entries
-/// after `snapshot`.
+/// Corrects the rows of members and the row `confState`. A repair and `etcdutl` believe a db in
+/// which the two agree. `entries` are the entries after `snapshot`.
 pub(crate) fn complete_membership(
+    machine: &mut Machine,
+    snapshot: Option<&Snapshot>,
+    entries: &[Entry],
+) -> Result<(), BootError> {
+    adopt_v2_store(machine, snapshot, entries)?;
+    if let Some(batch) = machine.conf_state_repair()? {
+        machine.backend().append(batch);
+    }
+    Ok(())
+}
+
+/// Completes the membership of a directory from etcd 3.5, which does not keep the members' rows up
+/// to date. 3.5 boots from the v2 store in `.snap` and the log after it.
+fn adopt_v2_store(
     machine: &mut Machine,
     snapshot: Option<&Snapshot>,
     entries: &[Entry],

@@ -165,16 +165,24 @@ fn another_limit_of_learners_changes_no_applied_result() {
 }
 
 #[test]
-fn rows_are_outdated_if_the_configuration_of_their_cluster_differs() {
-    let rows = Membership::new([member(1, false), member(2, true)]);
-    for (json, is_outdated) in [
-        (r#"{"voters":[1],"learners":[2]}"#, false),
-        (r#"{"voters":[1,2]}"#, true),
-        (r#"{"voters":[1]}"#, true),
-        (r#"{"voters":[8,9]}"#, false),
-        ("{}", false),
+fn a_configuration_that_differs_from_the_members_is_corrected() {
+    for (json, is_matching) in [
+        (Some(r#"{"voters":[1],"learners":[2]}"#), true),
+        (Some(r#"{"voters":[1,2]}"#), false),
+        (Some(r#"{"voters":[1]}"#), false),
+        (Some(r#"{"voters":[8,9]}"#), false),
+        (None, false),
     ] {
-        let conf_state = super::parse_conf_state(json.as_bytes()).unwrap();
-        assert_eq!(super::has_outdated_rows(&rows, &conf_state), is_outdated, "{json}");
+        let machine = open(&disk(None));
+        let mut batch = Batch::new(machine.applied());
+        json.into_iter().for_each(|json| batch.put(Bucket::Meta, meta::CONF_STATE, json));
+        machine.backend().append(batch);
+        machine.backend().commit().unwrap();
+        assert_eq!(machine.has_matching_conf_state().unwrap(), is_matching, "{json:?}");
+        if let Some(batch) = machine.conf_state_repair().unwrap() {
+            machine.backend().append(batch);
+            machine.backend().commit().unwrap();
+        }
+        assert!(machine.has_matching_conf_state().unwrap(), "{json:?}");
     }
 }

@@ -88,7 +88,8 @@ fn write_log(
     let mut wal = Wal::create(run.disk.clone(), to, metadata).map_err(to_failure)?;
     if best.mark.index.0 > 0 {
         // Logs of etcd 3.4 have no members in their records.
-        let conf_state = best.mark.conf_state.clone().or_else(|| Some(best.conf_state.clone()));
+        let conf_state =
+            best.mark.conf_state.clone().or_else(|| Some(best.configuration.conf_state.clone()));
         let mark = SnapshotMark { conf_state, ..best.mark.clone() };
         wal.save_received(&mark, Some(best.state)).map_err(to_failure)?;
     }

@@ -29,7 +29,7 @@ const BYTES: usize = 16 << 20;
 pub(crate) struct Db {
     /// Index and term up to which the db has applied the log.
     pub(crate) applied: (u64, u64),
-    pub(crate) conf_state: Option<ConfState>,
+    pub(super) conf_state: Option<ConfState>,
     pub(super) storage: Option<Version>,
     pub(crate) membership: Membership,
     compacted: i64,
@@ -40,6 +40,15 @@ impl Db {
     pub(crate) fn contradicts(&self, entries: &[Entry], commit: Index) -> bool {
         let applied = (Index(self.applied.0), Term(self.applied.1));
         mainstay_wal::has_replaced_entry(entries, commit, applied)
+    }
+
+    /// Returns the configuration by the rows of members, unless these may be outdated. The row
+    /// `confState` can only confirm them, because a restore keeps that of the old cluster.
+    pub(crate) fn reliable_conf_state(&self) -> Option<ConfState> {
+        let (voters, learners) = (self.membership.voters(), self.membership.learners());
+        let rows = ConfState { voters, learners, ..ConfState::default() };
+        let is_reliable = self.storage.is_some() || self.conf_state.as_ref() == Some(&rows);
+        (is_reliable && !rows.voters.is_empty()).then_some(rows)
     }
 
     pub(super) fn voters(&self) -> usize {

@@ -206,7 +206,8 @@ fn membership(
     Ok(match is_same {
         true => Ok(with_roles(&known, db)),
         false => Err(anyhow!(
-            "the members of the cluster changed in the part of the log that is damaged"
+            "the members of the cluster changed in the part of the log that is damaged, or by a \
+             restore"
         )),
     })
 }

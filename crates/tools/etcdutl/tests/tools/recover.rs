@@ -123,3 +123,18 @@ fn a_survivor_that_has_lost_the_end_of_its_log_proves_nothing() {
     let (_, _, out) = run(&directory.0, &format!("recover {} {}", dirs[0], dirs[1])).failed();
     assert!(out.contains("missing: perhaps entries behind index 40: 2 of 3"), "{out}");
 }
+
+#[test]
+fn the_configuration_from_before_a_restore_does_not_count() {
+    use mainstay_backend::bolt::{Bolt, WriteBatch};
+    for old in [r#"{"voters":[1]}"#, r#"{"voters":[7,8,9]}"#] {
+        let directory = Directory::new();
+        let dirs = survivors(&directory, &[40], &DirSpec { voters: 3, ..DirSpec::default() });
+        let (mut batch, path) = (WriteBatch::new(), directory.0.join("m1/member/snap/db"));
+        batch.put(b"meta", "confState".into(), old.into());
+        let db = Bolt::open(&OsDisk::new(), &path, Default::default());
+        db.expect("a db").commit(batch).expect("written");
+        let (_, _, out) = run(&directory.0, &format!("recover {}", dirs[0])).failed();
+        assert!(out.contains("missing: perhaps entries behind index 40: 2 of 3"), "{out}");
+    }
+}

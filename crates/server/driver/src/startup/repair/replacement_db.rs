@@ -34,7 +34,7 @@ enum VerifyError {
     State(#[from] mainstay_apply::LoadError),
     #[error("member {0} is not in the cluster any more")]
     Removed(MemberId),
-    #[error("etcd 3.5 has left its rows of members outdated, so only `etcdutl repair` can use it")]
+    #[error("etcd 3.5 or older may have left its rows of members outdated")]
     OutdatedMembers,
 }
 
@@ -272,8 +272,11 @@ impl Repair<'_> {
             }
         };
         let state = mainstay_apply::committed_state(machine.backend())?;
-        // The new log would make these rows the truth, with a promoted member as a learner.
-        if machine.has_outdated_member_rows()? {
+        // The new log would make these rows the truth, with a promoted member as a learner. A
+        // member that gives its db has corrected them at its start.
+        let may_be_outdated =
+            machine.storage_version().is_none() && !matches!(from, DbSource::Member(_));
+        if may_be_outdated && !machine.has_matching_conf_state()? {
             return Err(VerifyError::OutdatedMembers);
         }
         let snapshot = state.snapshot;
