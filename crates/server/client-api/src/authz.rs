@@ -196,7 +196,7 @@ only_root! {
 /// Authenticates the caller. [`authorize_call`] decides whether the caller may make the call.
 ///
 /// # Errors
-/// `invalid auth token`.
+/// `invalid auth token`, or a timeout if this member lags behind the login.
 pub(crate) async fn authenticate<M: MemberApi>(member: &M, call: &Call) -> Result<Caller, Status> {
     if call.method.access == AccessLevel::Public {
         return Ok(Caller::anonymous());
@@ -211,6 +211,8 @@ pub(crate) async fn authenticate<M: MemberApi>(member: &M, call: &Call) -> Resul
         return Ok(Caller::anonymous());
     }
     match caller::identify(member, call).await {
+        // The client opens the stream again, where a refusal would cancel its watchers.
+        Err(status) if status.code == mainstay_grpc::Code::Unavailable => Err(status),
         Err(_) if call.method.access == AccessLevel::PerMessage => Ok(Caller::anonymous()),
         caller => caller,
     }

@@ -69,6 +69,7 @@ pub fn credentials(api: Api, headers: &[(&[u8], &[u8])]) -> (Option<String>, boo
         metadata,
         client: peer,
         timeout: None,
+        is_urgent: false,
         reservation: Cell::default(),
         pieces: None,
     };

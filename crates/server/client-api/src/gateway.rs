@@ -154,6 +154,7 @@ fn call(
         metadata,
         client: Rc::clone(peer),
         timeout,
+        is_urgent: false,
         reservation: Cell::default(),
         pieces: None,
     })

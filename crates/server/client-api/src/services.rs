@@ -70,6 +70,8 @@ struct Inner<M> {
     /// Requests whose checks wait, for the audit log or for a member that lags. Counted apart, so
     /// that waiting reads refuse no write.
     waiting_for_checks: WaitingReads,
+    /// The same for untrusted connections, because a forged token makes the checks wait.
+    untrusted_checks: WaitingReads,
     /// API version of the last caller, and its counters.
     last_client: RefCell<Option<(Option<HeaderValue>, Arc<VersionCalls>)>>,
 }
@@ -105,6 +107,7 @@ impl<M: MemberApi> Services<M> {
             response_budget: answers,
             waiting_reads: WaitingReads::default(),
             waiting_for_checks: WaitingReads::default(),
+            untrusted_checks: WaitingReads::default(),
             last_client,
         }))
     }
@@ -115,6 +118,10 @@ impl<M: MemberApi> Services<M> {
 
     fn registry(&self) -> &Registry {
         &self.0.registry
+    }
+
+    fn budget_for_checks(&self, call: &Call) -> &WaitingReads {
+        if call.client.is_trusted() { &self.0.waiting_for_checks } else { &self.0.untrusted_checks }
     }
 
     /// Checks a call before its message is decoded. Returns the authenticated caller.
@@ -389,8 +396,10 @@ impl<M: MemberApi> Service for Services<M> {
     async fn unary(&self, call: &Call, request: Bytes, out: &mut BytesMut) -> Result<(), Status> {
         let mut pending_record =
             PendingRecord::new(self.0.audit_log.as_ref(), call, Some(&request));
-        let reservation = self.0.waiting_for_checks.reserve(request.len())?;
-        if let Some(pending_record) = &pending_record {
+        let reservation = self.budget_for_checks(call).reserve(request.len())?;
+        if let Some(pending_record) = &pending_record
+            && !call.is_urgent
+        {
             pending_record.wait_for_room().await;
         }
         let before = out.len();
@@ -414,7 +423,7 @@ impl<M: MemberApi> Service for Services<M> {
         W: ResponseSink,
     {
         let mut pending_record = PendingRecord::new(self.0.audit_log.as_ref(), &call, None);
-        let reservation = self.0.waiting_for_checks.reserve(requests.buffered_bytes())?;
+        let reservation = self.budget_for_checks(&call).reserve(requests.buffered_bytes())?;
         // A lease could expire during the wait.
         if let Some(pending_record) = &pending_record
             && call.method.rpc != Rpc::LeaseKeepAlive

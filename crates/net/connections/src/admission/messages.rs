@@ -223,10 +223,12 @@ impl MessageReservation {
         poll_fn(|cx| self.poll_reserve(bytes, cx)).await
     }
 
-    /// Returns the memory, because the message is complete.
+    /// Returns the memory, because the message is complete. An untrusted websocket keeps it.
     pub fn finish(&mut self) {
         match &self.admission {
             Some(admission) if admission.has_access.get() => admission.mark_trusted(),
+            // Nothing else counts the message of a websocket, which may stay behind unread responses.
+            Some(admission) if admission.exempt.get() && !admission.is_trusted() => return,
             Some(admission) => admission.park(),
             None => {}
         }

@@ -233,3 +233,16 @@ fn data_limited_elsewhere_is_not_counted() {
     member.count_received(2 * MEMORY);
     assert!(member.poll_read(&cx()).is_pending());
 }
+
+#[test]
+fn an_untrusted_websocket_keeps_the_memory_of_a_complete_message() {
+    let [websocket] = connections();
+    websocket.set_exempt(true);
+    let mut message = message_of(&websocket);
+    assert!(has_message_memory(&websocket, &mut message));
+    message.finish();
+    assert!(websocket.holds_message_memory());
+    websocket.mark_trusted();
+    message.finish();
+    assert!(!websocket.holds_message_memory());
+}

@@ -50,6 +50,10 @@ impl ClientConn {
         self.admission.iter().for_each(|admission| admission.mark_trusted());
     }
 
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.admission.as_ref().is_none_or(|admission| admission.is_trusted())
+    }
+
     /// Returns an empty reservation for the messages of one call.
     pub(crate) fn reservation(&self) -> MessageReservation {
         self.admission.clone().map(MessageReservation::new).unwrap_or_default()
@@ -66,6 +70,8 @@ pub struct Call {
     pub client: Rc<ClientConn>,
     /// Time that the client waits, counted from the arrival of the call.
     pub timeout: Option<Duration>,
+    /// Whether a unary call is executed even while the audit log is full. Its record follows.
+    pub(crate) is_urgent: bool,
     /// Memory reserved for the response, held until the response is sent.
     pub(crate) reservation: Cell<Option<ResponseReservation>>,
     /// Takes the rest of a large response. `None` if the protocol needs whole responses.

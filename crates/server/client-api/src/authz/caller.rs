@@ -143,8 +143,14 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Ca
                 pause = (pause * 2).min(APPLIED_CHECK_PAUSE_MAX);
             }
         };
-        // After a timeout the token is treated as unknown.
-        let _ = tokio::time::timeout(timeout, applied).await;
+        if tokio::time::timeout(timeout, applied).await.is_err() {
+            // The token is forged or from before a restore, unless this member still lags.
+            let read =
+                tokio::time::timeout(member.settings().election_timeout, member.linearizable());
+            if !matches!(Box::pin(read).await, Ok(Ok(_))) {
+                return Err(errors::TIMEOUT.status());
+            }
+        }
     }
     identify_now(member, call)
 }

@@ -2,15 +2,18 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Method as Verb, Request, Response, StatusCode};
 use mainstay_connections::Flow;
-use mainstay_grpc::method::{Kind, Method, Rpc, route};
+use mainstay_grpc::errors::{INVALID_AUTH_TOKEN, USER_EMPTY};
+use mainstay_grpc::method::{AccessLevel, Kind, Method, Rpc, route};
 use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, prefix, trailers};
 use mainstay_types::limits::RESPONSE_BYTES_MAX;
 
@@ -18,7 +21,7 @@ use super::body::{Body, ResponseReceiver, Streaming};
 use super::frame::Frame;
 use super::messages::Messages;
 use super::{Service, timeout};
-use crate::api::{Call, ClientConn, RequestMessages as _};
+use crate::api::{Call, ClientConn, RequestMessages};
 use crate::metrics::grpc::{CallMetrics, GrpcCounters};
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -77,6 +80,7 @@ where
         metadata: parts.headers,
         client: Rc::clone(peer),
         timeout,
+        is_urgent: false,
         reservation: Cell::default(),
         pieces: Some(RefCell::default()),
     };
@@ -89,7 +93,8 @@ where
         // memory.
         return Box::pin(stream(service.clone(), call, messages, counters)).await;
     }
-    let first = with_timeout(timeout, pin!(messages.next())).await;
+    let first =
+        with_timeout(timeout, pin!(poll_fn(|cx| poll_request(&call, &mut messages, cx)))).await;
     match first {
         Err(status) | Ok(Some(Err(status))) => error_response(StatusCode::OK, &status),
         Ok(None) => error_response(StatusCode::OK, &Status::internal("unexpected EOF")),
@@ -102,6 +107,26 @@ where
         }
         Ok(Some(Ok(message))) => Box::pin(unary_response(service, &call, message, counters)).await,
     }
+}
+
+/// Polls for the only message of a call.
+///
+/// Many large messages of an untrusted client may never be complete. That client is told early that
+/// it has to log in, because on a new connection it would only send the same again.
+fn poll_request(
+    call: &Call,
+    messages: &mut impl RequestMessages,
+    cx: &mut Context<'_>,
+) -> Poll<Option<Result<Bytes, Status>>> {
+    let message = messages.poll_next(cx);
+    if message.is_pending()
+        && call.method.access != AccessLevel::Public
+        && call.client.admission.as_ref().is_some_and(|it| it.refuses_incomplete_call())
+    {
+        let error = if call.token().is_some() { INVALID_AUTH_TOKEN } else { USER_EMPTY };
+        return Poll::Ready(Some(Err(error.status())));
+    }
+    message
 }
 
 /// Returns the call that a request names, or the HTTP status and gRPC status that refuse it. The
@@ -212,7 +237,7 @@ where
 pub(crate) fn streaming<S: Service>(
     service: S,
     call: Call,
-    requests: impl crate::api::RequestMessages,
+    requests: impl RequestMessages,
     call_metrics: CallMetrics,
 ) -> Streaming {
     let (sink, receiver) = ResponseReceiver::new();
@@ -239,12 +264,9 @@ async fn begin(mut streaming: Streaming) -> Response<Body> {
 /// The single message of a call that has no request stream.
 pub(crate) struct SingleMessage(pub(crate) Option<Bytes>);
 
-impl crate::api::RequestMessages for SingleMessage {
-    fn poll_next(
-        &mut self,
-        _: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<Option<Result<Bytes, Status>>> {
-        std::task::Poll::Ready(self.0.take().map(Ok))
+impl RequestMessages for SingleMessage {
+    fn poll_next(&mut self, _: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+        Poll::Ready(self.0.take().map(Ok))
     }
 
     fn buffered_bytes(&self) -> usize {
@@ -259,16 +281,13 @@ struct CountedMessages<B> {
     method: &'static Method,
 }
 
-impl<B> crate::api::RequestMessages for CountedMessages<B>
+impl<B> RequestMessages for CountedMessages<B>
 where
     B: http_body::Body<Data = Bytes> + Unpin + 'static,
 {
-    fn poll_next(
-        &mut self,
-        cx: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<Option<Result<Bytes, Status>>> {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let next = self.messages.poll_next(cx);
-        if let std::task::Poll::Ready(Some(Ok(message))) = &next {
+        if let Poll::Ready(Some(Ok(message))) = &next {
             self.counters.received(self.method, message.len());
         }
         next

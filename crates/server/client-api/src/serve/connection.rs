@@ -223,7 +223,9 @@ impl<M: MemberApi> ConnectionContext<M> {
         let member = &self.shard.http.member;
         self.admission.set_access(!member.auth_enabled());
         let names = ["token", "grpc-metadata-token", "authorization"];
-        let token = names.into_iter().find_map(|name| headers.get(name)?.to_str().ok());
+        let of_websocket = crate::gateway::metadata_of_websocket(headers);
+        let token = names.into_iter().find_map(|name| headers.get(name));
+        let token = token.or(of_websocket.get("authorization")).and_then(|it| it.to_str().ok());
         let token = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token));
         if token.is_some_and(|token| member.auth_enabled() && member.token_owner(token).is_some()) {
             self.admission.mark_trusted();

@@ -252,7 +252,7 @@ impl<S: Service> QueueEntry for Candidate<S> {
         // same position (etcd).
         if caller == CallerState::Disconnected
             && let Err(status) =
-                resign(&self.client, self.leader.key.clone(), self.leader.rev).await
+                resign(&self.client.urgent(), self.leader.key.clone(), self.leader.rev).await
         {
             tracing::warn!(error = %status, "failed to give up the place of a candidate");
         }

@@ -28,12 +28,16 @@ pub(crate) struct InternalClient<S> {
     services: S,
     metadata: HeaderMap,
     client: Rc<ClientConn>,
+    is_urgent: bool,
 }
 
 impl<S: Service> InternalClient<S> {
     /// Makes a client for the caller of `call`.
     pub(super) fn new(services: S, call: &Call) -> InternalClient<S> {
-        InternalClient::with_metadata(services, call.metadata.clone(), &call.client)
+        // As in etcd, only the call itself needs a leader. A lock waits through an election.
+        let mut metadata = call.metadata.clone();
+        metadata.remove("hasleader");
+        InternalClient::with_metadata(services, metadata, &call.client)
     }
 
     /// Makes a client for the caller with this connection and metadata.
@@ -42,7 +46,13 @@ impl<S: Service> InternalClient<S> {
         metadata: HeaderMap,
         peer: &Rc<ClientConn>,
     ) -> InternalClient<S> {
-        InternalClient { services, metadata, client: Rc::clone(peer) }
+        InternalClient { services, metadata, client: Rc::clone(peer), is_urgent: false }
+    }
+
+    /// Returns a client whose calls do not wait for the audit log before they are executed. A key
+    /// that is given up late may belong to a repetition of the call by then.
+    pub(super) fn urgent(&self) -> InternalClient<S> {
+        InternalClient { is_urgent: true, ..self.clone() }
     }
 
     fn new_call(&self, rpc: Rpc) -> Call {
@@ -52,6 +62,7 @@ impl<S: Service> InternalClient<S> {
             metadata,
             client: peer,
             timeout: None,
+            is_urgent: self.is_urgent,
             reservation: Cell::default(),
             pieces: None,
         }
@@ -291,5 +302,34 @@ mod tests {
         assert_eq!(&key_of(&prefix, -1)[..], b"a/-1");
         assert_eq!(&key_of(&prefix, i64::MIN)[..], b"a/-8000000000000000");
         assert_eq!(&prefix_of(&Bytes::new())[..], b"/");
+    }
+
+    /// Refuses what a member without a leader refuses.
+    #[derive(Clone)]
+    struct Leaderless;
+
+    impl Service for Leaderless {
+        async fn unary(&self, call: &Call, _: Bytes, _: &mut BytesMut) -> Result<(), Status> {
+            if call.requires_leader() { Err(errors::NO_LEADER.status()) } else { Ok(()) }
+        }
+
+        async fn stream<R: crate::api::RequestMessages, W: ResponseSink>(
+            self,
+            _: Box<Call>,
+            _: R,
+            _: W,
+        ) -> Result<(), Status> {
+            unreachable!("the test opens no stream")
+        }
+    }
+
+    #[tokio::test]
+    async fn internal_calls_wait_for_a_leader_although_their_caller_requires_one() {
+        let mut metadata = HeaderMap::new();
+        metadata.insert("hasleader", http::HeaderValue::from_static("true"));
+        let caller = InternalClient::with_metadata(Leaderless, metadata, &Rc::default());
+        let client = InternalClient::new(Leaderless, &caller.new_call(Rpc::Lock));
+        assert!(caller.delete("k".into()).await.is_err());
+        assert!(client.delete("k".into()).await.is_ok());
     }
 }

@@ -283,7 +283,7 @@ impl MemberApi for Fake {
     }
 
     fn has_simple_tokens(&self) -> bool {
-        false
+        true
     }
 
     async fn authenticate(

@@ -110,6 +110,10 @@ impl RealMember {
     pub(super) fn auth(&self) -> Arc<mainstay_apply::Auth> {
         self.driver.as_ref().expect("the member runs").handle().auth()
     }
+
+    pub(super) fn revision(&self) -> i64 {
+        self.driver.as_ref().expect("the member runs").handle().view().revision()
+    }
 }
 
 impl Drop for RealMember {

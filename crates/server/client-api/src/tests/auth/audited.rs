@@ -228,6 +228,7 @@ fn calls_that_wait_take_no_room_from_others() {
             metadata: http::HeaderMap::new(),
             client: Rc::default(),
             timeout: None,
+            is_urgent: false,
             reservation: Cell::default(),
             pieces: None,
         };
@@ -279,5 +280,28 @@ fn a_full_audit_log_delays_no_renewal() {
             stream.next().await.expect("a response");
         };
         tokio::time::timeout(TIMEOUT, renewal).await.expect("it does not wait");
+    });
+}
+
+#[test]
+fn a_full_audit_log_does_not_delay_the_end_of_an_abandoned_lock_call() {
+    let (audited, path) = (audited("audit-lock"), "/v3lockpb.Lock/Lock");
+    run(async {
+        let client = Client::connect(&audited.member.address).await;
+        let lock = mainstay_proto::v3lockpb::LockRequest { name: "l".into(), lease: 0 };
+        assert_eq!(client.call(path, &lock).await.text, "");
+        let mut waiting = Stream::open(&client, "", path).await;
+        waiting.send(&lock.encode_to_vec());
+        // The call waits once it watches the key before its own.
+        let watches = async {
+            while !audited.lines().await.iter().any(|line| line.to_string().contains("Watch")) {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, watches).await.expect("it waits");
+        let _slots: Vec<_> = std::iter::from_fn(|| audited.trail.try_reserve()).collect();
+        let before = audited.member.revision();
+        waiting.sending.send_reset(h2::Reason::CANCEL);
+        super::super::client::eventually(|| audited.member.revision() > before).await;
     });
 }

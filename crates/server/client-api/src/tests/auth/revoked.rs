@@ -326,3 +326,46 @@ fn a_member_that_lags_serves_the_reads_of_valid_users() {
         assert_eq!(answer.text, "", "a token from before a restore needs no quorum");
     });
 }
+
+#[test]
+fn an_outdated_token_is_refused_before_many_large_messages_are_complete() {
+    let member = member("auth-outdated-large");
+    run(async {
+        enable(&Client::connect(&member.address).await).await;
+        let client = Client::connect(&member.address).await;
+        let mut calls = tokio::task::JoinSet::new();
+        for _ in 0..8 {
+            let mut call = Stream::open(&client, "old.1", "/etcdserverpb.KV/Put").await;
+            let half = frame(&vec![0; 1 << 20]).slice(..1 << 19);
+            let _ = call.sending.send_data(half, false);
+            calls.spawn(async move {
+                let Stream { sending: _open, body: Later::Response(response), .. } = call else {
+                    unreachable!("nothing was read")
+                };
+                super::super::client::answer(response).await
+            });
+        }
+        let first = soon(calls.join_next()).await.expect("a call").expect("no panic");
+        first.assert_refused(INVALID_AUTH_TOKEN.code, INVALID_AUTH_TOKEN.text);
+    });
+}
+
+#[test]
+fn a_member_that_lags_behind_a_login_does_not_call_its_token_invalid() {
+    let (member, lagging) = (member("auth-lag-login"), super::super::fake::Running::plain());
+    run(async {
+        enable(&Client::connect(&member.address).await).await;
+        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        *state.auth.lock() = member.auth();
+        let (range, timeout) = ("/etcdserverpb.KV/Range", mainstay_grpc::errors::TIMEOUT);
+        for (lags, path, error) in
+            [(false, range, INVALID_AUTH_TOKEN), (true, range, timeout), (true, WATCH, timeout)]
+        {
+            state.reads_hang.store(lags, std::sync::atomic::Ordering::SeqCst);
+            let call = send(&client, "t.99999", path, Vec::new());
+            soon(lagging.member.with_short_timeout(call))
+                .await
+                .assert_refused(error.code, error.text);
+        }
+    });
+}
