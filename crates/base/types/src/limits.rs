@@ -204,10 +204,6 @@ pub const UNTRUSTED_BYTES_MAX: usize = 32 << 20;
 /// Memory that an untrusted connection reserves before a request is read, in bytes (ours). Enough
 /// for a call with a small message.
 pub const UNTRUSTED_GUARANTEED_BYTES: usize = 64 << 10;
-
-/// Bytes beyond its reservations after which an untrusted client is told to log in, although its
-/// messages are incomplete.
-pub const UNTRUSTED_EXCESS_BYTES: usize = 1 << 20;
 /// Size of one read from an untrusted connection, in bytes (ours).
 pub const UNTRUSTED_READ_BYTES: usize = 2 << 10;
 /// Estimated memory of a call on an untrusted connection, in bytes (ours). Measured with a watch

@@ -29,10 +29,8 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Instant;
 
 use http::HeaderMap;
-use mainstay_protection::Limit;
 use mainstay_types::limits::{
-    UNTRUSTED_EXCESS_BYTES, UNTRUSTED_GUARANTEED_BYTES, UNTRUSTED_HEADERS_FACTOR,
-    UNTRUSTED_STREAM_BYTES,
+    UNTRUSTED_GUARANTEED_BYTES, UNTRUSTED_HEADERS_FACTOR, UNTRUSTED_STREAM_BYTES,
 };
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -163,16 +161,6 @@ impl Admission {
     /// Sets whether any client has access, so that a complete request makes the connection trusted.
     pub fn set_access(&self, has_access: bool) {
         self.has_access.set(has_access);
-    }
-
-    /// Returns whether a client without access has sent far more than its reservations cover. A call
-    /// whose message is incomplete is then refused, which this function counts.
-    pub fn refuses_incomplete_call(&self) -> bool {
-        let refuses = !self.has_access.get() && self.excess.get() > UNTRUSTED_EXCESS_BYTES;
-        if refuses {
-            Limit::UntrustedBytes.refuse(&self.remote);
-        }
-        refuses
     }
 
     /// Marks the connection as trusted.

@@ -51,7 +51,7 @@ table! {
     UntrustedConnections "untrusted-connections" 1, limits::UNTRUSTED_CONNECTIONS_MAX,
         "closed the oldest untrusted connection for a new one; the limit of open files also applies";
     UntrustedBytes "untrusted-bytes" 1 << 20, limits::UNTRUSTED_BYTES_MAX,
-        "ended a call or connection of an untrusted client that took the memory of others";
+        "closed an untrusted connection that took the memory of others";
     StallSeconds "stall-seconds" 1, limits::STALL_SECONDS_MAX,
         "closed a connection that stopped within a handshake or request while others waited";
     HandshakeSeconds "handshake-seconds" 1, limits::HANDSHAKE_SECONDS_MAX,

@@ -17,18 +17,42 @@ pub(crate) struct Configuration {
 }
 
 impl Configuration {
-    /// Returns the configuration of the db if it is reliable, or else that at `mark`.
+    /// Returns the configuration at `mark` or at the db's applied index, whichever is newer.
+    /// `entries` are those behind `mark`.
+    ///
+    /// The row `confState` is of no use, because a restore keeps that of the old cluster. The rows of
+    /// members are right only from etcd 3.6 on.
     pub(crate) fn read(
         run: &Context<'_>,
         dir: &DataDir,
         db: &Db,
         mark: &SnapshotMark,
+        entries: &[Entry],
     ) -> Result<Configuration, Failure> {
-        // A db may be older than a snapshot from a leader.
-        if let Some(conf_state) = db.reliable_conf_state().filter(|_| db.applied.0 >= mark.index.0)
-        {
-            return Ok(Configuration { conf_state, index: db.applied.0 });
-        }
+        let index = db.applied.0.max(mark.index.0);
+        let (voters, learners) = if db.storage.is_some() && db.applied.0 == index {
+            (db.membership.voters(), db.membership.learners())
+        } else {
+            let first = Configuration::at_mark(run, dir, mark)?;
+            let (voters, learners) = first.after(entries, index)?;
+            // The addition of a member without a row was refused.
+            let ConfState { voters: old, learners: old_learners, .. } = &first.conf_state;
+            let exists =
+                |id: &MemberId| db.names(*id) || old.contains(id) || old_learners.contains(id);
+            let learners = learners.difference(&voters).copied().filter(exists).collect();
+            (voters.into_iter().filter(exists).collect(), learners)
+        };
+        Ok(Configuration {
+            conf_state: ConfState { voters, learners, ..ConfState::default() },
+            index,
+        })
+    }
+
+    fn at_mark(
+        run: &Context<'_>,
+        dir: &DataDir,
+        mark: &SnapshotMark,
+    ) -> Result<Configuration, Failure> {
         let conf_state = match &mark.conf_state {
             Some(conf_state) => conf_state.clone(),
             None if mark.index.0 == 0 => ConfState::default(),

@@ -131,11 +131,8 @@ fn may_go_up(run: &Context<'_>, dir: &DataDir, current: Version) -> Result<(), F
     let db = crate::repair::describe(run, dir)?;
     let mark = dir.newest_mark(run)?;
     let entries = mainstay_wal::read(&*run.disk, &dir.wal, &mark).map_err(to_failure)?.entries;
-    let (voters, learners) =
-        Configuration::read(run, dir, &db, &mark)?.after(&entries, db.applied.0)?;
-    if voters.into_iter().ne(db.membership.voters())
-        || learners.into_iter().ne(db.membership.learners())
-    {
+    let logged = Configuration::read(run, dir, &db, &mark, &entries)?.conf_state;
+    if logged.voters != db.membership.voters() || logged.learners != db.membership.learners() {
         return Err(Failure::error(
             "cannot upgrade storage: etcd 3.5 has left the rows of members outdated; start this \
              member once with Mainstay, which corrects them",

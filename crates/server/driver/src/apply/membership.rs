@@ -7,8 +7,8 @@ use mainstay_types::MemberId;
 
 use crate::startup::error::BootError;
 
-/// Corrects the rows of members and the row `confState`. A repair and `etcdutl` believe a db in
-/// which the two agree. `entries` are the entries after `snapshot`.
+/// Corrects the rows of members and the row `confState`. A repair needs a db in which the two
+/// agree. `entries` are the entries after `snapshot`.
 pub(crate) fn complete_membership(
     machine: &mut Machine,
     snapshot: Option<&Snapshot>,

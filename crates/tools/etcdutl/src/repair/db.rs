@@ -10,7 +10,7 @@ use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
 use mainstay_membership::Membership;
 use mainstay_proto::{Message as _, authpb, leasepb};
 use mainstay_raft::{ConfState, Entry};
-use mainstay_types::{Index, Term, Version};
+use mainstay_types::{Index, MemberId, Term, Version};
 
 use super::{Plan, Step};
 use crate::data_dir::{DataDir, check_damage_marker, open_db, open_member_db, to_failure};
@@ -30,7 +30,7 @@ pub(crate) struct Db {
     /// Index and term up to which the db has applied the log.
     pub(crate) applied: (u64, u64),
     pub(super) conf_state: Option<ConfState>,
-    pub(super) storage: Option<Version>,
+    pub(crate) storage: Option<Version>,
     pub(crate) membership: Membership,
     compacted: i64,
 }
@@ -42,13 +42,10 @@ impl Db {
         mainstay_wal::has_replaced_entry(entries, commit, applied)
     }
 
-    /// Returns the configuration by the rows of members, unless these may be outdated. The row
-    /// `confState` can only confirm them, because a restore keeps that of the old cluster.
-    pub(crate) fn reliable_conf_state(&self) -> Option<ConfState> {
-        let (voters, learners) = (self.membership.voters(), self.membership.learners());
-        let rows = ConfState { voters, learners, ..ConfState::default() };
-        let is_reliable = self.storage.is_some() || self.conf_state.as_ref() == Some(&rows);
-        (is_reliable && !rows.voters.is_empty()).then_some(rows)
+    /// Returns whether any row names this member.
+    pub(crate) fn names(&self, id: MemberId) -> bool {
+        let has = |state: &ConfState| state.voters.contains(&id) || state.learners.contains(&id);
+        self.membership.member(id).is_some() || self.conf_state.as_ref().is_some_and(has)
     }
 
     pub(super) fn voters(&self) -> usize {

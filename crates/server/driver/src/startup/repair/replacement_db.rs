@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use mainstay_apply::{LoadError, Machine};
 use mainstay_env::{File, OpenMode};
 use mainstay_membership::Member;
 use mainstay_raft::Snapshot;
@@ -31,7 +32,7 @@ enum VerifyError {
     #[error(transparent)]
     Open(#[from] BootError),
     #[error(transparent)]
-    State(#[from] mainstay_apply::LoadError),
+    State(#[from] LoadError),
     #[error("member {0} is not in the cluster any more")]
     Removed(MemberId),
     #[error("etcd 3.5 or older may have left its rows of members outdated")]
@@ -256,6 +257,14 @@ impl Repair<'_> {
         }
     }
 
+    /// Returns whether the row `confState` and the log confirm the members of a db. A restore by
+    /// etcd 3.4 leaves both that row and the members of the old cluster.
+    fn confirms_members(&self, surviving: &SurvivingLog, db: &Machine) -> Result<bool, LoadError> {
+        let others = surviving.other_members(self);
+        let is_known = |id| id == surviving.identity.member || others.iter().any(|it| it.0 == id);
+        Ok(db.has_matching_conf_state()? && db.membership().members().all(|it| is_known(it.id)))
+    }
+
     /// Checks every page and row, and that this member can use the db.
     fn verify(
         &self,
@@ -276,7 +285,7 @@ impl Repair<'_> {
         // member that gives its db has corrected them at its start.
         let may_be_outdated =
             machine.storage_version().is_none() && !matches!(from, DbSource::Member(_));
-        if may_be_outdated && !machine.has_matching_conf_state()? {
+        if may_be_outdated && !self.confirms_members(surviving, &machine)? {
             return Err(VerifyError::OutdatedMembers);
         }
         let snapshot = state.snapshot;
