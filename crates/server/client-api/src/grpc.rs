@@ -25,6 +25,10 @@ pub(crate) use serve::{
 
 /// Handler of all calls.
 pub(crate) trait Service: Clone + 'static {
+    /// Refuses a call for its credentials before its message is complete. A call that passes is
+    /// checked again when it is served.
+    fn check_credentials(&self, call: &Call) -> impl Future<Output = Result<(), Status>>;
+
     /// Serves a unary call. `request` is the message. The response is appended to `out`.
     fn unary(
         &self,

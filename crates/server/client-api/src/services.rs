@@ -148,15 +148,21 @@ impl<M: MemberApi> Services<M> {
         if raft_status.leader == MemberId::NONE && call.requires_leader() {
             return Err(errors::NO_LEADER.status());
         }
+        let caller = self.identify(call).await?;
+        if let Some(pending_record) = pending_record {
+            pending_record.set_caller(&caller);
+        }
+        authz::authorize_call(self.member(), call, &caller).await?;
+        Ok(caller)
+    }
+
+    /// Authenticates the caller, and trusts the connection of a user.
+    async fn identify(&self, call: &Call) -> Result<Caller, Status> {
         let caller = authz::authenticate(self.member(), call).await?;
         if !caller.identity().user.is_empty() {
             // A member that lagged did not know the token when the request arrived.
             call.client.mark_trusted();
         }
-        if let Some(pending_record) = pending_record {
-            pending_record.set_caller(&caller);
-        }
-        authz::authorize_call(self.member(), call, &caller).await?;
         Ok(caller)
     }
 
@@ -393,6 +399,20 @@ impl<M: MemberApi> Services<M> {
 }
 
 impl<M: MemberApi> Service for Services<M> {
+    async fn check_credentials(&self, call: &Call) -> Result<(), Status> {
+        let result = match self.identify(call).await {
+            Ok(_) if call.client.is_trusted() || !self.member().auth_enabled() => Ok(()),
+            Ok(anonymous) => authz::authorize_call(self.member(), call, &anonymous).await,
+            Err(status) => Err(status),
+        };
+        if let Err(status) = &result
+            && let Some(record) = PendingRecord::new(self.0.audit_log.as_ref(), call, None)
+        {
+            record.end(Err(status), &[]).await;
+        }
+        result
+    }
+
     async fn unary(&self, call: &Call, request: Bytes, out: &mut BytesMut) -> Result<(), Status> {
         let mut pending_record =
             PendingRecord::new(self.0.audit_log.as_ref(), call, Some(&request));

@@ -74,6 +74,14 @@ impl Admission {
             || self.messages.first.get().is_some_and(|first| first.state == State::Granted)
     }
 
+    /// Returns whether an untrusted client has begun a large message, or many small ones.
+    pub fn has_large_untrusted_requests(&self) -> bool {
+        self.is_counted()
+            && (self.excess.get() > 0
+                || self.awaits_message_memory()
+                || self.holds_message_memory())
+    }
+
     /// Returns whether other connections need the memory of this connection's large messages.
     pub(super) fn is_message_memory_needed(&self) -> bool {
         let first = self.messages.first.get().filter(|first| first.state == State::Granted);

@@ -12,8 +12,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Method as Verb, Request, Response, StatusCode};
 use mainstay_connections::Flow;
-use mainstay_grpc::errors::{INVALID_AUTH_TOKEN, USER_EMPTY};
-use mainstay_grpc::method::{AccessLevel, Kind, Method, Rpc, route};
+use mainstay_grpc::method::{Kind, Method, Rpc, route};
 use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, prefix, trailers};
 use mainstay_types::limits::RESPONSE_BYTES_MAX;
 
@@ -93,8 +92,7 @@ where
         // memory.
         return Box::pin(stream(service.clone(), call, messages, counters)).await;
     }
-    let first =
-        with_timeout(timeout, pin!(poll_fn(|cx| poll_request(&call, &mut messages, cx)))).await;
+    let first = with_timeout(timeout, pin!(read_request(service, &call, &mut messages))).await;
     match first {
         Err(status) | Ok(Some(Err(status))) => error_response(StatusCode::OK, &status),
         Ok(None) => error_response(StatusCode::OK, &Status::internal("unexpected EOF")),
@@ -109,24 +107,31 @@ where
     }
 }
 
-/// Polls for the only message of a call.
+/// Reads the only message of a call.
 ///
-/// Many large messages of an untrusted client may never be complete. That client is told early that
-/// it has to log in, because on a new connection it would only send the same again.
-fn poll_request(
+/// Many large messages of an untrusted client may never be complete, and on a new connection it
+/// would send them again. So its credentials are checked meanwhile: the client is then trusted, or
+/// learns that it has to log in.
+async fn read_request(
+    service: &impl Service,
     call: &Call,
     messages: &mut impl RequestMessages,
-    cx: &mut Context<'_>,
-) -> Poll<Option<Result<Bytes, Status>>> {
-    let message = messages.poll_next(cx);
-    if message.is_pending()
-        && call.method.access != AccessLevel::Public
-        && call.client.admission.as_ref().is_some_and(|it| it.refuses_incomplete_call())
-    {
-        let error = if call.token().is_some() { INVALID_AUTH_TOKEN } else { USER_EMPTY };
-        return Poll::Ready(Some(Err(error.status())));
+) -> Option<Result<Bytes, Status>> {
+    let admission = call.client.admission.as_ref();
+    let early = poll_fn(|cx| match messages.poll_next(cx) {
+        Poll::Pending if admission.is_some_and(|it| it.has_large_untrusted_requests()) => {
+            Poll::Ready(None)
+        }
+        message => message.map(Some),
+    });
+    if let Some(message) = early.await {
+        return message;
     }
-    message
+    tokio::select! {
+        biased;
+        Err(status) = Box::pin(service.check_credentials(call)) => Some(Err(status)),
+        message = messages.next() => message,
+    }
 }
 
 /// Returns the call that a request names, or the HTTP status and gRPC status that refuse it. The

@@ -309,6 +309,10 @@ mod tests {
     struct Leaderless;
 
     impl Service for Leaderless {
+        async fn check_credentials(&self, _: &Call) -> Result<(), Status> {
+            Ok(())
+        }
+
         async fn unary(&self, call: &Call, _: Bytes, _: &mut BytesMut) -> Result<(), Status> {
             if call.requires_leader() { Err(errors::NO_LEADER.status()) } else { Ok(()) }
         }

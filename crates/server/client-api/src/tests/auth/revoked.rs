@@ -369,3 +369,23 @@ fn a_member_that_lags_behind_a_login_does_not_call_its_token_invalid() {
         }
     });
 }
+
+#[test]
+fn large_messages_wait_for_a_member_that_lags_behind_the_login() {
+    let (member, lagging) = (member("auth-lag-large"), super::super::fake::Running::plain());
+    run(async {
+        enable(&Client::connect(&member.address).await).await;
+        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        *state.auth.lock() = member.auth();
+        let range = pb::RangeRequest { key: vec![1; 1 << 20].into(), ..Default::default() };
+        let path = "/etcdserverpb.KV/Range";
+        let call = || send(&client, "t.99999", path, range.encode_to_vec());
+        let login = async {
+            // A public call of the same size is answered once most of the others has arrived.
+            send(&client, "", "/grpc.health.v1.Health/Check", range.encode_to_vec()).await;
+            state.tokens.lock().insert("t.99999".into(), "root".into());
+        };
+        let (a, b, c, ()) = soon(async { tokio::join!(call(), call(), call(), login) }).await;
+        assert_eq!([a.text, b.text, c.text], ["", "", ""]);
+    });
+}
