@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
 use mainstay_member::{Effect, Input, MemberCore};
-use mainstay_raft::{Entry, Mark, Role, Snapshot};
+use mainstay_raft::{Entry, Mark, Role, Snapshot, StepError};
 use mainstay_types::{Index, MemberId, Term};
 use parking_lot::Mutex;
 
@@ -284,6 +284,16 @@ impl Consensus {
             }
             Effect::Send(messages) => self.send(messages),
             Effect::SendSnapshot { to } => self.shared.committer.snapshot_for(to),
+            // etcd ends too. This member's vote could elect a leader without an acknowledged write.
+            Effect::Ignored { from, error: StepError::CommitBeyondLog { commit, last } } => {
+                self.shared.stop.fail(format!(
+                    "this member has acknowledged entry {commit} to the leader {from}, but its log \
+                     ends at {last}: the data directory was emptied or replaced by an older copy, or \
+                     the disk has lost synced writes. Remove this member (`etcdctl member remove \
+                     {}`), and add it again with an empty directory",
+                    self.shared.identity.member
+                ));
+            }
             Effect::Ignored { from, error } => {
                 tracing::warn!("remote-peer-id" = %from, %error, "ignored a message that makes no sense");
             }

@@ -259,3 +259,18 @@ fn a_write_that_waits_for_a_leader_ends_with_its_caller() {
     cluster.put(follower, 100).expect("a leader is elected in time");
     assert_eq!(cluster.handle(follower).view().revision(), before + 1);
 }
+
+#[test]
+#[should_panic(expected = "replaced by an older copy")]
+fn a_member_stops_when_it_learns_that_it_has_lost_acknowledged_entries() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    let follower = (leader + 1) % 3;
+    let older = cluster.nodes[follower].disk.copy();
+    cluster.put(follower, 100).expect("written");
+    cluster.run_for(Duration::from_secs(1));
+    cluster.crash(follower);
+    cluster.nodes[follower].disk = older;
+    cluster.start(follower);
+    // The cluster panics with the reason of a member that stops.
+    cluster.run_for(Duration::from_secs(1));
+}
