@@ -75,6 +75,8 @@ pub(crate) struct Consensus {
     pub(crate) kept: Vec<Command>,
     /// Ids of proposals that had a caller when they began to wait in `member`.
     awaited: Vec<u64>,
+    /// Whether a leader has shown that the log lacks entries which this member has acknowledged.
+    has_lost_entries: bool,
     /// Applied index last reported to `member`.
     applied: Index,
     /// Time of the last warning about late heartbeats.
@@ -133,6 +135,7 @@ impl Consensus {
             next_round: None,
             kept: Vec::new(),
             awaited: Vec::new(),
+            has_lost_entries: false,
             applied,
             warned_late: None,
             only_member_since: None,
@@ -284,15 +287,8 @@ impl Consensus {
             }
             Effect::Send(messages) => self.send(messages),
             Effect::SendSnapshot { to } => self.shared.committer.snapshot_for(to),
-            // etcd ends too. This member's vote could elect a leader without an acknowledged write.
             Effect::Ignored { from, error: StepError::CommitBeyondLog { commit, last } } => {
-                self.shared.stop.fail(format!(
-                    "this member has acknowledged entry {commit} to the leader {from}, but its log \
-                     ends at {last}: the data directory was emptied or replaced by an older copy, or \
-                     the disk has lost synced writes. Remove this member (`etcdctl member remove \
-                     {}`), and add it again with an empty directory",
-                    self.shared.identity.member
-                ));
+                self.stop_for_lost_entries(from, commit, last);
             }
             Effect::Ignored { from, error } => {
                 tracing::warn!("remote-peer-id" = %from, %error, "ignored a message that makes no sense");

@@ -20,6 +20,9 @@ const LATE_HEARTBEAT_WARN_INTERVAL: Duration = Duration::from_secs(10);
 impl Consensus {
     pub(super) fn receive_message(&mut self, message: Message, bytes: usize) {
         self.shared.status.inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        if self.has_lost_entries {
+            return;
+        }
         if std::mem::take(&mut self.advance_due) {
             self.advance_ticks();
         }
@@ -27,6 +30,21 @@ impl Consensus {
             Some(snapshot) => self.receive_snapshot(snapshot.index, message),
             None => self.step(message),
         }
+    }
+
+    /// Stops the member, as etcd does. Raft gets no further message, because this member's vote
+    /// could elect a leader without an acknowledged write.
+    pub(super) fn stop_for_lost_entries(&mut self, leader: MemberId, commit: Index, last: Index) {
+        self.has_lost_entries = true;
+        let reason = format!(
+            "this member has acknowledged entry {commit} to the leader {leader}, but its log ends at \
+             {last}: the data directory was emptied, replaced by an older copy or repaired with a \
+             loss, or the disk has lost synced writes. Remove this member (`etcdctl member remove \
+             {}`), and add it again with an empty directory",
+            self.shared.identity.member
+        );
+        tracing::error!("{reason}");
+        self.shared.stop.fail(reason);
     }
 
     /// Gives raft a snapshot, and removes its db if raft has no use for it. That file could take
