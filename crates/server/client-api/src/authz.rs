@@ -321,13 +321,21 @@ pub(crate) fn authorize_now<M: MemberApi, T: AccessRule>(
         let auth_info = AuthInfo::default();
         return Ok(Authorized::new(request, auth_info, false));
     }
-    let auth = member.auth();
-    if auth.is_enabled()
-        && let Err(error) = request.check(&auth, caller.identity())
-    {
-        return Err((error.into_status(), request));
+    let mut caller = Cow::Borrowed(caller);
+    loop {
+        let (auth, user) = (member.auth(), caller.identity());
+        let checked = if auth.is_enabled() { request.check(&auth, user) } else { Ok(()) };
+        let Err(error) = checked else {
+            return Ok(Authorized::new(request, user.clone(), auth.is_enabled()));
+        };
+        // Users or roles may have changed since the caller was identified. An unrelated change must
+        // not cancel a watcher.
+        let newer = (error == AuthError::OldRevision).then(|| caller.refresh(member).ok());
+        match newer.flatten().filter(|newer| newer.identity().revision > user.revision) {
+            Some(newer) => caller = Cow::Owned(newer),
+            None => return Err((error.into_status(), request)),
+        }
     }
-    Ok(Authorized::new(request, caller.identity().clone(), auth.is_enabled()))
 }
 
 /// Access to the keys that are attached to a lease.

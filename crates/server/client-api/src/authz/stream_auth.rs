@@ -155,7 +155,10 @@ pub(crate) async fn until_access_lost<M: MemberApi>(
         match caller.refresh_for_stream(&member) {
             Err(status) => return status,
             Ok(caller) => {
-                if let Err(error) = may_still(&caller) {
+                // After a further change, the next round decides.
+                if let Err(error) = may_still(&caller)
+                    && error != AuthError::OldRevision
+                {
                     return error.into_status();
                 }
             }
