@@ -16,6 +16,7 @@ mod control;
 mod line;
 mod messages;
 mod open_request;
+mod read_pause;
 mod stall;
 #[cfg(test)]
 mod tests;
@@ -42,6 +43,7 @@ use line::Ticket;
 use messages::Messages;
 pub use messages::{MessageReservation, TooManyMessages};
 pub use open_request::{Counted, OpenRequest};
+pub use read_pause::ReadPause;
 
 /// Memory of a TLS handshake, in bytes (measured, rounded up).
 pub(crate) const TLS_BYTES: usize = 48 << 10;
@@ -86,6 +88,8 @@ pub struct Admission {
     has_request: Cell<bool>,
     /// Number of [`OpenRequest`]s.
     open_requests: Cell<usize>,
+    /// Number of [`ReadPause`]s.
+    pauses: Cell<usize>,
     /// Counted memory for each block of headers whose real size is not known yet, oldest first.
     header_estimates: RefCell<VecDeque<usize>>,
     /// Received bytes since the last sign of progress.
@@ -122,6 +126,7 @@ impl Admission {
             excess: Cell::new(0),
             has_request: Cell::new(false),
             open_requests: Cell::new(0),
+            pauses: Cell::new(0),
             header_estimates: RefCell::default(),
             progress: Cell::new(0),
             held_back: Cell::new(false),
@@ -241,6 +246,9 @@ impl Admission {
     pub(crate) fn poll_read(&self, cx: &Context<'_>) -> Poll<()> {
         if !self.is_counted() {
             return Poll::Ready(());
+        }
+        if self.pauses.get() > 0 && self.excess.get() > 0 {
+            return Poll::Pending;
         }
         ready!(self.poll_reserve(UNTRUSTED_GUARANTEED_BYTES, cx));
         // One read can begin a hundred calls, so even a reservation is no right to exceed the limit.

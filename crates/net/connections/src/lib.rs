@@ -39,7 +39,8 @@ use std::time::Duration;
 
 pub use accept::{AcceptLoop, Accepted, NewConnection, RefusalHook};
 pub use admission::{
-    Admission, AdmissionControl, Counted, MessageReservation, OpenRequest, TooManyMessages,
+    Admission, AdmissionControl, Counted, MessageReservation, OpenRequest, ReadPause,
+    TooManyMessages,
 };
 pub use authority::AuthorityFilter;
 pub use cancel::CancelToken;

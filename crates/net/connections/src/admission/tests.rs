@@ -246,3 +246,14 @@ fn an_untrusted_websocket_keeps_the_memory_of_a_complete_message() {
     message.finish();
     assert!(!websocket.holds_message_memory());
 }
+
+#[test]
+fn a_pause_keeps_a_connection_within_its_reservations() {
+    let [client] = connections();
+    let pause = ReadPause::begin(&client);
+    assert!(client.poll_read(&cx()).is_ready());
+    client.count_received(UNTRUSTED_GUARANTEED_BYTES + 1);
+    assert!(client.poll_read(&cx()).is_pending());
+    drop(pause);
+    assert!(client.poll_read(&cx()).is_ready());
+}

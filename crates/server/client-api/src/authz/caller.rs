@@ -134,8 +134,7 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Ca
         && let Some(index) = token_index(token).filter(|_| member.has_simple_tokens())
     {
         // The token names the entry before its login, which may not be applied here yet.
-        let timeout = call.timeout.unwrap_or(Duration::MAX);
-        let timeout = timeout.min(member.settings().request_timeout);
+        let timeout = member.settings().request_timeout;
         let applied = async {
             let mut pause = APPLIED_CHECK_PAUSE;
             while member.raft_status().applied.0 <= index && member.token_owner(token).is_none() {
@@ -143,14 +142,15 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Ca
                 pause = (pause * 2).min(APPLIED_CHECK_PAUSE_MAX);
             }
         };
-        if tokio::time::timeout(timeout, applied).await.is_err() {
-            // The token is forged or from before a restore, unless this member still lags.
-            let read =
-                tokio::time::timeout(member.settings().election_timeout, member.linearizable());
-            if !matches!(Box::pin(read).await, Ok(Ok(_))) {
-                return Err(errors::TIMEOUT.status());
+        let caught_up = async {
+            tokio::select! {
+                biased;
+                () = applied => {}
+                // A forged token, or one from before a restore, names an entry that does not exist.
+                Ok(_) = async { Box::pin(member.linearizable()).await } => {}
             }
-        }
+        };
+        tokio::time::timeout(timeout, caught_up).await.map_err(|_| errors::TIMEOUT.status())?;
     }
     identify_now(member, call)
 }
@@ -170,7 +170,7 @@ pub(super) fn identify_now<M: MemberApi>(member: &M, call: &Call) -> Result<Call
     })
 }
 
-pub(super) fn identify_by_token<M: MemberApi>(member: &M, token: &str) -> Result<Caller, Status> {
+pub(crate) fn identify_by_token<M: MemberApi>(member: &M, token: &str) -> Result<Caller, Status> {
     let invalid = || {
         tracing::warn!("token-fingerprint" = fingerprint(token), "invalid auth token");
         errors::INVALID_AUTH_TOKEN.status()

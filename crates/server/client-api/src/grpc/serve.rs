@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Method as Verb, Request, Response, StatusCode};
-use mainstay_connections::Flow;
+use mainstay_connections::{Flow, ReadPause};
 use mainstay_grpc::method::{Kind, Method, Rpc, route};
 use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, prefix, trailers};
 use mainstay_types::limits::RESPONSE_BYTES_MAX;
@@ -127,9 +127,13 @@ async fn read_request(
     if let Some(message) = early.await {
         return message;
     }
+    let check = async {
+        let _pause = admission.map(ReadPause::begin);
+        Box::pin(service.check_credentials(call)).await
+    };
     tokio::select! {
         biased;
-        Err(status) = Box::pin(service.check_credentials(call)) => Some(Err(status)),
+        Err(status) = check => Some(Err(status)),
         message = messages.next() => message,
     }
 }

@@ -377,15 +377,38 @@ fn large_messages_wait_for_a_member_that_lags_behind_the_login() {
         enable(&Client::connect(&member.address).await).await;
         let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
         *state.auth.lock() = member.auth();
-        let range = pb::RangeRequest { key: vec![1; 1 << 20].into(), ..Default::default() };
+        state.reads_hang.store(true, std::sync::atomic::Ordering::SeqCst);
+        let key = vec![1; 1 << 20].into();
+        let range = pb::RangeRequest { key, serializable: true, ..Default::default() };
         let path = "/etcdserverpb.KV/Range";
         let call = || send(&client, "t.99999", path, range.encode_to_vec());
         let login = async {
-            // A public call of the same size is answered once most of the others has arrived.
-            send(&client, "", "/grpc.health.v1.Health/Check", range.encode_to_vec()).await;
+            super::super::client::eventually(|| lagging.member.hung() > 0).await;
             state.tokens.lock().insert("t.99999".into(), "root".into());
         };
         let (a, b, c, ()) = soon(async { tokio::join!(call(), call(), call(), login) }).await;
         assert_eq!([a.text, b.text, c.text], ["", "", ""]);
+    });
+}
+
+#[test]
+fn an_unrelated_change_of_roles_during_a_check_refuses_nobody() {
+    let (member, fake) = (member("auth-racing-change"), super::super::fake::Running::plain());
+    run(async {
+        let (client, state) = (Client::connect(&member.address).await, &fake.member.0);
+        let root = enable(&client).await;
+        *state.auth.lock() = member.auth();
+        state.tokens.lock().insert("t".into(), "root".into());
+        let caller = crate::authz::caller::identify_by_token(&fake.member, "t").expect("valid");
+        let may_read = || {
+            *state.auth.lock() = member.auth();
+            crate::authz::authorize_now(&fake.member, &caller, super::super::real::all()).is_ok()
+        };
+        change(&client, &root, "RoleAdd", &pb::AuthRoleAddRequest { name: "other".into() }).await;
+        assert!(may_read());
+        let (name, password) = ("root".into(), "another".into());
+        let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+        change(&client, &root, "UserChangePassword", &request).await;
+        assert!(!may_read());
     });
 }
