@@ -330,8 +330,7 @@ pub(crate) fn authorize_now<M: MemberApi, T: AccessRule>(
         };
         // Users or roles may have changed since the caller was identified. An unrelated change must
         // not cancel a watcher.
-        let newer = (error == AuthError::OldRevision).then(|| caller.refresh(member).ok());
-        match newer.flatten().filter(|newer| newer.identity().revision > user.revision) {
+        match caller.newer(member).filter(|_| error == AuthError::OldRevision) {
             Some(newer) => caller = Cow::Owned(newer),
             None => return Err((error.into_status(), request)),
         }
@@ -373,6 +372,10 @@ pub(crate) async fn authorize_lease<M: MemberApi, T>(
         return Ok(Authorized::new(request, caller.identity().clone(), auth.is_enabled()));
     }
     if !has_passed {
+        if what == LeaseAccess::Renew && caller.newer(member).is_some() {
+            // `authorize_lease_renewal` repeats the check, which may then pass without a wait.
+            return Err(AuthError::OldRevision.into_status());
+        }
         // A member that lags may not know all keys of the lease, or a permission that was granted.
         member.linearizable().await?;
         caller = caller.refresh(member)?;
@@ -426,14 +429,20 @@ pub(crate) async fn authorize_renewal<M: MemberApi>(
         && require_user(user).is_ok()
         && member.auth().check_admin(user).is_err()
         && member.may_renew(user, lease).is_none()
+        && let Ok(keys) = authorize_now(member, caller, LeaseKeys(leaders_keys.await?))
     {
-        let keys = leaders_keys.await?;
-        let (auth, point) = (member.auth(), bytes::Bytes::new());
-        if keys.iter().all(|key| auth.check_write(user, key, &point).is_ok()) {
-            return Ok(Authorized::new(request, user.clone(), true));
-        }
+        return Ok(Authorized::new(request, keys.into_parts().1, true));
     }
     authorize_lease_renewal(member, caller, lease).await
+}
+
+/// The keys of a lease, all of which a renewing user must be allowed to write.
+struct LeaseKeys(Vec<bytes::Bytes>);
+
+impl AccessRule for LeaseKeys {
+    fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
+        self.0.iter().try_for_each(|key| auth.check_write(auth_info, key, &bytes::Bytes::new()))
+    }
 }
 
 /// Checks access to every key that is attached to these leases on this member.

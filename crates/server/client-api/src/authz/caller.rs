@@ -89,6 +89,11 @@ impl Caller {
         Ok(caller)
     }
 
+    /// Returns the result of [`Caller::refresh`] if it has a newer auth revision.
+    pub(super) fn newer<M: MemberApi>(&self, member: &M) -> Option<Caller> {
+        self.refresh(member).ok().filter(|newer| newer.identity.revision > self.identity.revision)
+    }
+
     /// Like [`Caller::refresh`], but for a stream that continues. A token with a revision of its
     /// own also gets the newest revision.
     pub(super) fn refresh_for_stream<M: MemberApi>(&self, member: &M) -> Result<Caller, Status> {

@@ -321,9 +321,11 @@ impl MemberApi for Fake {
             .map_err(IntoStatus::into_status)
     }
 
-    fn may_renew(&self, _: &AuthInfo, lease: i64) -> Option<bool> {
+    fn may_renew(&self, user: &AuthInfo, lease: i64) -> Option<bool> {
         // Lease 2 is unknown, and anybody may renew lease 4. `check_leases` decides about the rest.
-        (lease != 2).then_some(lease == 4)
+        // Lease 11 has the key `b`.
+        let may_write = || self.auth().check_write(user, &"b".into(), &Bytes::new()).is_ok();
+        (lease != 2).then_some(lease == 4 || lease == 11 && may_write())
     }
 
     fn cluster_version(&self) -> Option<Version> {

@@ -412,3 +412,26 @@ fn an_unrelated_change_of_roles_during_a_check_refuses_nobody() {
         assert!(!may_read());
     });
 }
+
+#[test]
+fn an_unrelated_change_of_roles_makes_no_renewal_wait_for_the_applier() {
+    let (member, fake) = (member("auth-racing-renewal"), super::super::fake::Running::plain());
+    run(async {
+        let (client, state) = (Client::connect(&member.address).await, &fake.member.0);
+        let (root, _) = bob(&client).await;
+        *state.auth.lock() = member.auth();
+        state.tokens.lock().insert("t".into(), "bob".into());
+        let caller = crate::authz::caller::identify_by_token(&fake.member, "t").expect("valid");
+        *state.read_error.lock() = Some(mainstay_grpc::errors::TIMEOUT.status());
+        let renews = async |id| {
+            *state.auth.lock() = member.auth();
+            let (request, keys) =
+                (pb::LeaseKeepAliveRequest { id }, async { Ok(vec!["b".into()]) });
+            crate::authz::authorize_renewal(&fake.member, &caller, request, keys).await.is_ok()
+        };
+        change(&client, &root, "RoleAdd", &pb::AuthRoleAddRequest { name: "other".into() }).await;
+        assert_eq!([renews(2).await, renews(11).await], [true, true], "unknown and known lease");
+        take_role_b(&client, &root).await;
+        assert_eq!([renews(2).await, renews(11).await], [false, false]);
+    });
+}
