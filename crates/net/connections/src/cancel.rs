@@ -32,6 +32,11 @@ impl CancelToken {
         }
     }
 
+    /// Returns whether both tokens belong to one connection.
+    pub fn is_same(&self, other: &CancelToken) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     /// Returns whether the connection was closed.
     pub fn is_cancelled(&self) -> bool {
         self.0.cancelled.load(Ordering::Acquire)

@@ -61,6 +61,8 @@ struct LargeResponse {
     /// The last progress of the reader, and the written bytes of its connection at that time. `None`
     /// while the response is built.
     progress: Option<(Instant, u64)>,
+    /// Whether the member is reading the next piece, for which the client may be waiting.
+    awaits_piece: bool,
     /// Reads the written bytes. A websocket has only one call, so all its bytes count.
     written: fn(&CancelToken) -> u64,
     bytes: usize,
@@ -195,6 +197,7 @@ impl ResponseBudget {
         state.taken += bytes;
         let large = LargeResponse {
             progress: None,
+            awaits_piece: false,
             written: CancelToken::written,
             bytes,
             cancel: cancel_token.clone(),
@@ -232,10 +235,16 @@ impl ResponseBudget {
 
     /// Closes the connections that read next to nothing. Called while a response waits for memory.
     pub(crate) fn cancel_slow_readers(&self) {
-        for large in self.0.state.lock().large.values_mut() {
+        let mut state = self.0.state.lock();
+        // A client may leave its other responses unread while it waits for a slow read pool.
+        let waiting = state.large.values().filter(|large| large.awaits_piece);
+        let excused: Vec<CancelToken> = waiting.map(|large| large.cancel.clone()).collect();
+        for large in state.large.values_mut() {
             let Some((since, before)) = large.progress else { continue };
             let written = (large.written)(&large.cancel);
-            if written - before >= SLOW_READER_BYTES_MIN {
+            if written - before >= SLOW_READER_BYTES_MIN
+                || excused.iter().any(|it| it.is_same(&large.cancel))
+            {
                 large.progress = Some((Instant::now(), written));
             } else if since.elapsed() >= Limit::SlowReaderSeconds.time()
                 && !large.cancel.is_cancelled()
@@ -275,7 +284,7 @@ impl ResponseReservation {
     /// member builds the next piece.
     pub(crate) fn stop_counting(&self) {
         if let Some(large) = self.budget.0.state.lock().large.get_mut(&self.number) {
-            large.progress = None;
+            large.awaits_piece = true;
         }
     }
 
@@ -283,6 +292,7 @@ impl ResponseReservation {
     /// events of a watch would hide a paused stream on the same connection.
     pub(crate) fn begin_counting(&self) {
         if let Some(large) = self.budget.0.state.lock().large.get_mut(&self.number) {
+            large.awaits_piece = false;
             large.written = CancelToken::written_of_large;
             large.progress = Some((Instant::now(), self.cancel.written_of_large()));
         }
@@ -361,6 +371,22 @@ mod tests {
         built[1].count_sent(SLOW_READER_BYTES_MIN as usize);
         answers.cancel_slow_readers();
         assert_eq!(tokens.map(|it| it.is_cancelled()), [true, false]);
+    }
+
+    #[test]
+    fn a_client_that_waits_for_a_piece_is_no_slow_reader_of_its_other_responses() {
+        let answers = ResponseBudget::new(BIG);
+        let [waiting, silent] = std::array::from_fn(|_| CancelToken::default());
+        let built = [&waiting, &waiting, &silent]
+            .map(|it| answers.reserve_unchecked(BIG / 4, it).expect("large"));
+        built[0].stop_counting();
+        let_time_pass(&answers);
+        answers.cancel_slow_readers();
+        assert!(!waiting.is_cancelled() && silent.is_cancelled());
+        built[0].begin_counting();
+        let_time_pass(&answers);
+        answers.cancel_slow_readers();
+        assert!(waiting.is_cancelled());
     }
 
     fn let_time_pass(answers: &ResponseBudget) {
