@@ -288,10 +288,15 @@ fn a_full_audit_log_does_not_delay_the_end_of_an_abandoned_lock_call() {
     let (audited, path) = (audited("audit-lock"), "/v3lockpb.Lock/Lock");
     run(async {
         let client = Client::connect(&audited.member.address).await;
-        let lock = mainstay_proto::v3lockpb::LockRequest { name: "l".into(), lease: 0 };
-        assert_eq!(client.call(path, &lock).await.text, "");
+        // The default lease of a lock would expire during the test, and delete the key too.
+        for id in [1, 2] {
+            let grant = pb::LeaseGrantRequest { id, ttl: 9_000 };
+            assert_eq!(client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await.text, "");
+        }
+        let lock = |lease| mainstay_proto::v3lockpb::LockRequest { name: "l".into(), lease };
+        assert_eq!(client.call(path, &lock(1)).await.text, "");
         let mut waiting = Stream::open(&client, "", path).await;
-        waiting.send(&lock.encode_to_vec());
+        waiting.send(&lock(2).encode_to_vec());
         // The call waits once it watches the key before its own.
         let watches = async {
             while !audited.lines().await.iter().any(|line| line.to_string().contains("Watch")) {
