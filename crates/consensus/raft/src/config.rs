@@ -54,8 +54,10 @@ pub struct Config {
     ///   pre-vote at the next tick.
     /// - The timeout is shorter. In return it does not run while the own vote is written, and a
     ///   candidate doubles it after each election that has timed out.
+    /// - A member whose own vote was slow waits several times as long for a leader. A candidate
+    ///   then does not retry early.
     ///
-    /// All but the pause for the own vote need `pre_vote`: pre-votes change no term, and members
+    /// All but the rules for the own vote need `pre_vote`: pre-votes change no term, and members
     /// that hear a leader ignore them.
     pub retry_elections_early: bool,
     /// The commit of a configuration change is synced before the change is applied, and before a

@@ -14,6 +14,11 @@ use crate::{EntryKind, Message, MessageKind, Role};
 
 /// Most times that a candidate doubles its wait for votes.
 const DOUBLINGS_MAX: u32 = 3;
+/// Most ticks that pass while a fast disk writes a vote. Even the fastest sync may span one.
+const FAST_VOTE_TICKS_MAX: u32 = 1;
+/// Most election timeouts of the own vote that prolong the wait for a leader. A disk that has hung once
+/// must not delay the next election by minutes.
+const SLOW_VOTE_ELECTIONS_MAX: u32 = 2;
 
 /// The kinds of elections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,9 +34,16 @@ impl Raft {
     pub fn tick(&mut self) {
         self.outbox.commit_due = true;
         if self.leader != MemberId::NONE {
-            self.timed_out_elections = 0;
+            (self.timed_out_elections, self.vote_ticks, self.slow_vote_wait) = (0, 0, 0);
         }
-        self.election_elapsed += u32::from(!self.waits_for_own_vote());
+        if self.waits_for_own_vote() {
+            self.vote_ticks = self.vote_ticks.saturating_add(1);
+        } else {
+            self.election_elapsed += 1;
+            if self.was_vote_slow() && self.slow_vote_wait == 0 {
+                self.slow_vote_wait = self.draw_slow_vote_wait();
+            }
+        }
         match self.role {
             Role::Leader => self.tick_leader(),
             Role::Follower | Role::PreCandidate | Role::Candidate => {
@@ -68,7 +80,20 @@ impl Raft {
     /// that it needs may be slower than the timeout.
     fn ticks_until_campaign(&self) -> u32 {
         let doublings = if self.role == Role::Candidate { self.timed_out_elections } else { 0 };
-        self.election_timeout.saturating_mul(1 << doublings)
+        self.election_timeout.saturating_mul(1 << doublings).saturating_add(self.slow_vote_wait)
+    }
+
+    fn was_vote_slow(&self) -> bool {
+        self.vote_ticks > FAST_VOTE_TICKS_MAX
+    }
+
+    /// Returns the ticks that a member adds to its timeout after its own vote was slow: two to
+    /// six times as many as that vote took. Disks are often slow together. The other votes then take
+    /// as long, and only campaigns that begin more than one sync apart avoid a split vote.
+    fn draw_slow_vote_wait(&mut self) -> u32 {
+        let longest = self.config.election_tick.saturating_mul(SLOW_VOTE_ELECTIONS_MAX);
+        let sync = u64::from(self.vote_ticks.min(longest));
+        u32::try_from(2 * sync + self.rng.below(4 * sync)).unwrap_or(u32::MAX)
     }
 
     /// Reports that `peer`'s process has exited. If `peer` led, this member forgets its leader and
@@ -263,6 +288,9 @@ impl Raft {
     fn count_vote(&mut self, from: MemberId, granted: bool) {
         self.votes.entry(from).or_insert(granted);
         match (self.tracker.conf.vote_result(&self.votes), self.role) {
+            // With slow disks, the deciding vote may be on its way. Quick retries would also begin
+            // within one sync of each other, and split the votes again and again.
+            (VoteResult::Pending | VoteResult::Lost, Role::Candidate) if self.was_vote_slow() => {}
             (VoteResult::Pending, _) if self.cannot_win() => self.lose_election(),
             (VoteResult::Pending, _) => {}
             (VoteResult::Lost, _) => self.lose_election(),
@@ -442,6 +470,7 @@ impl Raft {
         }
         self.leader = MemberId::NONE;
         self.election_elapsed = 0;
+        (self.vote_ticks, self.slow_vote_wait) = (0, 0);
         self.heartbeat_elapsed = 0;
         self.election_timeout = self.config.draw_election_timeout(&mut self.rng);
         self.early_campaign_in = 0;

@@ -40,6 +40,10 @@ pub struct Raft {
     pub(crate) election_timeout: u32,
     /// Own elections that have timed out since a leader was known, up to a limit.
     pub(crate) timed_out_elections: u32,
+    /// Ticks for which the own vote in this election has waited for the disk.
+    pub(crate) vote_ticks: u32,
+    /// Ticks that this member adds to its timeout, because its own vote was slow.
+    pub(crate) slow_vote_wait: u32,
     /// Ticks until a pre-vote that does not wait for the election timeout, because the leader is
     /// gone or an election failed. 0 if none is scheduled.
     pub(crate) early_campaign_in: u32,
@@ -145,6 +149,8 @@ impl Raft {
             heartbeat_elapsed: 0,
             election_timeout: 0,
             timed_out_elections: 0,
+            vote_ticks: 0,
+            slow_vote_wait: 0,
             early_campaign_in: 0,
             pre_vote_grants: Vec::new(),
             transferee: MemberId::NONE,

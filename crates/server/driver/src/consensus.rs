@@ -350,7 +350,10 @@ impl Consensus {
             ThreadKind::Consensus => self.member.is_lone_leader(),
             ThreadKind::Peer => {
                 let bytes: usize = persist.entries.iter().map(|entry| entry.data.len()).sum();
+                // Raft measures a vote in ticks, and no tick runs during an inline write.
+                let may_be_vote = persist.must_sync && persist.entries.is_empty();
                 self.member.status().role != Role::Leader
+                    && !may_be_vote
                     && persist.snapshot.is_none()
                     && bytes <= INLINE_WRITE_BYTES_MAX
                     && self.log.is_disk_fast()

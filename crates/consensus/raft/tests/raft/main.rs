@@ -6,3 +6,4 @@ mod nonsense;
 mod paper;
 mod random;
 mod scripts;
+mod slow_disks;

@@ -442,6 +442,9 @@ fn a_candidate_without_pre_vote_waits_for_its_own_disk() {
     (0..100).for_each(|_| raft.tick());
     assert_eq!(raft.hard_state().term, Term(2));
     all_messages(&mut raft);
-    (0..100).for_each(|_| raft.tick());
+    // After such a vote, the wait for the other voters takes 5 to 14 election timeouts.
+    (0..49).for_each(|_| raft.tick());
+    assert_eq!(raft.hard_state().term, Term(2));
+    (49..140).for_each(|_| raft.tick());
     assert_eq!(raft.hard_state().term, Term(3));
 }

@@ -70,6 +70,8 @@ struct SharedLog {
     persisted: Mutex<Option<Mark>>,
     /// Until when the disk counts as slow, in milliseconds of the member's clock.
     slow_until_ms: AtomicU64,
+    /// Whether the log thread's last sync was slow. The disk then counts as slow for longer.
+    was_last_sync_slow: AtomicBool,
     clock: Arc<dyn Clock>,
     /// Whether the member is stopping, so that writes no longer wait for disk space.
     stopping: AtomicBool,
@@ -115,6 +117,7 @@ impl LogHandle {
     /// Returns whether recent writes were fast.
     pub(crate) fn is_disk_fast(&self) -> bool {
         millis(self.log.clock.now()) >= self.log.slow_until_ms.load(Ordering::Relaxed)
+            && !self.log.was_last_sync_slow.load(Ordering::Relaxed)
     }
 
     /// Writes on the caller's thread and returns the mark, which is durable then. If other persists
@@ -231,6 +234,7 @@ impl LogPart {
         let (sender, commands) = bounded(QUEUE_MAX);
         let log = Arc::new(SharedLog {
             slow_until_ms: AtomicU64::new(0),
+            was_last_sync_slow: AtomicBool::new(false),
             clock: Arc::clone(&writer.clock),
             progress: Arc::clone(&writer.progress),
             writer: Mutex::new(writer),
@@ -296,7 +300,12 @@ impl LogPart {
     fn write_batch(&mut self) -> Result<(), WalError> {
         let log = &*self.log;
         if let Some(batch) = &mut self.batch {
+            let begun = log.clock.now();
             log.writer.lock().save(batch)?;
+            if batch.must_sync && batch.mark.is_some() {
+                let is_slow = log.clock.now().saturating_sub(begun) > SLOW_WRITE;
+                log.was_last_sync_slow.store(is_slow, Ordering::Relaxed);
+            }
         }
         if let Some(done) = self.on_recorded.take() {
             done();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mainstay_driver::simulation::PartName;
 use mainstay_driver::{ByteLimits, Options, RequestField, received_db_path};
 use mainstay_proto::{Message as _, authpb, etcdserverpb as pb, membershippb};
-use mainstay_raft::{Entry, Message, MessageKind, Snapshot};
+use mainstay_raft::{Entry, Message, MessageKind, NodeStatus, Snapshot};
 use mainstay_types::{Index, MemberId, Term, Version};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
@@ -273,4 +273,44 @@ fn a_member_stops_when_it_learns_that_it_has_lost_acknowledged_entries() {
     cluster.start(follower);
     // The cluster panics with the reason of a member that stops.
     cluster.run_for(Duration::from_secs(1));
+}
+
+/// Gives a follower a message on the peer thread, and returns whether that
+/// thread has written the log.
+fn writes_inline(cluster: &Cluster, n: usize, message: Message) -> bool {
+    let (handle, before) = (cluster.handle(n), cluster.nodes[n].disk.steps());
+    handle.enqueue_message(message).expect("queued");
+    handle.process_enqueued();
+    cluster.nodes[n].disk.steps() > before
+}
+
+/// Raft gets no tick and answers no heartbeat while the peer thread syncs.
+#[test]
+fn the_peer_thread_syncs_no_vote_and_nothing_on_a_slow_disk() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    let (n, from) = ((leader + 1) % 3, cluster.nodes[leader].id);
+    let append = |cluster: &Cluster| {
+        let NodeStatus { id: to, term, last: index, .. } = cluster.member(n).core().status();
+        let entries = vec![Entry { term, index: index.next(), ..Entry::default() }];
+        let kind = MessageKind::App;
+        Message { kind, from, to, term, index, log_term: term, entries, ..Message::default() }
+    };
+    let write_on_log_thread = |cluster: &mut Cluster, sync| {
+        cluster.set_sync_time(n, sync);
+        cluster.handle(n).receive(append(cluster)).expect("queued");
+        cluster.part(n, PartName::Consensus).turn();
+        cluster.part(n, PartName::Log).turn();
+    };
+    cluster.run_for(Duration::from_secs(1));
+    assert!(writes_inline(&cluster, n, append(&cluster)));
+    write_on_log_thread(&mut cluster, Duration::from_millis(50));
+    assert!(!writes_inline(&cluster, n, append(&cluster)), "after a slow sync");
+    write_on_log_thread(&mut cluster, Duration::ZERO);
+    assert!(writes_inline(&cluster, n, append(&cluster)), "after a fast sync");
+    let next = append(&cluster);
+    let (kind, term, context) =
+        (MessageKind::Vote, Term(next.term.0 + 1), "CampaignTransfer".into());
+    let vote = Message { kind, term, context, entries: Vec::new(), ..next };
+    assert!(!writes_inline(&cluster, n, vote));
+    assert_eq!(cluster.member(n).core().status().term, term);
 }
