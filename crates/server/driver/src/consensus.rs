@@ -54,6 +54,9 @@ const INLINE_WRITE_BYTES_MAX: usize = 256 * 1024;
 const QUEUED_WRITES_MAX: usize = 256;
 /// Time between two checks of a log whose queue is full.
 const BACKLOG_RETRY: Duration = Duration::from_millis(10);
+/// Time beyond its interval that the committer gets for the last rows before a pause of the writes.
+/// A needless sync of the log would delay the next write.
+const DB_COMMIT_MARGIN: Duration = Duration::from_millis(100);
 
 /// State that the lock in `combiner` protects: raft, and everything that waits for its progress.
 pub(crate) struct Consensus {
@@ -79,6 +82,10 @@ pub(crate) struct Consensus {
     has_lost_entries: bool,
     /// Applied index last reported to `member`.
     applied: Index,
+    /// Last entry that was committed and in the log at the last tick.
+    ticked_commit: Index,
+    /// Time at which its commit is synced, unless another entry follows or the db file has it.
+    commit_sync_due: Option<Duration>,
     /// Time of the last warning about late heartbeats.
     warned_late: Option<Duration>,
     /// Commit index when this member was first known to lead as the only member.
@@ -137,6 +144,8 @@ impl Consensus {
             awaited: Vec::new(),
             has_lost_entries: false,
             applied,
+            ticked_commit: applied,
+            commit_sync_due: None,
             warned_late: None,
             only_member_since: None,
             marks: (Mark(0), Mark(0)),
@@ -407,11 +416,31 @@ impl Consensus {
         self.feed(Input::Tick);
         self.drop_cancelled_reads();
         self.drop_abandoned_proposals();
+        self.sync_commit_after_pause(now);
         self.warn_of_slow_reads(now);
         self.shared.stats.unapplied_bytes.set(self.member.memory().unapplied as i64);
         // After a pause (SIGSTOP, a stalled machine) missed ticks are not made up for, because they
         // would only trigger elections.
         self.next_tick = now + self.shared.options.tick;
+    }
+
+    /// Has the log sync the commit index when the writes pause, if the db file lacks committed entries.
+    ///
+    /// `--force-new-cluster` drops the entries that neither the db nor the log knows to be committed.
+    /// While writes go on, each tells the log about the ones before. The committer cannot decide
+    /// this, because it may be the one that stalls.
+    fn sync_commit_after_pause(&mut self, now: Duration) {
+        // The applier gets an entry only once the log has it.
+        let status = self.member.status();
+        let commit = status.commit.min(status.durable);
+        if std::mem::replace(&mut self.ticked_commit, commit) != commit {
+            let pause = self.shared.options.backend_batch_interval.saturating_add(DB_COMMIT_MARGIN);
+            self.commit_sync_due = Some(now.saturating_add(pause));
+        } else if self.commit_sync_due.take_if(|due| *due <= now).is_some()
+            && (self.applied < commit || self.shared.backend.pending_bytes() > 0)
+        {
+            self.log.sync_commit_index();
+        }
     }
 
     /// Returns whether the queue of the log is full, so that raft has to pause. Entries that wait

@@ -193,16 +193,7 @@ impl Committer {
 
     /// Returns whether the commit that is due has to wait, because it is small.
     fn postpones_commit(&mut self, now: Duration) -> bool {
-        let bytes = self.backend.pending_bytes();
-        if self.space.is_db_full() || self.small_commits.allow(now, bytes) {
-            return false;
-        }
-        // `--force-new-cluster` drops the entries that neither the db nor the log knows to be
-        // committed. While writes go on, each tells the log about the ones before.
-        if self.small_commits.have_writes_paused(bytes) {
-            self.log.sync_commit_index();
-        }
-        true
+        !self.space.is_db_full() && !self.small_commits.allow(now, self.backend.pending_bytes())
     }
 
     /// Reports a failure to store the page checksums, and tries again when that is due. A start

@@ -15,13 +15,11 @@ pub(crate) struct SmallCommits {
     interval: Duration,
     /// The time at which the bucket is full again.
     full_at: Duration,
-    /// Pending bytes when a commit was last postponed.
-    postponed_bytes: u64,
 }
 
 impl SmallCommits {
     pub(crate) fn new(interval: Duration) -> SmallCommits {
-        SmallCommits { interval, full_at: Duration::ZERO, postponed_bytes: 0 }
+        SmallCommits { interval, full_at: Duration::ZERO }
     }
 
     /// Returns whether `bytes` of rows may be committed now, and counts the commit.
@@ -34,11 +32,6 @@ impl SmallCommits {
         }
         self.full_at = self.full_at.max(now).saturating_add(self.interval);
         true
-    }
-
-    /// Returns whether the last postponed commit had the same `bytes` as this one.
-    pub(super) fn have_writes_paused(&mut self, bytes: u64) -> bool {
-        std::mem::replace(&mut self.postponed_bytes, bytes) == bytes
     }
 }
 
