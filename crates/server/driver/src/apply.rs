@@ -161,7 +161,17 @@ impl Applier {
             applier.snapshot_for_downgrade();
         }
         applier.publish_checkpoint();
+        applier.report_corrected_rows();
         applier
+    }
+
+    /// Tells the committer of the rows that a start or a snapshot has corrected. The next entry
+    /// would do that too, but an idle cluster has none, and a full overlay lets none be applied.
+    fn report_corrected_rows(&self) {
+        let Shared { backend, committer, .. } = &*self.shared;
+        if backend.pending_ops() > 0 {
+            committer.report_pending(backend);
+        }
     }
 
     /// Applies entries on the caller's thread. Queues them instead if other commands wait or the
@@ -421,6 +431,7 @@ impl Applier {
             return;
         }
         self.publish_installed();
+        self.report_corrected_rows();
         tracing::info!(
             "current-applied-index" = self.applied.0.0,
             "incoming-leader-snapshot-index" = snapshot.index.0,
