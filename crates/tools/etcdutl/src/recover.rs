@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use mainstay_cli::etcdutl::Recover;
-use mainstay_raft::{Entry, HardState};
+use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{ClusterId, MemberId};
 use mainstay_wal::SnapshotMark;
 
@@ -54,6 +54,13 @@ impl Survivor {
 
     fn committed(&self) -> u64 {
         self.state.commit.0.max(self.applied)
+    }
+
+    /// Returns whether the log has a change of the membership, or a snapshot that may hide one. The
+    /// changes of term 1 found the cluster.
+    fn may_have_changed_voters(&self) -> bool {
+        let is_change = |entry: &Entry| entry.kind != EntryKind::Normal && entry.term.0 > 1;
+        self.mark.index.0 > 0 || self.entries.iter().any(is_change)
     }
 
     /// Returns voters and learners after the entries up to index `last` are applied.

@@ -59,6 +59,40 @@ fn numbers(survivor: &Survivor) -> [i128; 6] {
     [state, term, index, committed, applied, survivor.revision.into()]
 }
 
+/// Says whether the lost voters can have committed entries that no survivor has.
+fn entries_of_lost_voters(
+    best: &Survivor,
+    survivors: &[Survivor],
+    possible_voters: [&BTreeSet<MemberId>; 2],
+) -> String {
+    let [newest, committed] = possible_voters.map(|voters| {
+        let whole = survivors.iter().filter(|survivor| !survivor.may_lack_entries);
+        let alive = whole.filter(|survivor| voters.contains(&survivor.member)).count();
+        (voters.len().saturating_sub(alive), voters.len())
+    });
+    let (lost, all) = if 2 * committed.0 > committed.1 { committed } else { newest };
+    let (quorum, last) = (all / 2 + 1, best.last().1);
+    let absent = match survivors.iter().any(|survivor| survivor.may_lack_entries) {
+        true => "are not here or have lost the end of their log",
+        false => "are not here",
+    };
+    let count = format!("{lost} of {all} voting members {absent}");
+    if lost >= quorum {
+        format!(
+            "perhaps entries behind index {last}: {count}, and {quorum} of them may have had a write alone"
+        )
+    } else if 2 * lost == all && best.may_have_changed_voters() {
+        // A leader counts the old voters until it has applied a change. Half of the voters are a
+        // quorum of one voter less, or of one more together with that one.
+        format!(
+            "perhaps entries behind index {last}, but only if the voters had just changed: {count}, \
+             and a leader that still counted the old voters may have needed no others"
+        )
+    } else {
+        format!("nothing else that was acknowledged: {count}, and {quorum} have each write")
+    }
+}
+
 /// Conclusions from the comparison of the survivors.
 pub(super) struct Conclusions {
     longest: String,
@@ -88,34 +122,12 @@ impl Conclusions {
             Some(format!("entries {from} to {to} of {root}, which were never committed"))
         });
         let dropped = dropped.collect();
-        let [newest, committed] = possible_voters.map(|voters| {
-            let whole = survivors.iter().filter(|survivor| !survivor.may_lack_entries);
-            let alive = whole.filter(|survivor| voters.contains(&survivor.member)).count();
-            (voters.len().saturating_sub(alive), voters.len() / 2 + 1, voters.len())
-        });
-        let (lost, quorum, all) = match committed {
-            (lost, quorum, _) if lost >= quorum => committed,
-            _ => newest,
-        };
         let known = survivors.iter().map(Survivor::committed).max().unwrap_or(0);
         let mut missing = Vec::new();
         if known > last {
             missing.push(format!("entries {} to {known}, which were committed", last + 1));
         }
-        let absent = match survivors.iter().any(|survivor| survivor.may_lack_entries) {
-            true => "are not here or have lost the end of their log",
-            false => "are not here",
-        };
-        missing.push(match lost < quorum {
-            true => format!(
-                "nothing else that was acknowledged: {lost} of {all} voting members {absent}, \
-                 and {quorum} have each write"
-            ),
-            false => format!(
-                "perhaps entries behind index {last}: {lost} of {all} voting members {absent}, \
-                 and {quorum} of them may have had a write alone"
-            ),
-        });
+        missing.push(entries_of_lost_voters(best, survivors, possible_voters));
         Conclusions { longest, name: best.name.clone(), dropped, missing, new_dir: None }
     }
 

@@ -3,9 +3,9 @@
 use std::fs;
 
 use mainstay_env_os::OsDisk;
-use mainstay_membership::Change;
+use mainstay_membership::{Change, Member};
 use mainstay_proto::Message as _;
-use mainstay_raft::{Entry, EntryKind};
+use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{Index, MemberId, Term};
 use mainstay_wal::{Wal, read, valid_snapshots};
 
@@ -136,5 +136,28 @@ fn the_configuration_from_before_a_restore_does_not_count() {
         db.expect("a db").commit(batch).expect("written");
         let (_, _, out) = run(&directory.0, &format!("recover {}", dirs[0])).failed();
         assert!(out.contains("missing: perhaps entries behind index 40: 2 of 3"), "{out}");
+    }
+}
+
+#[test]
+fn half_of_the_voters_may_have_committed_alone_just_after_a_change() {
+    for (is_added, expected) in [(false, "nothing else that was"), (true, "perhaps entries")] {
+        let directory = Directory::new();
+        let voters = if is_added { 3 } else { 4 };
+        let dirs = survivors(&directory, &[40, 40], &DirSpec { voters, ..DirSpec::default() });
+        if is_added {
+            let path = directory.0.join("m1/member/wal");
+            let opened = Wal::open(std::sync::Arc::new(OsDisk::new()), &path, &Default::default());
+            let (mut wal, replay) = opened.expect("a sound log");
+            let member = Member { id: MemberId(4), ..Member::default() };
+            let data = Change::Add(member).encode(1).encode_to_vec().into();
+            let entry =
+                Entry { term: Term(2), index: Index(41), kind: EntryKind::ConfChange, data };
+            let state = HardState { commit: entry.index, ..replay.hard_state };
+            wal.save(Some(&state), &[entry], true).expect("saved");
+            wal.close().expect("closed");
+        }
+        let (_, _, out) = run(&directory.0, &format!("recover {} {}", dirs[0], dirs[1])).failed();
+        assert!(out.contains(&format!("missing: {expected}")) && out.contains("2 of 4"), "{out}");
     }
 }
