@@ -256,6 +256,15 @@ impl ResponseBudget {
     }
 }
 
+/// Guard that calls [`ResponseReservation::begin_counting`] when it is dropped.
+struct CountAgain<'a>(&'a ResponseReservation);
+
+impl Drop for CountAgain<'_> {
+    fn drop(&mut self) {
+        self.0.begin_counting();
+    }
+}
+
 impl ResponseReservation {
     /// Corrects the reservation to the final size of the response, which the client has to read
     /// from now on.
@@ -280,12 +289,14 @@ impl ResponseReservation {
         true
     }
 
-    /// The client need not make progress until [`ResponseReservation::begin_counting`], because the
-    /// member builds the next piece.
-    pub(crate) fn stop_counting(&self) {
+    /// Runs `build`, which makes the next piece. The client need not make progress until that ends
+    /// or is cancelled. A cancelled call may still hold its reservation, through an unsent piece.
+    pub(crate) async fn while_building<T>(&self, build: impl Future<Output = T>) -> T {
         if let Some(large) = self.budget.0.state.lock().large.get_mut(&self.number) {
             large.awaits_piece = true;
         }
+        let _guard = CountAgain(self);
+        build.await
     }
 
     /// From now on, only bytes of [`ResponseReservation::count_sent`] are progress. Otherwise the
@@ -379,11 +390,13 @@ mod tests {
         let [waiting, silent] = std::array::from_fn(|_| CancelToken::default());
         let built = [&waiting, &waiting, &silent]
             .map(|it| answers.reserve_unchecked(BIG / 4, it).expect("large"));
-        built[0].stop_counting();
+        let mut piece = Box::pin(built[0].while_building(std::future::pending::<()>()));
+        assert!(piece.as_mut().now_or_never().is_none());
         let_time_pass(&answers);
         answers.cancel_slow_readers();
         assert!(!waiting.is_cancelled() && silent.is_cancelled());
-        built[0].begin_counting();
+        // The client cancels that call.
+        drop(piece);
         let_time_pass(&answers);
         answers.cancel_slow_readers();
         assert!(waiting.is_cancelled());

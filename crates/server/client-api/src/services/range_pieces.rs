@@ -111,10 +111,7 @@ impl<M: MemberApi> PieceReader<M> {
         sender: &PieceSender,
     ) -> Result<(Bytes, Option<RangePieces>), Status> {
         let bytes = self.wait_for_room(&mut pieces, sender).await?;
-        self.reservation.stop_counting();
-        let permit = self.budget.piece_permit().await;
-        let work = move || {
-            let _permit = permit;
+        let read = move || {
             let mut out = BytesMut::with_capacity(pieces.bytes_left().min(bytes + bytes / 16));
             while out.len() < bytes && pieces.keys_left() > 0 {
                 let kvs = pieces.read(bytes - out.len()).map_err(IntoStatus::into_status)?;
@@ -122,8 +119,16 @@ impl<M: MemberApi> PieceReader<M> {
             }
             Ok((out.freeze(), Some(pieces).filter(|it| it.keys_left() > 0)))
         };
-        // At the end of the queue, a response would wait for all other reads once for each piece.
-        self.member.first_on_read_pool(work).await?
+        let build = async {
+            let permit = self.budget.piece_permit().await;
+            let work = move || {
+                let _permit = permit;
+                read()
+            };
+            // At the end of the queue, a response would wait for all other reads once for each piece.
+            self.member.first_on_read_pool(work).await?
+        };
+        self.reservation.while_building(build).await
     }
 
     /// Waits until the connection has taken the last piece, and keeps moving to the newest view.
