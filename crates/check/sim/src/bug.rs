@@ -181,6 +181,51 @@ bugs! {
     /// docs/design/departures.md, responses in pieces.
     PiecesOfTwoRevisions = "pieces-of-two-revisions",
         "a list that a compaction has passed continues at the newest revision";
+    /// docs/design/departures.md, renewals.
+    RenewAfterQuorum = "renew-after-quorum",
+        "a lease is extended only after a quorum has confirmed the leader, while the countdown runs on";
+    /// docs/design/departures.md, renewals.
+    CountdownDuringStart = "countdown-during-start",
+        "leases count down on a leader that does not accept clients yet";
+    /// docs/design/full-disk.md.
+    CountdownOutOfService = "countdown-out-of-service",
+        "leases count down on a full leader that sends its clients away";
+    /// docs/design/full-disk.md.
+    NeededMemberLeaves = "needed-member-leaves",
+        "a needed member with a full disk sends its clients away because a thread lags";
+    /// docs/design/departures.md, proposals wait for a leader.
+    AbandonedWithoutLeader = "abandoned-without-leader",
+        "a proposal that waits for a leader outlives its caller";
+    /// docs/design/snapshots.md.
+    SnapshotsRepeated = "snapshots-repeated",
+        "a follower whose log hangs answers heartbeats, and gets one snapshot after another";
+    /// disk.md 2.5.
+    LateSnapshotRecord = "late-snapshot-record",
+        "a committer that lags records its snapshot behind a newer one of the leader";
+    /// docs/design/elections.md.
+    ImpatientCandidate = "impatient-candidate",
+        "a candidate campaigns again before voters with slow disks have answered";
+    /// docs/design/departures.md, apply beside raft.
+    UsersBeforeView = "users-before-view",
+        "a change of users is published before the view of the entries in front of it";
+    /// docs/design/departures.md, apply beside raft.
+    LastVoterRemoved = "last-voter-removed",
+        "the removal of the last voter reaches raft";
+    /// docs/design/mixed-clusters.md.
+    MembersFromRows = "members-from-rows",
+        "a start believes the rows of members that etcd 3.5 has left outdated";
+    /// docs/design/restore.md.
+    ConfStateOutdated = "conf-state-outdated",
+        "a start keeps the row confState of the cluster before a restore";
+    /// docs/design/back-pressure.md.
+    CorrectionsUncommitted = "corrections-uncommitted",
+        "the committer is not told of the rows that a start has corrected";
+    /// docs/design/elections.md.
+    SplitVotesRepeated = "split-votes-repeated",
+        "candidates with slow disks retry an election within ticks of each other";
+    /// docs/design/departures.md, the late commit of the db.
+    LastCommitUnsynced = "last-commit-unsynced",
+        "the commit of the last write reaches the disk only with the db or with the next write";
 }
 
 impl Bug {

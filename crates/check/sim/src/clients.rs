@@ -102,6 +102,14 @@ impl World {
         op
     }
 
+    /// Sends up to 120 puts at once.
+    pub(crate) fn send_puts(&mut self, node: MemberId) {
+        for _ in 0..self.ctx.rng.below(120) {
+            let put = self.draw_put(false);
+            self.send_request(node, None, put);
+        }
+    }
+
     pub(crate) fn handle_reply(&mut self, id: OpId, from: MemberId, reply: &Reply) {
         if self.nodes.get(&from).is_some_and(|node| node.faults.may_be_damaged) {
             // Replies of a member whose db may be damaged are not checked.
@@ -314,7 +322,7 @@ impl World {
         propose(pb::InternalRaftRequest { compaction, ..Default::default() })
     }
 
-    fn draw_grant(&mut self) -> Operation {
+    pub(crate) fn draw_grant(&mut self) -> Operation {
         // The model does not know that a revocation from before authentication would be refused.
         if !self.continue_auth_setup() {
             return self.draw_put(false);

@@ -41,6 +41,8 @@ pub(crate) struct Ctx {
     pub(crate) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
     /// Whether faults are injected.
     pub(crate) faults: bool,
+    /// Least duration of a sync of any log.
+    pub(crate) sync_min: Time,
     /// Whether events are logged.
     pub(crate) trace: bool,
     ids: OpId,
@@ -62,6 +64,7 @@ impl Ctx {
             term_reports: Arc::default(),
             features: Arc::default(),
             faults: true,
+            sync_min: 0,
             trace,
             ids: 0,
         }

@@ -1,5 +1,6 @@
 //! Fault injection: kills, power failures, pauses, network and disk faults, and their repair.
 
+use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng as _;
 use mainstay_env_sim::FailingCall;
 use mainstay_types::MemberId;
@@ -43,7 +44,8 @@ impl World {
             Fault::SlowLinks => self.slow_links(victim),
             Fault::SlowDisk => self.slow_disk(victim),
             Fault::FailSync => self.fail_sync(victim),
-            Fault::FillDisk => self.fill_disk(victim),
+            Fault::FillDisk => self.fill_disks(&[victim]),
+            Fault::FillAllDisks => self.fill_all_disks(),
             Fault::FlipBit if self.loses_log() => self.damage_log_end(victim),
             Fault::FlipBit => self.flip_bit(victim),
             Fault::FlipMeta => self.flip_meta(victim),
@@ -51,6 +53,7 @@ impl World {
             Fault::Transfer => self.transfer(victim),
             Fault::Figure8 => self.figure_eight(),
             Fault::ShiftClocks => self.shift_clocks(victim),
+            Fault::OutdateRows => self.outdate_rows(victim),
         }
     }
 
@@ -274,19 +277,77 @@ impl World {
         node.disk.fail(FailingCall::Sync, 1 + self.ctx.rng.below(5));
     }
 
-    fn fill_disk(&mut self, id: MemberId) {
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.running.is_some()) else {
-            return;
-        };
-        self.ctx.stats.count("fault: disk full");
-        self.ctx.log(|| format!("{id}: disk full"));
-        node.faults.full = true;
-        // The disk is completely full, or has a little space that other programs take.
-        let left = if self.ctx.rng.one_in(2) { self.ctx.rng.below(64 << 10) } else { 0 };
-        let used = if left > 0 { node.disk.used() } else { 1 };
-        node.disk.set_capacity(Some(used + left));
+    /// Fills the disks of these members for up to 30 s.
+    fn fill_disks(&mut self, ids: &[MemberId]) {
         let delay = SECOND + self.ctx.rng.below(30 * SECOND);
-        self.ctx.schedule.after(delay, Event::Repair(Repair::DiskSpace(id)));
+        for &id in ids {
+            let Some(node) = self.nodes.get_mut(&id).filter(|node| node.running.is_some()) else {
+                continue;
+            };
+            self.ctx.stats.count("fault: disk full");
+            self.ctx.log(|| format!("{id}: disk full"));
+            node.faults.full = true;
+            // The disk is completely full, or has a little space that other programs take.
+            let left = if self.ctx.rng.one_in(2) { self.ctx.rng.below(64 << 10) } else { 0 };
+            let used = if left > 0 { node.disk.used() } else { 1 };
+            node.disk.set_capacity(Some(used + left));
+            self.ctx.schedule.after(delay, Event::Repair(Repair::DiskSpace(id)));
+        }
+    }
+
+    /// Grants a lease, and then fills all disks together, as a burst of writes does on equal
+    /// machines. The leader's disk is the fullest, and its applier may lag.
+    fn fill_all_disks(&mut self) {
+        let Some(leader) = self.leader() else { return };
+        self.ctx.stats.count("fault: disks full everywhere");
+        self.fill_disks(&self.nodes.keys().copied().collect::<Vec<_>>());
+        self.nodes[&leader].disk.set_capacity(Some(1));
+        let grant = self.draw_grant();
+        self.send_request(leader, None, grant);
+        if self.ctx.plan.stalling_parts.contains(&PartName::Apply) && self.ctx.rng.one_in(2) {
+            let time = MS + self.ctx.rng.below(20 * SECOND);
+            let stall = NodeEvent::Stall { part: PartName::Apply, time, is_slow: false };
+            let delay = self.ctx.rng.below(50 * MS);
+            self.ctx.at_node(delay, leader, 0, stall);
+        }
+        self.send_puts(leader);
+    }
+
+    fn outdate_rows(&mut self, id: MemberId) {
+        let members: Vec<MemberId> = self.nodes.keys().copied().collect();
+        let can = |node: &&mut Node| {
+            node.running.is_some() && !node.faults.lost_log_end && !node.faults.may_be_damaged
+        };
+        let Some(node) = self.nodes.get_mut(&id).filter(can) else { return };
+        node.power_off(&mut self.ctx);
+        // A full disk keeps the rows as they are.
+        if node.outdate_rows(&mut self.ctx, &members).is_ok() {
+            self.ctx.stats.count("fault: outdated rows of the membership");
+            self.ctx.log(|| format!("{id}: the rows of the membership are outdated"));
+        }
+        self.boot_later(id, 5 * SECOND);
+    }
+
+    /// Ends all leaders, and makes every sync outlast the election timeout until a new one has
+    /// committed an entry.
+    pub(crate) fn begin_slow_election(&mut self) {
+        let election = self.ctx.plan.election_timeout();
+        self.ctx.sync_min = election * 3 / 2 + self.ctx.rng.below(election);
+        while let Some(leader) = self.leader() {
+            self.kill(leader, false);
+        }
+        self.slow_election_from = Some(self.ctx.checkers.raft.commit_index());
+    }
+
+    /// Makes the syncs fast again, if an entry was committed since [`World::begin_slow_election`].
+    pub(crate) fn end_slow_election(&mut self) {
+        let commit = self.ctx.checkers.raft.commit_index();
+        if self.slow_election_from.take_if(|from| *from < commit).is_some() {
+            self.ctx.stats.count("leaders elected with slow syncs");
+            let syncs = (self.ctx.now() - self.ctx.plan.end) / self.ctx.sync_min;
+            self.ctx.stats.add("slow elections that took more than 30 syncs", (syncs > 30).into());
+            self.ctx.sync_min = 0;
+        }
     }
 
     /// Flips a bit of a file that has checksums, while the member is down.

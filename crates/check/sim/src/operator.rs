@@ -67,10 +67,7 @@ impl World {
         let promotes = self.is_ready(learner) && self.ctx.plan.voters_max > 2;
         let change = if promotes { Change::Promote(learner) } else { Change::Remove(learner) };
         self.send_request(leader, None, Operation::Change(change));
-        for _ in 0..self.ctx.rng.below(120) {
-            let put = self.draw_put(false);
-            self.send_request(leader, None, put);
-        }
+        self.send_puts(leader);
     }
 
     fn draw_change(&mut self, voters: &[MemberId], learners: &[MemberId]) -> Option<Change> {
@@ -83,7 +80,10 @@ impl World {
         if rng.one_in(8) {
             // An invalid change, which must be refused when it is applied.
             let at = rng.below(voters.len() as u64) as usize;
-            return Some(match rng.below(3) {
+            return Some(match rng.below(4) {
+                3 if voters.len() == 1 && self.ctx.plan.voters_min == 1 => {
+                    Change::Remove(voters[0])
+                }
                 0 => Change::Promote(voters[at]),
                 1 => Change::Remove(MemberId(FIRST_JOINER - 1)),
                 _ => {

@@ -31,6 +31,7 @@ pub(crate) enum Fault {
     SlowDisk,
     FailSync,
     FillDisk,
+    FillAllDisks,
     /// A bit of the log or of a `.snap` file flips, or the log loses its end.
     FlipBit,
     FlipMeta,
@@ -38,6 +39,8 @@ pub(crate) enum Fault {
     Transfer,
     Figure8,
     ShiftClocks,
+    /// The rows of the membership become as etcd 3.5 or a restore leaves them.
+    OutdateRows,
 }
 
 /// Parameters of one run.
@@ -106,6 +109,10 @@ pub(crate) struct Plan {
     pub(crate) voters_min: usize,
     /// Number of voters beyond which the operator only adds learners.
     pub(crate) voters_max: usize,
+    /// Whether the cluster has the version 3.5, whose rows of members may be outdated.
+    pub(crate) is_version_3_5: bool,
+    /// Whether the faults end with an election during which every sync outlasts the timeout.
+    pub(crate) has_slow_election: bool,
     /// Time of the last fault.
     pub(crate) end: Time,
 }
@@ -117,6 +124,9 @@ impl Plan {
         let loss = if calm { 0 } else { pick(rng, &[2, 10, 50, 150]) };
         let is_small = rng.one_in(3);
         let changes = rng.one_in(2) || is_small && !rng.one_in(3);
+        let (is_version_3_5, pre_vote) = (rng.one_in(8), !rng.one_in(5));
+        // Without pre-vote, a slow voter prevents elections (docs/design/elections.md).
+        let has_slow_election = pre_vote && rng.one_in(4);
         Plan {
             initial_members: pick(rng, if is_small { &[1, 1, 2, 3] } else { &[3, 3, 3, 5] }),
             tick,
@@ -129,13 +139,13 @@ impl Plan {
             apply: pick(rng, &[MS / 2, MS, 20 * MS]),
             commit: pick(rng, &[100 * MS, SECOND, 5 * SECOND]),
             round_interval: pick(rng, &[0, 50 * MS, SECOND]),
-            limits: draw_limits(rng),
+            limits: draw_limits(rng, has_slow_election),
             snapshot_count: pick(rng, &[10, 30, 100]),
             catchup_entries: pick(rng, &[1, 10, 60]),
             segment_bytes: pick(rng, &[4096, 16_384, 65_536]),
             max_snapshots: 1 + rng.below(4) as usize,
             max_wals: 1 + rng.below(4) as usize,
-            pre_vote: !rng.one_in(5),
+            pre_vote,
             clients: 3 + rng.below(4) as usize,
             client_pause_max: pick(rng, &[2, 4]) * SECOND,
             keys: pick(rng, &[2, 6, 20]),
@@ -148,14 +158,21 @@ impl Plan {
             voters_max: if is_small { pick(rng, &[1, 2, 4]) } else { 6 },
             lease_ttl_max: pick(rng, &[5, 30]),
             lease_holders: rng.below(3) as usize,
-            checkpoints: rng.one_in(4),
+            // A cluster of 3.5 stores no checkpoints.
+            checkpoints: !is_version_3_5 && rng.one_in(4),
             auth: rng.one_in(3),
-            faults: draw_faults(rng, is_small),
+            faults: draw_faults(rng, is_small, is_version_3_5),
             stall_every: pick(rng, &[3, 10, 30]) * SECOND,
             stall_max: pick(rng, &[2, 20, 150]) * SECOND,
             stalling_parts: draw_stalling_parts(rng),
+            is_version_3_5,
+            has_slow_election,
             end: minutes * 60 * SECOND,
         }
+    }
+
+    pub(crate) fn election_timeout(&self) -> Time {
+        self.tick * u64::from(self.election_ticks)
     }
 }
 
@@ -165,11 +182,15 @@ pub(crate) fn pick<T: Copy>(rng: &mut SimRng, choices: &[T]) -> T {
 }
 
 /// Returns limits for a few entries, for dozens, or the real ones.
-fn draw_limits(rng: &mut SimRng) -> ByteLimits {
+fn draw_limits(rng: &mut SimRng, has_slow_election: bool) -> ByteLimits {
     let real = ByteLimits::default();
+    // A follower whose log has a full queue is silent until its sync ends, as etcd is in every sync.
+    // If all syncs are slow, each leader then loses its quorum.
+    let backlog =
+        if has_slow_election { real.backlog } else { pick(rng, &[1_000, 6_000, real.backlog]) };
     ByteLimits {
         proposals: pick(rng, &[400, 2_000, real.proposals]),
-        backlog: pick(rng, &[1_000, 6_000, real.backlog]),
+        backlog,
         catchup: pick(rng, &[1_000, 6_000, real.catchup]),
         overlay: pick(rng, &[1_000, 6_000, real.overlay]),
         snapshot: pick(rng, &[6_000, real.snapshot, real.snapshot]),
@@ -178,16 +199,22 @@ fn draw_limits(rng: &mut SimRng) -> ByteLimits {
 
 /// Returns all faults, or a random half of them. Some faults prevent others from having an effect,
 /// so runs without them reach other states (Groce and others, "Swarm testing", 2012).
-fn draw_faults(rng: &mut SimRng, is_small: bool) -> Vec<Fault> {
+fn draw_faults(rng: &mut SimRng, is_small: bool, is_version_3_5: bool) -> Vec<Fault> {
     use Fault::*;
     let common = [Kill, PowerOff, PowerCut, Pause, Isolate, Transfer];
     let rare = [OneWay, Split, SlowLinks, SlowDisk, FailSync, FillDisk, FlipBit, Figure8];
-    let rarest = [ShiftClocks, FlipMeta, FlipRow, PowerOffEverywhere];
+    let rarest = [ShiftClocks, FlipMeta, FlipRow, PowerOffEverywhere, FillAllDisks, OutdateRows];
     let has_all = rng.one_in(2);
     let mut faults = Vec::new();
     for fault in common.into_iter().chain(rare).chain(rarest) {
-        // A damaged member is replaced, for which the others must be a quorum.
-        if (has_all || rng.one_in(2)) && !(is_small && fault == FlipRow) {
+        let fits = match fault {
+            // A damaged member is replaced, for which the others must be a quorum.
+            FlipRow => !is_small,
+            // Only the log and the `.snap` files know the members of such a cluster.
+            FlipBit => !is_version_3_5,
+            _ => true,
+        };
+        if (has_all || rng.one_in(2)) && fits {
             faults.extend(std::iter::repeat_n(fault, if common.contains(&fault) { 2 } else { 1 }));
         }
     }

@@ -35,6 +35,8 @@ pub(crate) enum Event {
     Fault,
     /// Isolation of a member whose applier is stalled, and a further change of a new learner.
     LeaveBehind { stalled: MemberId, learner: MemberId },
+    /// Isolation of a member for up to 20 s.
+    Isolate(MemberId),
     /// Stall of threads.
     Stall,
     /// Next action of a client that keeps a lease alive.

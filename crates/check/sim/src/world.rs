@@ -7,7 +7,7 @@ use mainstay_driver::Bootstrap;
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimRng;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::{ClusterId, MemberId};
+use mainstay_types::{ClusterId, Index, MemberId};
 
 use crate::bug::Bug;
 use crate::client_state::{AuthSetup, LeaseHolder, Watcher};
@@ -24,6 +24,8 @@ use crate::stats::Stats;
 /// Timeout for the recovery after the last fault. Elections, snapshots and the expiry of leases
 /// take most of the time.
 const RECOVERY_TIMEOUT: Time = 180 * SECOND;
+/// Most slow syncs until a new leader has committed an entry. Without a split vote it needs three.
+const SLOW_ELECTION_SYNCS_MAX: u64 = 150;
 
 /// State of a run.
 pub(crate) struct World {
@@ -43,9 +45,13 @@ pub(crate) struct World {
     pub(crate) figure8: Option<Figure8>,
     /// Whether the faults have ended.
     pub(crate) faults_ended: bool,
+    /// Commit index at the beginning of the election with slow syncs, while that lasts.
+    pub(crate) slow_election_from: Option<Index>,
     /// Write that tests the cluster after the faults.
     pub(crate) probe: Option<OpId>,
     pub(crate) probed: bool,
+    /// Time from which the cluster has to recover: the end of the faults, or of the slow syncs.
+    recovery_from: Time,
     next_check: Time,
 }
 
@@ -55,7 +61,7 @@ impl World {
         let plan = Plan::draw(&mut rng, minutes);
         let mut ctx = Ctx::new(rng, plan, bug, trace);
         ctx.log(|| format!("{:?}", ctx.plan));
-        let election = ctx.plan.tick * u64::from(ctx.plan.election_ticks);
+        let election = ctx.plan.election_timeout();
         ctx.checkers.kv.lease_ttl_min = (election * 3 / 2).div_ceil(SECOND) as i64;
         let members: Vec<_> =
             (1..=ctx.plan.initial_members as u64).map(|id| member(MemberId(id))).collect();
@@ -73,6 +79,7 @@ impl World {
         World {
             auth_setup: AuthSetup::default(),
             lease_holders: vec![None; ctx.plan.lease_holders],
+            recovery_from: ctx.plan.end,
             ctx,
             nodes,
             cluster: mainstay_membership::cluster_id(members.iter().map(|member| member.id)),
@@ -83,6 +90,7 @@ impl World {
             joiners: 0,
             figure8: None,
             faults_ended: false,
+            slow_election_from: None,
             probe: None,
             probed: false,
             next_check: 0,
@@ -146,6 +154,7 @@ impl World {
             Event::Watcher(watcher) => self.run_watcher(watcher),
             Event::Fault => self.inject_fault(),
             Event::LeaveBehind { stalled, learner } => self.leave_behind(stalled, learner),
+            Event::Isolate(id) => self.isolate(id, 20 * SECOND),
             Event::Stall => self.inject_stall(),
             Event::LeaseHolder(holder) => self.run_lease_holder(holder),
             Event::Repair(repair) => self.repair(repair),
@@ -185,16 +194,22 @@ impl World {
             }
             return false;
         }
+        self.end_slow_election();
         if self.has_recovered() {
             return true;
         }
         if !self.probed && self.probe.is_none_or(|probe| !self.ops.contains_key(&probe)) {
             self.send_probe();
         }
-        if now > self.ctx.plan.end + RECOVERY_TIMEOUT / 2 {
+        if self.slow_election_from.is_some() {
+            self.recovery_from = now;
+            let late = now > self.ctx.plan.end + SLOW_ELECTION_SYNCS_MAX * self.ctx.sync_min;
+            assert!(!late, "no leader is elected while syncs are slow: {}", self.state());
+        }
+        if now > self.recovery_from + RECOVERY_TIMEOUT / 2 {
             self.enable_pre_vote_if_needed();
         }
-        let late = now > self.ctx.plan.end + RECOVERY_TIMEOUT;
+        let late = now > self.recovery_from + RECOVERY_TIMEOUT;
         assert!(!late, "the cluster does not become whole: {}", self.state());
         false
     }
@@ -226,6 +241,9 @@ impl World {
             let back = Event::Repair(crate::faults::Repair::Bit(*id));
             self.ctx.schedule.after(MS, back);
             self.ctx.schedule.after(SECOND, Event::Boot(*id));
+        }
+        if self.ctx.plan.has_slow_election {
+            self.begin_slow_election();
         }
     }
 

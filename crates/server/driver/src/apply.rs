@@ -168,8 +168,8 @@ impl Applier {
     /// Tells the committer of the rows that a start or a snapshot has corrected. The next entry
     /// would do that too, but an idle cluster has none, and a full overlay lets none be applied.
     fn report_corrected_rows(&self) {
-        let Shared { backend, committer, .. } = &*self.shared;
-        if backend.pending_ops() > 0 {
+        let Shared { backend, committer, hooks, .. } = &*self.shared;
+        if backend.pending_ops() > 0 && !hooks.skips(Step::ReportCorrectedRows) {
             committer.report_pending(backend);
         }
     }
@@ -309,7 +309,9 @@ impl Applier {
         }
         if effects.auth_changed {
             // A new right must not open a view from before the grant, with keys deleted since.
-            shared.view.store(self.machine.view());
+            if !shared.hooks.skips(Step::PublishViewBeforeUsers) {
+                shared.view.store(self.machine.view());
+            }
             shared.publish_auth(self.machine.auth());
         }
     }

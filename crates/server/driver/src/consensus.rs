@@ -253,7 +253,7 @@ impl Consensus {
     fn drop_abandoned_proposals(&mut self) {
         let has_left = |id: &mut u64| !self.shared.pending_proposals.is_pending(*id);
         let abandoned: BTreeSet<u64> = self.awaited.extract_if(.., has_left).collect();
-        if !abandoned.is_empty() {
+        if !abandoned.is_empty() && !self.shared.hooks.skips(Step::DropAbandonedProposals) {
             self.member.drop_waiting_proposals(|id| abandoned.contains(&id));
         }
     }
@@ -438,6 +438,7 @@ impl Consensus {
             self.commit_sync_due = Some(now.saturating_add(pause));
         } else if self.commit_sync_due.take_if(|due| *due <= now).is_some()
             && (self.applied < commit || self.shared.backend.pending_bytes() > 0)
+            && !self.shared.hooks.skips(Step::SyncCommitAfterPause)
         {
             self.log.sync_commit_index();
         }

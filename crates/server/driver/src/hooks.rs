@@ -134,4 +134,22 @@ pub enum Step {
     KeepOldestProgressRequest,
     /// Take no checkpoint of the key index while a compaction runs.
     CheckpointAfterCompaction,
+    /// Extend a lease when its renewal arrives, before a quorum has confirmed the leader.
+    RenewOnArrival,
+    /// Stop the countdown of leases while the member is out of service.
+    PauseOutOfService,
+    /// Keep a needed member with a full disk in service while only a thread lags.
+    StayInService,
+    /// Drop a proposal that waits in raft when its caller leaves.
+    DropAbandonedProposals,
+    /// Answer no heartbeat until the log has a received snapshot.
+    WithholdHeartbeatResponses,
+    /// Record no own snapshot behind a newer one of the leader.
+    DropLateSnapshotRecord,
+    /// Publish the view before a change of users or roles.
+    PublishViewBeforeUsers,
+    /// Tell the committer of rows that no entry has written.
+    ReportCorrectedRows,
+    /// Sync the commit index when the writes pause.
+    SyncCommitAfterPause,
 }

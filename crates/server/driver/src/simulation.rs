@@ -28,6 +28,7 @@ pub struct SimulatedMember {
     /// Takes requests, as for a real member. The read pool refuses all work.
     pub handle: Handle,
     applier: Arc<Mutex<Applier>>,
+    ready: tokio::sync::watch::Receiver<bool>,
 }
 
 /// Effects of a full disk on a member.
@@ -58,8 +59,14 @@ impl SimulatedMember {
     /// Makes a member as [`Driver::start`](crate::Driver::start) does, and returns its parts.
     pub fn new(options: Options, env: Environment, booted: Booted) -> (SimulatedMember, Parts) {
         let (pool, _) = ReadPool::new(0);
-        let Assembly { shared, applier, parts, .. } = Assembly::new(options, env, booted, pool);
-        (SimulatedMember { handle: Handle { shared }, applier }, parts)
+        let Assembly { shared, applier, parts, ready, .. } =
+            Assembly::new(options, env, booted, pool);
+        (SimulatedMember { handle: Handle { shared }, applier, ready }, parts)
+    }
+
+    /// Returns whether the start is complete, so that a server would begin to accept clients.
+    pub fn is_ready(&self) -> bool {
+        *self.ready.borrow()
     }
 
     /// Processes queued requests, as a shard does after its tasks have run.

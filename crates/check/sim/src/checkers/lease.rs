@@ -81,6 +81,17 @@ impl LeaseChecker {
         }
     }
 
+    /// Records that the newest leader has accepted no client from `since` until `now`. That time
+    /// must not count against a lease, because its holder may have found no other member either.
+    pub(crate) fn leader_was_closed(&mut self, since: Time, now: Time) {
+        for promise in self.promises.values_mut() {
+            if since + promise.margin() < promise.until {
+                let extended = (promise.until + now - since).min(now + promise.ttl);
+                promise.until = promise.until.max(extended);
+            }
+        }
+    }
+
     /// Records an applied checkpoint, while the log is committed up to `commit`. A leader that was
     /// elected now would apply that much, and count down from the last checkpoint.
     pub(crate) fn checkpointed(&mut self, lease: i64, remaining: i64, now: Time, commit: Index) {

@@ -1,5 +1,5 @@
 //! Checker for the membership: raft counts the voters that the log defines, and a member never
-//! forgets that a change is committed.
+//! forgets that a change, or the last write before a pause, is committed.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -14,6 +14,8 @@ pub(crate) struct MemberChecker {
     configurations: BTreeMap<Index, ConfState>,
     /// Newest change that each member has applied, in any of its incarnations.
     newest_applied: BTreeMap<MemberId, Index>,
+    /// Newest write of each member after which the writes have paused, while its log could sync.
+    last_before_pause: BTreeMap<MemberId, Index>,
     /// Entries that each member has committed as a leader.
     committed_by: BTreeMap<MemberId, Vec<RangeInclusive<Index>>>,
 }
@@ -24,6 +26,11 @@ impl MemberChecker {
         self.configurations.entry(index).or_insert(conf);
         let newest = self.newest_applied.entry(by).or_default();
         *newest = index.max(*newest);
+    }
+
+    /// Records that the writes of a member have paused behind the one at `index`.
+    pub(crate) fn writes_paused(&mut self, id: MemberId, index: Index) {
+        self.last_before_pause.insert(id, index);
     }
 
     /// Records that a leader has committed these entries.
@@ -41,13 +48,32 @@ impl MemberChecker {
         );
     }
 
+    /// Checks that the row `confState` of a db that is applied up to `index` has the configuration
+    /// at that index. etcd 3.6 and later start from this row.
+    pub(crate) fn check_row(&self, id: MemberId, index: Index, row: &ConfState) {
+        let Some((_, members)) = self.configurations.range(..=index).next_back() else { return };
+        assert!(
+            row.is_equivalent(members),
+            "{id} stores the voters {:?} at {index}, where they are {:?}",
+            row.voters,
+            members.voters
+        );
+    }
+
     /// Checks that a starting member knows every change that it has applied to be committed. A
     /// removed member may be gone, and the old configuration may have no quorum any more.
+    ///
+    /// The same holds for the writes before a pause, which `--force-new-cluster` would drop.
     pub(crate) fn check_start(&mut self, id: MemberId, commit: Index, is_intact: bool) {
         let applied = self.newest_applied.remove(&id).unwrap_or_default();
         assert!(
             commit >= applied || !is_intact,
             "{id} has applied the change at {applied}, and starts with the commit index {commit}"
+        );
+        let written = self.last_before_pause.remove(&id).unwrap_or_default();
+        assert!(
+            commit >= written || !is_intact,
+            "{id} has paused behind the write at {written}, and starts with the commit index {commit}"
         );
     }
 

@@ -28,6 +28,7 @@ pub(crate) struct Checkers {
     /// The id that a member has given to the proposal of each operation.
     pub(crate) request_ids: BTreeMap<OpId, u64>,
     refused: BTreeSet<u64>,
+    abandoned: BTreeSet<u64>,
     proposed: BTreeSet<u64>,
 }
 
@@ -39,6 +40,12 @@ impl Checkers {
         self.refused.insert(id);
     }
 
+    /// Records that a proposal has lost its caller while it waited for a leader. It then must
+    /// never be applied.
+    pub(crate) fn record_abandoned(&mut self, id: u64) {
+        self.abandoned.insert(id);
+    }
+
     /// Checks an entry that a member applies, whose commit index is `commit`.
     pub(crate) fn check_applying(&mut self, by: MemberId, entry: &Entry, commit: Index, now: Time) {
         if !self.raft.check_applying(by, entry) {
@@ -48,6 +55,7 @@ impl Checkers {
         if done.id != 0 {
             assert!(self.proposed.insert(done.id), "request {} is applied twice", done.id);
             assert!(!self.refused.contains(&done.id), "request {} was refused", done.id);
+            assert!(!self.abandoned.contains(&done.id), "request {} outlives its caller", done.id);
         }
         let commit = self.raft.commit_index().max(commit);
         for checkpoint in done.checkpoints {

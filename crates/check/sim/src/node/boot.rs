@@ -22,6 +22,7 @@ use super::observer::Observer;
 use super::paths::{DATA_DIR, snap_dir, wal_dir};
 use super::planted::{self, PlantedBug};
 use super::scheduler::Thread;
+use super::service::Service;
 use super::{Node, NodeEnd, NodeEvent, RunningNode, defrag, lists};
 use crate::bug::Bug;
 use crate::ctx::Ctx;
@@ -45,7 +46,7 @@ pub(super) fn options(plan: &Plan, id: MemberId, bootstrap: Bootstrap) -> Option
         limits: plan.limits,
         lease_checkpoint_every: plan.checkpoints.then_some(Duration::from_secs(2)),
         tick: Duration::from_micros(plan.tick),
-        election_timeout: Duration::from_micros(plan.tick * u64::from(plan.election_ticks)),
+        election_timeout: Duration::from_micros(plan.election_timeout()),
         pre_vote: plan.pre_vote,
         snapshot_count: plan.snapshot_count,
         snapshot_catchup_entries: plan.catchup_entries,
@@ -152,9 +153,9 @@ impl Node {
         if self.running.is_some() {
             return;
         }
-        if self.disk.is_cut() || self.faults.sync_fails {
-            // Restart the whole machine, not just the process: the disk's cache may have lost
-            // writes.
+        // After a failed sync, a supervisor restarts only the process. The disk's cache then shows
+        // writes that a later power failure loses.
+        if self.disk.is_cut() || self.faults.sync_fails && (!ctx.faults || ctx.rng.one_in(2)) {
             self.disk = self.disk.crash();
             self.faults.sync_fails = false;
         }
@@ -188,7 +189,8 @@ impl Node {
         });
         ctx.log(|| format!("{} does not start: {why}", self.id));
         let troubles = &self.faults;
-        let expected = self.disk.is_cut() || troubles.flipped.is_some() || troubles.lost_log_end;
+        let has_failed = self.disk.is_cut() || troubles.sync_fails && why.contains("sync");
+        let expected = has_failed || troubles.flipped.is_some() || troubles.lost_log_end;
         if troubles.may_be_damaged && !expected {
             // The member reports the damage itself.
             ctx.stats.count("flipped bits refused later");
@@ -206,6 +208,7 @@ impl Node {
     fn start_node(&mut self, ctx: &mut Ctx, booted: Booted) {
         self.incarnations += 1;
         ctx.stats.count("boots");
+        ctx.stats.add("starts on the cache of a failed sync", self.faults.sync_fails.into());
         let node = self.assemble(ctx, booted);
         ctx.log(|| format!("{} starts: applied {}, {:?}", self.id, node.applied, node.status));
         let pause = ctx.rng.below(defrag::PAUSE_MAX);
@@ -226,6 +229,9 @@ impl Node {
             features: Arc::clone(&ctx.features),
             locked_parts: Mutex::default(),
             round_interval: ctx.plan.round_interval,
+            handle: Mutex::default(),
+            changed_users: Mutex::default(),
+            awaits_leader: false.into(),
         });
         let clock = Arc::new(DriverClock::default());
         self.clocks.show(ctx.now(), &clock, ctx.has(Bug::LeasesByTheDay));
@@ -239,10 +245,15 @@ impl Node {
             seed: self.id.0,
         };
         // The simulated network carries no db for a repair, so the operator replaces the member.
-        let options = Options { repair_from_peers: false, ..self.options.clone() };
+        let mut options = Options { repair_from_peers: false, ..self.options.clone() };
+        options.defers_lease_countdown = !ctx.has(Bug::CountdownDuringStart);
         let (status, applied) = (booted.member.status(), booted.applied);
         let unapplied_bytes = booted.member.memory().unapplied;
         let (member, parts) = SimulatedMember::new(options, environment, booted);
+        *observer.handle.lock() = Some(member.handle.clone());
+        if ctx.has(Bug::CountdownDuringStart) {
+            member.handle.start_lease_countdown();
+        }
         RunningNode {
             id: self.id,
             number: self.incarnations,
@@ -265,10 +276,10 @@ impl Node {
             membership: member.handle.membership(),
             space: member.space(),
             last_commit_complete: false,
-            received_snapshots: Vec::new(),
-            installs: 0,
-            takes_snapshot: false,
-            unproposed: Default::default(),
+            pause: Default::default(),
+            service: Service::new(&member.handle),
+            snapshots: Default::default(),
+            proposals: Default::default(),
             check_conf: true,
             unapplied_bytes,
             log_bytes: 0,
@@ -289,6 +300,7 @@ fn boot(
 ) -> anyhow::Result<Booted> {
     let seed = ctx.rng.below(u64::MAX);
     let replies = std::mem::take(&mut ctx.term_reports);
+    let kept_conf_state = planted::kept_conf_state(&**disk, ctx);
     let mut hooks = SimHooks { ctx, disk, changes: Vec::new(), is_intact };
     let booted = if replies.reports.is_empty() {
         mainstay_driver::boot(disk, options, seed, &mut hooks)
@@ -301,6 +313,9 @@ fn boot(
         )
     };
     let mut booted = booted?;
+    if let Some(row) = kept_conf_state {
+        planted::put_back_conf_state(&booted, row);
+    }
     let unapplied = hooks.changes.iter().filter(|entry| entry.index > booted.applied);
     for change in unapplied.filter_map(planted::change_of) {
         booted.member.feed(change);

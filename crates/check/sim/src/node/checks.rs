@@ -1,5 +1,7 @@
 //! Passes the actions and the state of a member to the checkers, after every event.
 
+use mainstay_apply::parse_conf_state;
+use mainstay_env::Clock as _;
 use mainstay_raft::{EntryKind, Role, StepError};
 use mainstay_types::{Index, MemberId};
 
@@ -33,7 +35,9 @@ impl RunningNode {
                 self.connected = members;
                 self.membership = self.handle().membership();
             }
-            Observation::Proposed(id) => _ = self.unproposed.remove(&id),
+            Observation::Proposed { id, has_leader } => self.proposals.taken(id, has_leader),
+            Observation::LeaderKnown => self.proposals.leader_known(ctx, self.clock.now()),
+            Observation::Ticked => self.pause.tick(self.clock.now()),
             Observation::Logged(before, entries) => {
                 ctx.checkers.raft.check_logged(self.id, before, &entries);
                 self.check_conf |= entries.iter().any(|entry| entry.kind != EntryKind::Normal);
@@ -45,13 +49,13 @@ impl RunningNode {
                 self.check_conf = true;
                 ctx.stats.add("changes applied behind a snapshot", is_late.into());
             }
-            Observation::ReceivedSnapshot(index) => {
+            Observation::ReceivedSnapshot(index, term) => {
                 self.check_conf = true;
-                self.received_snapshots.push(index);
+                self.check_received_snapshot(ctx, index, term);
             }
-            Observation::SnapshotWanted => self.takes_snapshot = true,
+            Observation::SnapshotWanted(index) => self.snapshot_wanted(ctx, index),
             Observation::SnapshotTaken => {
-                self.takes_snapshot = false;
+                self.snapshots.wanted = None;
                 ctx.stats.count("snapshots taken");
             }
             Observation::Ignored(from, error) => self.check_ignored(ctx, from, &error),
@@ -61,6 +65,7 @@ impl RunningNode {
                 let commit = self.handle().raft_status().committed;
                 ctx.checkers.check_applying(self.id, &entry, commit, ctx.schedule.now());
                 if let Some(batch) = batch.filter(|_| !self.may_be_damaged) {
+                    self.pause.applied(entry.index, &batch);
                     ctx.checkers.raft.check_batch(self.id, entry.index, &batch);
                 }
             }
@@ -136,11 +141,11 @@ impl RunningNode {
         let features = self.handle().features();
         self.applied = features.applied;
         ctx.features.lock().insert(self.id, features);
-        let installed = self.received_snapshots.extract_if(.., |index| *index <= self.applied);
+        let installed = self.snapshots.received.extract_if(.., |index| *index <= self.applied);
         if let Some(index) = installed.last() {
             ctx.log(|| format!("{} installs the snapshot at {index}", self.id));
             ctx.stats.count("snapshots installed");
-            self.installs += 1;
+            self.snapshots.installs += 1;
             self.last_commit_complete = false;
             self.check_digest(ctx)?;
         }
@@ -155,6 +160,17 @@ impl RunningNode {
             self.planted_at_full_disk();
         }
         Ok(())
+    }
+
+    /// Sends the row `confState` of the db file to the checker. Call after a complete commit.
+    pub(super) fn check_conf_state_row(&self, ctx: &mut Ctx) {
+        // The power may have failed.
+        if let Ok(meta) = self.handle().backend().meta()
+            && !self.may_be_damaged
+        {
+            let row = meta.conf_state.and_then(|json| parse_conf_state(&json));
+            ctx.checkers.members.check_row(self.id, meta.applied, &row.unwrap_or_default());
+        }
     }
 
     /// Sends a digest of the whole state to the checker.

@@ -59,7 +59,7 @@ impl RunningNode {
         };
         let plan = RangePieces::plan(view, &request).expect("the view has the revision");
         let (reply, pieces) = plan.expect("the index has the length of each small row");
-        let (announced_bytes, installs) = (pieces.bytes_left(), self.installs);
+        let (announced_bytes, installs) = (pieces.bytes_left(), self.snapshots.installs);
         Some(List { request, reply, pieces, announced_bytes, installs })
     }
 
@@ -72,7 +72,8 @@ impl RunningNode {
                 self.planted_in_list(&mut list)?;
             }
         }
-        ctx.stats.add("pieces read behind a snapshot", (self.installs > list.installs).into());
+        ctx.stats
+            .add("pieces read behind a snapshot", (self.snapshots.installs > list.installs).into());
         list.reply.kvs.extend(list.pieces.read(pick(&mut ctx.rng, &[1, 100]))?);
         if list.pieces.keys_left() > 0 {
             return Ok(Some(list));

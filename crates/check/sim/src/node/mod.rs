@@ -3,6 +3,7 @@
 //! Each turn of a part of the driver is an event. Between two events any other event may happen.
 //! The power may also fail within a turn, at any step of the disk.
 
+mod abandoned;
 mod boot;
 mod checks;
 mod clock;
@@ -10,10 +11,14 @@ mod defrag;
 mod limits;
 mod lists;
 mod observer;
+mod outdated_rows;
 mod paths;
+mod pauses;
 mod planted;
 mod requests;
 mod scheduler;
+mod service;
+mod snapshots;
 mod transport;
 mod watch_connection;
 
@@ -35,6 +40,7 @@ use crate::ctx::Ctx;
 use crate::net::Packet;
 use crate::ops::{Reply, Request};
 use crate::plan::{MS, Time};
+use abandoned::WaitingProposals;
 pub(crate) use clock::RATE_ERROR_MAX;
 use clock::{Clocks, DriverClock};
 use defrag::Defrag;
@@ -42,8 +48,11 @@ use lists::List;
 use observer::Observer;
 pub(crate) use observer::digest;
 pub(crate) use paths::snap_dir;
+use pauses::Pause;
 use requests::{Task, WokenFlag};
 use scheduler::Thread;
+use service::Service;
+use snapshots::Snapshots;
 
 /// Event for a node.
 #[derive(Debug)]
@@ -64,6 +73,10 @@ pub(crate) enum NodeEvent {
     List,
     /// Check whether the cluster has a version.
     SetVersion,
+    /// The server of a ready member begins to accept clients.
+    Listen,
+    /// The deadline of a request has passed.
+    Deadline,
     /// A message from another member.
     Packet(Box<Packet>),
     /// Result of sending a snapshot.
@@ -162,13 +175,10 @@ pub(crate) struct RunningNode {
     space: SpaceStatus,
     /// Whether the last commit of the db was complete.
     pub(crate) last_commit_complete: bool,
-    /// Indexes of a leader's snapshots that are not installed yet.
-    received_snapshots: Vec<Index>,
-    /// Number of snapshots that this process has installed.
-    installs: u64,
-    takes_snapshot: bool,
-    /// Ids of the proposals that the driver has accepted, but not given to raft.
-    unproposed: BTreeSet<u64>,
+    pause: Pause,
+    service: Service,
+    snapshots: Snapshots,
+    proposals: WaitingProposals,
     /// Whether raft's configuration may have changed since the last check.
     check_conf: bool,
     /// Bytes of raft's unapplied entries, and of the log's queue, at the last check.
@@ -329,6 +339,13 @@ fn handle_while_down(ctx: &mut Ctx, id: MemberId, what: NodeEvent) {
     }
 }
 
+impl Drop for RunningNode {
+    fn drop(&mut self) {
+        // The member and its hooks refer to each other.
+        self.observer.handle.lock().take();
+    }
+}
+
 impl RunningNode {
     fn handle_event(&mut self, ctx: &mut Ctx, what: NodeEvent) -> Result<(), NodeEnd> {
         self.clocks.show(ctx.now(), &self.clock, ctx.has(Bug::LeasesByTheDay));
@@ -348,6 +365,8 @@ impl RunningNode {
         }
         executed.and(observed)?;
         self.check_state(ctx)?;
+        self.check_pause(ctx, &before);
+        self.check_service(ctx);
         self.check_limits(ctx, &before);
         self.poll_tasks(ctx)?;
         self.streams.retain(|_, (_, connection)| !connection.is_closed());
@@ -357,7 +376,7 @@ impl RunningNode {
         }
         self.schedule_threads(ctx);
         if hands_over || (before.last, before.commit) != (self.status.last, self.status.commit) {
-            self.check_hand_overs();
+            self.check_hand_overs(ctx);
         }
         Ok(())
     }
@@ -372,6 +391,8 @@ impl RunningNode {
             NodeEvent::Defrag => self.poll_defrag(ctx)?,
             NodeEvent::List => self.continue_list(ctx)?,
             NodeEvent::SetVersion => self.set_version(ctx),
+            NodeEvent::Listen => self.listen(),
+            NodeEvent::Deadline => self.drop_expired_tasks(ctx),
             NodeEvent::Packet(packet) => self.receive(ctx, *packet)?,
             NodeEvent::SnapshotOutcome { to, ok } => self.handle().snapshot_sent(to, ok),
             NodeEvent::ReturnUnsent(message) => self.handle().return_unsent(*message),
@@ -388,7 +409,7 @@ impl RunningNode {
     }
 
     fn is_installing(&self) -> bool {
-        !self.received_snapshots.is_empty()
+        !self.snapshots.received.is_empty()
     }
 
     /// Schedules an event for this process.

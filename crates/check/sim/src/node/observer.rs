@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mainstay_apply::{Applied, Machine, MemberChange};
 use mainstay_backend::Batch;
 use mainstay_driver::simulation::{Hooks, PartName, Setting, Step};
 use mainstay_driver::{
-    DbCopy, NoPeers, PeerAnswer, PeerCall, PeerFeatures, PendingAnswer, Transport,
+    DbCopy, Handle, NoPeers, PeerAnswer, PeerCall, PeerFeatures, PendingAnswer, Transport,
 };
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimRng;
@@ -37,17 +38,24 @@ pub(super) enum Observation {
     /// The transport got a list of members.
     Connected(Arc<Membership>),
     /// Raft got the proposal with this id.
-    Proposed(u64),
+    Proposed {
+        id: u64,
+        has_leader: bool,
+    },
+    /// Raft knows a leader, for which proposals have waited.
+    LeaderKnown,
+    Ticked,
     /// Entries went to the log, behind one of this term.
     Logged(Option<Term>, Vec<Entry>),
-    /// A leader's snapshot went to the log.
-    ReceivedSnapshot(Index),
+    /// A snapshot of the leader of this term went to the log.
+    ReceivedSnapshot(Index, Term),
     /// Raft was told that a change of the configuration is applied. A late one is older than
     /// raft's snapshot.
     Reconfigured {
         is_late: bool,
     },
-    SnapshotWanted,
+    /// The member is to take a snapshot at this index or later.
+    SnapshotWanted(Index),
     SnapshotTaken,
     Ignored(MemberId, StepError),
     Applied(Entry, Option<Batch>),
@@ -68,11 +76,31 @@ pub(super) struct Observer {
     pub(super) locked_parts: Mutex<Vec<PartName>>,
     /// Longest interval between two rounds.
     pub(super) round_interval: Time,
+    /// The member, for reads within a turn of its applier.
+    pub(super) handle: Mutex<Option<Handle>>,
+    /// Revisions of the users and of the keys, if the previous entry has changed users or roles.
+    pub(super) changed_users: Mutex<Option<(u64, i64)>>,
+    /// Whether raft has got a proposal since it last knew a leader.
+    pub(super) awaits_leader: AtomicBool,
 }
 
 impl Observer {
     fn record(&self, observation: Observation) {
         self.observations.lock().push(observation);
+    }
+
+    /// Reads users and view between two entries, as a shard may. A new right must not open a view
+    /// from before its grant.
+    fn check_view_of_users(&self, machine: &Machine, applied: &Applied) {
+        let revisions = || (machine.auth().revision(), machine.view().revision());
+        let changed = applied.effects.auth_changed.then(revisions);
+        if let Some((users, keys)) = std::mem::replace(&mut *self.changed_users.lock(), changed)
+            && let Some(handle) = &*self.handle.lock()
+            && handle.auth().revision() >= users
+        {
+            let (id, shown) = (handle.identity().member, handle.view().revision());
+            assert!(shown >= keys, "{id} shows revision {shown} to the users of revision {keys}");
+        }
     }
 }
 
@@ -87,8 +115,11 @@ impl Hooks for Observer {
         };
         match input {
             Input::Propose { id, .. } | Input::ProposeConfChange { id, .. } => {
-                self.record(Observation::Proposed(id))
+                let has_leader = member.status().leader.is_some();
+                self.awaits_leader.fetch_or(!has_leader, Ordering::Relaxed);
+                self.record(Observation::Proposed { id, has_leader });
             }
+            Input::Tick => self.record(Observation::Ticked),
             Input::SnapshotTaken { .. } => self.record(Observation::SnapshotTaken),
             _ => {}
         }
@@ -96,18 +127,23 @@ impl Hooks for Observer {
     }
 
     fn effects(&self, member: &mut MemberCore, effects: &mut Vec<Effect>) {
+        if self.awaits_leader.load(Ordering::Relaxed) && member.status().leader.is_some() {
+            self.awaits_leader.store(false, Ordering::Relaxed);
+            self.record(Observation::LeaderKnown);
+        }
         for effect in effects.iter() {
             match effect {
                 Effect::Persist { snapshot, entries, .. } => {
                     if let Some(snapshot) = snapshot {
-                        self.record(Observation::ReceivedSnapshot(snapshot.index));
+                        let term = member.status().term;
+                        self.record(Observation::ReceivedSnapshot(snapshot.index, term));
                     }
                     if let Some(first) = entries.first() {
                         let before = member.entry_term(Index(first.index.0 - 1));
                         self.record(Observation::Logged(before, entries.clone()));
                     }
                 }
-                Effect::TakeSnapshot { .. } => self.record(Observation::SnapshotWanted),
+                Effect::TakeSnapshot { index } => self.record(Observation::SnapshotWanted(*index)),
                 Effect::Ignored { from, error } => {
                     self.record(Observation::Ignored(*from, error.clone()));
                 }
@@ -121,6 +157,7 @@ impl Hooks for Observer {
 
     fn before_rows(&self, machine: &Machine, entry: &Entry, applied: &Applied) {
         self.record(Observation::Applied(entry.clone(), applied.batch.clone()));
+        self.check_view_of_users(machine, applied);
         if applied.effects.conf_change.is_some() {
             self.record(Observation::Configured(entry.index, machine.conf_state()));
         }

@@ -5,18 +5,22 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstay_apply::Machine;
 use mainstay_backend::{Batch, Bucket, meta};
-use mainstay_bolt::{Bolt, Options, ShrinkProgress, WriteBatch};
+use mainstay_bolt::{Bolt, Options, Reader, ShrinkProgress, WriteBatch};
+use mainstay_driver::Booted;
 use mainstay_driver::simulation::Step;
 use mainstay_env::{Disk, OpenMode, Rng as _};
 use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_member::{Effect, Input, MemberCore};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
-use mainstay_raft::{ConfChange, Entry, EntryKind, Mark, Message, MessageKind, NodeStatus, Role};
+use mainstay_raft::{
+    ConfChange, ConfChangeKind, Entry, EntryKind, Mark, Message, MessageKind, NodeStatus, Role,
+};
 use mainstay_types::{Index, MemberId, Term};
 use mainstay_wal::Replay;
 use mainstay_watch::{HistoryError, HistorySlice};
 
 use super::RunningNode;
+use super::outdated_rows::CONF_STATE_BEFORE_RESTORE;
 use super::paths::{db_path, received_db, snap_dir};
 use crate::bug::Bug;
 use crate::ctx::Ctx;
@@ -40,6 +44,10 @@ struct Seen {
     effects: Vec<Effect>,
     /// Inputs, each with the tick at which raft gets it.
     delayed: Vec<(u64, Input)>,
+    /// Ticks for which this member has been a candidate.
+    candidate_ticks: u64,
+    /// The newest change of the configuration that went to the applier.
+    last_change: Option<(Index, ConfChange)>,
     last_mark: Mark,
     log_waits: bool,
     was_full: bool,
@@ -78,6 +86,15 @@ impl PlantedBug {
             | (Bug::RenewAfterApplied, Step::RenewBeforeApplied)
             | (Bug::CheckRenewalAfterApplied, Step::CheckRenewalAtOnce)
             | (Bug::IndexDuringCompaction, Step::CheckpointAfterCompaction)
+            | (Bug::RenewAfterQuorum, Step::RenewOnArrival)
+            | (Bug::CountdownOutOfService, Step::PauseOutOfService)
+            | (Bug::NeededMemberLeaves, Step::StayInService)
+            | (Bug::AbandonedWithoutLeader, Step::DropAbandonedProposals)
+            | (Bug::SnapshotsRepeated, Step::WithholdHeartbeatResponses)
+            | (Bug::LateSnapshotRecord, Step::DropLateSnapshotRecord)
+            | (Bug::UsersBeforeView, Step::PublishViewBeforeUsers)
+            | (Bug::CorrectionsUncommitted, Step::ReportCorrectedRows)
+            | (Bug::LastCommitUnsynced, Step::SyncCommitAfterPause)
             | (Bug::LateCheckpoint, Step::ClearProposedCheckpoint) => true,
             (Bug::DiskAlarmStays, Step::DisarmFullDisk) => !self.seen.was_full,
             (Bug::LeaseNotExtended, Step::RestartCountdown) => self.seen.has_led,
@@ -93,6 +110,7 @@ impl PlantedBug {
                 self.seen.ticks += 1;
                 let due = self.seen.delayed.extract_if(.., |(tick, _)| *tick <= self.seen.ticks);
                 due.for_each(|(_, input)| member.feed(input));
+                self.campaign_impatiently(member);
             }
             (_, Input::ReadIndex(ctx)) if self.takes_read_for_confirmed(member) => {
                 self.seen.effects.push(Effect::ReadReady { ctx: *ctx, index: status.commit });
@@ -106,9 +124,24 @@ impl PlantedBug {
                 self.seen.delayed.push((later, Input::Propose { id: *id, data: data.clone() }));
                 return None;
             }
+            (Bug::SplitVotesRepeated, Input::Peer(message))
+                if message.kind == MessageKind::VoteResp
+                    && message.reject
+                    && (status.role, status.term) == (Role::Candidate, message.term) =>
+            {
+                self.seen.delayed.push((self.seen.ticks + 1, Input::Campaign));
+            }
             (Bug::ConfAtAppend, Input::ConfChangeApplied { .. }) => return None,
             (Bug::ChangeOverSnapshot, Input::ConfChangeApplied { index, .. }) => {
                 *index = status.first.max(*index);
+            }
+            (Bug::LastVoterRemoved, Input::ConfChangeApplied { index, change }) => {
+                if let Some((_, asked)) = self.seen.last_change.take_if(|(at, _)| at == index)
+                    && asked.kind == ConfChangeKind::RemoveNode
+                    && member.conf_state().voters == [asked.node]
+                {
+                    *change = asked;
+                }
             }
             (Bug::SnapshotAhead, Input::SnapshotReady { snapshot, .. }) => {
                 snapshot.index = status.applied;
@@ -117,6 +150,14 @@ impl PlantedBug {
             _ => {}
         }
         Some(input)
+    }
+
+    fn campaign_impatiently(&mut self, member: &mut MemberCore) {
+        let waits = self.bug == Bug::ImpatientCandidate && member.status().role == Role::Candidate;
+        self.seen.candidate_ticks = if waits { self.seen.candidate_ticks + 1 } else { 0 };
+        if self.seen.candidate_ticks > self.election_ticks {
+            member.feed(Input::Campaign);
+        }
     }
 
     fn takes_read_for_confirmed(&self, member: &MemberCore) -> bool {
@@ -154,7 +195,14 @@ impl PlantedBug {
                 Effect::Send(messages) => {
                     messages.iter_mut().for_each(|message| raise_commit(self.bug, member, message));
                 }
-                Effect::Apply(_) => self.seen.has_led |= member.status().role == Role::Leader,
+                Effect::Apply(entries) => {
+                    self.seen.has_led |= member.status().role == Role::Leader;
+                    for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange)
+                    {
+                        let change = ConfChange::decode(&entry.data).ok();
+                        self.seen.last_change = change.map(|change| (entry.index, change));
+                    }
+                }
                 Effect::ReadReady { index, .. } if self.bug == Bug::ReadUnapplied => {
                     *index = Index(0)
                 }
@@ -319,6 +367,20 @@ pub(super) fn at_boot(disk: &Arc<dyn Disk>, ctx: &Ctx, from: Index, replay: &mut
         // The file rarely exists.
         let _ = disk.remove_file("/m/member/mainstay/forgotten".as_ref());
     }
+}
+
+/// Returns the row `confState` of a member that is down, if the bug keeps it.
+pub(super) fn kept_conf_state(disk: &dyn Disk, ctx: &Ctx) -> Option<Bytes> {
+    let reader = ctx.has(Bug::ConfStateOutdated).then(|| Reader::open(disk, &db_path()))?.ok()?;
+    let row = reader.get(Bucket::Meta.name(), meta::CONF_STATE).ok()??;
+    (row == CONF_STATE_BEFORE_RESTORE).then_some(row)
+}
+
+/// Takes back the correction of the row `confState` that a start has made.
+pub(super) fn put_back_conf_state(booted: &Booted, row: Bytes) {
+    let mut batch = Batch::new(booted.machine.applied());
+    batch.put(Bucket::Meta, meta::CONF_STATE, row);
+    booted.backend.append(batch);
 }
 
 /// Lowers the applied index in the db, which then lags behind its rows.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use mainstay_driver::{Handle, RequestError, RequestField, WatchCommand};
-use mainstay_env::Rng as _;
+use mainstay_env::{Clock as _, Rng as _};
 use mainstay_mvcc::MvccError;
 use mainstay_proto::{etcdserverpb as pb, membershippb};
 use mainstay_types::{LeaseId, MemberId};
@@ -21,6 +21,8 @@ use crate::plan::{MS, SECOND, Time};
 
 /// Time after which a task is dropped. The timers of tokio never expire here.
 const TASK_TIMEOUT: Time = 8 * SECOND;
+/// Probability that the client of a write gives up sooner: one in this number.
+const IMPATIENT_ONE_IN: u64 = 8;
 
 pub(super) type BoxFuture<T> = Pin<Box<dyn Future<Output = Result<T, RequestError>>>>;
 
@@ -50,6 +52,7 @@ impl RunningNode {
         let Request { op, operation, forwarded } = request;
         let handle = self.handle().clone();
         let is_renewal = matches!(operation, Operation::KeepAlive(_));
+        let is_write = matches!(operation, Operation::Propose(_) | Operation::Change(_));
         let future: BoxFuture<Reply> = match operation {
             Operation::Propose(request) => {
                 Box::pin(async move { Ok(Reply::Applied(Ok(propose(&handle, *request).await?))) })
@@ -60,6 +63,10 @@ impl RunningNode {
             }),
             Operation::Range { request, serializable } => {
                 Box::pin(range(handle, request, serializable))
+            }
+            Operation::KeepAlive(_) if !forwarded && !self.service.accepts_clients() => {
+                ctx.reply(op, self.id, Reply::Refused);
+                return Ok(());
             }
             Operation::KeepAlive(lease) if handle.leads() => {
                 // The next leader may count from a checkpoint until the renewal is answered.
@@ -74,7 +81,10 @@ impl RunningNode {
                 return Ok(());
             }
         };
-        self.spawn(ctx, Some(op), is_renewal, future);
+        let is_impatient = is_write && ctx.faults && ctx.rng.one_in(IMPATIENT_ONE_IN);
+        let timeout = if is_impatient { MS + ctx.rng.below(2 * SECOND) } else { TASK_TIMEOUT };
+        let expires = ctx.now() + timeout;
+        self.spawn(ctx, Task { op: Some(op), future, expires, proposal: None, is_renewal });
         self.poll_tasks(ctx)?;
         if ctx.rng.one_in(2) {
             self.member.run_on_shard();
@@ -99,7 +109,8 @@ impl RunningNode {
     pub(super) fn transfer(&mut self, ctx: &mut Ctx, to: MemberId) {
         let handle = self.handle().clone();
         let moving = async move { handle.move_leader(to).await.map(|()| Reply::Refused) };
-        self.spawn(ctx, None, false, Box::pin(moving));
+        let (future, expires) = (Box::pin(moving), ctx.now() + TASK_TIMEOUT);
+        self.spawn(ctx, Task { op: None, future, expires, proposal: None, is_renewal: false });
     }
 
     /// Gives a new cluster its version, which the real monitor gets by asking the other members.
@@ -109,21 +120,26 @@ impl RunningNode {
         }
         self.after(ctx, SECOND, NodeEvent::SetVersion);
         if self.handle().leads() {
-            let request = membershippb::ClusterVersionSetRequest { ver: "3.7.0".into() };
+            let ver = if ctx.plan.is_version_3_5 { "3.5.0" } else { "3.7.0" }.into();
+            let request = membershippb::ClusterVersionSetRequest { ver };
             drop(self.handle().propose(RequestField::ClusterVersionSet, &request));
         }
     }
 
-    fn spawn(&mut self, ctx: &Ctx, op: Option<OpId>, is_renewal: bool, future: BoxFuture<Reply>) {
-        self.tasks.retain(|task| task.expires > ctx.now());
-        self.tasks.push(Task {
-            op,
-            future,
-            expires: ctx.now() + TASK_TIMEOUT,
-            proposal: None,
-            is_renewal,
-        });
+    fn spawn(&mut self, ctx: &mut Ctx, task: Task) {
+        self.after(ctx, task.expires - ctx.now(), NodeEvent::Deadline);
+        self.tasks.push(task);
         self.woken.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Drops the tasks whose clients have given up, as a server does.
+    pub(super) fn drop_expired_tasks(&mut self, ctx: &Ctx) {
+        let now = ctx.now();
+        for task in self.tasks.extract_if(.., |task| task.expires <= now) {
+            if let Some(id) = task.proposal {
+                self.proposals.abandon(id, self.clock.now());
+            }
+        }
     }
 
     /// Polls the tasks if one was woken, and sends the replies.
@@ -145,7 +161,7 @@ impl RunningNode {
             if let (Some(op), Some(id)) = (task.op, task.proposal) {
                 ctx.checkers.request_ids.insert(op, id);
                 if is_queued {
-                    self.unproposed.insert(id);
+                    self.proposals.queued.insert(id);
                 } else if id != before.0 && polled.is_pending() {
                     ctx.stats.count("proposals that waited for the window");
                 }

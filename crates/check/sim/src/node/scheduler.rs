@@ -10,6 +10,7 @@ use mainstay_driver::simulation::{NextTurn, Part, PartName};
 use mainstay_env::{Clock as _, Rng as _};
 
 use super::{NodeEvent, RunningNode};
+use crate::bug::Bug;
 use crate::ctx::Ctx;
 use crate::plan::{MS, SECOND, Time, pick};
 
@@ -61,6 +62,7 @@ impl RunningNode {
             // Sometimes more input arrives first.
             PartName::Consensus if ctx.rng.one_in(8) => ctx.rng.below(2 * MS),
             PartName::Consensus => 0,
+            PartName::Log if ctx.sync_min > 0 => ctx.sync_min + ctx.rng.below(ctx.plan.sync),
             // The disk is busy after it has received a whole db, so entries join the snapshot's
             // write.
             PartName::Log if self.is_installing() && ctx.rng.one_in(2) => ctx.rng.below(2 * SECOND),
@@ -103,6 +105,12 @@ impl RunningNode {
         self.threads.iter().any(|thread| thread.name == PartName::Log && thread.is_stalled)
     }
 
+    /// Returns whether the log has done all that it was asked for.
+    pub(super) fn is_log_idle(&self) -> bool {
+        let is_idle = |thread: &Thread| thread.waits_for_input() && thread.part.inbox().is_empty();
+        self.threads.iter().any(|thread| thread.name == PartName::Log && is_idle(thread))
+    }
+
     pub(super) fn end_stall(&mut self, ctx: &mut Ctx, n: usize) {
         let thread = &mut self.threads[n];
         if !std::mem::take(&mut thread.is_stalled) && std::mem::take(&mut thread.slowness) == 0 {
@@ -124,6 +132,7 @@ impl RunningNode {
         let name = self.threads[n].name;
         self.before_turn(ctx, name);
         let had_rows = name == PartName::Committer && self.handle().backend().pending_ops() > 0;
+        let records = (name == PartName::Log).then(|| self.records_before_late_one()).flatten();
         let thread = &mut self.threads[n];
         thread.is_runnable = false;
         thread.next = thread.part.turn();
@@ -137,7 +146,13 @@ impl RunningNode {
             NextTurn::OnInput(Some(at)) | NextTurn::At(at) => self.set_timer(ctx, n, at),
             NextTurn::OnInput(None) | NextTurn::Now | NextTurn::Never => thread.timer = None,
         }
-        self.last_commit_complete |= had_rows && self.handle().backend().pending_ops() == 0;
+        if had_rows && self.handle().backend().pending_ops() == 0 {
+            self.last_commit_complete = true;
+            self.check_conf_state_row(ctx);
+        }
+        if name == PartName::Log {
+            self.check_log_turn(ctx, records);
+        }
     }
 
     /// Makes power failures likely in the rare turns whose steps need a certain order.
@@ -149,7 +164,9 @@ impl RunningNode {
                 self.planted_before_commit(ctx);
                 self.maybe_cut_power(ctx, 150, 12);
             }
-            PartName::Committer if self.takes_snapshot => self.maybe_cut_power(ctx, 40, 25),
+            PartName::Committer if self.snapshots.wanted.is_some() => {
+                self.maybe_cut_power(ctx, 40, 25)
+            }
             PartName::Committer => self.maybe_cut_power(ctx, 800, 12),
             _ => {}
         }
@@ -179,7 +196,7 @@ impl RunningNode {
 
     /// Checks that no work waits for a thread that sleeps. The next tick would hide such a fault,
     /// and only the latency would show it.
-    pub(super) fn check_hand_overs(&self) {
+    pub(super) fn check_hand_overs(&self, ctx: &Ctx) {
         let (id, (round, kept)) = (self.id, self.member.next_round());
         let mut has_timer = false;
         for thread in &self.threads {
@@ -190,8 +207,14 @@ impl RunningNode {
             if matches!(name, PartName::Consensus | PartName::Log) {
                 has_timer |= !sleeps || thread.timer.is_some() && thread.timer <= round;
             }
+            // That bug leaves a commit out, but is to be caught by what its snapshot does.
+            let is_forever = sleeps && thread.timer.is_none() && !ctx.has(Bug::SnapshotAhead);
+            if name == PartName::Committer && is_forever {
+                let rows = self.handle().backend().pending_ops();
+                assert!(rows == 0, "the committer of {id} sleeps while rows wait for it");
+            }
             if name == PartName::Consensus && is_idle && kept == 0 {
-                assert!(self.unproposed.is_empty(), "{id} has forgotten a proposal");
+                assert!(self.proposals.queued.is_empty(), "{id} has forgotten a proposal");
             }
         }
         assert!(has_timer || round.is_none(), "no thread of {id} wakes up for the next round");

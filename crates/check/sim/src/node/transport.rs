@@ -103,7 +103,10 @@ impl RunningNode {
         // A write on the peer thread takes no simulated time. The other way leads through the
         // consensus thread and the log thread, as with a slow disk or a taken lock.
         let is_append = !message.entries.is_empty();
-        let received = if self.slow_disk > 1 || ctx.rng.one_in(if is_append { 2 } else { 16 }) {
+        let received = if self.slow_disk > 1
+            || ctx.sync_min > 0
+            || ctx.rng.one_in(if is_append { 2 } else { 16 })
+        {
             self.handle().receive(message)
         } else {
             self.handle().enqueue_message(message).map(|()| self.handle().process_enqueued())
@@ -126,6 +129,7 @@ impl RunningNode {
     fn receive_db(&mut self, ctx: &mut Ctx, message: &Message, db: &[u8]) -> Result<bool, NodeEnd> {
         let Some(snapshot) = &message.snapshot else { return Ok(false) };
         self.maybe_cut_power(ctx, 4, 30);
+        self.maybe_stall_log(ctx);
         let (disk, index) = (Arc::new(self.disk.clone()), snapshot.index);
         let written = if ctx.has(Bug::UnsyncedReceive) {
             super::planted::receive_unsynced(&*disk, index, db)

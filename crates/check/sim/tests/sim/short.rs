@@ -12,7 +12,7 @@ const SEEDS: std::ops::Range<u64> = 300..340;
 const MORE_SEEDS_MAX: u64 = 260;
 
 /// Events that must occur, because a run without them proves nothing.
-const REQUIRED_EVENTS: [&str; 32] = [
+const REQUIRED_EVENTS: [&str; 40] = [
     "fault: thread stalled",
     "fault: thread slow",
     "full backlogs",
@@ -20,7 +20,15 @@ const REQUIRED_EVENTS: [&str; 32] = [
     "proposals that waited for the window",
     "renewals by a user who is not root",
     "transfers by leaders whose appliers lag",
+    "pauses of the writes",
+    "proposals abandoned without a leader",
     "elections",
+    "leaders elected with slow syncs",
+    "snapshots for a stalled log",
+    "writes of the log beside a late snapshot",
+    "members out of service",
+    "starts on the cache of a failed sync",
+    "fault: outdated rows of the membership",
     "leaders deposed with kept proposals",
     "snapshots installed",
     "starts from a checkpoint of the index",

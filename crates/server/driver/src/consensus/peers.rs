@@ -121,7 +121,9 @@ impl Consensus {
 
     /// Sends messages to other members. The transport drops those to unknown members.
     pub(super) fn send(&mut self, mut messages: Vec<Message>) {
-        if self.pending_install.is_some() {
+        if self.pending_install.is_some()
+            && !self.shared.hooks.skips(Step::WithholdHeartbeatResponses)
+        {
             // As in etcd, a follower is silent until its log has the snapshot. The leader would
             // repeat an append at each response, and at last send further snapshots.
             messages.retain(|message| message.kind != MessageKind::HeartbeatResp);

@@ -58,7 +58,9 @@ impl Handle {
             }
             if self.may_be_deposed() {
                 // Only the response needs a quorum. The lease must not expire during the wait.
-                timers.renew(lease);
+                if !hooks.skips(Step::RenewOnArrival) {
+                    timers.renew(lease);
+                }
                 Box::pin(self.confirm_leader()).await?;
             }
             let (renewal, term) = timers.renew(lease).ok_or(RequestError::NoLeader)?;

@@ -96,10 +96,12 @@ impl FullDisk {
         let is_behind = self.is_behind(shared, (is_full || was_out) && (has_leader || !is_needed));
         // If the needed members left for a slow entry or sync, no lease could be renewed.
         let stays = is_needed && self.only_thread_lags(shared);
-        let is_out = is_behind && !stays;
+        let is_out = is_behind && (!stays || shared.hooks.skips(Step::StayInService));
         if is_out != was_out {
             // The others may be out of service too, and then no renewal reaches this leader.
-            shared.leases.set_out_of_service(is_out);
+            shared
+                .leases
+                .set_out_of_service(is_out && !shared.hooks.skips(Step::PauseOutOfService));
             shared.out_of_service.send_replace(is_out);
             log_service(is_out);
         }

@@ -195,7 +195,9 @@ impl LogWriter {
         self.wal.save(batch.hard_state.take().as_ref(), &entries, batch.must_sync)?;
         fail_point!("raftAfterSave");
         // A late committer may bring an older snapshot, and etcd starts from the last record.
-        if let Some(mark) = batch.record.take().filter(|mark| mark.index > self.received) {
+        if let Some(mark) = batch.record.take()
+            && (mark.index > self.received || self.hooks.skips(hooks::Step::DropLateSnapshotRecord))
+        {
             batch.release_to = batch.release_to.max(Some(mark.index));
             self.record_own(&mark)?;
         }
