@@ -16,6 +16,8 @@ use crate::plan::{MS, Plan, SECOND, Time};
 pub(crate) struct Packet {
     pub(crate) message: Message,
     pub(crate) db: Option<Arc<[u8]>>,
+    /// Number of the sender's process. No later process learns what became of the snapshot.
+    pub(crate) incarnation: u32,
 }
 
 /// State of the links between members.

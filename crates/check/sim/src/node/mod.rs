@@ -219,7 +219,7 @@ impl Node {
         running.slow_disk = self.faults.slow_disk;
         let snapshot_of = match &what {
             NodeEvent::Packet(packet) => {
-                packet.message.snapshot.as_ref().map(|_| packet.message.from)
+                packet.message.snapshot.as_ref().map(|_| (packet.message.from, packet.incarnation))
             }
             _ => None,
         };
@@ -229,9 +229,9 @@ impl Node {
             done = Err(NodeEnd::Disk("the power is cut".into()));
         }
         if let Err(death) = done {
-            if let Some(sender) = snapshot_of {
+            if let Some((sender, incarnation)) = snapshot_of {
                 let what = NodeEvent::SnapshotOutcome { to: self.id, ok: false };
-                ctx.at_node(100 * MS, sender, 0, what);
+                ctx.at_node(100 * MS, sender, incarnation, what);
             }
             self.end_with(ctx, death);
         }
@@ -320,7 +320,7 @@ fn handle_while_down(ctx: &mut Ctx, id: MemberId, what: NodeEvent) {
         NodeEvent::Request(request) => ctx.reply(request.op, id, Reply::Refused),
         NodeEvent::Packet(packet) if packet.message.snapshot.is_some() => {
             let what = NodeEvent::SnapshotOutcome { to: id, ok: false };
-            ctx.at_node(100 * MS, packet.message.from, 0, what);
+            ctx.at_node(100 * MS, packet.message.from, packet.incarnation, what);
         }
         NodeEvent::Packet(packet)
             if packet.message.kind == MessageKind::Prop && ctx.rng.one_in(2) =>
@@ -394,7 +394,10 @@ impl RunningNode {
             NodeEvent::Listen => self.listen(),
             NodeEvent::Deadline => self.drop_expired_tasks(ctx),
             NodeEvent::Packet(packet) => self.receive(ctx, *packet)?,
-            NodeEvent::SnapshotOutcome { to, ok } => self.handle().snapshot_sent(to, ok),
+            NodeEvent::SnapshotOutcome { to, ok } => {
+                ctx.log(|| format!("{} has sent a snapshot to {to} (ok: {ok})", self.id));
+                self.handle().snapshot_sent(to, ok);
+            }
             NodeEvent::ReturnUnsent(message) => self.handle().return_unsent(*message),
             NodeEvent::Unreachable(peer) => self.handle().unreachable(peer),
             NodeEvent::PeerExited(peer) => self.handle().peer_exited(peer),

@@ -23,7 +23,7 @@ impl RunningNode {
         if message.kind == MessageKind::VoteResp && !message.reject {
             ctx.maybe_kill(10, self.id, "fault: killed after a vote");
         }
-        let to = message.to;
+        let (to, incarnation) = (message.to, self.number);
         if !self.knows(to) {
             if db.is_some() {
                 self.after(ctx, MS, NodeEvent::SnapshotOutcome { to, ok: false });
@@ -34,10 +34,10 @@ impl RunningNode {
             Delivery::Lost => self.lost(ctx, to, db.is_some()),
             Delivery::Arrives(delay, again) => {
                 if let Some(later) = again {
-                    let packet = Packet { message: message.clone(), db: None };
+                    let packet = Packet { message: message.clone(), db: None, incarnation };
                     ctx.at_node(later, to, 0, NodeEvent::Packet(Box::new(packet)));
                 }
-                let packet = NodeEvent::Packet(Box::new(Packet { message, db }));
+                let packet = NodeEvent::Packet(Box::new(Packet { message, db, incarnation }));
                 ctx.at_node(delay, to, 0, packet);
             }
         }
@@ -53,6 +53,9 @@ impl RunningNode {
             self.lost(ctx, message.to, true);
             return Ok(());
         }
+        ctx.log(|| {
+            format!("{} sends a snapshot to {} in term {}", self.id, message.to, message.term)
+        });
         let mut bytes = vec![0; db.len() as usize];
         db.read_at(0, &mut bytes).map_err(NodeEnd::disk)?;
         self.send(ctx, message, Some(Arc::from(bytes)));
@@ -77,13 +80,13 @@ impl RunningNode {
     }
 
     pub(super) fn receive(&mut self, ctx: &mut Ctx, packet: Packet) -> Result<(), NodeEnd> {
-        let Packet { message, db } = packet;
+        let Packet { message, db, incarnation } = packet;
         // The transport refuses removed members. Messages in transit are lost when a link is cut.
         let refused = self.membership.is_removed(message.from);
         if refused || ctx.net.is_cut(message.from, self.id) {
             if message.kind == MessageKind::Snap {
                 let what = NodeEvent::SnapshotOutcome { to: self.id, ok: false };
-                ctx.at_node(MS, message.from, 0, what);
+                ctx.at_node(MS, message.from, incarnation, what);
             }
             return Ok(());
         }
@@ -96,7 +99,7 @@ impl RunningNode {
         ctx.log(|| format!("{} hears {message:?}", self.id));
         if message.kind == MessageKind::Snap {
             let Some(db) = db else { return Ok(()) };
-            if !self.receive_db(ctx, &message, &db)? {
+            if !self.receive_db(ctx, &message, incarnation, &db)? {
                 return Ok(());
             }
         }
@@ -126,7 +129,13 @@ impl RunningNode {
 
     /// Receives the db of a snapshot. The file is synced and has its final name before raft gets
     /// the message. Returns `false` when the disk is full.
-    fn receive_db(&mut self, ctx: &mut Ctx, message: &Message, db: &[u8]) -> Result<bool, NodeEnd> {
+    fn receive_db(
+        &mut self,
+        ctx: &mut Ctx,
+        message: &Message,
+        incarnation: u32,
+        db: &[u8],
+    ) -> Result<bool, NodeEnd> {
         let Some(snapshot) = &message.snapshot else { return Ok(false) };
         self.maybe_cut_power(ctx, 4, 30);
         self.maybe_stall_log(ctx);
@@ -147,7 +156,7 @@ impl RunningNode {
         };
         let outcome = NodeEvent::SnapshotOutcome { to: self.id, ok };
         let delay = MS + ctx.rng.below(ctx.plan.delay);
-        ctx.at_node(delay, message.from, 0, outcome);
+        ctx.at_node(delay, message.from, incarnation, outcome);
         Ok(ok)
     }
 }
