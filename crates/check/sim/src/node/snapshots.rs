@@ -7,12 +7,15 @@ use mainstay_types::{Index, Term};
 use super::RunningNode;
 use super::paths::wal_dir;
 use crate::ctx::Ctx;
-use crate::plan::SECOND;
+use crate::plan::{SECOND, Time};
 use crate::schedule::Event;
 
 /// Most snapshots of one leader that may wait for a stalled log. A late response to a heartbeat may
 /// ask for the second one.
 const UNSAVED_SNAPSHOTS_MAX: usize = 2;
+/// Time after the first snapshot within which others do not count. The network delays responses from
+/// before that snapshot by up to 5 s, and each may ask for a transfer of up to 10 s.
+const IN_FLIGHT: Time = 15 * SECOND;
 
 /// Snapshots of one process.
 #[derive(Default)]
@@ -24,8 +27,8 @@ pub(super) struct Snapshots {
     /// Least index of the own snapshot that is being taken.
     pub(super) wanted: Option<Index>,
     newest_received: Index,
-    /// Terms of the leaders whose snapshots have come since the last turn of the log.
-    unsaved: Vec<Term>,
+    /// Leader's term and time of arrival of each snapshot since the last turn of the log.
+    unsaved: Vec<(Term, Time)>,
 }
 
 impl RunningNode {
@@ -55,8 +58,10 @@ impl RunningNode {
         let Snapshots { received, newest_received, unsaved, .. } = &mut self.snapshots;
         received.push(index);
         *newest_received = index;
-        unsaved.push(term);
-        let count = unsaved.iter().filter(|sent_in| **sent_in == term).count();
+        unsaved.push((term, ctx.now()));
+        let mut times = unsaved.iter().filter(|(sent_in, _)| *sent_in == term).map(|(_, at)| *at);
+        let first = times.next().expect("one was just added");
+        let count = 1 + times.filter(|at| *at > first + IN_FLIGHT).count();
         assert!(
             count <= UNSAVED_SNAPSHOTS_MAX,
             "{count} snapshots wait for the log of {}",
