@@ -7,7 +7,6 @@
 
 mod jwt;
 mod login_cache;
-mod login_rate_limit;
 mod options;
 mod origin;
 mod passwords;

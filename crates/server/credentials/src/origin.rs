@@ -1,4 +1,4 @@
-//! Origin of a login, for rate limits.
+//! Origin of a login, for the fair queue.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -24,19 +24,6 @@ impl ClientOrigin {
             IpAddr::V6(ip) => {
                 let [a, b, c, d, e, f, g, h, ..] = ip.octets();
                 ClientOrigin::V6([a, b, c, d, e, f, g, h])
-            }
-        }
-    }
-}
-
-impl std::fmt::Display for ClientOrigin {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match *self {
-            ClientOrigin::Local => Ok(()),
-            ClientOrigin::V4(octets) => IpAddr::from(octets).fmt(f),
-            ClientOrigin::V6(network) => {
-                let address = u128::from(u64::from_be_bytes(network)) << 64;
-                write!(f, "{}/64", IpAddr::from(address.to_be_bytes()))
             }
         }
     }

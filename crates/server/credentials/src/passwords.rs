@@ -1,20 +1,17 @@
 //! Compares and hashes passwords on separate threads, so that shards and raft are not blocked.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bcrypt::Version;
-use mainstay_protection::Limit;
 use mainstay_types::limits::{BCRYPT_PADDED_COST_MAX, PASSWORD_BYTES_MAX, PASSWORD_THREADS_MAX};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::login_cache::{LoginCache, LoginHash, LoginHasher};
-use crate::login_rate_limit::{Guesser, LoginRateLimit};
+use crate::login_cache::{LoginCache, LoginHasher};
 use crate::origin::ClientOrigin;
-use crate::queue::{JobOutcome, Queue};
+use crate::queue::{Job, JobOutcome, Queue};
 
 /// Reasons why a password was not compared or hashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,9 +19,6 @@ pub enum PasswordError {
     /// Too many requests are waiting.
     #[error("etcdserver: too many requests")]
     TooMany,
-    /// Too many recent logins from this address had a wrong password.
-    #[error("etcdserver: too many failed logins from this address, try again later")]
-    TooManyGuesses,
     /// The password is longer than 72 bytes, the limit of bcrypt.
     #[error("bcrypt: password length exceeds 72 bytes")]
     TooLong,
@@ -54,9 +48,8 @@ pub struct Attempt<'a> {
 /// Threads for password hashing. They start with the first password, so a cluster without
 /// authentication has none.
 ///
-/// Correct logins are cached ([`crate::login_cache`]). Equal logins at the same time are checked
-/// once. Wrong passwords are limited ([`crate::login_rate_limit`]), and logins wait in a fair queue
-/// ([`crate::queue`]).
+/// Logins wait in a fair queue ([`crate::queue`]). A correct login needs no bcrypt at its turn if
+/// it is cached ([`crate::login_cache`]).
 pub struct PasswordHasher {
     cost: u32,
     inner: Arc<Inner>,
@@ -66,16 +59,11 @@ pub struct PasswordHasher {
 #[derive(Default)]
 struct Inner {
     queue: Queue,
-    rate_limit: Mutex<LoginRateLimit>,
     login_cache: Mutex<LoginCache>,
-    /// Callers that wait for the result of a login in progress.
-    waiting_callers: Mutex<HashMap<LoginHash, Vec<oneshot::Sender<CheckResult>>>>,
     /// Counter for [`PasswordHasher::bcrypt_rounds`].
     bcrypt_rounds: AtomicU64,
     login_hasher: Mutex<Option<Arc<LoginHasher>>>,
 }
-
-type CheckResult = Result<bool, PasswordError>;
 
 impl std::fmt::Debug for PasswordHasher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -89,15 +77,11 @@ impl Drop for PasswordHasher {
     }
 }
 
-/// Returns the number of threads: at most half of the cores, so that logins do not starve other
-/// requests.
+/// Returns the number of threads. etcd also compares passwords on every processor.
 fn threads() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    (cores / 2).clamp(1, PASSWORD_THREADS_MAX)
+    cores.min(PASSWORD_THREADS_MAX)
 }
-
-/// Niceness of the threads, which gives shards a higher priority.
-const NICE: i32 = 5;
 
 impl PasswordHasher {
     /// Uses this `--bcrypt-cost` (4 to 31) for new hashes.
@@ -109,75 +93,29 @@ impl PasswordHasher {
     /// or not.
     ///
     /// # Errors
-    /// Too many logins are waiting, too many from this address were wrong, or the system refuses a
-    /// thread.
-    pub async fn check(&self, attempt: Attempt<'_>) -> CheckResult {
-        let Attempt { user, from, now, .. } = attempt;
+    /// Too many logins are waiting, or the system refuses a thread.
+    pub async fn check(&self, attempt: Attempt<'_>) -> Result<bool, PasswordError> {
+        let Attempt { user, password, stored, highest_cost, from, now } = attempt;
         self.start()?;
-        let sum =
-            self.login_hasher()?.of(user, attempt.stored.unwrap_or_default(), attempt.password);
-        let inner = &self.inner;
-        let (slot, answer) = oneshot::channel();
-        {
-            // One lock covers the look-up and the insertion, so that equal logins are checked only
-            // once.
-            let mut joined = inner.waiting_callers.lock();
-            if let Some(others) = joined.get_mut(&sum) {
-                // Callers that gave up are dropped before the list grows.
-                if others.len() == others.capacity() {
-                    others.retain(|slot| !slot.is_closed());
-                    others.reserve(others.len());
-                }
-                others.push(slot);
-            } else {
-                let guesser = inner.rate_limit.lock().guesser(from, user);
-                // The limit comes before the cache, or guesses against the cache would be free.
-                if !inner.rate_limit.lock().allows(guesser, &sum, now) {
-                    drop(joined);
-                    Limit::PasswordGuesses.refuse(&from.to_string());
-                    return Err(PasswordError::TooManyGuesses);
-                }
-                if attempt.stored.is_some() && inner.login_cache.lock().contains(user, &sum, now) {
-                    return Ok(true);
-                }
-                inner.rate_limit.lock().record(guesser, sum, now);
-                joined.insert(sum, vec![slot]);
-                drop(joined);
-                self.enqueue_check(attempt, guesser, sum);
-            }
-        }
-        answer.await.map_err(|_| PasswordError::Unavailable)?
-    }
-
-    /// Checks the password, and sends the result to all callers that wait for it.
-    fn enqueue_check(&self, attempt: Attempt<'_>, guesser: Guesser, sum: LoginHash) {
-        let inner = Arc::clone(&self.inner);
-        let Attempt { from, highest_cost, now, .. } = attempt;
+        let sum = self.login_hasher()?.of(user, stored.unwrap_or_default(), password);
         // The queue keeps no long text of a client. bcrypt ignores the rest of a password.
-        let user = attempt.stored.map_or("", |_| attempt.user).to_owned();
-        let password: Vec<u8> = attempt.password.bytes().take(PASSWORD_BYTES_MAX).collect();
-        let stored = attempt.stored.map(<[u8]>::to_vec);
-        self.inner.queue.add(
-            from,
-            Box::new(move |outcome| {
-                let answer = match outcome {
-                    JobOutcome::Refused => Err(PasswordError::TooMany),
-                    // If all callers have disconnected, the check is skipped.
-                    JobOutcome::Run if inner.is_abandoned(&sum) => Err(PasswordError::TooMany),
-                    JobOutcome::Run => {
-                        Ok(inner.compare(&password, stored.as_deref(), highest_cost))
-                    }
-                };
-                if answer == Ok(true) {
-                    inner.login_cache.lock().add(&user, sum, now);
-                    inner.rate_limit.lock().refund(guesser, &sum, now);
-                }
-                let joined = inner.waiting_callers.lock().remove(&sum);
-                for slot in joined.into_iter().flatten() {
-                    let _ = slot.send(answer);
-                }
-            }),
-        );
+        let user = stored.map_or("", |_| user).to_owned();
+        let password: Vec<u8> = password.bytes().take(PASSWORD_BYTES_MAX).collect();
+        let (stored, inner) = (stored.map(<[u8]>::to_vec), Arc::clone(&self.inner));
+        let (job, answer) = with_reply(move || {
+            // The cache is read only at the login's turn, which a wrong password spends in bcrypt.
+            // An earlier look would let a guesser abandon every guess that is not answered at once.
+            if inner.login_cache.lock().contains(&user, &sum, now) {
+                return true;
+            }
+            let is_right = inner.compare(&password, stored.as_deref(), highest_cost);
+            if is_right {
+                inner.login_cache.lock().add(&user, sum, now);
+            }
+            is_right
+        });
+        self.inner.queue.add(from, job);
+        answer.await.map_err(|_| PasswordError::Unavailable)?
     }
 
     /// Returns the bcrypt text to store for a password.
@@ -206,15 +144,8 @@ impl PasswordHasher {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PasswordError> {
         self.start()?;
-        let (slot, answer) = oneshot::channel();
-        self.inner.queue.add_priority(Box::new(move |outcome| {
-            if !slot.is_closed() {
-                let _ = slot.send(match outcome {
-                    JobOutcome::Run => Ok(work()),
-                    JobOutcome::Refused => Err(PasswordError::TooMany),
-                });
-            }
-        }));
+        let (job, answer) = with_reply(work);
+        self.inner.queue.add_priority(job);
         answer.await.map_err(|_| PasswordError::Unavailable)?
     }
 
@@ -248,8 +179,6 @@ impl PasswordHasher {
             let inner = Arc::clone(&self.inner);
             // The threads end when the queue is closed, and are not joined.
             let spawned = std::thread::Builder::new().name("passwords".into()).spawn(move || {
-                // On Linux, this applies to the current thread only. Errors are ignored.
-                let _ = rustix::process::nice(NICE);
                 inner.queue.run_jobs();
             });
             match spawned {
@@ -264,12 +193,23 @@ impl PasswordHasher {
     }
 }
 
-impl Inner {
-    fn is_abandoned(&self, sum: &LoginHash) -> bool {
-        let joined = self.waiting_callers.lock();
-        joined.get(sum).is_none_or(|slots| slots.iter().all(oneshot::Sender::is_closed))
-    }
+/// Returns a job for `work`, and the receiver of its result. Without a receiver the work is skipped.
+fn with_reply<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> (Job, oneshot::Receiver<Result<T, PasswordError>>) {
+    let (slot, answer) = oneshot::channel();
+    let job = move |outcome| {
+        if !slot.is_closed() {
+            let _ = slot.send(match outcome {
+                JobOutcome::Run => Ok(work()),
+                JobOutcome::Refused => Err(PasswordError::TooMany),
+            });
+        }
+    };
+    (Box::new(job), answer)
+}
 
+impl Inner {
     /// Compares a password. A wrong one takes as many rounds as the highest cost, up to a limit.
     fn compare(&self, password: &[u8], stored: Option<&[u8]>, highest_cost: u32) -> bool {
         let highest = highest_cost.clamp(4, BCRYPT_PADDED_COST_MAX);

@@ -28,7 +28,7 @@ const CLIENTS: usize = 64;
 const USERS: usize = 8;
 /// Interval between two puts.
 const PUT_INTERVAL: Duration = Duration::from_millis(5);
-/// Number of timed wrong logins of each kind, below the limit for failed logins.
+/// Number of timed wrong logins of each kind.
 const TIMED_LOGINS: usize = 24;
 /// Upper limit for a recorded latency, in microseconds.
 const WAIT_MAX_MICROS: u64 = 600_000_000;
@@ -116,8 +116,6 @@ async fn measure(server: &Server, time: Duration, figures: &mut Figures) -> Resu
             spent as f64 / 1e9 / seconds,
         );
     }
-    // Wait until the limit for failed logins no longer applies.
-    tokio::time::sleep(Duration::from_secs(35)).await;
     let (known, unknown) = time_wrong_logins(&server.endpoint).await?;
     figures.add(40, "a wrong password of a user, ms", known);
     figures.add(41, "a wrong password of nobody, ms", unknown);

@@ -282,7 +282,7 @@ fn logins_fail_without_a_token_provider() {
     }
 }
 
-/// Simple tokens: guessing passwords is slowed down, but locks no user out. Guessed tokens are
+/// Simple tokens: guessing passwords locks no user out. Guessed tokens are
 /// refused. A change of the password invalidates the user's tokens.
 #[test]
 fn guessing_gets_nobody_in_and_locks_nobody_out() {
@@ -294,24 +294,11 @@ fn guessing_gets_nobody_in_and_locks_nobody_out() {
         token_of(&member, "root", "canary-of-root"),
         token_of(&member, "alice", "canary-of-alice"),
     );
-    let mut guesses = 0;
-    let refused = loop {
-        let (status, answer) = log_in(&member, "alice", &format!("guess {guesses}"));
-        guesses += 1;
-        assert!(guesses < 1000, "nobody slows it down");
-        if status != 400 {
-            break (status, answer["message"].as_str().unwrap_or_default().to_owned());
-        }
-    };
-    let words = "etcdserver: too many failed logins from this address, try again later";
-    assert_eq!(refused, (429, words.to_owned()));
-    assert!(guesses > 20, "{guesses} guesses are what a person needs");
-    assert_eq!(log_in(&member, "root", "canary-of-root").0, 200, "others log in");
-    assert_eq!(put(&member, &token).0, 200);
-    let patience = Instant::now() + TIMEOUT;
-    while log_in(&member, "alice", "canary-of-alice").0 != 200 {
-        assert!(Instant::now() < patience, "after a while its owner gets in");
+    for guess in 0..100 {
+        assert_eq!(log_in(&member, "alice", &format!("guess {guess}")).0, 400);
     }
+    assert_eq!(log_in(&member, "alice", "canary-of-alice").0, 200, "its owner gets in");
+    assert_eq!(put(&member, &token).0, 200);
     let (letters, index) = token.split_once('.').expect("letters and an index");
     for guess in [
         format!("{}a.{index}", &letters[..15]),

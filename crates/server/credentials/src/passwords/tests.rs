@@ -106,7 +106,7 @@ fn correct_logins_are_cached_until_the_password_changes() {
 }
 
 #[test]
-fn logins_that_come_together_are_looked_at_once() {
+fn logins_that_come_together_take_one_bcrypt_on_each_thread() {
     let passwords = PasswordHasher::new(4);
     block_on(async {
         let hash = passwords.hash("secret".into()).await.expect("hashed");
@@ -123,7 +123,7 @@ fn logins_that_come_together_are_looked_at_once() {
         for one in all {
             assert_eq!(one.await, Ok(true));
         }
-        assert_eq!(passwords.bcrypt_rounds() - before, 1 << 4);
+        assert!(passwords.bcrypt_rounds() - before <= (threads() as u64) << 4);
     });
 }
 
@@ -148,13 +148,13 @@ fn a_fleet_of_users_behind_one_address_waits() {
 }
 
 #[test]
-fn a_client_with_an_old_password_locks_out_no_neighbour() {
+fn wrong_passwords_lock_nobody_out() {
     let passwords = PasswordHasher::new(4);
     block_on(async {
         let hash = passwords.hash("secret".into()).await.expect("hashed");
         let right = attempt("alice", "secret", Some(hash.as_bytes()));
-        for _ in 0..2 * mainstay_types::limits::GUESSES_BURST {
-            assert_eq!(passwords.check(Attempt { password: "old", ..right }).await, Ok(false));
+        for guess in (0..100).map(|n| format!("guess {n}")) {
+            assert_eq!(passwords.check(Attempt { password: &guess, ..right }).await, Ok(false));
         }
         assert_eq!(passwords.check(right).await, Ok(true));
     });
@@ -187,30 +187,19 @@ async fn poll<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
     .await
 }
 
+/// A guesser would otherwise need no response to a wrong password.
 #[test]
-fn wrong_passwords_are_limited_per_origin() {
+fn a_cached_login_waits_for_its_turn_like_a_wrong_one() {
     let passwords = PasswordHasher::new(4);
     block_on(async {
         let hash = passwords.hash("secret".into()).await.expect("hashed");
         let right = attempt("alice", "secret", Some(hash.as_bytes()));
-        let mut wrong = 0;
-        let refused = loop {
-            let guess = format!("guess {wrong}");
-            match passwords.check(Attempt { password: &guess, ..right }).await {
-                Ok(false) => wrong += 1,
-                other => break other,
-            }
-        };
-        assert_eq!(refused, Err(PasswordError::TooManyGuesses));
-        assert_eq!(wrong, mainstay_types::limits::GUESSES_BURST);
-        let work = passwords.bcrypt_rounds();
-        assert_eq!(passwords.check(right).await, Err(PasswordError::TooManyGuesses));
-        assert_eq!(passwords.bcrypt_rounds(), work, "a refusal costs nothing");
-        assert_eq!(passwords.check(Attempt { from: THERE, ..right }).await, Ok(true));
-        // The limit applies even if the password is in the cache. Otherwise, guesses against the
-        // cache would be free.
-        assert_eq!(passwords.check(right).await, Err(PasswordError::TooManyGuesses));
-        let later = Duration::from_secs(60);
-        assert_eq!(passwords.check(Attempt { now: later, ..right }).await, Ok(true));
+        assert_eq!(passwords.check(right).await, Ok(true));
+        let (stop, stopped) = std::sync::mpsc::channel::<()>();
+        let _blocked = Blocked::new(&passwords, stopped);
+        let mut cached = Box::pin(passwords.check(right));
+        assert!(poll(&mut cached).await.is_none());
+        drop(stop);
+        assert_eq!(cached.await, Ok(true));
     });
 }

@@ -137,7 +137,6 @@ fn check_name_length(request: &AuthRequest) -> Result<(), Status> {
 fn password_status(error: PasswordError) -> Status {
     match error {
         PasswordError::TooMany => errors::TOO_MANY_REQUESTS.status(),
-        PasswordError::TooManyGuesses => Status::new(Code::ResourceExhausted, error.to_string()),
         other => Status::new(Code::Unknown, other.to_string()),
     }
 }
