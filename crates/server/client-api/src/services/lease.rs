@@ -1,17 +1,14 @@
 //! The Lease service.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use mainstay_apply::quota;
 use mainstay_audit::RequestSummary;
 use mainstay_grpc::Status;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
-use mainstay_types::limits::STREAM_RENEWALS_WAITING_MAX;
 
 use super::Services;
 use super::codec::{decode, encode};
@@ -20,10 +17,6 @@ use crate::authz::{self, Authorized, Caller, LeaseAccess, StreamAuth};
 use crate::member::MemberApi;
 use crate::metrics::Kind;
 use crate::services::forward_to_leader;
-
-/// How long a stream waits for one renewal, to answer in order. A lease that is unknown to a
-/// lagging applier must not let the other leases of its stream expire.
-const RENEWAL_PATIENCE: Duration = Duration::from_millis(100);
 
 impl<M: MemberApi> Services<M> {
     pub(super) async fn lease_grant(
@@ -96,13 +89,13 @@ impl<M: MemberApi> Services<M> {
         encode(out, &pb::LeaseLeasesResponse { header: Some(self.header()), leases })
     }
 
-    /// Answers each request of a stream of renewals. For a lease that does not exist, the response
+    /// Answers the requests of a stream of renewals in their order. For a lease that does not exist, the response
     /// has a TTL of 0.
     pub(super) async fn lease_keep_alive(
         &self,
         session: StreamAuth<M>,
-        requests: impl RequestMessages,
-        responses: impl ResponseSink,
+        mut requests: impl RequestMessages,
+        mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let session = RefCell::new(session);
         // Each renewal is authorized by itself, so a change of rights need not end the stream.
@@ -112,11 +105,16 @@ impl<M: MemberApi> Services<M> {
                 session.borrow().refresh_caller()?;
             }
         };
-        let renew = async |request| self.renew(&session, decode(request)?).await;
+        let answering = async {
+            while let Some(request) = poll_fn(|cx| requests.poll_next(cx)).await {
+                responses.send(self.renew(&session, decode(request?)?).await?).await;
+            }
+            Ok(())
+        };
         tokio::select! {
             biased;
             lost = until_user_lost => lost,
-            ended = answer_renewals(requests, responses, renew) => ended,
+            ended = answering => ended,
         }
     }
 
@@ -157,85 +155,5 @@ impl<M: MemberApi> Services<M> {
             authz::authorize_renewal(self.member(), &caller, request, leaders_keys).await;
         session.borrow().record(Some(&caller), asked, permitted.as_ref().map(drop));
         permitted
-    }
-}
-
-/// Sends the result of `renew` for each request, in order unless a renewal is slow.
-async fn answer_renewals(
-    mut requests: impl RequestMessages,
-    mut responses: impl ResponseSink,
-    renew: impl AsyncFn(Bytes) -> Result<Bytes, Status>,
-) -> Result<(), Status> {
-    // Slow renewals. No response waits for them, because a client counts a TTL from its receipt.
-    // They hold permits of the member, so they also go on while the client reads nothing.
-    let mut overdue = FuturesUnordered::new();
-    let (mut unsent, mut is_open) = (VecDeque::<Bytes>::new(), true);
-    while is_open || !overdue.is_empty() || !unsent.is_empty() {
-        let has_room = unsent.is_empty() && overdue.len() < STREAM_RENEWALS_WAITING_MAX;
-        let next = unsent.front().cloned();
-        let request = tokio::select! {
-            biased;
-            () = responses.send(next.clone().unwrap_or_default()), if next.is_some() => {
-                unsent.pop_front();
-                continue;
-            }
-            Some(reply) = overdue.next() => {
-                unsent.push_back(reply?);
-                continue;
-            }
-            request = poll_fn(|cx| requests.poll_next(cx)), if is_open && has_room => request,
-        };
-        is_open = request.is_some();
-        let Some(request) = request else { continue };
-        let mut renewal = Box::pin(renew(request?));
-        if overdue.is_empty()
-            && let Ok(reply) = tokio::time::timeout(RENEWAL_PATIENCE, &mut renewal).await
-        {
-            responses.send(reply?).await;
-        } else {
-            overdue.push(renewal);
-        }
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::task::{Context, Poll};
-
-    use tokio::sync::{Barrier, Semaphore};
-
-    use super::*;
-
-    struct Requests(usize);
-
-    impl RequestMessages for Requests {
-        fn poll_next(&mut self, _: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-            let Some(left) = self.0.checked_sub(1) else { return Poll::Pending };
-            self.0 = left;
-            Poll::Ready(Some(Ok(Bytes::new())))
-        }
-    }
-
-    struct Unread;
-
-    impl ResponseSink for Unread {
-        async fn send_parts(&mut self, _: Bytes, _: mainstay_watch::Tail) {
-            std::future::pending().await
-        }
-    }
-
-    #[tokio::test]
-    async fn slow_renewals_end_while_the_client_reads_nothing() {
-        let (all_begun, ended) = (Barrier::new(5), Semaphore::new(0));
-        let renew = async |request| {
-            all_begun.wait().await;
-            ended.add_permits(1);
-            Ok(request)
-        };
-        tokio::select! {
-            result = answer_renewals(Requests(5), Unread, renew) => panic!("{result:?}"),
-            all = tokio::time::timeout(mainstay_testing::TIMEOUT, ended.acquire_many(5)) => drop(all.unwrap()),
-        }
     }
 }
