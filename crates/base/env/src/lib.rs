@@ -67,10 +67,6 @@ pub trait Disk: Send + Sync {
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
     /// Returns the size and free space of the file system that contains `path`.
     fn fs_stats(&self, path: &Path) -> io::Result<FsStats>;
-    /// Registers a function that is called after each read and write of the current thread. In
-    /// `pause`, the thread can yield its core to more urgent ones. Does nothing in environments
-    /// whose threads do not compete.
-    fn set_io_hook(&self, _pause: fn()) {}
 }
 
 /// An open file. Calls take `&self`, because readers share the file with its only writer. They
@@ -104,11 +100,6 @@ pub trait File: Send + Sync {
     }
     /// Writes all of `buf` at `at`, extending the file when needed.
     fn write_at(&self, at: u64, buf: &[u8]) -> io::Result<()>;
-    /// Writes like [`File::write_at`], for a log that is synced after each write. Only zeros may
-    /// follow `at`, because the disk may write further zeros behind `buf`.
-    fn append_at(&self, at: u64, buf: &[u8]) -> io::Result<()> {
-        self.write_at(at, buf)
-    }
     /// Truncates the file to `len` bytes, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Reserves blocks so that the file is at least `len` bytes long. New bytes are zero. Fails

@@ -102,9 +102,6 @@ pub const WATCHERS_BYTES_MAX: usize = 2 << 30;
 /// Watch streams whose tasks are woken in one go (ours). Responses of other calls may have to wait
 /// for them.
 pub const WATCH_WAKES_PER_BATCH: usize = 16;
-/// Events that the watch thread gives to streams before it yields its core (ours). They take a
-/// tenth of a millisecond.
-pub const WATCH_EVENTS_PER_YIELD: usize = 256;
 /// Distinct revisions in one catch-up response (etcd, `watchBatchMaxRevs`).
 pub const WATCH_CATCHUP_REVISIONS_MAX: usize = 1_000;
 
@@ -192,8 +189,26 @@ pub const RESERVED_FDS: u64 = 150;
 /// Enough for six members, with three connections each for streams and requests, and four for
 /// POSTs. The rest is for connections whose end was not detected yet.
 pub const PEER_CONNECTIONS_MIN: u64 = 64;
-/// Connections from other members if there are many file descriptors (ours).
-pub const PEER_CONNECTIONS_MAX: u64 = 1_024;
+/// Connections from other members if there are many file descriptors (ours). Each member of etcd
+/// keeps up to 1,024 for the renewals that it forwards.
+pub const PEER_CONNECTIONS_MAX: u64 = 8_192;
+/// Most shards, of which there is one for each processor (ours).
+pub const SHARDS_MAX: usize = 16;
+/// Most threads for the TLS handshakes of clients (ours).
+pub const ACCEPT_THREADS_MAX: usize = 8;
+/// File descriptors of the event loop of a shard or an accept thread.
+pub const EVENT_LOOP_FDS: usize = 4;
+
+/// Returns how many connections other members may have to a process with so many file descriptors.
+pub fn peer_connections(descriptors: u64) -> u64 {
+    (descriptors / 16).clamp(PEER_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX)
+}
+
+/// Returns how many connections such a process opens for queries to one member. Six followers then
+/// leave room for raft's streams at their leader.
+pub fn query_connections(descriptors: u64) -> u64 {
+    peer_connections(descriptors) / 8
+}
 
 /// Untrusted client connections, most of which are idle (ours; etcd has no limit). Peer connections
 /// have a separate limit of the same size.
@@ -215,18 +230,8 @@ pub const UNTRUSTED_HEADERS_FACTOR: usize = 64;
 /// Open calls on one connection (ours), unless `--max-concurrent-streams` has another value than
 /// etcd's default of 2^32-1. Further calls wait in the client.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 32_768;
-/// Calls that a connection may begin in one poll before other connections are served (ours).
-pub const NEW_CALLS_PER_POLL_MAX: usize = 64;
-/// Streaming calls that may begin on a thread before other tasks run (ours). Each of them costs a
-/// tenth of a millisecond.
-pub const NEW_STREAMS_PER_ROUND_MAX: usize = 1;
-/// Empty frames that a connection may send at once (ours): PING, SETTINGS, PRIORITY, RST_STREAM,
-/// WINDOW_UPDATE, empty DATA and unknown ones. Frames with data allow more of them.
-pub const EMPTY_FRAMES_BURST: u32 = 1_000;
-/// Maximum allowance for empty frames that a connection can save up (ours).
-pub const EMPTY_FRAMES_EARNED_MAX: u32 = 100_000;
-/// Additional empty frames that a connection may send in each second (ours).
-pub const EMPTY_FRAMES_PER_SECOND: u32 = 500;
+/// HTTP/2 frames that a connection may send in one poll before other connections are served (ours).
+pub const FRAMES_PER_POLL_MAX: usize = 128;
 /// Estimated size of a range response in bytes up to which a shard reads it on its own thread
 /// (ours).
 pub const SHARD_RANGE_BYTES_MAX: usize = 1 << 20;
@@ -341,11 +346,8 @@ pub const PEER_STREAM_WRITE_BYTES: usize = 256 << 10;
 pub const PEER_REMOTES_MAX: usize = 64;
 /// Length of a response from a peer in bytes (etcd's limit for `/leases`).
 pub const PEER_RESPONSE_BYTES_MAX: usize = 100 << 20;
-/// Requests to peers without a response (ours). Further ones wait.
-pub const PEER_CALLS_WAITING_MAX: usize = 1_024;
-/// Idle connections that are kept open to one peer (ours): as many as there are POSTs, and two for
-/// requests.
-pub const PEER_IDLE_CONNECTIONS_MAX: usize = PEER_PIPELINE_POSTS + 2;
+/// Connections to one peer that are being opened for requests at the same time (ours).
+pub const PEER_DIALS_MAX: usize = 8;
 
 /// Maximum length of a password in bytes (etcd). bcrypt ignores further bytes.
 pub const PASSWORD_BYTES_MAX: usize = 72;
@@ -400,18 +402,10 @@ pub const SIMPLE_TOKENS_MAX: usize = 100_000;
 /// Logins that may wait for a check. Beyond that, a login of the origin with the most waiting
 /// logins is refused (ours). As many passwords and tokens may wait to be hashed or signed.
 pub const PASSWORDS_WAITING_MAX: usize = 65_536;
-/// Maximum number of threads that compare passwords. At most half of the cores are used (ours).
-pub const PASSWORD_THREADS_MAX: usize = 4;
+/// Most threads that compare passwords, of which there is one for each processor (ours).
+pub const PASSWORD_THREADS_MAX: usize = 16;
 /// Highest bcrypt cost to which the time of a failed login is padded (ours).
 pub const BCRYPT_PADDED_COST_MAX: u32 = 14;
-
-/// Different wrong passwords of one user that an origin may try at once (ours).
-pub const GUESSES_BURST: u32 = 30;
-/// Time after which the origin may try another password of the user (ours).
-pub const GUESSES_INTERVAL: Duration = Duration::from_secs(1);
-/// Users of origins whose wrong passwords are counted. Beyond that, the half with the fewest wrong
-/// passwords is removed (ours). As many wrong passwords are recognized when they are repeated.
-pub const GUESSES_REMEMBERED_MAX: usize = 20_000;
 
 /// Users whose last correct login is cached. Beyond that, the least recently used ones are removed
 /// (ours).
@@ -423,9 +417,6 @@ pub const LOGIN_IDLE_MAX: Duration = Duration::from_secs(600);
 
 /// Verified tokens that are cached. Beyond that, the cache is cleared (ours).
 pub const JWTS_CACHED_MAX: usize = 4_096;
-
-/// Slow renewals of one keepalive stream (ours). Beyond that, the stream reads no further request.
-pub const STREAM_RENEWALS_WAITING_MAX: usize = 4_096;
 
 /// Length of one key in the audit log in bytes (ours).
 pub const AUDIT_KEY_BYTES_MAX: usize = 1024;

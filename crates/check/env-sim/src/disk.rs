@@ -451,17 +451,6 @@ impl File for SimFile {
         })
     }
 
-    fn append_at(&self, at: u64, buf: &[u8]) -> io::Result<()> {
-        let mut behind = [0; 1024];
-        let state = self.disk.lock();
-        if state.check_power().is_ok() {
-            state.node(self.inode).content.live.read(at + buf.len() as u64, &mut behind);
-        }
-        drop(state);
-        assert!(behind == [0; 1024], "a real disk may overwrite the bytes behind an append");
-        self.write_at(at, buf)
-    }
-
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.mutate(StepKind::SetLen, |state| {
             state.check_capacity(self.inode, len)?;

@@ -130,9 +130,6 @@ bugs! {
     /// docs/design/rounds.md, invariants.
     LostHandOver = "lost-hand-over",
         "the log thread is not told when the next round is due";
-    /// docs/design/consensus-threading.md, invariants.
-    OvertakenHandOver = "overtaken-hand-over",
-        "entries are applied inline while earlier ones wait for the apply thread";
     /// docs/design/rounds.md, invariants.
     KeptForgotten = "kept-forgotten",
         "a deposed leader drops a proposal that it kept for the next round";

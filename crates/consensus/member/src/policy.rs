@@ -44,7 +44,6 @@ impl MemberConfig {
     pub fn new(id: MemberId) -> MemberConfig {
         MemberConfig {
             raft: Config {
-                delay_commit_acks: true,
                 count_reading_voter: true,
                 retry_elections_early: true,
                 sync_change_commits: true,

@@ -35,11 +35,6 @@ pub struct Config {
     /// this setting it leads on until it is stopped, and does not count itself in quorums. etcd
     /// does so, because the other members need time to learn their new configuration.
     pub step_down_on_removal: bool,
-    /// A follower delays its response to an append that only raises the commit index. The response
-    /// leaves with the next acknowledgment or at the next tick. etcd responds at once, which costs
-    /// one more message per follower and write. The delay is harmless: the leader waits only for
-    /// responses about entries, and a probe ends within a tick.
-    pub delay_commit_acks: bool,
     /// A leader answers a forwarded read at once if it forms a quorum with the voter that reads.
     /// etcd first sends a heartbeat to every member. docs/design/reads.md has the proof.
     pub count_reading_voter: bool,
@@ -90,7 +85,6 @@ impl Config {
             check_quorum: true,
             pre_vote: true,
             step_down_on_removal: false,
-            delay_commit_acks: false,
             count_reading_voter: false,
             retry_elections_early: false,
             sync_change_commits: false,

@@ -47,7 +47,6 @@ impl Raft {
         match self.role {
             Role::Leader => self.tick_leader(),
             Role::Follower | Role::PreCandidate | Role::Candidate => {
-                self.send_delayed_ack();
                 self.tick_early_campaign();
                 if self.is_promotable() && self.election_elapsed >= self.ticks_until_campaign() {
                     self.election_elapsed = 0;
@@ -480,8 +479,6 @@ impl Raft {
         self.pending_conf = Index(0);
         self.uncommitted_bytes = 0;
         self.reads = ReadRounds::default();
-        self.acknowledged = Index(0);
-        self.delayed_ack_due = false;
         self.append_due = false;
         self.heartbeat_due = false;
         let next = self.log.last().next();

@@ -34,15 +34,9 @@ impl Raft {
             self.log.append(&message.entries[at..]);
         }
         let last_new = Index(message.index.0 + message.entries.len() as u64);
-        let committed = self.log.committed();
         let fits = self.log.commit_to(message.commit.min(last_new));
         assert!(fits, "the log reaches to what was appended");
-        let only_commits = message.entries.is_empty() && self.log.committed() > committed;
-        if self.config.delay_commit_acks && only_commits && last_new == self.acknowledged {
-            self.delayed_ack_due = true;
-        } else {
-            self.acknowledge(message.from, last_new);
-        }
+        self.acknowledge(message.from, last_new);
         Ok(())
     }
 
@@ -51,13 +45,6 @@ impl Raft {
     fn waits_for_backlog(&self) -> bool {
         let log = &self.log;
         self.is_backlog_full() && (log.applied() < log.committed() || log.durable() < log.last())
-    }
-
-    /// Repeats the last acknowledgment, if a response to the leader is due.
-    pub(crate) fn send_delayed_ack(&mut self) {
-        if self.delayed_ack_due && self.leader != MemberId::NONE {
-            self.acknowledge(self.leader, self.acknowledged);
-        }
     }
 
     /// Rejects an append, with the highest position where the logs may match. The leader then skips
@@ -77,8 +64,6 @@ impl Raft {
     }
 
     fn acknowledge(&mut self, to: MemberId, index: Index) {
-        self.acknowledged = self.acknowledged.max(index);
-        self.delayed_ack_due = false;
         self.send_after_persist(Message {
             kind: MessageKind::AppResp,
             to,

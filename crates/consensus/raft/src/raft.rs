@@ -56,10 +56,6 @@ pub struct Raft {
     pub(crate) reads: ReadRounds,
     /// Proposals that a follower will forward to the leader.
     pub(crate) forwarding: Vec<Entry>,
-    /// The highest index that was acknowledged to this term's leader.
-    pub(crate) acknowledged: Index,
-    /// Whether the leader sent a new commit index since, and the response is still due.
-    pub(crate) delayed_ack_due: bool,
     /// Whether the next output sends missing entries to the followers.
     pub(crate) append_due: bool,
     /// Whether the next output contains a heartbeat.
@@ -158,8 +154,6 @@ impl Raft {
             uncommitted_bytes: 0,
             reads: ReadRounds::default(),
             forwarding: Vec::new(),
-            acknowledged: Index(0),
-            delayed_ack_due: false,
             append_due: false,
             heartbeat_due: false,
             outbox: Outbox::default(),

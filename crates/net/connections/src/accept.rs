@@ -1,8 +1,7 @@
 //! Accept threads: accept connections, detect their protocol, and do TLS handshakes.
 //!
 //! A connection reaches its shard together with the first bytes of its first request. So a burst of
-//! new connections does not delay the shards, which serve requests and carry raft messages. Accept
-//! threads also have a lower priority than all other threads.
+//! new connections does not delay the shards, which serve requests and carry raft messages.
 
 use std::io;
 use std::pin::pin;
@@ -11,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_certificates::{is_refusal, reason};
-use mainstay_env_os::yield_core;
 use mainstay_protection::Limit;
 use mainstay_tls::{RevocationGuard, ServerTls, run_until_revoked};
 use mainstay_types::limits::SPARE_CONNECTIONS;
@@ -28,9 +26,6 @@ use super::socket::{DetachedSocket, Socket};
 
 /// Pause after a failed accept. Go's `net/http` begins with 5 ms and doubles it.
 const ACCEPT_RETRY: Duration = Duration::from_millis(20);
-/// Niceness of the accept threads. They get about a third of a core when another thread wants it
-/// too.
-const NICENESS: i32 = 5;
 
 /// An accepted connection on its way to its shard.
 pub struct Accepted {
@@ -107,9 +102,6 @@ impl AcceptLoop {
         new_connections: mpsc::UnboundedReceiver<NewConnection>,
         report_progress: impl Future<Output = ()>,
     ) -> io::Result<()> {
-        // Applies to the current thread only. Without permission, the thread keeps its normal
-        // priority.
-        let _ = rustix::process::setpriority_process(None, NICENESS);
         let runtime = tokio::runtime::Builder::new_current_thread()
             // The blocking pool only reads certificate files.
             .max_blocking_threads(1)
@@ -204,14 +196,12 @@ async fn accept(
             return;
         }
         turn += 1;
-        yield_core();
     }
 }
 
 /// Negotiates a connection and sends it to a shard. Drops a connection that fails before its first
 /// request.
 async fn negotiate(accept_loop: Rc<AcceptLoop>, connection: NewConnection, turn: usize) {
-    yield_core();
     let NewConnection { socket, remote, listener, spare } = connection;
     let listener = &accept_loop.listeners[listener];
     let admission = match listener.kind {

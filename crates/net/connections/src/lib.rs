@@ -6,8 +6,7 @@
 //! 1. [`Listener`] binds a socket, and an [`AcceptLoop`] accepts from it.
 //! 2. [`AdmissionControl`] limits the number of connections, and the memory for their requests.
 //! 3. [`Rewind`] detects the [`Protocol`], and `mainstay-tls` does the handshake.
-//! 4. [`FloodGuard`] counts bytes, frames and pings. [`FairQueue`] divides the time of a thread
-//!    among its connections.
+//! 4. [`FloodGuard`] counts bytes, frames and pings.
 //! 5. [`AuthorityFilter`] corrects invalid `:authority` headers for hyper, and [`CoalescedWrites`]
 //!    sends the output of one poll in one write.
 //! 6. [`WindowGate`] makes a new HTTP/2 client wait by flow control.
@@ -19,7 +18,6 @@ mod cancel;
 mod client_stream;
 mod coalesce;
 mod connection_permit;
-mod fair_queue;
 mod flood_guard;
 mod http1;
 mod keepalive;
@@ -28,7 +26,6 @@ mod ping_policy;
 mod raft_handler;
 mod request_body;
 mod rewind;
-mod shared_stream;
 mod shutdown;
 mod socket;
 mod window_gate;
@@ -47,7 +44,6 @@ pub use cancel::CancelToken;
 pub use client_stream::ClientStream;
 pub use coalesce::CoalescedWrites;
 pub use connection_permit::connection_permit;
-pub use fair_queue::{FairQueue, Flow};
 pub use flood_guard::{FloodGuard, PollTick};
 pub use http1::{Http1, serve_http1};
 pub use keepalive::Keepalive;
@@ -58,7 +54,6 @@ pub use raft_handler::{
 };
 pub use request_body::{DRAIN_TIMEOUT, RequestBody, UnreadBody, drain_body};
 pub use rewind::{Protocol, Rewind};
-pub use shared_stream::{BodyWriter, SharedStream};
 pub use shutdown::{Shutdown, ShutdownTrigger};
 pub use socket::Socket;
 pub use window_gate::WindowGate;
@@ -68,24 +63,17 @@ pub use window_gate::WindowGate;
 pub type LocalTask = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
 /// Runs the bytes of an HTTP/2 client through the filters, for the fuzzer. Returns the bytes that
-/// h2 would read, and how many empty frames the client may still send (0 if the connection was
-/// refused).
+/// h2 would read.
 #[doc(hidden)]
-pub fn filter_http2(bytes: &[u8], piece: usize) -> (Vec<u8>, u32) {
+pub fn filter_http2(bytes: &[u8], piece: usize) -> Vec<u8> {
     let admission = Admission::new(&Arc::new(AdmissionControl::new(1, Duration::ZERO)), "");
     let (mut frames, mut headers) =
-        (flood_guard::FrameBudget::new(None), Some(authority::Headers::new()));
+        (flood_guard::Frames::new(None), Some(authority::Headers::new()));
     let mut seen = Vec::with_capacity(bytes.len());
-    let mut left = frames.allowed_frames();
     for piece in bytes.chunks(piece) {
-        // A refused connection is not read any more.
-        if left > 0 {
-            left = frames
-                .count_frames(piece, &admission)
-                .map_or(0, |()| frames.allowed_frames().max(1));
-        }
+        frames.count_frames(piece, &admission).expect("only pings are refused, by their policy");
         headers = headers
             .and_then(|mut headers| headers.filter(piece, &mut seen).is_ok().then_some(headers));
     }
-    (seen, left)
+    seen
 }

@@ -60,8 +60,6 @@ table! {
         "closed a connection that did not send the head of a request, or more of its body";
     HeaderBytes "header-bytes" 8 << 10, limits::HEADER_BYTES_MAX,
         "refused a request with too large headers";
-    EmptyFrames "empty-frames-per-second" 1, limits::EMPTY_FRAMES_PER_SECOND,
-        "closed a connection that sent too many HTTP/2 frames without data";
     InterleavedBytes "interleaved-bytes" 1, limits::MESSAGES_INTERLEAVED_BYTES_MAX,
         "refused a large message that arrived beside others of its connection";
     CompressionRatio "compression-ratio" 1, limits::UNRESERVED_EXPANSION_MAX,
@@ -80,8 +78,6 @@ table! {
         "dropped the large response of a request that was executed, because too many are unread";
     WaitingLogins "waiting-logins" 1, limits::PASSWORDS_WAITING_MAX,
         "refused a login, because too many wait";
-    PasswordGuesses "password-guesses" 1, limits::GUESSES_BURST,
-        "refused a login, because its address has tried too many passwords of the user";
     SimpleTokens "simple-tokens" 8, limits::SIMPLE_TOKENS_MAX,
         "removed the least recently used tokens, whose clients must log in again";
     AuthBytes "auth-bytes" 1, limits::AUTH_BYTES_MAX,

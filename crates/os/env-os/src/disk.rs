@@ -1,20 +1,20 @@
 //! The machine's file system.
 
-use std::cell::Cell;
 use std::fs;
 use std::io;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode};
-use parking_lot::Mutex;
-use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, statvfs};
+use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, statvfs};
 use rustix::io::Errno;
 
-use crate::direct_append::{Appender, BLOCK_BYTES, open_direct};
 use crate::{gradual_truncate, lock};
 
+/// Alignment of direct I/O, in memory and in the file.
+const BLOCK_BYTES: usize = 4096;
 /// Unit of `st_blocks` (stat(2)).
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -22,11 +22,6 @@ const STAT_BLOCK_BYTES: u64 = 512;
 const FILE_MODE: u32 = 0o600;
 /// Mode of new directories (etcd, `fileutil.PrivateDirMode`).
 const DIRECTORY_MODE: u32 = 0o700;
-
-thread_local! {
-    /// Callback after each read and write of this thread.
-    static IO_HOOK: Cell<Option<fn()>> = const { Cell::new(None) };
-}
 
 /// The machine's file system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,8 +31,6 @@ pub struct OsDisk;
 #[derive(Debug)]
 pub struct OsFile {
     file: fs::File,
-    /// Reset by every other change of the file, because it keeps a copy of the last block.
-    appender: Mutex<Appender>,
     is_locked: AtomicBool,
 }
 
@@ -52,7 +45,7 @@ impl Drop for OsFile {
 
 impl OsFile {
     pub(crate) fn new(file: fs::File) -> OsFile {
-        OsFile { file, appender: Mutex::default(), is_locked: AtomicBool::new(false) }
+        OsFile { file, is_locked: AtomicBool::new(false) }
     }
 }
 
@@ -138,16 +131,6 @@ impl Disk for OsDisk {
         let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
         Ok(FsStats { total: bytes(stats.f_blocks), free: bytes(stats.f_bavail) })
     }
-
-    fn set_io_hook(&self, pause: fn()) {
-        IO_HOOK.set(Some(pause));
-    }
-}
-
-fn run_io_hook() {
-    if let Some(pause) = IO_HOOK.get() {
-        pause();
-    }
 }
 
 impl File for OsFile {
@@ -165,12 +148,14 @@ impl File for OsFile {
                 Err(error) => return Err(error),
             }
         }
-        run_io_hook();
         Ok(done)
     }
 
     fn read_uncached_at(&self, at: u64, buf: &mut [u8]) -> io::Result<()> {
-        let Ok(direct) = open_direct(&self.file, fs::OpenOptions::new().read(true)) else {
+        // The file may have another name by now.
+        let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+        let flags = OFlags::DIRECT.bits().cast_signed();
+        let Ok(direct) = fs::OpenOptions::new().read(true).custom_flags(flags).open(path) else {
             return self.read_exact_at(at, buf);
         };
         let mut memory = vec![0; buf.len() + BLOCK_BYTES];
@@ -184,25 +169,14 @@ impl File for OsFile {
             read => read?,
         }
         buf.copy_from_slice(blocks);
-        run_io_hook();
         Ok(())
     }
 
     fn write_at(&self, at: u64, buf: &[u8]) -> io::Result<()> {
-        *self.appender.lock() = Appender::Unopened;
-        self.file.write_all_at(buf, at)?;
-        run_io_hook();
-        Ok(())
-    }
-
-    fn append_at(&self, at: u64, buf: &[u8]) -> io::Result<()> {
-        self.appender.lock().append(&self.file, at, buf)?;
-        run_io_hook();
-        Ok(())
+        self.file.write_all_at(buf, at)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        *self.appender.lock() = Appender::Unopened;
         self.file.set_len(len)
     }
 

@@ -7,7 +7,6 @@
 mod blocking;
 mod clock;
 mod descriptors;
-mod direct_append;
 mod disk;
 mod file_stamp;
 mod gradual_truncate;
@@ -16,9 +15,7 @@ mod memory;
 mod process_times;
 mod read_file;
 mod rng;
-mod scheduling;
 mod signals;
-mod thread_state;
 mod yield_to_io;
 
 pub use blocking::Blocking;
@@ -30,9 +27,7 @@ pub use memory::memory_limit;
 pub use process_times::{ProcessTimes, RunQueueWaits};
 pub use read_file::read_file;
 pub use rng::OsRng;
-pub use scheduling::{lower_priority, yield_core};
 pub use signals::StopSignals;
-pub use thread_state::{ThreadProbe, ThreadState};
 pub use yield_to_io::wake_after_io;
 
 /// Sets the process up as Go's runtime does (docs/design/go-runtime.md). Every program calls this

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use mainstay_env::{Clock, Disk, File, LockKind, OpenMode, Rng};
 
@@ -141,26 +140,6 @@ fn a_copy_of_a_descriptor_keeps_no_lock() {
         drop(holder);
         assert!(other.try_lock(kind).unwrap());
     }
-}
-
-#[test]
-fn pause_is_called_after_each_read_and_write() {
-    static PAUSES: AtomicUsize = AtomicUsize::new(0);
-    let scratch = Scratch::new();
-    let file = scratch.create("a");
-    let use_it = || {
-        file.write_at(0, b"abc").unwrap();
-        file.read_at(0, &mut [0; 3]).unwrap();
-        PAUSES.load(Ordering::Relaxed)
-    };
-    std::thread::scope(|scope| {
-        let busy = scope.spawn(|| {
-            OsDisk::new().set_io_hook(|| _ = PAUSES.fetch_add(1, Ordering::Relaxed));
-            use_it()
-        });
-        assert_eq!(busy.join().unwrap(), 2);
-    });
-    assert_eq!(use_it(), 2, "another thread");
 }
 
 #[test]

@@ -37,8 +37,6 @@ const PURGE_DELAY_DEFAULT: c_long = 1_000;
 const NEVER: c_long = 1_200_000_000;
 /// Interval at which the thread returns memory.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Niceness of the thread, because no other thread waits for it.
-const NICENESS: i32 = 10;
 
 /// Starts the thread. Must be called before any other thread exists. If `MIMALLOC_PURGE_DELAY` is
 /// set, the allocator keeps that delay, and no thread is started.
@@ -58,8 +56,6 @@ pub fn start_purge_thread() -> std::io::Result<()> {
 }
 
 fn purge_loop() {
-    // Applies to the current thread only. Errors are ignored.
-    let _ = rustix::process::setpriority_process(None, NICENESS);
     loop {
         std::thread::sleep(INTERVAL);
         ffi::mi_collect(true);

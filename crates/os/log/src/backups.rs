@@ -15,8 +15,6 @@ use crate::{Rotation, time};
 const COMPRESSED: &str = ".gz";
 /// Suffix of a compressed file that is incomplete.
 const UNFINISHED: &str = ".gz.tmp";
-/// Niceness of the compression thread, so that requests have priority.
-const NICENESS: i32 = 10;
 
 /// Rotated files with the names of Go's lumberjack: `dir/name-STAMP.ext` and
 /// `dir/name-STAMP.ext.gz`.
@@ -196,8 +194,6 @@ impl Drop for Compressor {
 }
 
 fn compress_on_wakeup(backups: &Backups, woken: &Receiver<()>) {
-    // Applies to the current thread only. Errors are ignored.
-    let _ = rustix::process::setpriority_process(None, NICENESS);
     while woken.recv().is_ok() {
         // Errors are not logged, because that would write to the rotating file. The next pass tries
         // again.

@@ -312,9 +312,8 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>>;
 
-    /// Runs slow `work` on a thread of low priority, which yields to requests when all cores are
-    /// busy.
-    fn on_low_priority_thread<T: Send + 'static>(
+    /// Runs slow `work` on a thread of its own, so that no read waits for it.
+    fn on_background_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>>;

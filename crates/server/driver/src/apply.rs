@@ -1,4 +1,4 @@
-//! Applies committed entries to the replicated state, on the apply thread or on a caller's.
+//! Applies committed entries to the replicated state.
 //!
 //! Each turn applies the committed entries in order, appends their rows to the backend, publishes
 //! the view, and passes the events to the watchers. Only then the reply slots are filled. So a
@@ -8,7 +8,6 @@ mod changes;
 mod compaction;
 pub(crate) mod compaction_hashes;
 pub(crate) mod handle;
-pub(crate) mod inline;
 pub(crate) mod membership;
 
 use std::sync::Arc;
@@ -25,16 +24,16 @@ use mainstay_raft::{Entry, EntryKind, Snapshot};
 use mainstay_types::{Index, Term};
 use mainstay_watch::{Event, EventBatch, EventKind};
 use parking_lot::Mutex;
+use prost::encoding::{decode_key, decode_varint};
 
-use crate::consensus::command::ThreadKind;
 use crate::consensus::events::MemberEvent;
 use crate::hooks::Step;
 use crate::replies::mailbox;
-use crate::request::{DiskState, ProposalResult, RequestError};
+use crate::request::{DiskState, ProposalResult, RequestError, RequestField};
 use crate::shared::Shared;
 use crate::storage::committer_handle::SnapshotRequest;
 use crate::storage::snapshot_receiver::received_db_path;
-use crate::threads::part::{INLINE_TIME_MAX, NextTurn, Part};
+use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver};
 use compaction::RunningCompaction;
 use handle::ApplyCommand;
@@ -73,6 +72,7 @@ struct ApplyResults {
 /// The part of the apply thread. Ends when stopped, or when an entry cannot be applied.
 pub(crate) struct ApplyPart {
     pub(crate) shared: Arc<Shared>,
+    /// Behind a lock, so that the simulator can look at the state between two turns.
     pub(crate) applier: Arc<Mutex<Applier>>,
     pub(crate) commands: Receiver<ApplyCommand>,
     /// Entries of the current order that are not applied yet.
@@ -91,23 +91,19 @@ impl Part for ApplyPart {
             Some(ApplyCommand::Apply(next)) => *entries = next.into_iter(),
             Some(ApplyCommand::InstallSnapshot(snapshot)) => {
                 applier.lock().install(&snapshot);
-                shared.apply.count_executed();
-                shared.consensus.run_pending(ThreadKind::Apply);
+                shared.consensus.run_pending();
             }
             Some(ApplyCommand::TakeSnapshot) => applier.lock().take_snapshot(),
             Some(ApplyCommand::TakeIndexCheckpoint) => applier.lock().take_index_checkpoint(),
             Some(ApplyCommand::PublishView) => applier.lock().publish_view(),
-            Some(ApplyCommand::CheckCompaction) | None => {}
+            None => {}
             Some(ApplyCommand::Stop) => return NextTurn::Never,
         }
         if entries.len() > 0 {
             let deadline = shared.clock.now() + APPLY_BATCH_TIME_MAX;
             let applied = applier.lock().apply(entries.as_slice(), deadline);
             entries.by_ref().take(applied).for_each(drop);
-            if entries.len() == 0 {
-                shared.apply.count_executed();
-            }
-            shared.consensus.run_pending(ThreadKind::Apply);
+            shared.consensus.run_pending();
         }
         let mut applier = applier.lock();
         if applier.failed {
@@ -174,25 +170,6 @@ impl Applier {
         }
     }
 
-    /// Applies entries on the caller's thread. Queues them instead if other commands wait or the
-    /// applier is busy, and queues those for which [`INLINE_TIME_MAX`] is too short.
-    pub(crate) fn apply_inline(applier: &Mutex<Applier>, shared: &Shared, mut entries: Vec<Entry>) {
-        let Shared { apply: queue, hooks, .. } = shared;
-        let is_next = queue.queued() == 0 || hooks.skips(Step::CheckApplyQueue);
-        let free = is_next && !waits_for_db(shared) && !hooks.skips(Step::LockApplier);
-        let Some(mut applier) = free.then(|| applier.try_lock()).flatten() else {
-            return queue.apply(entries);
-        };
-        let slice_due = applier.slice_due;
-        let applied = applier.apply(&entries, shared.clock.now() + INLINE_TIME_MAX);
-        if applied < entries.len() {
-            queue.apply(entries.split_off(applied));
-        }
-        if applier.slice_due != slice_due {
-            queue.check_compaction();
-        }
-    }
-
     /// Applies the first entries, until `deadline` or a limit is reached. Publishes the results and
     /// returns their number. An entry that cannot be applied stops the member, and no later entry
     /// is applied.
@@ -203,7 +180,7 @@ impl Applier {
         let (mut turn, mut count) = (ApplyResults::default(), 0);
         for entry in entries.iter().take(APPLY_BATCH_ENTRIES_MAX) {
             // A new lease counts down already, so its reply must not wait for a slow entry.
-            if turn.has_granted_lease && inline::may_be_slow(entry) {
+            if turn.has_granted_lease && may_be_slow(entry) {
                 break;
             }
             if let Err(reason) = self.apply_one(entry, &mut turn) {
@@ -368,7 +345,7 @@ impl Applier {
             shared.lease_table.store(Arc::new(leases.clone()));
         }
         self.publish_checkpoint();
-        shared.watch.publish_all(turn.events);
+        turn.events.into_iter().for_each(|batch| shared.watch.publish(batch));
         if let Some(revision) = turn.compacted {
             shared.watch.compacted(revision);
         }
@@ -500,6 +477,16 @@ impl Applier {
             data: Bytes::from(self.machine.snapshot_v2_json()),
         });
     }
+}
+
+/// Returns whether an entry may be other than a put or the grant of a lease. The id comes first in
+/// an encoded `InternalRaftRequest`, and the request follows.
+fn may_be_slow(entry: &Entry) -> bool {
+    let mut rest = &entry.data[..];
+    let _id = (decode_key(&mut rest), decode_varint(&mut rest));
+    let quick = [RequestField::Put as u32, RequestField::LeaseGrant as u32];
+    entry.kind != EntryKind::Normal
+        || !decode_key(&mut rest).is_ok_and(|(field, _)| quick.contains(&field))
 }
 
 /// Converts the events of one entry for the watchers. Returns `None` when there are none.

@@ -118,7 +118,7 @@ impl Assembly {
         let (combiner, commands) = new_combiner();
         let (apply, apply_queue) = ApplyHandle::new();
         let (committer, commit_queue) = CommitterHandle::new(batch_limit(&options));
-        let (hashes, hash_part) = CompactionHashes::new(Arc::clone(&disk));
+        let (hashes, hash_part) = CompactionHashes::new();
         let view = Arc::new(ArcSwap::new(machine.view()));
         let watch_deps = watch_deps(&options, &view, (&clock, &stats, &hooks), seed);
         let (watch, watch_part, history_part) = watch::new(watch_deps);
@@ -193,7 +193,7 @@ impl Assembly {
             entries: Default::default(),
         };
         parts.push((PartName::Apply, Box::new(apply)));
-        let consensus = Consensus::new(shared.clone(), member, applier.clone(), commands.clone());
+        let consensus = Consensus::new(shared.clone(), member, commands.clone());
         let combiner = Arc::clone(&shared.consensus);
         combiner.install(Box::new(consensus));
         parts.push((PartName::Consensus, Box::new(ConsensusPart { combiner, commands })));

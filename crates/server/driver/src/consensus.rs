@@ -5,12 +5,11 @@
 //! 1. `take_commands` takes the proposal from the queue, and keeps it if the next round is not due.
 //! 2. `execute_command` gives the proposal to raft, which appends an entry.
 //! 3. `execute_effects` sends the entry to the followers.
-//! 4. `persist` has the log write and sync the entry.
-//! 5. `apply` gets the committed entry, and has it applied, shown to watchers and answered.
+//! 4. `persist` gives the entry to the log thread.
+//! 5. `apply` gives the committed entry to the apply thread.
 //!
-//! The thread that brings input runs the turn, see `combiner`. While there is little to do, that
-//! thread also does the work of the log, the applier and the watch hub. A leader with followers
-//! never waits for a sync, so that its heartbeats leave in time.
+//! The thread that brings input runs the turn, see `combiner`. A turn writes to no disk or socket
+//! and applies nothing, so that heartbeats and their responses leave in time.
 
 pub(crate) mod combiner;
 pub(crate) mod command;
@@ -28,9 +27,7 @@ use mainstay_failpoints::fail_point;
 use mainstay_member::{Effect, Input, MemberCore};
 use mainstay_raft::{Entry, Mark, Role, Snapshot, StepError};
 use mainstay_types::{Index, MemberId, Term};
-use parking_lot::Mutex;
 
-use crate::apply::{Applier, inline};
 use crate::hooks::{Setting, Step};
 use crate::peers::auth_barrier::AuthBarrier;
 use crate::peers::transport::DbCopy;
@@ -40,16 +37,13 @@ use crate::storage::log_thread::{LogHandle, Persist};
 use crate::threads::part::NextTurn;
 use crate::threads::queue::Receiver;
 use combiner::Work;
-use command::{Command, Flow, ReadReplySender, ThreadKind};
+use command::{Command, Flow, ReadReplySender};
 use rounds::RoundPacer;
 
 /// Most commands processed in one turn. One `Persist` covers all of them.
 const TURN_COMMANDS_MAX: usize = 4096;
 /// Most proposals that are kept for the next round. With one more the round begins at once.
 const KEPT_PROPOSALS_MAX: usize = 1024;
-/// Most bytes that a follower writes on the receiving thread. More are worth a wake-up of the log
-/// thread.
-const INLINE_WRITE_BYTES_MAX: usize = 256 * 1024;
 /// Queued writes of the log up to which other threads may work on raft.
 const QUEUED_WRITES_MAX: usize = 256;
 /// Time between two checks of a log whose queue is full.
@@ -63,10 +57,7 @@ pub(crate) struct Consensus {
     shared: Arc<Shared>,
     pub(crate) member: MemberCore,
     log: LogHandle,
-    applier: Arc<Mutex<Applier>>,
     commands: Receiver<Command>,
-    /// Kind of the thread that runs the current turn.
-    thread: ThreadKind,
     effects: Vec<Effect>,
     next_tick: Duration,
     pacer: RoundPacer,
@@ -122,7 +113,6 @@ impl Consensus {
     pub(crate) fn new(
         shared: Arc<Shared>,
         member: MemberCore,
-        applier: Arc<Mutex<Applier>>,
         commands: Receiver<Command>,
     ) -> Consensus {
         let next_tick = shared.clock.now() + shared.options.tick;
@@ -134,9 +124,7 @@ impl Consensus {
             log: shared.log.clone(),
             shared,
             member,
-            applier,
             commands,
-            thread: ThreadKind::Consensus,
             effects: Vec::new(),
             next_tick,
             next_round: None,
@@ -265,7 +253,7 @@ impl Consensus {
     }
 
     fn execute_effects(&mut self) {
-        // Entries that are durable at once may commit at once, and commits bring new effects.
+        // An effect that fails at once is reported to raft, which brings new effects.
         loop {
             self.member.flush(&mut self.effects);
             self.shared.hooks.effects(&mut self.member, &mut self.effects);
@@ -320,25 +308,16 @@ impl Consensus {
 
     fn persist(&mut self, persist: Persist) {
         self.marks.0 = persist.mark;
-        if !self.writes_inline(&persist) {
-            let next_round = self.schedule_next_round(&persist.entries);
-            let timer = next_round.filter(|_| !self.shared.hooks.skips(Step::HandOverRoundTimer));
-            return self.log.persist(persist, timer);
-        }
-        if self.shared.hooks.skips(Step::LockLog) {
-            return self.log.persist(persist, None);
-        }
-        // Marks stay in order: the log thread's writes came before this one.
-        let earlier = self.log.take_persisted();
-        for mark in earlier.into_iter().chain(self.log.persist_inline(persist)) {
-            self.persisted(mark);
-        }
+        let next_round = self.schedule_next_round(&persist.entries);
+        let timer = next_round.filter(|_| !self.shared.hooks.skips(Step::HandOverRoundTimer));
+        self.log.persist(persist, timer);
     }
 
     /// Records the round that a leader with followers begins with `entries`. Returns the time of
     /// the next one, if proposals have to wait for it.
     fn schedule_next_round(&mut self, entries: &[Entry]) -> Option<Duration> {
-        let last = entries.last().filter(|_| self.next_round.is_none() && self.shared.leads())?;
+        let replicates = self.shared.leads() && !self.member.is_lone_leader();
+        let last = entries.last().filter(|_| replicates && self.next_round.is_none())?;
         let now = self.shared.clock.now();
         let interval = self.pacer.round_began(now, entries.len(), last.index);
         let micros =
@@ -353,48 +332,18 @@ impl Consensus {
         self.next_round
     }
 
-    /// Returns whether this thread writes the log itself, see [`LogHandle::persist_inline`].
-    fn writes_inline(&self, persist: &Persist) -> bool {
-        match self.thread {
-            ThreadKind::Consensus => self.member.is_lone_leader(),
-            ThreadKind::Peer => {
-                let bytes: usize = persist.entries.iter().map(|entry| entry.data.len()).sum();
-                // Raft measures a vote in ticks, and no tick runs during an inline write.
-                let may_be_vote = persist.must_sync && persist.entries.is_empty();
-                self.member.status().role != Role::Leader
-                    && !may_be_vote
-                    && persist.snapshot.is_none()
-                    && bytes <= INLINE_WRITE_BYTES_MAX
-                    && self.log.is_disk_fast()
-            }
-            ThreadKind::Shard | ThreadKind::Log | ThreadKind::Apply => false,
-        }
-    }
-
-    fn persisted(&mut self, mark: Mark) {
-        // The log thread's mark may be read after a newer one that was written here.
-        self.marks.1 = self.marks.1.max(mark);
-        self.install_when_durable(mark);
-        self.feed(Input::Persisted(mark));
-    }
-
-    /// Applies committed entries: a few quick ones on this thread, others on the apply thread.
     fn apply(&mut self, entries: Vec<Entry>) {
         if let Some(last) = entries.last() {
             self.pacer.committed(self.shared.clock.now(), last.index);
         }
-        let quick = inline::are_quick(&entries, self.member.is_lone_leader());
-        if quick && self.thread != ThreadKind::Apply {
-            Applier::apply_inline(&self.applier, &self.shared, entries);
-            self.poll_applied();
-        } else {
-            self.shared.apply.apply(entries);
-        }
+        self.shared.apply.apply(entries);
     }
 
     fn poll_progress(&mut self) {
         if let Some(mark) = self.log.take_persisted() {
-            self.persisted(mark);
+            self.marks.1 = mark;
+            self.install_when_durable(mark);
+            self.feed(Input::Persisted(mark));
         }
         self.poll_applied();
     }
@@ -468,13 +417,12 @@ impl Consensus {
         let shown = self.only_member_since.is_some_and(|since| self.applied >= since);
         atomics.only_member.store(shown, Ordering::Release);
         atomics.lone_leader.store(lone, Ordering::Release);
-        self.shared.consensus.restrict_to_own_thread(lone || self.stopping);
+        self.shared.consensus.restrict_to_own_thread(self.stopping);
     }
 }
 
 impl Work for Consensus {
-    fn run_turn(&mut self, thread: ThreadKind) -> Flow {
-        self.thread = thread;
+    fn run_turn(&mut self) -> Flow {
         self.was_backlogged = self.is_backlogged();
         if !self.stopping && !self.was_backlogged {
             self.turn();
@@ -497,7 +445,6 @@ impl Work for Consensus {
     /// A final tick then makes raft persist its commit index (see `Output`), so that the next start
     /// knows it at once.
     fn drain_before_stop(&mut self) {
-        self.thread = ThreadKind::Consensus;
         loop {
             self.poll_progress();
             self.execute_effects();

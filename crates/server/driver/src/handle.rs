@@ -24,7 +24,7 @@ use mainstay_types::{ETCD_VERSION, Index, MemberId, Term, Version};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
-use crate::consensus::command::{Command, ReadReplySender, ThreadKind};
+use crate::consensus::command::{Command, ReadReplySender};
 use crate::replies::mailbox;
 use crate::replies::pending_proposals::PendingGuard;
 use crate::request::{
@@ -351,13 +351,13 @@ impl Handle {
     /// cost one wake-up each way. Run it as one task of a single-threaded runtime for as long as
     /// that serves. The future never resolves.
     pub async fn run_mailbox(&self) {
-        mailbox::run_mailbox(|| self.shared.consensus.run_pending(ThreadKind::Shard)).await;
+        mailbox::run_mailbox(|| self.shared.consensus.run_pending()).await;
     }
 
     /// Shows the watchdog that the calling thread runs its tasks. Run it as one task of a
     /// single-threaded runtime. The future never resolves.
     pub async fn report_progress(&self) {
-        let activity = self.shared.watched_threads.add_current(Arc::default(), false);
+        let activity = self.shared.watched_threads.add_current(Arc::default());
         loop {
             activity.begin_turn(false);
             tokio::time::sleep(2 * SAMPLE_INTERVAL).await;
@@ -428,16 +428,16 @@ impl Handle {
         answer.await.map_err(|_| RequestError::Stopped)
     }
 
-    /// Runs `work` on a thread of low priority, for work that may take long.
+    /// Runs `work` on a thread of its own, for long work that must not delay reads.
     ///
     /// # Errors
     /// The errors of [`Handle::on_read_pool`].
-    pub async fn on_low_priority_thread<T: Send + 'static>(
+    pub async fn on_background_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
         let (job, answer) = with_reply(work);
-        self.shared.read_pool.run_low_priority(job).await?;
+        self.shared.read_pool.run_in_background(job).await?;
         answer.await.map_err(|_| RequestError::Stopped)
     }
 

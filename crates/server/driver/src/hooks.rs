@@ -82,18 +82,9 @@ pub enum Setting {
     FirstRevocations,
 }
 
-/// A step that the simulator may leave out. A member may skip the steps that take a lock. Without
-/// any other step, a member is wrong.
+/// A step that the simulator may leave out. Without any of them, a member is wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Take the free lock of the watch hub. Skipped, as if the watch thread held the lock.
-    LockInline,
-    /// Take the free lock of the applier. Skipped, as if the apply thread held the lock.
-    LockApplier,
-    /// Take the free lock of the log. Skipped, as if the log thread held the lock.
-    LockLog,
-    /// Check that no entries wait for the apply thread, before applying others inline.
-    CheckApplyQueue,
     /// Tell the log thread when the next round is due.
     HandOverRoundTimer,
     /// Make a received snapshot count before writing the entries behind it.

@@ -157,7 +157,7 @@ fn join(thread: JoinHandle<()>) {
 fn start_threads(options: Options, env: Environment, booted: Booted) -> std::io::Result<Driver> {
     let is_new = booted.is_new;
     let (pool, workers) = ReadPool::new(read_threads());
-    let mut joins = workers.start(&env.disk)?;
+    let mut joins = workers.start()?;
     let Assembly { shared, parts, ready, running, .. } = Assembly::new(options, env, booted, pool);
     let mut threads = Vec::new();
     for (name, part) in parts {
@@ -181,8 +181,7 @@ fn spawn_part(
 ) -> std::io::Result<JoinHandle<()>> {
     let (clock, watched) = (Arc::clone(&shared.clock), Arc::clone(&shared.watched_threads));
     spawn(name.thread_name(), move || {
-        let writes_disk = matches!(name, PartName::Log | PartName::Committer);
-        let watch = || watched.add_current(part.inbox().wakeup_flag(), writes_disk);
+        let watch = || watched.add_current(part.inbox().wakeup_flag());
         // One turn of these reads the whole store or index, and no request waits for it.
         let activity = (!matches!(name, PartName::CompactHash | PartName::Index)).then(watch);
         part::run(&mut *part, &*clock, activity.as_deref());
@@ -206,8 +205,7 @@ fn start_watchdog(
             // During the start, the background thread may wait for the hashes of other members.
             let background = PartName::Background.thread_name();
             threads.retain(|thread| *ready.borrow() || thread.name != background);
-            let is_log_writing = shared.log.progress().is_writing();
-            let stuck = watchdog.sample(&threads, shared.clock.now(), is_log_writing);
+            let stuck = watchdog.sample(&threads, shared.clock.now());
             shared.stats.stuck.store(Arc::new(stuck));
             // A logger that hangs loses lines.
             watchdog.reports.drain(..).for_each(|report| _ = reports.try_send(report));

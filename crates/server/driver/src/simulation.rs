@@ -13,7 +13,6 @@ use crate::apply::Applier;
 use crate::assembly::Assembly;
 pub use crate::assembly::{Environment, PartName, Parts};
 use crate::consensus::Consensus;
-use crate::consensus::command::ThreadKind;
 use crate::handle::Handle;
 pub use crate::hooks::{Hooks, Setting, Step};
 use crate::options::Options;
@@ -71,7 +70,7 @@ impl SimulatedMember {
 
     /// Processes queued requests, as a shard does after its tasks have run.
     pub fn run_on_shard(&self) {
-        self.handle.shared.consensus.run_pending(ThreadKind::Shard);
+        self.handle.shared.consensus.run_pending();
     }
 
     /// Keeps other threads from working on raft until the next turn of the consensus thread, as if
@@ -103,7 +102,7 @@ impl SimulatedMember {
             proposal_bytes: shared.consensus.proposal_bytes(),
             log_bytes: shared.log.queued_bytes(),
             watch_bytes: shared.watch.queued_bytes() as u64,
-            other_apply_orders: shared.apply.len().saturating_sub(shared.apply.queued()),
+            other_apply_orders: shared.apply.other_orders(),
         }
     }
 

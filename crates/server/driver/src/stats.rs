@@ -53,9 +53,8 @@ impl Default for ApplyStats {
 pub struct StuckThreads {
     /// Their names, as in ARCHITECTURE.md.
     pub names: Vec<String>,
-    /// Whether none of them has computed or waited for the disk for long. Only a restart helps
-    /// then.
-    pub is_deadlock: bool,
+    /// Whether one of them has been stuck for a minute, which fails liveness probes.
+    pub is_long: bool,
 }
 
 mainstay_metrics::declare! {

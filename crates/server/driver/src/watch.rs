@@ -25,8 +25,7 @@ use bytes::Bytes;
 use mainstay_env::Clock;
 use mainstay_protection::Limit;
 use mainstay_types::limits::{
-    SMALL_RESPONSE_BYTES_MAX, WATCH_EVENTS_PER_YIELD, WATCH_OUTBOX_RESPONSES_MAX,
-    WATCH_QUEUE_BYTES_MAX,
+    SMALL_RESPONSE_BYTES_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCH_QUEUE_BYTES_MAX,
 };
 use mainstay_watch::{
     Body, Config, Create, EventBatch, HistoryError, HistoryRead, HistorySlice, Hub, Port,
@@ -38,20 +37,13 @@ use tokio::sync::oneshot;
 use crate::hooks::{Hooks, Setting, Step};
 use crate::replies::mailbox;
 use crate::stats::Stats;
-use crate::threads::part::{INLINE_TIME_MAX, NextTurn, Part};
+use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 use command_budget::{CommandBudget, Reservation};
 use history::HistorySource;
 use outbox::{Outbox, OutboxEnd};
 use response_budget::ResponseBudget;
 pub use response_budget::WatchClient;
-
-/// Most events of one apply turn that are published inline. An event counts once, and once more for
-/// each of its watchers.
-const INLINE_EVENTS_MAX: usize = 128;
-/// Most watchers beside which events are published inline. An event may concern all of them, and
-/// counting them takes time too.
-const INLINE_WATCHERS_MAX: usize = 16_384;
 
 /// Command of a client to its watch stream.
 #[derive(Clone, Debug)]
@@ -131,7 +123,7 @@ struct HandleInner {
     batch_bytes_max: usize,
     stats: Arc<Stats>,
     state: Arc<HubState>,
-    /// Ends with the watch thread, which closes every stream.
+    /// Lets the simulator look at the hub. Ends with the watch thread, which closes every stream.
     worker: Weak<Mutex<Worker>>,
     hooks: Arc<dyn Hooks>,
 }
@@ -169,7 +161,6 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
     let worker = Arc::new(Mutex::new(Worker {
         hub: Hub::new(Config { revision, compact_revision, progress_interval, seed }),
         port: HubPort {
-            offered: 0,
             budget,
             outboxes: BTreeMap::new(),
             history: Arc::clone(&history),
@@ -192,28 +183,9 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
 }
 
 impl WatchHandle {
-    /// Offers the events of the next revisions. Call it after publishing the view that shows them,
-    /// and preferably before replying to the writes. Never waits for the watch thread.
-    pub(crate) fn publish_all(&self, batches: Vec<Arc<EventBatch>>) {
-        let HandleInner { state, worker, hooks, .. } = &*self.front;
-        let mut published = 0;
-        if state.streams.load(Ordering::Relaxed) > 0
-            && !hooks.skips(Step::LockInline)
-            && let Some(worker) = worker.upgrade()
-            && let Some(mut worker) = worker.try_lock()
-        {
-            let deadline = worker.port.budget.next_deadline();
-            published = worker.publish_inline(&batches);
-            // The watch thread may sleep, and must learn that a stream waits for memory now.
-            if worker.port.budget.next_deadline() != deadline {
-                self.request_check();
-            }
-        }
-        batches.into_iter().skip(published).for_each(|batch| self.publish(batch));
-    }
-
-    /// Queues the events of the next revision for the watch thread.
-    fn publish(&self, batch: Arc<EventBatch>) {
+    /// Queues the events of the next revision for the watch thread. Call it after publishing the
+    /// view that shows them. Never waits.
+    pub(crate) fn publish(&self, batch: Arc<EventBatch>) {
         let shared = &self.front.state;
         if shared.streams.load(Ordering::SeqCst) == 0 {
             return self.skip_to(batch.revision);
@@ -406,8 +378,6 @@ struct HubPort {
     reads: Sender<HistoryRead>,
     stats: Arc<Stats>,
     hooks: Arc<dyn Hooks>,
-    /// Number of responses offered since events were last published inline.
-    offered: usize,
 }
 
 impl HubPort {
@@ -434,10 +404,6 @@ fn events_of(response: &Response) -> u64 {
 
 impl Port for HubPort {
     fn try_send(&mut self, stream: StreamId, mut response: Response) -> bool {
-        self.offered += 1;
-        if self.offered.is_multiple_of(WATCH_EVENTS_PER_YIELD) {
-            mainstay_env_os::yield_core();
-        }
         let Some(end) = self.outboxes.get(&stream) else { return true };
         if let Body::Events(events) = &mut response.body
             && !self.budget.reserve(stream, end.0.client.get(), events)
@@ -550,32 +516,6 @@ impl Part for WatchPart {
 }
 
 impl Worker {
-    /// Publishes the first of `batches`, as far as that is little work. Returns their number.
-    fn publish_inline(&mut self, batches: &[Arc<EventBatch>]) -> usize {
-        if self.hub.counts().watchers > INLINE_WATCHERS_MAX {
-            return 0;
-        }
-        let deadline = self.clock.now() + INLINE_TIME_MAX;
-        // The caller may hold raft's lock, and must not yield its core.
-        self.port.offered = 0;
-        let (mut events, mut published) = (0, 0);
-        for batch in batches {
-            events += batch.events.len();
-            // Batches in the queue must not be overtaken.
-            if events > INLINE_EVENTS_MAX || batch.revision != self.hub.revision() + 1 {
-                break;
-            }
-            events += self.hub.deliveries(batch);
-            if events > INLINE_EVENTS_MAX || self.clock.now() >= deadline {
-                break;
-            }
-            self.hub.publish(Arc::clone(batch), &mut self.port);
-            published += 1;
-        }
-        self.update_gauges();
-        published
-    }
-
     /// Handles one input. Returns `false` to end the thread.
     fn handle(&mut self, input: Input) -> bool {
         match input {

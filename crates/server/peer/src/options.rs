@@ -17,6 +17,8 @@ pub struct Options {
     pub write_timeout: Duration,
     /// Gate `SetMemberLocalAddr`: the local address of connections to peers.
     pub local_addr: Option<IpAddr>,
+    /// Most connections for queries to one peer, such as forwarded renewals.
+    pub query_connections: usize,
 }
 
 impl Options {
@@ -30,6 +32,7 @@ impl Options {
             read_timeout: five,
             write_timeout: five,
             local_addr: None,
+            query_connections: 8,
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use http::Request;
 use mainstay_driver::peer_stats::PeerStats;
 use mainstay_raft::{Message, MessageKind};
+use mainstay_types::limits::PEER_PIPELINE_POSTS;
 use mainstay_types::url::Origin;
 use mainstay_types::{MemberId, ServerVersion};
 use parking_lot::Mutex;
@@ -59,14 +60,16 @@ impl Peer {
         urls: &[String],
         stats: Arc<PeerStats>,
         posts: PostQueue,
+        query_connections: usize,
     ) -> Peer {
         Peer {
             id,
             picker: Picker::new(urls),
             status: ConnectionStatus::new(id, Arc::clone(&stats)),
             stats,
-            pool: ConnectionPool::default(),
-            query_pool: ConnectionPool::default(),
+            // One more for the prober.
+            pool: ConnectionPool::new(PEER_PIPELINE_POSTS + 1),
+            query_pool: ConnectionPool::new(query_connections),
             apps: StreamQueue::default(),
             plain: StreamQueue::default(),
             posts,

@@ -9,7 +9,6 @@ use mainstay_driver::peer_stats::NetworkStats;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::{ClusterId, MemberId};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use crate::local_raft::{LocalRaft, ReceiveError};
 use crate::message_budget::MessageBudget;
@@ -43,8 +42,6 @@ pub(crate) struct Shared {
     pub(crate) thread: TransportThread,
     pub(crate) local: OnceLock<Arc<dyn LocalRaft>>,
     pub(crate) stopping: AtomicBool,
-    /// Limits the number of concurrent queries.
-    pub(crate) query_permits: Arc<Semaphore>,
     /// Number of snapshots that are being received.
     pub(crate) incoming_snapshots: AtomicUsize,
     /// Number of dbs that are being sent.

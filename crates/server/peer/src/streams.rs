@@ -1,6 +1,5 @@
 //! Streams of messages between members: two to each peer, and two from it.
 
-mod output;
 pub(crate) mod queue;
 pub(crate) mod reader;
 pub(crate) mod writer;

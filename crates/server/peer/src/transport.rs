@@ -17,9 +17,8 @@ use mainstay_membership::Membership;
 use mainstay_raft::Message;
 use mainstay_tls::{ClientTls, TlsError};
 use mainstay_types::MemberId;
-use mainstay_types::limits::PEER_CALLS_WAITING_MAX;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 
 use crate::handlers::PeerHttp;
 use crate::local_raft::LocalRaft;
@@ -53,14 +52,11 @@ pub struct PeerTransport {
     shared: Arc<Shared>,
     /// The membership to follow once the member is attached.
     pending_membership: Mutex<Option<Arc<Membership>>>,
-    /// Runs the queries. A follower syncs its log on the other thread, and a disk that hangs must
-    /// not stop the renewals that its clients send to the leader.
-    query_thread: TransportThread,
-    running: Mutex<Option<[ThreadHandle; 2]>>,
+    running: Mutex<Option<ThreadHandle>>,
 }
 
 impl PeerTransport {
-    /// Starts the transport's threads. `tls` holds the certificates for `https` URLs.
+    /// Starts the transport's thread. `tls` holds the certificates for `https` URLs.
     ///
     /// # Errors
     /// When the certificates cannot be used, or the system refuses a thread.
@@ -70,7 +66,6 @@ impl PeerTransport {
     ) -> Result<Arc<PeerTransport>, StartError> {
         options.peer_urls.retain(|url| parse_peer_url(url).is_some());
         let (thread, running) = TransportThread::start("peer")?;
-        let (query_thread, querying) = TransportThread::start("peer-query")?;
         let shared = Arc::new(Shared {
             dialer: Dialer::new(tls, &options),
             options,
@@ -80,7 +75,6 @@ impl PeerTransport {
             thread,
             local: OnceLock::new(),
             stopping: AtomicBool::new(false),
-            query_permits: Arc::new(Semaphore::new(PEER_CALLS_WAITING_MAX)),
             incoming_snapshots: AtomicUsize::new(0),
             db_exports: AtomicUsize::new(0),
             message_budget: MessageBudget::default(),
@@ -92,8 +86,7 @@ impl PeerTransport {
         Ok(Arc::new(PeerTransport {
             shared,
             pending_membership: Mutex::default(),
-            query_thread,
-            running: Mutex::new(Some([running, querying])),
+            running: Mutex::new(Some(running)),
         }))
     }
 
@@ -125,11 +118,6 @@ impl PeerTransport {
         self.shared.thread.spawn_local(task);
     }
 
-    /// Runs a task on the thread that asks other members, until the transport ends.
-    pub fn spawn_on_query_thread(&self, task: LocalTask) {
-        self.query_thread.spawn_local(task);
-    }
-
     /// Returns whether both streams to a member are attached. Until then, messages may be reordered
     /// or overflow the short queue of single requests.
     pub fn has_both_streams(&self, member: MemberId) -> bool {
@@ -147,7 +135,7 @@ impl PeerTransport {
         for peer in table.peers.values().chain(table.remotes.values()) {
             peer.stop();
         }
-        running.into_iter().for_each(ThreadHandle::stop);
+        running.stop();
     }
 }
 
@@ -212,18 +200,13 @@ impl Transport for PeerTransport {
         };
         let shared = Arc::clone(&self.shared);
         let asking = async move {
-            let query = async {
-                // The semaphore is never closed.
-                let _permit = shared.query_permits.acquire().await;
-                queries::query(&shared, &peer, &call).await
-            };
             let result = tokio::select! {
-                result = query => result,
+                result = queries::query(&shared, &peer, &call) => result,
                 () = slot.closed() => return,
             };
             let _ = slot.send(result);
         };
-        self.query_thread.spawn_local(Box::new(|| Box::pin(asking)));
+        self.shared.thread.spawn_local(Box::new(|| Box::pin(asking)));
         answer
     }
 

@@ -415,15 +415,6 @@ impl Hub {
         self.answer_arrived_progress(port);
     }
 
-    /// Returns how many events [`Hub::publish`] would deliver at most, summed over all watchers.
-    pub fn deliveries(&mut self, batch: &EventBatch) -> usize {
-        let mut count = 0;
-        for event in &batch.events {
-            self.synced.matching_groups(&event.key, |_, group| count += group.members.len());
-        }
-        count
-    }
-
     /// Skips revisions whose batches will not arrive, because a snapshot was installed or the queue
     /// to the hub was full. Live watchers continue from history, and those with a later start
     /// revision are not affected (semantics 6.19).

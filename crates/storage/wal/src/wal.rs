@@ -240,12 +240,6 @@ impl Wal {
         self.when_full = Some(when_full);
     }
 
-    /// Whether `bytes` more bytes of records fit into the allocated space.
-    pub fn fits(&self, bytes: u64) -> bool {
-        self.offset.saturating_add(self.encoder.buffer.len() as u64).saturating_add(bytes)
-            <= self.allocated
-    }
-
     /// While `on`, the last segment grows in small steps, and no next segment is created. An almost
     /// full disk has no space for a whole segment.
     pub fn grow_only(&mut self, on: bool) {
@@ -561,11 +555,7 @@ impl Wal {
             self.allocated = given?;
         }
         let records = &self.encoder.buffer[..bytes];
-        let written = match self.options.sync {
-            true => file.append_at(self.offset, records),
-            false => file.write_at(self.offset, records),
-        };
-        written.context("write", path)
+        file.write_at(self.offset, records).context("write", path)
     }
 
     /// Ends the segment and starts the next one, whose head is synced before it gets its name.

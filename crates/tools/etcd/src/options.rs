@@ -147,7 +147,9 @@ pub(crate) fn peer_server_config(config: &Config, expiry: &Arc<Expiry>) -> Serve
 }
 
 pub(crate) fn peer_options(config: &Config) -> mainstay_peer::Options {
+    let queries = mainstay_types::limits::query_connections(mainstay_env_os::descriptor_limit());
     mainstay_peer::Options {
+        query_connections: queries as usize,
         peer_urls: texts(&config.initial_advertise_peer_urls),
         // As in etcd: 1 s for the queue, and an election timeout.
         dial_timeout: Duration::from_secs(1) + config.election_timeout,

@@ -78,7 +78,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     // Until here a signal ends the process at once, as in etcd: a long boot can be interrupted.
     let mut signals = StopSignals::listen()?;
     let handle = driver.handle();
-    attach(&transport, handle.clone());
+    transport.attach(Arc::new(handle.clone()));
     traces::start(config, &insight)?;
     let collector = insight::Collector::start(insight, handle.clone())?;
     let member = local_member(config, &handle, login.login);
@@ -116,14 +116,6 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     peers.shutdown(Duration::ZERO);
     runtime.block_on(audit::finish(audit_log, DRAIN_TIMEOUT));
     end_process(config, end)
-}
-
-/// Connects the transport to the member, whose watchdog then watches the threads of the transport.
-fn attach(transport: &PeerTransport, handle: Handle) {
-    transport.attach(Arc::new(handle.clone()));
-    // The other thread of the transport serves peers as a shard, and shards report themselves.
-    let report = async move { handle.report_progress().await };
-    transport.spawn_on_query_thread(Box::new(move || Box::pin(report)));
 }
 
 /// Opens the archive, and makes the member from it if the flags ask for that.

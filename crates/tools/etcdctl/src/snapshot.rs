@@ -13,7 +13,7 @@ use aws_lc_rs::digest::{self, SHA256};
 use indicatif::ProgressDrawTarget;
 use mainstay_cli::etcdutl::{Restore, SnapshotFile};
 use mainstay_cli::{duration, progress};
-use mainstay_env_os::{OsDisk, lower_priority, yield_core};
+use mainstay_env_os::OsDisk;
 use mainstay_etcdutl::{self as etcdutl, Context};
 use mainstay_keys::Keys;
 use mainstay_log::Settings;
@@ -96,9 +96,6 @@ async fn receive(
         .map_err(|s| invalid_snapshot(status_text(&s)))?
         .into_inner();
     info!(endpoint, "fetching snapshot");
-    // The member may run on this machine, and its threads are more urgent. Any earlier, the
-    // handshake would miss `--dial-timeout` on a busy host.
-    lower_priority();
     let could_not = |error: io::Error| {
         let why = format!("write {}: {}", part.display(), go_text(&error));
         invalid_snapshot(format!("could not write snapshot: {why}"))
@@ -120,7 +117,6 @@ async fn receive(
         }
         progress.set_length(received.saturating_add(piece.remaining_bytes));
         progress.set_position(received);
-        yield_core();
         next = stream.message().await.map_err(|s| invalid_snapshot(status_text(&s)))?;
     }
     progress.finish_and_clear();

@@ -66,9 +66,8 @@ fn run(input: &[u8]) -> u64 {
     kind.add(u64::from(which.min(1)));
     if which == HTTP2 {
         let (once, pieces) = (filter_http2(bytes, whole), filter_http2(bytes, piece));
-        assert_eq!(once, pieces, "the same bytes are read, and the same frames are counted");
-        kind.add_size(once.0.len().abs_diff(bytes.len()));
-        kind.add(u64::from(once.1));
+        assert_eq!(once, pieces, "the same bytes are read");
+        kind.add_size(once.len().abs_diff(bytes.len()));
     } else {
         let once = fuzz_targets::websocket(bytes, whole, MESSAGE_BYTES_MAX);
         assert_eq!(once, fuzz_targets::websocket(bytes, piece, MESSAGE_BYTES_MAX));

@@ -204,14 +204,7 @@ impl Hooks for Observer {
     }
 
     fn leaves_out(&self, step: Step) -> bool {
-        let is_locked = |part| self.locked_parts.lock().contains(&part);
-        match step {
-            Step::LockInline => is_locked(PartName::Watch) || self.rng.lock().one_in(3),
-            Step::LockApplier => is_locked(PartName::Apply) || self.rng.lock().one_in(3),
-            // The only voter writes under raft's lock, which takes no simulated time.
-            Step::LockLog => is_locked(PartName::Log) || self.rng.lock().one_in(8),
-            step => self.planted.as_ref().is_some_and(|planted| planted.lock().skips(step)),
-        }
+        self.planted.as_ref().is_some_and(|planted| planted.lock().skips(step))
     }
 }
 

@@ -70,7 +70,6 @@ impl PlantedBug {
     pub(super) fn skips(&mut self, step: Step) -> bool {
         match (self.bug, step) {
             (Bug::LostHandOver, Step::HandOverRoundTimer)
-            | (Bug::OvertakenHandOver, Step::CheckApplyQueue)
             | (Bug::StateWithEntries, Step::CommitReceivedSnapshot)
             | (Bug::SnapshotAhead, Step::CommitBeforeSnapshot)
             | (Bug::WatchLostAtCompaction, Step::ReportCompaction)

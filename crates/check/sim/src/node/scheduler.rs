@@ -73,9 +73,8 @@ impl RunningNode {
         }
     }
 
-    /// Gives the thread of a part no turn for `time`, or only slow ones. In most cases the thread
-    /// holds the lock of its part, as in a slow entry or a sync. Other threads then cannot do its
-    /// work inline.
+    /// Gives the thread of a part no turn for `time`, or only slow ones. In most cases the
+    /// consensus thread holds raft's lock meanwhile.
     pub(super) fn stall(&mut self, ctx: &mut Ctx, name: PartName, time: Time, is_slow: bool) {
         let n = self.threads.iter().position(|thread| thread.name == name).expect("a part");
         let thread = &mut self.threads[n];

@@ -246,7 +246,6 @@ impl Run {
         let cores = (1..=all).map(|id| {
             let mut config = configured(id, seed, &mut rng);
             (config.pre_vote, config.check_quorum) = (pre_vote, check_quorum);
-            config.delay_commit_acks = seed.is_multiple_of(2);
             config.count_reading_voter = !seed.is_multiple_of(5);
             config.retry_elections_early = seed.is_multiple_of(3);
             let core = if kinds >> (id - 1) & 1 == 0 {

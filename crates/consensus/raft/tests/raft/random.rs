@@ -136,7 +136,6 @@ impl Run {
             config.seed = seed.wrapping_mul(31).wrapping_add(config.id.0);
             config.pre_vote = pre_vote;
             config.check_quorum = check_quorum;
-            config.delay_commit_acks = seed.is_multiple_of(2);
             config.count_reading_voter = !seed.is_multiple_of(5);
             config.retry_elections_early = seed.is_multiple_of(3);
             config.step_down_on_removal = step_down;

@@ -5,7 +5,7 @@
 //! exist here: reads by the leader's lease alone, and configuration changes without validation.
 //!
 //! ```text
-//! members VOTERS [of=CORES] [prevote=off] [checkquorum=off] [echoes=held] [reader=counts]
+//! members VOTERS [of=CORES] [prevote=off] [checkquorum=off] [reader=counts]
 //!     [stepdown=on] [window=N] [maxsize=N] [uncommitted=N]
 //! campaign ID · tick ID [N] · timeout ID (ticks until it campaigns) · propose ID DATA..
 //! change ID add=X learner=X remove=X.. [v1|joint|explicit] · leave ID
@@ -127,7 +127,6 @@ impl ScriptRunner {
         let number = |name| option(words, name).and_then(|word| word.parse::<u64>().ok());
         self.cluster = Some(Cluster::new(all, voters, |config| {
             config.pre_vote = option(words, "prevote") != Some("off");
-            config.delay_commit_acks = option(words, "echoes") == Some("held");
             config.count_reading_voter = option(words, "reader") == Some("counts");
             config.retry_elections_early = option(words, "asks") == Some("again");
             config.check_quorum = option(words, "checkquorum") != Some("off");

@@ -8,7 +8,7 @@ use http_body::Body as _;
 use mainstay_protection::Limit;
 
 use super::*;
-use crate::flood_guard::FrameBudget;
+use crate::flood_guard::Frames;
 
 const MEMORY: usize = 1 << 20;
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -216,7 +216,7 @@ fn data_that_arrived_on_the_credit_of_a_message_counts_after_its_reset() {
 fn frames_of_no_request_count_against_the_reservation() {
     let [client] = connections();
     assert!(client.poll_read(&cx()).is_ready());
-    let mut frames = FrameBudget::new(None);
+    let mut frames = Frames::new(None);
     frames.count_frames(&[0; 24], &client).expect("the preface");
     let unknown = [&[0, 0x40, 0, 0x50, 0, 0, 0, 0, 0][..], &[0; 0x4000]].concat();
     frames.count_frames(&unknown.repeat(5), &client).expect("few frames");

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Method as Verb, Request, Response, StatusCode};
-use mainstay_connections::{Flow, ReadPause};
+use mainstay_connections::ReadPause;
 use mainstay_grpc::method::{Kind, Method, Rpc, route};
 use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, prefix, trailers};
 use mainstay_types::limits::RESPONSE_BYTES_MAX;
@@ -52,14 +52,12 @@ pub(crate) fn refuse_without_name<B>(request: &Request<B>) -> Option<Response<Bo
     })
 }
 
-/// Answers one request with messages of up to `message_bytes`. A streaming call first waits for its
-/// turn in `streams`.
+/// Answers one request with messages of up to `message_bytes`.
 pub(crate) async fn serve<S, B>(
     service: &S,
     message_bytes: usize,
     counters: &Rc<GrpcCounters>,
     peer: &Rc<ClientConn>,
-    streams: &Flow,
     request: Request<B>,
 ) -> Response<Body>
 where
@@ -71,9 +69,6 @@ where
         Ok(admitted) => admitted,
         Err((http, status)) => return error_response(http, &status),
     };
-    if method.kind != Kind::Unary {
-        streams.acquire().await;
-    }
     let call = Call {
         method,
         metadata: parts.headers,

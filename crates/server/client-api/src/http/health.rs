@@ -91,13 +91,12 @@ fn starting<M: MemberApi>(http: &Http<M>, is_liveness: bool) -> Option<String> {
     fails.then(|| "this member accepts no clients yet".to_owned())
 }
 
-/// Names the stuck threads, if there are any. A liveness probe fails only for a deadlock, because a
-/// restart helps with nothing else.
+/// Names the stuck threads, if there are any. A liveness probe fails only after a minute, because
+/// most stalls end by themselves.
 fn stuck_threads<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
     let stuck = member.stats().stuck.load();
-    let fails = if is_liveness { stuck.is_deadlock } else { !stuck.names.is_empty() };
-    let what = if stuck.is_deadlock { "deadlocked" } else { "stuck" };
-    fails.then(|| format!("{what} threads: {}", stuck.names.join(", ")))
+    let fails = if is_liveness { stuck.is_long } else { !stuck.names.is_empty() };
+    fails.then(|| format!("stuck threads: {}", stuck.names.join(", ")))
 }
 
 async fn run<M: MemberApi>(

@@ -333,11 +333,11 @@ impl MemberApi for LocalMember {
         self.handle.first_on_read_pool(work).await.map_err(IntoStatus::into_status)
     }
 
-    async fn on_low_priority_thread<T: Send + 'static>(
+    async fn on_background_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        self.handle.on_low_priority_thread(work).await.map_err(IntoStatus::into_status)
+        self.handle.on_background_thread(work).await.map_err(IntoStatus::into_status)
     }
 
     async fn put(&self, request: Authorized<pb::PutRequest>) -> Result<pb::PutResponse, Status> {

@@ -17,9 +17,9 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_connections::{
-    Accepted, Admission, AuthorityFilter, BodyWriter, ClientStream, CoalescedWrites, Counted,
-    FloodGuard, Flow, GoAway, InFlightCount, ListenerKind, OpenRequest, PingPolicy, PollTick,
-    Protocol, RequestBody, SharedStream, Shutdown, UnreadBody, WindowGate, is_raft, serve_http1,
+    Accepted, Admission, AuthorityFilter, ClientStream, CoalescedWrites, Counted, FloodGuard,
+    GoAway, InFlightCount, ListenerKind, OpenRequest, PingPolicy, PollTick, Protocol, RequestBody,
+    Shutdown, UnreadBody, WindowGate, is_raft, serve_http1,
 };
 use mainstay_protection::Limit;
 use mainstay_tls::run_until_revoked;
@@ -67,13 +67,11 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
         admission: Some(Rc::clone(&admission)),
         name: Default::default(),
     });
-    let streams = Rc::new(shard.new_streams.flow());
     let context = Rc::new(ConnectionContext {
         shard,
         listener,
         client,
         admission: Rc::clone(&admission),
-        streams,
         is_spare,
         calls: InFlightCount::default(),
     });
@@ -98,7 +96,7 @@ async fn run_protocol<M: MemberApi>(
     // Errors of one connection are caused by its client, so they are logged at debug level only.
     let outcome = match protocol {
         Protocol::Http2 => run_http2(context, io).await,
-        Protocol::Http1 | Protocol::Tls => run_http1(context, SharedStream::new(io)).await,
+        Protocol::Http1 | Protocol::Tls => run_http1(context, io).await,
         Protocol::Closed => Ok(()),
     };
     if let Err(error) = outcome {
@@ -123,9 +121,8 @@ async fn run_http2<M: MemberApi>(
     let min_time = context.shard.keepalive.min_time;
     let pings =
         counts_pings.then(|| PingPolicy::new(min_time, context.calls.clone(), goaway.clone()));
-    let (flow, streams) = (context.shard.untrusted_reads.flow(), Rc::clone(&context.streams));
     let (tick, admission) = (PollTick::default(), Rc::clone(&context.admission));
-    let guarded = FloodGuard::http2(io, Rc::clone(&admission), flow, streams, tick.clone(), pings);
+    let guarded = FloodGuard::http2(io, Rc::clone(&admission), tick.clone(), pings);
     // Boxed, because hyper and tokio move the future of a call four times before its first poll.
     let service = service_fn(move |request| Box::pin(http2_request(Rc::clone(&context), request)));
     let mut writes = CoalescedWrites::new(AuthorityFilter::new(guarded));
@@ -164,7 +161,7 @@ fn is_refusal(error: &hyper::Error) -> bool {
 /// Serves HTTP/1, and then the protocol to which a request has switched the connection.
 async fn run_http1<M: MemberApi>(
     context: Rc<ConnectionContext<M>>,
-    (io, writer): (SharedStream, BodyWriter),
+    io: ClientStream,
 ) -> hyper::Result<()> {
     let shutdown = context.shard.shutdown.clone();
     let upgrade = Upgrade::default();
@@ -172,12 +169,8 @@ async fn run_http1<M: MemberApi>(
     let (admission, header_timeout) = (Rc::clone(&context.admission), context.shard.header_timeout);
     // Only peer connections are closed after an idle time, as in etcd.
     let idles = context.listener != ListenerKind::Peer;
-    let guarded =
-        FloodGuard::http1(io, Rc::clone(&admission), context.shard.untrusted_reads.flow());
-    let service = service_fn(move |mut request: Request<Incoming>| {
-        if context.listener == ListenerKind::Peer && request.version() == Version::HTTP_11 {
-            request.extensions_mut().insert(writer.clone());
-        }
+    let guarded = FloodGuard::http1(io, Rc::clone(&admission));
+    let service = service_fn(move |request| {
         Box::pin(http1_request(Rc::clone(&context), Some(slot.clone()), request))
     });
     let writes = CoalescedWrites::new(guarded);
@@ -208,8 +201,6 @@ struct ConnectionContext<M> {
     listener: ListenerKind,
     client: Rc<ClientConn>,
     admission: Rc<Admission>,
-    /// Queue for the connection's streaming calls.
-    streams: Rc<Flow>,
     /// Whether the connection is a probe beyond the limit of connections.
     is_spare: bool,
     /// gRPC calls that have not ended.
@@ -266,8 +257,8 @@ async fn http2_request<M: MemberApi>(
         let mut response = match grpc::refuse_without_name(&request).filter(|_| needs_name) {
             Some(refusal) => refusal,
             None => {
-                let (client, streams) = (&context.client, &context.streams);
-                grpc::serve(services, shard.message_bytes, counters, client, streams, request).await
+                let client = &context.client;
+                grpc::serve(services, shard.message_bytes, counters, client, request).await
             }
         };
         if let Body::Stream(streaming) = response.body_mut() {
@@ -343,7 +334,7 @@ fn http2_builder<M: MemberApi>(shard: &ShardContext<M>) -> http2::Builder<LocalE
             u32::MAX => STREAMS_PER_CONNECTION_MAX,
             chosen => chosen,
         })
-        // `FloodGuard` slows these resets down, because h2 does not know which clients are trusted.
+        // A pause of the member makes honest clients reset many calls. `FloodGuard` bounds a turn.
         .max_pending_accept_reset_streams(STREAMS_PER_CONNECTION_MAX as usize)
         .max_header_list_size(u32::try_from(Limit::HeaderBytes.get()).unwrap_or(u32::MAX))
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

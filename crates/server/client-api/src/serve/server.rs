@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use mainstay_audit::AuditLog;
 use mainstay_connections::{
-    AcceptLoop, Accepted, AdmissionControl, DRAIN_TIMEOUT, FairQueue, InFlightCount, Keepalive,
-    Listener, ListenerKind, LocalTask, RaftHttpHandler, RefusalHook, Shutdown, ShutdownTrigger,
+    AcceptLoop, Accepted, AdmissionControl, DRAIN_TIMEOUT, InFlightCount, Keepalive, Listener,
+    ListenerKind, LocalTask, RaftHttpHandler, RefusalHook, Shutdown, ShutdownTrigger,
 };
 use mainstay_driver::peer_stats::NetworkStats;
 use mainstay_insight::Insight;
 use mainstay_protection::Limit;
 use mainstay_tls::{Expiry, ReloadThread, ServerTls, TlsError, TlsSettings};
 use mainstay_types::limits::{
-    GRPC_OVERHEAD_BYTES, METRICS_CONNECTIONS_MIN, NEW_STREAMS_PER_ROUND_MAX, PEER_CONNECTIONS_MAX,
-    PEER_CONNECTIONS_MIN, RESERVED_FDS, SPARE_CONNECTIONS,
+    self, ACCEPT_THREADS_MAX, EVENT_LOOP_FDS, GRPC_OVERHEAD_BYTES, METRICS_CONNECTIONS_MIN,
+    PEER_CONNECTIONS_MAX, PEER_CONNECTIONS_MIN, RESERVED_FDS, SHARDS_MAX, SPARE_CONNECTIONS,
 };
 use mainstay_types::url::{Address, Origin};
 use tokio::sync::{mpsc, watch};
@@ -270,7 +270,7 @@ impl<M: MemberApi> Server<M> {
     /// A thread could not be started.
     pub fn serve(self) -> io::Result<RunningServer> {
         let count = match self.config.shards {
-            0 => std::thread::available_parallelism().map_or(1, usize::from),
+            0 => std::thread::available_parallelism().map_or(1, usize::from).min(SHARDS_MAX),
             shards => shards,
         };
         let (mut running, shards) = self.shards(count)?;
@@ -349,17 +349,19 @@ impl<M: MemberApi> Server<M> {
         Ok((running, shards))
     }
 
-    /// Starts the accept threads. TLS handshakes need much CPU time, so with TLS there are as many
-    /// threads as shards. Only the first thread accepts.
+    /// Starts the accept threads. TLS handshakes need much CPU time, so with TLS there are
+    /// several. Only the first thread accepts.
     fn spawn_accept_threads(
         &self,
         shards: Vec<mpsc::UnboundedSender<Accepted>>,
         shutdown: &Shutdown,
     ) -> io::Result<Vec<JoinHandle<()>>> {
+        let encrypted = self.listeners.iter().any(|listener| listener.tls.is_some());
+        let count = if encrypted { shards.len().min(ACCEPT_THREADS_MAX) } else { 1 };
         let control = |limit| Arc::new(AdmissionControl::new(limit, self.config.stall_timeout));
         let accept_loop = AcceptLoop {
             listeners: Arc::clone(&self.listeners),
-            admission: control(self.connection_limit()),
+            admission: control(self.connection_limit(shards.len() + count)),
             metrics_admission: control(self.metrics_connection_limit()),
             shards,
             shutdown: shutdown.clone(),
@@ -373,8 +375,6 @@ impl<M: MemberApi> Server<M> {
         for (n, listener) in self.listeners.iter().enumerate() {
             acceptors.push((n, listener.acceptor()?));
         }
-        let encrypted = self.listeners.iter().any(|listener| listener.tls.is_some());
-        let count = if encrypted { accept_loop.shards.len() } else { 1 };
         let (negotiators, new_connections): (Vec<_>, Vec<_>) =
             (0..count).map(|_| mpsc::unbounded_channel()).unzip();
         let mut threads = Vec::with_capacity(count);
@@ -444,8 +444,6 @@ impl<M: MemberApi> Server<M> {
                 service: Default::default(),
                 raft,
                 raft_responses: InFlightCount::default(),
-                untrusted_reads: FairQueue::new(1),
-                new_streams: FairQueue::new(NEW_STREAMS_PER_ROUND_MAX),
             }
         }
     }
@@ -457,19 +455,24 @@ impl<M: MemberApi> Server<M> {
     }
 
     /// Returns the maximum number of connections. File descriptors are divided, so that clients,
-    /// peers and the member's files cannot take those of each other.
-    fn connection_limit(&self) -> usize {
+    /// peers, the event loops of `threads` and the member's files
+    /// cannot take those of each other.
+    fn connection_limit(&self, threads: usize) -> usize {
         self.config.max_connections.unwrap_or_else(|| {
             let all = process::fd_limit();
-            let peers = (all / 16).clamp(PEER_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX);
+            let peers = limits::peer_connections(all);
             let of_peers =
                 self.listeners.iter().all(|listener| listener.kind == ListenerKind::Peer);
-            let clients = all.saturating_sub(RESERVED_FDS - PEER_CONNECTIONS_MIN + peers);
+            // After an election, the connections to the former leader are still open.
+            let queries = 2 * limits::query_connections(all);
+            let clients = all.saturating_sub(RESERVED_FDS - PEER_CONNECTIONS_MIN + peers + queries);
             if of_peers {
                 return usize::try_from(peers).unwrap_or(usize::MAX);
             }
             // The reserved descriptors include the spare connections of the peer listener.
-            let others = self.metrics_connection_limit() + SPARE_CONNECTIONS * self.listeners.len();
+            let others = self.metrics_connection_limit()
+                + SPARE_CONNECTIONS * self.listeners.len()
+                + EVENT_LOOP_FDS * threads;
             let clients = usize::try_from(clients).unwrap_or(usize::MAX);
             clients.saturating_sub(others).max(clients / 2)
         })

@@ -40,8 +40,6 @@ impl Shard {
         let member = context.http.member.clone();
         tokio::task::spawn_local(context.service.clone().follow(member.out_of_service()));
         tokio::task::spawn_local(async move { member.run_on_shard().await });
-        tokio::task::spawn_local(context.untrusted_reads.run());
-        tokio::task::spawn_local(context.new_streams.run());
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_connections::{FairQueue, InFlightCount, Keepalive, RaftHttpHandler, Shutdown};
+use mainstay_connections::{InFlightCount, Keepalive, RaftHttpHandler, Shutdown};
 
 use super::out_of_service::ServicePeriod;
 use crate::http::Http;
@@ -27,8 +27,4 @@ pub(crate) struct ShardContext<M> {
     /// Handler for raft's paths. `None` in a server without peers.
     pub(crate) raft: Option<Arc<dyn RaftHttpHandler>>,
     pub(crate) raft_responses: InFlightCount,
-    /// Fair queue for reads from untrusted connections.
-    pub(crate) untrusted_reads: FairQueue,
-    /// Fair queue for new streaming calls.
-    pub(crate) new_streams: FairQueue,
 }

@@ -55,7 +55,7 @@ impl<M: MemberApi> Services<M> {
                     out,
                     &self
                         .member()
-                        .on_low_priority_thread(move || mainstay_insight::lease_groups(&table))
+                        .on_background_thread(move || mainstay_insight::lease_groups(&table))
                         .await?,
                 )
             }
@@ -93,7 +93,7 @@ impl<M: MemberApi> Services<M> {
             (self.permitted::<T>(caller, request).await?, self.member().clone());
         // A call that waits must not keep an old index in memory.
         let walk = move || (report(&member.key_index(&request), &request), request);
-        let (response, request) = self.member().on_low_priority_thread(walk).await?;
+        let (response, request) = self.member().on_background_thread(walk).await?;
         self.recheck(&request).map(|()| response)
     }
 

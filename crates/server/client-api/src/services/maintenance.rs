@@ -233,7 +233,7 @@ impl<M: MemberApi> Services<M> {
         while sent < total {
             let source = Arc::clone(&source);
             let work = move || read_blobs(&*source, sent, total, hasher);
-            let read = self.member().on_low_priority_thread(work).await?;
+            let read = self.member().on_background_thread(work).await?;
             let (bytes, hashed) = read.map_err(read_failed)?;
             hasher = hashed;
             let mut rest = bytes;

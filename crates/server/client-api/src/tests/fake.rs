@@ -397,7 +397,7 @@ impl MemberApi for Fake {
         Ok(work())
     }
 
-    async fn on_low_priority_thread<T: Send + 'static>(
+    async fn on_background_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {

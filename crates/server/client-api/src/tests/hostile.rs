@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use mainstay_driver::Options;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::limits::{EMPTY_FRAMES_BURST, HEADER_BYTES_MAX};
+use mainstay_types::limits::HEADER_BYTES_MAX;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -68,21 +68,22 @@ async fn flood_until_closed(mut socket: TcpStream, text: &[u8], most: usize) -> 
 }
 
 #[test]
-fn floods_of_empty_frames_end_their_connection_and_no_other() {
+fn floods_of_empty_frames_leave_other_connections_their_turn() {
     let server = Running::start(ServerConfig { shards: 1, ..local() });
     run(async {
         let healthy = Client::connect(&server.address()).await;
-        // Sends far more than fits into the buffers of the sockets.
-        let most = 1_000 * EMPTY_FRAMES_BURST as usize / 100;
-        for each in [
-            frame(6, 0, 0, &[1; 8]),
-            frame(4, 0, 0, &[]),
-            frame(2, 0, 3, &[0, 0, 0, 0, 1]),
-            frame(0xbb, 0, 0, &[]),
-        ] {
-            let socket = open(&server.address()).await;
-            flood_until_closed(socket, &each.repeat(100), most).await;
-            is_served(&healthy).await;
+        for each in [frame(4, 0, 0, &[]), frame(2, 0, 3, &[0, 0, 0, 0, 1]), frame(0xbb, 0, 0, &[])]
+        {
+            let (mut socket, text) = (open(&server.address()).await, each.repeat(10_000));
+            socket.write_all(&text).await.expect("sent");
+            let flood = async {
+                flood_until_closed(socket, &text, usize::MAX).await;
+                std::future::pending().await
+            };
+            tokio::select! {
+                () = flood => {}
+                () = is_served(&healthy) => {}
+            }
         }
     });
 }
@@ -146,17 +147,6 @@ async fn is_answered(socket: &mut TcpStream, stream: u32) -> bool {
         }
     }
     true
-}
-
-#[test]
-fn calls_that_are_reset_at_once_slow_an_untrusted_connection_down() {
-    let server = Running::start(ServerConfig { shards: 1, ..local() });
-    run(async {
-        let (mut socket, begun) = (open(&server.address()).await, Instant::now());
-        socket.write_all(&reset_calls(200)).await.expect("sent");
-        assert!(is_answered(&mut socket, 9_999).await);
-        assert!(begun.elapsed() >= Duration::from_millis(500), "it may reset at full speed");
-    });
 }
 
 /// A member finds such calls after a pause in which the deadlines of a kube-apiserver have passed.

@@ -75,11 +75,11 @@ fn health_tells_alarms_leader_and_read_in_that_order() {
 }
 
 #[test]
-fn a_stuck_thread_fails_readiness_and_a_deadlock_liveness() {
+fn a_stuck_thread_fails_readiness_and_after_a_minute_liveness() {
     let server = Running::plain();
-    let stuck = |is_deadlock| {
+    let stuck = |is_long| {
         let names = vec!["apply".to_owned(), "watch".to_owned()];
-        server.member.0.stats.stuck.store(StuckThreads { names, is_deadlock }.into());
+        server.member.0.stats.stuck.store(StuckThreads { names, is_long }.into());
     };
     run(async {
         let at = async |path| {
@@ -98,7 +98,7 @@ fn a_stuck_thread_fails_readiness_and_a_deadlock_liveness() {
         stuck(true);
         assert_eq!(
             at("/livez").await,
-            (503, "[-]progress failed: deadlocked threads: apply, watch".into())
+            (503, "[-]progress failed: stuck threads: apply, watch".into())
         );
         assert_eq!(at("/health?serializable=true").await.0, 503);
     });

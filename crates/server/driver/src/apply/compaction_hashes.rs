@@ -6,8 +6,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mainstay_env::Disk;
-use mainstay_env_os::yield_core;
 use mainstay_mvcc::{HashKv, MvccError, View};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -46,13 +44,11 @@ struct HashJob {
 pub(crate) struct HashPart {
     inner: Arc<Inner>,
     jobs: Receiver<HashJob>,
-    disk: Arc<dyn Disk>,
 }
 
 impl Part for HashPart {
     fn turn(&mut self) -> NextTurn {
         if let Some(HashJob { store, view, before, revision }) = self.jobs.try_recv() {
-            self.disk.set_io_hook(yield_core);
             self.inner.finish(store, revision, view.hash_compaction(before, revision));
         }
         NextTurn::OnInput(None)
@@ -80,12 +76,9 @@ struct Table {
 
 impl CompactionHashes {
     /// Creates an empty table, with the part that fills it.
-    pub(crate) fn new(disk: Arc<dyn Disk>) -> (CompactionHashes, HashPart) {
+    pub(crate) fn new() -> (CompactionHashes, HashPart) {
         let (inner, (sender, jobs)) = (Arc::<Inner>::default(), bounded(COMPUTATIONS_MAX));
-        (
-            CompactionHashes { inner: Arc::clone(&inner), jobs: sender },
-            HashPart { inner, jobs, disk },
-        )
+        (CompactionHashes { inner: Arc::clone(&inner), jobs: sender }, HashPart { inner, jobs })
     }
 
     /// Hashes the compaction at `revision` in the background. `view` shows the compaction, and
@@ -226,7 +219,7 @@ mod tests {
     /// Otherwise each repeated request would take a thread of the read pool.
     #[test]
     fn a_request_waits_for_a_hash_without_a_thread() {
-        let (hashes, _) = CompactionHashes::new(Arc::new(mainstay_env_sim::SimDisk::new(1)));
+        let (hashes, _) = CompactionHashes::new();
         let store = begin(&hashes);
         assert_eq!(hashes.get(5), None);
         let mut waiting = std::pin::pin!(hashes.until_computed(5));
@@ -238,7 +231,7 @@ mod tests {
 
     #[test]
     fn a_hash_of_a_replaced_store_is_dropped() {
-        let (hashes, _) = CompactionHashes::new(Arc::new(mainstay_env_sim::SimDisk::new(1)));
+        let (hashes, _) = CompactionHashes::new();
         let before = begin(&hashes);
         hashes.clear();
         assert_eq!(hashes.get(5), None);

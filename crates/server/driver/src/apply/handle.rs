@@ -4,7 +4,7 @@
 //! entries are those of raft's backlog, and at most one order of each other kind is queued.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use mainstay_raft::{Entry, Snapshot};
 use mainstay_types::Index;
@@ -20,8 +20,6 @@ pub(crate) enum ApplyCommand {
     TakeIndexCheckpoint,
     /// Install a leader's snapshot, which is on the disk.
     InstallSnapshot(Snapshot),
-    /// Check whether a slice of a compaction is due.
-    CheckCompaction,
     /// Publish the view again, because its rows may be in the file by now.
     PublishView,
     Stop,
@@ -31,36 +29,23 @@ pub(crate) enum ApplyCommand {
 #[derive(Clone)]
 pub(crate) struct ApplyHandle {
     commands: Sender<ApplyCommand>,
-    /// Orders with entries or a snapshot that are queued or being executed. Other entries must not
-    /// overtake them.
-    queued: Arc<AtomicUsize>,
     stopping: Arc<AtomicBool>,
 }
 
 impl ApplyHandle {
     pub(crate) fn new() -> (ApplyHandle, Receiver<ApplyCommand>) {
         let (commands, queue) = bounded(usize::MAX);
-        (ApplyHandle { commands, queued: Arc::default(), stopping: Arc::default() }, queue)
+        (ApplyHandle { commands, stopping: Arc::default() }, queue)
     }
 
-    /// Returns how many orders with entries or a snapshot are queued or being executed.
-    pub(crate) fn queued(&self) -> usize {
-        self.queued.load(Ordering::Acquire)
-    }
-
-    /// Returns the length of the queue.
-    pub(crate) fn len(&self) -> usize {
-        self.commands.len()
+    /// Returns the number of queued orders that have neither entries nor a snapshot.
+    pub(crate) fn other_orders(&self) -> usize {
+        use ApplyCommand::{Apply, InstallSnapshot};
+        self.commands.count(|queued| !matches!(queued, Apply(_) | InstallSnapshot(_)))
     }
 
     pub(crate) fn apply(&self, entries: Vec<Entry>) {
-        self.queued.fetch_add(1, Ordering::AcqRel);
         self.commands.force_send(ApplyCommand::Apply(entries));
-    }
-
-    /// Counts an order of [`ApplyHandle::queued`] as executed.
-    pub(super) fn count_executed(&self) {
-        self.queued.fetch_sub(1, Ordering::AcqRel);
     }
 
     /// Queues a snapshot in place of the entries and snapshots that it covers, and returns the
@@ -68,22 +53,15 @@ impl ApplyHandle {
     /// behind an applier that is stuck.
     pub(crate) fn install(&self, snapshot: Snapshot, hooks: &dyn Hooks) -> Vec<Index> {
         use ApplyCommand::{Apply, InstallSnapshot};
-        self.queued.fetch_add(1, Ordering::AcqRel);
         let drops = !hooks.skips(Step::DropCoveredEntries);
         let is_covered =
             |queued: &ApplyCommand| drops && matches!(queued, Apply(_) | InstallSnapshot(_));
         let covered = self.commands.send_replacing(InstallSnapshot(snapshot), is_covered);
-        self.queued.fetch_sub(covered.len(), Ordering::AcqRel);
         let index_of = |command| match command {
             InstallSnapshot(snapshot) => Some(snapshot.index),
             _ => None,
         };
         covered.into_iter().filter_map(index_of).collect()
-    }
-
-    /// Makes the apply thread check whether a slice of a compaction is due.
-    pub(super) fn check_compaction(&self) {
-        self.send_once(ApplyCommand::CheckCompaction);
     }
 
     pub(crate) fn take_snapshot(&self) {

@@ -3,8 +3,8 @@
 //! A thread with new input takes the lock if it is free, and processes the whole queue. If the lock
 //! is taken, the thread sets a flag, and the holder checks the queue again before it leaves. To
 //! wake a sleeping thread costs more than most of this work: a small put in a cluster took three
-//! wake-ups on every member. The consensus thread keeps the ticks, and the work that would block
-//! other threads, see [`Combiner::run_pending`].
+//! wake-ups on every member. The consensus thread keeps the ticks, and the work that other
+//! threads leave to it, see [`Combiner::run_pending`].
 
 use std::any::Any;
 use std::sync::Arc;
@@ -12,21 +12,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-use crate::consensus::command::{Command, Flow, ThreadKind};
+use crate::consensus::command::{Command, Flow};
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, TrySendError};
 
-/// Passes over the queue before the rest is left to the consensus thread. A shard makes few,
-/// because it has connections to serve.
-fn passes_max(thread_kind: ThreadKind) -> usize {
-    if thread_kind == ThreadKind::Shard { 2 } else { 8 }
-}
+/// Passes over the queue before the rest is left to the consensus thread, because the caller has
+/// work of its own.
+const PASSES_MAX: usize = 4;
 
 /// State behind a [`Combiner`], which works on the queued commands.
 pub(crate) trait Work: Any + Send {
-    /// Processes all queued commands, and everything that is due. `thread` is the calling thread,
-    /// which decides what the turn may wait for.
-    fn run_turn(&mut self, thread: ThreadKind) -> Flow;
+    /// Processes all queued commands, and everything that is due.
+    fn run_turn(&mut self) -> Flow;
 
     /// Returns when the consensus thread needs its next turn.
     fn next_turn(&self) -> NextTurn;
@@ -110,8 +107,8 @@ impl Combiner {
         }
     }
 
-    /// Sets whether only the consensus thread may take the lock. A lone voter writes its log under
-    /// the lock, and no other thread should wait for that. A stopping member accepts no more work.
+    /// Sets whether only the consensus thread may take the lock. A stopping member accepts no more
+    /// work.
     pub(crate) fn restrict_to_own_thread(&self, reserved: bool) {
         self.own_thread_only.store(reserved, Ordering::Release);
     }
@@ -132,16 +129,12 @@ impl Combiner {
 
     /// Processes the queue on the caller's thread if that is allowed. Otherwise the lock holder or
     /// the consensus thread does.
-    pub(crate) fn run_pending(&self, thread_kind: ThreadKind) {
+    pub(crate) fn run_pending(&self) {
         if self.own_thread_only.load(Ordering::Acquire) {
-            return match thread_kind {
-                // Shards and peer threads have queued a command, so the queue is not empty.
-                ThreadKind::Shard | ThreadKind::Peer => self.wake_if_queued(),
-                ThreadKind::Consensus | ThreadKind::Log | ThreadKind::Apply => self.wake(),
-            };
+            return self.wake();
         }
         self.request_pass();
-        for _ in 0..passes_max(thread_kind) {
+        for _ in 0..PASSES_MAX {
             // If the lock is taken, its holder sees the flag.
             let Some(mut guard) = self.state.try_lock() else { return };
             let Some(work) = guard.as_mut() else { return };
@@ -149,7 +142,7 @@ impl Combiner {
                 break;
             }
             self.pass_requested.swap(false, Ordering::SeqCst);
-            if work.run_turn(thread_kind) == Flow::Stop {
+            if work.run_turn() == Flow::Stop {
                 // The consensus thread finishes the stop.
                 self.restrict_to_own_thread(true);
                 break;
@@ -189,7 +182,7 @@ impl Part for ConsensusPart {
         let combiner = &self.combiner;
         combiner.pass_requested.swap(false, Ordering::SeqCst);
         let mut work = combiner.lock();
-        if work.run_turn(ThreadKind::Consensus) == Flow::Stop {
+        if work.run_turn() == Flow::Stop {
             work.drain_before_stop();
             drop(work);
             combiner.end();

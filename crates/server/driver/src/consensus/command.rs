@@ -97,22 +97,6 @@ pub(super) fn reply_all(
     }
 }
 
-/// Kind of the thread that works on raft, which decides what the work may wait for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ThreadKind {
-    /// The consensus thread.
-    Consensus,
-    /// A shard of the server, which must not wait for a disk.
-    Shard,
-    /// A thread that receives messages of other members. Their senders wait for this member's disk
-    /// anyway.
-    Peer,
-    /// The log thread.
-    Log,
-    /// The apply thread.
-    Apply,
-}
-
 /// Whether the consensus thread continues after a turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {

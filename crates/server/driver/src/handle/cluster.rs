@@ -14,7 +14,7 @@ use mainstay_types::{Index, MemberId, ServerVersion};
 use tokio::sync::oneshot;
 
 use super::Handle;
-use crate::consensus::command::{Command, ThreadKind};
+use crate::consensus::command::Command;
 use crate::consensus::events::MemberEvent;
 use crate::peers::transport::{DbExport, PeerFeatures, Transport};
 use crate::peers::version_fence;
@@ -61,9 +61,9 @@ impl Handle {
     }
 
     /// Processes the messages queued by [`Handle::enqueue_message`], on the calling thread if
-    /// possible. The thread may then wait for this member's log to be written.
+    /// possible.
     pub fn process_enqueued(&self) {
-        self.shared.consensus.run_pending(ThreadKind::Peer);
+        self.shared.consensus.run_pending();
     }
 
     fn check_snapshot_db(&self, message: &Message) -> Result<(), RequestError> {

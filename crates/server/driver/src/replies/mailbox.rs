@@ -246,9 +246,6 @@ pub(crate) async fn run_mailbox(announce: impl Fn()) {
         let is_full_batch = sleepers.len() == WATCH_WAKES_PER_BATCH;
         sleepers.into_iter().for_each(Waker::wake);
         if is_full_batch {
-            // Other threads work on replies as well, and the scheduler would let them wait for
-            // milliseconds.
-            mainstay_env_os::yield_core();
             // Continues after the woken tasks and new requests have run.
             wake_after_io(cx);
         }

@@ -13,7 +13,6 @@ use std::time::Duration;
 use mainstay_apply::CommittedState;
 use mainstay_backend::{Backend, BackendError};
 use mainstay_env::{Clock, Disk};
-use mainstay_env_os::yield_core;
 use mainstay_raft::Snapshot;
 use mainstay_types::MemberId;
 use mainstay_wal::{SnapshotMark, WalError, snap};
@@ -89,7 +88,6 @@ pub(crate) struct CommitPart {
 impl Part for CommitPart {
     fn turn(&mut self) -> NextTurn {
         let CommitPart { committer, commands, due } = self;
-        committer.disk.set_io_hook(yield_core);
         let outcome = match commands.try_recv() {
             Some(CommitCommand::Stop) => {
                 committer.end(commands);

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use mainstay_apply::{CheckpointError, IndexCheckpoint};
 use mainstay_env::OpenMode;
-use mainstay_env_os::yield_core;
 use mainstay_mvcc::KeyIndex;
 
 use crate::hooks::Setting;
@@ -167,7 +166,6 @@ impl IndexWriter {
         path: &Path,
     ) -> io::Result<u64> {
         let Shared { disk, options, apply, .. } = &*self.shared;
-        disk.set_io_hook(yield_core);
         self.remove(temporary)?;
         let (file, mut length) = (disk.open(temporary, OpenMode::CreateNew)?, 0);
         let free_min = options.disk_reserve_mib.saturating_mul(FREE_RESERVES << 20);

@@ -1,9 +1,5 @@
 //! Log writer: the only synchronous write of a request. All pending entries become one write and
 //! one fdatasync.
-//!
-//! The log thread writes entries while they are replicated. Where no follower waits, and on
-//! followers, the thread that works on raft may write them itself, see
-//! [`LogHandle::persist_inline`].
 
 pub(crate) mod progress;
 #[cfg(test)]
@@ -14,14 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use mainstay_env::Clock;
 use mainstay_failpoints::fail_point;
 use mainstay_raft::Mark;
 use mainstay_wal::{SnapshotMark, WalError};
 use parking_lot::Mutex;
 
 use crate::consensus::combiner::Combiner;
-use crate::consensus::command::ThreadKind;
 use crate::peers::transport::Transport;
 use crate::threads::part::{NextTurn, Part, earliest};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
@@ -32,51 +26,32 @@ pub(crate) use writer::{LogWriter, Persist, warn_of_slow_sync};
 
 /// Most queued persists. Raft pauses at a full queue, because it cannot continue without its log.
 const QUEUE_MAX: usize = 4096;
-/// A write that takes longer than this leaves the next ones to the log thread, for [`SLOW_FOR`].
-const SLOW_WRITE: Duration = Duration::from_millis(20);
-const SLOW_FOR: Duration = Duration::from_secs(5);
 /// Time between two attempts to write a record on a full disk.
 const RECORD_RETRY: Duration = Duration::from_millis(100);
 
 enum LogCommand {
-    Persist {
-        persist: Persist,
-        next_round: Option<Duration>,
-    },
-    Snapshot {
-        mark: SnapshotMark,
-        done: Box<dyn FnOnce() + Send>,
-    },
+    Persist { persist: Persist, next_round: Option<Duration> },
+    Snapshot { mark: SnapshotMark, done: Box<dyn FnOnce() + Send> },
     SyncCommitIndex,
-    /// Check whether a segment has to be prepared.
-    CheckSegment,
     Stop,
 }
 
-/// Sends commands to the log thread, or writes on the caller's thread.
+/// Sends commands to the log thread.
 #[derive(Clone)]
 pub(crate) struct LogHandle {
     commands: Sender<LogCommand>,
     log: Arc<SharedLog>,
 }
 
-/// State shared by all threads that write the log.
+/// State that the log thread shares with its handles.
 struct SharedLog {
-    writer: Mutex<LogWriter>,
-    /// Persists that are queued but not yet written. Other persists must not overtake them.
+    /// Persists that are queued but not yet written.
     queued: AtomicUsize,
     queued_bytes: AtomicU64,
     progress: Arc<SyncProgress>,
     persisted: Mutex<Option<Mark>>,
-    /// Until when the disk counts as slow, in milliseconds of the member's clock.
-    slow_until_ms: AtomicU64,
-    /// Whether the log thread's last sync was slow. The disk then counts as slow for longer.
-    was_last_sync_slow: AtomicBool,
-    clock: Arc<dyn Clock>,
     /// Whether the member is stopping, so that writes no longer wait for disk space.
     stopping: AtomicBool,
-    stop: StopSignal,
-    transport: Arc<dyn Transport>,
 }
 
 impl LogHandle {
@@ -112,63 +87,6 @@ impl LogHandle {
     /// Returns how far the log is behind the writes that it was given.
     pub(crate) fn progress(&self) -> &SyncProgress {
         &self.log.progress
-    }
-
-    /// Returns whether recent writes were fast.
-    pub(crate) fn is_disk_fast(&self) -> bool {
-        millis(self.log.clock.now()) >= self.log.slow_until_ms.load(Ordering::Relaxed)
-            && !self.log.was_last_sync_slow.load(Ordering::Relaxed)
-    }
-
-    /// Writes on the caller's thread and returns the mark, which is durable then. If other persists
-    /// wait or the log is busy, the persist is queued instead.
-    ///
-    /// Two thread wake-ups cost more than the write. A lone voter can write here because it has no
-    /// follower to talk to, and a follower because its leader waits for nothing else.
-    ///
-    /// A write that might wait for disk space is always queued.
-    pub(crate) fn persist_inline(&self, persist: Persist) -> Option<Mark> {
-        let free = self.log.queued.load(Ordering::Acquire) == 0 && persist.snapshot.is_none();
-        let writer = free.then(|| self.log.writer.try_lock()).flatten();
-        let Some(mut writer) = writer.filter(|writer| writer.has_space_for(&persist)) else {
-            self.persist(persist, None);
-            return None;
-        };
-        let mark = persist.mark;
-        let mut batch = PersistBatch::from(persist);
-        let begun = self.log.clock.now();
-        self.log.progress.count_submitted();
-        match writer.save(&mut batch) {
-            Ok(()) => self.log.progress.complete(1),
-            Err(error) if error.may_retry() => {
-                // The file system had promised the space. The WAL still has the records, and the
-                // log thread may wait for space.
-                let then_send = std::mem::take(&mut batch.then_send);
-                self.log.progress.complete(1);
-                self.persist(
-                    Persist { must_sync: true, mark, then_send, ..Persist::default() },
-                    None,
-                );
-                return None;
-            }
-            Err(error) => {
-                self.log.stop.fail(save_failed(&error));
-                return None;
-            }
-        }
-        let ended = self.log.clock.now();
-        if ended.saturating_sub(begun) > SLOW_WRITE {
-            self.log.slow_until_ms.store(millis(ended + SLOW_FOR), Ordering::Relaxed);
-        }
-        if !batch.then_send.is_empty() {
-            fail_point!("raftBeforeFollowerSend");
-            self.log.transport.send(batch.then_send);
-        }
-        if writer.wants_segment() {
-            // A full queue means that the thread is awake and will check by itself.
-            let _ = self.commands.try_send(LogCommand::CheckSegment);
-        }
-        Some(mark)
     }
 
     /// Writes a snapshot record, removes the segments that the snapshot covers, then calls `done`.
@@ -211,6 +129,9 @@ fn save_failed(error: &WalError) -> String {
 
 /// The part of the log thread.
 pub(crate) struct LogPart {
+    writer: LogWriter,
+    stop: StopSignal,
+    transport: Arc<dyn Transport>,
     log: Arc<SharedLog>,
     commands: Receiver<LogCommand>,
     consensus: Arc<Combiner>,
@@ -233,38 +154,42 @@ impl LogPart {
     ) -> (LogHandle, LogPart) {
         let (sender, commands) = bounded(QUEUE_MAX);
         let log = Arc::new(SharedLog {
-            slow_until_ms: AtomicU64::new(0),
-            was_last_sync_slow: AtomicBool::new(false),
-            clock: Arc::clone(&writer.clock),
             progress: Arc::clone(&writer.progress),
-            writer: Mutex::new(writer),
             queued: AtomicUsize::new(0),
             queued_bytes: AtomicU64::new(0),
             persisted: Mutex::new(None),
             stopping: AtomicBool::new(false),
-            stop,
-            transport,
         });
         let handle = LogHandle { commands: sender, log: Arc::clone(&log) };
-        let (batch, on_recorded, postponed, next_round) = (None, None, None, None);
-        (handle, LogPart { log, commands, consensus, batch, on_recorded, postponed, next_round })
+        let part = LogPart {
+            writer,
+            stop,
+            transport,
+            log,
+            commands,
+            consensus,
+            batch: None,
+            on_recorded: None,
+            postponed: None,
+            next_round: None,
+        };
+        (handle, part)
     }
 
     fn try_turn(&mut self) -> Result<NextTurn, WalError> {
-        if self.next_round.take_if(|due| *due <= self.log.clock.now()).is_some() {
-            self.consensus.run_pending(ThreadKind::Log);
+        if self.next_round.take_if(|due| *due <= self.writer.clock.now()).is_some() {
+            self.consensus.run_pending();
         }
         if self.batch.is_none() {
             self.fill_batch();
         }
         self.write_batch()?;
         match self.postponed {
-            Some(LogCommand::Stop) => self.log.writer.lock().end().map(|()| NextTurn::Never),
+            Some(LogCommand::Stop) => self.writer.end().map(|()| NextTurn::Never),
             None if self.commands.is_empty() => {
                 // The next segment is prepared while the thread is idle.
-                let mut writer = self.log.writer.lock();
-                writer.prepare_next();
-                Ok(NextTurn::OnInput(earliest(self.next_round, writer.segment_due())))
+                self.writer.prepare_next();
+                Ok(NextTurn::OnInput(earliest(self.next_round, self.writer.segment_due())))
             }
             _ => Ok(NextTurn::Now),
         }
@@ -287,7 +212,6 @@ impl LogPart {
                     return;
                 }
                 LogCommand::SyncCommitIndex => self.batch.get_or_insert_default().must_sync = true,
-                LogCommand::CheckSegment => {}
                 later => {
                     self.postponed = Some(later);
                     return;
@@ -300,12 +224,7 @@ impl LogPart {
     fn write_batch(&mut self) -> Result<(), WalError> {
         let log = &*self.log;
         if let Some(batch) = &mut self.batch {
-            let begun = log.clock.now();
-            log.writer.lock().save(batch)?;
-            if batch.must_sync && batch.mark.is_some() {
-                let is_slow = log.clock.now().saturating_sub(begun) > SLOW_WRITE;
-                log.was_last_sync_slow.store(is_slow, Ordering::Relaxed);
-            }
+            self.writer.save(batch)?;
         }
         if let Some(done) = self.on_recorded.take() {
             done();
@@ -317,13 +236,13 @@ impl LogPart {
         };
         if !then_send.is_empty() {
             fail_point!("raftBeforeFollowerSend");
-            log.transport.send(then_send);
+            self.transport.send(then_send);
         }
         *log.persisted.lock() = Some(mark);
         log.queued.fetch_sub(count, Ordering::AcqRel);
         log.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
         log.progress.complete(count);
-        self.consensus.run_pending(ThreadKind::Log);
+        self.consensus.run_pending();
         Ok(())
     }
 }
@@ -333,14 +252,14 @@ impl Part for LogPart {
         match self.try_turn() {
             Ok(next) => next,
             Err(error) if !error.may_retry() => {
-                self.log.stop.fail(save_failed(&error));
+                self.stop.fail(save_failed(&error));
                 NextTurn::Never
             }
             Err(error) if self.log.stopping.load(Ordering::Acquire) => {
                 tracing::warn!(%error, "the member stops without disk space for its pending entries; none of them was acknowledged");
                 NextTurn::Never
             }
-            Err(_) => NextTurn::At(self.log.clock.now() + RECORD_RETRY),
+            Err(_) => NextTurn::At(self.writer.clock.now() + RECORD_RETRY),
         }
     }
 

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use mainstay_backend::BackendError;
 use mainstay_backend::bolt::Error;
-use mainstay_env_os::yield_core;
 
 use crate::shared::Shared;
 use crate::threads::queue::{Receiver, RecvError};
@@ -27,7 +26,6 @@ pub(crate) struct Scrub {
 impl Scrub {
     /// Runs until the channel closes.
     pub(crate) fn run(self, stop: &Receiver<()>) {
-        self.shared.disk.set_io_hook(yield_core);
         let period = self.shared.options.scrub_period;
         let mut rest = FIRST_PASS_DELAY.min(period);
         while let Err(RecvError::Timeout) = stop.recv_timeout(rest) {

@@ -10,10 +10,6 @@ use mainstay_env::Clock;
 use crate::threads::queue::Inbox;
 use crate::threads::watchdog::Activity;
 
-/// Time after which a thread hands the rest of another part's work over to the thread of that part.
-/// A small request may still read large or cold rows, and the thread holds raft's lock meanwhile.
-pub(crate) const INLINE_TIME_MAX: Duration = Duration::from_millis(1);
-
 /// A state machine with an inbox.
 pub trait Part: Send {
     /// Does a bounded amount of the work that is queued or due.

@@ -139,9 +139,9 @@ impl<T> Sender<T> {
         }
     }
 
-    /// Returns the number of queued items.
-    pub(crate) fn len(&self) -> usize {
-        self.0.state.lock().items.len()
+    /// Returns the number of queued items that `matches` accepts.
+    pub(crate) fn count(&self, matches: impl Fn(&T) -> bool) -> usize {
+        self.0.state.lock().items.iter().filter(|item| matches(item)).count()
     }
 
     /// Queues an item. Blocks while the queue is full, and fails only when the receiver is gone.

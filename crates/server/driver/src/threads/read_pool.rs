@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use mainstay_env::Disk;
-use mainstay_env_os::{lower_priority, yield_core};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -47,8 +45,8 @@ const QUEUE_MAX: usize = 4096;
 pub(crate) struct ReadPool {
     queue: Queue,
     threads: usize,
-    /// Queue of one more thread, which has a low priority.
-    low_priority: Queue,
+    /// Queue of one more thread, for long work that must not delay reads.
+    background: Queue,
 }
 
 /// A queue, and a permit for each of its free places.
@@ -77,30 +75,27 @@ impl Queue {
 pub(crate) struct ReadWorkers {
     threads: usize,
     work: Receiver<PoolCommand>,
-    low_priority_work: Receiver<PoolCommand>,
+    background_work: Receiver<PoolCommand>,
 }
 
 impl ReadWorkers {
     /// Starts the threads. The caller joins the returned handles.
-    pub(crate) fn start(self, disk: &Arc<dyn Disk>) -> std::io::Result<Vec<JoinHandle<()>>> {
+    pub(crate) fn start(self) -> std::io::Result<Vec<JoinHandle<()>>> {
         let name = "read-background".to_owned();
-        let mut joins = vec![spawn_worker(name, self.low_priority_work, disk, lower_priority)?];
+        let mut joins = vec![spawn_worker(name, self.background_work)?];
         for n in 0..self.threads {
-            joins.push(spawn_worker(format!("read-{n}"), self.work.clone(), disk, || ())?);
+            joins.push(spawn_worker(format!("read-{n}"), self.work.clone())?);
         }
         Ok(joins)
     }
 }
 
 impl ReadPool {
-    /// Creates a pool for `threads` threads and one of low priority.
+    /// Creates a pool for `threads` threads and one for background work.
     pub(crate) fn new(threads: usize) -> (ReadPool, ReadWorkers) {
         let (queue, work) = Queue::new();
-        let (low_priority, low_priority_work) = Queue::new();
-        (
-            ReadPool { queue, threads, low_priority },
-            ReadWorkers { threads, work, low_priority_work },
-        )
+        let (background, background_work) = Queue::new();
+        (ReadPool { queue, threads, background }, ReadWorkers { threads, work, background_work })
     }
 
     /// Queues work.
@@ -113,10 +108,9 @@ impl ReadPool {
         self.queue.sender.force_send_first(PoolCommand::Run(work));
     }
 
-    /// Queues work for the thread of low priority. Other threads go first where all processors are
-    /// busy.
-    pub(crate) async fn run_low_priority(&self, work: Job) -> Result<(), RequestError> {
-        self.low_priority.push(work).await
+    /// Queues work for the thread `read-background`.
+    pub(crate) async fn run_in_background(&self, work: Job) -> Result<(), RequestError> {
+        self.background.push(work).await
     }
 
     /// Ends the threads after all queued work.
@@ -125,20 +119,12 @@ impl ReadPool {
             // A closed queue means that the threads have ended.
             let _ = self.queue.sender.send(PoolCommand::Stop);
         }
-        let _ = self.low_priority.sender.send(PoolCommand::Stop);
+        let _ = self.background.sender.send(PoolCommand::Stop);
     }
 }
 
-fn spawn_worker(
-    name: String,
-    work: Receiver<PoolCommand>,
-    disk: &Arc<dyn Disk>,
-    on_start: fn(),
-) -> std::io::Result<JoinHandle<()>> {
-    let disk = Arc::clone(disk);
+fn spawn_worker(name: String, work: Receiver<PoolCommand>) -> std::io::Result<JoinHandle<()>> {
     std::thread::Builder::new().name(name).spawn(move || {
-        on_start();
-        disk.set_io_hook(yield_core);
         while let Ok(PoolCommand::Run(job)) = work.recv() {
             job();
         }

@@ -67,9 +67,7 @@ fn attach_stream<B>(
         );
         return Err(refused(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
     }
-    let connection = request.extensions().get().cloned();
-    let body =
-        StreamWriter::attach(Arc::clone(shared), peer, kind, connection).ok_or_else(unknown)?;
+    let body = StreamWriter::attach(Arc::clone(shared), peer, kind).ok_or_else(unknown)?;
     Ok(Response::new(Box::pin(body)))
 }
 

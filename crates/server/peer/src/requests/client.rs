@@ -16,13 +16,13 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use mainstay_dial::{Proxy, TcpDialer, deadline_after, host_and_port};
 use mainstay_tls::{ClientTls, RevocationGuard, run_until_revoked};
-use mainstay_types::limits::{PEER_IDLE_CONNECTIONS_MAX, PEER_RESPONSE_BYTES_MAX};
+use mainstay_types::limits::{PEER_DIALS_MAX, PEER_RESPONSE_BYTES_MAX};
 use mainstay_types::url::{Address, Origin};
 use parking_lot::Mutex;
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 
 use crate::options::Options;
@@ -269,23 +269,28 @@ impl From<NoResponse> for io::Error {
     }
 }
 
-/// Idle connections to one peer.
-#[derive(Default)]
-pub(crate) struct ConnectionPool(Mutex<Vec<(Origin, Connection)>>);
+/// Connections to one peer, each of which carries one request at a time. A connection stays open
+/// until the peer closes it, because a new one costs a handshake.
+pub(crate) struct ConnectionPool {
+    idle: Mutex<Vec<(Origin, Connection)>>,
+    /// One permit for each connection. Further requests wait.
+    requests: Semaphore,
+    /// Permits to open a connection. Most of a burst of requests then finds an idle one.
+    dials: Semaphore,
+}
 
 impl ConnectionPool {
-    fn take(&self, origin: &Origin) -> Option<Connection> {
-        let mut idle = self.0.lock();
-        idle.retain(|(_, connection)| !connection.sender.is_closed());
-        let at = idle.iter().rposition(|(known, _)| known == origin)?;
-        Some(idle.swap_remove(at).1)
+    pub(crate) fn new(connections: usize) -> ConnectionPool {
+        let (requests, dials) = (Semaphore::new(connections), Semaphore::new(PEER_DIALS_MAX));
+        ConnectionPool { idle: Mutex::default(), requests, dials }
     }
 
-    fn put(&self, origin: Origin, connection: Connection) {
-        let mut idle = self.0.lock();
-        if idle.len() < PEER_IDLE_CONNECTIONS_MAX && !connection.sender.is_closed() {
-            idle.push((origin, connection));
-        }
+    fn take(&self, origin: &Origin) -> Option<Connection> {
+        let mut idle = self.idle.lock();
+        // Connections to another URL are closed, so that there are never more than permits.
+        std::iter::from_fn(|| idle.pop())
+            .find(|(known, connection)| known == origin && !connection.sender.is_closed())
+            .map(|(_, connection)| connection)
     }
 
     /// Sends a request, and reads the whole response. If the peer has just closed an idle
@@ -300,7 +305,14 @@ impl ConnectionPool {
         origin: &Origin,
         request: impl Fn() -> Request<RequestBody>,
     ) -> Result<FullResponse, NoResponse> {
+        // The semaphores are never closed.
+        let _permit = self.requests.acquire().await;
+        let mut dial = None;
+        if self.idle.lock().is_empty() {
+            dial = self.dials.acquire().await.ok();
+        }
         if let Some(mut idle) = self.take(origin) {
+            dial = None;
             let request = request();
             let only_asks = request.method() == Method::GET;
             match idle.try_send(request).await {
@@ -311,6 +323,7 @@ impl ConnectionPool {
             }
         }
         let mut connection = dialer.connect(origin).await.map_err(NoResponse::Unsent)?;
+        drop(dial);
         let response = connection.try_send(request()).await?;
         self.finish(origin, connection, response).await
     }
@@ -322,7 +335,7 @@ impl ConnectionPool {
         response: Response<Incoming>,
     ) -> Result<FullResponse, NoResponse> {
         let answer = read_response(response).await.map_err(NoResponse::MaybeSent)?;
-        self.put(origin.clone(), connection);
+        self.idle.lock().push((origin.clone(), connection));
         Ok(answer)
     }
 }

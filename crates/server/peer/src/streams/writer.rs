@@ -1,8 +1,9 @@
 //! Writer of a message stream to a peer: the body of the response to the peer's request.
 //!
 //! The body runs on the thread that serves the peer's connection. All queued messages leave in one
-//! write, see `output`.
+//! write.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::Future as _;
 use std::pin::Pin;
@@ -10,17 +11,18 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use http_body::Frame;
-use mainstay_connections::BodyWriter;
-use parking_lot::Mutex;
+use mainstay_raft::Message;
+use mainstay_types::limits::PEER_STREAM_WRITE_BYTES;
 use tokio::time::{Instant, Sleep};
 
+use crate::codec::{AppEncoder, encode_plain, encode_plain_heartbeat};
 use crate::peer::Peer;
 use crate::shared::Shared;
 use crate::status::Direction;
 use crate::streams::StreamKind;
-use crate::streams::output::{DirectOutput, Output};
+use crate::streams::queue::Polled;
 
 /// Time between two heartbeats of a stream (etcd, `ConnReadTimeout` / 3).
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(5_000 / 3);
@@ -32,10 +34,10 @@ pub(crate) struct StreamWriter {
     kind: StreamKind,
     /// Number of this stream in its queue.
     stream: u64,
-    output: Arc<Mutex<Output>>,
-    /// The connection, if the server shares it. The first poll moves it to `direct`.
-    connection: Option<BodyWriter>,
-    direct: Option<Arc<DirectOutput>>,
+    encoder: AppEncoder,
+    /// Messages of which no byte has left.
+    taken: VecDeque<Message>,
+    encoded: BytesMut,
     heartbeat: Pin<Box<Sleep>>,
 }
 
@@ -46,7 +48,6 @@ impl StreamWriter {
         shared: Arc<Shared>,
         peer: Arc<Peer>,
         kind: StreamKind,
-        connection: Option<BodyWriter>,
     ) -> Option<StreamWriter> {
         let attached = peer.stream_queue(kind).attach()?;
         let (local, remote) = (shared.me().1, peer.id);
@@ -78,15 +79,34 @@ impl StreamWriter {
             "established TCP streaming connection with remote peer"
         );
         Some(StreamWriter {
-            output: Arc::new(Mutex::new(Output::new(Arc::clone(&peer), kind, attached.stream))),
             shared,
             peer,
             kind,
             stream: attached.stream,
-            connection,
-            direct: None,
+            encoder: AppEncoder::default(),
+            taken: VecDeque::new(),
+            encoded: BytesMut::new(),
             heartbeat: Box::pin(tokio::time::sleep(HEARTBEAT_INTERVAL)),
         })
+    }
+
+    /// Encodes a due heartbeat and taken messages, up to [`PEER_STREAM_WRITE_BYTES`].
+    fn encode(&mut self, is_heartbeat_due: bool) -> Bytes {
+        if is_heartbeat_due {
+            match self.kind {
+                StreamKind::App => self.encoder.heartbeat(&mut self.encoded),
+                StreamKind::Plain => encode_plain_heartbeat(&mut self.encoded),
+            }
+        }
+        while self.encoded.len() < PEER_STREAM_WRITE_BYTES {
+            let Some(message) = self.taken.pop_front() else { break };
+            match self.kind {
+                StreamKind::App => self.encoder.encode(&message, &mut self.encoded),
+                StreamKind::Plain => encode_plain(&message, &mut self.encoded),
+            }
+        }
+        self.peer.stats.sent_bytes.inc_by(self.encoded.len() as u64);
+        self.encoded.split().freeze()
     }
 
     /// Returns whether a heartbeat of the stream is due.
@@ -109,18 +129,15 @@ impl http_body::Body for StreamWriter {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = &mut *self;
-        if let Some(connection) = this.connection.take() {
-            connection.wait_for_head(cx.waker());
-            let (output, task) = (Arc::clone(&this.output), cx.waker().clone());
-            this.direct = Some(Arc::new(DirectOutput { output, connection, task }));
-        }
         let is_heartbeat_due = this.is_heartbeat_due(cx);
-        let mut output = this.output.lock();
-        output.is_heartbeat_due |= is_heartbeat_due;
-        match &this.direct {
-            Some(direct) => direct.poll_write(&mut output, usize::MAX).map(|()| None),
-            None => output.poll_piece(cx.waker()).map(|piece| piece.map(Frame::data).map(Ok)),
+        if this.taken.is_empty() {
+            match this.peer.stream_queue(this.kind).poll(this.stream, &mut this.taken, cx.waker()) {
+                Polled::End => return Poll::Ready(None),
+                Polled::Empty if !is_heartbeat_due => return Poll::Pending,
+                Polled::Empty | Polled::Messages => {}
+            }
         }
+        Poll::Ready(Some(Ok(Frame::data(this.encode(is_heartbeat_due)))))
     }
 }
 
@@ -147,7 +164,7 @@ impl Drop for StreamWriter {
             "lost TCP streaming connection with remote peer"
         );
         self.peer.status.deactivate("write", self.kind.name(), "connection closed");
-        let unsent = std::mem::take(&mut self.output.lock().taken);
+        let unsent = std::mem::take(&mut self.taken);
         if !lost.is_empty() || !unsent.is_empty() {
             self.peer.stats.sent_failures.inc();
         }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use mainstay_connections::{BodyWriter, RaftHttpHandler as _, SharedStream};
+use mainstay_connections::RaftHttpHandler as _;
 use mainstay_driver::{DbCopy, DbExport, TermReport, Transport as _};
 use mainstay_membership::{Member, Membership};
 use mainstay_peer::{
@@ -303,11 +303,11 @@ async fn accept(listener: tokio::net::TcpListener, face: Arc<PeerHttp>, tls: Tls
         let (face, tls) = (Arc::clone(&face), tls.clone());
         tokio::task::spawn_local(async move {
             match tls {
-                None => serve(SharedStream::new(socket), face, remote).await,
+                None => serve(socket, face, remote).await,
                 Some(tls) => {
                     let acceptor = tokio_rustls::TlsAcceptor::from(tls);
                     if let Ok(stream) = acceptor.accept(socket).await {
-                        serve(SharedStream::new(stream), face, remote).await;
+                        serve(stream, face, remote).await;
                     }
                 }
             }
@@ -315,10 +315,13 @@ async fn accept(listener: tokio::net::TcpListener, face: Arc<PeerHttp>, tls: Tls
     }
 }
 
-async fn serve((io, writer): (SharedStream, BodyWriter), face: Arc<PeerHttp>, remote: SocketAddr) {
+async fn serve(
+    io: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
+    face: Arc<PeerHttp>,
+    remote: SocketAddr,
+) {
     let remote = remote.to_string();
-    let service = service_fn(|mut request: hyper::Request<_>| {
-        request.extensions_mut().insert(writer.clone());
+    let service = service_fn(|request: hyper::Request<_>| {
         let answer = face.handle(request, &remote);
         async move { Ok::<_, std::convert::Infallible>(answer.await) }
     });

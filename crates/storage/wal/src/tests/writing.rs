@@ -258,7 +258,6 @@ fn saves_on_a_full_disk_are_written_later() {
         }
     };
     assert!(refused.is_full() && refused.to_string().contains(".wal"), "{refused}");
-    assert!(!wal.fits(1));
     let crashed = disk.crash_with(Unsynced::Kept, 1);
     assert_eq!(read(&crashed, dir(), &ZERO).unwrap().entries.len() as u64, saved);
     // The disk is still full, so further saves fail as well.

@@ -10,7 +10,7 @@ use mainstay_archive::{Archive, ArchiveError, Archiver, Keeper, Position};
 use mainstay_config::ArchiveConfig;
 use mainstay_driver::{ArchiveLink, Handle};
 use mainstay_env::{Clock, Disk};
-use mainstay_env_os::{OsClock, OsDisk, OsRng, lower_priority, yield_core};
+use mainstay_env_os::{OsClock, OsDisk, OsRng};
 
 use super::failures::{Failures, RETRY_INTERVAL};
 
@@ -141,19 +141,11 @@ fn keep(
     link: &Arc<ArchiveLink>,
     position: &std::sync::Weak<ArcSwapOption<Position>>,
 ) {
-    let make_way = std::sync::Once::new();
     let mut failures = Failures::new(
         Some(Arc::clone(link)),
         "failed to write a base of the archive, or to clean it up",
     );
     while let Some(position) = position.upgrade().map(|position| position.load_full()) {
-        // Nothing can be restored without a base, so a busy machine must not starve the first one.
-        if link.stats.base.get() != 0 {
-            make_way.call_once(|| {
-                lower_priority();
-                OsDisk.set_io_hook(yield_core);
-            });
-        }
         let step = position.map_or(Ok(()), |position| keeper.step(&position));
         if let Some(listing) = keeper.listing() {
             let seconds = |millis: Option<u64>| (millis.unwrap_or(0) / 1000).cast_signed();

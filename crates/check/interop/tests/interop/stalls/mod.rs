@@ -87,11 +87,11 @@ fn readiness_names_the_threads_of_the_transport_while_they_are_held() {
         Hold::start(*thread, TIMEOUT).expect("the thread runs")
     };
     let readiness = || cluster.http_get(0, "/readyz").expect("the member answers");
-    let holds = ["peer", "peer-query"].map(hold);
-    until("both threads are named", || {
+    let holds = hold("peer");
+    until("the thread is named", || {
         let text = readiness();
         let names: Vec<&str> = text.split([' ', ',', '\n']).collect();
-        names.contains(&"peer") && names.contains(&"peer-query")
+        names.contains(&"peer")
     });
     drop(holds);
     until("the member is ready again", || !readiness().contains("failed"));

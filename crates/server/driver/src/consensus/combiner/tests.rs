@@ -10,7 +10,7 @@ use mainstay_types::MemberId;
 use parking_lot::{Condvar, Mutex};
 
 use super::{Combiner, ConsensusPart, Work};
-use crate::consensus::command::{Command, Flow, ThreadKind};
+use crate::consensus::command::{Command, Flow};
 use crate::threads::part::{self, NextTurn};
 use crate::threads::queue::{Receiver, bounded};
 
@@ -26,7 +26,7 @@ struct Counts {
     /// Number of commands from each thread.
     commands: [u64; 4],
     /// Threads that have run a turn with a command, in order.
-    turns: Vec<ThreadKind>,
+    turns: Vec<thread::ThreadId>,
     drained: bool,
     ended: bool,
 }
@@ -50,7 +50,7 @@ struct Counter {
 }
 
 impl Work for Counter {
-    fn run_turn(&mut self, thread: ThreadKind) -> Flow {
+    fn run_turn(&mut self) -> Flow {
         let mut counts = self.tally.state.lock();
         let mut is_idle = true;
         while let Some(command) = self.commands.try_recv() {
@@ -62,7 +62,7 @@ impl Work for Counter {
             is_idle = false;
         }
         if !is_idle {
-            counts.turns.push(thread);
+            counts.turns.push(thread::current().id());
             self.tally.changed.notify_all();
         }
         if self.stopping { Flow::Stop } else { Flow::Continue }
@@ -133,12 +133,7 @@ fn the_lock_holder_misses_no_command() {
                 scope.spawn(move || {
                     for round in 1..=ROUNDS {
                         count(combiner, of);
-                        let shard = of % 2 == 0;
-                        combiner.run_pending(if shard {
-                            ThreadKind::Shard
-                        } else {
-                            ThreadKind::Peer
-                        });
+                        combiner.run_pending();
                         tally.wait(of, round);
                     }
                 });
@@ -146,22 +141,22 @@ fn the_lock_holder_misses_no_command() {
         });
     });
     assert_eq!(counts.commands, [ROUNDS; 4]);
-    assert!(counts.turns.iter().any(|thread| *thread != ThreadKind::Consensus));
+    assert!(counts.turns.iter().any(|thread| *thread != counts.turns[0]));
     assert!(counts.drained && counts.ended);
 }
 
 #[test]
-fn a_caller_leaves_work_that_blocks_to_the_consensus_thread() {
+fn a_caller_leaves_work_to_the_consensus_thread_while_the_log_lags_or_the_member_stops() {
     for (has_capacity, own_thread_only) in [(false, false), (true, true)] {
         let counts = with_counter(has_capacity, |combiner, tally| {
             combiner.restrict_to_own_thread(own_thread_only);
             for round in 1..=100 {
                 count(combiner, 0);
-                combiner.run_pending(ThreadKind::Shard);
+                combiner.run_pending();
                 tally.wait(0, round);
             }
         });
-        assert!(counts.turns.iter().all(|thread| *thread == ThreadKind::Consensus));
+        assert!(counts.turns.iter().all(|thread| *thread != thread::current().id()));
     }
 }
 
@@ -170,7 +165,7 @@ fn a_stop_that_a_caller_processes_ends_the_consensus_thread() {
     let counts = with_counter(true, |combiner, tally| {
         combiner.restrict_to_own_thread(false);
         combiner.try_send_unannounced(Command::Stop).expect("the queue is open");
-        combiner.run_pending(ThreadKind::Log);
+        combiner.run_pending();
         let mut counts = tally.state.lock();
         let waited = tally.changed.wait_while_for(&mut counts, |now| !now.ended, TIMEOUT);
         assert!(!waited.timed_out(), "the consensus thread still sleeps");

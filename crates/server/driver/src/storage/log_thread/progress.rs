@@ -18,7 +18,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// Time between two checks without a notification.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Progress shared by the threads that write the log and those that check it. Times are
+/// Progress shared by the log thread and those that check it. Times are
 /// milliseconds of the member's clock plus one, so that 0 means none.
 #[derive(Default)]
 pub(crate) struct SyncProgress {

@@ -75,7 +75,8 @@ fn persist_batch(snapshot: &Snapshot) -> PersistBatch {
         kind: EntryKind::Normal,
         data: Bytes::from(vec![b'e'; 700]),
     };
-    PersistBatch::from(Persist {
+    let mut batch = PersistBatch::default();
+    batch.add(Persist {
         snapshot: Some(Box::new(snapshot.clone())),
         hard_state: Some(HardState {
             term: Term(snapshot.term.0 + 1),
@@ -86,7 +87,8 @@ fn persist_batch(snapshot: &Snapshot) -> PersistBatch {
         must_sync: true,
         mark: Mark(1),
         then_send: Vec::new(),
-    })
+    });
+    batch
 }
 
 /// The commit index that makes a received snapshot count must be durable before the entries after

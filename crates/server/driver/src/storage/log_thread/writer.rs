@@ -67,14 +67,6 @@ pub(super) struct PersistBatch {
     pub(super) bytes: u64,
 }
 
-impl From<Persist> for PersistBatch {
-    fn from(persist: Persist) -> PersistBatch {
-        let mut batch = PersistBatch::default();
-        batch.add(persist);
-        batch
-    }
-}
-
 impl PersistBatch {
     pub(super) fn add(&mut self, persist: Persist) {
         self.bytes += persist.bytes();
@@ -144,11 +136,6 @@ impl LogWriter {
         };
         writer.observe_syncs();
         writer
-    }
-
-    /// Returns whether the file system has promised the space for `persist`.
-    pub(super) fn has_space_for(&self, persist: &Persist) -> bool {
-        self.wal.fits(persist.bytes()) && !self.space.is_log_waiting()
     }
 
     /// Makes a batch durable.
@@ -320,7 +307,7 @@ impl LogWriter {
         (!self.wal.has_prepared_segment()).then_some(self.retry_at)
     }
 
-    pub(super) fn wants_segment(&self) -> bool {
+    fn wants_segment(&self) -> bool {
         self.segment_due().is_some_and(|due| due <= self.clock.now())
     }
 

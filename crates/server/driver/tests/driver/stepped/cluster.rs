@@ -131,11 +131,6 @@ impl Cluster {
         cluster
     }
 
-    /// Makes each sync of a member take this much of the time of all members.
-    pub(super) fn set_sync_time(&self, n: usize, sync: Duration) {
-        self.nodes[n].disk.set_slow(SimClock::clone(&self.clock), Duration::ZERO, sync);
-    }
-
     /// Starts a new cluster, and runs it until all members serve. Returns the leader as well.
     pub(super) fn serving(size: usize, options: &Options) -> (Cluster, usize) {
         let mut cluster = Cluster::new(size, options);

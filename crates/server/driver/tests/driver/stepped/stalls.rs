@@ -7,15 +7,12 @@ use std::time::Duration;
 use mainstay_driver::simulation::PartName;
 use mainstay_driver::{ByteLimits, Options, RequestField, received_db_path};
 use mainstay_proto::{Message as _, authpb, etcdserverpb as pb, membershippb};
-use mainstay_raft::{Entry, Message, MessageKind, NodeStatus, Snapshot};
+use mainstay_raft::{Entry, Message, MessageKind, Snapshot};
 use mainstay_types::{Index, MemberId, Term, Version};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
 
 use super::cluster::Cluster;
-
-/// Bytes of an entry that is too large to be applied inline.
-const LARGE: usize = 300 << 10;
 
 /// A cluster without a version never ends its start.
 #[test]
@@ -23,7 +20,7 @@ fn a_leader_whose_applier_stalls_during_its_start_hands_over() {
     let mut cluster = Cluster::new(3, &Options::default());
     let leader = cluster.leader();
     cluster.nodes[leader].stalled.push(PartName::Apply);
-    drop(cluster.send_put(leader, LARGE));
+    drop(cluster.send_put(leader, 100));
     cluster.run_until("another member leads", |cluster| cluster.leader() != leader);
 }
 
@@ -56,7 +53,7 @@ impl Subscriber for HangingLogger {
 fn a_leader_whose_applier_hangs_in_the_logger_hands_over() {
     let (mut cluster, leader) = Cluster::serving(3, &Options::default());
     cluster.nodes[leader].stalled = vec![PartName::Apply, PartName::Background];
-    drop(cluster.send_put(leader, LARGE));
+    drop(cluster.send_put(leader, 100));
     // With only one logger, `tracing` disables a warning that another test's thread reaches first.
     let [logger, _second] = [(); 2].map(|()| Dispatch::new(HangingLogger));
     cluster.run_until("the background thread hangs too", |cluster| {
@@ -273,44 +270,4 @@ fn a_member_stops_when_it_learns_that_it_has_lost_acknowledged_entries() {
     cluster.start(follower);
     // The cluster panics with the reason of a member that stops.
     cluster.run_for(Duration::from_secs(1));
-}
-
-/// Gives a follower a message on the peer thread, and returns whether that
-/// thread has written the log.
-fn writes_inline(cluster: &Cluster, n: usize, message: Message) -> bool {
-    let (handle, before) = (cluster.handle(n), cluster.nodes[n].disk.steps());
-    handle.enqueue_message(message).expect("queued");
-    handle.process_enqueued();
-    cluster.nodes[n].disk.steps() > before
-}
-
-/// Raft gets no tick and answers no heartbeat while the peer thread syncs.
-#[test]
-fn the_peer_thread_syncs_no_vote_and_nothing_on_a_slow_disk() {
-    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
-    let (n, from) = ((leader + 1) % 3, cluster.nodes[leader].id);
-    let append = |cluster: &Cluster| {
-        let NodeStatus { id: to, term, last: index, .. } = cluster.member(n).core().status();
-        let entries = vec![Entry { term, index: index.next(), ..Entry::default() }];
-        let kind = MessageKind::App;
-        Message { kind, from, to, term, index, log_term: term, entries, ..Message::default() }
-    };
-    let write_on_log_thread = |cluster: &mut Cluster, sync| {
-        cluster.set_sync_time(n, sync);
-        cluster.handle(n).receive(append(cluster)).expect("queued");
-        cluster.part(n, PartName::Consensus).turn();
-        cluster.part(n, PartName::Log).turn();
-    };
-    cluster.run_for(Duration::from_secs(1));
-    assert!(writes_inline(&cluster, n, append(&cluster)));
-    write_on_log_thread(&mut cluster, Duration::from_millis(50));
-    assert!(!writes_inline(&cluster, n, append(&cluster)), "after a slow sync");
-    write_on_log_thread(&mut cluster, Duration::ZERO);
-    assert!(writes_inline(&cluster, n, append(&cluster)), "after a fast sync");
-    let next = append(&cluster);
-    let (kind, term, context) =
-        (MessageKind::Vote, Term(next.term.0 + 1), "CampaignTransfer".into());
-    let vote = Message { kind, term, context, entries: Vec::new(), ..next };
-    assert!(!writes_inline(&cluster, n, vote));
-    assert_eq!(cluster.member(n).core().status().term, term);
 }

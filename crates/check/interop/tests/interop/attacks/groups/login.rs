@@ -201,7 +201,7 @@ pub(crate) fn time(kind: Kind) -> Holes {
     let mut costs = [LoginCost { ticks: 0, shortest: Duration::MAX }; 3];
     // The names take turns, so that a busy period of the machine slows all of them.
     for n in 0..LOGINS {
-        // Passwords are compared at a low priority, so all turns together may take minutes.
+        // On a busy machine, all turns together may take minutes.
         with_timeout(async {
             let client = world.client().await;
             for (name, cost) in ["alice", "nobody-of-this-name", ""].into_iter().zip(&mut costs) {

@@ -26,7 +26,9 @@ fn an_own_snapshot_is_not_recorded_after_a_newer_one_of_the_leader() {
     let snapshot = Some(Box::new(Snapshot { index, term, ..Snapshot::default() }));
     let hard_state = Some(HardState { term, commit: index, ..HardState::default() });
     let received = Persist { snapshot, hard_state, must_sync: true, ..Persist::default() };
-    writer.save(&mut received.into()).expect("saves");
+    let mut batch = PersistBatch::default();
+    batch.add(received);
+    writer.save(&mut batch).expect("saves");
     let own = SnapshotMark { index: Index(21), term, conf_state: Some(ConfState::default()) };
     writer.save(&mut PersistBatch { record: Some(own), ..PersistBatch::default() }).expect("saves");
     let marks = mainstay_wal::valid_snapshots(&disk, Path::new("/m/wal")).expect("a log");
