@@ -31,12 +31,14 @@ pub struct Metadata {
 }
 
 /// Size and free space of a file system in bytes. Result of [`Disk::fs_stats`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FsStats {
     /// Total size.
     pub total: u64,
     /// Free space for processes without special rights.
     pub free: u64,
+    /// Whether the files take memory, as on tmpfs.
+    pub is_in_memory: bool,
 }
 
 /// A file system. Changes of names (create, rename, remove) are durable only after

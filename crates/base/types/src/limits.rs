@@ -22,10 +22,8 @@ pub const TXN_DEPTH_MAX: usize = TXN_OPS_DEFAULT + 1;
 
 /// Largest lease TTL in seconds (etcd).
 pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
-/// Leases that are revoked every half a second beside a member of etcd (etcd, `leaseRevokeRate` / 2).
+/// Leases that are revoked together, by etcd twice a second (etcd, `leaseRevokeRate` / 2).
 pub const LEASE_REVOKES_PER_RUN: usize = 500;
-/// Revocations that a leader proposes together otherwise, at least and at most (ours).
-pub const LEASE_REVOKES_PER_BATCH: std::ops::RangeInclusive<usize> = 64..=2_048;
 /// Lease checkpoints in one log entry (etcd, `maxLeaseCheckpointBatchSize`).
 pub const LEASE_CHECKPOINTS_PER_ENTRY: usize = 1000;
 /// Checkpoint entries that a leader proposes in one run of its timer, every half a second. etcd
@@ -46,7 +44,7 @@ pub const QUOTA_BYTES_DEFAULT: i64 = 2 * 1024 * 1024 * 1024;
 pub const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;
 /// Applied entries between raft snapshots, in bytes (ours). A start holds them in memory.
 pub const SNAPSHOT_BYTES: u64 = 256 << 20;
-/// Entries that are kept in memory after a snapshot, for slow followers (etcd).
+/// Entries that are kept after a snapshot, for slow followers (etcd).
 pub const SNAPSHOT_CATCHUP_ENTRIES_DEFAULT: u64 = 5_000;
 
 /// Committed entries that may wait to be applied before proposals are refused (etcd,
@@ -68,11 +66,11 @@ pub const PROPOSALS_BLOCKED_BYTES_MAX: u64 = 2 << 30;
 /// Entries of raft's log that are not applied yet, in bytes, give or take a message (ours). Beyond
 /// that, proposals wait and a follower takes no further entries.
 pub const RAFT_BACKLOG_BYTES_MAX: u64 = 64 << 20;
-/// Applied entries that are kept in memory for slow followers, in bytes (ours). Four times as many
-/// are kept for the receiver of a snapshot.
-pub const CATCHUP_BYTES_MAX: u64 = 256 << 20;
-/// The same in a cluster of one member (ours). A new member that needs more gets a snapshot.
-pub const CATCHUP_ALONE_BYTES_MAX: u64 = 8 << 20;
+/// Applied entries that are kept in memory for slow followers, in bytes (ours). Older ones are read
+/// from the log files.
+pub const CATCHUP_BYTES_MAX: u64 = 16 << 20;
+/// Free bytes of the disk below which no segment of the log is kept for a follower or the archive.
+pub const KEPT_LOG_FREE_BYTES_MIN: u64 = 8 * WAL_SEGMENT_BYTES;
 /// Rows that are applied but not in the db file, in bytes, give or take an entry (ours). Beyond
 /// that, the applier waits. More may wait for a full disk, so that alarms and deletions are applied.
 pub const OVERLAY_BYTES_MAX: u64 = 64 << 20;

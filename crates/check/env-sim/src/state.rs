@@ -185,7 +185,7 @@ impl State {
     pub(crate) fn disk_space(&self) -> FsStats {
         let total = self.capacity.unwrap_or(u64::MAX);
         let free = if self.hides_free_space { 0 } else { total.saturating_sub(self.used()) };
-        FsStats { total, free }
+        FsStats { total, free, is_in_memory: false }
     }
 
     pub(crate) fn node(&self, inode: Inode) -> &Node {

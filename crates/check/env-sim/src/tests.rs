@@ -258,9 +258,15 @@ fn a_full_disk_says_so() {
     assert_eq!(error.kind(), ErrorKind::StorageFull);
     assert_eq!(file.allocate(5000).unwrap_err().kind(), ErrorKind::StorageFull);
     file.write_at(0, &[2; 4000]).unwrap();
-    assert_eq!(disk.fs_stats("/".as_ref()).unwrap(), FsStats { total: 4000, free: 0 });
+    assert_eq!(
+        disk.fs_stats("/".as_ref()).unwrap(),
+        FsStats { total: 4000, free: 0, is_in_memory: false }
+    );
     disk.set_capacity(Some(5000));
-    assert_eq!(disk.fs_stats("/".as_ref()).unwrap(), FsStats { total: 5000, free: 1000 });
+    assert_eq!(
+        disk.fs_stats("/".as_ref()).unwrap(),
+        FsStats { total: 5000, free: 1000, is_in_memory: false }
+    );
     disk.set_capacity(None);
     file.allocate(5000).unwrap();
     assert_eq!(disk.used(), 5000);

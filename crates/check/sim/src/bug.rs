@@ -138,7 +138,7 @@ bugs! {
         "a deposed leader forwards a kept proposal twice";
     /// docs/design/full-disk.md.
     DiskAlarmStays = "disk-alarm-stays",
-        "only a member whose disk was full since its start disarms the alarm for full disks";
+        "only a leader whose disk was full since its start disarms the alarm for full disks";
     /// docs/design/departures.md, apply beside raft.
     ChangeOverSnapshot = "change-over-snapshot",
         "raft applies an old configuration change on top of the configuration of a newer snapshot";
@@ -184,12 +184,6 @@ bugs! {
     /// docs/design/departures.md, renewals.
     CountdownDuringStart = "countdown-during-start",
         "leases count down on a leader that does not accept clients yet";
-    /// docs/design/full-disk.md.
-    CountdownOutOfService = "countdown-out-of-service",
-        "leases count down on a full leader that sends its clients away";
-    /// docs/design/full-disk.md.
-    NeededMemberLeaves = "needed-member-leaves",
-        "a needed member with a full disk sends its clients away because a thread lags";
     /// docs/design/departures.md, proposals wait for a leader.
     AbandonedWithoutLeader = "abandoned-without-leader",
         "a proposal that waits for a leader outlives its caller";

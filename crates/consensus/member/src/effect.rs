@@ -1,6 +1,8 @@
 //! Effects: the actions that a member requests from its driver.
 
-use mainstay_raft::{Entry, HardState, Mark, Message, ProposeError, Role, Snapshot, StepError};
+use mainstay_raft::{
+    Entry, HardState, LogRead, Mark, Message, ProposeError, Role, Snapshot, StepError,
+};
 use mainstay_types::{Index, MemberId, Term};
 
 /// An action for the driver. Effects are executed in the given order, and none waits for another.
@@ -69,6 +71,13 @@ pub enum Effect {
     /// [`Input::SnapshotSent`](crate::Input::SnapshotSent) at the end.
     SendSnapshot {
         /// The follower.
+        to: MemberId,
+    },
+    /// Read entries from the log files, then feed [`Input::LogRead`](crate::Input::LogRead).
+    ReadLog(LogRead),
+    /// This leader has held the cluster back, and transfers leadership. The driver should log that.
+    HandingOver {
+        /// The successor.
         to: MemberId,
     },
     /// A peer's message was invalid and was ignored. The driver should log the error.

@@ -1,7 +1,7 @@
 //! Inputs: the events that a driver reports to its member.
 
 use bytes::Bytes;
-use mainstay_raft::{ConfChange, Mark, Message, Snapshot};
+use mainstay_raft::{ConfChange, Entry, LogRead, Mark, Message, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
 
 /// An event for the member. Inputs are fed in the order in which they happened.
@@ -72,6 +72,11 @@ pub enum Input {
         /// Whether it arrived.
         ok: bool,
     },
+    /// The response to [`Effect::ReadLog`](crate::Effect::ReadLog): consecutive entries, or none
+    /// if the log files lack the first one.
+    LogRead(LogRead, Vec<Entry>),
+    /// Whether this member's disk is full.
+    DiskFull(bool),
     /// Proposals for a leader that were never sent, so that no other member has seen them.
     ReturnUnsent(Message),
     /// A message to this member was lost, or its connection.

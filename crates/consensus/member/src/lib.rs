@@ -26,7 +26,7 @@
 //! ```
 
 mod effect;
-mod handover;
+mod followers;
 mod input;
 mod member;
 mod policy;

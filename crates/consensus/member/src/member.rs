@@ -6,7 +6,7 @@ use mainstay_raft::{
 };
 use mainstay_types::{Index, MemberId, Term, limits};
 
-use crate::handover::{DiskHandover, strands_last_voter};
+use crate::followers::{Followers, add_report, strands_last_voter};
 use crate::policy::SnapshotPolicy;
 use crate::proposals::{Forwarded, Proposal, WaitQueue};
 use crate::read_requests::ReadRequests;
@@ -48,7 +48,8 @@ pub struct MemberCore {
     pending_read: Option<PendingRead>,
     newest_read: u64,
     read_requests: ReadRequests,
-    handover: DiskHandover,
+    followers: Followers,
+    is_disk_full: bool,
     snapshot_backoff: SnapshotBackoff,
     /// Leader and term that were reported last.
     last_reported_leader: Option<(MemberId, Term)>,
@@ -90,6 +91,8 @@ impl MemberCore {
             policy: SnapshotPolicy::new(&config, applied, raft.log_bytes().0),
             queued: WaitQueue::new(config.proposals_waiting_bytes),
             forwarded: WaitQueue::new(limits::PROPOSALS_HELD_BYTES_MAX),
+            followers: Followers::new(config.raft.election_tick),
+            is_disk_full: false,
             raft,
             config,
             now: 0,
@@ -98,7 +101,6 @@ impl MemberCore {
             pending_read: None,
             newest_read: 0,
             read_requests: ReadRequests::default(),
-            handover: DiskHandover::default(),
             snapshot_backoff: SnapshotBackoff::default(),
             last_reported_leader: None,
             pending_effects: Vec::new(),
@@ -147,6 +149,8 @@ impl MemberCore {
                     self.raft.report_snapshot(to, ok);
                 }
             }
+            Input::LogRead(read, entries) => self.raft.send_read_entries(read, entries),
+            Input::DiskFull(is_full) => self.is_disk_full = is_full,
             Input::ReturnUnsent(message) => self.retry_unsent(message),
             Input::Unreachable(peer) => self.raft.report_unreachable(peer),
             Input::PeerExited(peer) => self.raft.report_peer_exited(peer),
@@ -171,9 +175,10 @@ impl MemberCore {
         self.push_effects(output, effects);
     }
 
-    fn push_effects(&mut self, output: Output, effects: &mut Vec<Effect>) {
+    fn push_effects(&mut self, mut output: Output, effects: &mut Vec<Effect>) {
         let stores = output.wants_storage();
         if !output.messages.is_empty() {
+            add_report(&mut output.messages, self.applied, self.is_disk_full);
             effects.push(Effect::Send(output.messages));
         }
         if let Some(snapshot) = &output.snapshot {
@@ -195,6 +200,7 @@ impl MemberCore {
         for state in output.read_states {
             self.read_confirmed(state.ctx, state.index, effects);
         }
+        effects.extend(output.reads_wanted.into_iter().map(Effect::ReadLog));
         for to in output.snapshots_wanted {
             self.policy.sending(to);
             effects.push(Effect::SendSnapshot { to });
@@ -219,9 +225,11 @@ impl MemberCore {
         for to in self.snapshot_backoff.take_due(self.now) {
             self.raft.report_snapshot(to, false);
         }
-        let election = u64::from(self.config.raft.election_tick);
-        if let Some(next) = self.handover.successor(&self.raft, self.now, election) {
-            self.raft.transfer_leader(next);
+        if let Some(to) = self.followers.tick(&self.raft)
+            && !strands_last_voter(&self.raft)
+        {
+            self.raft.transfer_leader(to);
+            self.pending_effects.push(Effect::HandingOver { to });
         }
         while let Some((id, _)) = self.queued.pop_until(self.now) {
             self.refuse_waiting(id);
@@ -239,6 +247,9 @@ impl MemberCore {
         // transfer. A former leader learns of the next one a little after it steps down.
         if message.kind == MessageKind::Prop && self.must_wait() {
             return self.queue_forwarded(message, self.now);
+        }
+        if message.kind == MessageKind::HeartbeatResp && message.term == self.raft.status().term {
+            self.followers.record(&message);
         }
         self.step_now(message);
     }
@@ -411,7 +422,7 @@ impl MemberCore {
         if let Some(to) = self.policy.wants_compaction(index) {
             self.raft.compact(to);
         }
-        self.raft.compact_to_bytes(self.policy.catchup_bytes(self.raft.has_peers()));
+        self.raft.evict_to_bytes(self.config.catchup_bytes);
         self.campaign_if_alone();
     }
 
@@ -451,6 +462,17 @@ impl MemberCore {
     /// [`Raft::has_lost_promises`]).
     pub fn has_lost_promises(&self) -> bool {
         self.raft.has_lost_promises()
+    }
+
+    /// Returns whether the voters with room on their disks are no quorum, beside one whose disk is
+    /// full. `None` if this member does not lead, or cannot tell yet.
+    pub fn needs_full_disk(&self) -> Option<bool> {
+        self.followers.needs_full_disk(&self.raft, self.is_disk_full)
+    }
+
+    /// Returns the oldest entry that the log files have to keep for followers.
+    pub fn oldest_entry_for_followers(&self) -> Option<Index> {
+        self.raft.oldest_entry_for_followers()
     }
 
     /// Returns the leader's progress table of all members. On other members the table is empty.

@@ -19,9 +19,9 @@ pub struct MemberConfig {
     pub snapshot_count: u64,
     /// Bytes of applied entries between snapshots. A start has to hold these entries in memory.
     pub snapshot_bytes: u64,
-    /// Applied entries that are kept in memory for slow followers.
+    /// Applied entries that are kept for slow followers.
     pub catchup_entries: u64,
-    /// Most bytes of these entries. Four times as many are kept for the receiver of a snapshot.
+    /// Most bytes of these entries in memory. Older ones are read from the log files.
     pub catchup_bytes: u64,
     /// Committed entries that may wait for apply before proposals are refused.
     pub apply_backlog_max: u64,
@@ -31,7 +31,7 @@ pub struct MemberConfig {
     pub proposal_timeout_ticks: u64,
     /// How long a read may stay unconfirmed before it is repeated (etcd: 500 ms).
     pub read_retry_ticks: u64,
-    /// How long the log in memory is kept for the receiver of a snapshot, which needs the entries
+    /// How long the log is kept for the receiver of a snapshot, which needs the entries
     /// after it (etcd: 30 s).
     pub compaction_hold_ticks: u64,
     /// Added to read contexts on the wire. Should differ between starts, so that a response to an
@@ -74,13 +74,12 @@ pub(crate) struct SnapshotPolicy {
     /// Bytes of the entries that were applied since the last snapshot was requested.
     bytes_since_snapshot: u64,
     catchup_entries: u64,
-    catchup_bytes: u64,
     hold_ticks: u64,
     last_snapshot: Index,
     /// Whether a snapshot was requested and not reported yet.
     taking: bool,
     last_compaction: Index,
-    /// Snapshots on their way, by receiver. The log in memory is not compacted until the receivers
+    /// Snapshots on their way, by receiver. The log is not compacted until the receivers
     /// had time to ask for the entries after them. The value is the tick at which that time ends,
     /// once a snapshot is delivered.
     sending: BTreeMap<MemberId, Option<u64>>,
@@ -93,7 +92,6 @@ impl SnapshotPolicy {
             bytes_since_snapshot: applied_bytes,
             snapshot_count: config.snapshot_count,
             catchup_entries: config.catchup_entries,
-            catchup_bytes: config.catchup_bytes,
             hold_ticks: config.compaction_hold_ticks,
             last_snapshot: config.last_snapshot,
             taking: false,
@@ -133,14 +131,6 @@ impl SnapshotPolicy {
         }
         self.last_compaction = applied;
         applied.0.checked_sub(self.catchup_entries).map(Index)
-    }
-
-    /// Returns how many bytes of applied entries may stay in memory now.
-    pub(crate) fn catchup_bytes(&self, has_peers: bool) -> u64 {
-        if !has_peers {
-            return self.catchup_bytes.min(limits::CATCHUP_ALONE_BYTES_MAX);
-        }
-        self.catchup_bytes.saturating_mul(if self.sending.is_empty() { 1 } else { 4 })
     }
 
     pub(crate) fn sending(&mut self, to: MemberId) {

@@ -300,9 +300,9 @@ fn a_removal_takes_effect_nowhere_before_the_leader_has_synced_its_commit() {
     net.run(40);
     let leader = net.leader();
     let removed = (1..=3).map(MemberId).find(|id| *id != leader).expect("three members");
-    net.stuck = Some(leader);
+    net.stuck.push(leader);
     net.feed(leader, Input::ProposeConfChange { id: 5, change: removal(removed) });
-    net.run(10);
+    net.run(8);
     let status = net.members[&leader].status();
     assert_eq!(status.commit, status.last, "the followers are a quorum");
     assert!(net.members.values().all(|member| member.conf_state() == voters(3)));
@@ -348,7 +348,7 @@ fn a_leader_whose_disk_hangs_at_the_commit_of_a_change_hands_over() {
     let change = ConfChange { kind, node: MemberId(9), ..ConfChange::default() };
     net.down.push(MemberId(9));
     net.feed(leader, Input::ProposeConfChange { id: 5, change });
-    net.stuck = Some(leader);
+    net.stuck.push(leader);
     net.run(40);
     assert_ne!(net.leader(), leader);
     assert_eq!(net.members[&net.leader()].conf_state().learners, [MemberId(9)]);
@@ -383,16 +383,106 @@ fn one_of_two_voters_hands_over_while_another_change_waits_for_its_applier() {
     assert_ne!(net.leader(), leader);
 }
 
+fn followers(leader: MemberId) -> [MemberId; 2] {
+    [leader.0 % 3 + 1, (leader.0 + 1) % 3 + 1].map(MemberId)
+}
+
+/// Runs `ticks` ticks, with a proposal to `member` before each.
+fn write_for(net: &mut TestCluster, member: MemberId, ticks: u64) {
+    for id in 0..ticks {
+        net.feed(member, Input::Propose { id, data: data("x") });
+        net.run(1);
+    }
+}
+
 #[test]
-fn a_leader_whose_disk_hangs_keeps_leading_while_the_others_are_no_quorum() {
+fn a_leader_whose_disk_hangs_hands_over_although_it_hears_one_follower_only() {
     let mut net = TestCluster::new(3);
     net.run(40);
     let leader = net.leader();
-    net.down.push(MemberId(leader.0 % 3 + 1));
-    net.stuck = Some(leader);
-    net.feed(leader, Input::Propose { id: 5, data: data("slow") });
+    let [near, far] = followers(leader);
+    net.cut = Some([leader, far]);
+    net.run(30);
+    net.stuck.push(leader);
+    write_for(&mut net, near, 15);
+    assert_eq!(net.leader(), near);
+    assert_eq!(net.applied[&far].iter().filter(|entry| entry.data == data("x")).count(), 15);
+}
+
+#[test]
+fn a_stall_of_all_disks_moves_no_leader_even_if_the_followers_stall_later() {
+    let mut net = TestCluster::new(3);
+    net.run(40);
+    let leader = net.leader();
+    net.stuck.push(leader);
+    write_for(&mut net, leader, 3);
+    net.stuck.extend(followers(leader));
+    for _ in 0..60 {
+        write_for(&mut net, leader, 1);
+        let status = net.members[&leader].status();
+        assert_eq!((status.role, status.transferee), (Role::Leader, None));
+    }
+}
+
+#[test]
+fn a_leader_whose_applier_lags_hands_over_only_to_a_voter_whose_applier_does_not() {
+    let mut net = TestCluster::new(3);
+    net.run(40);
+    let leader = net.leader();
+    let [_, fit] = followers(leader);
+    net.lagging.extend((1..=3).map(|id| (MemberId(id), Vec::new())));
+    write_for(&mut net, leader, 1);
     net.run(60);
-    assert_eq!(net.members[&leader].status().role, Role::Leader, "reads and renewals go on");
+    assert_eq!(net.leader(), leader, "the entry is slow on every member");
+    let entries = net.lagging.remove(&fit).expect("it has lagged");
+    net.execute_effect(fit, Effect::Apply(entries));
+    net.run(13);
+    assert_eq!(net.leader(), fit);
+}
+
+#[test]
+fn only_the_leader_finds_that_a_full_disk_is_needed() {
+    let mut net = TestCluster::new(3);
+    net.run(40);
+    let leader = net.leader();
+    let [full, healthy] = followers(leader);
+    let findings = |net: &mut TestCluster| {
+        net.run(12);
+        [leader, full].map(|id| net.members[&id].needs_full_disk())
+    };
+    net.feed(full, Input::DiskFull(true));
+    net.cut = Some([full, healthy]);
+    assert_eq!(findings(&mut net), [Some(false), None]);
+    net.down.push(healthy);
+    assert_eq!(findings(&mut net), [Some(true), None]);
+    net.feed(full, Input::DiskFull(false));
+    assert_eq!(findings(&mut net), [Some(false), None]);
+}
+
+#[test]
+fn a_member_with_a_longer_election_timeout_campaigns_later() {
+    let mut net = TestCluster::configured(3, |config| {
+        config.raft.election_tick = if config.raft.id == ME { 15 } else { 10 };
+    });
+    net.run(40);
+    let leader = net.leader();
+    net.down.push(leader);
+    followers(leader).into_iter().for_each(|id| net.feed(id, Input::PeerExited(leader)));
+    net.run(3);
+    let other = MemberId(5 - leader.0);
+    assert_eq!(net.members[&ME].status().leader, Some(other));
+}
+
+#[test]
+fn a_proposal_in_the_turn_that_loses_the_leader_does_not_stay_in_raft() {
+    let mut net = TestCluster::new(3);
+    net.run(40);
+    let leader = net.leader();
+    let follower = net.members.get_mut(&followers(leader)[0]).expect("a member");
+    follower.feed(Input::Propose { id: 1, data: data("x") });
+    follower.feed(Input::PeerExited(leader));
+    let sent = sent_messages(follower);
+    assert!(sent.iter().any(|it| it.kind == MessageKind::Prop && it.to == leader), "{sent:?}");
 }
 
 #[test]
@@ -401,7 +491,7 @@ fn one_of_two_voters_keeps_leading_while_its_disk_hangs() {
     net.run(40);
     let leader = net.leader();
     net.feed(leader, Input::ProposeConfChange { id: 5, change: removal(leader) });
-    net.stuck = Some(leader);
+    net.stuck.push(leader);
     net.run(60);
     assert_eq!(net.leader(), leader, "only a leader tells the other voter of the removal");
 }
@@ -429,13 +519,13 @@ fn a_leader_whose_disk_does_not_answer_hands_over() {
     let mut net = TestCluster::new(3);
     net.run(40);
     let leader = net.leader();
-    net.stuck = Some(leader);
+    net.stuck.push(leader);
     net.run(60);
     assert_eq!(net.leader(), leader, "it has nothing to write");
     net.feed(leader, Input::Propose { id: 5, data: data("slow") });
-    net.run(25);
+    net.run(9);
     assert_eq!(net.leader(), leader, "a disk may take a while");
-    net.run(10);
+    net.run(3);
     let next = net.leader();
     assert_ne!(next, leader);
     let slow = |entries: &Vec<Entry>| entries.iter().filter(|e| e.data == data("slow")).count();
@@ -585,8 +675,10 @@ struct TestCluster {
     members: BTreeMap<MemberId, MemberCore>,
     in_flight: VecDeque<Message>,
     down: Vec<MemberId>,
-    /// The member whose disk does not answer.
-    stuck: Option<MemberId>,
+    /// Members whose disks do not answer.
+    stuck: Vec<MemberId>,
+    /// Two members without a link between them.
+    cut: Option<[MemberId; 2]>,
     /// Members whose state machines do not work, each with the entries that wait.
     lagging: BTreeMap<MemberId, Vec<Entry>>,
     applied: BTreeMap<MemberId, Vec<Entry>>,
@@ -598,12 +690,17 @@ struct TestCluster {
 
 impl TestCluster {
     fn new(count: u64) -> TestCluster {
+        TestCluster::configured(count, |_| {})
+    }
+
+    fn configured(count: u64, configure: impl Fn(&mut MemberConfig)) -> TestCluster {
         let members = (1..=count).map(|id| {
             let mut config = MemberConfig::new(MemberId(id));
             config.catchup_entries = 5;
             config.snapshot_count = 50;
             config.raft.max_unapplied_bytes = BACKLOG_BYTES;
             config.read_epoch = id << 32;
+            configure(&mut config);
             let conf = voters(count);
             let start = LogStart {
                 snapshot_index: Index(1),
@@ -617,7 +714,8 @@ impl TestCluster {
             members: members.collect(),
             in_flight: VecDeque::new(),
             down: Vec::new(),
-            stuck: None,
+            stuck: Vec::new(),
+            cut: None,
             lagging: BTreeMap::new(),
             applied: BTreeMap::new(),
             installed: BTreeMap::new(),
@@ -643,7 +741,7 @@ impl TestCluster {
 
     fn execute_effect(&mut self, id: MemberId, effect: Effect) {
         match effect {
-            Effect::Persist { .. } if self.stuck == Some(id) => {}
+            Effect::Persist { .. } if self.stuck.contains(&id) => {}
             Effect::Persist { snapshot, mark, then_send, .. } => {
                 self.in_flight.extend(then_send);
                 self.feed(id, Input::Persisted(mark));
@@ -672,7 +770,15 @@ impl TestCluster {
             Effect::Refuse { id, reason } => self.refused.push((id, reason)),
             Effect::TakeSnapshot { index } => self.feed(id, Input::SnapshotTaken { index }),
             Effect::SendSnapshot { to } => self.send_snapshot(id, to),
-            Effect::ReleaseLog { .. } | Effect::LeaderChanged { .. } | Effect::Ignored { .. } => {}
+            Effect::ReadLog(read) => {
+                let stored = self.applied[&id].iter().filter(|entry| entry.index >= read.from);
+                let entries = stored.take_while(|entry| entry.index <= read.last.0).take(2);
+                self.feed(id, Input::LogRead(read, entries.cloned().collect()));
+            }
+            Effect::ReleaseLog { .. }
+            | Effect::LeaderChanged { .. }
+            | Effect::HandingOver { .. }
+            | Effect::Ignored { .. } => {}
         }
     }
 
@@ -697,7 +803,9 @@ impl TestCluster {
                 }
             }
             while let Some(message) = self.in_flight.pop_front() {
-                if !self.down.contains(&message.to) && !self.down.contains(&message.from) {
+                let ends = [message.from, message.to];
+                let is_cut = self.cut.is_some_and(|cut| ends.iter().all(|end| cut.contains(end)));
+                if !is_cut && !ends.iter().any(|end| self.down.contains(end)) {
                     self.feed(message.to, Input::Peer(message));
                 }
             }

@@ -20,6 +20,9 @@ const FAST_VOTE_TICKS_MAX: u32 = 1;
 /// must not delay the next election by minutes.
 const SLOW_VOTE_ELECTIONS_MAX: u32 = 2;
 
+/// etcd's default election timeout, in ticks.
+const USUAL_ELECTION_TICKS: u32 = 10;
+
 /// The kinds of elections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CampaignType {
@@ -114,7 +117,14 @@ impl Raft {
     fn schedule_early_campaign(&mut self, away: MemberId) {
         let me = self.config.id;
         let before = self.tracker.conf.all_voters().filter(|id| *id != away && *id < me).count();
-        self.early_campaign_in = 1 + u32::try_from(before).unwrap_or(u32::MAX - 1);
+        let before = u32::try_from(before).unwrap_or(u32::MAX);
+        self.early_campaign_in = self.ticks_until_early_campaign().saturating_add(before);
+    }
+
+    /// A member whose timeout is longer than the usual one campaigns later by the difference. A long
+    /// timeout is how operators keep a weak member from leading (etcd#7566).
+    fn ticks_until_early_campaign(&self) -> u32 {
+        1 + self.config.election_tick.saturating_sub(USUAL_ELECTION_TICKS)
     }
 
     /// Schedules another pre-vote, because peers may not have waited long enough yet or may not
@@ -359,7 +369,7 @@ impl Raft {
             && !is_real
         {
             self.forget_leader();
-            self.early_campaign_in = 1;
+            self.early_campaign_in = self.ticks_until_early_campaign();
         }
     }
 

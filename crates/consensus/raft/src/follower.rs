@@ -146,10 +146,15 @@ impl Raft {
         Ok(())
     }
 
+    /// Queues proposals for the leader, which must be known.
+    pub(crate) fn queue_for_leader(&mut self, entries: Vec<Entry>) {
+        self.forwarding.extend(entries);
+        self.forwarding_to = self.leader;
+    }
+
     /// Sends the queued proposals to the leader, in as few messages as the size limit allows.
     pub(crate) fn forward_proposals(&mut self) {
-        // Without a leader, the proposals stay queued for the next one.
-        if self.forwarding.is_empty() || self.leader == MemberId::NONE {
+        if self.forwarding.is_empty() {
             return;
         }
         let entries = std::mem::take(&mut self.forwarding);
@@ -173,7 +178,9 @@ impl Raft {
     }
 
     fn forward(&mut self, entries: Vec<Entry>) {
-        let to = self.leader;
+        // If the leader was lost in this turn, it gets the proposals all the same. Here they would
+        // wait for the next one without a time limit.
+        let to = self.leader().unwrap_or(self.forwarding_to);
         self.send(Message { kind: MessageKind::Prop, to, entries, ..Message::default() });
     }
 }

@@ -7,7 +7,9 @@ use mainstay_types::{Index, MemberId, Term};
 use crate::log::EntryId;
 use crate::progress::ProgressState;
 use crate::raft::{ProposeError, Raft};
-use crate::{ConfChangeV2, Entry, EntryKind, Message, MessageKind, Role, Snapshot, StepError};
+use crate::{
+    ConfChangeV2, Entry, EntryKind, LogRead, Message, MessageKind, Role, Snapshot, StepError,
+};
 
 impl Raft {
     /// Appends an empty entry in the new term. Committing it also commits the entries of earlier
@@ -81,7 +83,7 @@ impl Raft {
             // Two followers that take each other for the leader must not forward a proposal back
             // and forth.
             Role::Follower if self.leader != MemberId::NONE && self.leader != message.from => {
-                self.forwarding.extend(message.entries);
+                self.queue_for_leader(message.entries);
                 Ok(())
             }
             Role::Follower | Role::PreCandidate | Role::Candidate => {
@@ -128,12 +130,18 @@ impl Raft {
             Some(Vec::new())
         };
         let (Some(prev_term), Some(entries)) = (self.log.term(prev), entries) else {
-            self.request_snapshot(to);
+            self.send_without_memory(to, even_if_empty);
             return false;
         };
         if entries.is_empty() && !even_if_empty {
             return false;
         }
+        self.send_entries(to, EntryId { term: prev_term, index: prev }, entries);
+        true
+    }
+
+    fn send_entries(&mut self, to: MemberId, prev: EntryId, entries: Vec<Entry>) {
+        let Some(progress) = self.tracker.progress.get_mut(&to) else { return };
         let commit = self.log.effective_commit();
         let bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
         progress.sent_entries(entries.len(), bytes);
@@ -141,13 +149,63 @@ impl Raft {
         self.send(Message {
             kind: MessageKind::App,
             to,
-            index: prev,
-            log_term: prev_term,
+            index: prev.index,
+            log_term: prev.term,
             entries,
             commit,
             ..Message::default()
         });
-        true
+    }
+
+    /// Serves a follower whose next entry has left the memory: from storage, or by a snapshot.
+    fn send_without_memory(&mut self, to: MemberId, even_if_empty: bool) {
+        let Some(progress) = self.tracker.progress.get_mut(&to) else { return };
+        let prev = Index(progress.next.0 - 1);
+        if prev < self.log.compacted().max(Index(1)) {
+            return self.request_snapshot(to);
+        }
+        let known = progress.last_read.filter(|id| id.index == prev);
+        match known {
+            // A probe is repeated at each heartbeat, so it carries no entries.
+            Some(prev) if !progress.takes_entries() => {
+                if even_if_empty {
+                    self.send_entries(to, prev, Vec::new());
+                }
+            }
+            _ if progress.awaits_read => {}
+            _ => {
+                progress.awaits_read = true;
+                // Without the term of the entry before, that entry is read too.
+                let from = if known.is_some() { progress.next } else { prev };
+                self.outbox.reads_wanted.push(LogRead { to, from, last: self.log.base() });
+            }
+        }
+    }
+
+    /// Sends the entries that storage has returned for `read` ([`crate::Output::reads_wanted`]).
+    /// Without any, the follower gets a snapshot.
+    pub fn send_read_entries(&mut self, read: LogRead, mut entries: Vec<Entry>) {
+        let leads = self.role == Role::Leader;
+        let Some(progress) = self.tracker.progress.get_mut(&read.to).filter(|_| leads) else {
+            return;
+        };
+        progress.awaits_read = false;
+        let prev = Index(progress.next.0 - 1);
+        if entries.is_empty() {
+            self.log.compact(read.from.next().min(read.last.0));
+        } else if let Some(entry) = entries.iter().find(|entry| entry.index == prev) {
+            progress.last_read = Some(EntryId { term: entry.term, index: prev });
+        }
+        entries.retain(|entry| entry.index > prev);
+        if let Some(before) = progress.last_read.filter(|id| id.index == prev)
+            && let Some(last) = entries.last().filter(|_| entries[0].index == progress.next)
+            && progress.takes_entries()
+        {
+            progress.last_read = Some(EntryId { term: last.term, index: last.index });
+            self.send_entries(read.to, before, entries);
+        }
+        let is_probe = self.tracker.progress[&read.to].state == ProgressState::Probe;
+        self.send_append(read.to, is_probe);
     }
 
     fn request_snapshot(&mut self, to: MemberId) {
@@ -170,7 +228,7 @@ impl Raft {
         if self.role != Role::Leader {
             return false;
         }
-        let continues = snapshot.index.next() >= self.log.first();
+        let continues = snapshot.index >= self.log.compacted();
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return false };
         if progress.state != ProgressState::Snapshot || progress.pending_snapshot != Index(0) {
             return false;
@@ -269,13 +327,13 @@ impl Raft {
     }
 
     fn handle_acknowledgment(&mut self, from: MemberId, index: Index) {
-        let first = self.log.first();
+        let compacted = self.log.compacted();
         let Some(progress) = self.tracker.progress.get_mut(&from) else { return };
         match progress.state {
             ProgressState::Probe => progress.become_replicate(),
             // The follower has caught up, by the snapshot or otherwise, and the log continues from
             // its position.
-            ProgressState::Snapshot if progress.matched.next() >= first => {
+            ProgressState::Snapshot if progress.matched >= compacted => {
                 progress.become_probe();
                 progress.become_replicate();
             }

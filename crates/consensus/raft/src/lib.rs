@@ -55,7 +55,7 @@ pub use codec::DecodeError;
 pub use config::{Config, StartError};
 pub use log::LogStart;
 pub use message::{Message, MessageKind};
-pub use output::{Output, SoftState};
+pub use output::{LogRead, Output, SoftState};
 pub use progress::ProgressState;
 pub use raft::{ProposeError, Raft, StepError};
 pub use status::{NodeStatus, PeerStatus};

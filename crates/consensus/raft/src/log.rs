@@ -1,10 +1,10 @@
 //! The raft log in memory.
 //!
 //! ```text
-//!   base      first                                               last
-//!    |<-------- kept entries -------------------------------------->|
-//!  compacted   applied <= handed_out <= min(committed, durable)
-//!                               durable <= taken <= last
+//!  compacted       base first                                     last
+//!    |<- in storage ->|<-------- in memory ------------------------>|
+//!                      applied <= handed_out <= min(committed, durable)
+//!                                       durable <= taken <= last
 //! ```
 //! Entries up to `taken` were given to storage, entries up to `durable` are known to be stored.
 //! When the log is cut, both fall, and so do the ends of pending writes. An old write therefore
@@ -49,6 +49,8 @@ struct Write {
 
 #[derive(Debug)]
 pub(crate) struct Log {
+    /// Followers get no entry up to here, but a snapshot.
+    compacted: Index,
     base: EntryId,
     entries: VecDeque<Entry>,
     /// Memory of all entries, and of the applied ones.
@@ -108,6 +110,7 @@ impl Log {
         let applied = applied.max(base.index);
         let applied_entries = start.entries.iter().take_while(|entry| entry.index <= applied);
         Ok(Log {
+            compacted: base.index,
             base,
             bytes: memory_bytes(start.entries.iter()),
             applied_bytes: memory_bytes(applied_entries),
@@ -123,6 +126,15 @@ impl Log {
             syncs_change_commits: config.sync_change_commits,
             unsynced_changes: VecDeque::new(),
         })
+    }
+
+    pub(crate) fn compacted(&self) -> Index {
+        self.compacted
+    }
+
+    /// Returns the last entry that has left the memory.
+    pub(crate) fn base(&self) -> (Index, Term) {
+        (self.base.index, self.base.term)
     }
 
     pub(crate) fn first(&self) -> Index {
@@ -365,6 +377,7 @@ impl Log {
     pub(crate) fn restore(&mut self, snapshot: Snapshot) {
         assert!(snapshot.index > self.committed, "a snapshot never takes back what is committed");
         self.base = EntryId { index: snapshot.index, term: snapshot.term };
+        self.compacted = snapshot.index;
         self.entries.clear();
         (self.bytes, self.applied_bytes) = (0, 0);
         self.unsynced_changes.clear();
@@ -379,8 +392,14 @@ impl Log {
         self.snapshot = Some(snapshot);
     }
 
-    /// Removes the entries up to `to`. The term of the last one stays known.
+    /// Gives up the entries up to `to`.
     pub(crate) fn compact(&mut self, to: Index) {
+        self.compacted = self.compacted.max(to);
+        self.evict(to);
+    }
+
+    /// Removes the entries up to `to` from the memory. The term of the last one stays known.
+    fn evict(&mut self, to: Index) {
         assert!(to <= self.applied, "only applied entries are forgotten");
         let Some(at) = self.position(to) else { return };
         self.base = EntryId { index: to, term: self.entries[at].term };
@@ -389,10 +408,10 @@ impl Log {
         self.applied_bytes -= freed;
     }
 
-    /// Removes the oldest entries, until the applied ones take at most `bytes_max`.
-    pub(crate) fn compact_to_bytes(&mut self, bytes_max: u64) {
+    /// Removes the oldest entries from the memory, until the applied ones take at most `bytes_max`.
+    pub(crate) fn evict_to_bytes(&mut self, bytes_max: u64) {
         while self.applied_bytes > bytes_max {
-            self.compact(self.first());
+            self.evict(self.first());
         }
     }
 }

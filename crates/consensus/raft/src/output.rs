@@ -17,6 +17,17 @@ pub struct SoftState {
     pub role: Role,
 }
 
+/// Entries that a follower needs, and that only storage has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogRead {
+    /// The follower.
+    pub to: MemberId,
+    /// The first entry. Storage returns about as many as fit into one message.
+    pub from: Index,
+    /// The last entry that may be returned, with its term. It is applied.
+    pub last: (Index, Term),
+}
+
 /// The work that the core has produced since the last output.
 ///
 /// Storage writes, in the order of the outputs: the snapshot, the entries, the hard state. An entry
@@ -48,6 +59,8 @@ pub struct Output {
     pub snapshot: Option<Snapshot>,
     /// Followers that need a snapshot, see [`Raft::send_snapshot`].
     pub snapshots_wanted: Vec<MemberId>,
+    /// Entries to read from storage, see [`Raft::send_read_entries`].
+    pub reads_wanted: Vec<LogRead>,
     /// The new leader, term or role, if one changed.
     pub soft_state: Option<SoftState>,
 }
@@ -69,6 +82,7 @@ pub(crate) struct Outbox {
     pub(crate) after_persist: Vec<Message>,
     pub(crate) read_states: Vec<ReadState>,
     pub(crate) snapshots_wanted: Vec<MemberId>,
+    pub(crate) reads_wanted: Vec<LogRead>,
     pub(crate) last_hard_state: HardState,
     last_soft_state: Option<SoftState>,
     last_mark: Mark,
@@ -104,6 +118,7 @@ impl Raft {
             read_states: std::mem::take(&mut self.outbox.read_states),
             snapshot,
             snapshots_wanted: std::mem::take(&mut self.outbox.snapshots_wanted),
+            reads_wanted: std::mem::take(&mut self.outbox.reads_wanted),
             soft_state: self.changed_soft_state(),
             mark: Mark(0),
         };
@@ -137,6 +152,7 @@ impl Raft {
             || !self.outbox.after_persist.is_empty()
             || !self.outbox.read_states.is_empty()
             || !self.outbox.snapshots_wanted.is_empty()
+            || !self.outbox.reads_wanted.is_empty()
             || self.outbox.last_soft_state != Some(self.soft_state())
     }
 
@@ -184,8 +200,9 @@ impl Raft {
         self.log.compact(to);
     }
 
-    /// Compacts the log until its applied entries take at most `bytes_max` of memory.
-    pub fn compact_to_bytes(&mut self, bytes_max: u64) {
-        self.log.compact_to_bytes(bytes_max);
+    /// Removes applied entries from the memory until they take at most `bytes_max`. Followers get
+    /// them from storage.
+    pub fn evict_to_bytes(&mut self, bytes_max: u64) {
+        self.log.evict_to_bytes(bytes_max);
     }
 }

@@ -5,6 +5,8 @@ use std::fmt;
 
 use mainstay_types::Index;
 
+use crate::log::EntryId;
+
 /// How the leader sends entries to a follower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ProgressState {
@@ -46,6 +48,10 @@ pub(crate) struct Progress {
     pub(crate) paused: bool,
     pub(crate) inflights: Inflights,
     pub(crate) is_learner: bool,
+    /// Whether storage is reading entries for the member.
+    pub(crate) awaits_read: bool,
+    /// The last such entry that the member was sent, or that a probe names.
+    pub(crate) last_read: Option<EntryId>,
 }
 
 impl Progress {
@@ -61,6 +67,8 @@ impl Progress {
             paused: false,
             inflights,
             is_learner,
+            awaits_read: false,
+            last_read: None,
         }
     }
 
@@ -156,6 +164,11 @@ impl Progress {
         }
         self.lower_sent_commit();
         true
+    }
+
+    /// Whether the logs are known to match, and the window has room.
+    pub(crate) fn takes_entries(&self) -> bool {
+        self.state == ProgressState::Replicate && !self.inflights.is_full()
     }
 
     pub(crate) fn is_paused(&self) -> bool {

@@ -56,6 +56,8 @@ pub struct Raft {
     pub(crate) reads: ReadRounds,
     /// Proposals that a follower will forward to the leader.
     pub(crate) forwarding: Vec<Entry>,
+    /// The leader that was known when the last of these proposals came.
+    pub(crate) forwarding_to: MemberId,
     /// Whether the next output sends missing entries to the followers.
     pub(crate) append_due: bool,
     /// Whether the next output contains a heartbeat.
@@ -154,6 +156,7 @@ impl Raft {
             uncommitted_bytes: 0,
             reads: ReadRounds::default(),
             forwarding: Vec::new(),
+            forwarding_to: MemberId::NONE,
             append_due: false,
             heartbeat_due: false,
             outbox: Outbox::default(),
@@ -300,7 +303,7 @@ impl Raft {
         if self.leader == MemberId::NONE {
             return Err(ProposeError::NoLeader);
         }
-        self.forwarding.extend(entries);
+        self.queue_for_leader(entries);
         Ok(())
     }
 
@@ -321,7 +324,7 @@ impl Raft {
     }
 
     pub(crate) fn is_sending_due(&self) -> bool {
-        (!self.forwarding.is_empty() && self.leader != MemberId::NONE)
+        !self.forwarding.is_empty()
             || (self.role == Role::Leader && (self.append_due || self.heartbeat_due))
     }
 

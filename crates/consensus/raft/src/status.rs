@@ -117,9 +117,17 @@ impl Raft {
         self.role == Role::Leader && self.transferee != MemberId::NONE
     }
 
-    /// Whether a committed configuration change waits until the disk holds its commit.
-    pub fn has_unsynced_change(&self) -> bool {
-        self.log.effective_commit() < self.log.committed()
+    /// Returns the commit index that followers are told. It stays before a configuration change
+    /// until the disk holds the commit of that change.
+    pub fn effective_commit(&self) -> Index {
+        self.log.effective_commit()
+    }
+
+    /// Returns the oldest entry that storage has to keep, because a follower may get it from there.
+    pub fn oldest_entry_for_followers(&self) -> Option<Index> {
+        let progress = self.tracker.progress.values().filter(|_| self.role == Role::Leader);
+        let oldest = progress.map(|progress| progress.matched).min()?.max(self.log.compacted());
+        (oldest < self.log.base().0).then_some(oldest)
     }
 
     /// Whether an unapplied entry, committed or not, removes this member.

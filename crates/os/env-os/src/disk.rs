@@ -8,13 +8,15 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode};
-use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, statvfs};
+use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, statfs, statvfs};
 use rustix::io::Errno;
 
 use crate::{gradual_truncate, lock};
 
 /// Alignment of direct I/O, in memory and in the file.
 const BLOCK_BYTES: usize = 4096;
+/// tmpfs and ramfs (statfs(2)).
+const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 /// Unit of `st_blocks` (stat(2)).
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -129,7 +131,8 @@ impl Disk for OsDisk {
     fn fs_stats(&self, path: &Path) -> io::Result<FsStats> {
         let stats = statvfs(path)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
-        Ok(FsStats { total: bytes(stats.f_blocks), free: bytes(stats.f_bavail) })
+        let is_in_memory = MEMORY_FILE_SYSTEMS.contains(&(statfs(path)?.f_type as u32));
+        Ok(FsStats { total: bytes(stats.f_blocks), free: bytes(stats.f_bavail), is_in_memory })
     }
 }
 

@@ -19,7 +19,7 @@ use self::request::HttpRequest;
 use self::response::{error, not_found, only_get, with_type};
 use crate::gateway::{self, Gateway};
 use crate::grpc::Body;
-use crate::member::{DISK_IS_FULL, MemberApi};
+use crate::member::MemberApi;
 use crate::metrics::Registry;
 use crate::services::Services;
 use crate::v2::V2;
@@ -81,10 +81,6 @@ fn refuse_certificate<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Opti
 }
 
 async fn handle_client<M: MemberApi>(http: &Http<M>, asked: &mut HttpRequest) -> Response<Body> {
-    let is_call = gateway::gateway_path(asked.path()).is_some() || asked.path().starts_with("/v2/");
-    if is_call && *http.member.out_of_service().borrow() {
-        return error(StatusCode::SERVICE_UNAVAILABLE, DISK_IS_FULL);
-    }
     if let Some(gateway) = &http.gateway
         && let Some(path) = gateway::gateway_path(asked.path())
     {

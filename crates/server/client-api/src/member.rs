@@ -204,9 +204,6 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     /// Returns whether the disk is full, and what follows from that. Called for every write.
     fn disk_state(&self) -> DiskState;
 
-    /// Returns a channel that is true while clients have to use other members.
-    fn out_of_service(&self) -> tokio::sync::watch::Receiver<bool>;
-
     /// Returns sizes and counts of the store.
     fn sizes(&self) -> StoreSizes;
 

@@ -1,7 +1,6 @@
 //! The server itself: its listeners, its shards, and the connections that they serve.
 
 mod connection;
-mod out_of_service;
 mod server;
 mod shard;
 mod shard_context;

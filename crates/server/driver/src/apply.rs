@@ -123,12 +123,11 @@ impl Part for ApplyPart {
 }
 
 /// Returns whether so many rows are not in the db file that the applier has to wait. Raft's backlog
-/// then fills up, which slows the writers.
-fn waits_for_db(shared: &Shared) -> bool {
+/// then fills up, which slows the writers. A full disk gets more, so that alarm and deletions pass.
+pub(crate) fn waits_for_db(shared: &Shared) -> bool {
     let (pending, limits) = (shared.backend.pending_bytes(), shared.options.limits);
-    let awaits_deletions = || shared.space.is_db_full() && shared.disk_state() == DiskState::Needed;
     pending >= limits.overlay
-        && (pending >= limits.overlay_on_full_disk() || !awaits_deletions())
+        && (pending >= limits.overlay_on_full_disk() || !shared.space.is_db_full())
         && !shared.apply.is_stopping()
         && !shared.hooks.skips(Step::WaitForDb)
 }

@@ -15,9 +15,6 @@ use mainstay_types::limits::{ARCHIVE_CHECKPOINTS_MAX, WAL_SEGMENT_BYTES};
 use mainstay_types::{Index, Term};
 use parking_lot::Mutex;
 
-/// Free bytes of the disk below which no segment is kept for the archive.
-const FREE_BYTES_MIN: u64 = 8 * WAL_SEGMENT_BYTES;
-
 mainstay_metrics::declare! {
     /// Metrics of the archive.
     #[derive(Debug)]
@@ -93,9 +90,8 @@ impl ArchiveLink {
     }
 
     /// Returns the first index that the log should keep, and the most segments for that.
-    pub(crate) fn kept_log(&self, free_bytes: u64) -> (Index, usize) {
-        let segments = if free_bytes < FREE_BYTES_MIN { 0 } else { self.segments_max };
-        (Index(self.needed.load(Ordering::Relaxed)), segments)
+    pub(crate) fn kept_log(&self) -> (Index, usize) {
+        (Index(self.needed.load(Ordering::Relaxed)), self.segments_max)
     }
 
     /// Keeps the leases of a lone member from counting down until `Handle::start_leases`. Nobody

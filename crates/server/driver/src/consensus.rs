@@ -300,6 +300,8 @@ impl Consensus {
             // The apply thread takes the snapshot of its current state, at this index or later.
             Effect::TakeSnapshot { .. } => self.shared.apply.take_snapshot(),
             Effect::ReleaseLog { .. } => {}
+            Effect::ReadLog(read) => self.shared.committer.read_log(read),
+            Effect::HandingOver { to } => self.log_handover(to),
             Effect::LeaderChanged { role, leader, term } => {
                 self.leader_changed(role, leader.unwrap_or(MemberId::NONE), term);
             }
@@ -362,7 +364,10 @@ impl Consensus {
 
     fn tick(&mut self, now: Duration) {
         self.count_late_heartbeats(now);
+        self.feed(Input::DiskFull(self.shared.space.is_full()));
         self.feed(Input::Tick);
+        *self.shared.needs_full_disk.lock() = self.member.needs_full_disk();
+        self.log.keep_from(self.member.oldest_entry_for_followers());
         self.drop_cancelled_reads();
         self.drop_abandoned_proposals();
         self.sync_commit_after_pause(now);

@@ -22,7 +22,7 @@ use mainstay_protection::Limit;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{ETCD_VERSION, Index, MemberId, Term, Version};
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::consensus::command::{Command, ReadReplySender};
 use crate::replies::mailbox;
@@ -125,12 +125,6 @@ impl Handle {
     /// Returns whether the disk is full, and what follows from that.
     pub fn disk_state(&self) -> DiskState {
         self.shared.disk_state()
-    }
-
-    /// Returns a channel that is true while a full disk has left this member behind the others.
-    /// Its clients would wait in vain, so they have to be sent to other members.
-    pub fn out_of_service(&self) -> watch::Receiver<bool> {
-        self.shared.out_of_service.subscribe()
     }
 
     /// Returns the free bytes of the disk, half a second old at most, and the bytes that this

@@ -78,8 +78,10 @@ pub enum Setting {
     DefragSlackBytes,
     /// Least rows between two checkpoints of the key index.
     CheckpointRows,
-    /// Revocations in the first batch of expired leases.
-    FirstRevocations,
+    /// Revocations in a batch of expired leases.
+    Revocations,
+    /// Bytes of entries in one read of the log files for a follower.
+    LogReadBytes,
 }
 
 /// A step that the simulator may leave out. Without any of them, a member is wrong.
@@ -127,10 +129,6 @@ pub enum Step {
     CheckpointAfterCompaction,
     /// Extend a lease when its renewal arrives, before a quorum has confirmed the leader.
     RenewOnArrival,
-    /// Stop the countdown of leases while the member is out of service.
-    PauseOutOfService,
-    /// Keep a needed member with a full disk in service while only a thread lags.
-    StayInService,
     /// Drop a proposal that waits in raft when its caller leaves.
     DropAbandonedProposals,
     /// Answer no heartbeat until the log has a received snapshot.

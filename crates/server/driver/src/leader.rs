@@ -1,6 +1,5 @@
 //! Periodic tasks, most of which only a leader has.
 
-mod applier_handover;
 mod auto_compaction;
 pub(crate) mod background;
 pub(crate) mod corruption;

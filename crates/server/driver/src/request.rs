@@ -21,9 +21,9 @@ pub enum DiskState {
     /// The disk is not full.
     #[default]
     HasRoom,
-    /// The disk is full, and the other members go on. This one is not ready and does not lead.
+    /// The disk is full, and the other members go on. This one is not ready.
     SteppedAside,
-    /// The disk is full, and no quorum has room. Writes that need space are refused.
+    /// The disk is full, and the leader has found no quorum with room. Writes that need space are refused.
     Needed,
 }
 

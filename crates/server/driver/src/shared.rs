@@ -77,8 +77,8 @@ pub(crate) struct Shared {
     pub(crate) watched_threads: Arc<WatchedThreads>,
     pub(crate) stop: StopSignal,
     pub(crate) space: SpaceMonitor,
-    /// Whether a full disk has left this member behind, so that its clients have to go elsewhere.
-    pub(crate) out_of_service: watch::Sender<bool>,
+    /// A leader's finding at its last tick, see `MemberCore::needs_full_disk`.
+    pub(crate) needs_full_disk: Mutex<Option<bool>>,
     pub(crate) request_ids: RequestIds,
     pub(crate) events: EventQueue,
     pub(crate) hashes: CompactionHashes,
@@ -254,7 +254,9 @@ impl Shared {
     pub(crate) fn disk_state(&self) -> DiskState {
         match self.space.is_full() {
             false => DiskState::HasRoom,
-            true if self.status.disk_is_needed.load(Ordering::Acquire) => DiskState::Needed,
+            // A leader may lack the room for its own alarm.
+            true if *self.needs_full_disk.lock() == Some(true) => DiskState::Needed,
+            true if self.alarms.load().has_full_disk() => DiskState::Needed,
             true => DiskState::SteppedAside,
         }
     }
@@ -276,8 +278,6 @@ pub(crate) struct AtomicStatus {
     pub(crate) leader_changes: AtomicU64,
     /// Whether this member leads and every other member supports lease checkpoints.
     pub(crate) checkpoints: AtomicBool,
-    /// Whether the other voters with room on their disks are no quorum.
-    pub(crate) disk_is_needed: AtomicBool,
     /// Whether authentication is on.
     pub(crate) auth_enabled: AtomicBool,
     /// When the leader was elected, in milliseconds of the member's clock.

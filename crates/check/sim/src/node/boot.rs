@@ -277,7 +277,7 @@ impl Node {
             space: member.space(),
             last_commit_complete: false,
             pause: Default::default(),
-            service: Service::new(&member.handle),
+            service: Service::default(),
             snapshots: Default::default(),
             proposals: Default::default(),
             check_conf: true,

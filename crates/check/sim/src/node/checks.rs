@@ -139,7 +139,7 @@ impl RunningNode {
     /// Checks the replicated state, and counts the effects of a full disk.
     pub(super) fn check_state(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
         let features = self.handle().features();
-        self.applied = features.applied;
+        self.applied = self.handle().raft_status().applied;
         ctx.features.lock().insert(self.id, features);
         let installed = self.snapshots.received.extract_if(.., |index| *index <= self.applied);
         if let Some(index) = installed.last() {

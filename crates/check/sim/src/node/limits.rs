@@ -47,7 +47,7 @@ impl RunningNode {
         }
         check("rows for a full disk", overlay, limits.overlay_on_full_disk());
         if status.applied > before.applied {
-            check("applied entries", memory.applied, 4 * limits.catchup);
+            check("applied entries", memory.applied, limits.catchup);
         }
         assert!(queues.watch_bytes <= WATCH_QUEUE_BYTES, "{id} queues too many events");
         let orders = queues.other_apply_orders;

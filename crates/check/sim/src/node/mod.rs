@@ -98,6 +98,8 @@ pub(crate) enum NodeEvent {
 pub(crate) enum NodeEnd {
     /// The disk failed, or its files are invalid.
     Disk(String),
+    /// The disk is full, and the others have gone on.
+    LeftBehind,
     /// The member was removed from the cluster.
     Removed,
 }
@@ -361,6 +363,10 @@ impl RunningNode {
         let observed = self.handle_observations(ctx);
         self.check_raft(ctx);
         if let Some(StopReason::Failed(why)) = stop {
+            if why.contains("cannot keep up") {
+                self.check_exit_for_space(ctx);
+                return Err(NodeEnd::LeftBehind);
+            }
             return Err(NodeEnd::Disk(why));
         }
         executed.and(observed)?;

@@ -199,7 +199,8 @@ impl Hooks for Observer {
             Setting::DefragSliceBytes => [4 << 10, 16 << 10, 1 << 20][rng.below(3) as usize],
             Setting::DefragSlackBytes => 4 << 10,
             Setting::CheckpointRows => 1 + rng.below(40),
-            Setting::FirstRevocations => 1,
+            Setting::Revocations => [1, usual][rng.below(2) as usize],
+            Setting::LogReadBytes => [1, 600, usual][rng.below(3) as usize],
         }
     }
 

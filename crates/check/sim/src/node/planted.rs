@@ -86,8 +86,6 @@ impl PlantedBug {
             | (Bug::CheckRenewalAfterApplied, Step::CheckRenewalAtOnce)
             | (Bug::IndexDuringCompaction, Step::CheckpointAfterCompaction)
             | (Bug::RenewAfterQuorum, Step::RenewOnArrival)
-            | (Bug::CountdownOutOfService, Step::PauseOutOfService)
-            | (Bug::NeededMemberLeaves, Step::StayInService)
             | (Bug::AbandonedWithoutLeader, Step::DropAbandonedProposals)
             | (Bug::SnapshotsRepeated, Step::WithholdHeartbeatResponses)
             | (Bug::LateSnapshotRecord, Step::DropLateSnapshotRecord)

@@ -80,7 +80,7 @@ pub(super) async fn handle<M: MemberApi>(
 /// ready, as under the alarm of a quota, so that deletions reach it.
 fn full_disk<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
     let is_aside = member.disk_state() == DiskState::SteppedAside;
-    let fails = !is_liveness && (is_aside || *member.out_of_service().borrow());
+    let fails = !is_liveness && is_aside;
     fails.then(|| DISK_IS_FULL.to_owned())
 }
 

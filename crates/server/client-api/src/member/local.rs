@@ -192,10 +192,6 @@ impl MemberApi for LocalMember {
         self.handle.disk_state()
     }
 
-    fn out_of_service(&self) -> tokio::sync::watch::Receiver<bool> {
-        self.handle.out_of_service()
-    }
-
     fn sizes(&self) -> StoreSizes {
         let view = self.handle.view();
         let backend = self.handle.backend();

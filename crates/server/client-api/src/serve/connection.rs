@@ -75,9 +75,8 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
         is_spare,
         calls: InFlightCount::default(),
     });
-    let service = context.shard.service.clone();
     // Boxed, because each of the futures around this one would store it again.
-    let serving = service.run(listener, protocol, Box::pin(run_protocol(context, protocol, io)));
+    let serving = Box::pin(run_protocol(context, protocol, io));
     let serving = pin!(run_until_revoked(revocation_guard.as_ref(), serving));
     let serving = admission.run(serving);
     if is_spare {

@@ -441,7 +441,6 @@ impl<M: MemberApi> Server<M> {
                 header_timeout: config.header_timeout,
                 drain_timeout: config.drain_timeout,
                 shutdown,
-                service: Default::default(),
                 raft,
                 raft_responses: InFlightCount::default(),
             }

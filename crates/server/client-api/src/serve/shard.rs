@@ -38,7 +38,6 @@ impl Shard {
     pub(crate) async fn serve<M: MemberApi>(mut self, context: Rc<ShardContext<M>>) {
         // The spawned tasks end with the shard's `LocalSet`, after the last connection.
         let member = context.http.member.clone();
-        tokio::task::spawn_local(context.service.clone().follow(member.out_of_service()));
         tokio::task::spawn_local(async move { member.run_on_shard().await });
         let mut connections = JoinSet::new();
         loop {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use mainstay_connections::{InFlightCount, Keepalive, RaftHttpHandler, Shutdown};
 
-use super::out_of_service::ServicePeriod;
 use crate::http::Http;
 use crate::metrics::grpc::GrpcCounters;
 use crate::services::Services;
@@ -23,7 +22,6 @@ pub(crate) struct ShardContext<M> {
     pub(crate) header_timeout: Duration,
     pub(crate) drain_timeout: Duration,
     pub(crate) shutdown: Shutdown,
-    pub(crate) service: ServicePeriod,
     /// Handler for raft's paths. `None` in a server without peers.
     pub(crate) raft: Option<Arc<dyn RaftHttpHandler>>,
     pub(crate) raft_responses: InFlightCount,

@@ -42,7 +42,6 @@ pub(super) struct State {
     pub(super) raft_status: Mutex<RaftStatus>,
     pub(super) db_size: Mutex<u64>,
     pub(super) disk_state: Mutex<DiskState>,
-    pub(super) out_of_service: tokio::sync::watch::Sender<bool>,
     /// Error for linearizable reads.
     pub(super) read_error: Mutex<Option<Status>>,
     /// Whether linearizable reads wait forever.
@@ -94,7 +93,6 @@ impl Default for Fake {
             raft_status: Mutex::new(standing),
             db_size: Mutex::new(20_480),
             disk_state: Mutex::default(),
-            out_of_service: tokio::sync::watch::channel(false).0,
             read_error: Mutex::new(None),
             reads_hang: AtomicBool::new(false),
             log_error: Mutex::new(None),
@@ -237,10 +235,6 @@ impl MemberApi for Fake {
 
     fn disk_state(&self) -> DiskState {
         *self.0.disk_state.lock()
-    }
-
-    fn out_of_service(&self) -> tokio::sync::watch::Receiver<bool> {
-        self.0.out_of_service.subscribe()
     }
 
     fn sizes(&self) -> StoreSizes {

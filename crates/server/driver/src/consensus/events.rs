@@ -3,11 +3,11 @@
 //! Unlike commands of clients and peers, events must neither get lost nor wait. A thread that
 //! waited here while the consensus thread waits for it would deadlock. So events have a list
 //! without a bound. At most one is pending for each applied configuration change, each snapshot,
-//! and each follower that needs a snapshot.
+//! and each follower that needs a snapshot or entries of the log files.
 
 use std::sync::Arc;
 
-use mainstay_raft::{ConfChange, Snapshot};
+use mainstay_raft::{ConfChange, Entry, LogRead, Snapshot};
 use mainstay_types::{Index, MemberId};
 use parking_lot::Mutex;
 
@@ -38,6 +38,8 @@ pub(crate) enum MemberEvent {
         /// Whether it arrived.
         ok: bool,
     },
+    /// Entries of the log files for a follower, or none if the files lack them.
+    LogRead(LogRead, Vec<Entry>),
     /// A snapshot could not be made.
     SnapshotFailed {
         /// The follower.

@@ -112,6 +112,7 @@ impl Consensus {
                     self.feed(Input::SnapshotReady { to, snapshot });
                 }
                 MemberEvent::SnapshotSent { to, ok } => self.feed(Input::SnapshotSent { to, ok }),
+                MemberEvent::LogRead(read, entries) => self.feed(Input::LogRead(read, entries)),
                 MemberEvent::SnapshotFailed { to } => {
                     self.feed(Input::SnapshotSent { to, ok: false })
                 }
@@ -178,6 +179,17 @@ impl Consensus {
             }
             fail_point!("raftAfterApplySnap");
         }
+    }
+
+    pub(super) fn log_handover(&self, to: MemberId) {
+        let status = self.member.status();
+        tracing::warn!(
+            "transferee-member-id" = %to,
+            "last-index" = status.last.0,
+            "synced-index" = status.durable.0,
+            "applied-index" = status.applied.0,
+            "the disk or the applier of this leader holds the cluster back: transferring leadership"
+        );
     }
 
     /// Logs a new role or term, in the words of etcd's raft.

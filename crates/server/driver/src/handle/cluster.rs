@@ -145,11 +145,7 @@ impl Handle {
 
     /// Returns what this member tells other Mainstay members about itself.
     pub fn features(&self) -> PeerFeatures {
-        PeerFeatures {
-            lease_checkpoints: self.options().lease_checkpoint_every.is_some(),
-            applied: self.raft_status().applied,
-            is_disk_full: self.shared.space.is_full(),
-        }
+        PeerFeatures { lease_checkpoints: self.options().lease_checkpoint_every.is_some() }
     }
 
     /// Returns whether this id belonged to a removed member. Such an id may never join again.

@@ -14,7 +14,6 @@ use tokio::sync::{oneshot, watch};
 
 use crate::consensus::command::PendingRead;
 use crate::incompatible_peer::IncompatiblePeer;
-use crate::leader::applier_handover::ApplierHandover;
 use crate::leader::auto_compaction::AutoCompactor;
 use crate::leader::corruption::{CorruptionChecker, InitialCheckError};
 use crate::leader::full_disk::FullDisk;
@@ -59,7 +58,6 @@ pub(crate) struct BackgroundTasks {
     compactor: Option<AutoCompactor>,
     full_disk: FullDisk,
     checkpoints: LeaseCheckpoints,
-    handover: ApplierHandover,
     expiry: LeaseExpiry,
     next_tasks: Duration,
 }
@@ -76,9 +74,7 @@ impl Part for BackgroundTasks {
             return NextTurn::Never;
         }
         let now = self.shared.clock.now();
-        // A member can win an election while its start waits for its applier.
         if now >= self.next_tasks {
-            self.handover.run(&self.shared);
             self.full_disk.run(&self.shared, false);
             self.next_tasks = now + TASK_INTERVAL;
         }
@@ -108,7 +104,6 @@ impl BackgroundTasks {
             compactor: shared.options.auto_compaction.map(AutoCompactor::new),
             full_disk: FullDisk::default(),
             checkpoints: LeaseCheckpoints::default(),
-            handover: ApplierHandover::default(),
             expiry: LeaseExpiry::default(),
             next_tasks: now,
             shared,
@@ -126,7 +121,6 @@ impl BackgroundTasks {
     }
 
     fn run_tasks(&mut self) {
-        self.handover.run(&self.shared);
         self.full_disk.run(&self.shared, true);
         self.disarm_quota_alarm();
         self.warn_of_slow_log();

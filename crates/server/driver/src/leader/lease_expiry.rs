@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::limits::{LEASE_REVOKES_PER_BATCH, LEASE_REVOKES_PER_RUN};
+use mainstay_types::limits::LEASE_REVOKES_PER_RUN;
 use mainstay_types::{LeaseId, Term};
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -24,9 +24,6 @@ use crate::shared::Shared;
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// Shortest time between two checks of a batch.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_micros(500);
-/// A batch has one revocation for so much of the shortest time that a batch has taken. A cluster
-/// with long round trips thus gets large batches, and one that falls behind a lower rate.
-const TIME_PER_REVOCATION: Duration = Duration::from_micros(30);
 /// The user who may do everything.
 const ROOT: &str = "root";
 
@@ -35,10 +32,6 @@ const ROOT: &str = "root";
 pub(crate) struct LeaseExpiry {
     batch: Option<Batch>,
     next_search: Duration,
-    /// The shortest time that a batch has taken since the last pause or timeout.
-    fastest: Option<Duration>,
-    /// The time that the last batch has taken.
-    last: Duration,
     peers: PeerSupport,
 }
 
@@ -57,16 +50,12 @@ impl LeaseExpiry {
     /// Does the work that is due, and returns the time of the next call.
     pub(crate) fn run(&mut self, shared: &Shared, now: Duration) -> Duration {
         let ended = self.batch.take_if(|batch| !batch.advance(shared));
-        if let Some(batch) = ended.filter(|batch| batch.has_successor) {
-            let took = now.saturating_sub(batch.found_at);
-            let fastest = self.fastest.filter(|_| took < SEARCH_INTERVAL);
-            self.fastest = Some(fastest.map_or(took, |fastest| fastest.min(took)));
-            (self.last, self.next_search) = (took, now);
+        if ended.is_some_and(|batch| batch.has_successor) {
+            self.next_search = now;
         }
         if self.batch.is_none() && now >= self.next_search {
             self.next_search = now + SEARCH_INTERVAL;
             self.batch = self.search(shared, now);
-            self.fastest.take_if(|_| !self.batch.as_ref().is_some_and(|batch| batch.has_successor));
         }
         match &self.batch {
             // The pauses grow, because a read without a quorum takes long.
@@ -79,7 +68,7 @@ impl LeaseExpiry {
     fn search(&mut self, shared: &Shared, found_at: Duration) -> Option<Batch> {
         shared.leases.with_timer(|timer, _, _| timer.next_expiry())??;
         let is_fast = self.peers.check(shared, |_| true) == ClusterSupport::All;
-        let limit = if is_fast { self.batch_size(shared) } else { LEASE_REVOKES_PER_RUN };
+        let limit = shared.hooks.tune(Setting::Revocations, LEASE_REVOKES_PER_RUN as u64) as usize;
         let (ids, term) = shared
             .leases
             .with_timer(|timer, now, term| (timer.expired(now, limit), term))
@@ -87,26 +76,6 @@ impl LeaseExpiry {
         let (has_successor, read) = (is_fast && ids.len() == limit, shared.begin_read().ok()?);
         Some(Batch { term, ids, found_at, has_successor, read: Some(read) })
     }
-
-    fn batch_size(&self, shared: &Shared) -> usize {
-        let first = *LEASE_REVOKES_PER_BATCH.start() as u64;
-        match self.fastest {
-            Some(fastest) => next_batch_size(fastest, self.last),
-            None => shared.hooks.tune(Setting::FirstRevocations, first) as usize,
-        }
-    }
-}
-
-/// Returns the size of a batch from the times that earlier batches have taken.
-fn next_batch_size(fastest: Duration, last: Duration) -> usize {
-    if fastest >= SEARCH_INTERVAL {
-        // The last batch may still be on its way.
-        return LEASE_REVOKES_PER_RUN;
-    }
-    // A disk that has become slow must not push the rate below etcd's.
-    let as_etcd = last.div_duration_f64(SEARCH_INTERVAL) * LEASE_REVOKES_PER_RUN as f64;
-    let (least, most) = LEASE_REVOKES_PER_BATCH.into_inner();
-    (fastest.div_duration_f64(TIME_PER_REVOCATION).max(as_etcd) as usize).clamp(least, most)
 }
 
 impl Batch {
@@ -157,18 +126,4 @@ fn root_header(shared: &Shared) -> Option<pb::RequestHeader> {
     let header =
         || pb::RequestHeader { id: 0, username: ROOT.to_owned(), auth_revision: auth.revision() };
     auth.is_enabled().then(header)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn batches_that_become_slow_keep_the_rate_of_etcd() {
-        let size = |fastest, last| {
-            next_batch_size(Duration::from_millis(fastest), Duration::from_millis(last))
-        };
-        assert_eq!([size(1, 1), size(1, 250), size(900, 900)], [64, 250, 500]);
-        assert_eq!(size(100, 250), 2_048, "long round trips");
-    }
 }

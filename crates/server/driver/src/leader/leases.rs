@@ -28,8 +28,6 @@ pub(crate) struct LeaseTimers {
     has_stopped_expiry: AtomicBool,
     /// Set while the member takes no renewals yet, because it is starting.
     is_starting: AtomicBool,
-    /// Set while the member sends its clients away, because its disk is full.
-    is_out_of_service: AtomicBool,
 }
 
 #[derive(Default)]
@@ -66,24 +64,14 @@ impl LeaseTimers {
             confirmed_at: Mutex::new(None),
             has_stopped_expiry: AtomicBool::new(false),
             is_starting: AtomicBool::new(false),
-            is_out_of_service: AtomicBool::new(false),
         }
     }
 
     /// Stops the countdown of this and any later term while the member starts.
     pub(crate) fn set_starting(&self, is_starting: bool) {
-        self.set_paused(&self.is_starting, is_starting);
-    }
-
-    /// Stops the countdown of this and any later term while the member is out of service.
-    pub(crate) fn set_out_of_service(&self, is_out: bool) {
-        self.set_paused(&self.is_out_of_service, is_out);
-    }
-
-    fn set_paused(&self, reason: &AtomicBool, is_paused: bool) {
         // The time up to now counts as before.
-        self.with_timer(|_, _, _| reason.store(is_paused, Ordering::SeqCst));
-        reason.store(is_paused, Ordering::SeqCst);
+        self.with_timer(|_, _, _| self.is_starting.store(is_starting, Ordering::SeqCst));
+        self.is_starting.store(is_starting, Ordering::SeqCst);
     }
 
     /// Keeps this member from revoking expired leases, for good.
@@ -155,8 +143,7 @@ impl LeaseTimers {
         // The time is read under the lock. With an older time, a thread that has stalled could
         // renew a lease whose revocation is proposed.
         let now = self.clock.now();
-        if self.is_starting.load(Ordering::SeqCst) || self.is_out_of_service.load(Ordering::SeqCst)
-        {
+        if self.is_starting.load(Ordering::SeqCst) {
             let used_at = std::mem::replace(&mut state.used_at, now);
             state.paused += now.saturating_sub(used_at);
         }

@@ -234,15 +234,11 @@ pub enum PeerAnswer {
     Features(PeerFeatures),
 }
 
-/// Features and progress that a Mainstay member reports to others.
+/// Features that a Mainstay member reports to others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerFeatures {
     /// Gate `LeaseCheckpoint`: as leader it clears a lease's checkpoint before it renews it.
     pub lease_checkpoints: bool,
-    /// The applied index, for a leader that looks for a successor; 0 from older members.
-    pub applied: Index,
-    /// Whether the disk of the db or that of the log is full.
-    pub is_disk_full: bool,
 }
 
 /// Answer to `/members/hashkv`.

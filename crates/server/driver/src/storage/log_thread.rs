@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
 use mainstay_raft::Mark;
+use mainstay_types::Index;
 use mainstay_wal::{SnapshotMark, WalError};
 use parking_lot::Mutex;
 
@@ -49,6 +50,7 @@ struct SharedLog {
     queued: AtomicUsize,
     queued_bytes: AtomicU64,
     progress: Arc<SyncProgress>,
+    kept_from: Arc<AtomicU64>,
     persisted: Mutex<Option<Mark>>,
     /// Whether the member is stopping, so that writes no longer wait for disk space.
     stopping: AtomicBool,
@@ -93,6 +95,11 @@ impl LogHandle {
     pub(crate) fn snapshot(&self, mark: SnapshotMark, done: Box<dyn FnOnce() + Send>) {
         // Only applied entries lead to a snapshot, so few records wait for a log that hangs.
         self.commands.force_send(LogCommand::Snapshot { mark, done });
+    }
+
+    /// Keeps the segments from the entry at `index` on, while the disk has room for them.
+    pub(crate) fn keep_from(&self, index: Option<Index>) {
+        self.log.kept_from.store(index.map_or(u64::MAX, |index| index.0), Ordering::Relaxed);
     }
 
     /// Syncs a commit index that would otherwise wait for the next entry.
@@ -155,6 +162,7 @@ impl LogPart {
         let (sender, commands) = bounded(QUEUE_MAX);
         let log = Arc::new(SharedLog {
             progress: Arc::clone(&writer.progress),
+            kept_from: Arc::clone(&writer.kept_from),
             queued: AtomicUsize::new(0),
             queued_bytes: AtomicU64::new(0),
             persisted: Mutex::new(None),

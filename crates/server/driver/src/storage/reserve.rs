@@ -49,10 +49,10 @@ impl Reserve {
 
     fn load(&self, member_dir: &Path) -> io::Result<()> {
         let exists = self.disk.metadata(&self.path)?.is_some();
-        if self.configured_bytes == 0 {
+        let fs_stats = self.disk.fs_stats(member_dir)?;
+        if self.size(fs_stats) == 0 {
             return if exists { self.disk.remove_file(&self.path) } else { Ok(()) };
         }
-        let fs_stats = self.disk.fs_stats(member_dir)?;
         if exists {
             let file = self.disk.open(&self.path, OpenMode::ReadWrite)?;
             // The flag or the file system may have become smaller.
@@ -140,7 +140,11 @@ impl Reserve {
     }
 
     /// Returns the size of the reserve: as configured, but only a share of a small file system.
+    /// In memory it would count against the limit of the container, so there is none.
     fn size(&self, fs_stats: FsStats) -> u64 {
+        if fs_stats.is_in_memory {
+            return 0;
+        }
         self.configured_bytes.min(fs_stats.total / RESERVE_DISK_DIVISOR)
     }
 

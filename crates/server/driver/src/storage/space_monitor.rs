@@ -242,6 +242,6 @@ impl MemberDirs {
 
     /// Returns the statistics of a file system. One without any is probed at each check.
     fn fs_stats(&self, directory: &Path) -> FsStats {
-        self.disk.fs_stats(directory).unwrap_or(FsStats { total: 0, free: 0 })
+        self.disk.fs_stats(directory).unwrap_or_default()
     }
 }

@@ -10,7 +10,7 @@ use mainstay_driver::{AUTHORIZED_HEADER, CallError, PeerAnswer, PeerCall, PeerFe
 use mainstay_membership::Member;
 use mainstay_proto::{etcdserverpb as pb, leasepb};
 use mainstay_types::url::Origin;
-use mainstay_types::{Index, LeaseId, Version};
+use mainstay_types::{LeaseId, Version};
 use prost::Message as _;
 use serde_json::Value;
 
@@ -87,10 +87,7 @@ fn request(shared: &Shared, origin: &Origin, call: &PeerCall) -> Request<Request
 
 /// Encodes the response to [`PeerCall::Features`].
 pub(crate) fn features_json(about: PeerFeatures) -> String {
-    let PeerFeatures { lease_checkpoints, applied: Index(applied), is_disk_full } = about;
-    format!(
-        r#"{{"lease_checkpoints":{lease_checkpoints},"applied":{applied},"disk_full":{is_disk_full}}}"#
-    )
+    format!(r#"{{"lease_checkpoints":{}}}"#, about.lease_checkpoints)
 }
 
 const NO_LEASE: &str = "lease not found";
@@ -168,12 +165,7 @@ fn parse_body(call: &PeerCall, body: &Bytes) -> Result<PeerAnswer, AnswerError> 
             if !json.is_object() {
                 return Err(AnswerError::NoObject);
             }
-            let applied = Index(json.get("applied").and_then(Value::as_u64).unwrap_or_default());
-            Ok(PeerAnswer::Features(PeerFeatures {
-                lease_checkpoints: on("lease_checkpoints"),
-                applied,
-                is_disk_full: on("disk_full"),
-            }))
+            Ok(PeerAnswer::Features(PeerFeatures { lease_checkpoints: on("lease_checkpoints") }))
         }
     }
 }
@@ -266,8 +258,7 @@ mod tests {
     fn members_of_ours_say_what_they_are() {
         let ask = |status, body: &str| parsed(&PeerCall::Features, status, body.as_bytes());
         for lease_checkpoints in [true, false] {
-            let is_disk_full = !lease_checkpoints;
-            let about = PeerFeatures { lease_checkpoints, applied: Index(7), is_disk_full };
+            let about = PeerFeatures { lease_checkpoints };
             assert_eq!(ask(200, &features_json(about)), Ok(PeerAnswer::Features(about)));
         }
         assert_eq!(ask(200, "{}"), Ok(PeerAnswer::Features(PeerFeatures::default())));

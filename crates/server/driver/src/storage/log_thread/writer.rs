@@ -5,13 +5,14 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mainstay_env::{Clock, Disk};
 use mainstay_failpoints::fail_point;
 use mainstay_raft::{Entry, HardState, Mark, Message, Snapshot};
 use mainstay_types::Index;
-use mainstay_types::limits::LOG_RESERVE_BYTES;
+use mainstay_types::limits::{KEPT_LOG_FREE_BYTES_MIN, LOG_RESERVE_BYTES};
 use mainstay_wal::{SnapshotMark, Step, Wal, WalError, snap};
 
 use super::progress::{SLOW_SYNC, SyncProgress};
@@ -91,6 +92,8 @@ pub(crate) struct LogWriter {
     max_wals: usize,
     /// Says which further segments the archive needs.
     pub(crate) archive: Option<Arc<ArchiveLink>>,
+    /// The oldest entry that a follower needs, or `u64::MAX`.
+    pub(super) kept_from: Arc<AtomicU64>,
     disk: Arc<dyn Disk>,
     snap_dir: PathBuf,
     pub(super) clock: Arc<dyn Clock>,
@@ -123,6 +126,7 @@ impl LogWriter {
             wal,
             max_wals,
             archive: None,
+            kept_from: Arc::new(AtomicU64::new(u64::MAX)),
             disk,
             snap_dir,
             clock: Arc::clone(clock),
@@ -246,11 +250,16 @@ impl LogWriter {
     fn release_to(&mut self, index: Index) -> Result<(), WalError> {
         self.wal.release_to(index)?;
         if self.max_wals > 0 {
-            let for_archive = match self.archive.as_ref().map(|it| it.kept_log(self.space.free())) {
-                Some((needed, most)) => self.wal.segments_from(needed)?.min(most),
-                None => 0,
-            };
-            self.wal.purge(self.max_wals.max(for_archive))?;
+            let has_room = self.space.free() >= KEPT_LOG_FREE_BYTES_MIN;
+            let for_followers = (Index(self.kept_from.load(Ordering::Relaxed)), usize::MAX);
+            let for_archive = self.archive.as_ref().map(|archive| archive.kept_log());
+            let mut keep = self.max_wals;
+            for (needed, most) in for_archive.into_iter().chain([for_followers]) {
+                if has_room {
+                    keep = keep.max(self.wal.segments_from(needed)?.min(most));
+                }
+            }
+            self.wal.purge(keep)?;
         }
         Ok(())
     }

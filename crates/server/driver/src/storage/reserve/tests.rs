@@ -17,7 +17,7 @@ fn open(disk: &SimDisk) -> Reserve {
 }
 
 /// Statistics of a large disk that promise much room.
-const ROOMY: FsStats = FsStats { total: 10_000 * KIB, free: 10_000 * KIB };
+const ROOMY: FsStats = FsStats { total: 10_000 * KIB, free: 10_000 * KIB, is_in_memory: false };
 
 #[test]
 fn a_reserve_is_made_given_up_and_made_again() {

@@ -1,6 +1,5 @@
-//! Leadership transfers: to a member that does not answer yet, and by a leader that lags.
+//! A leadership transfer to a member that does not answer yet.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_driver::{Handle, RequestField};
@@ -9,7 +8,6 @@ use mainstay_testing::until;
 use mainstay_types::LeaseId;
 
 use crate::cluster::harness::{Cluster, put};
-use crate::stalls::stall_applier;
 use crate::support::block_on;
 
 const LEASE: i64 = 77;
@@ -55,21 +53,4 @@ fn a_lease_that_expires_during_a_hand_over_lives_with_the_next_leader() {
     let times = to.lease_times(id).expect("it lives");
     assert!(times.remaining >= ttl - 1, "for its whole time: {times:?}");
     cluster.wait_ready();
-}
-
-#[test]
-fn an_entry_that_is_slow_on_every_member_causes_no_election() {
-    let cluster = Cluster::start_new("slow-everywhere", 3);
-    let leader = cluster.handle(cluster.index_of(cluster.leader()));
-    let term = leader.raft_status().term;
-    stall_applier(&leader, &cluster.clock);
-    let reports = || cluster.network.reports.load(Ordering::Relaxed);
-    let before = reports();
-    until("the leader has asked both followers three times", || {
-        cluster.clock.skip(leader.options().election_timeout / 4);
-        reports() >= before + 6
-    });
-    cluster.clock.stall(None);
-    block_on(put(&leader, "behind", "it")).expect("put");
-    assert_eq!(leader.raft_status().term, term);
 }

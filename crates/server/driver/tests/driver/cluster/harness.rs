@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -28,8 +27,6 @@ pub(crate) struct Network {
     connected_since: Mutex<BTreeMap<MemberId, Instant>>,
     /// Members that answer as a Go member does.
     pub(crate) go_members: Mutex<BTreeSet<MemberId>>,
-    /// How often a member has told its features and its applied index.
-    pub(crate) reports: AtomicUsize,
     disconnected: Mutex<BTreeSet<MemberId>>,
     /// The members that refused their vote, by term.
     refusals: Mutex<BTreeMap<Term, BTreeSet<MemberId>>>,
@@ -108,10 +105,7 @@ impl Transport for TestTransport {
             {
                 Err(CallError::Refused { status: 404, body: "404 page not found".to_owned() })
             }
-            PeerCall::Features => {
-                self.network.reports.fetch_add(1, Ordering::Relaxed);
-                Ok(PeerAnswer::Features(handle.features()))
-            }
+            PeerCall::Features => Ok(PeerAnswer::Features(handle.features())),
             other => Err(CallError::Malformed(format!("{other:?} is not played here"))),
         });
         let _ = slot.send(said);

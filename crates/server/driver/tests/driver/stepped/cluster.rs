@@ -168,6 +168,11 @@ impl Cluster {
         self.wires.lock().drops_queries = true;
     }
 
+    /// Returns false after a crash, or after the member has exited because its disk is full.
+    pub(super) fn is_running(&self, n: usize) -> bool {
+        self.nodes[n].running.is_some()
+    }
+
     pub(super) fn member(&self, n: usize) -> &SimulatedMember {
         &self.nodes[n].running.as_ref().expect("the member runs").0
     }
@@ -239,11 +244,16 @@ impl Cluster {
         self.clock.advance(ROUND);
         let messages = std::mem::take(&mut self.wires.lock().messages);
         messages.into_iter().for_each(|(message, db)| self.deliver(message, db));
-        for Node { running, stalled, .. } in &mut self.nodes {
+        for Node { id, running, stalled, .. } in &mut self.nodes {
             let Some((member, parts)) = running else { continue };
             parts.retain_mut(|(name, part)| stalled.contains(name) || run_part(&mut **part));
-            let reason = member.stop_reason();
-            assert!(matches!(reason, None | Some(StopReason::Removed)), "{reason:?}");
+            match member.stop_reason() {
+                Some(StopReason::Failed(why)) if why.contains("cannot keep up") => {
+                    self.wires.lock().handles.remove(id);
+                    *running = None;
+                }
+                reason => assert!(matches!(reason, None | Some(StopReason::Removed)), "{reason:?}"),
+            }
         }
     }
 

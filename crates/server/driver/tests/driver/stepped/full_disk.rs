@@ -6,7 +6,6 @@ use mainstay_apply::ApplyError;
 use mainstay_driver::simulation::PartName;
 use mainstay_driver::{DiskState, Options, RequestError, RequestField};
 use mainstay_env::Disk as _;
-use mainstay_membership::Change;
 use mainstay_proto::etcdserverpb as pb;
 
 use super::cluster::Cluster;
@@ -25,30 +24,26 @@ fn has_alarm(cluster: &Cluster, n: usize) -> bool {
     !cluster.handle(n).alarms().list(0).is_empty()
 }
 
-fn is_out_of_service(cluster: &Cluster, n: usize) -> bool {
-    *cluster.handle(n).out_of_service().borrow()
-}
-
 #[test]
-fn a_leader_steps_aside_and_comes_back() {
+fn a_full_leader_serves_while_it_keeps_up_then_hands_over_and_exits() {
     let options = Options { snapshot_catchup_entries: 10, ..Options::default() };
     let (mut cluster, full) = Cluster::serving(3, &options);
     let other = (full + 1) % 3;
     fill(&mut cluster, full);
-    cluster.run_until("another member leads", |cluster| cluster.leader() != full);
     cluster.run_for(SETTLING);
     assert_eq!(cluster.handle(full).disk_state(), DiskState::SteppedAside);
     cluster.put(full, 100).expect("the member serves while its log has room");
-    assert!(!is_out_of_service(&cluster, full));
 
-    for _ in 0..150 {
+    while cluster.is_running(full) {
         cluster.put(other, 20_000).expect("the others go on");
     }
-    cluster.run_for(SETTLING);
-    assert!(is_out_of_service(&cluster, full) && !has_alarm(&cluster, other));
+    assert!(cluster.leader() != full && !has_alarm(&cluster, other));
 
+    cluster.start(full);
+    cluster.run_for(SETTLING);
+    assert!(!cluster.member(full).is_ready(), "it waits for room instead of exiting again");
     cluster.nodes[full].disk.set_capacity(None);
-    cluster.run_until("it serves again", |cluster| !is_out_of_service(cluster, full));
+    cluster.run_until("it serves again", |cluster| cluster.member(full).is_ready());
     assert_eq!(cluster.handle(full).view().revision(), cluster.handle(other).view().revision());
     cluster.run_until("it has room", |c| c.handle(full).disk_state() == DiskState::HasRoom);
 }
@@ -59,8 +54,6 @@ fn the_alarm_lasts_while_no_quorum_has_room_even_if_the_full_member_is_gone() {
     let (full, away) = ((leader + 1) % 3, (leader + 2) % 3);
     fill(&mut cluster, full);
     cluster.crash(away);
-    cluster.run_for(Duration::from_secs(3));
-    cluster.put(leader, 100).expect("a restart stops no writes");
     cluster.run_until("the alarm is raised", |cluster| has_alarm(cluster, leader));
     cluster.run_for(SETTLING);
     assert_eq!(cluster.put(leader, 100), Err(DISK_FULL));
@@ -73,32 +66,6 @@ fn the_alarm_lasts_while_no_quorum_has_room_even_if_the_full_member_is_gone() {
     cluster.start(away);
     cluster.run_until("the alarm is disarmed", |cluster| !has_alarm(cluster, leader));
     cluster.put(away, 100).expect("writes go on");
-}
-
-#[test]
-fn a_full_member_without_answers_to_its_queries_raises_no_alarm() {
-    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
-    cluster.drop_queries();
-    fill(&mut cluster, (leader + 1) % 3);
-    cluster.run_for(SETTLING);
-    cluster.put(leader, 100).expect("the others go on");
-}
-
-#[test]
-fn a_member_that_is_left_behind_does_not_count_voters_that_were_removed() {
-    let (mut cluster, leader) = Cluster::serving(4, &Options::default());
-    let (full, removed) = ((leader + 1) % 4, (leader + 2) % 4);
-    fill(&mut cluster, full);
-    (0..100).for_each(|_| drop(cluster.put(leader, 20_000).expect("three are a quorum")));
-    cluster.run_for(SETTLING);
-    let (handle, removal) = (cluster.handle(leader), Change::Remove(cluster.nodes[removed].id));
-    cluster.block_on(handle.change_membership(&removal)).expect("removed");
-    cluster.crash(removed);
-    for _ in 0..150 {
-        cluster.put(leader, 100).expect("two of three go on");
-        cluster.run_for(Duration::from_millis(100));
-    }
-    assert!(is_out_of_service(&cluster, full));
 }
 
 #[test]
@@ -130,7 +97,7 @@ fn of_five_members_the_third_full_disk_raises_the_alarm() {
     let (mut cluster, _) = Cluster::serving(5, &Options::default());
     (0..2).for_each(|n| fill(&mut cluster, n));
     cluster.run_for(SETTLING);
-    assert!(cluster.leader() >= 2 && !has_alarm(&cluster, 4));
+    assert!(!has_alarm(&cluster, 4));
     fill(&mut cluster, 2);
     cluster.run_until("the alarm is raised", |cluster| has_alarm(cluster, 4));
     cluster.nodes[0].disk.set_capacity(None);
@@ -166,51 +133,26 @@ fn a_member_without_room_for_a_snapshot_gets_few_of_them() {
     fill(&mut cluster, full);
     cluster.run_for(Duration::from_secs(60));
     assert!((3..20).contains(&cluster.nodes[full].snapshots), "{}", cluster.nodes[full].snapshots);
-    assert!(is_out_of_service(&cluster, full));
     cluster.nodes[full].disk.set_capacity(None);
-    cluster.run_until("it serves again", |cluster| !is_out_of_service(cluster, full));
+    cluster.run_until("it serves again", |cluster| cluster.member(full).is_ready());
 }
 
 #[test]
-fn needed_members_stay_in_service_while_their_appliers_lag() {
+fn full_members_do_not_exit_while_their_appliers_lag() {
     let (mut cluster, _) = Cluster::serving(3, &Options::default());
     (0..3).for_each(|n| fill(&mut cluster, n));
     cluster.run_for(SETTLING);
     let leader = cluster.leader();
-    // Too large to be applied inline.
-    drop(cluster.send_put(leader, 300 << 10));
+    drop(cluster.send_put(leader, 100));
     for stalled in [vec![PartName::Apply], Vec::new()] {
         cluster.nodes.iter_mut().for_each(|node| node.stalled.clone_from(&stalled));
         for _ in 0..150 {
             cluster.run_for(Duration::from_millis(100));
-            assert!(!(0..3).any(|n| is_out_of_service(&cluster, n)), "{stalled:?}");
+            assert!((0..3).all(|n| cluster.is_running(n)), "{stalled:?}");
         }
         let status = cluster.handle(leader).raft_status();
         assert_eq!(status.applied == status.committed, stalled.is_empty());
     }
-}
-
-#[test]
-fn a_member_whose_applier_lags_returns_to_service_once_it_is_needed() {
-    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
-    let full = (leader + 1) % 3;
-    cluster.nodes[full].stalled = vec![PartName::Apply];
-    cluster.put(leader, 300 << 10).expect("has room");
-    fill(&mut cluster, full);
-    cluster.run_until("it leaves", |cluster| is_out_of_service(cluster, full));
-    fill(&mut cluster, leader);
-    cluster.run_until("it returns", |cluster| !is_out_of_service(cluster, full));
-}
-
-#[test]
-fn a_full_lone_member_stays_in_service_while_raft_stalls() {
-    let (mut cluster, _) = Cluster::serving(1, &Options::default());
-    fill(&mut cluster, 0);
-    cluster.run_for(SETTLING);
-    // A lone voter syncs its log on this thread.
-    cluster.nodes[0].stalled = vec![PartName::Consensus];
-    cluster.run_for(SETTLING);
-    assert!(!is_out_of_service(&cluster, 0));
 }
 
 /// Without its checksums, the next start would take a damaged page for intact.
@@ -232,45 +174,16 @@ fn page_checksums_are_stored_again_once_they_fit() {
 }
 
 #[test]
-fn a_member_without_room_for_its_snapshot_stays_out_of_service_when_it_is_needed() {
-    let options =
-        Options { snapshot_catchup_entries: 10, disk_reserve_mib: 0, ..Options::default() };
-    let (mut cluster, leader) = Cluster::serving(3, &options);
-    let full = (leader + 1) % 3;
-    cluster.crash(full);
-    (0..200).for_each(|_| drop(cluster.put(leader, 100).expect("two are a quorum")));
-    cluster.start(full);
-    fill(&mut cluster, full);
-    cluster.run_for(SETTLING);
-    fill(&mut cluster, (leader + 2) % 3);
-    cluster.run_for(SETTLING);
-    assert_eq!(cluster.handle(full).disk_state(), DiskState::Needed);
-    assert!(is_out_of_service(&cluster, full));
-}
-
-#[test]
-fn leases_do_not_count_down_while_their_leader_is_out_of_service() {
-    let (mut cluster, _) =
+fn members_whose_logs_all_lack_space_serve_reads_until_there_is_room() {
+    let (mut cluster, leader) =
         Cluster::serving(3, &Options { disk_reserve_mib: 0, ..Options::default() });
-    let leader = cluster.leader();
-    let (handle, grant) = (cluster.handle(leader), pb::LeaseGrantRequest { id: 1, ttl: 15 });
-    cluster.block_on(handle.propose(RequestField::LeaseGrant, &grant)).expect("granted");
-    cluster.nodes.iter_mut().for_each(|node| node.stalled = vec![PartName::Apply]);
-    drop(cluster.send_put(leader, 300 << 10));
-    cluster.run_for(Duration::from_millis(100));
-    // These entries do not fit into the logs.
     cluster.nodes.iter().for_each(|node| node.disk.set_capacity(Some(node.disk.used())));
-    let puts: Vec<_> = (0..4).map(|_| cluster.send_put(leader, 1 << 20)).collect();
-    cluster.run_until("all leave", |cluster| (0..3).all(|n| is_out_of_service(cluster, n)));
+    let put = cluster.send_put(leader, 1 << 20);
     cluster.run_for(SETTLING);
-    drop(puts);
-
-    for node in &mut cluster.nodes {
-        node.disk.set_capacity(None);
-        node.stalled.clear();
-    }
-    cluster.run_until("it returns", |cluster| !is_out_of_service(cluster, leader));
-    cluster.run_for(Duration::from_secs(2));
-    assert_eq!((cluster.leader(), handle.lease_table().len()), (leader, 1));
-    cluster.run_until("it expires", |_| handle.lease_table().is_empty());
+    assert_eq!(cluster.handle(leader).disk_state(), DiskState::Needed);
+    (0..3).for_each(|n| cluster.block_on(cluster.handle(n).linearizable()).expect("reads"));
+    cluster.nodes.iter().for_each(|node| node.disk.set_capacity(None));
+    cluster.block_on(put).expect("the write has waited");
+    cluster.run_for(SETTLING);
+    assert!(!has_alarm(&cluster, leader));
 }

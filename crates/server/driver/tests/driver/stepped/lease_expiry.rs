@@ -73,11 +73,12 @@ fn a_grant_is_answered_before_a_slow_entry_behind_it_is_applied() {
     let (handle, request) = (cluster.handle(leader), pb::LeaseGrantRequest { id: 1, ttl: 3 });
     cluster.nodes[leader].stalled = vec![PartName::Log, PartName::Apply];
     let mut grant = Box::pin(handle.propose(RequestField::LeaseGrant, &request));
-    let mut put = Box::pin(cluster.send_put(leader, 300 << 10));
+    let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
+    let mut delete = Box::pin(handle.propose(RequestField::DeleteRange, &delete));
     cluster.run_for(Duration::from_millis(300));
     cluster.nodes[leader].stalled = vec![PartName::Apply];
     cluster.run_for(Duration::from_millis(300));
     assert!(cluster.poll(grant.as_mut()).is_none(), "both entries wait for the apply thread");
     cluster.part(leader, PartName::Apply).turn();
-    assert!(cluster.poll(grant.as_mut()).is_some() && cluster.poll(put.as_mut()).is_none());
+    assert!(cluster.poll(grant.as_mut()).is_some() && cluster.poll(delete.as_mut()).is_none());
 }

@@ -44,9 +44,25 @@ fn a_log_without_snapshots_is_not_held_in_memory_and_a_follower_still_catches_up
 }
 
 #[test]
+fn a_follower_gets_entries_that_have_left_the_memory_from_the_log_files() {
+    let limits = ByteLimits { catchup: 50_000, snapshot: 100_000, ..ByteLimits::default() };
+    let (mut cluster, leader) = Cluster::serving(3, &Options { limits, ..Options::default() });
+    let late = (leader + 1) % 3;
+    cluster.crash(late);
+    // Many more segments than `--max-wals` keeps.
+    (0..150).for_each(|_| drop(cluster.put(leader, 20_000).expect("put")));
+    assert!(cluster.member(leader).core().memory().applied <= limits.catchup);
+    cluster.start(late);
+    let handle = cluster.handle(late);
+    cluster.block_on(handle.linearizable()).expect("it catches up");
+    assert_eq!(handle.view().hash_kv(0).ok(), cluster.handle(leader).view().hash_kv(0).ok());
+    assert_eq!(cluster.nodes[late].snapshots, 0);
+}
+
+#[test]
 fn the_limits_of_a_small_container_leave_most_of_it_free() {
     let limits = ByteLimits::for_memory(512 << 20);
     let usual = limits.catchup + limits.proposals + limits.backlog + 2 * limits.overlay;
-    let worst = 4 * limits.catchup + limits.overlay_on_full_disk() + limits.snapshot;
+    let worst = limits.catchup + limits.overlay_on_full_disk() + limits.snapshot;
     assert!(usual <= 64 << 20 && worst <= 256 << 20, "{limits:?}");
 }

@@ -1,6 +1,5 @@
 //! Parts that stall at a chosen moment.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,8 +8,6 @@ use mainstay_driver::{ByteLimits, Options, RequestField, received_db_path};
 use mainstay_proto::{Message as _, authpb, etcdserverpb as pb, membershippb};
 use mainstay_raft::{Entry, Message, MessageKind, Snapshot};
 use mainstay_types::{Index, MemberId, Term, Version};
-use tracing::span::{Attributes, Id, Record};
-use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
 
 use super::cluster::Cluster;
 
@@ -24,43 +21,19 @@ fn a_leader_whose_applier_stalls_during_its_start_hands_over() {
     cluster.run_until("another member leads", |cluster| cluster.leader() != leader);
 }
 
-/// A logger whose first warning never returns. The caller sees that as unwinding.
-struct HangingLogger;
-
-impl Subscriber for HangingLogger {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        *metadata.level() == Level::WARN
-    }
-
-    fn event(&self, _: &Event<'_>) {
-        resume_unwind(Box::new(()));
-    }
-
-    fn new_span(&self, _: &Attributes<'_>) -> Id {
-        Id::from_u64(1)
-    }
-
-    fn record(&self, _: &Id, _: &Record<'_>) {}
-
-    fn record_follows_from(&self, _: &Id, _: &Id) {}
-
-    fn enter(&self, _: &Id) {}
-
-    fn exit(&self, _: &Id) {}
-}
-
 #[test]
-fn a_leader_whose_applier_hangs_in_the_logger_hands_over() {
-    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
-    cluster.nodes[leader].stalled = vec![PartName::Apply, PartName::Background];
-    drop(cluster.send_put(leader, 100));
-    // With only one logger, `tracing` disables a warning that another test's thread reaches first.
-    let [logger, _second] = [(); 2].map(|()| Dispatch::new(HangingLogger));
-    cluster.run_until("the background thread hangs too", |cluster| {
-        let turn = AssertUnwindSafe(|| cluster.part(leader, PartName::Background).turn());
-        tracing::dispatcher::with_default(&logger, || catch_unwind(turn)).is_err()
-    });
-    cluster.run_until("another member leads", |cluster| cluster.leader() != leader);
+fn a_stall_of_every_log_or_of_every_applier_causes_no_election() {
+    for part in [PartName::Log, PartName::Apply] {
+        let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+        let term = cluster.handle(leader).raft_status().term;
+        cluster.nodes.iter_mut().for_each(|node| node.stalled.push(part));
+        let put = cluster.send_put((leader + 1) % 3, 100);
+        cluster.run_for(Duration::from_secs(6));
+        cluster.nodes.iter_mut().for_each(|node| node.stalled.clear());
+        cluster.block_on(put).expect("the write has only waited");
+        cluster.run_for(Duration::from_secs(3));
+        assert_eq!(cluster.handle(leader).raft_status().term, term, "{part:?}");
+    }
 }
 
 /// The transport closes the fence some time after the applier has turned authentication on.
