@@ -17,8 +17,8 @@ use measure::{charts, fill, grpc_client, loads, process, report, rows, runner, s
 use options::{Command, Comparison, Rows, Run, Servers, Transports};
 use scenarios::compare::Pair;
 use scenarios::{
-    archive, big, cluster, compare, failover, hostile, insight, large, learner, leases, login,
-    maintenance, scale, space,
+    archive, big, cluster, compare, failover, faults, hostile, insight, large, learner, leases,
+    login, maintenance, scale, space,
 };
 
 /// Default duration of the measurement of a row.
@@ -46,6 +46,9 @@ async fn dispatch(command: &Command) -> anyhow::Result<()> {
         Command::Big { servers, transports } => big(servers, transports).await,
         Command::Failover { servers, times, fault } => {
             failover::failover(&pair(servers, 1, 1, 1)?, *times, fault.as_deref()).await
+        }
+        Command::Faults { servers, only } => {
+            faults::faults(&pair(servers, 1, 1, 1)?, only.as_deref()).await
         }
         Command::Learner(servers) => learner::learner(&pair(servers, 1, 262_144, 4_096)?).await,
         Command::Scale(servers) => {

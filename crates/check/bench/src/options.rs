@@ -60,6 +60,14 @@ pub(crate) enum Command {
         #[arg(long)]
         fault: Option<String>,
     },
+    /// Apply the same faults of disks, processes and links to both, and fail where ours does worse. Needs root.
+    Faults {
+        #[command(flatten)]
+        servers: Servers,
+        /// Only these faults.
+        #[arg(long, value_name = "NAME,NAME")]
+        only: Option<String>,
+    },
     /// Fill three members with 1 GiB, add a fourth, and promote it once it has caught up.
     Learner(Servers),
     /// Delete nine of ten keys, compact and defragment, beside puts and reads.

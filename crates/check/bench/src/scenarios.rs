@@ -5,6 +5,7 @@ pub(crate) mod big;
 pub(crate) mod cluster;
 pub(crate) mod compare;
 pub(crate) mod failover;
+pub(crate) mod faults;
 pub(crate) mod hostile;
 pub(crate) mod insight;
 pub(crate) mod large;

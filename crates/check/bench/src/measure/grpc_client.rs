@@ -41,7 +41,8 @@ pub(crate) struct Connection {
     sender: SendRequest<Bytes>,
     scheme: &'static str,
     authority: Arc<str>,
-    token: Option<Arc<str>>,
+    /// A header that every call sends.
+    metadata: Option<(&'static str, Arc<str>)>,
 }
 
 impl Connection {
@@ -68,12 +69,18 @@ impl Connection {
                 (sender, "https")
             }
         };
-        Ok(Connection { sender, scheme, authority, token: None })
+        Ok(Connection { sender, scheme, authority, metadata: None })
     }
 
     /// Returns a handle to this connection whose calls send a token.
     pub(crate) fn with_token(&self, token: &str) -> Connection {
-        Connection { token: Some(token.into()), ..self.clone() }
+        Connection { metadata: Some(("token", token.into())), ..self.clone() }
+    }
+
+    /// Returns a handle to this connection whose streams end while the member has no leader, as
+    /// those of kube-apiserver do.
+    pub(crate) fn requiring_leader(&self) -> Connection {
+        Connection { metadata: Some(("hasleader", "true".into())), ..self.clone() }
     }
 
     /// Sends a unary call.
@@ -111,8 +118,8 @@ impl Connection {
             .uri(format!("{}://{}{path}", self.scheme, self.authority))
             .header("content-type", "application/grpc")
             .header("te", "trailers");
-        if let Some(token) = &self.token {
-            request = request.header("token", &**token);
+        if let Some((name, value)) = &self.metadata {
+            request = request.header(*name, &**value);
         }
         let request = request.body(()).map_err(|e| GrpcError::Malformed(e.to_string()))?;
         let (response, send) = sender.send_request(request, false)?;

@@ -1,5 +1,6 @@
 //! Compares two clusters of three members in turns, row by row.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
@@ -84,7 +85,7 @@ impl<'a> Cluster<'a> {
         certificates: Option<&'a Certificates>,
         hosts: Option<&'a Hosts>,
     ) -> anyhow::Result<Cluster<'a>> {
-        Cluster::start_members(pair.recipe(side, certificates), hosts).await
+        Cluster::start_members(pair.recipe(side, certificates), hosts, &[]).await
     }
 
     /// Starts all members on loopback with these flags.
@@ -94,13 +95,25 @@ impl<'a> Cluster<'a> {
         flags: &[String],
     ) -> anyhow::Result<Cluster<'a>> {
         let recipe = Recipe { flags: flags.to_vec(), ..pair.recipe(side, None) };
-        Cluster::start_members(recipe, None).await
+        Cluster::start_members(recipe, None, &[]).await
     }
 
-    /// Starts the members. `like` is the recipe that they share, with their common directory.
+    /// Starts all members, each on its own host and with its data on its own disk.
+    pub(crate) async fn start_on_disks(
+        pair: &'a Pair,
+        side: Side,
+        hosts: &'a Hosts,
+        disks: &[&Path],
+    ) -> anyhow::Result<Cluster<'a>> {
+        Cluster::start_members(pair.recipe(side, None), Some(hosts), disks).await
+    }
+
+    /// Starts the members. `like` is the recipe that they share, with their common directory. That
+    /// has only the output of a member with one of `disks`.
     async fn start_members(
         like: Recipe<'a>,
         hosts: Option<&'a Hosts>,
+        disks: &[&Path],
     ) -> anyhow::Result<Cluster<'a>> {
         let mut ports = Vec::new();
         while ports.len() < MEMBERS {
@@ -111,12 +124,14 @@ impl<'a> Cluster<'a> {
         for (n, name) in NAMES.into_iter().enumerate() {
             let listens = |of: usize| format!("{}:{}", host_of(of).address(), ports[of].1);
             let others = (0..MEMBERS).filter(|other| *other != n);
+            let on_disk = disks.get(n).map(|disk| format!("--data-dir={}/data", disk.display()));
             let recipe = Recipe {
                 name,
                 data_dir: like.data_dir.with_file_name(format!("{}-{name}.etcd", like.name)),
                 ports: ports[n],
                 host: host_of(n),
                 others: others.map(|of| (NAMES[of].to_owned(), listens(of))).collect(),
+                flags: like.flags.iter().cloned().chain(on_disk).collect(),
                 ..like.clone()
             };
             remove(&recipe.data_dir)?;
