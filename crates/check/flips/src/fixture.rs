@@ -299,7 +299,7 @@ impl FixtureBuilder {
         let cluster = mainstay_membership::cluster_id([member]);
         disk.create_dir_all(&member_dir().join("snap")).expect("an empty disk");
         let checksums =
-            ChecksumConfig { path: member_dir().join("mainstay/pages"), cluster, member };
+            ChecksumConfig { path: member_dir().join("mainstay/pages"), cluster, member, seed: 0 };
         let file = OpenOptions { no_sync: false, checksums: Some(checksums) };
         let db = member_dir().join("snap/db");
         let machine =

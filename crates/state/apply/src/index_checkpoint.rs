@@ -5,7 +5,8 @@
 //! file:   header block | blocks of the index | blocks of attached keys | end block
 //! block:  length of the body u32 | crc32c of all bodies so far u32 | body
 //! body:   kind u8 | content
-//! header: magic "msindex1" | lineage u64 | applied index u64 | revision i64 | compacted revision i64
+//! header: magic "msindex2" | lineage u64 | applied index u64 | revision i64 | compacted revision i64
+//!         | crc32c of the first row of that revision u32
 //! attached key: lease i64 | length u32 | key
 //! ```
 
@@ -26,7 +27,7 @@ use mainstay_types::{Index, LeaseId, Revision};
 use crate::load::LoadError;
 use crate::machine::{Machine, Options};
 
-const MAGIC: &[u8; 8] = b"msindex1";
+const MAGIC: &[u8; 8] = b"msindex2";
 /// Size of a block, give or take a key.
 const BLOCK_BYTES: usize = 1 << 20;
 /// Size of the length and the checksum before a body.
@@ -74,6 +75,8 @@ struct Header {
     applied: Index,
     revision: i64,
     compacted: i64,
+    /// Tells apart copies of one directory, which share their lineage, once they have diverged.
+    newest_row: u32,
 }
 
 impl Header {
@@ -83,6 +86,7 @@ impl Header {
         out.put_u64_le(self.applied.0);
         out.put_i64_le(self.revision);
         out.put_i64_le(self.compacted);
+        out.put_u32_le(self.newest_row);
         out
     }
 
@@ -93,6 +97,7 @@ impl Header {
             applied: Index(fields.try_get_u64_le().ok()?),
             revision: fields.try_get_i64_le().ok().filter(|it| (1..=REVISION_MAX).contains(it))?,
             compacted: fields.try_get_i64_le().ok()?,
+            newest_row: fields.try_get_u32_le().ok()?,
         })
     }
 
@@ -108,8 +113,16 @@ impl Header {
         if meta.applied < self.applied || meta.finished_compaction.unwrap_or(-1) < self.compacted {
             return Err(CheckpointError::Ahead);
         }
+        if row_checksum(backend, self.revision)? != self.newest_row {
+            return Err(CheckpointError::OtherLineage);
+        }
         Ok(meta)
     }
+}
+
+/// Returns the checksum of the first row of `revision`, or 0 if that is a deletion.
+fn row_checksum(backend: &Backend, revision: i64) -> Result<u32, BackendError> {
+    Ok(backend.value(Revision::new(revision, 0))?.map_or(0, |row| crc32c::crc32c(&row)))
 }
 
 /// A checkpoint in memory. It shares its content with the state machine, and holds no page of the db.
@@ -181,6 +194,8 @@ impl Machine {
             applied: self.applied().0,
             revision: view.revision(),
             compacted: view.compact_revision(),
+            // The checkpoint then fails its check, and is not written.
+            newest_row: row_checksum(&self.backend, view.revision()).unwrap_or(0),
         };
         IndexCheckpoint { header, index: view.key_index().clone(), leases: self.leases.clone() }
     }

@@ -76,6 +76,8 @@ pub struct ChecksumConfig {
     pub cluster: ClusterId,
     /// The member.
     pub member: MemberId,
+    /// A random number, which makes a new [`Lineage`] unique.
+    pub seed: u64,
 }
 
 /// The content of the `meta` bucket.

@@ -159,7 +159,7 @@ impl Bolt {
     }
 
     fn with_free_list(opened: OpenedFile, free: FreeList, options: Options) -> Result<Self> {
-        let OpenedFile { pager, meta, file_len, identity, checksum_file, loaded } = opened;
+        let OpenedFile { pager, meta, file_len, identity, checksum_file, loaded, seed } = opened;
         let stored_freelist = match meta.freelist {
             NO_FREELIST => None,
             id => Some((id, freelist_pages(&pager, &meta)?)),
@@ -168,7 +168,7 @@ impl Bolt {
         let mut bolt = Self {
             lineage: loaded
                 .lineage
-                .unwrap_or_else(|| Lineage::beginning_at(&meta, &pager.checksums)),
+                .unwrap_or_else(|| Lineage::beginning_at(&meta, &pager.checksums, seed)),
             has_unused_end: file_len > current.size() + LEFT_BEHIND_BYTES,
             pager,
             free,
@@ -316,8 +316,8 @@ impl Bolt {
         };
         freed.extend(self.stored_freelist);
         let end = self.lowered_end(high_water);
-        let next =
-            Meta { root, freelist: NO_FREELIST, high_water: end, txid: base.txid + 1, ..base };
+        let (txid, sequence) = (base.txid + 1, chain(base.sequence, &sums));
+        let next = Meta { root, sequence, freelist: NO_FREELIST, high_water: end, txid, ..base };
         self.make_durable(&next, &sums, &freed)?;
         self.stored_freelist = None;
         if end < high_water {
@@ -396,6 +396,8 @@ struct OpenedFile {
     checksum_file: Option<ChecksumFile>,
     /// The pager has taken its valid checksums.
     loaded: LoadedChecksums,
+    /// See [`ChecksumLocation::seed`].
+    seed: u64,
 }
 
 impl OpenedFile {
@@ -431,6 +433,7 @@ impl OpenedFile {
         let identity = DbIdentity::new(&meta, meta::read_other(&*file, &meta).as_ref());
         let page_size = meta.page_size as usize;
         let mut loaded = checksum_file::load_checksums(sums.as_ref(), &meta, identity, path)?;
+        let seed = sums.as_ref().map_or(0, |at| at.seed);
         let checksum_file = sums.map(|at| ChecksumFile::new(at, page_size, loaded.append_at));
         let pager = Arc::new(Pager::new(
             path.to_owned(),
@@ -438,7 +441,7 @@ impl OpenedFile {
             page_size,
             std::mem::take(&mut loaded.sums),
         ));
-        Ok(Self { pager, meta, file_len, identity, checksum_file, loaded })
+        Ok(Self { pager, meta, file_len, identity, checksum_file, loaded, seed })
     }
 }
 
@@ -474,6 +477,14 @@ fn build(
     tx.out.flush()?;
     check_freed(tx)?;
     Ok(Some(root))
+}
+
+/// Adds the checksums of a transaction's pages to those of all before. Two dbs with different rows
+/// then have different meta pages, whatever their shape. Never 0.
+fn chain(before: u64, sums: &[(u64, Vec<u32>)]) -> u64 {
+    let sums = sums.iter().flat_map(|(_, sums)| sums);
+    let all = sums.fold(0, |all, sum| crc32c::crc32c_append(all, &sum.to_le_bytes()));
+    (before.rotate_left(33) ^ (u64::from(all) << 1)) | 1
 }
 
 /// Checks that no page was freed twice. Such a page had two references, so the file was damaged

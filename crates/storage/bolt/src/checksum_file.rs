@@ -17,7 +17,8 @@
 //! Their pages could then not be told from damaged ones, and the checksums are dropped. The same
 //! happens whenever the file does not match the db. The file counts as matching only if its last
 //! record names both meta pages of the db. A db that another program has written is therefore
-//! accepted unverified.
+//! accepted unverified. So is one that another program has made, until our first commit: its meta
+//! pages say nothing of its rows, and the next such file may have the same ones.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -54,6 +55,8 @@ pub struct ChecksumLocation {
     pub cluster: u64,
     /// The member's id.
     pub member: u64,
+    /// A random number, which makes a new [`Lineage`] unique.
+    pub seed: u64,
 }
 
 impl ChecksumLocation {
@@ -70,7 +73,7 @@ impl ChecksumLocation {
         }
         let mut ids = &fields[HEADER_BYTES - 20..];
         let (cluster, member) = (ids.get_u64_le(), ids.get_u64_le());
-        Some(ChecksumLocation { disk, path: path.to_owned(), cluster, member })
+        Some(ChecksumLocation { disk, path: path.to_owned(), cluster, member, seed: 0 })
     }
 }
 
@@ -109,10 +112,11 @@ impl ChecksumState {
 pub struct Lineage(pub u64);
 
 impl Lineage {
-    /// Returns the lineage that begins with this state, as a hash of its content.
-    pub(crate) fn beginning_at(meta: &Meta, sums: &PageChecksums) -> Lineage {
+    /// Returns the lineage that begins with this state, as a hash of its content. All empty dbs
+    /// have the same content, so `seed` is a part of it.
+    pub(crate) fn beginning_at(meta: &Meta, sums: &PageChecksums, seed: u64) -> Lineage {
         let add = |all, id| crc32c::crc32c_append(all, &sums.get(id).to_le_bytes());
-        Lineage(meta.checksum() ^ u64::from((0..meta.high_water).fold(0, add)))
+        Lineage(seed ^ meta.checksum() ^ u64::from((0..meta.high_water).fold(0, add)))
     }
 }
 
@@ -229,6 +233,11 @@ pub(crate) fn load_checksums(
     let page_size = meta.page_size as usize;
     Ok(match read(at, page_size, meta.high_water, identity) {
         None => LoadedChecksums { state: ChecksumState::Missing, ..LoadedChecksums::default() },
+        Some(Ok(MatchingFile { sums, .. })) if meta.sequence == 0 => {
+            let why = "another program has made the db".to_owned();
+            let state = ChecksumState::Discarded { why, differ: 0 };
+            LoadedChecksums { mismatched: Some(sums), state, ..LoadedChecksums::default() }
+        }
         Some(Ok(MatchingFile { sums, lineage, end })) => LoadedChecksums {
             sums,
             lineage: Some(lineage),

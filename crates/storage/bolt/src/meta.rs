@@ -26,6 +26,8 @@ pub(crate) struct Meta {
     pub(crate) page_size: u32,
     /// Root page of the top-level tree, which maps names to buckets.
     pub(crate) root: u64,
+    /// The sequence number of the top-level tree. bbolt keeps it, and no program can read it. Our
+    /// commits chain the checksums of their pages in it. 0 in a file that another program has made.
     pub(crate) sequence: u64,
     pub(crate) freelist: u64,
     /// The first page id that was never used.

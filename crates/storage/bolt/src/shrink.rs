@@ -90,11 +90,20 @@ pub(crate) struct Pass {
     /// Whether the whole tree has been walked.
     pub(crate) done: bool,
     wait: Wait,
+    /// Bytes that the leaves so far would take in a rewritten file. Counted if leaves are packed.
+    rewritten_bytes: u64,
 }
 
 impl Pass {
     pub(crate) fn new(goal: u64, pack: bool) -> Self {
-        Self { goal, pack, at: Default::default(), done: false, wait: Wait::NotYet }
+        Self {
+            goal,
+            pack,
+            at: Default::default(),
+            done: false,
+            wait: Wait::NotYet,
+            rewritten_bytes: 0,
+        }
     }
 
     /// Selects the leaves of the next slice, with about `pages` pages. A page that cannot be read
@@ -125,8 +134,10 @@ impl Pass {
             from: Bytes::new(),
             before: None,
             touches: Vec::new(),
+            rewritten_bytes: 0,
         };
         let walked = self.walk_slice(&mut slice, moves);
+        self.rewritten_bytes += slice.rewritten_bytes;
         self.done = !matches!(walked, Ok(false));
         if let Some(txid) = holder.filter(|_| slice.waits) {
             self.wait = Wait::ForSnapshots(txid);
@@ -192,6 +203,7 @@ struct Slice<'a> {
     /// selected.
     before: Option<(Bytes, usize, bool)>,
     touches: Vec<Bytes>,
+    rewritten_bytes: u64,
 }
 
 impl Slice<'_> {
@@ -267,6 +279,7 @@ impl Slice<'_> {
             return Ok(());
         }
         let bytes = leaf.bytes_used();
+        self.rewritten_bytes += rewritten_bytes(bytes, leaf.count, pager.page_size);
         // Only leaves of the same branch are merged.
         let before = self.before.take().filter(|_| i > 0);
         let sparse = |bytes: usize| bytes * SPARSE_FRACTION.1 < pager.page_size * SPARSE_FRACTION.0;
@@ -323,7 +336,23 @@ impl Slice<'_> {
     }
 }
 
+/// Estimates the share of a rewritten file that `rows` rows of `bytes` take. etcd fills nine tenths
+/// of a page, with whole rows.
+fn rewritten_bytes(bytes: usize, rows: usize, page_size: usize) -> u64 {
+    let per_page = page_size * 9 / 10 * rows / bytes;
+    match (page_size * rows).checked_div(per_page) {
+        Some(share) => share as u64,
+        None => bytes.next_multiple_of(page_size) as u64,
+    }
+}
+
 impl Bolt {
+    /// Returns the estimated size of a rewritten file, once a pass that packs has read all leaves.
+    #[must_use]
+    pub fn rewritten_size(&self) -> Option<u64> {
+        self.pass.as_ref().filter(|pass| pass.pack && pass.done).map(|pass| pass.rewritten_bytes)
+    }
+
     /// Starts a pass that shrinks the file, in place of any active one. Every
     /// [`Bolt::commit_moving`] continues the pass.
     pub fn shrink(&mut self, goal: Goal) {

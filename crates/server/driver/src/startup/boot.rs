@@ -81,7 +81,7 @@ pub trait BootHooks {
 impl BootHooks for () {}
 
 /// Boots from `options.data_dir`, which is created if it is missing. [`crate::Driver::start`] calls
-/// this function before it starts threads. `seed` is for raft's election timeouts and the contexts
+/// this function before it starts threads. `seed` is for raft's election timeouts, the db's lineage and the contexts
 /// of its read rounds.
 ///
 /// # Errors
@@ -274,8 +274,12 @@ fn defragment(options: &Options, backend: &Backend, threshold: u64) -> Result<()
     Ok(())
 }
 
-fn own_db_options(options: &Options, Identity { cluster, member }: Identity) -> OpenOptions {
-    let checksums = ChecksumConfig { path: options.checksums_path(), cluster, member };
+fn own_db_options(
+    options: &Options,
+    Identity { cluster, member }: Identity,
+    seed: u64,
+) -> OpenOptions {
+    let checksums = ChecksumConfig { path: options.checksums_path(), cluster, member, seed };
     OpenOptions { no_sync: options.no_fsync, checksums: Some(checksums) }
 }
 
@@ -284,10 +288,11 @@ fn resume_machine(
     disk: &Arc<dyn Disk>,
     options: &Options,
     identity: Identity,
+    seed: u64,
 ) -> Result<Option<Machine>, BootError> {
     let (db, path) = (options.db_path(), options.index_path());
     let Ok(Some(_)) = disk.metadata(&path) else { return Ok(None) };
-    let file = own_db_options(options, identity);
+    let file = own_db_options(options, identity, seed);
     match Machine::resume(Arc::clone(disk), (&db, &path), file, apply_options(options)) {
         Ok(machine) => {
             tracing::info!(path = %path.display(), "loaded the checkpoint of the key index");
@@ -318,8 +323,9 @@ pub(crate) fn open_machine(
     disk: &Arc<dyn Disk>,
     options: &Options,
     identity: Identity,
+    seed: u64,
 ) -> Result<Machine, BootError> {
-    let file = own_db_options(options, identity);
+    let file = own_db_options(options, identity, seed);
     let machine =
         Machine::open(Arc::clone(disk), &options.db_path(), file, apply_options(options))?;
     log_checksum_state(&machine.backend().checksum_state(), options);
@@ -401,7 +407,7 @@ impl Start<'_> {
             Bootstrap::Join { me, cluster, .. } => (*me, *cluster),
         };
         let identity = Identity { cluster, member: me };
-        let machine = open_machine(self.disk, options, identity)?;
+        let machine = open_machine(self.disk, options, identity, self.seed)?;
         let backend = machine.backend().clone();
         let wal_path = options.wal_path();
         let metadata = Metadata { member: me, cluster };
@@ -432,9 +438,9 @@ impl Start<'_> {
         let OpenedLog { snapshot, mut wal, mut replay, .. } = self.read_log(&mut trimmer)?;
         let identity =
             Identity { cluster: replay.metadata.cluster, member: replay.metadata.member };
-        let mut machine = resume_machine(disk, options, identity)?
+        let mut machine = resume_machine(disk, options, identity, self.seed)?
             .inspect(|machine| self.hooks.resumed(machine))
-            .map_or_else(|| open_machine(disk, options, identity), Ok)?;
+            .map_or_else(|| open_machine(disk, options, identity, self.seed), Ok)?;
         finish_install(disk, options, snapshot.as_ref(), &mut machine)?;
         complete_membership(&mut machine, snapshot.as_ref(), &replay.entries)?;
         let backend = machine.backend().clone();

@@ -68,6 +68,7 @@ pub struct RepairCounts {
 
 /// The directory under repair, and the connection to other members.
 struct Repair<'a> {
+    seed: u64,
     disk: &'a Arc<dyn Disk>,
     options: &'a Options,
     transport: &'a dyn Transport,
@@ -85,7 +86,7 @@ pub fn boot_with_repair(
     seed: u64,
     tuning: &mut dyn BootHooks,
 ) -> Result<(Booted, RepairCounts), BootError> {
-    let repair = Repair { disk, options, transport };
+    let repair = Repair { seed, disk, options, transport };
     let mut repairs = RepairCounts::default();
     loop {
         let (why, is_cut) = match repair.recorded_damage()? {

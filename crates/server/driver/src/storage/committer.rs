@@ -126,8 +126,8 @@ impl Part for CommitPart {
             }
         }
         committer.keep_checksums();
-        let defrag = &committer.online_defrag;
-        let chores = earliest(committer.checksums_due, earliest(defrag.due, defrag.check_at));
+        let defrag = earliest(committer.defrag_due(), committer.online_defrag.check_at);
+        let chores = earliest(committer.checksums_due, defrag);
         NextTurn::OnInput(earliest(*due, chores))
     }
 

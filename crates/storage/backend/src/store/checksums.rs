@@ -15,6 +15,7 @@ impl OpenOptions {
             path: location.path.clone(),
             cluster: location.cluster.0,
             member: location.member.0,
+            seed: location.seed,
         })
     }
 }

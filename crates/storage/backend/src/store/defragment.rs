@@ -29,6 +29,12 @@ impl Backend {
         Ok(self.open_writer(&mut self.0.writer.lock())?.shrink_progress()?)
     }
 
+    /// Returns about the size that [`Backend::defragment`] would leave, between the end of the walk
+    /// of a pass that packs leaves and the end of that pass.
+    pub fn rewritten_size(&self) -> Option<u64> {
+        self.0.writer.lock().as_ref()?.rewritten_size()
+    }
+
     /// Returns, once, the error of the damaged page that ended shrinking early. The page stays
     /// where it is, and reads report it.
     pub fn take_shrink_error(&self) -> Option<BackendError> {
@@ -46,8 +52,8 @@ impl Backend {
     }
 
     /// Rewrites the file without its free pages and continues with the new file. Appends and reads
-    /// continue meanwhile, but commits wait. Existing views keep reading the old file. Meant for
-    /// startup: under load, [shrink](Backend::shrink) the file instead.
+    /// continue meanwhile, but commits wait. Existing views keep reading the old file. So
+    /// [shrinking](Backend::shrink) comes first under load.
     ///
     /// # Errors
     /// When the disk fails. Before the rename, the old file stays in use. After it, no further

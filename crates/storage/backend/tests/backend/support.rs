@@ -23,8 +23,12 @@ pub(crate) const CHECKSUM_PATH: &str = "/mainstay/pages";
 
 pub(crate) fn try_open(disk: &SimDisk, no_sync: bool) -> Result<Backend, BackendError> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    let sums =
-        ChecksumConfig { path: CHECKSUM_PATH.into(), cluster: ClusterId(1), member: MemberId(2) };
+    let sums = ChecksumConfig {
+        path: CHECKSUM_PATH.into(),
+        cluster: ClusterId(1),
+        member: MemberId(2),
+        seed: 0,
+    };
     let options = OpenOptions { no_sync, checksums: Some(sums) };
     Backend::open(disk, PATH.as_ref(), options, &mut |_, _, _| {})
 }

@@ -22,6 +22,7 @@ fn checksum_location(disk: &SimDisk) -> ChecksumLocation {
         path: CHECKSUM_PATH.into(),
         cluster: 7,
         member: 8,
+        seed: 0,
     }
 }
 
@@ -592,6 +593,41 @@ fn a_commit_by_another_program_ends_the_lineage() {
     assert!(resume(&disk, before).is_none());
     let after = open(&disk).lineage();
     assert!(resume(&disk, before).is_none() && resume(&disk, after).is_some());
+}
+
+fn open_with_seed(disk: &SimDisk, seed: u64) -> Bolt {
+    let sums = Some(ChecksumLocation { seed, ..checksum_location(disk) });
+    Bolt::open_with_checksums(disk, Path::new(PATH), options(1024), sums, b"", &mut |_, _| {})
+        .expect("an intact db")
+}
+
+#[test]
+fn empty_dbs_have_different_lineages() {
+    let [one, other] = [1, 2].map(|seed| open_with_seed(&SimDisk::new(1), seed).lineage());
+    assert_ne!(one, other);
+}
+
+#[test]
+fn checksums_do_not_fit_a_db_of_the_same_shape_with_other_rows() {
+    let [one, other] = [b"one", b"two"].map(|key| {
+        let disk = SimDisk::new(1);
+        open(&disk).commit(row(key)).unwrap();
+        disk
+    });
+    one.install(PATH, &other.contents(PATH).unwrap());
+    assert!(matches!(open(&one).checksum_state(), ChecksumState::Discarded { .. }));
+}
+
+/// Two rewrites by Go's `etcdutl defrag` may have the same meta pages.
+#[test]
+fn checksums_of_a_db_that_another_program_has_made_count_only_after_a_commit() {
+    let disk = SimDisk::new(1);
+    drop(open(&disk));
+    let foreign = disk.contents(PATH).unwrap();
+    open(&disk).commit(row(b"ours")).unwrap();
+    assert_eq!(open(&disk).checksum_state(), &ChecksumState::Valid);
+    disk.install(PATH, &foreign);
+    assert!(matches!(open(&disk).checksum_state(), ChecksumState::Discarded { .. }));
 }
 
 #[test]

@@ -328,7 +328,8 @@ fn add_checksums(dir: &Path) -> (std::path::PathBuf, std::path::PathBuf) {
     use mainstay_backend::{Backend, ChecksumConfig, OpenOptions};
     use mainstay_types::{ClusterId, MemberId};
     let (db, path) = (dir.join("member/snap/db"), dir.join("member/mainstay/pages"));
-    let sums = ChecksumConfig { path: path.clone(), cluster: ClusterId(1), member: MemberId(1) };
+    let sums =
+        ChecksumConfig { path: path.clone(), cluster: ClusterId(1), member: MemberId(1), seed: 0 };
     let options = OpenOptions { checksums: Some(sums), ..OpenOptions::default() };
     let disk = std::sync::Arc::new(OsDisk::new());
     drop(Backend::open(disk, &db, options, &mut |_, _, _| {}).expect("a db"));

@@ -355,7 +355,7 @@ fn a_start_from_a_checkpoint_does_not_repeat_a_failed_sync() {
     machine.index_checkpoint().encode(&mut append).expect("in memory");
     disk.install(options.index_path(), &bytes);
     disk.fail(mainstay_env_sim::FailingCall::Sync, 1);
-    let resumed = super::resume_machine(&(Arc::new(disk) as _), &options, identity);
+    let resumed = super::resume_machine(&(Arc::new(disk) as _), &options, identity, 1);
     assert!(resumed.is_err_and(|error| error.to_string().contains("sync")));
 }
 

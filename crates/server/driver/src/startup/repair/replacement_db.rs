@@ -275,7 +275,7 @@ impl Repair<'_> {
         let verified = mainstay_backup::verify(&**self.disk, &path)?;
         let machine = match from {
             // Only the own db has checksums of its pages.
-            DbSource::Own => open_machine(self.disk, self.options, surviving.identity)?,
+            DbSource::Own => open_machine(self.disk, self.options, surviving.identity, self.seed)?,
             DbSource::Member(_) | DbSource::EarlierStart => {
                 open_machine_at(self.disk, self.options, &path)?
             }

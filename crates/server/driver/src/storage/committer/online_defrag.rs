@@ -3,7 +3,7 @@
 //! The file is shrunk slowly in the background, and faster while a client waits for it
 //! (`Defragment`). The backend moves one slice of pages with each commit. Requests do not wait,
 //! because they are answered from the log and from views. A commit with a slice takes a few
-//! milliseconds longer.
+//! milliseconds longer. If that leaves a client's file larger than etcd's, the file is rewritten.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use mainstay_backend::bolt::{Goal, ShrinkProgress};
 use mainstay_failpoints::{fail_point, fail_value};
 use mainstay_types::format_bytes;
-use mainstay_types::limits::DEFRAGMENTS_WAITING_MAX;
+use mainstay_types::limits::{DEFRAGMENTS_WAITING_MAX, WAL_SEGMENT_BYTES};
 
 use super::defrag_schedule::{LASTING_FREE_PERCENT, STEADY_TIME, Schedule, Usage};
 use super::{Committer, Failure};
@@ -39,9 +39,11 @@ const REQUESTED_SLACK_DIVISOR: u64 = 50;
 const REQUESTED_SLACK_MIN: u64 = 64 << 10;
 /// Most passes for a client's request. The first pass also makes the part in use smaller.
 const REQUESTED_PASSES_MAX: u32 = 4;
+/// Part of a file by which it may exceed a rewritten one after a client's request.
+const EXCESS_DIVISOR: u64 = 10;
 /// Time between two checks whether a snapshot that holds the end of the file is still read.
 const READER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a client waits while such a snapshot is read. The rest of the file is shrunk later.
+/// How long a client waits while such a snapshot is read. Then the file is rewritten.
 const REQUESTED_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Time between two checks whether a requested defragmentation can begin.
@@ -59,6 +61,8 @@ pub(super) enum StepOutcome {
 struct DefragRequest {
     clients: Vec<ReplySender>,
     passes: u32,
+    /// Bytes in use that a rewritten file would not need, as the first pass has estimated.
+    sparse_bytes: u64,
 }
 
 /// A running attempt to shrink the file.
@@ -132,18 +136,34 @@ impl Committer {
                 (Some(work), Some(now + SLICE_INTERVAL));
             return;
         }
-        let is_near_quota =
-            self.quota.is_some_and(|quota| size >= quota / 100 * NEAR_QUOTA_PERCENT);
-        let is_urgent = is_near_quota || (self.awaits_disarm)();
+        let is_urgent = self.is_space_short();
         let defrag = &mut self.online_defrag;
         defrag.due = defrag.schedule.next_pass(now, Usage { size, in_use, is_urgent });
+    }
+
+    /// Returns whether writes are refused, or soon will be, unless the file shrinks.
+    fn is_space_short(&self) -> bool {
+        self.quota.is_some_and(|quota| self.backend.size() >= quota / 100 * NEAR_QUOTA_PERCENT)
+            || (self.awaits_disarm)()
+            || self.space.is_full()
+    }
+
+    /// Returns when the next turn is due. Unless a client waits or space is short, that is only
+    /// beside rows that are to be committed: runbooks copy the db file of an idle member.
+    pub(super) fn defrag_due(&self) -> Option<Duration> {
+        let work = self.online_defrag.running.as_ref();
+        self.online_defrag.due.filter(|_| {
+            work.is_some_and(|work| work.request.is_some())
+                || self.backend.pending_ops() > 0
+                || self.is_space_short()
+        })
     }
 
     /// Returns whether a turn is due. Unless a client waits, shrinking waits for the end of a
     /// compaction: pages that the compaction will rewrite need not be moved.
     pub(super) fn is_defrag_due(&mut self, commands: &CommitQueue) -> bool {
         let now = self.clock.now();
-        let is_due = self.online_defrag.due.is_some_and(|due| due <= now);
+        let is_due = self.defrag_due().is_some_and(|due| due <= now);
         let work = self.online_defrag.running.as_ref();
         let waits = work.is_none_or(|work| work.request.is_none() && !work.only_truncates);
         if is_due && waits && commands.is_compacting() {
@@ -214,7 +234,7 @@ impl Committer {
         );
         fail_point!("defragBeforeCopy");
         self.stats.defrag_inflight.set(1);
-        self.begin_pass(Some(DefragRequest { clients, passes: 1 }))
+        self.begin_pass(Some(DefragRequest { clients, passes: 1, sparse_bytes: 0 }))
     }
 
     fn take_ready_clients(&mut self, commands: &CommitQueue) -> Vec<ReplySender> {
@@ -288,6 +308,11 @@ impl Committer {
         self.online_defrag.due = Some(due);
         if let Some(work) = &mut self.online_defrag.running {
             work.waiting_since = None;
+            if let Some(asked) = &mut work.request
+                && let Some(rewritten) = self.backend.rewritten_size()
+            {
+                asked.sparse_bytes = self.backend.size_in_use().saturating_sub(rewritten);
+            }
         }
         self.report_unreadable_page(ended);
         if written? == 0 {
@@ -309,18 +334,13 @@ impl Committer {
         }
     }
 
-    /// Waits while a snapshot is read. After [`REQUESTED_WAIT_MAX`] the clients get their result,
-    /// and the rest follows in the background.
+    /// Waits while a snapshot is read. After [`REQUESTED_WAIT_MAX`] the clients wait no longer.
     fn wait_for_readers(&mut self, now: Duration) {
         let Some(work) = &mut self.online_defrag.running else { return };
         self.online_defrag.due = Some(now + READER_CHECK_INTERVAL);
         let since = *work.waiting_since.get_or_insert(now);
         if work.request.is_some() && now >= since + REQUESTED_WAIT_MAX {
-            tracing::info!(
-                "a snapshot that is still read holds the remaining pages; the file shrinks when \
-                 the read ends"
-            );
-            self.reply_to_clients(Ok(()));
+            self.finish_request();
         }
     }
 
@@ -362,21 +382,52 @@ impl Committer {
             (false, true) => self.online_defrag.schedule.pass_gained(),
             (false, false) => self.online_defrag.schedule.pass_gained_little(now, work.before.1),
         }
+        self.online_defrag.running = Some(work);
+        self.finish_request();
+        let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
         if smaller && size.saturating_sub(in_use) * 100 > size * LASTING_FREE_PERCENT {
             // Snapshots that were in the way are no longer read, or more space has become free
             // meanwhile.
-            self.online_defrag.running = Some(work);
-            self.reply_to_clients(Ok(()));
             return self.begin_pass(None).map_or_else(
                 |f| StepOutcome::Committed(Err(f)),
                 |()| StepOutcome::NothingCommitted,
             );
         }
-        self.online_defrag.running = Some(work);
-        self.reply_to_clients(Ok(()));
         self.online_defrag.running = None;
         self.schedule_defrag();
         StepOutcome::NothingCommitted
+    }
+
+    /// Ends a requested defragmentation. Passes neither join short holes nor fill leaves up, so a
+    /// file that is still too large is rewritten, as etcd does. Commits wait meanwhile.
+    fn finish_request(&mut self) {
+        let running = self.online_defrag.running.as_ref();
+        let Some(asked) = running.and_then(|work| work.request.as_ref()) else { return };
+        let size = self.backend.size();
+        let needed = self.backend.size_in_use().saturating_sub(asked.sparse_bytes);
+        let slack = 4 * self.hooks.tune(Setting::DefragSlackBytes, REQUESTED_SLACK_MIN);
+        let result = match size.saturating_sub(needed) > slack.max(size / EXCESS_DIVISOR) {
+            true => self.rewrite(needed).map_err(|why| {
+                let (size, needed) = (format_bytes(size), format_bytes(needed));
+                let text = format!("the db keeps {size} where about {needed} would do: {why}");
+                tracing::warn!(error = text, "failed to defragment");
+                RequestError::Storage(text)
+            }),
+            false => Ok(()),
+        };
+        self.reply_to_clients(result);
+    }
+
+    fn rewrite(&mut self, bytes: u64) -> Result<(), String> {
+        // The copy must not take the room of the log.
+        let room = bytes + bytes / EXCESS_DIVISOR + WAL_SEGMENT_BYTES;
+        if self.disk.fs_stats(&self.snap_dir).is_ok_and(|stats| stats.free < room) {
+            return Err(format!("a copy needs {} of free disk space", format_bytes(room)));
+        }
+        self.backend.defragment().map_err(|error| error.to_string())?;
+        // The published view keeps the old file.
+        (self.publish_view)();
+        Ok(())
     }
 
     /// Sends the result to the clients that wait for a defragmentation. Shrinking continues without

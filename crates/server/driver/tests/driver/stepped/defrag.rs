@@ -73,3 +73,61 @@ fn a_member_without_a_quorum_defragments() {
     cluster.run_until("the leader is missed", |_| handle.raft_status().leader != lost);
     cluster.block_on(handle.defragment()).expect("defragmented");
 }
+
+/// Puts values of `bytes` under `count` keys, deletes those that `is_deleted` names, and compacts.
+fn fill_and_thin_out(
+    cluster: &mut Cluster,
+    sizes: &[(usize, usize)],
+    is_deleted: fn(usize) -> bool,
+) {
+    let handle = cluster.handle(0);
+    let values = sizes.iter().flat_map(|(count, bytes)| std::iter::repeat_n(*bytes, *count));
+    for (n, bytes) in values.enumerate() {
+        let key = format!("{}/{n}", if n < sizes[0].0 && is_deleted(n) { "a" } else { "b" });
+        let put =
+            pb::PutRequest { key: key.into(), value: vec![1; bytes].into(), ..Default::default() };
+        cluster.block_on(handle.propose(RequestField::Put, &put)).expect("put");
+    }
+    let delete =
+        pb::DeleteRangeRequest { key: "a/".into(), range_end: "a0".into(), ..Default::default() };
+    cluster.block_on(handle.propose(RequestField::DeleteRange, &delete)).expect("deleted");
+    compact(cluster, 0);
+}
+
+#[test]
+fn short_holes_before_large_values_are_freed_or_the_client_is_told() {
+    let (mut cluster, _) = Cluster::serving(1, &Options::default());
+    fill_and_thin_out(&mut cluster, &[(600, 7_000), (40, 100_000)], |n| n % 4 < 2);
+    let (handle, disk) = (cluster.handle(0), cluster.nodes[0].disk.clone());
+    disk.set_capacity(Some(disk.used() + (20 << 20)));
+    let refusal = cluster.block_on(handle.defragment()).expect_err("no room for a copy");
+    assert!(refusal.to_string().contains("free disk space"), "{refusal}");
+    disk.set_capacity(None);
+    cluster.block_on(handle.defragment()).expect("defragmented");
+    assert!(handle.backend().size() < 6_100_000 * 23 / 20, "{}", handle.backend().size());
+}
+
+#[test]
+fn leaves_that_are_a_little_more_than_half_full_are_filled_up() {
+    let (mut cluster, _) = Cluster::serving(1, &Options::default());
+    fill_and_thin_out(&mut cluster, &[(5_000, 300)], |n| n % 5 < 2);
+    let handle = cluster.handle(0);
+    cluster.block_on(handle.defragment()).expect("defragmented");
+    assert!(handle.backend().size() < 3_000 * 360 * 5 / 4, "{}", handle.backend().size());
+}
+
+#[test]
+fn the_file_of_an_idle_member_stays_as_it_is() {
+    let (mut cluster, _) = Cluster::serving(1, &Options::default());
+    fill_and_thin_out(&mut cluster, &[(40, 500_000), (10, 500_000)], |_| true);
+    cluster.run_for(Duration::from_millis(1_500));
+    let (handle, size) = (cluster.handle(0), cluster.handle(0).backend().size());
+    let db = |cluster: &Cluster| cluster.nodes[0].disk.contents(cluster.nodes[0].options.db_path());
+    let before = db(&cluster);
+    cluster.run_for(Duration::from_secs(20));
+    assert!(size > 20_000_000 && db(&cluster) == before);
+    cluster.run_until("it shrinks beside writes", |cluster| {
+        cluster.put(0, 100).expect("put");
+        handle.backend().size() < size / 2
+    });
+}
