@@ -217,6 +217,9 @@ bugs! {
     /// docs/design/departures.md, the late commit of the db.
     LastCommitUnsynced = "last-commit-unsynced",
         "the commit of the last write reaches the disk only with the db or with the next write";
+    /// docs/design/departures.md, slow followers.
+    LogReadWithoutData = "log-read-without-data",
+        "entries that a follower gets from the log files have lost their data";
 }
 
 impl Bug {

@@ -355,7 +355,7 @@ impl Bolt {
 
     /// Syncs the data, writes the meta page that refers to it, and syncs again. The checksums of
     /// the data are stored first.
-    fn make_durable(
+    pub(crate) fn make_durable(
         &mut self,
         meta: &Meta,
         sums: &[(u64, Vec<u32>)],

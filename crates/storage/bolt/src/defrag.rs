@@ -8,6 +8,7 @@ use mainstay_env::Disk;
 
 use crate::cursor::Cursor;
 use crate::error::{Error, Result, text};
+use crate::meta::Meta;
 use crate::page::FLAG_BUCKET;
 use crate::{Bolt, Options, Reader, WriteBatch};
 
@@ -34,6 +35,10 @@ pub fn write_compacted(
     for name in reader.buckets()? {
         copy_bucket(reader, &mut bolt, &name)?;
     }
+    // A start falls back to the older meta page if the newer one is damaged. It must not describe
+    // a part of the copy.
+    let last = *bolt.current.meta();
+    bolt.make_durable(&Meta { txid: last.txid + 1, ..last }, &[], &[])?;
     if !options.no_sync {
         bolt.sync()?;
     }

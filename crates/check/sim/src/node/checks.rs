@@ -37,6 +37,7 @@ impl RunningNode {
             }
             Observation::Proposed { id, has_leader } => self.proposals.taken(id, has_leader),
             Observation::LeaderKnown => self.proposals.leader_known(ctx, self.clock.now()),
+            Observation::LogRead => ctx.stats.count("reads of the log files for a follower"),
             Observation::Ticked => self.pause.tick(self.clock.now()),
             Observation::Logged(before, entries) => {
                 ctx.checkers.raft.check_logged(self.id, before, &entries);

@@ -57,6 +57,8 @@ pub(super) enum Observation {
     /// The member is to take a snapshot at this index or later.
     SnapshotWanted(Index),
     SnapshotTaken,
+    /// Raft got entries for a follower from the log files.
+    LogRead,
     Ignored(MemberId, StepError),
     Applied(Entry, Option<Batch>),
     MemberAdded(Box<Member>),
@@ -119,6 +121,7 @@ impl Hooks for Observer {
                 self.awaits_leader.fetch_or(!has_leader, Ordering::Relaxed);
                 self.record(Observation::Proposed { id, has_leader });
             }
+            Input::LogRead(..) => self.record(Observation::LogRead),
             Input::Tick => self.record(Observation::Ticked),
             Input::SnapshotTaken { .. } => self.record(Observation::SnapshotTaken),
             _ => {}

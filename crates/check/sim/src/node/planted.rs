@@ -140,6 +140,10 @@ impl PlantedBug {
                     *change = asked;
                 }
             }
+            (Bug::LogReadWithoutData, Input::LogRead(_, entries)) => {
+                let normal = entries.iter_mut().filter(|entry| entry.kind == EntryKind::Normal);
+                normal.for_each(|entry| entry.data.clear());
+            }
             (Bug::SnapshotAhead, Input::SnapshotReady { snapshot, .. }) => {
                 snapshot.index = status.applied;
                 snapshot.term = member.entry_term(status.applied).unwrap_or(snapshot.term);

@@ -26,7 +26,7 @@ const REQUIRED_EVENTS: [&str; 40] = [
     "leaders elected with slow syncs",
     "snapshots for a stalled log",
     "writes of the log beside a late snapshot",
-    "members out of service",
+    "reads of the log files for a follower",
     "starts on the cache of a failed sync",
     "fault: outdated rows of the membership",
     "leaders deposed with kept proposals",
