@@ -105,7 +105,7 @@ pub fn real_program(peer: RealProgram) -> Option<PathBuf> {
 }
 
 /// Programs that tests start: name, argument that prints the version, and Debian's packages.
-const TOOLS: [(&str, &str, &str); 14] = [
+const TOOLS: [(&str, &str, &str); 15] = [
     ("bash", "--version", "bash"),
     ("busybox", "true", "busybox"),
     ("chromedriver", "--version", "chromium chromium-driver"),
@@ -113,6 +113,7 @@ const TOOLS: [(&str, &str, &str); 14] = [
     ("dpkg-deb", "--version", "dpkg"),
     ("go", "version", "golang-go, 1.26 or later"),
     ("ip", "-V", "iproute2"),
+    ("mkfs.ext4", "-V", "e2fsprogs"),
     ("mkfs.xfs", "-V", "xfsprogs"),
     ("node", "--version", "nodejs npm"),
     ("npm", "--version", "npm"),

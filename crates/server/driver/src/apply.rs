@@ -275,8 +275,8 @@ impl Applier {
             // An alarm is a risk beside some versions of etcd.
             shared.update_transport();
         }
-        // The db of a member that has stepped aside cannot shrink like those of the others.
-        if effects.raise_nospace && shared.disk_state() != DiskState::SteppedAside {
+        // The db of a member with a full disk cannot shrink like those of the others.
+        if effects.raise_nospace && shared.disk_state() != DiskState::NotNeeded {
             tracing::warn!("message exceeded backend quota; raising alarm");
             shared.propose_alarm(AlarmAction::Activate, shared.quota_alarm());
         }

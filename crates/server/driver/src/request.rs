@@ -22,7 +22,7 @@ pub enum DiskState {
     #[default]
     HasRoom,
     /// The disk is full, and the other members go on. This one is not ready.
-    SteppedAside,
+    NotNeeded,
     /// The disk is full, and the leader has found no quorum with room. Writes that need space are refused.
     Needed,
 }

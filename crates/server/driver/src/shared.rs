@@ -257,7 +257,7 @@ impl Shared {
             // A leader may lack the room for its own alarm.
             true if *self.needs_full_disk.lock() == Some(true) => DiskState::Needed,
             true if self.alarms.load().has_full_disk() => DiskState::Needed,
-            true => DiskState::SteppedAside,
+            true => DiskState::NotNeeded,
         }
     }
 }

@@ -122,7 +122,8 @@ impl Header {
 
 /// Returns the checksum of the first row of `revision`, or 0 if that is a deletion.
 fn row_checksum(backend: &Backend, revision: i64) -> Result<u32, BackendError> {
-    Ok(backend.value(Revision::new(revision, 0))?.map_or(0, |row| crc32c::crc32c(&row)))
+    let mut rows = backend.snapshot().rows(Revision::new(revision, 0), revision)?;
+    Ok(rows.next()?.filter(|row| !row.tombstone).map_or(0, |row| crc32c::crc32c(&row.value)))
 }
 
 /// A checkpoint in memory. It shares its content with the state machine, and holds no page of the db.

@@ -1,9 +1,9 @@
 //! Tests of a full disk that holds all files of a member: db, log and snapshots.
 //!
 //! A lone member serves reads, and refuses writes that would grow the store. Deletions and
-//! compactions still succeed. A member of three steps aside. Both can restart on the full disk, and
-//! go on by themselves when there is space. All acknowledged data is there afterwards. The real
-//! etcd ends, and does not start until there is space.
+//! compactions still succeed. It can restart on the full disk, and goes on by itself when there is
+//! space. A member of three exits once it cannot keep up. All acknowledged data is there afterwards.
+//! The real etcd exits, and does not start until there is space.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -128,7 +128,7 @@ fn metric(member: &Member, name: &str) -> f64 {
 #[test]
 fn a_lone_member_goes_on_by_itself_when_there_is_room() {
     let directory = Directory::new("disk-full");
-    let Some(disk) = SmallDisk::tmpfs(directory.path(), MEGABYTES) else { return };
+    let Some(disk) = SmallDisk::ext4(directory.path(), MEGABYTES) else { return };
     let dir = data_dir_on(&disk, &directory.path().join("m.etcd"));
     let start = Start::new(Kind::Ours, &dir).flag("--snapshot-count=500");
     let member = start.run().expect("ours is there");
@@ -163,7 +163,7 @@ fn a_lone_member_goes_on_by_itself_when_there_is_room() {
 #[test]
 fn a_lone_member_whose_log_has_no_room_waits_and_loses_nothing() {
     let directory = Directory::new("disk-brim");
-    let Some(disk) = SmallDisk::tmpfs(directory.path(), MEGABYTES) else { return };
+    let Some(disk) = SmallDisk::ext4(directory.path(), MEGABYTES) else { return };
     let dir = data_dir_on(&disk, &directory.path().join("m.etcd"));
     let start = Start::new(Kind::Ours, &dir);
     let member = start.run().expect("ours is there");
@@ -209,7 +209,7 @@ fn start_with_small_disk(
 ) -> Option<(SmallDisk, Cluster)> {
     let mut cluster = Plan::new("disk-full-3", &[others, others, Implementation::Ours]).start()?;
     cluster.wait_all_healthy();
-    let disk = SmallDisk::tmpfs(directory.path(), MEGABYTES)?;
+    let disk = SmallDisk::ext4(directory.path(), MEGABYTES)?;
     cluster.stop(2);
     let dir = cluster.directory().join("m3.etcd");
     let there = disk.path().join("m3.etcd");
@@ -232,24 +232,23 @@ fn page(cluster: &Cluster, path: &str) -> String {
     cluster.http_get(2, path).expect("the member answers")
 }
 
-/// Fills the disk of the third member, and waits until that member has stepped aside.
-fn fill_and_step_aside(disk: &SmallDisk, cluster: &mut Cluster) {
+/// Fills the disk of the third member, and waits until that member says so.
+fn fill(disk: &SmallDisk, cluster: &Cluster) {
     disk.fill();
-    cluster.eventually("another member leads", |c| c.leader_now().filter(|leader| *leader != 2));
     let reason = "[-]disk_space failed: etcdserver: the disk of this member is full";
     until("the member is not ready", || page(cluster, "/readyz").contains(reason));
     assert_eq!(page(cluster, "/livez"), "ok\n");
 }
 
 #[test]
-fn a_member_of_three_steps_aside_and_raises_the_alarm_only_while_it_is_needed() {
+fn the_alarm_for_a_full_member_of_three_is_raised_only_while_it_is_needed() {
     let directory = Directory::new("disk-full-of-3");
     let Some((disk, mut cluster)) = start_with_small_disk(Implementation::Ours, &directory) else {
         return;
     };
     let load = Loads::start(5, &mut cluster, false);
     (0..3).for_each(|n| load.allow_failures(n));
-    fill_and_step_aside(&disk, &mut cluster);
+    fill(&disk, &cluster);
     load.wait_for(&mut cluster, 300);
     let report = load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
     eprintln!("{report:?}");
@@ -269,12 +268,12 @@ fn a_member_of_three_steps_aside_and_raises_the_alarm_only_while_it_is_needed() 
 }
 
 #[test]
-fn a_member_whose_log_has_no_room_sends_its_clients_to_go_members_and_comes_back() {
+fn a_member_whose_log_has_no_room_exits_so_that_its_clients_move_to_go_members() {
     let directory = Directory::new("disk-full-beside-go");
     let Some((disk, mut cluster)) = start_with_small_disk(Implementation::Go, &directory) else {
         return;
     };
-    fill_and_step_aside(&disk, &mut cluster);
+    fill(&disk, &cluster);
     // A deletion of a missing key takes room in the log only.
     let delete = pb::DeleteRangeRequest { key: vec![b'z'; 1 << 20].into(), ..Default::default() };
     while !cluster.nodes[2].log().contains(LOG_WAITS) {
@@ -284,12 +283,23 @@ fn a_member_whose_log_has_no_room_sends_its_clients_to_go_members_and_comes_back
         assert!(!deleted.is_err_and(|why| why.to_string().contains("space")));
     }
     until("a write passes", || put(&cluster, 0).is_ok());
-    until("gRPC is refused", || cluster.status(2).is_err());
-    assert!(page(&cluster, "/v3/kv/range").contains("the disk of this member is full"));
-    assert!(page(&cluster, "/metrics").contains("\nmainstay_disk_full 1"));
+    assert!(!cluster.wait_ended(2).success());
+    assert!(cluster.nodes[2].log().contains("cannot keep up"));
     disk.free_space();
+    cluster.restart(2);
     until("the member serves again", || put(&cluster, 2).is_ok());
     cluster.check_equal_hashes();
+}
+
+/// Space on tmpfs is memory, which counts against the limit of the member's container.
+#[test]
+fn a_file_system_in_memory_gets_no_reserve() {
+    let directory = Directory::new("disk-in-memory");
+    let Some(disk) = SmallDisk::tmpfs(directory.path(), MEGABYTES) else { return };
+    let dir = data_dir_on(&disk, &directory.path().join("m.etcd"));
+    let member = Start::new(Kind::Ours, &dir).run().expect("ours is there");
+    LoadOnMember::new(14).write(&member, 100);
+    assert_eq!(metric(&member, "mainstay_disk_reserve_bytes"), 0.0);
 }
 
 /// The real etcd 3.5.16 in the same situation. A start on the full disk is not tried: etcd may

@@ -104,6 +104,14 @@ impl SmallDisk {
         SmallDisk::mount(script, directory, megabytes)
     }
 
+    /// Mounts a disk like [`SmallDisk::tmpfs`], with ext4. A member keeps no reserve on tmpfs.
+    pub(crate) fn ext4(directory: &Path, megabytes: u64) -> Option<SmallDisk> {
+        tool("mkfs.ext4")?;
+        let script =
+            r#"truncate -s "$2" "$1.img" && mkfs.ext4 -qm0 -b4096 "$1.img" && mount "$1.img" "$1""#;
+        SmallDisk::mount(script, directory, megabytes)
+    }
+
     /// Runs `script` with the mount point and the size, in a shell that stays until it is killed.
     fn mount(script: &str, directory: &Path, megabytes: u64) -> Option<SmallDisk> {
         let script = format!("{script} && echo mounted && cat");

@@ -76,11 +76,11 @@ pub(super) async fn handle<M: MemberApi>(
     None
 }
 
-/// Says why a member that has stepped aside is not ready. A member that the cluster needs stays
+/// Says why a member with a full disk is not ready. A member that the cluster needs stays
 /// ready, as under the alarm of a quota, so that deletions reach it.
 fn full_disk<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
-    let is_aside = member.disk_state() == DiskState::SteppedAside;
-    let fails = !is_liveness && is_aside;
+    let is_full = member.disk_state() == DiskState::NotNeeded;
+    let fails = !is_liveness && is_full;
     fails.then(|| DISK_IS_FULL.to_owned())
 }
 

@@ -355,7 +355,7 @@ impl<M: MemberApi> Services<M> {
             DiskState::HasRoom => {}
             // A db on a full disk cannot shrink or commit its rows, so its size says
             // nothing about the others.
-            DiskState::SteppedAside => return Ok(()),
+            DiskState::NotNeeded => return Ok(()),
             // The thread that detected the full disk raises the alarm.
             DiskState::Needed if cost > 0 => return Err(ApplyError::DiskFull.into_status()),
             DiskState::Needed => {}

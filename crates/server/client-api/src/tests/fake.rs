@@ -57,8 +57,6 @@ pub(super) struct State {
     pub(super) committed_auth: Mutex<Option<Arc<Auth>>>,
     /// Users and roles that are applied during the next check of the keys of a lease.
     pub(super) auth_after_lease_check: Mutex<Option<Arc<Auth>>>,
-    /// Notified by a renewal of lease 1, for which a renewal of lease 3 waits.
-    renewed: tokio::sync::Notify,
     /// Tokens and their users.
     pub(super) tokens: Mutex<BTreeMap<String, String>>,
     pub(super) auth_changes: watch::Sender<u64>,
@@ -102,7 +100,6 @@ impl Default for Fake {
             auth: Mutex::default(),
             committed_auth: Mutex::default(),
             auth_after_lease_check: Mutex::default(),
-            renewed: tokio::sync::Notify::new(),
             tokens: Mutex::default(),
             auth_changes: watch::channel(0).0,
             hasty_settings: Settings { request_timeout: Duration::from_millis(120), ..settings },
@@ -449,11 +446,6 @@ impl MemberApi for Fake {
         &self,
         request: &Authorized<pb::LeaseKeepAliveRequest>,
     ) -> Result<IfLeader<Option<i64>>, Status> {
-        match request.id {
-            1 => self.0.renewed.notify_one(),
-            3 => self.0.renewed.notified().await,
-            _ => {}
-        }
         Ok(self.if_leading((request.id == 1).then_some(60)))
     }
 

@@ -79,7 +79,7 @@ impl FullDisk {
             DiskState::HasRoom => {
                 tracing::info!(%path, "free-bytes" = free, "there is space on the disk again");
             }
-            DiskState::SteppedAside => tracing::warn!(
+            DiskState::NotNeeded => tracing::warn!(
                 %path,
                 "free-bytes" = free,
                 "the disk is full: this member is not ready, and exits if it falls behind the others"

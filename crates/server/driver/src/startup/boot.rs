@@ -81,8 +81,8 @@ pub trait BootHooks {
 impl BootHooks for () {}
 
 /// Boots from `options.data_dir`, which is created if it is missing. [`crate::Driver::start`] calls
-/// this function before it starts threads. `seed` is for raft's election timeouts, the db's lineage and the contexts
-/// of its read rounds.
+/// this function before it starts threads. `seed` is for the db's lineage, and for raft's election
+/// timeouts and the contexts of its read rounds.
 ///
 /// # Errors
 /// When the directory cannot be used. The error says why, and what to do.

@@ -380,7 +380,7 @@ fn a_cut_or_a_kill_at_any_step_calls_nothing_damaged() {
         let disk = SimDisk::new(seed);
         let seen = Arc::new(Mutex::new((0, 0)));
         let counts = Arc::clone(&seen);
-        // Faults start after the db and the first checksum file exist.
+        // Faults start after the first commit. The checksums of a db without one are not trusted.
         let started = Arc::new(Mutex::new(false));
         let is_started = Arc::clone(&started);
         disk.observe(move |disk, step| {
@@ -403,9 +403,10 @@ fn a_cut_or_a_kill_at_any_step_calls_nothing_damaged() {
             }
         });
         let mut bolt = open(&disk);
-        *started.lock().unwrap() = true;
         let mut generator = Generator::new(seed);
         let mut state = State::new();
+        bolt.commit(generator.batch(&mut state)).unwrap();
+        *started.lock().unwrap() = true;
         for _ in 0..25 {
             if generator.rng.one_in(4) {
                 let pack = generator.rng.one_in(2);

@@ -31,7 +31,7 @@ fn a_full_leader_serves_while_it_keeps_up_then_hands_over_and_exits() {
     let other = (full + 1) % 3;
     fill(&mut cluster, full);
     cluster.run_for(SETTLING);
-    assert_eq!(cluster.handle(full).disk_state(), DiskState::SteppedAside);
+    assert_eq!(cluster.handle(full).disk_state(), DiskState::NotNeeded);
     cluster.put(full, 100).expect("the member serves while its log has room");
 
     while cluster.is_running(full) {

@@ -10,11 +10,14 @@ use super::cluster::Cluster;
 #[test]
 fn a_forced_new_cluster_has_the_last_of_steady_writes() {
     let (mut cluster, leader) = Cluster::serving(3, &Options::default());
-    for _ in 0..150 {
-        cluster.put(leader, 10).expect("put");
-    }
-    cluster.run_for(Duration::from_millis(400));
-    assert!(cluster.handle(leader).backend().pending_ops() > 0, "the commit is postponed");
+    let is_postponed = (150..200).any(|puts| {
+        for _ in 0..puts {
+            cluster.put(leader, 10).expect("put");
+        }
+        cluster.run_for(Duration::from_millis(400));
+        cluster.handle(leader).backend().pending_ops() > 0
+    });
+    assert!(is_postponed, "the commit is postponed");
     let revision = cluster.handle(leader).view().revision();
     (0..3).for_each(|n| cluster.crash(n));
     for n in 0..3 {
@@ -49,15 +52,17 @@ fn a_forced_new_cluster_has_the_last_write_before_a_stall_of_the_committer() {
 #[test]
 fn an_occasional_write_is_not_followed_by_a_sync_of_its_commit() {
     let (mut cluster, _) = Cluster::serving(1, &Options::default());
+    let handle = cluster.handle(0);
+    let syncs = || handle.stats().wal_fsync.counts().iter().sum::<u64>();
     for pause in 0..10 {
         // Each write meets another phase of the ticks.
         cluster.run_for(Duration::from_millis(3_010 + 10 * pause));
+        let before = syncs();
         cluster.put(0, 10).expect("put");
-        cluster.nodes[0].stalled = vec![PartName::Log, PartName::Committer];
+        cluster.nodes[0].stalled = vec![PartName::Committer];
         cluster.run_for(Duration::from_millis(20));
-        cluster.nodes[0].stalled = vec![PartName::Log];
-        cluster.run_for(Duration::from_millis(500));
-        assert!(cluster.part(0, PartName::Log).inbox().is_empty(), "write {pause}");
         cluster.nodes[0].stalled.clear();
+        cluster.run_for(Duration::from_millis(500));
+        assert_eq!(syncs(), before + 1, "write {pause}");
     }
 }
