@@ -230,6 +230,7 @@ fn draw_stalling_parts(rng: &mut SimRng) -> Vec<PartName> {
         Apply,
         Apply,
         Log,
+        LogRead,
         Committer,
         Consensus,
         Background,

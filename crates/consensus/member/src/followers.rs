@@ -34,6 +34,9 @@ struct Lag {
     /// that stalls for all members lets some of them finish one more write.
     proof: Index,
     ticks: u64,
+    /// Whether the successor's election might wait for this leader's slow disk. The other voters
+    /// that answer are no quorum, but a silent one may be cut off from this leader only.
+    may_need_disk: bool,
 }
 
 /// A leader's knowledge of its followers. Times are ticks.
@@ -74,7 +77,7 @@ impl Followers {
         }
         let goal = self.lag.goal;
         if status.durable >= goal && status.applied >= goal.min(status.commit) {
-            self.lag = Lag { goal: status.last, proof: status.last, ticks: 0 };
+            self.lag = Lag { goal: status.last, proof: status.last, ..Lag::default() };
             return None;
         }
         let successor = self.voter_ahead(raft)?;
@@ -83,7 +86,23 @@ impl Followers {
             self.lag.proof = status.last;
         }
         // Writes wait during a transfer, so a failed one is not repeated at once.
-        (self.lag.ticks % (2 * self.election) == self.election).then_some(successor)
+        if self.lag.ticks % (2 * self.election) != self.election {
+            return None;
+        }
+        let heard = voters(raft).filter(|voter| self.reports.contains_key(&voter.id)).count();
+        self.lag.may_need_disk =
+            status.durable < self.lag.proof && heard <= voters(raft).count() / 2;
+        Some(successor)
+    }
+
+    /// Tells the successor to ask for pre-votes first, if its election might wait for this leader.
+    pub(crate) fn mark_transfer(&self, messages: &mut [Message]) {
+        let is_transfer = |message: &Message| message.kind == MessageKind::TimeoutNow;
+        if self.lag.may_need_disk {
+            // A heartbeat right behind it would end the pre-vote.
+            messages.sort_by_key(is_transfer);
+            messages.iter_mut().filter(|it| is_transfer(it)).for_each(|it| it.reject = true);
+        }
     }
 
     /// Returns the fittest voter that has stored the proof, and has applied the goal as far as it

@@ -179,6 +179,7 @@ impl MemberCore {
         let stores = output.wants_storage();
         if !output.messages.is_empty() {
             add_report(&mut output.messages, self.applied, self.is_disk_full);
+            self.followers.mark_transfer(&mut output.messages);
             effects.push(Effect::Send(output.messages));
         }
         if let Some(snapshot) = &output.snapshot {

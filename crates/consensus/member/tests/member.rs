@@ -410,6 +410,19 @@ fn a_leader_whose_disk_hangs_hands_over_although_it_hears_one_follower_only() {
 }
 
 #[test]
+fn a_leader_whose_disk_is_needed_for_the_election_of_a_successor_stays() {
+    let mut net = TestCluster::new(3);
+    net.run(40);
+    let leader = net.leader();
+    let ([near, far], term) = (followers(leader), net.members[&leader].status().term);
+    net.down.push(far);
+    net.run(30);
+    net.stuck.push(leader);
+    write_for(&mut net, near, 60);
+    assert_eq!((net.leader(), net.members[&near].status().term), (leader, term));
+}
+
+#[test]
 fn a_stall_of_all_disks_moves_no_leader_even_if_the_followers_stall_later() {
     let mut net = TestCluster::new(3);
     net.run(40);

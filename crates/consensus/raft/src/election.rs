@@ -187,10 +187,12 @@ impl Raft {
         self.start_election(kind);
     }
 
-    /// Starts an election at the leader's request.
-    pub(crate) fn handle_timeout_now(&mut self) {
+    /// Starts an election at the leader's request. With `asks_first`, which etcd never sets, pre-votes
+    /// come first: the leader grants none, so the election begins only if it does not need the leader.
+    pub(crate) fn handle_timeout_now(&mut self, asks_first: bool) {
         if self.role == Role::Follower {
-            self.start_election(CampaignType::Transfer);
+            let kind = if asks_first { CampaignType::PreElection } else { CampaignType::Transfer };
+            self.start_election(kind);
         }
     }
 

@@ -237,7 +237,7 @@ impl Raft {
             MessageKind::HeartbeatResp => self.handle_heartbeat_response(&message),
             MessageKind::Prop => self.handle_proposal(message)?,
             MessageKind::TransferLeader => self.handle_transfer(message),
-            MessageKind::TimeoutNow => self.handle_timeout_now(),
+            MessageKind::TimeoutNow => self.handle_timeout_now(message.reject),
             MessageKind::ReadIndex => self.handle_read_index(message)?,
             MessageKind::ReadIndexResp => self.handle_read_index_response(&message)?,
             MessageKind::ForgetLeader => self.forget_leader(),

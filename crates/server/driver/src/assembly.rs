@@ -35,6 +35,7 @@ use crate::stats::Stats;
 use crate::storage::committer::{Committer, OnlineDefrag, SmallCommits};
 use crate::storage::committer_handle::{BatchLimit, CommitterHandle};
 use crate::storage::index_writer::IndexWriter;
+use crate::storage::log_reader::LogReader;
 use crate::storage::log_thread::{LogPart, LogWriter};
 use crate::storage::space_monitor::{MemberDirs, SpaceMonitor};
 use crate::storage::{page_damage, reserve};
@@ -64,6 +65,7 @@ pub struct Environment {
 #[expect(missing_docs, reason = "each variant is the thread of that name")]
 pub enum PartName {
     Log,
+    LogRead,
     Apply,
     Committer,
     Watch,
@@ -78,6 +80,7 @@ impl PartName {
     pub(crate) fn thread_name(self) -> &'static str {
         match self {
             PartName::Log => "log",
+            PartName::LogRead => "log-read",
             PartName::Apply => "apply",
             PartName::Committer => "committer",
             PartName::Watch => "watch",
@@ -119,6 +122,7 @@ impl Assembly {
         let (apply, apply_queue) = ApplyHandle::new();
         let (committer, commit_queue) = CommitterHandle::new(batch_limit(&options));
         let (hashes, hash_part) = CompactionHashes::new();
+        let (log_reads, wanted_reads) = bounded(1);
         let view = Arc::new(ArcSwap::new(machine.view()));
         let watch_deps = watch_deps(&options, &view, (&clock, &stats, &hooks), seed);
         let (watch, watch_part, history_part) = watch::new(watch_deps);
@@ -145,6 +149,7 @@ impl Assembly {
             log,
             apply,
             committer,
+            log_reads,
             leases: new_lease_timers(&options, &clock),
             read_pool: pool,
             watch,
@@ -170,6 +175,7 @@ impl Assembly {
         init_shared(&shared, applied);
         let parts: Parts = vec![
             (PartName::Log, Box::new(logger)),
+            (PartName::LogRead, Box::new(LogReader::new(Arc::downgrade(&shared), wanted_reads))),
             (PartName::Committer, Box::new(new_committer(&shared).into_part(commit_queue))),
             (PartName::Watch, Box::new(watch_part)),
             (PartName::WatchRead, Box::new(history_part)),
@@ -277,8 +283,6 @@ fn new_committer(shared: &Arc<Shared>) -> Committer {
         checksums_due: None,
         requested_snapshot: None,
         snap_dir: shared.options.snap_path(),
-        wal_dir: shared.options.wal_path(),
-        log_readers: Default::default(),
         max_snapshots: shared.options.max_snapshots,
         interval: shared.options.backend_batch_interval,
         small_commits: SmallCommits::new(shared.options.backend_batch_interval_max),

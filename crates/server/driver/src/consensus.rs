@@ -300,7 +300,9 @@ impl Consensus {
             // The apply thread takes the snapshot of its current state, at this index or later.
             Effect::TakeSnapshot { .. } => self.shared.apply.take_snapshot(),
             Effect::ReleaseLog { .. } => {}
-            Effect::ReadLog(read) => self.shared.committer.read_log(read),
+            Effect::ReadLog(read) => {
+                self.shared.log_reads.send_replacing(read, |older| older.to == read.to);
+            }
             Effect::HandingOver { to } => self.log_handover(to),
             Effect::LeaderChanged { role, leader, term } => {
                 self.leader_changed(role, leader.unwrap_or(MemberId::NONE), term);

@@ -162,8 +162,9 @@ fn start_threads(options: Options, env: Environment, booted: Booted) -> std::io:
     let mut threads = Vec::new();
     for (name, part) in parts {
         let thread = spawn_part(name, part, &shared)?;
-        // Not joined at the end: the hash of a large store takes seconds.
-        if name != PartName::CompactHash {
+        // Not joined at the end: the hash of a large store takes seconds, and the reader of the log
+        // ends with the last handle.
+        if !matches!(name, PartName::CompactHash | PartName::LogRead) {
             threads.push((name, thread));
         }
     }

@@ -23,7 +23,8 @@ pub enum DiskState {
     HasRoom,
     /// The disk is full, and the other members go on. This one is not ready.
     NotNeeded,
-    /// The disk is full, and the leader has found no quorum with room. Writes that need space are refused.
+    /// The disk is full, and the leader has found no quorum with room. Writes that need space are
+    /// refused.
     Needed,
 }
 

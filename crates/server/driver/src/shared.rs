@@ -17,6 +17,7 @@ use mainstay_mvcc::View;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_proto::prost::Message as _;
+use mainstay_raft::LogRead;
 use mainstay_types::{MemberId, Term};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -38,6 +39,7 @@ use crate::stats::Stats;
 use crate::storage::committer_handle::CommitterHandle;
 use crate::storage::log_thread::LogHandle;
 use crate::storage::space_monitor::SpaceMonitor;
+use crate::threads::queue::Sender;
 use crate::threads::read_pool::ReadPool;
 use crate::threads::stop::StopSignal;
 use crate::threads::watchdog::WatchedThreads;
@@ -70,6 +72,8 @@ pub(crate) struct Shared {
     pub(crate) log: LogHandle,
     pub(crate) apply: ApplyHandle,
     pub(crate) committer: CommitterHandle,
+    /// Reads of the log files, at most one for each follower.
+    pub(crate) log_reads: Sender<LogRead>,
     pub(crate) leases: LeaseTimers,
     pub(crate) read_pool: ReadPool,
     pub(crate) watch: WatchHandle,

@@ -3,6 +3,7 @@
 pub(crate) mod committer;
 pub(crate) mod committer_handle;
 pub(crate) mod index_writer;
+pub(crate) mod log_reader;
 pub(crate) mod log_thread;
 pub(crate) mod page_damage;
 pub(crate) mod reserve;

@@ -68,7 +68,9 @@ impl RunningNode {
             PartName::Log if self.is_installing() && ctx.rng.one_in(2) => ctx.rng.below(2 * SECOND),
             PartName::Log => (MS / 5 + ctx.rng.below(ctx.plan.sync)) * self.slow_disk.max(1),
             PartName::Apply | PartName::Watch => MS / 20 + ctx.rng.below(ctx.plan.apply),
-            PartName::Committer | PartName::CompactHash | PartName::Index => ctx.rng.below(20 * MS),
+            PartName::Committer | PartName::LogRead | PartName::CompactHash | PartName::Index => {
+                ctx.rng.below(20 * MS)
+            }
             PartName::WatchRead | PartName::Background => ctx.rng.below(500 * MS),
         }
     }

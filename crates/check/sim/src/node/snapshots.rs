@@ -34,7 +34,7 @@ pub(super) struct Snapshots {
 impl RunningNode {
     /// Stalls the log of some members that receive a snapshot, as the sync of a large db may.
     pub(super) fn maybe_stall_log(&mut self, ctx: &mut Ctx) {
-        if ctx.plan.stalling_parts.contains(&PartName::Log) && ctx.rng.one_in(16) {
+        if ctx.plan.stalling_parts.contains(&PartName::Log) && ctx.rng.one_in(3) {
             let time = ctx.jittered(150 * SECOND);
             self.stall(ctx, PartName::Log, time, false);
         }

@@ -89,8 +89,8 @@ impl<M: MemberApi> Services<M> {
         encode(out, &pb::LeaseLeasesResponse { header: Some(self.header()), leases })
     }
 
-    /// Answers the requests of a stream of renewals in their order. For a lease that does not exist, the response
-    /// has a TTL of 0.
+    /// Answers the requests of a stream of renewals in their order. For a lease that does not
+    /// exist, the response has a TTL of 0.
     pub(super) async fn lease_keep_alive(
         &self,
         session: StreamAuth<M>,

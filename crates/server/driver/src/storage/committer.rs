@@ -6,7 +6,6 @@
 //! snapshots that let log segments be removed, shrinks the db file, and reads what a slow follower
 //! needs: the db, or entries of the log files.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,12 +14,12 @@ use std::time::Duration;
 use mainstay_apply::CommittedState;
 use mainstay_backend::{Backend, BackendError};
 use mainstay_env::{Clock, Disk};
-use mainstay_raft::{LogRead, Snapshot};
+use mainstay_raft::Snapshot;
 use mainstay_types::MemberId;
-use mainstay_wal::{SnapshotMark, TailReader, WalError, snap};
+use mainstay_wal::{SnapshotMark, WalError, snap};
 
 use crate::consensus::events::MemberEvent;
-use crate::hooks::{Hooks, Setting, Step};
+use crate::hooks::{Hooks, Step};
 use crate::peers::transport::{DbCopy, DbExport};
 use crate::request::RequestError;
 use crate::stats::Stats;
@@ -50,17 +49,11 @@ const RETRY: Duration = Duration::from_secs(1);
 /// disk for a moment.
 const CHECKSUMS_RETRY: Duration = Duration::from_secs(2);
 
-/// Bytes of entries in one read for a follower, which become one message.
-const LOG_READ_BYTES: u64 = 1 << 20;
-
 /// State of the committer thread.
 pub(crate) struct Committer {
     pub(crate) backend: Backend,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) snap_dir: PathBuf,
-    pub(crate) wal_dir: PathBuf,
-    /// The position in the log files of each follower that catches up from them.
-    pub(crate) log_readers: BTreeMap<MemberId, TailReader>,
     pub(crate) max_snapshots: usize,
     pub(crate) interval: Duration,
     pub(crate) small_commits: SmallCommits,
@@ -173,10 +166,6 @@ impl Committer {
                 Ok(())
             }
             Some(CommitCommand::SnapshotFor(to)) => self.snapshot_for(commands, to),
-            Some(CommitCommand::ReadLog(read)) => {
-                self.read_log(read);
-                return StepOutcome::NothingCommitted;
-            }
             Some(CommitCommand::ExportDb(slot)) => self.export_db(commands, slot),
             None if self.online_defrag.check_at.is_some_and(|due| due <= now) => {
                 match self.begin_requested_defrag(commands) {
@@ -292,22 +281,6 @@ impl Committer {
         };
         self.log.snapshot(mark, Box::new(recorded));
         Ok(())
-    }
-
-    fn read_log(&mut self, read: LogRead) {
-        let LogRead { to, from, last } = read;
-        let reader = self.log_readers.entry(to).or_insert_with(|| TailReader::new(&self.wal_dir));
-        let bytes = self.hooks.tune(Setting::LogReadBytes, LOG_READ_BYTES) as usize;
-        let entries =
-            reader.read(&*self.disk, (from, last.0), last, bytes).unwrap_or_else(|error| {
-                tracing::warn!(
-                    "remote-peer-id" = %to,
-                    %error,
-                    "the log files lack entries for a slow follower, which gets a snapshot"
-                );
-                Vec::new()
-            });
-        (self.notify)(MemberEvent::LogRead(read, entries));
     }
 
     /// Commits and pins the db for a member that has lost its own. If the db cannot be read, only

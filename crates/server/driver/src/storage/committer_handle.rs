@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_backend::Backend;
-use mainstay_raft::{ConfState, LogRead};
+use mainstay_raft::ConfState;
 use mainstay_types::{Index, MemberId, Term};
 use tokio::sync::oneshot;
 
@@ -51,8 +51,6 @@ pub(super) enum CommitCommand {
     Snapshot(SnapshotRequest),
     /// Make a snapshot for this follower.
     SnapshotFor(MemberId),
-    /// Read entries for a follower from the log files.
-    ReadLog(LogRead),
     /// Give the db to a member that has lost its own.
     ExportDb(ExportSender),
     Stop,
@@ -147,12 +145,6 @@ impl CommitterHandle {
         let is_same =
             |queued: &CommitCommand| matches!(queued, CommitCommand::SnapshotFor(id) if *id == to);
         self.commands.send_replacing(CommitCommand::SnapshotFor(to), is_same);
-    }
-
-    /// Reads entries for a follower from the log files. An event brings them to raft.
-    pub(crate) fn read_log(&self, read: LogRead) {
-        let is_older = |queued: &CommitCommand| matches!(queued, CommitCommand::ReadLog(older) if older.to == read.to);
-        self.commands.send_replacing(CommitCommand::ReadLog(read), is_older);
     }
 
     /// Ends the thread after a last commit.

@@ -285,6 +285,11 @@ impl ConnectionPool {
         ConnectionPool { idle: Mutex::default(), requests, dials }
     }
 
+    /// Closes the idle connections.
+    pub(crate) fn close_idle(&self) {
+        self.idle.lock().clear();
+    }
+
     fn take(&self, origin: &Origin) -> Option<Connection> {
         let mut idle = self.idle.lock();
         // Connections to another URL are closed, so that there are never more than permits.

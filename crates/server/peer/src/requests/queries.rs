@@ -35,7 +35,11 @@ pub(crate) async fn query(
         match tokio::time::timeout(URL_TIMEOUT, asking).await {
             Ok(Ok(answer)) => return parse_response(call, &answer),
             Ok(Err(error)) => problem = io::Error::from(error).to_string(),
-            Err(_) => problem = format!("{origin}: no answer"),
+            Err(_) => {
+                // A firewall may have dropped them all, and each would cost another timeout.
+                peer.query_pool.close_idle();
+                problem = format!("{origin}: no answer");
+            }
         }
         peer.picker.unreachable(&origin);
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use mainstay_backend::bolt::{Goal, ShrinkProgress};
 use mainstay_failpoints::{fail_point, fail_value};
 use mainstay_types::format_bytes;
-use mainstay_types::limits::{DEFRAGMENTS_WAITING_MAX, WAL_SEGMENT_BYTES};
+use mainstay_types::limits::DEFRAGMENTS_WAITING_MAX;
 
 use super::defrag_schedule::{LASTING_FREE_PERCENT, STEADY_TIME, Schedule, Usage};
 use super::{Committer, Failure};
@@ -419,8 +419,7 @@ impl Committer {
     }
 
     fn rewrite(&mut self, bytes: u64) -> Result<(), String> {
-        // The copy must not take the room of the log.
-        let room = bytes + bytes / EXCESS_DIVISOR + WAL_SEGMENT_BYTES;
+        let room = bytes + bytes / EXCESS_DIVISOR;
         if self.disk.fs_stats(&self.snap_dir).is_ok_and(|stats| stats.free < room) {
             return Err(format!("a copy needs {} of free disk space", format_bytes(room)));
         }
