@@ -121,6 +121,10 @@ impl Hooks for Observer {
                 self.awaits_leader.fetch_or(!has_leader, Ordering::Relaxed);
                 self.record(Observation::Proposed { id, has_leader });
             }
+            // Half of the members keep no segments, as on a disk with little room.
+            Input::LogRead(read, _) if member.status().id.0.is_multiple_of(2) => {
+                return Some(Input::LogRead(read, Vec::new()));
+            }
             Input::LogRead(..) => self.record(Observation::LogRead),
             Input::Tick => self.record(Observation::Ticked),
             Input::SnapshotTaken { .. } => self.record(Observation::SnapshotTaken),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mainstay_driver::simulation::PartName;
 use mainstay_driver::{ByteLimits, Options};
 
 use super::cluster::Cluster;
@@ -52,6 +53,7 @@ fn a_follower_gets_entries_that_have_left_the_memory_from_the_log_files() {
     // Many more segments than `--max-wals` keeps.
     (0..150).for_each(|_| drop(cluster.put(leader, 20_000).expect("put")));
     assert!(cluster.member(leader).core().memory().applied <= limits.catchup);
+    cluster.nodes[leader].stalled = vec![PartName::Committer];
     cluster.start(late);
     let handle = cluster.handle(late);
     cluster.block_on(handle.linearizable()).expect("it catches up");
