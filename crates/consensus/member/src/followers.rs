@@ -34,9 +34,6 @@ struct Lag {
     /// that stalls for all members lets some of them finish one more write.
     proof: Index,
     ticks: u64,
-    /// Whether the successor's election might wait for this leader's slow disk. The other voters
-    /// that answer are no quorum, but a silent one may be cut off from this leader only.
-    may_need_disk: bool,
 }
 
 /// A leader's knowledge of its followers. Times are ticks.
@@ -48,6 +45,9 @@ pub(crate) struct Followers {
     since: u64,
     reports: BTreeMap<MemberId, Report>,
     lag: Lag,
+    /// Whether the running transfer might wait for this leader's slow disk. The other voters that
+    /// answer are no quorum, but a silent one may be cut off from this leader only.
+    may_need_disk: bool,
 }
 
 impl Followers {
@@ -70,6 +70,7 @@ impl Followers {
         self.now += 1;
         self.reports.retain(|_, report| self.now <= report.at + self.election);
         let status = raft.status();
+        self.may_need_disk &= status.transferee.is_some();
         if status.role != Role::Leader {
             (self.since, self.lag) = (self.now, Lag::default());
             self.reports.clear();
@@ -77,7 +78,7 @@ impl Followers {
         }
         let goal = self.lag.goal;
         if status.durable >= goal && status.applied >= goal.min(status.commit) {
-            self.lag = Lag { goal: status.last, proof: status.last, ..Lag::default() };
+            self.lag = Lag { goal: status.last, proof: status.last, ticks: 0 };
             return None;
         }
         let successor = self.voter_ahead(raft)?;
@@ -90,15 +91,14 @@ impl Followers {
             return None;
         }
         let heard = voters(raft).filter(|voter| self.reports.contains_key(&voter.id)).count();
-        self.lag.may_need_disk =
-            status.durable < self.lag.proof && heard <= voters(raft).count() / 2;
+        self.may_need_disk = status.durable < self.lag.proof && heard <= voters(raft).count() / 2;
         Some(successor)
     }
 
     /// Tells the successor to ask for pre-votes first, if its election might wait for this leader.
     pub(crate) fn mark_transfer(&self, messages: &mut [Message]) {
         let is_transfer = |message: &Message| message.kind == MessageKind::TimeoutNow;
-        if self.lag.may_need_disk {
+        if self.may_need_disk {
             // A heartbeat right behind it would end the pre-vote.
             messages.sort_by_key(is_transfer);
             messages.iter_mut().filter(|it| is_transfer(it)).for_each(|it| it.reject = true);

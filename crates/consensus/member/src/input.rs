@@ -9,6 +9,9 @@ use mainstay_types::{Index, MemberId, Term};
 pub enum Input {
     /// A heartbeat interval has passed.
     Tick,
+    /// The member was paused for an election timeout, so its leader may be outdated. Proposals wait
+    /// for a tick, in which the messages of a new leader arrive. Otherwise they would be lost.
+    Resumed,
     /// A peer's message has arrived. For `Snap` the snapshot's bytes are durable already.
     Peer(Message),
     /// Append `data` to the log.

@@ -49,6 +49,8 @@ pub struct MemberCore {
     newest_read: u64,
     read_requests: ReadRequests,
     followers: Followers,
+    /// Tick before which proposals wait, see [`Input::Resumed`].
+    proposals_wait_until: u64,
     is_disk_full: bool,
     snapshot_backoff: SnapshotBackoff,
     /// Leader and term that were reported last.
@@ -91,6 +93,7 @@ impl MemberCore {
             policy: SnapshotPolicy::new(&config, applied, raft.log_bytes().0),
             queued: WaitQueue::new(config.proposals_waiting_bytes),
             forwarded: WaitQueue::new(limits::PROPOSALS_HELD_BYTES_MAX),
+            proposals_wait_until: 0,
             followers: Followers::new(config.raft.election_tick),
             is_disk_full: false,
             raft,
@@ -120,6 +123,9 @@ impl MemberCore {
     pub fn feed(&mut self, input: Input) {
         match input {
             Input::Tick => self.tick(),
+            // The overdue tick follows at once, and the next one after a heartbeat interval.
+            Input::Resumed if !self.is_lone_leader() => self.proposals_wait_until = self.now + 2,
+            Input::Resumed => {}
             Input::Peer(message) => self.step(message),
             Input::Propose { id, data } => self.propose(id, Proposal::Data(data)),
             Input::ProposeAsLeader { id, term, data } => {
@@ -304,7 +310,9 @@ impl MemberCore {
     /// on, so its backlog does not matter.
     fn may_take_forwarded(&self) -> bool {
         let is_full = |leader| leader == self.config.raft.id && self.raft.is_backlog_full();
-        self.raft.leader().is_some_and(|leader| !is_full(leader)) && !self.raft.is_transferring()
+        self.raft.leader().is_some_and(|leader| !is_full(leader))
+            && !self.raft.is_transferring()
+            && self.now >= self.proposals_wait_until
     }
 
     /// Returns whether a new proposal has to wait, so that it does not overtake waiting ones

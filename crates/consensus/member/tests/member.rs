@@ -423,6 +423,37 @@ fn a_leader_whose_disk_is_needed_for_the_election_of_a_successor_stays() {
 }
 
 #[test]
+fn a_leader_that_was_paused_passes_the_first_proposals_to_its_successor() {
+    let mut net = TestCluster::new(3);
+    net.run(40);
+    let paused = net.leader();
+    net.down.push(paused);
+    let frozen = net.members.remove(&paused).expect("it exists");
+    net.run(40);
+    net.members.insert(paused, frozen);
+    net.down.clear();
+    net.feed(paused, Input::Resumed);
+    net.feed(paused, Input::Propose { id: 1, data: data("x") });
+    net.run(5);
+    assert!(net.applied[&paused].iter().any(|entry| entry.data == data("x")));
+}
+
+#[test]
+fn a_follower_whose_disk_hangs_does_not_campaign() {
+    let mut net = TestCluster::new(3);
+    net.run(40);
+    let leader = net.leader();
+    let [slow, _] = followers(leader);
+    net.stuck.push(slow);
+    write_for(&mut net, leader, 1);
+    net.down.push(leader);
+    for _ in 0..40 {
+        net.run(1);
+        assert_eq!(net.members[&slow].status().role, Role::Follower);
+    }
+}
+
+#[test]
 fn a_stall_of_all_disks_moves_no_leader_even_if_the_followers_stall_later() {
     let mut net = TestCluster::new(3);
     net.run(40);

@@ -51,7 +51,8 @@ impl Raft {
             Role::Leader => self.tick_leader(),
             Role::Follower | Role::PreCandidate | Role::Candidate => {
                 self.tick_early_campaign();
-                if self.is_promotable() && self.election_elapsed >= self.ticks_until_campaign() {
+                let is_due = self.election_elapsed >= self.ticks_until_campaign();
+                if is_due && self.is_promotable() && !self.waits_for_own_entries() {
                     self.election_elapsed = 0;
                     if self.role == Role::Candidate && self.has_short_timeouts() {
                         self.timed_out_elections = DOUBLINGS_MAX.min(self.timed_out_elections + 1);
@@ -76,6 +77,12 @@ impl Raft {
             && self.leader == MemberId::NONE
             && self.vote != MemberId::NONE
             && self.outbox.durable_vote != (self.term, self.vote)
+    }
+
+    /// Whether entries wait for this member's disk. As in etcd, it does not campaign meanwhile: its
+    /// vote would wait as well, and then split the votes with a faster member.
+    fn waits_for_own_entries(&self) -> bool {
+        self.config.retry_elections_early && self.log.durable() < self.log.last()
     }
 
     /// A candidate waits longer after each election that has timed out, because the disk of a voter

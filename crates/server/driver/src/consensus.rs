@@ -156,6 +156,9 @@ impl Consensus {
     /// Processes all queued commands, a due tick, and the progress of other parts.
     fn turn(&mut self) {
         let now = self.shared.clock.now();
+        if now >= self.next_tick + self.shared.options.election_timeout {
+            self.feed(Input::Resumed);
+        }
         self.poll_applied();
         if self.next_round.is_some_and(|due| due <= now) {
             self.propose_kept();

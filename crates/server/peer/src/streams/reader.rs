@@ -25,6 +25,8 @@ use crate::shared::{Rejected, Shared};
 use crate::status::Direction;
 use crate::streams::{REDIAL, StreamKind};
 
+/// Checks within one read timeout whether a stream has brought anything.
+const SILENT_CHECKS_MAX: u32 = 5;
 /// Least duration of a stream that worked. When such a stream ends, the first attempt to reconnect
 /// follows at once.
 const STABLE_TIME: Duration = Duration::from_secs(1);
@@ -230,24 +232,24 @@ impl<'a> StreamReader<'a> {
     }
 
     async fn run(mut self, mut body: Incoming) -> StreamEnd {
-        let timeout = self.shared.options.read_timeout;
-        let mut silence = std::pin::pin!(tokio::time::sleep(timeout));
-        let mut last_received = Instant::now();
+        // Silence is counted in checks. After a pause of this process, the timer expires before the
+        // messages are read that have arrived meanwhile.
+        let interval = self.shared.options.read_timeout / SILENT_CHECKS_MAX;
+        let (mut check, mut silent_checks) = (std::pin::pin!(tokio::time::sleep(interval)), 0);
         loop {
             let frame = tokio::select! {
                 biased;
                 frame = body.frame() => frame,
-                // The timer is not reset for every piece, because a check when it expires is
-                // cheaper.
-                () = &mut silence => {
-                    if last_received.elapsed() >= timeout {
+                () = &mut check => {
+                    silent_checks += 1;
+                    if silent_checks > SILENT_CHECKS_MAX {
                         return io::Error::new(io::ErrorKind::TimedOut, "i/o timeout").into();
                     }
-                    silence.as_mut().reset(last_received + timeout);
+                    check.as_mut().reset(Instant::now() + interval);
                     continue;
                 }
             };
-            last_received = Instant::now();
+            silent_checks = 0;
             if self.peer.is_refused() {
                 return io::Error::other("this member no longer talks to the peer").into();
             }
