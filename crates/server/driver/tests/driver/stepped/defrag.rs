@@ -99,7 +99,9 @@ fn short_holes_before_large_values_are_freed_or_the_client_is_told() {
     let (mut cluster, _) = Cluster::serving(1, &Options::default());
     fill_and_thin_out(&mut cluster, &[(600, 7_000), (40, 100_000)], |n| n % 4 < 2);
     let (handle, disk) = (cluster.handle(0), cluster.nodes[0].disk.clone());
-    disk.set_capacity(Some(disk.used() + (4 << 20)));
+    // The passes cut off the unused end of the file, which makes room too.
+    let file = disk.contents(cluster.nodes[0].options.db_path()).expect("a db").len() as u64;
+    disk.set_capacity(Some(disk.used() - (file - handle.backend().size_in_use()) + (4 << 20)));
     let refusal = cluster.block_on(handle.defragment()).expect_err("no room for a copy");
     assert!(refusal.to_string().contains("free disk space"), "{refusal}");
     disk.set_capacity(None);
