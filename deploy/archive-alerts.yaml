@@ -4,25 +4,35 @@ groups:
 - name: mainstay-archive
   rules:
   - alert: EtcdArchiveBehind
-    expr: min by (job) (mainstay_archive_lag_seconds) > 60
+    expr: time() - max by (job) (mainstay_archive_restorable_timestamp_seconds) > 120
     for: 2m
     labels: {severity: critical}
     annotations:
-      summary: The archive of {{ $labels.job }} lacks the last {{ $value | humanizeDuration }}.
-      description: Search the log of the members for "failed to write the archive".
+      summary: Recent writes of {{ $labels.job }} are not known to be restorable.
+      description: Run etcdctl archive status, and search the log of the members for "archive".
+  - alert: EtcdArchiveAbsent
+    expr: >-
+      group by (job) (last_over_time(mainstay_archive_restorable_timestamp_seconds[7d]))
+      unless group by (job) (mainstay_archive_restorable_timestamp_seconds)
+      or absent(mainstay_archive_restorable_timestamp_seconds)
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: No member of {{ or $labels.job "any cluster" }} reports an archive.
+      description: The members that write it are down, or have lost --archive-url.
   - alert: EtcdArchiveConflict
     expr: max by (job) (mainstay_archive_conflict) > 0
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: Another cluster writes to the archive of {{ $labels.job }}.
-      description: etcdutl archive status lists both timelines. Stop one cluster, or give it another URL.
+      description: etcdctl archive status lists both timelines. Stop one cluster, or give it another URL.
   - alert: EtcdArchiveBaseOld
     expr: time() - max by (job) (mainstay_archive_base_timestamp_seconds) > 2 * 86400
     for: 1h
-    labels: {severity: critical}
+    labels: {severity: warning}
     annotations:
-      summary: The archive of {{ $labels.job }} has no base of the last two days.
+      summary: The archive of {{ $labels.job }} has no base of the last two days, so it keeps growing.
       description: Search the log of the members for "failed to write a base".
   - alert: EtcdArchiveNotVerified
     expr: time() - max by (job) (mainstay_archive_verified_timestamp_seconds) > 3 * 86400
@@ -30,4 +40,4 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: The archive of {{ $labels.job }} was not verified for days.
-      description: Run etcdutl archive verify.
+      description: Run etcdctl archive verify.

@@ -25,9 +25,9 @@ spec:
       # A token of its own keeps the members of the lost cluster away from this one.
       if [ ! -d /var/lib/etcd/member ]; then
         read -r token </proc/sys/kernel/random/uuid
-        # The revision rises to the microseconds since 1970, above all that a client has seen.
+        # The revision rises to 10,000 per second since 1970, above all that a client has seen.
         bump=$(etcdutl snapshot status /var/lib/etcd-backup/snapshot.db -w fields | sed -n 's/^"Revision" : //p')
-        bump=$(($(date +%s) * 1000000 - bump))
+        bump=$(($(date +%s) * 10000 - bump))
         [ "$bump" -gt 0 ] || bump=1000000000
         etcdutl snapshot restore /var/lib/etcd-backup/snapshot.db \
           --name=node-1 --initial-cluster=node-1=https://192.0.2.10:2380 \

@@ -95,7 +95,7 @@ peers=${peers:-$(setting initial-advertise-peer-urls)} peers=${peers:-http://loc
 # The clock is above those of the old cluster, and above those that followed an earlier restore.
 if [ -z "$bump" ]; then
   bump=$("$util" snapshot status "$file" -w fields | sed -n 's/^"Revision" : //p') || fail "$file cannot be restored"
-  bump=$(($(date +%s%N) / 1000 - bump))
+  bump=$(($(date +%s%N) / 100000 - bump))
   [ "$bump" -gt 0 ] || bump=1000000000
 fi
 [ "$bump" = 0 ] || more=(--bump-revision="$bump" --mark-compacted)

@@ -1,5 +1,5 @@
 # For promtool test rules. Each alert fires for the member "bad", and not for "good".
-rule_files: [alerts.yaml]
+rule_files: [alerts.yaml, ../archive-alerts.yaml]
 tests:
 - interval: 1m
   input_series:
@@ -83,3 +83,15 @@ tests:
   - expr: count by (instance) (ALERTS{alertname="EtcdAuditRecordsLost", alertstate="firing"})
     eval_time: 1h
     exp_samples: [{labels: '{instance="bad"}', value: 1}]
+- interval: 1m
+  input_series:
+  - {series: 'mainstay_archive_restorable_timestamp_seconds{job="bad"}', values: 0+60x30 1800x59}
+  - {series: 'mainstay_archive_restorable_timestamp_seconds{job="good", instance="a"}', values: 0+60x90}
+  - {series: 'mainstay_archive_restorable_timestamp_seconds{job="good", instance="b"}', values: 0x90}
+  - {series: 'mainstay_archive_restorable_timestamp_seconds{job="dead"}', values: 0+60x30}
+  promql_expr_test:
+  - expr: count by (alertname, job) (ALERTS{alertname=~"EtcdArchive.*", alertstate="firing"})
+    eval_time: 1h
+    exp_samples:
+    - {labels: '{alertname="EtcdArchiveBehind", job="bad"}', value: 1}
+    - {labels: '{alertname="EtcdArchiveAbsent", job="dead"}', value: 1}

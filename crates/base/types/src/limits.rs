@@ -449,6 +449,8 @@ pub const ARCHIVE_OBJECT_BYTES_MAX: u64 = WAL_RECORD_BYTES_MAX + ARCHIVE_OBJECT_
 pub const ARCHIVE_MEMBER_BYTES_MAX: u64 = 64 << 20;
 /// Stored bytes of log objects at which a merged object is full (ours).
 pub const ARCHIVE_MERGED_BYTES: u64 = 8 << 20;
+/// Seconds from which the restorable time of an archive counts as old (ours).
+pub const ARCHIVE_LAG_SECONDS_MAX: u64 = 60;
 /// Names that are read of one directory of an archive (ours).
 pub const ARCHIVE_NAMES_MAX: usize = 1_000_000;
 /// Times of applied entries that wait for the archiver (ours). With more, times get coarser.

@@ -44,6 +44,9 @@ pub enum ConnectError {
     /// The endpoint's text is invalid.
     #[error("endpoint {0:?} is not host:port or a URL with http, https, unix or unixs")]
     Endpoint(String),
+    /// The endpoint has no TLS, and [`Options::requires_tls`] is set.
+    #[error("no credentials are sent to {0}, because it has no TLS and the given endpoints have")]
+    Plain(String),
     /// A certificate or key file cannot be used.
     #[error("{path}: {why}")]
     File {
@@ -278,6 +281,18 @@ impl Dialer {
     }
 }
 
+fn wants_tls(options: &Options) -> bool {
+    options.wants_tls
+        || options.ca_file.is_some()
+        || options.identity.is_some()
+        || options.skip_verify
+}
+
+/// Returns whether a connection to the endpoint has TLS.
+pub(crate) fn has_tls(endpoint: &str, options: &Options) -> bool {
+    parse(endpoint, wants_tls(options)).is_some_and(|target| target.tls)
+}
+
 /// Reads an endpoint. Of a URL the scheme, in any case, the host and the port count, as for Go's
 /// client.
 fn parse(endpoint: &str, wants_tls: bool) -> Option<Target> {
@@ -394,12 +409,11 @@ impl tower_service::Service<Uri> for Connector {
 
 impl Connector {
     fn new(endpoint: &str, options: &Options, protocol: &[u8]) -> Result<Connector, ConnectError> {
-        let wants_tls = options.wants_tls
-            || options.ca_file.is_some()
-            || options.identity.is_some()
-            || options.skip_verify;
-        let target = parse(endpoint, wants_tls);
+        let target = parse(endpoint, wants_tls(options));
         let target = target.ok_or_else(|| ConnectError::Endpoint(endpoint.to_owned()))?;
+        if options.requires_tls && !target.tls {
+            return Err(ConnectError::Plain(endpoint.to_owned()));
+        }
         let tls = target.tls.then(|| tls_config(options, protocol)).transpose()?;
         let shown = options.identity.as_ref().map(|(certificate, _)| certificate.clone());
         let tls = tls.map(|config| Tls { config: Arc::new(config), cert_file: shown });
@@ -483,5 +497,14 @@ mod tests {
         assert!(parse("unix:", false).is_none());
         assert!(parse("ftp://a:1", false).is_none());
         assert!(parse("nowhere", false).is_none());
+    }
+
+    #[test]
+    fn credentials_go_to_no_plain_endpoint() {
+        let options = Options { skip_verify: true, requires_tls: true, ..Options::default() };
+        assert!(options.have_tls(&["https://a:1".into(), "b:1".into()]));
+        assert!(!options.have_tls(&["https://a:1".into(), "http://b:1".into()]));
+        assert!(Dialer::new("b:1", &options).is_ok());
+        assert!(matches!(Dialer::new("http://b:1", &options), Err(ConnectError::Plain(_))));
     }
 }

@@ -70,6 +70,8 @@ pub struct Options {
     pub receive_bytes_max: usize,
     /// Uses TLS even if the endpoint's URL does not ask for it. Certificates imply TLS.
     pub wants_tls: bool,
+    /// Refuses an endpoint without TLS, which could read the credentials.
+    pub requires_tls: bool,
     /// File with the CA certificates in PEM that verify the server. By default those of this
     /// machine.
     pub ca_file: Option<PathBuf>,
@@ -85,6 +87,14 @@ pub struct Options {
     pub uses_proxy_variables: bool,
 }
 
+impl Options {
+    /// Returns whether all these endpoints have TLS. Credentials for them must then go to no plain
+    /// endpoint that their cluster advertises.
+    pub fn have_tls(&self, endpoints: &[String]) -> bool {
+        endpoints.iter().all(|endpoint| connect::has_tls(endpoint, self))
+    }
+}
+
 impl Default for Options {
     /// Returns the defaults of Go's clientv3.
     fn default() -> Options {
@@ -96,6 +106,7 @@ impl Default for Options {
             send_bytes_max: 2 << 20,
             receive_bytes_max: i32::MAX as usize,
             wants_tls: false,
+            requires_tls: false,
             ca_file: None,
             identity: None,
             skip_verify: false,

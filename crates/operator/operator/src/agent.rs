@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use k8s_openapi::api::core::v1::Namespace;
-use kube::api::{Patch, PostParams};
+use kube::api::PostParams;
 use kube::{Api, ResourceExt as _};
 use mainstay_client::{Options, http_get};
 use mainstay_decisions::{
@@ -13,7 +13,7 @@ use mainstay_decisions::{
 };
 use tracing::{info, warn};
 
-use crate::api::{allow_conflict, as_owner};
+use crate::api::allow_conflict;
 use crate::container::{self, Processes};
 use crate::context::{Context, DATA_PATH, RESTART, RESTORE, Round, STOP_AT, now};
 use crate::error::{Error, Result};
@@ -144,10 +144,10 @@ async fn stop_for_restore(context: &Context, round: &Round) -> Result<()> {
     warn!("{host} restores the cluster: etcd and kube-apiserver stop in {wait} s");
     tokio::time::sleep(Duration::from_secs(wait.saturating_sub(LAST_LOOK))).await;
     // An interrupted restore takes its request back. Without an API, the others have stopped.
-    let look = round.server.call(|client| async { leases::api(client).get_opt(RESTORE).await });
+    let look = leases::read(&round.server, RESTORE);
     let (again, ()) =
         tokio::join!(look, tokio::time::sleep(Duration::from_secs(wait.min(LAST_LOOK))));
-    if again.is_ok_and(|lease| lease.as_ref().and_then(leases::holder).is_none()) {
+    if again.is_ok_and(|lease| leases::holder(&lease).is_none()) {
         return Err(Error::RestoreCancelled);
     }
     for component in [Component::ApiServer, Component::Etcd] {
@@ -321,17 +321,17 @@ async fn report(context: &Context, round: &Round, installed: &Components) -> Res
     notes.insert(DATA_PATH, manifest::data_path(&etcd).unwrap_or_default());
     let mut lease = leases::new(name);
     notes.into_iter().for_each(|(key, text)| leases::annotate(&mut lease, key, text));
-    let old = round.leases.get(name).filter(|lease| leases::is_fresh(lease, REPORT_PERIOD));
-    if old.is_some_and(|old| old.annotations() == lease.annotations()) {
+    let old = round.leases.get(name);
+    if old.is_some_and(|old| {
+        leases::is_fresh(old, REPORT_PERIOD) && leases::notes(old) == leases::notes(&lease)
+    }) {
         return Ok(());
     }
+    lease.metadata.resource_version = old.and_then(|old| old.resource_version());
     leases::renew(&mut lease, Some(context.node.clone()));
-    let applied = round.server.call(|client| async {
-        leases::api(client).patch(name, &as_owner(), &Patch::Apply(lease)).await
-    });
-    match applied.await {
+    match leases::write(&round.server, &lease).await {
         Err(error) if error.is_missing() => create_namespace(round).await,
-        result => Ok(result.map(drop)?),
+        result => Ok(allow_conflict(result)?),
     }
 }
 
@@ -427,7 +427,8 @@ fn next_manifest(
 
 /// Returns the API server's manifest with the flags and the mount of the encryption file.
 pub(crate) fn with_encryption(text: &str) -> String {
-    let text = manifest::with_mount(text, "encryption", "/etc/kubernetes/encryption");
+    let text =
+        manifest::with_mount(text, "encryption", "/etc/kubernetes/encryption", "readOnly: true");
     kubeadm::FLAGS.iter().fold(text, |text, (name, value)| manifest::with_flag(&text, name, value))
 }
 

@@ -22,6 +22,9 @@ pub(crate) enum ApiError {
     /// No usable response has arrived. The server may have carried out the call.
     #[error("{0}: {causes}", causes = with_causes(.1))]
     Failed(String, Box<kube::Error>),
+    /// A Lease cannot be signed or checked.
+    #[error(transparent)]
+    Key(#[from] crate::keys::KeyError),
     /// The server may still carry out the call.
     #[error("{0}: no response in time")]
     Timeout(String),
@@ -62,7 +65,7 @@ pub(crate) fn allow_conflict<T>(result: Result<T, ApiError>) -> Result<(), ApiEr
 pub(crate) struct Server {
     pub(crate) url: String,
     /// kubeadm's directory of certificates.
-    pki: Arc<Path>,
+    pub(crate) pki: Arc<Path>,
     client: Arc<Mutex<Option<Client>>>,
 }
 

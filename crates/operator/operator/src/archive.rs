@@ -8,19 +8,18 @@ use std::time::{Duration, Instant};
 
 use mainstay_client::{Options, http_get};
 use mainstay_decisions::Component;
+use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 use tracing::info;
 
 use crate::context::{Context, now};
 use crate::error::{ArchiveFault, Error, Result};
 use crate::etcd::OWN;
 use crate::files::{self, Files};
-use crate::kinds::{ARCHIVE_CONFIG, ARCHIVE_FLAGS, ARCHIVE_KEYS, CLUSTER, ETCD, OperandSpec};
+use crate::kinds::{
+    ARCHIVE_CONFIG, ARCHIVE_FLAGS, ARCHIVE_KEYS, ARCHIVE_VOLUME, CLUSTER, ETCD, OperandSpec,
+};
 use crate::{backups, keys, manifest};
 
-/// Seconds of lag from which the archive counts as degraded.
-const LAG_MAX: f64 = 60.0;
-/// Seconds after which a new base is overdue. The member writes one each day.
-const BASE_AGE_MAX: f64 = 48.0 * 3600.0;
 /// Time between two verifications unless `verifyEvery` is set.
 const VERIFY_EVERY: Duration = Duration::from_secs(24 * 3600);
 /// Longest time between a failed verification and the next attempt.
@@ -33,6 +32,11 @@ pub(crate) fn with_flags(text: &str, spec: &OperandSpec) -> String {
     let mut text = text.to_owned();
     if spec.archive.is_none() && manifest::flag(&text, "archive-keys") == Some(ARCHIVE_KEYS) {
         text = ARCHIVE_FLAGS.iter().fold(text, |text, name| manifest::without_flag(&text, name));
+    }
+    if spec.archive.as_ref().is_some_and(|archive| archive.url.starts_with("file:")) {
+        // A disk that is mounted below the volume later reaches the running member.
+        let option = "mountPropagation: HostToContainer";
+        text = manifest::with_mount(&text, "etcd-archive", ARCHIVE_VOLUME, option);
     }
     spec.archive_flags()
         .iter()
@@ -85,13 +89,20 @@ pub(crate) async fn round(context: &Context) -> Result<()> {
     );
     let metrics = scraped.await.ok().and_then(Result::ok).ok_or(ArchiveFault::NoMetrics)?;
     let has_url = manifest::flag(&text, "archive-url") == Some(&wanted.url);
-    check(&metrics, has_url, now() as f64)?;
+    if has_url && wanted.url.starts_with("file:") && !manifest::has_mount(&text, ARCHIVE_VOLUME) {
+        return Err(ArchiveFault::NoVolume.into());
+    }
+    // Only a verification that succeeds ends the lag that a failed one has caused.
+    let health = match check(&metrics, has_url) {
+        Err(fault @ (ArchiveFault::GoMember | ArchiveFault::NoFlags)) => return Err(fault.into()),
+        health => health.map_err(Error::from),
+    };
     let value = |name| metric(&metrics, name).unwrap_or(0.0);
     // Only one member of a cluster is active, so one agent at a time verifies.
     if value("mainstay_archive_active") == 0.0
         || value("mainstay_archive_base_timestamp_seconds") == 0.0
     {
-        return Ok(());
+        return health;
     }
     let every = wanted
         .verify_every
@@ -104,7 +115,7 @@ pub(crate) async fn round(context: &Context) -> Result<()> {
     let failure = match last {
         Some((at, Some(why))) if at.elapsed() < every.min(VERIFY_RETRY) => Some(why),
         // The member's metric follows within a minute.
-        Some((at, None)) if at.elapsed() < every => None,
+        Some((at, None)) if at.elapsed() < every.min(VERIFY_RETRY) => None,
         _ if is_verified => None,
         _ => {
             let size = context.etcd.status(OWN).await?.db_size.unsigned_abs();
@@ -116,7 +127,7 @@ pub(crate) async fn round(context: &Context) -> Result<()> {
             context.last_verification.lock().insert((Instant::now(), failure)).1.clone()
         }
     };
-    failure.map_or(Ok(()), |why| Err(Error::from(ArchiveFault::Verification(why))))
+    failure.map_or(health, |why| Err(Error::from(ArchiveFault::Verification(why))))
 }
 
 /// Returns the value of a metric without labels.
@@ -124,17 +135,16 @@ pub(crate) fn metric(metrics: &str, name: &str) -> Option<f64> {
     metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
-fn check(metrics: &str, has_url: bool, now: f64) -> Result<(), ArchiveFault> {
+fn check(metrics: &str, has_url: bool) -> Result<(), ArchiveFault> {
     if !metrics.contains("\nmainstay_") {
         return Err(ArchiveFault::GoMember);
     }
     let lag = metric(metrics, "mainstay_archive_lag_seconds").filter(|_| has_url);
-    let value = |name| metric(metrics, name).unwrap_or(0.0);
-    let base = value("mainstay_archive_base_timestamp_seconds");
     match lag.ok_or(ArchiveFault::NoFlags)? {
-        lag if lag > LAG_MAX => Err(ArchiveFault::Lag),
-        _ if value("mainstay_archive_conflict") > 0.0 => Err(ArchiveFault::Conflict),
-        _ if base == 0.0 || now - base > BASE_AGE_MAX => Err(ArchiveFault::NoBase),
+        lag if lag > ARCHIVE_LAG_SECONDS_MAX as f64 => Err(ArchiveFault::Lag),
+        _ if metric(metrics, "mainstay_archive_conflict") > Some(0.0) => {
+            Err(ArchiveFault::Conflict)
+        }
         _ => Ok(()),
     }
 }
@@ -152,7 +162,6 @@ pub(crate) fn arguments(files: &Files, url: &str) -> [String; 3] {
 
 fn verify(files: &Files, url: &str, timeline: f64, size: u64) -> io::Result<()> {
     let scratch = files.on_host(files::BACKUPS).join(".verify");
-    files::optional(fs::remove_dir_all(&scratch))?;
     files::create_private(&scratch)?;
     backups::check_room(&scratch, size)?;
     let mut etcdutl = Command::new("etcdutl");
@@ -177,25 +186,27 @@ mod tests {
         assert_eq!(manifest::flag(&text, "archive-url"), Some("s3://a/b"));
         assert_eq!(with_flags(&text, &spec), text);
         assert_eq!(with_flags(&text, &OperandSpec::default()), plain);
+        let spec = r#"{"archive": {"url": "file:///var/lib/etcd-archive/nfs"}}"#;
+        let with_volume = with_flags(plain, &serde_json::from_str(spec).unwrap());
+        assert!(manifest::has_mount(&with_volume, ARCHIVE_VOLUME));
+        assert_eq!(manifest::data_path(&with_volume), manifest::data_path(plain));
         let by_hand = manifest::with_flag(plain, "archive-url", "s3://own");
         assert_eq!(with_flags(&by_hand, &OperandSpec::default()), by_hand);
     }
 
     #[test]
     fn metrics_show_what_is_wrong() {
-        let fault = |lag, conflict, base| {
+        let fault = |lag, conflict| {
             let metrics = format!(
-                "\nmainstay_archive_lag_seconds {lag}\nmainstay_archive_conflict {conflict}\n\
-                 mainstay_archive_base_timestamp_seconds {base}\n"
+                "\nmainstay_archive_lag_seconds {lag}\nmainstay_archive_conflict {conflict}\n"
             );
-            check(&metrics, true, 1e6).err()
+            check(&metrics, true).err()
         };
-        assert_eq!(fault(1, 0, 999_000), None);
-        assert_eq!(fault(61, 0, 999_000), Some(ArchiveFault::Lag));
-        assert_eq!(fault(1, 1, 999_000), Some(ArchiveFault::Conflict));
-        assert_eq!(fault(1, 0, 1), Some(ArchiveFault::NoBase));
-        assert_eq!(check("\netcd_server_has_leader 1\n", true, 0.0), Err(ArchiveFault::GoMember));
-        assert_eq!(check("\nmainstay_stuck_threads 0\n", true, 0.0), Err(ArchiveFault::NoFlags));
+        assert_eq!(fault(1, 0), None);
+        assert_eq!(fault(61, 0), Some(ArchiveFault::Lag));
+        assert_eq!(fault(1, 1), Some(ArchiveFault::Conflict));
+        assert_eq!(check("\netcd_server_has_leader 1\n", true), Err(ArchiveFault::GoMember));
+        assert_eq!(check("\nmainstay_stuck_threads 0\n", true), Err(ArchiveFault::NoFlags));
     }
 
     #[test]

@@ -220,7 +220,7 @@ impl Context {
         let (operands, api_server, leases, nodes) = tokio::try_join!(
             try_join_all(operands),
             server.call(|client| async { Api::<ApiServer>::all(client).get_opt(CLUSTER).await }),
-            server.call(|client| async { leases::api(client).list(&ListParams::default()).await }),
+            leases::read_all(&server),
             server.call(|client| async { Api::<Node>::all(client).list(control_plane).await }),
         )?;
         let objects = KINDS.iter().zip(operands);
@@ -235,8 +235,6 @@ impl Context {
                 view.rollouts.insert(component, object.rollout(has_keys));
             }
         }
-        let leases: BTreeMap<String, Lease> =
-            leases.into_iter().map(|lease| (lease.name_any(), lease)).collect();
         view.restart = leases.get(RESTART).map(restart).unwrap_or_default();
         let mut addresses = BTreeMap::new();
         for node in &nodes {

@@ -111,8 +111,7 @@ fn time() -> String {
 
 /// Takes or renews the controller's Lease. Returns whether this operator is the controller.
 async fn leads(context: &Context, server: &Server) -> Result<bool> {
-    let old = server.call(|client| async { leases::api(client).get_opt(LEADER).await }).await?;
-    let mut lease = old.unwrap_or_else(|| leases::new(LEADER));
+    let mut lease = leases::read(server, LEADER).await?;
     let is_own = leases::holder(&lease) == Some(&context.node);
     context.metrics.is_controller.set(is_own.into());
     if !is_own && is_fresh(&lease, LEADER_AGE_MAX) {

@@ -78,12 +78,16 @@ pub(crate) enum ArchiveFault {
     NoFlags,
     #[error("the member gives no metrics")]
     NoMetrics,
-    #[error("the archive is more than a minute behind: the member's log says why")]
+    #[error(
+        "kubeadm has written etcd.yaml without the archive's volume: patch forceRedeploymentReason"
+    )]
+    NoVolume,
+    #[error(
+        "the writes of the last minute are not known to be restorable: the member's log says why"
+    )]
     Lag,
     #[error("another cluster writes to the same URL")]
     Conflict,
-    #[error("the archive has no base of the last two days")]
-    NoBase,
     #[error("the verification has failed: {0}")]
     Verification(String),
     #[error(

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use aws_lc_rs::{digest, hkdf, rand};
+use aws_lc_rs::{digest, hkdf, hmac, rand};
 use mainstay_decisions::{Cipher, Keyring, Provider};
 use mainstay_types::base64;
 use rustls_pki_types::PrivateKeyDer;
@@ -20,6 +20,7 @@ use crate::kinds::{cipher_name, cipher_named, encrypted_resources};
 /// Purpose of the derived bytes, so that other uses of `sa.key` never meet them.
 const PURPOSE: &[u8] = b"mainstay operator: encryption of resources";
 const ARCHIVE: &[u8] = b"mainstay operator: encryption of the archive";
+const LEASES: &[u8] = b"mainstay operator: signature of Leases";
 const CHECK: &[u8] = b"mainstay operator: check of sa.key";
 
 /// Reason why this host has no encryption file.
@@ -119,6 +120,14 @@ pub(crate) fn of_archive(sa_key: &Path) -> Result<(String, String), KeyError> {
     let secret = secret(sa_key)?;
     let name = format!("sa-key-{}", hex::encode(&derive(&secret, &[], CHECK)?[..4]));
     Ok((name, base64::encode(&derive(&secret, &[], ARCHIVE)?)))
+}
+
+/// Returns the key with which the operators sign their Leases.
+///
+/// # Errors
+/// `sa.key` cannot be read.
+pub(crate) fn of_leases(sa_key: &Path) -> Result<hmac::Key, KeyError> {
+    Ok(hmac::Key::new(hmac::HMAC_SHA256, &derive(&secret(sa_key)?, &[], LEASES)?))
 }
 
 /// Returns the form of a stored value. Keys that the operator did not make have number 0.

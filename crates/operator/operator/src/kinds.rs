@@ -115,10 +115,10 @@ pub(crate) struct OperandSpec {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Archive {
-    /// s3://, gs://, az://, or a directory below file:///var/lib/etcd/, which the member has mounted.
+    /// s3://, gs://, az://, or file:///var/lib/etcd-archive, which may also be a directory below it.
     #[schemars(
         length(max = 512),
-        pattern(r"^((s3|gs|az)://|file:///var/lib/etcd/)[A-Za-z0-9._/-]+$")
+        pattern(r"^((s3|gs|az)://[A-Za-z0-9._/-]+|file:///var/lib/etcd-archive(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*/?)$")
     )]
     pub(crate) url: String,
     /// Time for which any second can be restored; 168h by default.
@@ -131,6 +131,8 @@ pub(crate) struct Archive {
 
 /// The file with the settings of the store, in the only directory that kubeadm mounts for etcd.
 pub(crate) const ARCHIVE_CONFIG: &str = "/etc/kubernetes/pki/etcd/archive.env";
+/// The volume for an archive in a directory. `kubeadm reset` empties the data directory.
+pub(crate) const ARCHIVE_VOLUME: &str = "/var/lib/etcd-archive";
 /// The key file of the archive.
 pub(crate) const ARCHIVE_KEYS: &str = "/etc/kubernetes/pki/etcd/archive-keys.yaml";
 /// The flags that `spec.archive` stands for.

@@ -160,16 +160,22 @@ pub(crate) fn with_flag(text: &str, name: &str, value: &str) -> String {
     out
 }
 
-/// Returns the manifest with the directory `path` of the host mounted in its container.
-pub(crate) fn with_mount(text: &str, name: &str, path: &str) -> String {
-    if text.lines().any(|line| line == format!("    - mountPath: {path}")) {
+/// Returns whether the container has a mount at `path`.
+pub(crate) fn has_mount(text: &str, path: &str) -> bool {
+    text.lines().any(|line| line == format!("    - mountPath: {path}"))
+}
+
+/// Returns the manifest with the directory `path` of the host mounted in its container. `option` is
+/// a further line of the mount.
+pub(crate) fn with_mount(text: &str, name: &str, path: &str, option: &str) -> String {
+    if has_mount(text, path) {
         return text.to_owned();
     }
     let mut out = String::new();
     for line in text.lines() {
         out += &format!("{line}\n");
         if line == "    volumeMounts:" {
-            out += &format!("    - mountPath: {path}\n      name: {name}\n      readOnly: true\n");
+            out += &format!("    - mountPath: {path}\n      name: {name}\n      {option}\n");
         } else if line == "  volumes:" {
             out += &format!(
                 "  - hostPath:\n      path: {path}\n      type: DirectoryOrCreate\n    name: {name}\n"
@@ -246,8 +252,12 @@ mod tests {
 
     #[test]
     fn directories_are_mounted_once() {
-        let text = with_mount(MANIFEST, "encryption", "/etc/kubernetes/encryption");
+        let text =
+            with_mount(MANIFEST, "encryption", "/etc/kubernetes/encryption", "readOnly: true");
         assert_eq!(text.matches("/etc/kubernetes/encryption").count(), 2);
-        assert_eq!(with_mount(&text, "encryption", "/etc/kubernetes/encryption"), text);
+        assert_eq!(
+            with_mount(&text, "encryption", "/etc/kubernetes/encryption", "readOnly: true"),
+            text
+        );
     }
 }

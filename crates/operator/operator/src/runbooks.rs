@@ -116,7 +116,7 @@ pub(crate) struct Restore {
     /// Under kubeadm: etcd.local.dataDir of kubeadm-config (default: /var/lib/etcd).
     #[arg(long, value_name = "DIR", value_parser = plain_path)]
     data_dir: Option<String>,
-    /// Under kubeadm: raise the revision by N (default: up to the microseconds since 1970).
+    /// Under kubeadm: raise the revision by N (default: up to 10,000 per second since 1970).
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(0..))]
     bump_revision: Option<i64>,
     /// Manifest of the restore-etcd pod (default: the host's own).

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,6 +11,7 @@ use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode};
 use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, statfs, statvfs};
 use rustix::io::Errno;
 
+use crate::owner::{FILE_MODE, create_private_directory, inherit_owner};
 use crate::{gradual_truncate, lock};
 
 /// Alignment of direct I/O, in memory and in the file.
@@ -19,11 +20,6 @@ const BLOCK_BYTES: usize = 4096;
 const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 /// Unit of `st_blocks` (stat(2)).
 const STAT_BLOCK_BYTES: u64 = 512;
-
-/// Mode of new files (etcd, `fileutil.PrivateFileMode`).
-const FILE_MODE: u32 = 0o600;
-/// Mode of new directories (etcd, `fileutil.PrivateDirMode`).
-const DIRECTORY_MODE: u32 = 0o700;
 
 /// The machine's file system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -71,11 +67,15 @@ impl Disk for OsDisk {
                 options.write(true).create_new(true).mode(FILE_MODE);
             }
         }
-        Ok(Box::new(OsFile::new(options.open(path)?)))
+        let file = options.open(path)?;
+        if matches!(mode, OpenMode::CreateNew) {
+            inherit_owner(&file);
+        }
+        Ok(Box::new(OsFile::new(file)))
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        fs::DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path)
+        create_private_directory(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

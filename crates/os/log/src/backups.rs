@@ -118,6 +118,7 @@ impl Backups {
             opened => opened?,
         };
         let to = OpenOptions::new().write(true).create(true).truncate(true).open(&unfinished)?;
+        mainstay_env_os::inherit_owner(&to);
         to.set_permissions(from.metadata()?.permissions())?;
         let mut encoder = GzEncoder::new(to, Compression::default());
         io::copy(&mut from, &mut encoder)?;

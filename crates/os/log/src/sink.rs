@@ -152,5 +152,10 @@ impl LogFile {
 }
 
 fn append_to(path: &Path, mode: u32) -> io::Result<File> {
-    OpenOptions::new().append(true).create(true).mode(mode).open(path)
+    let is_new = !path.exists();
+    let file = OpenOptions::new().append(true).create(true).mode(mode).open(path)?;
+    if is_new {
+        mainstay_env_os::inherit_owner(&file);
+    }
+    Ok(file)
 }

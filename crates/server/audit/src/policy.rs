@@ -1,5 +1,7 @@
 //! Policy of the audit log: selects calls, and the level of detail.
 
+use std::cmp::Ordering;
+
 use serde::Deserialize;
 
 use crate::record::{Record, escape_key};
@@ -40,7 +42,8 @@ struct Rule {
     /// User names. `""` is a caller without credentials.
     #[serde(default)]
     users: Option<Vec<String>>,
-    /// Key prefixes. All keys and ranges of the call must be below them.
+    /// Key prefixes. A rule decides if all keys and ranges of the call are below them. If only some
+    /// are, it sets the least detail.
     #[serde(default)]
     prefixes: Vec<String>,
     #[serde(default)]
@@ -151,8 +154,16 @@ impl Policy {
 
     /// Returns the level of detail for this call.
     pub(crate) fn detail_of(&self, record: &Record) -> Detail {
-        let rule = self.rules.iter().find(|rule| rule.fits(record));
-        rule.map_or(Detail::Keys, |rule| rule.detail)
+        let mut least = Detail::None;
+        for rule in self.rules.iter().filter(|rule| rule.fits(record)) {
+            if rule.prefixes.is_empty() || rule.holds_all_keys(record) {
+                return rule.detail.max(least);
+            }
+            if rule.may_hold_a_key(record) {
+                least = least.max(rule.detail);
+            }
+        }
+        Detail::Keys
     }
 }
 
@@ -171,7 +182,15 @@ impl Rule {
         outcome
             && self.is_about(record.call)
             && self.users.as_ref().is_none_or(|users| users.contains(&record.user))
-            && (self.prefixes.is_empty() || self.holds_all_keys(record))
+    }
+
+    /// Returns whether a key or a range of the call may reach below one of the prefixes.
+    fn may_hold_a_key(&self, record: &Record) -> bool {
+        let Some(asked) = &record.request else { return false };
+        asked.omitted_items > 0
+            || asked.items.iter().any(|item| {
+                self.prefixes.iter().any(|prefix| may_overlap(&item.key, &item.range_end, prefix))
+            })
     }
 
     /// Returns whether the call has keys, and all of them are below the prefixes.
@@ -187,7 +206,24 @@ impl Rule {
 
 /// Returns whether the name in a rule stands for this call.
 fn name_matches(named: &str, call: &str) -> bool {
-    named == call || call.rsplit_once('/').is_some_and(|(_, method)| method == named)
+    // A streamed range returns the same keys, so it must not get past a rule for `Range`.
+    [call, call.strip_suffix("Stream").unwrap_or(call)].into_iter().any(|call| {
+        named == call || call.rsplit_once('/').is_some_and(|(_, method)| method == named)
+    })
+}
+
+/// Returns false if a range has no key below a prefix. Escaped bytes do not sort as the bytes do, so
+/// a range whose ends have one at the deciding place counts as overlapping.
+fn may_overlap(key: &str, range_end: &str, prefix: &str) -> bool {
+    let order = |text: &str| {
+        let differing = text.bytes().zip(prefix.bytes()).find(|(a, b)| a != b);
+        let is_plain = !prefix.contains('\\');
+        differing.filter(|(a, _)| *a != b'\\' && is_plain).map(|(a, b)| a.cmp(&b))
+    };
+    let begins_behind = order(key).is_some_and(Ordering::is_gt);
+    let ends_before =
+        prefix.starts_with(range_end) || order(range_end).is_some_and(Ordering::is_lt);
+    key.starts_with(prefix) || !begins_behind && !ends_before
 }
 
 /// Returns whether a range is below a prefix. Its first key must be, and either its end is too, or
@@ -211,4 +247,28 @@ fn prefix_end(prefix: &str) -> String {
         bytes.pop();
     }
     String::new()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_overlaps_a_prefix_unless_it_lies_beside_it() {
+        for (key, range_end, overlaps) in [
+            ("/r/secrets/a", "", true),
+            ("/r/secrets", "", false),
+            ("/r/secrets", "/r/secrett", true),
+            ("/r/", "/r0", true),
+            (r"\x00", r"\x00", true),
+            ("/r/pods/", r"\x00", true),
+            ("/r/pods/", "/r/pods0", false),
+            ("/r/pods/", "/r/secrets/", false),
+            ("/r/secrets0", r"\x00", false),
+        ] {
+            assert_eq!(may_overlap(key, range_end, "/r/secrets/"), overlaps, "{key} {range_end}");
+        }
+        assert!(name_matches("Range", "etcdserverpb.KV/RangeStream"));
+        assert!(!name_matches("RangeStream", "etcdserverpb.KV/Range"));
+    }
 }

@@ -437,8 +437,6 @@ pub struct ArchiveConfig {
     pub log_bytes: u64,
     /// Whether a lone member starts from the archive.
     pub restore: Option<ArchiveRestore>,
-    /// Whether that member ends when it cannot renew its claim.
-    pub fence: bool,
     /// Whether a data directory without a log is a standby.
     pub follow: bool,
 }

@@ -244,14 +244,9 @@ fn archive(source: &Source) -> Result<Option<ArchiveConfig>, Invalid> {
             return Err(Invalid("--archive-restore must be if-empty or required".to_owned()));
         }
     };
-    let (fence, follow) = (source.on("archive-fence"), source.on("archive-follow"));
-    if fence && restore.is_none() {
-        return Err(Invalid("--archive-fence needs --archive-restore".to_owned()));
-    }
     Ok(Some(ArchiveConfig {
         restore,
-        fence,
-        follow,
+        follow: source.on("archive-follow"),
         url,
         config: text("archive-config").map(|path| to_path(&path)),
         keys: text("archive-keys").map(|path| to_path(&path)),

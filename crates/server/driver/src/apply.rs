@@ -249,11 +249,7 @@ impl Applier {
     /// Passes the effects of an entry on to the other parts of the member.
     fn apply_effects(&mut self, effects: Effects) {
         let shared = &*self.shared;
-        let is_held = || {
-            shared.options.archive.as_ref().is_some_and(|it| it.holds_leases.load(Ordering::SeqCst))
-                && self.machine.membership().members().count() == 1
-        };
-        if effects.first_of_term && !is_held() {
+        if effects.first_of_term {
             // Leases start to count down on a new leader as it applies its first entry.
             let extend = shared.options.election_timeout;
             let term = self.applied.1;

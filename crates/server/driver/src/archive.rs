@@ -4,12 +4,12 @@
 //! The applier only publishes checkpoints, and the log thread only keeps more segments.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
-use arc_swap::{ArcSwap, ArcSwapOption};
-use mainstay_archive::{Archiver, Checkpoint};
+use arc_swap::ArcSwap;
+use mainstay_archive::{Archiver, Checkpoint, Keeper};
 use mainstay_metrics::Table;
 use mainstay_types::limits::{ARCHIVE_CHECKPOINTS_MAX, WAL_SEGMENT_BYTES};
 use mainstay_types::{Index, Term};
@@ -29,7 +29,7 @@ mainstay_metrics::declare! {
         errors: Counter = "mainstay_archive_errors_total",
         /// When the newest base was stored, since 1970; 0 without one.
         base: Gauge = "mainstay_archive_base_timestamp_seconds",
-        /// When `etcdutl archive verify` last succeeded, since 1970; 0 if it never has.
+        /// When `etcdctl archive verify` last succeeded, since 1970; 0 if it never has, or has failed since.
         verified: Gauge = "mainstay_archive_verified_timestamp_seconds",
     }
     others {}
@@ -45,13 +45,12 @@ pub struct ArchiveLink {
     pub(crate) earlier: (SyncSender<Checkpoint>, Mutex<Receiver<Checkpoint>>),
     /// The first index that the log keeps. All of it is kept until the archiver has a position.
     needed: AtomicU64,
-    archived: AtomicU64,
-    /// Milliseconds since 1970 before which everything is archived.
-    complete_until: AtomicU64,
-    /// `--archive-fence`: monotonic time and time of day from which no request is served.
-    pub(crate) fence: ArcSwapOption<(Duration, Duration)>,
-    /// Whether leases wait, because a lone member does not accept clients yet.
-    pub(crate) holds_leases: AtomicBool,
+    /// This member has applied every write that was acknowledged before this time.
+    pub(crate) confirmed: AtomicU64,
+    /// A timeline's id, and the time up to which it has all writes.
+    complete_until: Mutex<(u64, u64)>,
+    /// A timeline's id, and the time beyond which no restore from it is known to work.
+    restorable_max: Mutex<(u64, u64)>,
     /// The metrics.
     pub stats: ArchiveStats,
 }
@@ -65,26 +64,26 @@ impl ArchiveLink {
             applied: ArcSwap::default(),
             earlier: (sender, Mutex::new(receiver)),
             needed: AtomicU64::new(0),
-            archived: AtomicU64::new(0),
-            complete_until: AtomicU64::new(0),
-            fence: ArcSwapOption::empty(),
-            holds_leases: AtomicBool::new(false),
+            confirmed: AtomicU64::new(0),
+            complete_until: Mutex::default(),
+            restorable_max: Mutex::default(),
             stats: ArchiveStats::default(),
         }
     }
 
     /// Publishes the state behind a turn of the applier. Never blocks.
     pub(crate) fn publish(&self, (index, term): (Index, Term), revision: i64, wall: Duration) {
-        let new = Checkpoint { index: index.0, revision, time: wall.as_millis() as u64 };
+        let time = wall.as_millis() as u64;
+        let new = Checkpoint { index: index.0, revision, time, complete_until: 0 };
         let (before, _) = **self.applied.load();
         if new.index == before.index {
             return;
         }
-        if before.index == 0 {
-            self.complete_until.store(new.time, Ordering::Relaxed);
-        } else if before.time != new.time {
+        if before.index != 0 && before.time != new.time {
+            // No confirmation that has ended waited for the new entries.
+            let complete_until = self.confirmed.load(Ordering::SeqCst);
             // While the archiver hangs, the entries get the time of a later checkpoint.
-            let _ = self.earlier.0.try_send(before);
+            let _ = self.earlier.0.try_send(Checkpoint { complete_until, ..before });
         }
         self.applied.store(Arc::new((new, term)));
     }
@@ -94,41 +93,51 @@ impl ArchiveLink {
         (Index(self.needed.load(Ordering::Relaxed)), self.segments_max)
     }
 
-    /// Keeps the leases of a lone member from counting down until `Handle::start_leases`. Nobody
-    /// could renew them. Call before the member starts.
-    pub fn hold_leases(&self, holds: bool) {
-        self.holds_leases.store(holds, Ordering::Relaxed);
+    /// Notes that a linearizable read has succeeded, which began at this time of day.
+    pub fn confirm(&self, begun: Duration) {
+        self.confirmed.store(begun.as_millis() as u64, Ordering::SeqCst);
     }
 
-    /// Makes the member refuse requests from a monotonic time on, and from a time of day on. The
-    /// monotonic clock stands still while a machine sleeps.
-    pub fn fence_at(&self, now: Duration, wall: Duration) {
-        self.fence.store(Some(Arc::new((now, wall))));
-    }
-
-    /// Takes over the state of the archiver, whose step began at the time of day `begun`.
-    pub fn update(&self, archiver: &Archiver, begun: Duration) {
+    /// Takes over the state of the archiver.
+    pub fn update(&self, archiver: &Archiver) {
         let position = archiver.position();
         if let Some(position) = position {
             self.needed.store(position.needed().0, Ordering::Relaxed);
-            self.archived.store(position.archived().0, Ordering::Relaxed);
+            *self.complete_until.lock() = (position.timeline_id, position.complete_until);
         }
-        let until = archiver.oldest_unarchived().unwrap_or(begun.as_millis() as u64);
-        self.complete_until.store(until, Ordering::Relaxed);
         self.stats.active.set(archiver.is_writing().into());
         self.stats.timeline.set(position.map_or(0, |position| position.timeline).into());
         self.stats.conflict.set(archiver.has_conflict().into());
     }
 
-    /// Adds the metrics to a scrape. The lag also grows while the archiver hangs.
+    /// Takes over what the keeper has seen.
+    pub fn update_bases(&self, keeper: &Keeper) {
+        *self.restorable_max.lock() = keeper.restorable_max();
+        if let Some(listing) = keeper.listing() {
+            let seconds = |millis: Option<u64>| (millis.unwrap_or(0) / 1000).cast_signed();
+            let verified = listing.verified.filter(|_| listing.failure.is_none());
+            self.stats.base.set(seconds(listing.bases.last().map(|(_, stored)| stored.created)));
+            self.stats.verified.set(seconds(verified.map(|verified| verified.time)));
+        }
+    }
+
+    /// Adds the metrics to a scrape. Only success moves the restorable time, so it also grows old
+    /// while a thread of the archive hangs.
     pub fn report(&self, table: &mut Table, wall: Duration) {
         self.stats.report(table);
-        let is_complete = self.applied.load().0.index <= self.archived.load(Ordering::Relaxed);
-        let until = Duration::from_millis(self.complete_until.load(Ordering::Relaxed));
+        let (written, complete_until) = *self.complete_until.lock();
+        let (listed, max) = *self.restorable_max.lock();
+        let until =
+            Duration::from_millis(if written == listed { complete_until.min(max) } else { 0 });
+        table.gauge(
+            "mainstay_archive_restorable_timestamp_seconds",
+            "Time up to which all acknowledged writes are known to be restorable, since 1970; 0 if none.",
+            until.as_secs_f64(),
+        );
         table.gauge(
             "mainstay_archive_lag_seconds",
-            "Age of the oldest entry that this member does not know to be archived.",
-            if is_complete { 0.0 } else { wall.saturating_sub(until).as_secs_f64() },
+            "Age of mainstay_archive_restorable_timestamp_seconds by this member's clock.",
+            wall.saturating_sub(until).as_secs_f64(),
         );
     }
 }

@@ -150,7 +150,6 @@ impl Handle {
     /// `TooManyRequests`, a timeout, or `Stopped`. After a change of leaders the next leader is
     /// asked. (etcd answers "leader changed" instead, and its clients retry.)
     pub async fn linearizable(&self) -> Result<(), RequestError> {
-        self.check_fence()?;
         // The only member cannot be deposed, and publishes its view before any reply. So the
         // current view is linearizable.
         if self.shared.status.only_member.load(Ordering::Acquire) {
@@ -298,7 +297,6 @@ impl Handle {
         if data.len() as u64 > self.shared.options.max_request_bytes {
             return Err(RequestError::TooLarge);
         }
-        self.check_fence()?;
         self.check_apply_backlog()?;
         match self.shared.proposal_window.try_enter(data.len()) {
             Some(room) => self.queue_proposal(id, data, room).map(NewProposal::Queued),

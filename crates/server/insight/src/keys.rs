@@ -24,7 +24,7 @@ pub fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
 /// Returns the size of the live keys below a prefix, from two paths of the index.
 pub fn live_bytes(index: &KeyIndex, prefix: &[u8]) -> u64 {
     let (start, end) = prefix_range(prefix);
-    index.sizes(&KeyRange::from_wire(start, end)).live_bytes
+    crate::contained(|| index.sizes(&KeyRange::from_wire(start, end)).live_bytes).unwrap_or(0)
 }
 
 /// Returns the sizes below a prefix.

@@ -154,6 +154,12 @@ impl Insight {
     }
 }
 
+/// Runs work of insight, which must not end the member. Returns `None` after a panic.
+pub fn contained<T>(work: impl FnOnce() -> T) -> Option<T> {
+    let result = mainstay_env_os::contain("insight", work);
+    result.inspect_err(|error| tracing::warn!(%error, "insight has failed")).ok()
+}
+
 /// Returns the milliseconds since 1970.
 pub fn now() -> i64 {
     std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as i64)

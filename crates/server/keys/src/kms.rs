@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use aws_lc_rs::rand;
 use http::uri::PathAndQuery;
 use mainstay_client::{Client, Options};
+use mainstay_env_os::contain;
 use parking_lot::Mutex;
 use prost::Message;
 use tonic_prost::ProstCodec;
@@ -54,7 +55,7 @@ pub(crate) struct DecryptRequest {
     #[prost(string, tag = "2")]
     uid: String,
     #[prost(string, tag = "3")]
-    key_id: String,
+    pub(crate) key_id: String,
     #[prost(btree_map = "string, bytes", tag = "4")]
     annotations: BTreeMap<String, Vec<u8>>,
 }
@@ -154,8 +155,11 @@ impl Plugin {
             runtime.block_on(async { tokio::time::timeout(TIMEOUT, call).await })?
         };
         // The caller may be within another runtime.
-        let result = std::thread::scope(|scope| scope.spawn(run).join());
-        result.expect("the call does not panic").map_err(|why| self.error(why))
+        let result = std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().spawn_scoped(scope, || contain("kms", run))?;
+            thread.join().expect("the panic is contained")?
+        });
+        result.map_err(|why| self.error(why))
     }
 
     fn error(&self, why: Box<dyn std::error::Error + Send + Sync>) -> KeyError {

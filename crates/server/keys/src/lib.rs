@@ -161,6 +161,18 @@ impl Cipher for Keys {
             (Err(error), None) => Err(invalid(&error.to_string())),
         }
     }
+
+    fn key_names(&self) -> io::Result<Vec<String>> {
+        let providers = self.providers().map_err(io::Error::other)?;
+        if providers.writes_plain {
+            return Ok(Vec::new());
+        }
+        Ok(Wrapper::new(&providers).map_err(io::Error::other)?.key_names())
+    }
+
+    fn key_names_in(&self, start: &[u8]) -> Vec<String> {
+        if start.starts_with(MAGIC) { stanzas::key_names_in(start) } else { Vec::new() }
+    }
 }
 
 #[cfg(test)]

@@ -13,8 +13,10 @@ use age::secrecy::ExposeSecret as _;
 use age::{DecryptError, EncryptError};
 use age_core::format::{FileKey, Stanza};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
+use prost::Message as _;
 
 use crate::key_file::{KeyError, Providers};
+use crate::kms::DecryptRequest;
 
 const AES: &str = "mainstay-aesgcm";
 const KMS: &str = "mainstay-kms";
@@ -53,6 +55,30 @@ fn bytes_of(stanza: &Stanza, argument: usize) -> Option<Vec<u8>> {
     hex::decode(stanza.args.get(argument)?.strip_prefix('x')?).ok()
 }
 
+/// Returns the name of a stanza's key for people, or `None` for a stanza of another program.
+fn key_name(tag: &str, arguments: &[impl AsRef<str>]) -> Option<String> {
+    let bytes = |at: usize| hex::decode(arguments.get(at)?.as_ref().strip_prefix('x')?).ok();
+    let name = String::from_utf8_lossy(&bytes(0)?).into_owned();
+    match tag {
+        AES => Some(format!("aesgcm {name:?}")),
+        KMS => {
+            let request = DecryptRequest::decode(&bytes(1)?[..]).ok()?;
+            Some(format!("kms {name:?} with key {:?}", request.key_id))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the names of the keys in the header at the start of these bytes.
+pub(crate) fn key_names_in(start: &[u8]) -> Vec<String> {
+    let lines = start.split(|byte| *byte == b'\n').map_while(|line| str::from_utf8(line).ok());
+    let name = |line: &str| {
+        let words: Vec<&str> = line.strip_prefix("-> ")?.split(' ').collect();
+        key_name(words[0], &words[1..])
+    };
+    lines.take_while(|line| !line.starts_with("---")).filter_map(name).take(STANZAS_MAX).collect()
+}
+
 /// Writes a stanza for each key.
 pub(crate) struct Wrapper(Vec<(&'static str, Vec<String>, Key)>);
 
@@ -66,6 +92,10 @@ impl Wrapper {
             all.push((KMS, vec![argument(&plugin.name), argument(request)], key));
         }
         Ok(Wrapper(all))
+    }
+
+    pub(crate) fn key_names(&self) -> Vec<String> {
+        self.0.iter().filter_map(|(tag, arguments, _)| key_name(tag, arguments)).collect()
     }
 }
 
@@ -116,11 +146,8 @@ impl age::Identity for Unwrapper<'_> {
     fn unwrap_stanzas(&self, stanzas: &[Stanza]) -> Option<Result<FileKey, DecryptError>> {
         let ours = stanzas.iter().filter(|it| it.tag == AES || it.tag == KMS).take(STANZAS_MAX);
         ours.clone().find_map(|stanza| self.unwrap_stanza(stanza)).or_else(|| {
-            let name = |stanza: &Stanza| {
-                let name = bytes_of(stanza, 0).unwrap_or_default();
-                format!("{} {:?}", &stanza.tag["mainstay-".len()..], String::from_utf8_lossy(&name))
-            };
-            self.failure.borrow_mut().get_or_insert(KeyError::NoKey(ours.map(name).collect()));
+            let names = ours.filter_map(|stanza| key_name(&stanza.tag, &stanza.args));
+            self.failure.borrow_mut().get_or_insert(KeyError::NoKey(names.collect()));
             None
         })
     }

@@ -3,22 +3,34 @@
 use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::StreamExt as _;
 use mainstay_archive::{Listed, Store, StoreError};
-use mainstay_env_os::FileStamp;
+use mainstay_env_os::{FileStamp, contain, contain_thread};
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::path::Path;
-use object_store::{Error, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig};
+use object_store::{
+    ClientConfigKey, Error, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig,
+};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
-/// Bytes of one request for a large object. A request ends after 30 seconds.
+use crate::settings;
+
+/// Bytes of one request for a large object.
 const PART_BYTES: u64 = 8 << 20;
+/// Bytes of the first request that reads an object, of which only the head may be wanted.
+const FIRST_PART_BYTES: u64 = 1 << 20;
+/// Time for a request without a body.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Bytes of a body for which a request gets another second: the slowest link that works.
+const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
+/// Time between two trials of settings that have failed.
+const TRIAL_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy)]
 enum Cloud {
@@ -34,7 +46,16 @@ pub(crate) struct Remote {
     bucket: String,
     prefix: String,
     config: Option<PathBuf>,
-    connection: Mutex<Option<(Option<FileStamp>, Arc<Connection>)>>,
+    current: Mutex<Option<Current>>,
+}
+
+/// The settings in force.
+struct Current {
+    connection: Arc<Connection>,
+    /// The file of settings when it was last read.
+    stamp: Option<FileStamp>,
+    /// When that file was refused.
+    refused: Option<Instant>,
 }
 
 struct Connection {
@@ -60,7 +81,7 @@ impl Remote {
             bucket: format!("{scheme}://{bucket}"),
             prefix: prefix.to_owned(),
             config: config.map(Into::into),
-            connection: Mutex::default(),
+            current: Mutex::default(),
         })
     }
 
@@ -68,17 +89,41 @@ impl Remote {
         Path::from(format!("{}/{name}", self.prefix))
     }
 
+    /// Returns the client. Changed settings replace working ones only after a request with them has
+    /// succeeded, because one edit of the file reaches all members at once.
     fn connection(&self) -> io::Result<Arc<Connection>> {
-        let (stamp, mut kept) =
-            (self.config.as_deref().and_then(FileStamp::of), self.connection.lock());
-        if let Some((_, connection)) = kept.as_ref().filter(|(known, _)| *known == stamp) {
-            return Ok(Arc::clone(connection));
+        let (stamp, mut slot) =
+            (self.config.as_deref().and_then(FileStamp::of), self.current.lock());
+        let current = match &mut *slot {
+            Some(current) => current,
+            None => slot.insert(Current { connection: self.connect()?, stamp, refused: None }),
+        };
+        if current.stamp != stamp || current.refused.is_some_and(|at| at.elapsed() > TRIAL_INTERVAL)
+        {
+            let try_out = |it: &Connection| {
+                it.run(0, it.store.list_with_delimiter(Some(&self.path(""))))
+                    .and_then(|listed| listed.map(drop).map_err(io::Error::other))
+            };
+            let changed = self.connect().and_then(|new| match try_out(&new) {
+                Err(error) if try_out(&current.connection).is_ok() => Err(error),
+                _ => Ok(new),
+            });
+            (current.stamp, current.refused) = (stamp, changed.is_err().then(Instant::now));
+            match changed {
+                Ok(new) => current.connection = new,
+                Err(error) => {
+                    tracing::warn!(%error, "the former settings of the archive stay in use")
+                }
+            }
         }
+        Ok(Arc::clone(&current.connection))
+    }
+
+    fn connect(&self) -> io::Result<Arc<Connection>> {
+        let store = contain("store", || self.build()).map_err(io::Error::other)??;
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        let runtime =
-            runtime.worker_threads(1).thread_name("archive-store").enable_all().build()?;
-        let connection = Arc::new(Connection { store: self.build()?, runtime });
-        Ok(Arc::clone(&kept.insert((stamp, connection)).1))
+        runtime.worker_threads(1).thread_name("archive-store").on_thread_start(contain_thread);
+        Ok(Arc::new(Connection { store, runtime: runtime.enable_all().build()? }))
     }
 
     /// Makes a client from the environment and the file of settings.
@@ -87,45 +132,40 @@ impl Remote {
         let retry_timeout = Duration::from_secs(5);
         let retry = RetryConfig { max_retries: 2, retry_timeout, ..RetryConfig::default() };
         macro_rules! build {
-            ($builder:ty) => {{
+            ($builder:ty, $prefix:literal) => {{
                 let mut builder = <$builder>::from_env().with_url(&self.bucket).with_retry(retry);
-                for (line, name, value) in self.settings()? {
-                    builder =
-                        builder.with_config(name.parse().map_err(|_| self.unknown(line))?, value);
+                // The library has one timeout for all requests. `Connection::run` has the real ones.
+                let timeout = ClientConfigKey::Timeout.as_ref().parse().map_err(io::Error::other)?;
+                builder = builder.with_config(timeout, "1h");
+                for setting in settings::read($prefix, self.config.as_deref())? {
+                    match (setting.name.parse(), setting.line) {
+                        (Ok(name), _) => builder = builder.with_config(name, setting.value),
+                        (Err(_), None) => {}
+                        (Err(_), Some(line)) => {
+                            return Err(io::Error::other(format!("{line} is no setting of this store")));
+                        }
+                    }
                 }
                 Box::new(builder.build().map_err(io::Error::other)?)
             }};
         }
         Ok(match self.cloud {
-            Cloud::Aws => build!(AmazonS3Builder),
-            Cloud::Google => build!(GoogleCloudStorageBuilder),
-            Cloud::Azure => build!(MicrosoftAzureBuilder),
+            Cloud::Aws => build!(AmazonS3Builder, "AWS_"),
+            Cloud::Google => build!(GoogleCloudStorageBuilder, "GOOGLE_"),
+            Cloud::Azure => build!(MicrosoftAzureBuilder, "AZURE_"),
         })
     }
+}
 
-    /// Returns number, name in lower case and value of each line of the file of settings.
-    fn settings(&self) -> io::Result<Vec<(usize, String, String)>> {
-        let Some(path) = &self.config else { return Ok(Vec::new()) };
-        let named = |error| io::Error::other(format!("{}: {error}", path.display()));
-        let text =
-            String::from_utf8_lossy(&mainstay_env_os::read_file(path).map_err(named)?).into_owned();
-        let lines = (1..).zip(text.lines().map(str::trim));
-        let setting = |(number, line): (usize, &str)| {
-            let line = line.strip_prefix("export ").unwrap_or(line);
-            let (name, value) = line.split_once('=').ok_or_else(|| self.unknown(number))?;
-            Ok((
-                number,
-                name.trim().to_lowercase(),
-                value.trim().trim_matches(['"', '\'']).to_owned(),
-            ))
-        };
-        lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')).map(setting).collect()
-    }
-
-    /// The line is not quoted, because it may have a secret.
-    fn unknown(&self, line: usize) -> io::Error {
-        let path = self.config.clone().unwrap_or_default();
-        io::Error::other(format!("line {line} of {} is no setting of this store", path.display()))
+impl Connection {
+    /// Runs a request whose body has this many bytes. The library panics on some settings and
+    /// responses, which fails only the request.
+    fn run<T>(&self, bytes: u64, request: impl Future<Output = T>) -> io::Result<T> {
+        let timeout = REQUEST_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
+        let request = async { tokio::time::timeout(timeout, request).await };
+        let result =
+            contain("store", || self.runtime.block_on(request)).map_err(io::Error::other)?;
+        result.map_err(|_| io::Error::other(format!("the store has not responded in {timeout:?}")))
     }
 }
 
@@ -138,9 +178,9 @@ fn error(error: Error) -> StoreError {
 
 impl Store for Remote {
     fn create(&self, name: &str, bytes: Bytes) -> Result<(), StoreError> {
-        let (connection, path) = (self.connection()?, self.path(name));
+        let (connection, path, len) = (self.connection()?, self.path(name), bytes.len() as u64);
         let put = connection.store.put_opts(&path, bytes.into(), PutMode::Create.into());
-        connection.runtime.block_on(put).map(drop).map_err(error)
+        connection.run(len, put)?.map(drop).map_err(error)
     }
 
     fn upload(&self, name: &str, from: &mut dyn Read) -> Result<(), StoreError> {
@@ -152,73 +192,72 @@ impl Store for Remote {
         if (part.len() as u64) < PART_BYTES {
             return self.create(name, part);
         }
-        let connection = self.connection()?;
-        connection.runtime.block_on(async {
-            let mut upload =
-                connection.store.put_multipart(&self.path(name)).await.map_err(error)?;
-            let uploaded = async {
-                while !part.is_empty() {
-                    upload.put_part(part.into()).await.map_err(error)?;
-                    part = next_part()?;
-                }
-                upload.complete().await.map(drop).map_err(error)
-            };
-            let uploaded = uploaded.await;
-            if uploaded.is_err() {
-                // A rule of the bucket has to remove the parts if this fails too.
-                let _ = upload.abort().await;
+        let (connection, path) = (self.connection()?, self.path(name));
+        let mut upload =
+            connection.run(0, connection.store.put_multipart(&path))?.map_err(error)?;
+        let put_all = || {
+            while !part.is_empty() {
+                let put = async { upload.put_part(part.into()).await };
+                connection.run(PART_BYTES, put)?.map_err(error)?;
+                part = next_part()?;
             }
-            uploaded
-        })
+            connection.run(PART_BYTES, upload.complete())?.map(drop).map_err(error)
+        };
+        let uploaded = put_all();
+        if uploaded.is_err() {
+            // A rule of the bucket has to remove the parts if this fails too.
+            let _ = connection.run(0, upload.abort());
+        }
+        uploaded
     }
 
     fn open(&self, name: &str) -> Result<Box<dyn Read>, StoreError> {
         let (connection, path) = (self.connection()?, self.path(name));
         let mut download = Download { connection, path, part: Bytes::new(), at: 0, len: 0 };
-        match download.fetch() {
+        match download.fetch(FIRST_PART_BYTES)? {
+            Ok(()) => {}
             Err(Error::NotFound { .. }) => return Err(StoreError::Missing),
+            // For cold storage, S3 responds with 403 and Azure with 409.
+            Err(why @ (Error::PermissionDenied { .. } | Error::AlreadyExists { .. })) => {
+                return Err(StoreError::Withheld(io::Error::other(why)));
+            }
             // An empty object has no range.
-            Err(failure) if !download.is_empty() => return Err(error(failure)),
-            _ => {}
+            Err(_) if download.is_empty() => {}
+            Err(failure) => return Err(io::Error::other(failure).into()),
         }
         Ok(Box::new(download))
     }
 
     fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Vec<Listed>, StoreError> {
         let (connection, prefix) = (self.connection()?, self.path(directory));
+        let offset = self.path(&format!("{directory}/{after}"));
         let objects = match after {
             "" => connection.store.list(Some(&prefix)),
-            _ => connection
-                .store
-                .list_with_offset(Some(&prefix), &self.path(&format!("{directory}/{after}"))),
+            _ => connection.store.list_with_offset(Some(&prefix), &offset),
         };
-        let listed = objects.take(limit).map_ok(|object| Listed {
-            name: object
-                .location
-                .as_ref()
-                .get(prefix.as_ref().len() + 1..)
-                .unwrap_or_default()
-                .to_owned(),
-            bytes: object.size,
-            created: object.last_modified.timestamp_millis().max(0).cast_unsigned(),
-        });
-        let mut listed: Vec<Listed> =
-            connection.runtime.block_on(listed.try_collect()).map_err(error)?;
+        let (mut objects, mut listed) = (objects.take(limit), Vec::new());
+        while let Some(object) = connection.run(0, objects.next())?.transpose().map_err(error)? {
+            let name = object.location.as_ref().get(prefix.as_ref().len() + 1..);
+            listed.push(Listed {
+                name: name.unwrap_or_default().to_owned(),
+                bytes: object.size,
+                created: object.last_modified.timestamp_millis().max(0).cast_unsigned(),
+            });
+        }
         listed.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Ok(listed)
     }
 
     fn directories(&self) -> Result<Vec<String>, StoreError> {
         let (connection, prefix) = (self.connection()?, self.path(""));
-        let listed =
-            connection.runtime.block_on(connection.store.list_with_delimiter(Some(&prefix)));
+        let listed = connection.run(0, connection.store.list_with_delimiter(Some(&prefix)))?;
         let directories = listed.map_err(error)?.common_prefixes;
         Ok(directories.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
     fn delete(&self, name: &str) -> Result<(), StoreError> {
         let connection = self.connection()?;
-        match connection.runtime.block_on(connection.store.delete(&self.path(name))) {
+        match connection.run(0, connection.store.delete(&self.path(name)))? {
             Err(Error::NotFound { .. }) => Ok(()),
             deleted => deleted.map_err(error),
         }
@@ -236,26 +275,29 @@ struct Download {
 }
 
 impl Download {
-    fn fetch(&mut self) -> Result<(), Error> {
-        let options = GetOptions::new().with_range(Some(self.at..self.at + PART_BYTES));
-        (self.len, self.part) = self.connection.runtime.block_on(async {
-            let response = self.connection.store.get_opts(&self.path, options).await?;
-            Ok::<_, Error>((response.meta.size, response.bytes().await?))
-        })?;
-        self.at += self.part.len() as u64;
-        Ok(())
+    fn fetch(&mut self, bytes: u64) -> io::Result<Result<(), Error>> {
+        let Download { connection, path, .. } = &*self;
+        let options = GetOptions::new().with_range(Some(self.at..self.at + bytes));
+        let response = match connection.run(0, connection.store.get_opts(path, options))? {
+            Ok(response) => response,
+            Err(error) => return Ok(Err(error)),
+        };
+        let len = response.meta.size;
+        let part = connection.run(bytes.min(len), response.bytes())?.map_err(io::Error::other)?;
+        (self.at, self.len, self.part) = (self.at + part.len() as u64, len, part);
+        Ok(Ok(()))
     }
 
     fn is_empty(&self) -> bool {
-        let about = self.connection.runtime.block_on(self.connection.store.head(&self.path));
-        about.is_ok_and(|about| about.size == 0)
+        let about = self.connection.run(0, self.connection.store.head(&self.path));
+        matches!(about, Ok(Ok(about)) if about.size == 0)
     }
 }
 
 impl Read for Download {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.part.is_empty() && self.at < self.len {
-            self.fetch().map_err(io::Error::other)?;
+            self.fetch(PART_BYTES)?.map_err(io::Error::other)?;
         }
         (&mut self.part).reader().read(buffer)
     }

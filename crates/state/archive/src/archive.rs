@@ -10,7 +10,7 @@ use mainstay_types::limits::{
 use prost::Message as _;
 
 use crate::error::ArchiveError;
-use crate::names;
+use crate::names::{self, BaseName};
 use crate::object::{FORMAT, LogObject};
 use crate::store::{Cipher, Listed, Store, StoreError};
 
@@ -20,24 +20,24 @@ const LEVEL: i32 = 1;
 const WINDOW_LOG_MAX: u32 = 23;
 /// Magic number of a frame that `zstd -d` skips (RFC 8878, 3.1.2).
 const SKIPPABLE: u32 = 0x184d_2a50;
+/// Bytes at the start of a base that have its keys and its name.
+const HEAD_BYTES: u64 = 512 << 10;
 /// An empty object that shows whether the store refuses to overwrite.
-const PROBE: &str = "probe";
+pub const PROBE: &str = "probe";
 
 /// A store with its keys.
 #[derive(Clone)]
 pub struct Archive {
     pub(crate) store: Arc<dyn Store>,
-    cipher: Arc<dyn Cipher>,
+    pub(crate) cipher: Arc<dyn Cipher>,
     /// Size of the largest log object that is read, with or without compression.
     bytes_max: u64,
-    /// Says whether objects may be created and deleted now.
-    guard: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl Archive {
     /// Makes no request.
     pub fn new(store: Arc<dyn Store>, cipher: Arc<dyn Cipher>) -> Archive {
-        Archive { store, cipher, bytes_max: ARCHIVE_OBJECT_BYTES_MAX, guard: None }
+        Archive { store, cipher, bytes_max: ARCHIVE_OBJECT_BYTES_MAX }
     }
 
     /// Returns the archive for a member, whose memory a hostile object must not fill.
@@ -46,22 +46,7 @@ impl Archive {
         Archive { bytes_max: ARCHIVE_MEMBER_BYTES_MAX.saturating_add(bytes), ..self }
     }
 
-    /// Returns the archive for a member that may only write while `may_write` says so.
-    #[must_use]
-    pub fn guarded(&self, may_write: impl Fn() -> bool + Send + Sync + 'static) -> Archive {
-        Archive { guard: Some(Arc::new(may_write)), ..self.clone() }
-    }
-
-    fn check_guard(&self) -> Result<(), ArchiveError> {
-        if self.guard.as_ref().is_none_or(|may_write| may_write()) {
-            Ok(())
-        } else {
-            Err(ArchiveError::Unclaimed)
-        }
-    }
-
     pub(crate) fn upload(&self, name: &str, from: &mut dyn Read) -> Result<(), ArchiveError> {
-        self.check_guard()?;
         self.store.upload(name, from).map_err(ArchiveError::store(name))
     }
 
@@ -90,6 +75,17 @@ impl Archive {
         Ok(all)
     }
 
+    /// Returns whether a timeline has a base.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub fn has_base(&self, timeline: u32) -> Result<bool, ArchiveError> {
+        Ok(self
+            .list(timeline, names::BASE, "")?
+            .iter()
+            .any(|it| BaseName::parse(&it.name).is_some()))
+    }
+
     /// Returns whether a timeline has no object.
     pub(crate) fn is_empty(&self, timeline: u32) -> Result<bool, ArchiveError> {
         for directory in
@@ -112,7 +108,6 @@ impl Archive {
     /// # Errors
     /// The store fails.
     pub fn delete(&self, name: &str) -> Result<(), ArchiveError> {
-        self.check_guard()?;
         self.store.delete(name).map_err(ArchiveError::store(name))
     }
 
@@ -132,7 +127,6 @@ impl Archive {
     }
 
     pub(crate) fn create(&self, name: &str, bytes: Bytes) -> Result<(), ArchiveError> {
-        self.check_guard()?;
         self.store.create(name, bytes).map_err(ArchiveError::store(name))
     }
 
@@ -154,6 +148,24 @@ impl Archive {
             .map_err(StoreError::from)
             .map_err(ArchiveError::store(name))?;
         bytes.ok_or_else(|| ArchiveError::damaged(name, "it is too large"))
+    }
+
+    /// Returns the first stored bytes of a base.
+    pub(crate) fn head(&self, name: &str) -> Result<Vec<u8>, ArchiveError> {
+        let read = || {
+            let mut head = Vec::new();
+            self.store.open(name)?.take(HEAD_BYTES).read_to_end(&mut head)?;
+            Ok(head)
+        };
+        read().map_err(ArchiveError::store(name))
+    }
+
+    /// Returns the names of the keys, any of which opens a base. A plain base has none.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub fn keys_of(&self, base: &str) -> Result<Vec<String>, ArchiveError> {
+        Ok(self.cipher.key_names_in(&self.head(base)?))
     }
 
     pub(crate) fn encode(&self, object: &LogObject) -> Result<Bytes, ArchiveError> {

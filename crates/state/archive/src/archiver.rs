@@ -17,13 +17,16 @@ use mainstay_wal::convert::entry_to_pb;
 
 use crate::archive::Archive;
 use crate::error::ArchiveError;
+use crate::listing::{End, Listing, LogReader, single_after};
 use crate::member::{Checkpoint, Member, MemberError, Settings};
 use crate::names;
 use crate::object::{Cause, FORMAT, LogObject, Mark};
-use crate::timeline::{Listing, LogReader, single_after};
 
 /// Time between two empty log objects of an idle cluster. Only the time up to one can be restored.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// Time beyond `--archive-interval` in which a running cluster writes a log object, even if it is
+/// idle and another member has to take over.
+pub const SILENCE: Duration = Duration::from_secs(20);
 /// Time between two looks at all timelines.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
 /// Time for which a timeline that the own keys do not open has to stand still. Until then, another
@@ -33,8 +36,12 @@ const LOCKED_DELAY: Duration = Duration::from_secs(120);
 const TAKEOVER_DELAY: Duration = Duration::from_secs(1);
 /// Further time for each member with a lower id.
 const TAKEOVER_DELAY_PER_RANK: Duration = Duration::from_secs(2);
-/// Time in which another member may continue a timeline that the own log does not reach.
-const GAP_DELAY: Duration = Duration::from_secs(15);
+/// Time between two searches while another member may continue a timeline.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+/// Longest time after which a log object that another member may have overwritten is read again.
+const REREAD_DELAY: Duration = Duration::from_secs(1);
+/// Milliseconds by which a clock may go back. One that goes back further was wrong before.
+const CLOCK_STEP_MAX: u64 = 24 * 3_600_000;
 /// Entries before the start of a timeline in which one with a request ID is looked for.
 const WITNESS_LOOKBACK: u64 = 64;
 /// The newest timelines that an archiver looks at.
@@ -47,13 +54,20 @@ pub struct Position {
     pub timeline: u32,
     /// Whether this member wrote the last object.
     pub is_active: bool,
-    pub(crate) timeline_id: u64,
+    /// Random number that the objects of the timeline share.
+    pub timeline_id: u64,
     /// Serial number of the last object.
     pub(crate) serial: u64,
     pub(crate) mark: Mark,
     cause: i32,
     /// Whether the last object has entries.
     has_entries: bool,
+    /// False until a last object that other members may have written at once is read again.
+    pub(crate) is_settled: bool,
+    /// No archived entry has a later time, even if the clock has gone back since.
+    pub(crate) time: u64,
+    /// The timeline has every write that was acknowledged before this time.
+    pub complete_until: u64,
 }
 
 impl Position {
@@ -73,11 +87,11 @@ impl Position {
 enum History {
     Same,
     Other,
-    /// The own log does not reach back that far.
-    Unknown,
+    /// The own log does not reach back to its end, which has this index.
+    Unknown(u64),
     /// The own log on the disk has not got that far yet.
     Later,
-    /// No own key opens it.
+    /// No own key opens it, or the store does not hand it out.
     Locked,
 }
 
@@ -102,8 +116,12 @@ pub struct Archiver {
     is_behind: bool,
     /// Monotonic time and time of day of the last look at all timelines.
     surveyed: Option<(Duration, Duration)>,
-    /// Monotonic time since which this member cannot tell whether a timeline has its history.
-    unknown_since: Option<Duration>,
+    /// The last checkpoint that is archived.
+    archived: Checkpoint,
+    /// Monotonic time before which no request is made.
+    paused_until: Duration,
+    /// The progress of the timelines that may have this member's history, and its monotonic time.
+    undecided: Option<(Vec<u64>, Duration)>,
     /// An index that the own log will never have. Only a timeline that has it can be continued.
     gone: u64,
     /// The last serial number of each other timeline, at the last survey.
@@ -141,7 +159,9 @@ impl Archiver {
             last_progress: now,
             is_behind: true,
             surveyed: None,
-            unknown_since: None,
+            archived: Checkpoint::default(),
+            paused_until: Duration::ZERO,
+            undecided: None,
             gone: 0,
             others: BTreeMap::new(),
             has_conflict: false,
@@ -155,11 +175,6 @@ impl Archiver {
     /// Returns the end of the own timeline, once it is known.
     pub fn position(&self) -> Option<&Position> {
         self.position.as_ref()
-    }
-
-    /// Returns the time of the oldest entry that is not known to be archived.
-    pub fn oldest_unarchived(&self) -> Option<u64> {
-        self.unarchived.front().map(|(checkpoint, _)| checkpoint.time)
     }
 
     /// Returns whether this member wrote the last object, and lately. A member that is cut off from
@@ -181,9 +196,16 @@ impl Archiver {
     /// The store, the keys or the member have failed. A later step tries again.
     pub fn step(&mut self) -> Result<bool, ArchiveError> {
         self.collect_checkpoints();
-        if self.position.is_none() {
+        if self.clock.now() < self.paused_until && !self.is_stopping {
+            return Ok(false);
+        }
+        let Some(position) = &self.position else {
             self.search()?;
             return Ok(self.position.is_some());
+        };
+        if !position.is_settled {
+            self.follow()?;
+            return Ok(self.position.as_ref().is_some_and(|position| position.is_settled));
         }
         if !self.is_due() {
             return Ok(false);
@@ -200,7 +222,7 @@ impl Archiver {
         let was_behind = std::mem::take(&mut self.is_behind);
         if self.position.as_ref().is_some_and(|position| !position.is_active) && !was_behind {
             self.follow()?;
-            if !self.is_late() {
+            if !self.is_late(self.member.rank().0) {
                 return Ok(false);
             }
         }
@@ -229,9 +251,11 @@ impl Archiver {
             (self.clock.now(), self.position.as_ref().map_or(0, |it| it.mark.index));
         for checkpoint in self.member.take_checkpoints().into_iter().chain([self.member.applied()])
         {
-            let newest = self.unarchived.back().map_or(archived, |(newest, _)| newest.index);
-            if checkpoint.index > newest {
-                self.unarchived.push_back((checkpoint, now));
+            match self.unarchived.back_mut() {
+                _ if checkpoint.index <= archived => self.archived = checkpoint,
+                Some((newest, _)) if checkpoint.index == newest.index => *newest = checkpoint,
+                Some((newest, _)) if checkpoint.index < newest.index => {}
+                _ => self.unarchived.push_back((checkpoint, now)),
             }
         }
         if self.unarchived.len() > ARCHIVE_CHECKPOINTS_MAX {
@@ -244,7 +268,7 @@ impl Archiver {
         let (now, interval) = (self.clock.now(), self.settings.interval);
         let is_rested = now - self.last_request >= interval;
         if !position.is_active {
-            return self.is_behind || is_rested && self.is_late();
+            return self.is_behind || is_rested && self.is_late(self.member.rank().0);
         }
         // One empty object soon after the last write shows that no other has followed.
         let quiet = if position.has_entries { interval } else { IDLE_INTERVAL };
@@ -252,9 +276,8 @@ impl Archiver {
         self.is_behind || is_rested && has_work
     }
 
-    /// Returns whether the active member should have written by now.
-    fn is_late(&self) -> bool {
-        let rank = self.member.rank().0;
+    /// Returns whether the member with this rank takes over by now.
+    fn is_late(&self, rank: u32) -> bool {
         let delay = self.settings.interval + TAKEOVER_DELAY + TAKEOVER_DELAY_PER_RANK * rank;
         let due = self.unarchived.front().map_or(self.last_progress + IDLE_INTERVAL, |it| it.1);
         self.clock.now() >= due + delay
@@ -271,27 +294,39 @@ impl Archiver {
             numbers.pop();
         }
         let mut cause = if numbers.is_empty() { Cause::First } else { Cause::OtherHistory };
-        let (mut may_be_own, mut locked) = (false, None::<Listing>);
+        let (mut progress, mut locked, mut newer_began) = (Vec::new(), None, None);
         for number in numbers.iter().rev().take(TIMELINES_MAX) {
-            let listing = Listing::of_log(&self.archive, *number)?;
-            match self.try_timeline(&listing)? {
-                History::Same | History::Later => return Ok(()),
-                // An old timeline is out of reach anyway, and says nothing about this history.
-                History::Unknown if Some(number) == numbers.last() => {
-                    (cause, may_be_own) = (Cause::Gap, true)
+            let mut listing = Listing::of_log(&self.archive, *number)?;
+            let is_newest = Some(number) == numbers.last();
+            let has_ended = *number != self.former && Some(listing.last_written()) < newer_began;
+            newer_began = newer_began.max(listing.first_written());
+            match self.try_timeline(&mut listing) {
+                Ok(History::Same | History::Later) => return Ok(()),
+                Ok(History::Unknown(index)) => {
+                    // An old timeline is out of reach anyway, and says nothing about this history.
+                    cause = if is_newest { Cause::Gap } else { cause };
+                    // Objects without entries only count if nothing is missing behind them.
+                    let is_current = index >= self.member.applied().index;
+                    progress
+                        .extend([index, listing.last_serial().filter(|_| is_current).unwrap_or(0)]);
                 }
-                History::Unknown => may_be_own = true,
-                History::Locked if Some(number) == numbers.last() || *number == self.former => {
+                Ok(History::Locked) if is_newest || *number == self.former => {
                     locked = Some(listing)
                 }
-                History::Other | History::Locked => {}
+                Ok(History::Other | History::Locked) => {}
+                Err(ArchiveError::Store { .. } | ArchiveError::Keys(_)) if has_ended => {}
+                Err(error) => return Err(error),
             }
         }
-        locked.map_or(Ok(()), |listing| self.wait_for_key(&listing))?;
-        let now = self.clock.now();
-        let has_waited = now - *self.unknown_since.get_or_insert(now) >= GAP_DELAY;
-        if may_be_own && self.member.rank().1 > 1 && !has_waited {
-            return Ok(());
+        locked.map_or(Ok(()), |listing| self.wait_for_key(listing))?;
+        // The own log will reach the end of a timeline that another member keeps writing.
+        let (now, silence) = (self.clock.now(), self.settings.interval + SILENCE);
+        if !progress.is_empty() && self.member.rank().1 > 1 {
+            self.undecided.take_if(|(before, _)| *before != progress);
+            if now - self.undecided.get_or_insert((progress, now)).1 < silence {
+                self.paused_until = now + SEARCH_INTERVAL;
+                return Ok(());
+            }
         }
         let Some(number) = numbers.last().map_or(Some(1), |last| last.checked_add(1)) else {
             return Err(ArchiveError::damaged("the archive", "it has the highest timeline number"));
@@ -300,30 +335,34 @@ impl Archiver {
     }
 
     /// Takes the end of a timeline as the position, if it has this member's history.
-    fn try_timeline(&mut self, listing: &Listing) -> Result<History, ArchiveError> {
-        let Some(serial) = listing.last_serial() else { return Ok(History::Other) };
-        let last = match LogReader::new(&self.archive, listing).read(serial) {
+    fn try_timeline(&mut self, listing: &mut Listing) -> Result<History, ArchiveError> {
+        let end = listing.find_end(&self.archive).and_then(|end| match end {
+            Some(End { damage: Some(error), .. }) => Err(error),
+            end => Ok(end),
+        });
+        let end = match end {
             Err(ArchiveError::Locked { .. }) => return Ok(History::Locked),
             Err(error) if error.is_lasting() => {
                 tracing::warn!(%error, "this member cannot continue a timeline of the archive");
                 return Ok(History::Other);
             }
-            read => read?,
+            end => end?,
         };
-        let history = self.compare(&last)?;
+        let Some(End { serial, object, .. }) = end else { return Ok(History::Other) };
+        let history = self.compare(&object)?;
         if history == History::Same {
-            self.move_to(self.position_behind(&last, listing.number, serial));
+            self.move_to(self.position_behind(&object, listing.number, serial));
         }
         Ok(history)
     }
 
     /// Fails while another member may still write this timeline, with a key that this one lacks.
-    fn wait_for_key(&mut self, listing: &Listing) -> Result<(), ArchiveError> {
+    fn wait_for_key(&mut self, listing: Listing) -> Result<(), ArchiveError> {
         let (now, end) = (self.clock.now(), (listing.number, listing.last_serial().unwrap_or(0)));
         self.locked.take_if(|(before, _)| *before != end);
         if self.member.rank().1 > 1 && now - self.locked.get_or_insert((end, now)).1 < LOCKED_DELAY
         {
-            LogReader::new(&self.archive, listing).read(end.1)?;
+            LogReader::new(&self.archive, &listing).read(end.1)?;
         }
         Ok(())
     }
@@ -335,7 +374,7 @@ impl Archiver {
             return Ok(History::Other);
         }
         if end.index < self.gone {
-            return Ok(History::Unknown);
+            return Ok(History::Unknown(end.index));
         }
         if end.index > self.member.applied().index {
             self.member.catch_up()?;
@@ -346,7 +385,7 @@ impl Archiver {
         let known = self.position.as_ref().map(|position| &position.mark);
         let mut mark = match known.filter(|it| it.digest == end.digest && it.index <= end.index) {
             Some(known) => known.clone(),
-            None if end.witness == 0 => return Ok(History::Unknown),
+            None if end.witness == 0 => return Ok(History::Unknown(end.index)),
             None => Mark { index: end.witness.min(end.index).saturating_sub(1), ..Mark::default() },
         };
         while mark.index < end.index {
@@ -354,7 +393,7 @@ impl Archiver {
             {
                 Ok(entries) if entries.is_empty() => return Ok(History::Later),
                 Ok(entries) => mark.advance(&entries),
-                Err(error) if is_gone(&error) => return Ok(History::Unknown),
+                Err(error) if is_gone(&error) => return Ok(History::Unknown(end.index)),
                 Err(error) => return Err(error.into()),
             }
         }
@@ -364,12 +403,14 @@ impl Archiver {
     /// Creates the first object of a timeline, which has no entries.
     fn begin(&mut self, timeline: u32, cause: Cause) -> Result<(), ArchiveError> {
         // A member that is cut off must not present its old state as the newest timeline.
+        let time = self.clock.wall().as_millis() as u64;
         self.member.catch_up()?;
         let applied = self.member.applied();
         let Some(mark) = self.mark_at(applied.index)? else { return Ok(()) };
         let timeline_id = self.writer ^ u64::from(timeline);
         let name = names::object(timeline, names::LOG, &[0]);
-        let object = self.new_object(name, (timeline_id, cause.into()), mark, applied);
+        let mut object = self.new_object(name, (timeline_id, cause.into()), mark, applied);
+        object.start_complete_until = time;
         match self.archive.create(&object.name, self.archive.encode(&object)?) {
             Err(error) if error.is_taken() => return Ok(()),
             created => created?,
@@ -377,7 +418,17 @@ impl Archiver {
         tracing::info!(timeline, index = applied.index, ?cause, "began a timeline of the archive");
         self.move_to(self.position_behind(&object, timeline, 0));
         self.is_behind = false;
+        self.reread_later();
         Ok(())
+    }
+
+    /// Makes the archiver read its last object again, before anything builds on it. Some stores
+    /// accept two creations of one name that arrive together, and keep the later one.
+    fn reread_later(&mut self) {
+        if self.member.rank().1 > 1 && !self.is_stopping {
+            self.position.iter_mut().for_each(|own| own.is_settled = false);
+            self.paused_until = self.clock.now() + REREAD_DELAY;
+        }
     }
 
     /// Returns the mark behind an applied entry, or `None` while the log on the disk lags.
@@ -410,7 +461,7 @@ impl Archiver {
         let begun = (self.clock.now(), self.clock.wall());
         let listing = Listing::of_log(&self.archive, own.timeline)?;
         if listing.last_serial() != Some(own.serial) {
-            self.continue_from(&listing)?;
+            self.continue_from(listing)?;
         }
         let mut others = BTreeMap::new();
         self.has_conflict = false;
@@ -419,13 +470,16 @@ impl Archiver {
             if number == own.timeline || number < own.timeline && !own.is_active {
                 continue;
             }
-            let listing = Listing::of_log(&self.archive, number)?;
+            let mut listing = Listing::of_log(&self.archive, number)?;
             let Some(serial) = listing.last_serial() else { continue };
             let before = self.others.get(&number).copied();
             // Of two timelines with the same history, the newer one goes on.
             let is_candidate = number > own.timeline && before != Some(serial);
-            if is_candidate && self.try_timeline(&listing)? == History::Same {
-                break;
+            match is_candidate.then(|| self.try_timeline(&mut listing)) {
+                Some(Ok(History::Same)) => break,
+                // The own timeline goes on, and the next survey tries again.
+                Some(Err(_)) => continue,
+                _ => {}
             }
             self.has_conflict |= before.is_some_and(|before| before < serial);
             others.insert(number, serial);
@@ -438,18 +492,18 @@ impl Archiver {
     fn follow(&mut self) -> Result<(), ArchiveError> {
         let Some(own) = &self.position else { return Ok(()) };
         self.last_request = self.clock.now();
-        let single = single_after(&self.archive, own.timeline, Some(own.serial))?;
-        if single.is_empty() {
+        let single = single_after(&self.archive, own.timeline, own.serial.checked_sub(1))?;
+        if own.is_settled && single.iter().all(|run| run.first == own.serial) {
             return Ok(());
         }
-        self.continue_from(&Listing { number: own.timeline, single, ..Listing::default() })
+        self.continue_from(Listing { number: own.timeline, single, ..Listing::default() })
     }
 
-    fn continue_from(&mut self, listing: &Listing) -> Result<(), ArchiveError> {
-        match self.try_timeline(listing)? {
+    fn continue_from(&mut self, mut listing: Listing) -> Result<(), ArchiveError> {
+        match self.try_timeline(&mut listing)? {
             History::Same => {}
             History::Later => self.position.iter_mut().for_each(|own| own.is_active = false),
-            History::Other | History::Unknown | History::Locked => self.lose_position(),
+            History::Other | History::Unknown(_) | History::Locked => self.lose_position(),
         }
         Ok(())
     }
@@ -470,7 +524,13 @@ impl Archiver {
             Err(error) if error.is_taken() => return self.follow(),
             created => created?,
         }
+        let has_stalled = self.is_late(0)
+            && self.clock.now() - self.last_progress >= self.settings.interval + TAKEOVER_DELAY;
+        let is_contested = has_stalled || self.position.as_ref().is_some_and(|own| !own.is_active);
         self.move_to(behind);
+        if is_contested {
+            self.reread_later();
+        }
         // The object was full, or waited for the store.
         let oldest = self.unarchived.front();
         self.is_behind = oldest.is_some_and(|(_, seen)| *seen <= self.last_request);
@@ -489,6 +549,12 @@ impl Archiver {
         let name = names::object(own.timeline, names::LOG, &[own.serial + 1]);
         let bound = Checkpoint { time, ..self.member.applied() };
         let mut object = self.new_object(name, (own.timeline_id, own.cause), own.mark, bound);
+        let Checkpoint { index, complete_until, .. } = self.archived;
+        object.start_complete_until = match index <= object.start.index && complete_until > 0 {
+            _ if self.unarchived.is_empty() => time,
+            true => complete_until,
+            false => own.complete_until,
+        };
         if let Some((newest, _)) = self.unarchived.back() {
             let (from, to) = (Index(object.start.index + 1), Index(newest.index));
             let entries = match self.member.entries(from, to, ARCHIVE_OBJECT_BYTES) {
@@ -545,6 +611,8 @@ impl Archiver {
     fn position_behind(&self, object: &LogObject, timeline: u32, serial: u64) -> Position {
         // A member that stops only writes its rest, and takes nobody's place.
         let stays = object.is_stopping && self.position.as_ref().is_some_and(|own| own.is_active);
+        let before = self.position.as_ref().map_or(0, |own| own.time);
+        let has_gone_back = (1..CLOCK_STEP_MAX).contains(&before.saturating_sub(object.bound.time));
         Position {
             timeline,
             is_active: object.writer == self.writer || stays,
@@ -553,14 +621,23 @@ impl Archiver {
             mark: object.end.clone(),
             cause: object.cause,
             has_entries: !object.entries.is_empty(),
+            is_settled: true,
+            time: if has_gone_back { before } else { object.bound.time },
+            complete_until: object.complete_until(),
         }
     }
 
     fn move_to(&mut self, position: Position) {
         self.former = position.timeline;
-        self.unarchived.retain(|(checkpoint, _)| checkpoint.index > position.mark.index);
-        (self.position, self.unconfirmed, self.unknown_since) = (Some(position), None, None);
-        self.last_progress = self.clock.now();
+        let is_archived = |(it, _): &mut (Checkpoint, _)| it.index <= position.mark.index;
+        while let Some((checkpoint, _)) = self.unarchived.pop_front_if(is_archived) {
+            self.archived = checkpoint;
+        }
+        // A stray object makes a member read the same end again.
+        if self.position.as_ref() != Some(&position) {
+            self.last_progress = self.clock.now();
+        }
+        (self.position, self.unconfirmed, self.undecided) = (Some(position), None, None);
     }
 }
 
@@ -595,7 +672,10 @@ mod tests {
     fn an_outage_of_two_hours_keeps_a_checkpoint_in_each_second() {
         let mut all = VecDeque::new();
         for index in 0..720_000 {
-            all.push_back((Checkpoint { index, revision: 0, time: index * 10 }, Duration::ZERO));
+            all.push_back((
+                Checkpoint { index, time: index * 10, ..Checkpoint::default() },
+                Duration::ZERO,
+            ));
             if all.len() > ARCHIVE_CHECKPOINTS_MAX {
                 thin_out(&mut all);
             }

@@ -21,6 +21,15 @@ impl DiskFile {
         remove(disk, path)?;
         Ok(DiskFile { file: disk.open(path, OpenMode::CreateNew)?, at: 0 })
     }
+
+    /// Empties a file, which may have no name, or creates it.
+    pub(crate) fn overwrite(disk: &dyn Disk, path: &Path) -> io::Result<DiskFile> {
+        if disk.metadata(path)?.is_none() {
+            return DiskFile::replace(disk, path);
+        }
+        let file = disk.open(path, OpenMode::ReadWrite)?;
+        file.set_len(0).map(|()| DiskFile { file, at: 0 })
+    }
 }
 
 /// Removes a file if it exists.

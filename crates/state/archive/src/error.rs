@@ -25,17 +25,20 @@ pub enum ArchiveError {
         /// What is wrong with it.
         why: String,
     },
-    /// The key file does not fit an object.
+    /// The key file does not fit an object, or the store does not hand it out.
     #[error("{name} cannot be used: {why}")]
     Locked {
         /// The object.
         name: String,
-        /// The keys that it needs.
+        /// The keys that it needs, or the store's reason.
         why: io::Error,
     },
-    /// A lone member has not renewed its claim, so another one may have taken over.
-    #[error("this member does not hold the claim to the archive")]
-    Unclaimed,
+    /// A verification has failed, and none has succeeded since.
+    #[error("the last verification of the archive has failed: run etcdctl archive verify")]
+    Unverified,
+    /// The store would not outlast the member.
+    #[error(transparent)]
+    Place(io::Error),
     /// Key file or KMS plugin give no key at the moment.
     #[error("no key is available: {0}")]
     Keys(io::Error),
@@ -60,7 +63,10 @@ pub enum ArchiveError {
 
 impl ArchiveError {
     pub(crate) fn store(name: &str) -> impl FnOnce(StoreError) -> ArchiveError {
-        move |error| ArchiveError::Store { name: name.to_owned(), error }
+        move |error| match error {
+            StoreError::Withheld(why) => ArchiveError::Locked { name: name.to_owned(), why },
+            error => ArchiveError::Store { name: name.to_owned(), error },
+        }
     }
 
     pub(crate) fn disk(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> ArchiveError {
@@ -79,6 +85,11 @@ impl ArchiveError {
                 | Self::Locked { .. }
                 | Self::Store { error: StoreError::Missing, .. }
         )
+    }
+
+    /// Returns whether an object is damaged or missing. A locked one may be sound.
+    pub fn is_damage(&self) -> bool {
+        self.is_lasting() && !matches!(self, Self::Locked { .. })
     }
 
     pub(crate) fn is_taken(&self) -> bool {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use bytes::Bytes;
 use mainstay_env::{Clock, Disk};
 use mainstay_types::limits::{ARCHIVE_MERGED_BYTES, RESTORE_CHUNK_BYTES};
 
@@ -16,13 +17,14 @@ use crate::archive::{Archive, join};
 use crate::archiver::Position;
 use crate::disk_file::{self, DiskFile};
 use crate::error::ArchiveError;
+use crate::listing::{Listing, LogReader};
 use crate::member::{Database, Member, Settings};
-use crate::names::{self, BaseName};
-use crate::timeline::{Listing, LogReader};
+use crate::names::{self, BaseName, Failure};
+use crate::object::Mark;
 
 /// Time between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
-/// The same while the timeline has no base.
+/// The same while the timeline has no base, or cannot be listed.
 const FIRST_BASE_INTERVAL: Duration = Duration::from_millis(500);
 /// Age of the newest base at which another is due, in milliseconds.
 const BASE_AGE: u64 = 24 * 3_600_000;
@@ -63,6 +65,12 @@ pub struct Keeper {
     last_round: Option<(u64, Duration)>,
     /// The timeline at the last round.
     listing: Option<Listing>,
+    /// Whether this member was the active one at the last round.
+    was_active: bool,
+    /// A timeline, and the time beyond which no restore from it is known to work.
+    restorable_max: (u64, u64),
+    /// The name of the log object behind the last merged one, and the mark at which it must begin.
+    merged_end: Option<(String, Mark)>,
 }
 
 impl Keeper {
@@ -76,8 +84,25 @@ impl Keeper {
     ) -> Keeper {
         // An earlier process may have left the file. The next base reports a disk that fails.
         let _ = disk_file::remove(&*disk, &staging);
-        let (staged, last_round, listing) = Default::default();
-        Keeper { archive, member, disk, clock, settings, staging, staged, last_round, listing }
+        Keeper {
+            archive,
+            member,
+            disk,
+            clock,
+            settings,
+            staging,
+            staged: None,
+            last_round: None,
+            listing: None,
+            was_active: false,
+            restorable_max: (0, 0),
+            merged_end: None,
+        }
+    }
+
+    /// Returns the id of a timeline, and the time beyond which no restore from it is known to work.
+    pub fn restorable_max(&self) -> (u64, u64) {
+        self.restorable_max
     }
 
     /// Returns the timeline as the last round saw it.
@@ -90,6 +115,9 @@ impl Keeper {
     /// # Errors
     /// The store, the disk, the keys or the member have failed. A later step tries again.
     pub fn step(&mut self, position: &Position) -> Result<(), ArchiveError> {
+        if !position.is_settled {
+            return Ok(());
+        }
         // A full store refuses the base, and gets room only from the round.
         let uploaded = self.upload_base(position);
         self.round(position).and(uploaded)
@@ -100,34 +128,81 @@ impl Keeper {
         let has_base = self.listing.as_ref().is_some_and(|listing| !listing.bases.is_empty());
         let interval = if has_base { ROUND_INTERVAL } else { FIRST_BASE_INTERVAL };
         if self.last_round.is_some_and(|(id, at)| id == position.timeline_id && now < at + interval)
+            && (self.was_active || !position.is_active)
         {
             return Ok(());
         }
-        self.last_round = Some((position.timeline_id, now));
-        let mut listing = Listing::read(&self.archive, position.timeline)?;
-        // A stray name beyond the end would count as the newest base for ever.
-        listing.bases.retain(|(base, _)| !position.is_active || base.index <= position.mark.index);
-        self.listing = Some(listing.clone());
+        (self.last_round, self.was_active) =
+            (Some((position.timeline_id, now)), position.is_active);
+        let (listing, placed) = (self.list(position)?, self.archive.store.check_place());
+        let restorable_max = if placed.is_ok() { listing.restorable_max() } else { 0 };
+        self.restorable_max = (position.timeline_id, restorable_max);
+        let health = placed.map_err(ArchiveError::Place);
+        let health = health.and(listing.failure.map_or(Ok(()), |_| Err(ArchiveError::Unverified)));
         if !position.is_active {
-            return Ok(());
+            return health;
         }
         // A failure of one task must not keep the others from running.
-        let is_due = self.staged.is_none() && is_base_due(&listing, position);
-        let based = if is_due { self.stage_base(position) } else { Ok(()) };
-        let based = based.and_then(|()| self.upload_base(position));
-        based.and(self.merge(&listing)).and(self.delete_merged(&listing)).and(self.expire(&listing))
+        let based = self.renew_base(&listing, position);
+        let merged = self.merge(&listing).and(self.delete_merged(&listing));
+        based.and(merged).and(self.expire(&listing)).and(self.expire_others(&listing)).and(health)
+    }
+
+    fn list(&mut self, position: &Position) -> Result<Listing, ArchiveError> {
+        // If this fails, nothing from now on is known to be restorable.
+        self.listing = None;
+        let listing = Listing::read(&self.archive, position.timeline)
+            .and_then(|mut listing| listing.read_results(&self.archive).map(|()| listing));
+        let max = &mut self.restorable_max.1;
+        let mut listing = listing.inspect_err(|_| *max = position.complete_until.min(*max))?;
+        // A stray name beyond the end would count as the newest base for ever, or as a gap.
+        listing.bases.retain(|(base, _)| !position.is_active || base.index <= position.mark.index);
+        listing.truncate(position.serial);
+        Ok(self.listing.insert(listing).clone())
+    }
+
+    fn renew_base(&mut self, listing: &Listing, position: &Position) -> Result<(), ArchiveError> {
+        let is_due = match listing.bases.last() {
+            _ if self.staged.is_some() => false,
+            None => true,
+            // Two bases at one position could get the same name.
+            Some((base, _)) if base.serial > position.serial => false,
+            Some((base, _)) => is_base_due(listing) || self.has_new_key(*base, position)?,
+        };
+        if is_due {
+            self.stage_base(position)?;
+        }
+        self.upload_base(position)
+    }
+
+    /// Returns whether a key for new objects does not open this base.
+    fn has_new_key(&self, base: BaseName, position: &Position) -> Result<bool, ArchiveError> {
+        let name = base.in_timeline(position.timeline);
+        // The header is opened in each round, because a key may get another secret under its name.
+        let keys = self.archive.head(&name).and_then(|head| {
+            self.archive.decode_base((position.timeline_id, &name), Box::new(&head[..]))?;
+            Ok(self.archive.cipher.key_names_in(&head))
+        });
+        let keys = match keys {
+            Err(error) if error.is_lasting() => return Ok(true),
+            keys => keys?,
+        };
+        let wanted = self.archive.cipher.key_names().map_err(ArchiveError::Keys)?;
+        Ok(wanted.iter().any(|key| !keys.contains(key)))
     }
 
     fn stage_base(&mut self, position: &Position) -> Result<(), ArchiveError> {
         let mut database = self.member.database()?;
         let applied = self.member.applied();
-        if applied.index < database.index.0 {
-            // The applier has not published that entry yet.
+        if applied.index < database.index.0 || database.index.0 < position.mark.index {
+            // The applier has not published that entry yet, or the db lacks it.
             self.last_round = None;
             return Ok(());
         }
-        let (index, serial) = (database.index.0, position.serial);
-        let base = BaseName { index, serial, revision: applied.revision, time: applied.time };
+        // The replay begins behind the last object, which may have other keys.
+        let (index, serial) = (database.index.0, position.serial + 1);
+        let time = applied.time.max(position.time);
+        let base = BaseName { index, serial, revision: applied.revision, time };
         let label = (position.timeline_id, &*base.in_timeline(position.timeline));
         let written = DiskFile::replace(&*self.disk, &self.staging).and_then(|mut file| {
             self.archive
@@ -192,7 +267,7 @@ impl Keeper {
     }
 
     /// Copies runs of log objects into merged ones, so that a restore needs few requests.
-    fn merge(&self, listing: &Listing) -> Result<(), ArchiveError> {
+    fn merge(&mut self, listing: &Listing) -> Result<(), ArchiveError> {
         let (mut first, mut bytes) = (0, 0);
         for (at, next) in listing.single.iter().enumerate() {
             let run = &listing.single[first..at];
@@ -201,8 +276,7 @@ impl Keeper {
                     || next.stored.created >= oldest.stored.created.saturating_add(MERGED_SPAN)
                     || next.first != newest.last + 1)
             {
-                let name = |serial| names::object(listing.number, names::LOG, &[serial]);
-                let parts = run.iter().map(|single| self.archive.download(&name(single.first)));
+                let parts = run.iter().map(|single| self.read_back(listing.number, single.first));
                 let merged = join(&parts.collect::<Result<Vec<_>, _>>()?);
                 let name =
                     names::object(listing.number, names::MERGED, &[oldest.first, newest.last]);
@@ -216,6 +290,32 @@ impl Keeper {
         Ok(())
     }
 
+    /// Returns the stored bytes of a log object. One that is damaged, or does not continue the one
+    /// before, counts as a failed verification, which brings a new base.
+    fn read_back(&mut self, timeline: u32, serial: u64) -> Result<Bytes, ArchiveError> {
+        let [name, next] =
+            [serial, serial + 1].map(|it| names::object(timeline, names::LOG, &[it]));
+        let stored = self.archive.download(&name)?;
+        let expected = self.merged_end.take().filter(|(expected, _)| *expected == name);
+        let checked = self.archive.decode(&name, &stored).and_then(|object| {
+            self.merged_end = Some((next, object.end));
+            match expected.is_none_or(|(_, mark)| mark == object.start) {
+                true => Ok(()),
+                false => Err(ArchiveError::damaged(&name, "it does not continue the one before")),
+            }
+        });
+        // Objects with a retired key are merged unread.
+        if let Some(error) = checked.err().filter(ArchiveError::is_damage) {
+            tracing::warn!(%error, "the archive has a damaged object, and gets a new base");
+            let failure = Failure { time: self.clock.wall().as_millis() as u64, trusted: None };
+            match self.archive.create(&failure.in_timeline(timeline), Bytes::new()) {
+                Err(error) if !error.is_taken() => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(stored)
+    }
+
     /// Deletes log objects that can be read from an old merged object.
     fn delete_merged(&self, listing: &Listing) -> Result<(), ArchiveError> {
         let directory = names::directory(listing.number, names::LOG);
@@ -224,10 +324,14 @@ impl Keeper {
         let (mut reader, mut damage) = (LogReader::new(&self.archive, listing), Ok(()));
         for single in oldest.map_err(ArchiveError::store(&directory))? {
             let Some([serial]) = names::parse(&single.name) else { continue };
-            let run = listing.merged.iter().find(|run| (run.first..=run.last).contains(&serial));
+            let run = listing.merged.iter().find(|run| run.has(serial));
             let Some(run) = run.filter(|run| run.stored.created < old) else { continue };
             match reader.read_merged(run, serial) {
                 Ok(_) => self.archive.delete(&format!("{directory}/{}", single.name))?,
+                // An object with a retired key is compared as it is stored.
+                Err(ArchiveError::Locked { .. }) if reader.has_copy(run, serial)? => {
+                    self.archive.delete(&format!("{directory}/{}", single.name))?
+                }
                 Err(error) if error.is_lasting() => damage = Err(error),
                 Err(error) => return Err(error),
             }
@@ -237,11 +341,10 @@ impl Keeper {
 
     /// Deletes what no restore within the retention needs. Two bases and the verified one stay.
     fn expire(&self, listing: &Listing) -> Result<(), ArchiveError> {
-        let retention = u64::try_from(self.settings.retention.as_millis()).unwrap_or(u64::MAX);
-        let oldest_wanted = listing.last_written().saturating_sub(retention);
+        let Some(oldest_wanted) = self.oldest_wanted(listing) else { return Ok(()) };
         let candidates = &listing.bases[..listing.bases.len().saturating_sub(1)];
         let first = candidates.iter().rposition(|(_, stored)| stored.created <= oldest_wanted);
-        let Some(first) = first.filter(|_| retention > 0) else { return Ok(()) };
+        let Some(first) = first else { return Ok(()) };
         let (expired, kept) = listing.bases.split_at(first);
         for (base, _) in expired {
             if listing.verified.is_none_or(|verified| verified.base != base.index) {
@@ -262,16 +365,47 @@ impl Keeper {
         }
         Ok(())
     }
+
+    /// Deletes the timelines that have ended before the retention. The own timeline must work, and
+    /// be as old: a cluster that was founded by mistake must not delete the backup of a lost one.
+    fn expire_others(&self, own: &Listing) -> Result<(), ArchiveError> {
+        let Some(oldest_wanted) = self.oldest_wanted(own) else { return Ok(()) };
+        let is_old = own.bases.first().is_some_and(|(_, stored)| stored.created <= oldest_wanted);
+        if !is_old || self.restorable_max.1 < u64::MAX {
+            return Ok(());
+        }
+        for number in self.archive.timelines()?.into_iter().filter(|it| *it != own.number) {
+            if Listing::of_log(&self.archive, number)?.last_written() > oldest_wanted {
+                continue;
+            }
+            let objects = self.archive.objects(number)?;
+            // A result of a verification says nothing about the age of the data.
+            let mut data = objects.iter().filter(|it| !it.name.contains(names::VERIFIED));
+            if !objects.is_empty() && data.all(|object| object.created <= oldest_wanted) {
+                tracing::info!(timeline = number, "deleting an expired timeline of the archive");
+                let mut due = objects.iter().take(DELETIONS_PER_ROUND);
+                due.try_for_each(|object| self.archive.delete(&object.name))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the start of the retention, or `None` while nothing may be deleted. If bases differ,
+    /// only the old one and its log may have the right state.
+    fn oldest_wanted(&self, listing: &Listing) -> Option<u64> {
+        let retention = u64::try_from(self.settings.retention.as_millis()).unwrap_or(u64::MAX);
+        let deletes = retention > 0 && listing.trusted().is_none();
+        deletes.then(|| listing.last_written().saturating_sub(retention))
+    }
 }
 
-fn is_base_due(listing: &Listing, position: &Position) -> bool {
+fn is_base_due(listing: &Listing) -> bool {
     let Some((base, stored)) = listing.bases.last() else { return true };
-    // At the same position, the new base would have the name of the old one.
-    let has_failed = listing.failed_at.is_some_and(|at| {
-        (stored.created.saturating_add(1)..=listing.last_written()).contains(&at)
-    });
+    let has_failed = listing
+        .failure
+        .is_some_and(|failure| (stored.created..=listing.last_written()).contains(&failure.time));
     base.serial < listing.complete_from()
-        || has_failed && base.serial < position.serial
+        || has_failed
         || listing.last_written().saturating_sub(stored.created) >= BASE_AGE
         || listing.bytes_from(base.serial) >= BASE_LOG_BYTES.max(stored.bytes)
 }

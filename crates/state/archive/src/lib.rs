@@ -12,29 +12,29 @@ mod archiver;
 mod disk_file;
 mod error;
 mod keeper;
+mod listing;
 mod member;
 mod names;
 mod object;
-mod owner;
 mod replay;
 mod standby;
 mod store;
 mod timeline;
 mod verify;
 
-pub use archive::{Archive, decode_log_object};
-pub use archiver::{Archiver, Position};
+pub use archive::{Archive, PROBE, decode_log_object};
+pub use archiver::{Archiver, Position, SILENCE};
 pub use error::ArchiveError;
 pub use keeper::Keeper;
+pub use listing::Listing;
 pub use member::{Checkpoint, Database, Member, MemberError, Settings};
-pub use names::{BaseName, Verification};
+pub use names::{BaseName, Failure, Verification};
 pub use object::{Cause, LogObject};
-pub use owner::{Directory, Owner, Ownership};
 pub use replay::{Progress, Replay, ReplayError, Target, free_revision};
 pub use standby::Standby;
 pub use store::{Cipher, Listed, Plain, Store, StoreError};
-pub use timeline::{Listing, Timeline, choose, choose_newest, is_superseded};
-pub use verify::{Verified, verify};
+pub use timeline::{Timeline, choose, choose_newest, is_superseded};
+pub use verify::{Scope, Verified, verify};
 
 /// Formats milliseconds since 1970 as in RFC 3339.
 pub fn format_time(millis: u64) -> String {

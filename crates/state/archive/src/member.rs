@@ -19,6 +19,9 @@ pub struct Checkpoint {
     /// Milliseconds since 1970 at which the entry had been applied.
     #[prost(uint64, tag = "3")]
     pub time: u64,
+    /// The state has every write that the cluster acknowledged before this time; 0 if unknown.
+    #[prost(uint64, tag = "4")]
+    pub complete_until: u64,
 }
 
 /// The flags of a member that concern its archive.

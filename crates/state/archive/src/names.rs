@@ -1,5 +1,7 @@
 //! Names of objects. Numbers are decimal and padded, so that names sort as their numbers do.
 
+use crate::store::Listed;
+
 /// Directory of the log objects of a timeline.
 pub(crate) const LOG: &str = "log";
 /// Directory of the merged log objects.
@@ -8,12 +10,6 @@ pub(crate) const MERGED: &str = "merged";
 pub(crate) const BASE: &str = "base";
 /// Directory of the results of verifications.
 pub(crate) const VERIFIED: &str = "verified";
-/// Directory of the claims of lone members, beside the timelines.
-pub(crate) const OWNER: &str = "owner";
-
-pub(crate) fn claim(serial: u64) -> String {
-    format!("{OWNER}/{}", file(&[serial]))
-}
 
 pub(crate) fn directory(timeline: u32, kind: &str) -> String {
     format!("{timeline:08}/{kind}")
@@ -84,5 +80,28 @@ impl Verification {
 
     pub(crate) fn in_timeline(self, timeline: u32) -> String {
         object(timeline, VERIFIED, &[self.time, self.base, self.took])
+    }
+}
+
+/// A verification that has failed. Its object is empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// Milliseconds since 1970, on the store's clock.
+    pub time: u64,
+    /// If a base differs from the log before it: the serial number in the name of the last base that
+    /// is trusted. `None`: an object is damaged or missing.
+    pub trusted: Option<u64>,
+}
+
+impl Failure {
+    pub(crate) fn parse(stored: &Listed) -> Option<Failure> {
+        let differs = parse(&stored.name).map(|[_, serial]| Some(serial));
+        let trusted = differs.or_else(|| parse(&stored.name).map(|[_]| None))?;
+        Some(Failure { time: stored.created, trusted })
+    }
+
+    pub(crate) fn in_timeline(self, timeline: u32) -> String {
+        let numbers: Vec<u64> = [self.time].into_iter().chain(self.trusted).collect();
+        object(timeline, VERIFIED, &numbers)
     }
 }

@@ -101,9 +101,18 @@ pub struct LogObject {
     /// Whether the timeline has only what its member took from the archive, and no client saw it.
     #[prost(bool, tag = "14")]
     pub(crate) is_unserved: bool,
+    /// [`Checkpoint::complete_until`] of the state at `start`.
+    #[prost(uint64, tag = "15")]
+    pub(crate) start_complete_until: u64,
 }
 
 impl LogObject {
+    /// Returns the time up to which the timeline has every acknowledged write with this object.
+    pub fn complete_until(&self) -> u64 {
+        let times = self.checkpoints.iter().map(|checkpoint| checkpoint.complete_until);
+        times.rev().find(|time| *time > 0).unwrap_or(self.start_complete_until)
+    }
+
     /// Returns whether the entries are exactly those between the two marks.
     pub(crate) fn is_consistent(&self) -> bool {
         let indexes = self.entries.iter().map(|entry| entry.index.unwrap_or(0));

@@ -19,16 +19,20 @@ use crate::archive::Archive;
 use crate::disk_file::DiskFile;
 use crate::error::ArchiveError;
 use crate::format_time;
+use crate::listing::{Listing, LogReader, single_after};
 use crate::member::Checkpoint;
 use crate::names::BaseName;
 use crate::object::{LogObject, MachineOptions};
-use crate::timeline::{Listing, LogReader, Timeline, single_after};
+use crate::store::Listed;
+use crate::timeline::Timeline;
 
 /// Bytes of rows in memory at which a replay commits them.
 const PENDING_BYTES_MAX: u64 = 32 << 20;
 /// Rows that one slice of a compaction deletes.
 const COMPACTION_SLICE: usize = 10_000;
-/// Revisions that a cluster may have given out beyond the end of its archive.
+/// Revisions by which the clock has to be ahead of the archive, to be above its lost end too.
+const CLOCK_LEAD_MIN: i64 = 1_000_000;
+/// Revisions that are added otherwise.
 const REVISION_MARGIN: i64 = 1_000_000_000;
 
 /// The moment at which a replay stops.
@@ -105,7 +109,9 @@ pub enum ReplayError {
     /// The replay of a base does not give the next base.
     #[error(
         "{0} differs in its {1} from the replay of the entries before it: a member has diverged, \
-         or another version applies entries differently"
+         or another version applies entries differently. Restores pass over this base and later \
+         ones. Compare the members with etcdctl endpoint hashkv --cluster, and replace one that \
+         differs. If all are right, run archive verify --accept"
     )]
     Differs(String, &'static str),
     /// The store or a local file fails, or no base can be used.
@@ -129,14 +135,12 @@ pub enum ReplayError {
 }
 
 impl ReplayError {
-    /// Returns whether the archive itself is at fault, so that a new base helps.
-    pub(crate) fn is_damage(&self) -> bool {
+    /// Returns the fault of the archive's object, if one is the reason.
+    pub(crate) fn object_error(&self) -> Option<&ArchiveError> {
         match self {
-            ReplayError::Archive(error) => error.is_lasting(),
-            ReplayError::Broken { .. } | ReplayError::NoBase { .. } | ReplayError::Differs(..) => {
-                true
-            }
-            _ => false,
+            ReplayError::Archive(error) => Some(error).filter(|error| error.is_lasting()),
+            ReplayError::Broken { error, .. } | ReplayError::NoBase { error, .. } => Some(error),
+            _ => None,
         }
     }
 }
@@ -163,9 +167,14 @@ pub type Progress = Arc<dyn Fn(u64, u64) + Send + Sync>;
 
 /// Returns a revision above all that clients may have seen: those of the archive, of its lost end,
 /// and of an earlier restore, which went by the clock too.
+///
+/// The clock counts 10,000 revisions per second since 1970. That stays below 10^14, from which on
+/// the JSON of Lua's clients rounds.
 pub fn free_revision(highest_archived: i64, wall: Duration) -> i64 {
-    let by_clock = i64::try_from(wall.as_micros()).unwrap_or(i64::MAX);
-    highest_archived.saturating_add(REVISION_MARGIN).max(by_clock).min(REVISION_MAX)
+    let by_clock = i64::try_from(wall.as_micros() / 100).unwrap_or(i64::MAX);
+    let is_ahead = by_clock > highest_archived.saturating_add(CLOCK_LEAD_MIN);
+    let free = if is_ahead { by_clock } else { highest_archived.saturating_add(REVISION_MARGIN) };
+    free.min(REVISION_MAX)
 }
 
 /// What a replay needs to go on, besides its db.
@@ -215,50 +224,59 @@ impl Replay {
         (disk, path): (&Arc<dyn Disk>, &Path),
         progress: &Progress,
     ) -> Result<Replay, ReplayError> {
-        let (listing, timeline_id) = (&timeline.listing, timeline.last.timeline_id);
-        let mut warnings = Vec::new();
-        for (base, stored) in listing.bases.iter().rev().filter(|(base, _)| target.is_behind(base))
-        {
-            let name = base.in_timeline(listing.number);
-            let (before, progress) = (stored.bytes, Arc::clone(progress));
-            let total = before.saturating_add(listing.bytes_from(base.serial));
-            let counted = |bytes| progress(bytes, total);
-            let loaded = download(archive, (timeline_id, &name), (&**disk, path), &counted)
-                .and_then(|()| load(&name, *base, (disk, path), timeline.last.options));
-            let machine = match loaded {
-                Err(error) if error.is_lasting() => {
-                    warnings.push(error);
-                    continue;
-                }
-                loaded => loaded?,
-            };
-            let revision = machine.view().revision();
-            let mut replay = Replay {
-                machine,
-                disk: Arc::clone(disk),
-                path: path.to_owned(),
-                listing: listing.clone(),
-                reader: LogReader::new(archive, listing),
-                place: Place {
-                    timeline: listing.number,
-                    timeline_id,
-                    cluster: timeline.last.cluster,
-                    serial: base.serial,
-                    time: base.time,
-                    options: timeline.last.options,
-                },
-                object: None,
-                reached: Checkpoint { index: base.index, revision, time: base.time },
-                warnings,
-                progress: Box::new(move |bytes| progress(before.saturating_add(bytes), total)),
-            };
-            replay.finish_compaction()?;
-            return Ok(replay);
+        let (listing, mut warnings) = (&timeline.listing, Vec::new());
+        let is_trusted = |base: &BaseName| listing.trusted().is_none_or(|it| base.serial <= it);
+        for base in listing.bases.iter().rev() {
+            if !target.is_behind(&base.0) || !is_trusted(&base.0) {
+                continue;
+            }
+            match Replay::from_base(archive, timeline, base, (disk, path), progress) {
+                Err(ReplayError::Archive(error)) if error.is_lasting() => warnings.push(error),
+                replay => return Ok(Replay { warnings, ..replay? }),
+            }
         }
         let none = || ReplayError::NotCovered(target, vec![timeline.describe()]);
         let resumes = listing.bases.iter().map(|(base, _)| *base).find(|it| !target.is_behind(it));
         let no_base = |error| ReplayError::NoBase { error: Box::new(error), resumes };
         Err(warnings.into_iter().next().map_or_else(none, no_base))
+    }
+
+    /// Loads this base into the file `path`.
+    pub(crate) fn from_base(
+        archive: &Archive,
+        timeline: &Timeline,
+        (base, stored): &(BaseName, Listed),
+        (disk, path): (&Arc<dyn Disk>, &Path),
+        progress: &Progress,
+    ) -> Result<Replay, ReplayError> {
+        let (listing, last) = (&timeline.listing, &timeline.last);
+        let name = base.in_timeline(listing.number);
+        let (before, progress) = (stored.bytes, Arc::clone(progress));
+        let total = before.saturating_add(listing.bytes_from(base.serial));
+        let counted = |bytes| progress(bytes, total);
+        download(archive, (last.timeline_id, &name), (&**disk, path), &counted)?;
+        let machine = load(&name, *base, (disk, path), last.options)?;
+        let revision = machine.view().revision();
+        let mut replay = Replay {
+            machine,
+            disk: Arc::clone(disk),
+            path: path.to_owned(),
+            listing: listing.clone(),
+            reader: LogReader::new(archive, listing),
+            place: Place {
+                timeline: listing.number,
+                timeline_id: last.timeline_id,
+                cluster: last.cluster,
+                serial: base.serial,
+                time: base.time,
+                options: last.options,
+            },
+            object: None,
+            reached: Checkpoint { index: base.index, revision, time: base.time, complete_until: 0 },
+            warnings: Vec::new(),
+            progress: Box::new(move |bytes| progress(before.saturating_add(bytes), total)),
+        };
+        replay.finish_compaction().map(|()| replay)
     }
 
     /// Goes on with the db of an earlier replay. Its commits are synced from here on.
@@ -281,7 +299,7 @@ impl Replay {
             listing,
             place,
             object: None,
-            reached: Checkpoint { index, revision, time: place.time },
+            reached: Checkpoint { index, revision, time: place.time, complete_until: 0 },
             warnings: Vec::new(),
             progress: Box::new(|_| {}),
         })
@@ -405,13 +423,18 @@ impl Replay {
     ) -> Result<bool, ReplayError> {
         self.machine.set_options(object.options.into());
         let is_later = |time: u64| matches!(target, Target::Time(wanted) if time > wanted);
+        if object.start.index == self.reached.index {
+            self.note_complete(object.start_complete_until);
+        }
         let mut checkpoints = object.checkpoints.iter().chain([&object.bound]).peekable();
         for entry in &object.entries {
             let index = entry.index.unwrap_or(0);
             if index <= self.reached.index {
                 continue;
             }
-            while checkpoints.next_if(|it| it.index < index).is_some() {}
+            while let Some(passed) = checkpoints.next_if(|it| it.index < index) {
+                self.note_complete(passed.complete_until);
+            }
             let next = **checkpoints.peek().unwrap_or(&&object.bound);
             if self.is_at(target) || is_later(next.time) {
                 return Ok(true);
@@ -428,8 +451,9 @@ impl Replay {
                     format!("entry {index} made revision {}, and now {revision}", next.revision);
                 return Err(self.broken(damaged(why)));
             }
-            self.reached = Checkpoint { index, revision, time: next.time };
+            self.reached = Checkpoint { index, revision, time: next.time, ..self.reached };
         }
+        self.note_complete(object.complete_until());
         if object.end.index < self.reached.index {
             return Ok(false);
         }
@@ -442,6 +466,12 @@ impl Replay {
             }
         }
         Ok(self.is_at(target))
+    }
+
+    fn note_complete(&mut self, until: u64) {
+        if until > 0 {
+            self.reached.complete_until = until;
+        }
     }
 
     fn apply(&mut self, entry: &raftpb::Entry) -> Result<Vec<Event>, ReplayError> {
@@ -498,7 +528,7 @@ fn download(
     let mut counted = Counted { from: stored, bytes: 0, progress, failure: None };
     let copied =
         archive.decode_base((timeline_id, name), Box::new(&mut counted)).and_then(|mut from| {
-            let mut file = DiskFile::replace(disk, path).map_err(ArchiveError::disk(path))?;
+            let mut file = DiskFile::overwrite(disk, path).map_err(ArchiveError::disk(path))?;
             let mut buffer = vec![0; RESTORE_CHUNK_BYTES];
             while let count @ 1.. =
                 from.read(&mut buffer).map_err(|it| ArchiveError::damaged(name, it))?

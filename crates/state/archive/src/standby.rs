@@ -11,9 +11,10 @@ use prost::Message as _;
 use crate::archive::Archive;
 use crate::disk_file::{self, DiskFile};
 use crate::error::ArchiveError;
+use crate::listing::Listing;
 use crate::object::Cause;
 use crate::replay::{Place, Progress, Replay, ReplayError, Target};
-use crate::timeline::{Listing, Timeline, choose_newest};
+use crate::timeline::{Timeline, choose_newest};
 
 /// Time between two looks at all timelines.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(60);

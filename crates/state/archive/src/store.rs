@@ -24,6 +24,9 @@ pub enum StoreError {
     /// No object has this name.
     #[error("the object is missing")]
     Missing,
+    /// The store refuses to hand out this object, as it does in cold storage.
+    #[error(transparent)]
+    Withheld(io::Error),
     /// The store is away, full, or refuses the request. The request may still take effect.
     #[error(transparent)]
     Failed(#[from] io::Error),
@@ -51,6 +54,11 @@ pub trait Store: Send + Sync {
 
     /// Deletes an object. A missing one is no error.
     fn delete(&self, name: &str) -> Result<(), StoreError>;
+
+    /// Fails if the objects would be lost together with the member, or earlier.
+    fn check_place(&self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Encrypts and authenticates whole objects.
@@ -71,6 +79,19 @@ pub trait Cipher: Send + Sync {
     /// `InvalidData` for an object that is damaged, and `PermissionDenied` for one that no key
     /// opens. Other kinds may pass.
     fn decrypt<'a>(&self, from: Box<dyn Read + 'a>) -> io::Result<Box<dyn Read + 'a>>;
+
+    /// Returns the names of the keys for new objects; none if they are plain.
+    ///
+    /// # Errors
+    /// No key is available.
+    fn key_names(&self) -> io::Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
+    /// Returns the names of the keys, any of which opens the object that begins with these bytes.
+    fn key_names_in(&self, _start: &[u8]) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// No encryption.

@@ -1,183 +1,17 @@
-//! The objects of one timeline, and the choice between timelines.
+//! A timeline as a reader sees it, and the choice between timelines.
 
-use bytes::Bytes;
+use std::sync::Arc;
 
-use crate::archive::{Archive, part};
+use crate::archive::Archive;
 use crate::error::ArchiveError;
-use crate::names::{self, BaseName, Verification};
+use crate::listing::{Listing, LogReader};
+use crate::names::{self, BaseName};
 use crate::object::LogObject;
 use crate::replay::{ReplayError, Target};
-use crate::store::{Listed, StoreError};
+use crate::store::StoreError;
 
-/// Log objects at the end of a timeline that are tried, if the last one is damaged.
-const LAST_OBJECTS_TRIED: u64 = 8;
 /// Milliseconds without a log object after which a timeline counts as ended.
 const SILENCE: u64 = 60_000;
-
-/// Consecutive log objects in one stored object.
-#[derive(Clone, Debug)]
-pub(crate) struct Run {
-    pub(crate) first: u64,
-    pub(crate) last: u64,
-    pub(crate) stored: Listed,
-}
-
-/// The names in a timeline.
-#[derive(Clone, Debug, Default)]
-pub struct Listing {
-    /// Number of the timeline.
-    pub number: u32,
-    /// Oldest first.
-    pub bases: Vec<(BaseName, Listed)>,
-    /// The newest verification.
-    pub verified: Option<Verification>,
-    /// When a verification last found a fault, on the store's clock.
-    pub(crate) failed_at: Option<u64>,
-    pub(crate) merged: Vec<Run>,
-    /// The log objects behind the last merged one.
-    pub(crate) single: Vec<Run>,
-}
-
-impl Listing {
-    /// Lists a timeline.
-    ///
-    /// # Errors
-    /// The store fails.
-    pub fn read(archive: &Archive, number: u32) -> Result<Listing, ArchiveError> {
-        // Bases first: each one is uploaded after the log objects that lead to it.
-        let bases = archive.list(number, names::BASE, "")?.into_iter();
-        let bases = bases.filter_map(|it| Some((BaseName::parse(&it.name)?, it))).collect();
-        let verified = archive.list(number, names::VERIFIED, "")?;
-        let failures = verified.iter().filter(|it| names::parse::<1>(&it.name).is_some());
-        let failed_at = failures.map(|it| it.created).max();
-        let verified = verified.iter().rev().find_map(|it| Verification::parse(&it.name));
-        Ok(Listing { bases, verified, failed_at, ..Listing::of_log(archive, number)? })
-    }
-
-    /// Lists only the log of a timeline.
-    pub(crate) fn of_log(archive: &Archive, number: u32) -> Result<Listing, ArchiveError> {
-        let run = |stored: Listed| {
-            let [first, last] = names::parse(&stored.name)?;
-            (first <= last).then_some(Run { first, last, stored })
-        };
-        let merged: Vec<Run> =
-            archive.list(number, names::MERGED, "")?.into_iter().filter_map(run).collect();
-        let single = single_after(archive, number, merged.iter().map(|run| run.last).max())?;
-        Ok(Listing { number, merged, single, ..Listing::default() })
-    }
-
-    pub(crate) fn runs(&self) -> impl DoubleEndedIterator<Item = &Run> {
-        self.merged.iter().chain(&self.single)
-    }
-
-    /// Returns the serial number of the last log object.
-    pub(crate) fn last_serial(&self) -> Option<u64> {
-        self.runs().map(|run| run.last).max()
-    }
-
-    /// Returns the serial number from which on no log object is missing.
-    pub(crate) fn complete_from(&self) -> u64 {
-        let (mut from, mut next) = (0, 0);
-        for run in self.runs() {
-            if run.first > next {
-                from = run.first;
-            }
-            next = next.max(run.last + 1);
-        }
-        from
-    }
-
-    /// Returns the oldest base that has its log. The retention keeps the verified one without it.
-    pub fn first_base(&self) -> Option<BaseName> {
-        let oldest = self.runs().next()?.first;
-        let mut bases = self.bases.iter().map(|(base, _)| *base);
-        bases.clone().find(|base| base.serial >= oldest).or_else(|| bases.next_back())
-    }
-
-    /// Returns the name of the last log object behind the first base that is missing.
-    pub fn missing(&self) -> Option<String> {
-        let serial = self.complete_from().checked_sub(1)?;
-        (serial >= self.first_base()?.serial)
-            .then(|| names::object(self.number, names::LOG, &[serial]))
-    }
-
-    /// Returns the time of the newest log object, on the store's clock.
-    pub fn last_written(&self) -> u64 {
-        self.runs().next_back().map_or(0, |run| run.stored.created)
-    }
-
-    /// Returns the stored bytes of the log objects from a serial number on.
-    pub(crate) fn bytes_from(&self, serial: u64) -> u64 {
-        let runs = self.runs().filter(|run| run.last >= serial);
-        runs.fold(0, |sum, run| sum.saturating_add(run.stored.bytes))
-    }
-}
-
-/// Lists the log objects behind a serial number that have names of their own.
-pub(crate) fn single_after(
-    archive: &Archive,
-    timeline: u32,
-    serial: Option<u64>,
-) -> Result<Vec<Run>, ArchiveError> {
-    let after = serial.map(|serial| names::file(&[serial])).unwrap_or_default();
-    let run =
-        |stored: Listed| names::parse(&stored.name).map(|[n]| Run { first: n, last: n, stored });
-    Ok(archive.list(timeline, names::LOG, &after)?.into_iter().filter_map(run).collect())
-}
-
-/// Reads log objects by their serial numbers, and keeps the last merged object.
-pub(crate) struct LogReader {
-    archive: Archive,
-    timeline: u32,
-    merged: Vec<Run>,
-    kept: Option<(String, Bytes)>,
-    /// Stored bytes of the log objects that were read.
-    pub(crate) bytes: u64,
-}
-
-impl LogReader {
-    pub(crate) fn new(archive: &Archive, listing: &Listing) -> LogReader {
-        let (archive, merged) = (archive.clone(), listing.merged.clone());
-        LogReader { archive, timeline: listing.number, merged, kept: None, bytes: 0 }
-    }
-
-    /// Reads a log object from a merged object, or else by its own name.
-    pub(crate) fn read(&mut self, serial: u64) -> Result<LogObject, ArchiveError> {
-        let name = names::object(self.timeline, names::LOG, &[serial]);
-        let run = self.merged.iter().find(|run| (run.first..=run.last).contains(&serial)).cloned();
-        match run.map(|run| self.read_merged(&run, serial)) {
-            None => self.read_single(&name),
-            Some(Err(error)) if error.is_lasting() => self.read_single(&name).map_err(|_| error),
-            Some(read) => read,
-        }
-    }
-
-    fn read_single(&mut self, name: &str) -> Result<LogObject, ArchiveError> {
-        let stored = self.archive.download(name)?;
-        self.bytes += stored.len() as u64;
-        self.archive.decode(name, &stored)
-    }
-
-    pub(crate) fn read_merged(
-        &mut self,
-        run: &Run,
-        serial: u64,
-    ) -> Result<LogObject, ArchiveError> {
-        let name = names::object(self.timeline, names::MERGED, &[run.first, run.last]);
-        let merged = match &self.kept {
-            Some((kept, bytes)) if *kept == name => bytes.clone(),
-            _ => self.kept.insert((name.clone(), self.archive.download(&name)?)).1.clone(),
-        };
-        let stored = part(merged, serial - run.first);
-        let stored = stored.ok_or_else(|| ArchiveError::damaged(&name, "it is cut off"))?;
-        self.bytes += stored.len() as u64;
-        let object =
-            self.archive.decode(&names::object(self.timeline, names::LOG, &[serial]), &stored);
-        object.map_err(
-            |error| if error.is_lasting() { ArchiveError::damaged(&name, error) } else { error },
-        )
-    }
-}
 
 /// A timeline, with the end of its log.
 #[derive(Clone, Debug)]
@@ -186,24 +20,42 @@ pub struct Timeline {
     pub listing: Listing,
     /// The last log object that can be read, without its entries.
     pub last: LogObject,
+    /// Faults of objects that were passed over.
+    pub warnings: Vec<Arc<ArchiveError>>,
 }
 
 impl Timeline {
     /// Reads the end of a timeline. Returns `None` if it has no log object.
     ///
     /// # Errors
-    /// The store fails, or none of the last objects can be read.
+    /// The store fails, or no log object can be read.
     pub fn read(archive: &Archive, number: u32) -> Result<Option<Timeline>, ArchiveError> {
-        let listing = Listing::read(archive, number)?;
-        let Some(end) = listing.last_serial() else { return Ok(None) };
-        let mut reader = LogReader::new(archive, &listing);
-        let mut last = reader.read(end);
-        for serial in (end.saturating_sub(LAST_OBJECTS_TRIED)..end).rev() {
-            if last.as_ref().is_err_and(ArchiveError::is_lasting) {
-                last = reader.read(serial).or(last);
-            }
-        }
-        Ok(Some(Timeline { listing, last: LogObject { entries: Vec::new(), ..last? } }))
+        let mut listing = Listing::read(archive, number)?;
+        let Some(end) = listing.find_end(archive)? else { return Ok(None) };
+        let warnings = [end.damage, end.stray, listing.read_results(archive).err()];
+        let warnings = warnings.into_iter().flatten().map(Arc::new).collect();
+        let last = LogObject { entries: Vec::new(), ..end.object };
+        Ok(Some(Timeline { listing, last, warnings }))
+    }
+
+    /// Returns the time up to which all acknowledged writes are known to be restorable; 0 if there
+    /// is none. Members report the same time in their metrics.
+    pub fn restorable_until(&self) -> u64 {
+        self.last.complete_until().min(self.listing.restorable_max())
+    }
+
+    /// Returns whether a lone member has stopped cleanly at the end of this timeline.
+    pub fn has_stopped(&self) -> bool {
+        self.last.is_stopping
+    }
+
+    /// Returns whether this timeline had ended when a newer one began, or long before its end.
+    fn precedes(&self, newer: &Timeline) -> bool {
+        let long_before = newer.last.bound.time.saturating_sub(SILENCE);
+        newer
+            .listing
+            .first_base()
+            .is_some_and(|base| self.last.bound.time <= base.time.max(long_before))
     }
 
     pub(crate) fn newest_base(&self) -> Option<BaseName> {
@@ -237,10 +89,11 @@ impl Timeline {
     }
 }
 
-/// Returns the one timeline that covers the target. `wanted` is `--timeline`.
+/// Returns the timeline that has the target. `wanted` is `--timeline`.
 ///
 /// # Errors
-/// No timeline covers the target, or several do.
+/// No timeline has the target, or several do. The latest state is that of the newest timeline,
+/// unless an older one was written beside it.
 pub fn choose(
     all: &[Timeline],
     target: Target,
@@ -251,6 +104,11 @@ pub fn choose(
     let describe = |some: &[&Timeline]| some.iter().map(|it| it.describe()).collect();
     match covering[..] {
         [one] => Ok(one),
+        [ref older @ .., newest]
+            if target == Target::Latest && older.iter().all(|it| it.precedes(newest)) =>
+        {
+            Ok(newest)
+        }
         [] => Err(ReplayError::NotCovered(target, describe(&all.iter().collect::<Vec<_>>()))),
         _ => Err(ReplayError::Ambiguous(target, describe(&covering))),
     }
@@ -286,10 +144,8 @@ pub fn choose_newest(archive: &Archive) -> Result<Option<(Timeline, i64)>, Repla
         };
         let written = newest.listing.last_written();
         match read {
-            // The key of an old timeline may be gone.
-            Err(error)
-                if error.is_lasting()
-                    && Listing::of_log(archive, number)?.last_written() <= written => {}
+            // An old timeline may lie in cold storage, or its key may be gone.
+            Err(_) if Listing::of_log(archive, number)?.last_written() <= written => {}
             Err(error) => return Err(error.into()),
             Ok(None) => {}
             // A copy of the archive has other times in its store, and members have other clocks.

@@ -11,9 +11,21 @@ use mainstay_env::{Clock, Disk};
 use crate::archive::Archive;
 use crate::error::ArchiveError;
 use crate::member::Checkpoint;
-use crate::names::{self, Verification};
+use crate::names::{self, BaseName, Failure, Verification};
 use crate::replay::{Progress, Replay, ReplayError, Target};
+use crate::store::Listed;
 use crate::timeline::Timeline;
+
+/// The bases that a verification compares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Those since the last verification.
+    New,
+    /// Those of the whole retention.
+    All,
+    /// None. The newest base is taken for right.
+    Accept,
+}
 
 /// Result of a verification that has found no fault.
 #[derive(Debug)]
@@ -24,81 +36,157 @@ pub struct Verified {
     pub bases_compared: usize,
     /// The restore from the newest base.
     pub verification: Verification,
+    /// Why earlier bases were not compared: their key is missing, or they lie in cold storage.
+    pub locked: Vec<ReplayError>,
     /// Why the result is not noted in the archive, such as credentials that only read.
     pub not_recorded: Option<ArchiveError>,
 }
 
-/// Restores the end of a timeline into the file `scratch`. Before that, replays from the second
-/// newest base, or with `all` from each one, to the next base and compares the two states.
+/// Replays from base to base and compares the states, and then restores the end of a timeline. The
+/// file `scratch` gets the db. A failure is noted in the archive until a verification succeeds.
 ///
 /// # Errors
 /// An object is missing or damaged, or two states differ.
 pub fn verify(
     archive: &Archive,
     timeline: &Timeline,
-    all: bool,
+    scope: Scope,
     (scratch, clock): ((&Arc<dyn Disk>, &Path), &dyn Clock),
     progress: &Progress,
 ) -> Result<Verified, ReplayError> {
-    let verified = restore_and_compare(archive, timeline, all, (scratch, clock), progress);
-    if verified.as_ref().is_err_and(ReplayError::is_damage) {
-        // Asks the member for a new base. The error says enough if these credentials only read.
-        let time = clock.wall().as_millis() as u64;
-        let _ = archive.create(
-            &names::object(timeline.listing.number, names::VERIFIED, &[time]),
-            Bytes::new(),
-        );
+    let (listing, bases) = (&timeline.listing, bases_of(timeline, scope));
+    let mut run = Run { archive, timeline, scratch, clock, progress, trusted: None };
+    let verified = run.compare_and_restore(&bases);
+    let note = |name: String| archive.create(&name, Bytes::new()).map(|()| name);
+    let mut verified = verified.inspect_err(|error| {
+        let differs = matches!(error, ReplayError::Differs(..));
+        if differs || error.object_error().is_some_and(ArchiveError::is_damage) {
+            let (time, trusted) =
+                (clock.wall().as_millis() as u64, run.trusted.filter(|_| differs));
+            // The error says enough if these credentials only read.
+            let _ = note(Failure { time, trusted }.in_timeline(listing.number));
+        }
+    })?;
+    match note(verified.verification.in_timeline(listing.number)) {
+        Err(error) => verified.not_recorded = Some(error),
+        // What stays does no harm: only the newest result counts.
+        Ok(name) => drop(clean_up(archive, timeline, &bases, &name)),
     }
-    verified
+    Ok(verified)
 }
 
-fn restore_and_compare(
+/// Returns the bases that a verification loads, oldest first.
+fn bases_of(timeline: &Timeline, scope: Scope) -> Vec<&(BaseName, Listed)> {
+    let (listing, first) = (&timeline.listing, timeline.listing.first_base());
+    let all = listing.bases.iter().skip_while(|(base, _)| Some(*base) != first);
+    // A name beyond the end of the log is that of a stray object.
+    let mut all: Vec<_> = all.filter(|(base, _)| base.index <= timeline.last.end.index).collect();
+    let newest = all.len().saturating_sub(1);
+    let trusted = all.iter().position(|(base, _)| Some(base.serial) == listing.trusted());
+    let renewed = listing
+        .failure
+        .and_then(|failure| all.iter().position(|(_, stored)| stored.created > failure.time));
+    let verified = listing
+        .verified
+        .and_then(|verified| all.iter().position(|(base, _)| base.index == verified.base));
+    let left_out = match (scope, trusted) {
+        (Scope::Accept, _) => 0..newest,
+        (Scope::All, _) => 0..0,
+        // Only the newest base has to agree with the trusted one again.
+        (Scope::New, Some(trusted)) => {
+            all.drain(trusted + 1..newest.max(trusted + 1));
+            0..trusted
+        }
+        (Scope::New, None) => 0..renewed.or(verified).unwrap_or(0),
+    };
+    all.drain(left_out);
+    all
+}
+
+/// Deletes the results before `result`, and the bases that a replay between `loaded` has passed over.
+fn clean_up(
     archive: &Archive,
     timeline: &Timeline,
-    all: bool,
-    (scratch, clock): ((&Arc<dyn Disk>, &Path), &dyn Clock),
-    progress: &Progress,
-) -> Result<Verified, ReplayError> {
-    let (listing, first) = (&timeline.listing, timeline.listing.first_base());
-    let bases = listing.bases.iter().map(|(base, _)| *base);
-    let bases: Vec<_> = bases.skip_while(|base| Some(*base) != first).collect();
-    let bases = &bases[if all { 0 } else { bases.len().saturating_sub(2) }..];
-    let (mut replayed, mut last) = (None, None);
-    for (at, base) in bases.iter().enumerate() {
-        let begun = clock.now();
-        let target = Target::Index(base.index);
-        let mut replay = Replay::begin(archive, timeline, target, scratch, progress)?;
-        if let Some(damage) = replay.warnings.pop() {
-            return Err(damage.into());
+    loaded: &[&(BaseName, Listed)],
+    result: &str,
+) -> Result<(), ArchiveError> {
+    let (number, listing) = (timeline.listing.number, &timeline.listing);
+    if let [(trusted, _), (newest, _)] = loaded
+        && Some(trusted.serial) == listing.trusted()
+    {
+        for (base, _) in &listing.bases {
+            if (trusted.serial + 1..newest.serial).contains(&base.serial) {
+                archive.delete(&base.in_timeline(number))?;
+            }
         }
-        let loaded = clock.now() - begun;
-        if let Some(replayed) = replayed.take() {
-            compare(&replayed, &summary(replay.machine())?, base.in_timeline(listing.number))?;
+    }
+    let directory = names::directory(number, names::VERIFIED);
+    let results = archive.list(number, names::VERIFIED, "")?.into_iter();
+    let mut older = results.map(|it| format!("{directory}/{}", it.name)).filter(|it| it != result);
+    older.try_for_each(|name| archive.delete(&name))
+}
+
+/// One verification.
+struct Run<'a> {
+    archive: &'a Archive,
+    timeline: &'a Timeline,
+    scratch: (&'a Arc<dyn Disk>, &'a Path),
+    clock: &'a dyn Clock,
+    progress: &'a Progress,
+    /// Serial number of the base from which the last replay began.
+    trusted: Option<u64>,
+}
+
+impl Run<'_> {
+    fn compare_and_restore(
+        &mut self,
+        bases: &[&(BaseName, Listed)],
+    ) -> Result<Verified, ReplayError> {
+        let none = || ReplayError::NotCovered(Target::Latest, vec![self.timeline.describe()]);
+        let newest = bases.last().ok_or_else(none)?;
+        let (mut replayed, mut bases_compared, mut locked) = (None, 0, Vec::new());
+        for pair in bases.windows(2) {
+            let next = self.load(pair[0], replayed.take()).and_then(|mut replay| {
+                replay.run(Target::Index(pair[1].0.index), &mut |_, _| {})?;
+                summary(replay.machine())
+            });
+            match next {
+                // A retired key is no fault, but must not settle a difference between two bases.
+                Err(error)
+                    if error.object_error().is_some_and(|it| !it.is_damage())
+                        && self.timeline.listing.trusted().is_none() =>
+                {
+                    locked.push(error)
+                }
+                next => (replayed, bases_compared) = (Some(next?), bases_compared + 1),
+            }
         }
-        let (begun, next) = (clock.now(), bases.get(at + 1));
-        replay
-            .run(next.map_or(Target::Latest, |next| Target::Index(next.index)), &mut |_, _| {})?;
-        if next.is_some() {
-            replayed = Some(summary(replay.machine())?);
-            continue;
-        }
+        let begun = self.clock.now();
+        let mut replay = self.load(newest, replayed)?;
+        replay.run(Target::Latest, &mut |_, _| {})?;
         let end = replay.reached();
         replay.into_snapshot(0)?;
-        let took = (loaded + (clock.now() - begun)).as_millis() as u64;
-        last = Some((
-            end,
-            Verification { time: clock.wall().as_millis() as u64, base: base.index, took },
-        ));
+        let (time, took) = (self.clock.wall(), self.clock.now() - begun);
+        let [time, took] = [time, took].map(|it| it.as_millis() as u64);
+        let verification = Verification { time, base: newest.0.index, took };
+        Ok(Verified { end, bases_compared, verification, locked, not_recorded: None })
     }
-    let none = || ReplayError::NotCovered(Target::Latest, vec![timeline.describe()]);
-    let (end, verification) = last.ok_or_else(none)?;
-    let not_recorded =
-        archive.create(&verification.in_timeline(listing.number), Bytes::new()).err();
-    if let (None, Some(older)) = (&not_recorded, listing.verified) {
-        // Only the newest result counts, so one that stays does no harm.
-        let _ = archive.delete(&older.in_timeline(listing.number));
+
+    /// Loads a base, and compares it with the replay from the base before.
+    fn load(
+        &mut self,
+        base: &(BaseName, Listed),
+        replayed: Option<Summary>,
+    ) -> Result<Replay, ReplayError> {
+        let Run { archive, timeline, scratch, progress, .. } = *self;
+        let replay = Replay::from_base(archive, timeline, base, scratch, progress)?;
+        if let Some(replayed) = replayed {
+            let name = base.0.in_timeline(timeline.listing.number);
+            compare(&replayed, &summary(replay.machine())?, name)?;
+        }
+        self.trusted = Some(base.0.serial);
+        Ok(replay)
     }
-    Ok(Verified { end, bases_compared: bases.len() - 1, verification, not_recorded })
 }
 
 /// Parts of a state that all members agree on, each with its name.

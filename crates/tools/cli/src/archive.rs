@@ -1,11 +1,12 @@
-//! The commands and flags for archives, of `etcdutl` and `etcdctl`.
+//! The commands and flags for archives. `etcdutl` takes those that need no cluster too.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-/// The commands of `etcdutl archive`.
+/// The commands of `etcdctl archive`.
 #[derive(Debug, Subcommand)]
 pub enum Archive {
     /// List the timelines, and the times that each can restore.
@@ -16,26 +17,51 @@ pub enum Archive {
     Changes(Changes),
     /// Read keys as they were at a past moment.
     Get(Get),
-    /// Restore for a trial, compare two bases, and say how long a restore takes.
+    /// Restore for a trial, compare the bases, and say how long a restore takes.
     Verify(Verify),
     /// Show the size of a timeline; with --apply, delete it.
     Prune(Prune),
     /// Turn the running standby of this host into a member. Stop the old cluster first.
     Promote(Promote),
-}
-
-/// The commands of `etcdctl archive`.
-#[derive(Debug, Subcommand)]
-pub enum LiveArchive {
     /// Show which keys would return to a past state; with --apply, put them back.
     Undo(Undo),
+}
+
+impl Archive {
+    /// Takes the only argument of `export` and `get` for their file or key, and not for the URL.
+    pub fn allow_missing_url(&mut self) {
+        match self {
+            Archive::Export(Export { source, file: file @ None, .. }) => {
+                *file = source.url.take().map(Into::into)
+            }
+            Archive::Get(Get { source, key: key @ None, .. }) => {
+                *key = source.url.take().map(Into::into)
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the archive that the command reads.
+    pub fn source_mut(&mut self) -> Option<&mut Source> {
+        match self {
+            Archive::Status(source)
+            | Archive::Export(Export { source, .. })
+            | Archive::Changes(Changes { source, .. })
+            | Archive::Get(Get { source, .. })
+            | Archive::Verify(Verify { source, .. })
+            | Archive::Prune(Prune { source, .. })
+            | Archive::Undo(Undo { source, .. }) => Some(source),
+            Archive::Promote(_) => None,
+        }
+    }
 }
 
 /// An archive, with what opens it.
 #[derive(Args, Clone, Debug)]
 pub struct Source {
-    /// The archive: file:///DIR, s3://, gs:// or az://. get and undo also take a snapshot file.
-    pub url: String,
+    /// The archive: file:///DIR, s3://, gs:// or az://. get and undo also take a snapshot file
+    /// (default: ETCD_ARCHIVE_URL, or with --kubeadm that of this host's member).
+    pub url: Option<String>,
     /// File with settings of the store (default: ETCD_ARCHIVE_CONFIG).
     #[arg(long, value_name = "FILE")]
     pub archive_config: Option<PathBuf>,
@@ -76,19 +102,24 @@ pub struct Selection {
     /// Keys that begin like this; may be repeated.
     #[arg(long, value_name = "KEY")]
     pub prefix: Vec<OsString>,
-    /// Keys that fit this pattern, in which * is any text, slashes too; may be repeated.
+    /// Keys that fit this pattern, in which * is any text without a slash, and ** any text; may be
+    /// repeated.
     #[arg(long = "match", value_name = "PATTERN")]
     pub patterns: Vec<OsString>,
+    /// A namespace of Kubernetes, and all objects in it.
+    #[arg(long, value_name = "NAME")]
+    pub namespace: Option<String>,
 }
 
 /// Arguments of `archive export`.
 #[derive(Args, Debug)]
+#[command(override_usage = "etcdctl archive export [OPTIONS] [URL] <FILE>")]
 pub struct Export {
     /// The archive.
     #[command(flatten)]
     pub source: Source,
     /// The snapshot file to write, which must not exist.
-    pub file: PathBuf,
+    pub file: Option<PathBuf>,
     /// The moment.
     #[command(flatten)]
     pub moment: Moment,
@@ -122,12 +153,14 @@ pub struct Changes {
 
 /// Arguments of `archive get`.
 #[derive(Args, Debug)]
+#[command(override_usage = "etcdctl archive get [OPTIONS] [URL] <KEY>")]
 pub struct Get {
     /// The archive.
     #[command(flatten)]
     pub source: Source,
     /// The key.
-    pub key: OsString,
+    #[arg(id = "stored_key", value_name = "KEY")]
+    pub key: Option<OsString>,
     /// The moment.
     #[command(flatten)]
     pub moment: Moment,
@@ -151,9 +184,15 @@ pub struct Verify {
     /// The archive.
     #[command(flatten)]
     pub source: Source,
-    /// Replay from every base, not only from the last two.
+    /// Replay from every base, and not only from the one that was verified last.
     #[arg(long)]
     pub all: bool,
+    /// Take the newest base for right, after bases have differed and the members agree.
+    #[arg(long, conflicts_with = "all")]
+    pub accept: bool,
+    /// Fail if the restorable time is older; 0 accepts any age (default: 1m, or 0 with --timeline).
+    #[arg(long, value_name = "DURATION", value_parser = crate::args::duration)]
+    pub max_age: Option<Duration>,
     /// The place for the db.
     #[command(flatten)]
     pub scratch: Scratch,
@@ -190,7 +229,7 @@ pub struct Undo {
     /// The archive.
     #[command(flatten)]
     pub source: Source,
-    /// The moment.
+    /// The moment (default: just before the last deletion of --namespace).
     #[command(flatten)]
     pub moment: Moment,
     /// The keys.
@@ -205,7 +244,8 @@ pub struct Undo {
     /// Write to the cluster.
     #[arg(long)]
     pub apply: bool,
-    /// Accept another cluster's archive, and values whose encryption key may be gone.
+    /// Accept another cluster's archive, values whose encryption key may be gone, and objects that
+    /// need a restart of kube-controller-manager first.
     #[arg(long)]
     pub force: bool,
     /// The place for the db.
@@ -223,7 +263,11 @@ pub struct TimeError;
 pub struct Time(pub u64);
 
 pub(crate) fn time(text: &str) -> Result<Time, TimeError> {
-    let time = match text.strip_prefix('-').map(crate::duration::parse) {
+    let ago = |text: &str| match text.strip_suffix('d') {
+        Some(days) => crate::duration::parse(&format!("{days}h"))?.checked_mul(24),
+        None => crate::duration::parse(text),
+    };
+    let time = match text.strip_prefix('-').map(ago) {
         Some(ago) => jiff::Timestamp::now().checked_sub(ago.ok_or(TimeError)?),
         None => text.parse(),
     };

@@ -118,7 +118,12 @@ pub fn parse_with_matches<P: Program>(args: &[OsString]) -> Result<(P, ArgMatche
         ErrorKind::DisplayHelp
         | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
         | ErrorKind::MissingSubcommand => NoCommand::Help(help(program, &path)),
-        ErrorKind::InvalidSubcommand if !path.is_empty() => NoCommand::Help(help(program, &path)),
+        // cobra succeeds after a wrong word in a group. A timer would report that success for ever.
+        ErrorKind::InvalidSubcommand
+            if path.first().is_some_and(|group| !P::ADDITIONS.contains(&group.as_str())) =>
+        {
+            NoCommand::Help(help(program, &path))
+        }
         _ => NoCommand::Usage(usage_error(&error, program.get_name(), &path)),
     })
 }

@@ -54,7 +54,7 @@ pub struct Global {
         default_value = "127.0.0.1:2379"
     )]
     pub endpoints: Vec<String>,
-    /// Use the endpoint and the certificates of a kubeadm host.
+    /// Use the endpoint, the certificates and the archive of a kubeadm host.
     #[arg(long, global = true)]
     pub kubeadm: bool,
     /// Log the client's actions to standard error.
@@ -172,9 +172,9 @@ pub enum Command {
     /// Save a snapshot.
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// Put keys back from a continuous backup or a snapshot file.
+    /// Read, verify and restore a continuous backup, and put keys back from it.
     #[command(subcommand)]
-    Archive(crate::archive::LiveArchive),
+    Archive(crate::archive::Archive),
     /// See what the cluster holds and does.
     #[command(flatten)]
     Insight(crate::insight::Insight),

@@ -46,8 +46,8 @@ pub enum Command {
     /// Check and restore snapshot files.
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// Read and restore a continuous backup.
-    #[command(subcommand)]
+    /// The commands of etcdctl archive that need no cluster.
+    #[command(subcommand, hide = true)]
     Archive(crate::archive::Archive),
     /// Work on encrypted snapshot files.
     #[command(subcommand)]

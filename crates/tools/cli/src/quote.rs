@@ -2,6 +2,12 @@
 
 use std::fmt::Write as _;
 
+/// Returns whether a character is a control, is invisible, or changes the direction of text.
+pub fn is_harmful(letter: char) -> bool {
+    letter.is_control()
+        || matches!(letter, '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
+}
+
 /// Formats bytes like Go's `%q`.
 pub fn quote(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
@@ -21,7 +27,7 @@ pub fn quote(bytes: &[u8]) -> String {
                     // Writing to a String cannot fail.
                     let _ = write!(out, "\\x{:02x}", u32::from(c));
                 }
-                c if c.is_control() => {
+                c if is_harmful(c) => {
                     let _ = write!(out, "\\u{:04x}", u32::from(c));
                 }
                 c => out.push(c),
@@ -102,6 +108,7 @@ mod tests {
             assert_eq!(unquote(quoted.as_bytes()).as_deref(), Some(bytes), "{quoted}");
         }
         assert_eq!(quote(b"\xff\x01"), r#""\xff\x01""#);
+        assert_eq!(quote("a\u{202e}".as_bytes()), r#""a\u202e""#);
         assert_eq!(unquote(b"\"open"), None);
         assert_eq!(unquote(br#""\q""#), None);
         assert_eq!(unquote(b"\"\xe9\""), Some(b"\xe9".to_vec()), "raw bytes stay");

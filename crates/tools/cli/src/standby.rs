@@ -1,4 +1,4 @@
-//! The socket by which `etcdutl archive promote` reaches a standby.
+//! The socket by which `etcdctl archive promote` reaches a standby.
 //!
 //! The tool sends one byte. The standby responds with a text, and closes the connection. Only a
 //! user who may enter the data directory can connect.

@@ -1,6 +1,5 @@
 //! The archive in the life of the process: before the member boots, while it serves, and at its end.
 
-mod claim;
 mod failures;
 mod number_file;
 mod restore;
@@ -14,18 +13,16 @@ use std::time::Duration;
 use anyhow::Context as _;
 use mainstay_archive::Archive;
 use mainstay_config::{ArchiveConfig, Config};
-use mainstay_driver::{ArchiveLink, Handle, Options};
+use mainstay_driver::{Handle, Options};
 use mainstay_env::{Clock, Disk};
 use mainstay_env_os::OsDisk;
 use mainstay_keys::Keys;
+use mainstay_store::MemberFiles;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use tokio::runtime::Runtime;
 
-use claim::Claim;
 use threads::Threads;
 
-/// Time between two looks whether a lone member may still serve.
-const CLAIM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for which the first start of a member waits for a base, before it accepts clients.
 const FIRST_BASE_PATIENCE: Duration = Duration::from_secs(3);
 
@@ -33,10 +30,10 @@ const FIRST_BASE_PATIENCE: Duration = Duration::from_secs(3);
 pub(crate) struct Archiving {
     archive: Archive,
     config: ArchiveConfig,
-    link: Arc<ArchiveLink>,
     /// The member's clock.
     clock: Arc<dyn Clock>,
-    claim: Option<Claim>,
+    /// Whether this process has made the member with `--archive-restore`.
+    is_restored: bool,
     threads: Option<Threads>,
 }
 
@@ -47,18 +44,17 @@ impl Archiving {
         options: &Options,
         clock: Arc<dyn Clock>,
     ) -> anyhow::Result<Option<Archiving>> {
-        let Some((config, link)) = config.archive.clone().zip(options.archive.clone()) else {
-            return Ok(None);
-        };
-        link.hold_leases(config.restore.is_some());
+        let note = options.checksums_path().with_file_name("archive");
+        let files = Some(MemberFiles { data_dir: config.data_dir.clone(), note });
+        let Some(config) = config.archive.clone() else { return Ok(None) };
         let keys = Arc::new(Keys::new(config.keys.as_deref()));
-        let archive = mainstay_store::open(&config.url, config.config.as_deref(), keys);
+        let archive = mainstay_store::open(&config.url, config.config.as_deref(), keys, files);
         let archive = archive.map_err(|error| anyhow::anyhow!("--archive-url: {error}"))?;
         let archive = archive.for_requests_up_to(options.max_request_bytes);
         if config.keys.is_none() && !config.url.starts_with("file:") {
             tracing::warn!(url = %config.url, "the archive is not encrypted: set --archive-keys");
         }
-        Ok(Some(Archiving { archive, config, link, clock, claim: None, threads: None }))
+        Ok(Some(Archiving { archive, config, clock, is_restored: false, threads: None }))
     }
 
     /// Returns whether the member has to come from the archive.
@@ -88,13 +84,8 @@ impl Archiving {
         }
         match self.config.restore.filter(|_| !self.config.follow) {
             Some(how) => {
-                let claim = self.start_claim(config, false)?;
-                runtime.block_on(claim.held());
-                if let Err(error) = restore::newest(&self.archive, config, how) {
-                    claim.release();
-                    return Err(error);
-                }
-                self.claim = Some(claim);
+                restore::newest(&self.archive, config, (how, self.config.interval))?;
+                self.is_restored = true;
             }
             None => runtime.block_on(standby::run(
                 self.archive.clone(),
@@ -107,77 +98,21 @@ impl Archiving {
         Ok(())
     }
 
-    fn start_claim(&self, config: &Config, has_member: bool) -> anyhow::Result<Claim> {
-        let directory = restore::directory(config)?;
-        Claim::start(
-            (&self.archive, &self.config),
-            (&directory, has_member),
-            &self.link,
-            &self.clock,
-        )
-    }
-
     /// Starts the archive of a member that has published itself, and returns when it may serve.
-    pub(crate) async fn start(
-        &mut self,
-        config: &Config,
-        handle: &Handle,
-        is_new: bool,
-    ) -> anyhow::Result<()> {
-        let is_restored = self.claim.is_some();
-        if self.config.restore.is_some() && handle.membership().members().count() > 1 {
-            tracing::warn!("--archive-restore has no effect in a cluster of several members");
-        } else if self.config.restore.is_some() && self.claim.is_none() {
-            self.claim = Some(self.start_claim(config, true)?);
-        }
-        if let Some(claim) = &self.claim {
-            tokio::select! {
-                biased;
-                why = self.lost(handle) => return Err(why),
-                () = claim.may_serve() => {}
-            }
-        }
-        let guard = |claim: &Claim| {
-            claim.guard(&self.archive, Arc::clone(&self.clock), self.config.interval)
-        };
-        let archive = self.claim.as_ref().map_or_else(|| self.archive.clone(), guard);
-        let threads = Threads::start(&archive, &self.config, handle, is_restored);
-        self.threads = Some(threads.context("failed to start the threads of the archive")?);
+    pub(crate) async fn start(&mut self, handle: &Handle, is_new: bool) -> anyhow::Result<()> {
+        let threads = Threads::start(&self.archive, &self.config, handle, self.is_restored);
+        let threads =
+            self.threads.insert(threads.context("failed to start the threads of the archive")?);
         // Nothing before the first base can be restored. For a member that came from the archive,
         // the next start depends on that.
-        if let Some(threads) = self.threads.as_ref().filter(|_| is_restored || is_new) {
-            tokio::select! {
-                why = self.lost(handle) => return Err(why),
-                () = threads.first_base((!is_restored).then_some(FIRST_BASE_PATIENCE)) => {}
-            }
+        if self.is_restored || is_new {
+            threads.first_base((!self.is_restored).then_some(FIRST_BASE_PATIENCE)).await;
         }
-        handle.start_leases();
         Ok(())
     }
 
-    /// Returns when a lone member must not serve any more, with the reason.
-    pub(crate) async fn lost(&self, handle: &Handle) -> anyhow::Error {
-        let Some(claim) = &self.claim else { return std::future::pending().await };
-        loop {
-            if let Some(why) = claim.loss(self.threads.is_some()) {
-                return why;
-            }
-            if handle.check_fence().is_err() {
-                return anyhow::anyhow!(
-                    "--archive-fence: the claim to the archive was not renewed in time"
-                );
-            }
-            tokio::time::sleep(CLAIM_CHECK_INTERVAL).await;
-        }
-    }
-
-    /// Archives the rest, and lets a newcomer take over. Call when no client is served any more.
-    pub(crate) fn finish(self, handle: &Handle) {
-        let is_lost = self.claim.as_ref().is_some_and(|claim| claim.loss(true).is_some());
-        if is_lost || handle.check_fence().is_err() {
-            return;
-        }
+    /// Archives the rest. Call when no client is served any more.
+    pub(crate) fn finish(self) {
         self.threads.into_iter().for_each(Threads::finish);
-        self.claim.into_iter().for_each(Claim::release);
     }
 }

@@ -3,9 +3,7 @@
 //! The files are made once, and stored where etcd stores them: in `fixtures/` of the data
 //! directory.
 
-use std::fs::{DirBuilder, OpenOptions};
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -98,7 +96,7 @@ fn make(
         "certificate-validity-bound-not-after" = %params.not_after,
         "automatically generate certificates"
     );
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    mainstay_env_os::create_private_directory(dir)?;
     // Write the key first: a start that finds both files makes none.
     write(key, &pair.serialize_pem())?;
     info!(path = %key.display(), "created key file");
@@ -111,8 +109,7 @@ fn make(
 /// half a file.
 fn write(path: &Path, text: &str) -> std::io::Result<()> {
     let part = path.with_extension("tmp");
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&part)?;
+    let mut file = mainstay_env_os::create_private_file(&part)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     std::fs::rename(&part, path)

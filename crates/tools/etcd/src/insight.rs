@@ -1,8 +1,7 @@
 //! The thread `insight`, which ends a period once a second (docs/design/insight.md).
 
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
@@ -10,7 +9,7 @@ use std::time::{Duration, Instant};
 use mainstay_config::Config;
 use mainstay_driver::{DiskState, Handle};
 use mainstay_env_os::{ProcessTimes, RunQueueWaits};
-use mainstay_insight::{Insight, Settings, bucket_of, now};
+use mainstay_insight::{Insight, Settings, bucket_of, contained, now};
 use mainstay_proto::mainstaypb::{self as pb, delay::Kind};
 use mainstay_types::{MemberId, Term};
 
@@ -28,7 +27,10 @@ const FILE_ROOM_BYTES: u64 = 32 << 20;
 pub(crate) fn new(config: &Config) -> Arc<Insight> {
     let insight = Arc::new(Insight::new(Settings::new(config), config.insight));
     let observer = Arc::clone(&insight);
-    mainstay_log::observe(Box::new(move |message, fields| observer.add_log_line(message, fields)));
+    mainstay_log::observe(Box::new(move |message, fields| {
+        // A log line about the panic would come here again. The metric counts it.
+        let _ = mainstay_env_os::contain("insight", || observer.add_log_line(message, fields));
+    }));
     insight
 }
 
@@ -43,7 +45,11 @@ impl Collector {
     pub(crate) fn start(insight: Arc<Insight>, handle: Handle) -> io::Result<Collector> {
         let ((stop, stopped), (alive, ended)) = (mpsc::channel(), mpsc::channel::<()>());
         std::thread::Builder::new().name("insight".into()).spawn(move || {
-            Thread::new(insight, handle).run(&stopped);
+            contained(|| load(&insight, &file_of(&handle)));
+            let run = || Thread::new(Arc::clone(&insight), handle.clone()).run(&stopped);
+            while contained(run).is_none()
+                && stopped.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout)
+            {}
             drop(alive);
         })?;
         Ok(Collector { stop, ended })
@@ -53,6 +59,19 @@ impl Collector {
     pub(crate) fn finish(self) {
         drop(self.stop);
         let _ = self.ended.recv_timeout(FINISH_TIMEOUT);
+    }
+}
+
+fn file_of(handle: &Handle) -> PathBuf {
+    handle.options().checksums_path().with_file_name("insight")
+}
+
+/// Takes over the past of the last process.
+fn load(insight: &Insight, path: &Path) {
+    if std::fs::metadata(path).is_ok_and(|found| found.len() < FILE_ROOM_BYTES)
+        && let Some((bytes, mut past)) = std::fs::read(path).ok().zip(insight.past())
+    {
+        past.load(&bytes);
     }
 }
 
@@ -72,12 +91,7 @@ struct Thread {
 
 impl Thread {
     fn new(insight: Arc<Insight>, handle: Handle) -> Thread {
-        let path = handle.options().checksums_path().with_file_name("insight");
-        if std::fs::metadata(&path).is_ok_and(|found| found.len() < FILE_ROOM_BYTES)
-            && let Some((bytes, mut past)) = std::fs::read(&path).ok().zip(insight.past())
-        {
-            past.load(&bytes);
-        }
+        let path = file_of(&handle);
         let (ended, times, syncs) =
             (Instant::now(), ProcessTimes::read(), handle.stats().wal_fsync.counts());
         Thread {
@@ -203,13 +217,7 @@ impl Thread {
             return Ok(());
         }
         let new = self.path.with_extension("new");
-        std::fs::File::options()
-            .create(true)
-            .write(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&new)?
-            .write_all(bytes)?;
+        mainstay_env_os::create_private_file(&new)?.write_all(bytes)?;
         std::fs::rename(new, &self.path)
     }
 }

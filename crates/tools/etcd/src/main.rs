@@ -30,7 +30,7 @@ use mainstay_config::{Config, Input, Loaded, LogFormat, greeting, load, to_path,
 static ALLOCATOR: mainstay_heap::MiMalloc = mainstay_heap::MiMalloc;
 
 fn main() -> ExitCode {
-    end_on_panic();
+    mainstay_env_os::exit_on_panic();
     disable_huge_pages();
     mainstay_env_os::prepare_process();
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
@@ -114,19 +114,6 @@ fn start(mut config: Config, args: &[String], notices: &[mainstay_config::Notice
         }
     }
 }
-
-/// Ends the process on a panic of any thread, with the panic's text on standard error and Go's exit
-/// code. After a panic the member's state may be wrong, and no client may get a reply from it.
-fn end_on_panic() {
-    let usual = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        usual(panic);
-        std::process::exit(PANIC_CODE);
-    }));
-}
-
-/// Exit code of a Go program that panicked.
-const PANIC_CODE: i32 = 2;
 
 /// Prints both texts and returns the exit code. A closed stream is ignored.
 fn print_texts(code: u8, stdout: &str, stderr: &str) -> ExitCode {

@@ -96,7 +96,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     // Probes and scrapes get responses from here on, with or without a quorum.
     let serving = server.serve()?;
     announce_listeners(config, &driver, &bound);
-    let serve = serve_clients(config, &mut driver, archive.as_mut(), |driver| {
+    let serve = serve_clients(&mut driver, archive.as_mut(), |driver| {
         ready.send_replace(true);
         driver.handle().start_lease_countdown();
         announce_ready(driver, &bound);
@@ -109,7 +109,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let is_handed_over = led && matches!(end, StopCause::Signal(_));
     handle.stop_lease_expiry();
     close_listeners(config, serving, is_handed_over);
-    archive.into_iter().for_each(|archive| archive.finish(&handle));
+    archive.into_iter().for_each(Archiving::finish);
     collector.finish();
     driver.stop();
     transport.stop();
@@ -135,9 +135,8 @@ fn open_archive(
     Ok(Some(archive))
 }
 
-/// Calls `accept` once clients may be served. Returns only when the archive forbids that.
+/// Calls `accept` once clients may be served. Returns only if the archive cannot start.
 async fn serve_clients(
-    config: &Config,
     driver: &mut Driver,
     archive: Option<&mut Archiving>,
     accept: impl FnOnce(&Driver),
@@ -146,15 +145,13 @@ async fn serve_clients(
         // The initial corruption check may have failed, so no client must be served.
         return std::future::pending().await;
     }
-    let Some(archive) = archive else {
-        accept(driver);
-        return std::future::pending().await;
-    };
-    if let Err(error) = archive.start(config, &driver.handle(), driver.is_new()).await {
+    if let Some(archive) = archive
+        && let Err(error) = archive.start(&driver.handle(), driver.is_new()).await
+    {
         return error;
     }
     accept(driver);
-    archive.lost(&driver.handle()).await
+    std::future::pending().await
 }
 
 /// Runs `serve` until a signal comes, or until the member ends by itself.

@@ -10,13 +10,13 @@ const PINS: &str = "MAINSTAY_TEST_PINS";
 #[test]
 fn a_panic_on_any_thread_ends_the_process() {
     if std::env::var_os(PANICS).is_some() {
-        super::end_on_panic();
+        mainstay_env_os::exit_on_panic();
         // Without the hook the panic would stay with its thread, and this process would end well.
         let _ = std::thread::spawn(|| panic!("on purpose")).join();
         return;
     }
     let out = rerun_test("tests::a_panic_on_any_thread_ends_the_process", PANICS);
-    assert_eq!(out.status.code(), Some(super::PANIC_CODE), "{out:?}");
+    assert_eq!(out.status.code(), Some(2), "{out:?}");
     assert!(String::from_utf8_lossy(&out.stderr).contains("on purpose"), "{out:?}");
 }
 

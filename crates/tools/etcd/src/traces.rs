@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use mainstay_client::{Client, Options};
 use mainstay_config::{Config, TracingConfig};
 use mainstay_env::Rng as _;
-use mainstay_env_os::OsRng;
+use mainstay_env_os::{OsRng, contain, contain_thread};
 use mainstay_insight::{Attribute, Insight, Trace};
 use mainstay_types::limits::TRACES_WAITING_MAX;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
@@ -28,17 +28,23 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Starts the thread, if tracing is on.
 pub(crate) fn start(config: &Config, insight: &Insight) -> io::Result<()> {
     let Some(config) = config.tracing.clone() else { return Ok(()) };
-    let (sender, traces) = mpsc::channel(TRACES_WAITING_MAX);
+    let (sender, mut traces) = mpsc::channel(TRACES_WAITING_MAX);
     // No call waits for the collector, so a full queue drops the trace.
     insight.tracer.get_or_init(|| Box::new(move |trace| drop(sender.try_send(trace))));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    std::thread::Builder::new()
-        .name("traces".into())
-        .spawn(move || runtime.block_on(run(&config, traces)))
-        .map(drop)
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .on_thread_start(contain_thread)
+        .enable_all()
+        .build()?;
+    let export = move || {
+        while let Err(error) = contain("traces", || runtime.block_on(run(&config, &mut traces))) {
+            tracing::warn!(address = config.address, %error, "failed to export traces");
+            std::thread::sleep(PAUSE);
+        }
+    };
+    std::thread::Builder::new().name("traces".into()).spawn(export).map(drop)
 }
 
-async fn run(config: &TracingConfig, mut traces: Receiver<Trace>) {
+async fn run(config: &TracingConfig, traces: &mut Receiver<Trace>) {
     let names =
         [("service.name", &config.service_name), ("service.instance.id", &config.instance_id)];
     let names = names.into_iter().filter(|(_, value)| !value.is_empty());

@@ -1,15 +1,15 @@
 //! The variables `ETCDCTL_*`, each of which stands for a global flag.
 
 use std::ffi::OsString;
-use std::path::Path;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory as _};
 use mainstay_cli::args::parse_with_matches;
-use mainstay_cli::etcdctl::{Command, Etcdctl, Global};
+use mainstay_cli::etcdctl::{Command, Etcdctl};
 use serde_json::json;
 
 use crate::error::Failure;
+use crate::kubeadm;
 use crate::output::print_error;
 
 const CONFLICT: &str = "conflicting environment variable is shadowed by corresponding \
@@ -56,24 +56,19 @@ pub(crate) fn apply(
     all.extend_from_slice(args);
     let (mut line, matches) = parse_with_matches::<Etcdctl>(&all)?;
     if line.global.kubeadm {
-        use_kubeadm(&mut line.global, is_given(&matches, "endpoints"));
+        kubeadm::use_member(&mut line.global, is_given(&matches, "endpoints"));
+    }
+    if let Command::Archive(command) = &mut line.command {
+        command.allow_missing_url();
+        command
+            .source_mut()
+            .filter(|_| line.global.kubeadm)
+            .map_or(Ok(()), kubeadm::use_archive)?;
     }
     if line.global.debug {
         program.get_arguments().for_each(|flag| print_flag(flag, &matches));
     }
     Ok((line, is_given(&matches, "command_timeout")))
-}
-
-/// Fills in what `--kubeadm` stands for. A flag that is given wins.
-fn use_kubeadm(flags: &mut Global, has_endpoints: bool) {
-    if !has_endpoints {
-        flags.endpoints = vec!["https://127.0.0.1:2379".to_owned()];
-    }
-    let file = |name: &str| Some(Path::new("/etc/kubernetes/pki/etcd").join(name));
-    flags.cacert = flags.cacert.take().or_else(|| file("ca.crt"));
-    if flags.cert.is_none() && flags.key.is_none() {
-        (flags.cert, flags.key) = (file("healthcheck-client.crt"), file("healthcheck-client.key"));
-    }
 }
 
 fn is_given(matches: &ArgMatches, id: &str) -> bool {

@@ -134,6 +134,10 @@ async fn show(session: &Session, line: &Show) -> Result<(), Failure> {
     match wants_json(session) {
         true if line.for_apply => print_line(&printable_json(&object.json())),
         true => print_line(&printable_json(&described())),
+        false if line.for_apply => {
+            let why = || format!("{} is no object: {}", printable(key), object.describe());
+            print_line(object.json_text().ok_or_else(|| Failure::error(why()))?.trim_end())
+        }
         false => print_line(object.text().trim_end_matches('\n')),
     }
     let masked = object

@@ -7,6 +7,7 @@ mod environment;
 mod error;
 mod insight;
 mod json;
+mod kubeadm;
 mod kv;
 mod leader;
 mod lease;
@@ -28,7 +29,7 @@ use std::process::ExitCode;
 
 use clap::CommandFactory as _;
 use error::Failure;
-use mainstay_cli::archive::LiveArchive;
+use mainstay_cli::archive::Archive;
 use mainstay_cli::args;
 use mainstay_cli::etcdctl::{
     Alarm, Auth, Check, Command, Endpoint, Etcdctl, Lease, Member, Role, Snapshot, Upgrade, User,
@@ -66,6 +67,14 @@ fn run(args: &[OsString]) -> Result<(), Failure> {
         return Ok(());
     }
     let (line, has_command_timeout) = environment::apply(args, &line.command, &matches)?;
+    if let Command::Archive(command) = &line.command
+        && !matches!(command, Archive::Undo(_))
+    {
+        return snapshot::run_etcdutl(|run| {
+            run.set_format(&line.global.write_out)?;
+            mainstay_etcdutl::archive::run(command, run)
+        });
+    }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -107,7 +116,7 @@ async fn dispatch(session: &Session, command: &Command) -> Result<(), Failure> {
         Command::Lease(Lease::KeepAlive(line)) => lease::keep_alive(session, line).await,
         Command::Lock(line) => lock::lock(session, line).await,
         Command::Elect(line) => lock::elect(session, line).await,
-        Command::Archive(LiveArchive::Undo(line)) => undo::run(session, line).await,
+        Command::Archive(Archive::Undo(line)) => undo::run(session, line).await,
         Command::Insight(command) => insight::run(session, command).await,
         Command::MakeMirror(line) => mirror::make_mirror(session, line).await,
         Command::Check(Check::Perf(line)) => check::perf(session, line).await,
@@ -149,7 +158,9 @@ async fn dispatch(session: &Session, command: &Command) -> Result<(), Failure> {
         Command::Snapshot(Snapshot::Save(line)) => snapshot::save(session, line).await,
         Command::Snapshot(Snapshot::Status(line)) => snapshot::status(session, line),
         Command::Snapshot(Snapshot::Restore(line)) => snapshot::restore(line),
-        // `text_of` has the output of these.
-        Command::Options | Command::Completion(_) | Command::Version => Ok(()),
+        // These need no session, and have run before.
+        Command::Archive(_) | Command::Options | Command::Completion(_) | Command::Version => {
+            Ok(())
+        }
     }
 }

@@ -144,7 +144,7 @@ impl Session {
             Duration::ZERO => GRPC_TIMEOUT,
             given => given,
         };
-        Options {
+        let options = Options {
             dial_timeout: timeout(line.dial_timeout),
             keepalive_time: line.keepalive_time,
             keepalive_timeout: timeout(line.keepalive_timeout),
@@ -162,7 +162,9 @@ impl Session {
             login: self.login.clone(),
             uses_proxy_variables: true,
             ..Default::default()
-        }
+        };
+        let requires_tls = self.login.is_some() && options.have_tls(&self.endpoints);
+        Options { requires_tls, ..options }
     }
 
     /// Runs a short command within `--command-timeout`.
@@ -192,7 +194,9 @@ fn not_connected(error: ConnectError) -> Failure {
         | ConnectError::NoReply
         | ConnectError::Unreachable(_) => Failure::error("context deadline exceeded"),
         ConnectError::File { .. } => Failure::bad_args(error.to_string()),
-        ConnectError::Endpoint(_) => Failure::new(BAD_CONNECTION, error.to_string()),
+        ConnectError::Endpoint(_) | ConnectError::Plain(_) => {
+            Failure::new(BAD_CONNECTION, error.to_string())
+        }
     }
 }
 

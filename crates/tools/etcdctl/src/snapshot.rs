@@ -186,7 +186,7 @@ pub(crate) fn defrag(data_dir: &Path) -> Result<(), Failure> {
 }
 
 /// Runs a command of etcdutl.
-fn run_etcdutl(
+pub(crate) fn run_etcdutl(
     command: impl FnOnce(&mut Context<'_>) -> Result<(), etcdutl::Failure>,
 ) -> Result<(), Failure> {
     let (mut out, mut log) = (io::stdout(), io::stderr());

@@ -1,274 +1,192 @@
 //! The command `archive undo`, which puts keys of a past moment back into a live cluster.
 //!
-//! The command only uses ranges and transactions, so it works with Go's etcd too.
+//! The command only uses ranges and transactions, so it works with Go's etcd too. Each key gets a
+//! revision of its own, because a watch of Kubernetes resumes behind the last revision that it saw.
+
+mod cluster;
+mod kubernetes;
+mod metadata;
+mod plan;
+mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use bytes::Bytes;
 use mainstay_cli::archive::Undo;
 use mainstay_cli::json::{Json, Object};
-use mainstay_client::Client;
-use mainstay_etcdutl::archive::{Past, Selector, show_key};
-use mainstay_proto::etcdserverpb as pb;
-use mainstay_proto::mvccpb::KeyValue;
-use mainstay_types::limits::TXN_OPS_DEFAULT;
-use pb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pb::request_op::Request;
-use tonic::{Code, Status};
+use mainstay_etcdutl::archive::{Past, Selector, last_revision_with, show_key};
+use mainstay_objects::printable_text;
+use tonic::Code;
 
 use crate::error::Failure;
-use crate::output::{OutputFormat, print_line};
+use crate::output::{OutputFormat, print_error, print_line};
 use crate::session::Session;
+use cluster::Cluster;
+use metadata::{Metadata, NAMESPACES};
+use plan::{Action, Step};
 
-/// Keys of one read of the cluster.
-const PAGE_KEYS: i64 = 500;
-/// Bytes of keys and values in one transaction, unless it has only one key.
-const TXN_BYTES: usize = 1 << 20;
-
-/// What the command does with a key that differs from the past.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Action {
-    PutBack,
-    Overwrite,
-    Delete,
-    SkipLease,
-    SkipChanged,
-    SkipCreated,
-    /// The key has changed between the plan and the write.
-    Conflict,
-    /// The user may not write the key, or its transaction is too large.
-    Refused,
-}
-
-impl Action {
-    fn words(self) -> &'static str {
-        match self {
-            Action::PutBack => "put back",
-            Action::Overwrite => "overwrite",
-            Action::Delete => "delete",
-            Action::SkipLease => "skip, has a lease",
-            Action::SkipChanged => "skip, needs --changed",
-            Action::SkipCreated => "skip, needs --created",
-            Action::Conflict => "conflict, changed just now",
-            Action::Refused => "refused by the cluster",
-        }
-    }
-
-    fn writes(self) -> bool {
-        self <= Action::Delete
-    }
-}
-
-struct Step {
-    action: Action,
-    /// The key as it was, or as it is if it did not exist.
-    kv: KeyValue,
-    /// The mod revision in the cluster, or 0 if the key is missing there.
-    seen: i64,
-    refusal: Option<Status>,
-}
+/// Time between two stages, in which the garbage collector of Kubernetes sees the earlier one.
+const STAGE_PAUSE: Duration = Duration::from_secs(2);
+/// Time in which Kubernetes may delete an object again, before the keys are read once more.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(session: &Session, line: &Undo) -> Result<(), Failure> {
-    let selector = Selector::new(&line.selection)
-        .ok_or_else(|| Failure::bad_args("choose keys with --prefix or --match"))?;
+    let selector = Selector::new(&line.selection).map_err(failure)?;
+    let selector = selector
+        .ok_or_else(|| Failure::bad_args("choose keys with --namespace, --prefix or --match"))?;
     // Before the replay, which may take minutes.
-    let client = session.client().await?;
-    let (wanted, chosen) = (line.clone(), selector.clone());
-    let past = tokio::task::spawn_blocking(move || {
-        let past = Past::open(&wanted.source, wanted.moment, &wanted.scratch)?;
-        anyhow::Ok((past.read(&chosen)?, past.cluster, past.revision()))
-    });
-    let past = past.await.expect("the replay does not panic");
-    let (old, cluster, revision) = past.map_err(|error| Failure::error(format!("{error:#}")))?;
+    let cluster = Cluster { session, client: session.client().await? };
+    let past = open_past(&cluster, line).await?;
     let mut live = BTreeMap::new();
-    let header =
-        scan(session, &client, &selector, |kv| live.insert(kv.key.clone(), kv).is_none()).await?;
-    if let Some(theirs) = cluster.filter(|id| *id != header.cluster_id && !line.force) {
+    let header = cluster.scan(&selector, |kv| live.insert(kv.key.clone(), kv).is_none()).await?;
+    if let Some(theirs) = past.cluster.filter(|id| *id != header.cluster_id && !line.force) {
         return Err(Failure::error(format!(
             "the archive is of cluster {theirs:x}, and the endpoint of {:x}: check both, or give --force",
             header.cluster_id
         )));
     }
-    let mut steps = plan(old, live, line);
-    if !line.force {
-        check_encryption(session, &client, &steps).await?;
+    let mut steps = plan::steps(past.read(&selector).map_err(failure)?, live, line);
+    kubernetes::arrange(&mut steps);
+    kubernetes::check(&cluster, &past, &steps, line.force).await?;
+    services::check(&cluster, &steps).await?;
+    if line.apply {
+        let written = async {
+            write(&cluster, &mut steps).await?;
+            read_again(&cluster, &selector, &mut steps).await
+        };
+        written.await.map_err(|it| Failure {
+            message: format!("{}; a second run continues", it.message),
+            ..it
+        })?;
     }
-    let written = if line.apply { write(session, &client, &mut steps).await } else { Ok(()) };
-    written.map_err(|it| Failure {
-        message: format!("{}; a second run continues", it.message),
-        ..it
-    })?;
-    print(session, &steps, revision, line.apply);
-    if let Some((key, status)) =
-        steps.iter().find_map(|it| Some((&it.kv.key, it.refusal.as_ref()?)))
-    {
-        let (key, why) = (show_key(key), status.message());
-        return Err(Failure::error(format!("some keys were refused, such as {key}: {why}")));
+    print(session, &steps, past.revision(), line.apply);
+    if !line.apply && line.moment.to_time.is_some() {
+        print_error(&format!("to write this plan, give --to-revision {} --apply", past.revision()));
     }
-    if steps.iter().any(|step| step.action == Action::Conflict) {
-        return Err(Failure::error(
-            "some keys have changed meanwhile; a second run plans them anew",
-        ));
-    }
-    Ok(())
+    result(&steps)
 }
 
-/// Passes the selected keys of the cluster to `visit` while it returns true. Returns a header.
-async fn scan(
-    session: &Session,
-    client: &Client,
-    selector: &Selector,
-    mut visit: impl FnMut(KeyValue) -> bool,
-) -> Result<pb::ResponseHeader, Failure> {
-    let mut header = pb::ResponseHeader::default();
-    for range in selector.ranges() {
-        // Pages may have different revisions. Each write compares the revision of its own key.
-        let mut request = pb::RangeRequest { limit: PAGE_KEYS, ..range };
-        loop {
-            let page = session.with_command_timeout(client.kv().range(request.clone())).await?;
-            let page = page.into_inner();
-            header = page.header.unwrap_or(header);
-            for kv in page.kvs {
-                request.key = [&kv.key[..], &[0]].concat().into();
-                if selector.has(&kv.key) && !visit(kv) {
-                    return Ok(header);
-                }
+fn failure(error: impl std::fmt::Display) -> Failure {
+    Failure::error(printable_text(&format!("{error:#}")))
+}
+
+async fn blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, Failure> {
+    tokio::task::spawn_blocking(work).await.map_err(failure)?.map_err(failure)
+}
+
+/// Replays the archive to the wanted moment, or else to the one before the namespace was deleted.
+async fn open_past(cluster: &Cluster<'_>, line: &Undo) -> Result<Past, Failure> {
+    let Undo { source, mut moment, selection, scratch, .. } = line.clone();
+    let has_moment = moment.to_time.is_some() || moment.to_revision.is_some() || moment.latest;
+    if let Some(name) = selection.namespace.filter(|_| !has_moment) {
+        let key = format!("{NAMESPACES}{name}").into_bytes();
+        let is_alive =
+            |key: &[u8], value: &[u8]| Metadata::of(key, value).is_none_or(|it| !it.is_deleted);
+        let exists = cluster.get(&key).await?.is_some_and(|kv| is_alive(&key, &kv.value));
+        let (now, (source, scratch)) =
+            (cluster.revision(&key).await?, (source.clone(), scratch.clone()));
+        let find =
+            move || last_revision_with((&source, &scratch), (&key, now), |it| is_alive(&key, it));
+        moment.to_revision = blocking(find).await?;
+        match moment.to_revision {
+            // The user may mean a later mistake, and would get the objects of an earlier namespace.
+            Some(before) if exists => {
+                return Err(Failure::error(format!(
+                    "namespace {name} exists: give --to-revision {before} for the moment before its \
+                     last deletion, or another moment"
+                )));
             }
-            if !page.more {
-                break;
+            Some(before) => {
+                print_error(&format!("namespace {name} was deleted at revision {}", before + 1))
             }
+            None => {}
         }
     }
-    Ok(header)
-}
-
-/// Returns a step for each key that differs. Older keys come first, so that namespaces, CRDs and
-/// owners are back before what depends on them.
-fn plan(mut old: Vec<KeyValue>, mut live: BTreeMap<Bytes, KeyValue>, line: &Undo) -> Vec<Step> {
-    old.sort_by_key(|kv| kv.create_revision);
-    let mut steps = Vec::new();
-    for kv in old {
-        let now = live.remove(&kv.key);
-        let action = match &now {
-            Some(now) if now.value == kv.value => continue,
-            // Without its lease a lock would never end.
-            _ if kv.lease != 0 || now.as_ref().is_some_and(|now| now.lease != 0) => {
-                Action::SkipLease
-            }
-            None => Action::PutBack,
-            Some(_) if line.changed => Action::Overwrite,
-            Some(_) => Action::SkipChanged,
-        };
-        steps.push(Step { action, kv, seen: now.map_or(0, |now| now.mod_revision), refusal: None });
-    }
-    for kv in live.into_values() {
-        let action = match (kv.lease, line.created) {
-            (0, true) => Action::Delete,
-            (_, true) => Action::SkipLease,
-            (_, false) => Action::SkipCreated,
-        };
-        steps.push(Step { action, seen: kv.mod_revision, kv, refusal: None });
-    }
-    steps
-}
-
-/// Returns the first `count` parts of a text, each with the separator behind it.
-fn head(bytes: &[u8], separator: u8, count: usize) -> &[u8] {
-    let parts = bytes.split_inclusive(|byte| *byte == separator).take(count);
-    &bytes[..parts.filter(|part| part.ends_with(&[separator])).map(<[u8]>::len).sum()]
-}
-
-/// Refuses values that kube-apiserver has encrypted with a key that no live value of their
-/// resource uses. One such Secret makes every list of Secrets fail.
-async fn check_encryption(
-    session: &Session,
-    client: &Client,
-    steps: &[Step],
-) -> Result<(), Failure> {
-    let put =
-        steps.iter().filter(|step| matches!(step.action, Action::PutBack | Action::Overwrite));
-    let encrypted = put.filter(|step| step.kv.value.starts_with(b"k8s:enc:"));
-    // Such as `/registry/secrets/` and `k8s:enc:aescbc:v1:key1:`.
-    let needed: BTreeSet<_> =
-        encrypted.map(|it| (head(&it.kv.key, b'/', 3), head(&it.kv.value, b':', 5))).collect();
-    for (resource, key) in needed {
-        let mut is_used = false;
-        scan(session, client, &Selector::of_key(resource, true), |kv| {
-            is_used = kv.value.starts_with(key);
-            !is_used
-        })
-        .await?;
-        if !is_used {
-            let (resource, key) = (show_key(resource), show_key(key));
-            return Err(Failure::error(format!(
-                "values below {resource} are encrypted as {key}, and no live value is: check that \
-                 kube-apiserver still has that key, and give --force"
-            )));
-        }
-    }
-    Ok(())
+    let past = blocking(move || Past::open(&source, moment, &scratch)).await?;
+    past.doubt.clone().map_or(Ok(past), |why| Err(Failure::error(why)))
 }
 
 /// Writes the steps in their order, and marks those whose key has changed since the plan.
-async fn write(session: &Session, client: &Client, steps: &mut [Step]) -> Result<(), Failure> {
-    let mut steps: Vec<&mut Step> = steps.iter_mut().filter(|step| step.action.writes()).collect();
-    let mut rest = &mut steps[..];
-    while !rest.is_empty() {
-        let mut bytes = 0;
-        let fitting = rest.iter().take(TXN_OPS_DEFAULT).take_while(|step| {
-            bytes += 2 * step.kv.key.len() + step.kv.value.len();
-            bytes <= TXN_BYTES
-        });
-        let count = fitting.count().max(1);
-        let (batch, later) = rest.split_at_mut(count);
-        rest = later;
-        // The cluster may also have lower limits. The single writes report any other error.
-        if matches!(transact(session, client, batch).await, Ok(Ok(true))) {
+async fn write(cluster: &Cluster<'_>, steps: &mut [Step]) -> Result<(), Failure> {
+    services::reserve_node_ports(cluster, steps).await?;
+    let (progress, mut stage) = (mainstay_cli::progress::percent(), None);
+    for at in 0..steps.len() {
+        progress.set_position((at * 100 / steps.len()) as u64);
+        let step = &mut steps[at];
+        if !step.action.writes() {
             continue;
         }
-        for step in batch.chunks_mut(1) {
-            match transact(session, client, step).await? {
-                Ok(true) => {}
-                Ok(false) => step[0].action = Action::Conflict,
-                Err(status)
-                    if matches!(status.code(), Code::InvalidArgument | Code::PermissionDenied) =>
-                {
-                    step[0].refusal = Some(status);
-                    step[0].action = Action::Refused;
-                }
-                Err(status) => return Err(status.into()),
+        if stage.replace(step.stage).is_some_and(|before| before != step.stage) {
+            tokio::time::sleep(STAGE_PAUSE).await;
+        }
+        let value = (step.action != Action::Delete).then(|| step.kv.value.clone());
+        match cluster.replace(&step.kv.key, step.seen, value).await? {
+            Ok(Some(revision)) => step.written = Some(revision),
+            Ok(None) => step.action = Action::Conflict,
+            Err(status)
+                if matches!(status.code(), Code::InvalidArgument | Code::PermissionDenied) =>
+            {
+                (step.action, step.refusal) = (Action::Refused, Some(status))
             }
+            Err(status) => return Err(status.into()),
+        }
+        if step.written.is_none() {
+            kubernetes::skip_orphans(&mut steps[at..]);
         }
     }
     Ok(())
 }
 
-/// Writes all steps if no key has changed, and returns whether it has.
-async fn transact(
-    session: &Session,
-    client: &Client,
-    steps: &[&mut Step],
-) -> Result<Result<bool, Status>, Failure> {
-    let mut txn = pb::TxnRequest::default();
-    for Step { action, kv, seen, .. } in steps.iter().map(|step| &**step) {
-        let (key, value) = (kv.key.clone(), kv.value.clone());
-        txn.compare.push(pb::Compare {
-            result: CompareResult::Equal.into(),
-            target: CompareTarget::Mod.into(),
-            key: key.clone(),
-            target_union: Some(TargetUnion::ModRevision(*seen)),
-            range_end: Bytes::new(),
-        });
-        let request = match action {
-            Action::Delete => {
-                Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
-            }
-            _ => Request::RequestPut(pb::PutRequest { key, value, ..Default::default() }),
-        };
-        txn.success.push(pb::RequestOp { request: Some(request) });
+/// Marks the keys that were written, and have been deleted since.
+async fn read_again(
+    cluster: &Cluster<'_>,
+    selector: &Selector,
+    steps: &mut [Step],
+) -> Result<(), Failure> {
+    let is_put = |step: &&mut Step| step.written.is_some() && step.action != Action::Delete;
+    let mut put: BTreeMap<_, _> =
+        steps.iter_mut().filter(is_put).map(|it| (it.kv.key.clone(), it)).collect();
+    if put.values().any(|step| step.old.is_some()) {
+        let _waiting =
+            mainstay_cli::progress::wait("watching whether Kubernetes keeps the objects");
+        tokio::time::sleep(SETTLE_TIME).await;
     }
-    let response = session.with_command_timeout(async { Ok(client.kv().txn(txn).await) }).await?;
-    Ok(response.map(|response| response.into_inner().succeeded))
+    let mut kept = BTreeSet::new();
+    let visit = |kv: mainstay_proto::mvccpb::KeyValue| {
+        let is_ours = put.get(&kv.key).is_some_and(|step| Some(kv.create_revision) <= step.written);
+        if is_ours && Metadata::of(&kv.key, &kv.value).is_none_or(|it| !it.is_deleted) {
+            kept.insert(kv.key);
+        }
+        true
+    };
+    cluster.scan(selector, visit).await?;
+    put.retain(|key, _| !kept.contains(key));
+    put.into_values().for_each(|step| step.action = Action::DeletedAgain);
+    Ok(())
+}
+
+/// Fails if a key is not as the plan wanted it.
+fn result(steps: &[Step]) -> Result<(), Failure> {
+    let has = |action| steps.iter().any(|step| step.action == action);
+    let refused = steps.iter().find_map(|step| Some((&step.kv.key, step.refusal.as_ref()?)));
+    Err(match refused {
+        Some((key, status)) => failure(format!(
+            "some keys were refused, such as {}: {}",
+            show_key(key),
+            status.message()
+        )),
+        None if has(Action::DeletedAgain) => Failure::error(
+            "some keys were deleted again. Under Kubernetes, select their owners too, restart \
+             kube-controller-manager, and run this command again",
+        ),
+        None if has(Action::Conflict) => Failure::error(
+            "some keys have changed meanwhile, or a controller has created them anew; a second run \
+             plans them anew",
+        ),
+        None => return Ok(()),
+    })
 }
 
 fn print(session: &Session, steps: &[Step], revision: i64, is_applied: bool) {

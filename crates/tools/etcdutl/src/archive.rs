@@ -11,25 +11,32 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
-use mainstay_archive::{format_time, free_revision, is_superseded};
+use anyhow::{Context as _, anyhow, bail, ensure};
+use mainstay_archive::{Scope, format_time, free_revision, is_superseded};
 use mainstay_cli::archive::{Archive, Export, Get, Promote, Prune, Verify};
 use mainstay_cli::json::{Object, message_fields};
 use mainstay_cli::{duration, standby};
 use mainstay_env::Clock as _;
+use mainstay_objects::printable_text;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::format_bytes;
+use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 
 use crate::context::OutputFormat;
-use crate::{Context, Failure, encryption};
-use past::{Opened, scratch_directory};
+use crate::scratch::ScratchFile;
+use crate::{Context, Failure};
+use past::{Opened, scratch_file, warn};
 
-pub use past::{Past, SnapshotCopy};
+pub use past::{Past, SnapshotCopy, last_revision_with};
 pub use selection::{Selector, show_key};
 
-pub(crate) fn run(command: &Archive, run: &mut Context<'_>) -> Result<(), Failure> {
+/// Runs a command that needs no cluster.
+///
+/// # Errors
+/// The archive cannot be read, or does not have what is asked for.
+pub fn run(command: &Archive, run: &mut Context<'_>) -> Result<(), Failure> {
     run.refuse_protobuf()?;
-    Ok(match command {
+    let result = match command {
         Archive::Status(source) => status::run(source, run),
         Archive::Export(line) => export(line, run),
         Archive::Changes(line) => changes::run(line, run),
@@ -37,7 +44,10 @@ pub(crate) fn run(command: &Archive, run: &mut Context<'_>) -> Result<(), Failur
         Archive::Verify(line) => verify(line, run),
         Archive::Prune(line) => prune(line, run),
         Archive::Promote(line) => promote(line, run),
-    }?)
+        Archive::Undo(_) => Err(anyhow!("undo writes to a cluster: run etcdctl archive undo")),
+    };
+    // An error may quote a response of the store.
+    result.map_err(|error| Failure::error(printable_text(&format!("{error:#}"))))
 }
 
 /// Prints a result as JSON, or else as text.
@@ -47,9 +57,11 @@ fn print(run: &mut Context<'_>, json: Object, text: &str) {
 }
 
 fn export(line: &Export, run: &mut Context<'_>) -> anyhow::Result<()> {
+    let file = line.file.as_deref().context("give the name of the file to write")?;
     let (target, opened) = (past::target(line.moment)?, Opened::new(&line.source)?);
-    let part = encryption::beside(&line.file)?;
-    let replay = opened.replay(target, part.path())?;
+    let part = ScratchFile::for_name(file)?;
+    let replay = opened.replay(target, &part.path)?;
+    past::doubt(&replay, target).into_iter().for_each(warn);
     let (reached, has_alarms) = (replay.reached(), !replay.machine().alarms().list(0).is_empty());
     let highest = opened.timelines.iter().map(|it| it.last.bound.revision).max().unwrap_or(0);
     let revision = match line.bump_revision {
@@ -57,8 +69,8 @@ fn export(line: &Export, run: &mut Context<'_>) -> anyhow::Result<()> {
         None => free_revision(highest, run.clock.wall()),
     };
     replay.into_snapshot(revision)?;
-    encryption::give_name(part, &line.file)?;
-    let (time, file) = (format_time(reached.time), line.file.display());
+    part.give_name(file)?;
+    let (time, file) = (format_time(reached.time), file.display());
     let mut text = format!("exported revision {} of {time} to {file}", reached.revision);
     if has_alarms {
         text.push_str("; its alarms are dropped");
@@ -75,8 +87,10 @@ fn export(line: &Export, run: &mut Context<'_>) -> anyhow::Result<()> {
 }
 
 fn get(line: &Get, run: &mut Context<'_>) -> anyhow::Result<()> {
+    let key = line.key.as_deref().context("give a key")?;
     let past = Past::open(&line.source, line.moment, &line.scratch)?;
-    let mut kvs = past.read(&Selector::of_key(line.key.as_bytes(), line.prefix))?;
+    past.doubt.iter().for_each(warn);
+    let mut kvs = past.read(&Selector::of_key(key.as_bytes(), line.prefix))?;
     if line.keys_only {
         kvs.iter_mut().for_each(|kv| kv.value.clear());
     }
@@ -96,18 +110,24 @@ fn get(line: &Get, run: &mut Context<'_>) -> anyhow::Result<()> {
 }
 
 fn verify(line: &Verify, run: &mut Context<'_>) -> anyhow::Result<()> {
-    let (opened, scratch) = (Opened::new(&line.source)?, scratch_directory(&line.scratch)?);
-    let timeline = opened.newest()?;
+    let (opened, scratch) = (Opened::new(&line.source)?, scratch_file(&line.scratch)?);
+    let (timeline, begun) = (opened.newest()?, run.clock.wall());
     // A newer timeline that cannot be read must not pass for the verification of an older one.
     ensure!(
         line.source.timeline.is_some() || opened.is_newest(timeline),
         "the newest timeline cannot be read"
     );
-    let place = ((&opened.disk, &*scratch.path().join("db")), &run.clock as _);
+    let scope = match (line.all, line.accept) {
+        (true, _) => Scope::All,
+        (_, true) => Scope::Accept,
+        _ => Scope::New,
+    };
+    let place = ((&opened.disk, &*scratch.path), &run.clock as _);
     let verified =
-        mainstay_archive::verify(&opened.archive, timeline, line.all, place, &past::progress())?;
+        mainstay_archive::verify(&opened.archive, timeline, scope, place, &past::progress())?;
+    verified.locked.iter().for_each(|error| warn(format_args!("a base was left out: {error}")));
     if let Some(error) = &verified.not_recorded {
-        run.print_error(&format!("warning: the result is not noted in the archive: {error}"));
+        warn(format_args!("the result is not noted in the archive: {error}"));
     }
     let (number, end, took) = (timeline.listing.number, verified.end, verified.verification.took);
     let (time, compared) = (format_time(end.time), verified.bases_compared);
@@ -120,6 +140,16 @@ fn verify(line: &Verify, run: &mut Context<'_>) -> anyhow::Result<()> {
     let json = Object::default().number("timeline", number).number("revision", end.revision);
     let json = json.text("time", &time).number("basesCompared", compared as u64);
     print(run, json.number("restoreMilliseconds", took), &text);
+    let usual = line.source.timeline.map_or(ARCHIVE_LAG_SECONDS_MAX, |_| 0);
+    let max_age = line.max_age.unwrap_or(Duration::from_secs(usual));
+    let complete_until = timeline.last.complete_until();
+    let age = begun.saturating_sub(Duration::from_millis(complete_until));
+    ensure!(
+        max_age.is_zero() || age <= max_age,
+        "the archive may lack all writes since {}: see the log of the members. For a cluster that \
+         has stopped, give --max-age=0",
+        format_time(complete_until)
+    );
     Ok(())
 }
 

@@ -296,17 +296,6 @@ pub(crate) fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Gives a file the owner of another one, so that etcd can still use files that root has repaired.
-/// Errors are ignored: some file systems have no owners, and some users may not change them.
-pub(crate) fn copy_owner(of: &Path, to: &Path) {
-    use std::os::unix::fs::{MetadataExt as _, chown};
-    if let (Ok(wanted), Ok(is)) = (std::fs::metadata(of), std::fs::metadata(to))
-        && (wanted.uid(), wanted.gid()) != (is.uid(), is.gid())
-    {
-        let _ = chown(to, Some(wanted.uid()), Some(wanted.gid()));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,8 +8,8 @@ use mainstay_cli::json::Object;
 use mainstay_types::format_bytes;
 
 use crate::data_dir::{
-    DataDir, copy_owner, directory_of, lock_db, open_db, open_member_db, path_error,
-    remove_checksums, to_failure,
+    DataDir, directory_of, lock_db, open_db, open_member_db, path_error, remove_checksums,
+    to_failure,
 };
 use crate::{Context, Failure};
 
@@ -48,7 +48,6 @@ fn defragment(run: &mut Context<'_>, dir: &DataDir) -> Result<(), Failure> {
             return Err(failure);
         }
     };
-    copy_owner(&dir.db, &next);
     remove_checksums(run, &dir.db)?;
     run.disk.rename(&next, &dir.db).map_err(|e| path_error("rename", &next, &e))?;
     let directory = directory_of(&dir.db);

@@ -2,19 +2,18 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use mainstay_archive::Cipher as _;
 use mainstay_keys::Keys;
-use tempfile::NamedTempFile;
+
+use crate::scratch::ScratchFile;
 
 /// The plain form of a snapshot file.
 pub(crate) struct Plain {
     pub(crate) path: PathBuf,
-    /// A decrypted copy. It has no name, so it goes away however the program ends.
-    _copy: Option<File>,
+    _copy: Option<ScratchFile>,
 }
 
 impl Plain {
@@ -27,9 +26,9 @@ impl Plain {
             }
             return Ok(Plain { path: file.to_owned(), _copy: None });
         };
-        let mut copy = tempfile::tempfile().context("no temporary file can be made in TMPDIR")?;
-        decrypt(file, keys, &mut copy)?;
-        Ok(Plain { path: format!("/proc/self/fd/{}", copy.as_raw_fd()).into(), _copy: Some(copy) })
+        let mut copy = ScratchFile::new(None)?;
+        decrypt(file, keys, &mut copy.file)?;
+        Ok(Plain { path: copy.path.clone(), _copy: Some(copy) })
     }
 }
 
@@ -42,31 +41,7 @@ pub(crate) fn decrypt(file: &Path, keys: &Path, to: &mut File) -> anyhow::Result
 
 /// Runs `encryption decrypt`.
 pub(crate) fn decrypt_to(from: &Path, to: &Path, keys: &Path) -> anyhow::Result<()> {
-    let mut part = beside(to)?;
-    decrypt(from, keys, part.as_file_mut())?;
-    give_name(part, to)
-}
-
-/// Returns a temporary file in the directory of a file that does not exist yet.
-pub(crate) fn beside(path: &Path) -> anyhow::Result<NamedTempFile> {
-    if path.exists() {
-        bail!("{} is there already", path.display());
-    }
-    let made = tempfile::Builder::new().suffix(".part").tempfile_in(directory_of(path));
-    let made = made.inspect(|file| crate::interrupt::remove_at_signal(file.path()));
-    made.with_context(|| format!("{} cannot be written", path.display()))
-}
-
-/// Syncs a temporary file, and gives it a name that nothing has.
-pub(crate) fn give_name(part: NamedTempFile, path: &Path) -> anyhow::Result<()> {
-    let name = || {
-        File::open(part.path())?.sync_all()?;
-        part.persist_noclobber(path)?;
-        File::open(directory_of(path))?.sync_all()
-    };
-    name().with_context(|| format!("{} cannot be written", path.display()))
-}
-
-fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."))
+    let mut plain = ScratchFile::for_name(to)?;
+    decrypt(from, keys, &mut plain.file)?;
+    plain.give_name(to)
 }

@@ -12,13 +12,13 @@ mod dump_logs;
 mod encryption;
 mod error;
 mod hashkv;
-mod interrupt;
 mod migrate;
 mod page_file;
 mod progress;
 mod protobuf_text;
 mod recover;
 mod repair;
+mod scratch;
 pub mod snapshot;
 mod v2store;
 mod verify;
@@ -41,7 +41,7 @@ use mainstay_cli::etcdutl::{
 /// Parses a command line and runs the command. `called` is the name by which the program was
 /// called.
 pub fn run(called: &OsStr, args: &[OsString], run: &mut Context<'_>) -> Result<(), Failure> {
-    let line: Etcdutl = match args::parse(&with_program_command(called, args)) {
+    let mut line: Etcdutl = match args::parse(&with_program_command(called, args)) {
         Ok(line) => line,
         Err(NoCommand::Usage(error)) => return Err(error.into()),
         Err(NoCommand::Help(help)) => {
@@ -49,6 +49,9 @@ pub fn run(called: &OsStr, args: &[OsString], run: &mut Context<'_>) -> Result<(
             return Ok(());
         }
     };
+    if let Command::Archive(command) = &mut line.command {
+        command.allow_missing_url();
+    }
     run.set_format(&line.write_out)?;
     run.lock_timeout = line.timeout;
     match &line.command {

@@ -97,7 +97,8 @@ impl Proxy {
         let Settings { endpoints, upstream, pings, own, logs_calls, .. } = settings;
         let upstream = Rc::new(Upstream::start(&endpoints, upstream, pings)?);
         if let Some(interval) = settings.sync_interval {
-            spawn_local(sync_endpoints(Rc::clone(&upstream), interval));
+            let requires_tls = upstream.options().have_tls(&endpoints);
+            spawn_local(sync_endpoints(Rc::clone(&upstream), interval, requires_tls));
         }
         let (namespace, counts) = (Namespace(settings.namespace.into()), Rc::<Metrics>::default());
         let kv =
@@ -134,8 +135,9 @@ impl Proxy {
     }
 }
 
-/// Reads the member list at each interval, and updates the endpoints.
-async fn sync_endpoints(upstream: Rc<Upstream>, interval: Duration) {
+/// Reads the member list at each interval, and updates the endpoints. With `requires_tls`, the
+/// credentials of clients go to no plain one.
+async fn sync_endpoints(upstream: Rc<Upstream>, interval: Duration, requires_tls: bool) {
     loop {
         tokio::time::sleep(interval).await;
         let request = pb::MemberListRequest { linearizable: true };
@@ -147,6 +149,9 @@ async fn sync_endpoints(upstream: Rc<Upstream>, interval: Duration) {
                 .into_iter()
                 .filter(|member| !member.name.is_empty() && !member.is_learner)
                 .flat_map(|member| member.client_ur_ls)
+                .filter(|url| {
+                    !requires_tls || upstream.options().have_tls(std::slice::from_ref(url))
+                })
                 .collect(),
             Err(refusal) => {
                 tracing::warn!(error = %refusal.status(), "the members could not be asked for");

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use mainstay_insight::{group_of, now};
-use mainstay_objects::Object;
+use mainstay_objects::{DecodeError, Object};
 use mainstay_proto::mainstaypb::{self as pb, keys_request::Order};
 use serde_json::{Value, json};
 
@@ -131,7 +131,8 @@ async fn read_values(source: &Source) -> Result<Values, Error> {
 impl Values {
     fn add(&mut self, key: &[u8], value: &[u8]) {
         let object = Object::decode(key, value, 0);
-        if let Some(error) = object.error() {
+        // kube-apiserver reads deeper values than our decoders do.
+        if let Some(error) = object.error().filter(|error| *error != DecodeError::TooDeep) {
             self.undecodable_count += 1;
             if self.undecodable.len() < UNDECODABLE_KEYS_MAX {
                 self.undecodable.push((Bytes::copy_from_slice(key), error.to_string()));

@@ -13,6 +13,10 @@ use crate::{Content, Object, masked};
 const IGNORED: [&str; 2] = ["metadata.resourceVersion", "metadata.managedFields"];
 /// Longest text of a value in a change, in characters.
 const SHOWN_CHARS_MAX: usize = 60;
+/// Longest path of a change, in bytes. Each change has a copy of all names above it.
+const PATH_BYTES_MAX: usize = 300;
+/// Changes between two revisions after which the comparison ends.
+const CHANGES_MAX: usize = 1000;
 /// Unchanged lines before and after changed ones.
 const CONTEXT_LINES: usize = 3;
 /// Time after which a comparison of lines gives a coarser result.
@@ -60,7 +64,7 @@ impl std::fmt::Display for Line {
 }
 
 impl Object {
-    /// Returns the fields that differ from an `older` revision.
+    /// Returns the fields that differ from an `older` revision; at most a thousand.
     pub fn changes(&self, older: &Object) -> Vec<Change> {
         let is_masked = self.is_masked || older.is_masked;
         let mut changes = Vec::new();
@@ -119,7 +123,7 @@ impl Object {
 
 /// Adds the changes below `path`. With `by_name`, items of lists are matched by their names.
 fn compare(path: &str, pair: [Option<&Value>; 2], by_name: bool, changes: &mut Vec<Change>) {
-    if pair[0] == pair[1] || IGNORED.contains(&path) {
+    if changes.len() >= CHANGES_MAX || pair[0] == pair[1] || IGNORED.contains(&path) {
         return;
     }
     let children = match pair {
@@ -138,8 +142,10 @@ fn compare(path: &str, pair: [Option<&Value>; 2], by_name: bool, changes: &mut V
     };
     let [old, new]: &[BTreeMap<String, &Value>; 2] = &children;
     for step in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+        let room = PATH_BYTES_MAX.saturating_sub(path.len());
+        let cut = if step.len() > room && !path.ends_with('…') { "…" } else { "" };
         compare(
-            &format!("{path}{step}"),
+            &format!("{path}{}{cut}", &step[..step.floor_char_boundary(room)]),
             [old, new].map(|it| it.get(step).copied()),
             by_name,
             changes,

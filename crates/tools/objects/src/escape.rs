@@ -2,11 +2,7 @@
 
 use std::fmt::Write as _;
 
-/// Returns whether a character is a control, is invisible, or changes the direction of text.
-fn is_harmful(letter: char) -> bool {
-    letter.is_control()
-        || matches!(letter, '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
-}
+use mainstay_cli::quote::is_harmful;
 
 fn push_bytes(out: &mut String, bytes: &[u8]) {
     bytes.iter().for_each(|byte| write!(out, "\\x{byte:02x}").expect("a string takes any text"));

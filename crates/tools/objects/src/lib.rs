@@ -151,11 +151,17 @@ impl Object {
         }
     }
 
+    /// Returns the fields as lines of JSON, or `None` for a value without fields. Unlike YAML, JSON
+    /// has no name or text that kubectl reads differently.
+    pub fn json_text(&self) -> Option<String> {
+        matches!(self.content, Content::Tree(..)).then(|| json_lines(&self.json()))
+    }
+
     /// Returns YAML (JSON if that needs escapes), the text, or a hexadecimal dump. The only control characters are newline and tab.
     pub fn text(&self) -> String {
         let heading = format!("# {}, {} bytes\n", self.describe(), self.bytes);
         printable_text(&match &self.content {
-            // YAML would read our escapes as text, and `kubectl apply` takes JSON too.
+            // YAML would read our escapes as text.
             Content::Tree(..) => serde_saphyr::to_string(&self.json())
                 .ok()
                 .filter(|yaml| printable_text(yaml) == *yaml)
@@ -189,7 +195,11 @@ fn decode_content(value: &[u8], is_in_registry: bool) -> Result<Content, DecodeE
     let json = value.trim_ascii_start().starts_with(b"{").then(|| serde_json::from_slice(value));
     match (json, str::from_utf8(value)) {
         (Some(Ok(tree)), _) => Ok(Content::Tree("JSON", tree)),
-        (Some(Err(_)), _) if is_in_registry => Err(DecodeError::Json),
+        // Skipping needs no recursion, and so has no limit of depth.
+        (Some(Err(_)), _) if is_in_registry => match serde_json::from_slice(value) {
+            Ok(serde::de::IgnoredAny) => Err(DecodeError::TooDeep),
+            Err(_) => Err(DecodeError::Json),
+        },
         _ if is_in_registry => Err(DecodeError::UnknownFormat),
         (_, Ok(text)) if !text.contains('\0') => Ok(Content::Text(text.to_owned())),
         _ => Ok(Content::Binary(value.to_vec())),

@@ -139,3 +139,23 @@ fn only_a_secret_of_kubernetes_has_public_fields() {
         br#"{"apiVersion":"v1","kind":"Login","type":"canary","metadata":{"password":"canary"}}"#;
     assert!(!Object::decode(b"/app/secrets/db", value, 1).text().contains("canary"));
 }
+
+#[test]
+fn long_names_and_many_changes_take_little_memory() {
+    let object = |item: u8| {
+        let value = json!({ "spec": { "n".repeat(20_000): vec![item; 5000] } }).to_string();
+        Object::decode(b"/registry/a/b", value.as_bytes(), 1)
+    };
+    let changes = object(1).changes(&object(0));
+    assert_eq!(changes.len(), 1000);
+    assert!(changes.iter().all(|it| it.path.len() < 310 && it.path.ends_with('…')));
+}
+
+#[test]
+fn deep_json_is_not_taken_for_damaged() {
+    let error = |closed: usize| {
+        let value = r#"{"a":"#.repeat(200) + "1" + &"}".repeat(closed);
+        Object::decode(b"/registry/a/b", value.as_bytes(), 1).error()
+    };
+    assert_eq!([error(200), error(199)], [Some(DecodeError::TooDeep), Some(DecodeError::Json)]);
+}

@@ -471,7 +471,7 @@ fn a_unit_is_pointed_at_what_was_restored() {
     assert_eq!(host.etcdctl(&["get", "", "--prefix", "--keys-only"]).trim(), "early");
     let status = host.etcdctl(&["get", "early", "-w", "fields"]);
     let revision = status.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
-    assert!(revision.is_some_and(|digits| digits.len() == 16), "microseconds: {status}");
+    assert!(revision.is_some_and(|digits| digits.len() == 14), "by the clock: {status}");
     let unit = fs::read_to_string(host.root.join(UNIT)).expect("it is there");
     assert!(unit.contains("\nEnvironment=ETCD_DATA_DIR=/srv/etcd-restored\n"), "{unit}");
     let new = host.root.join("srv/etcd-restored");

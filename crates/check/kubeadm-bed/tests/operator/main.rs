@@ -33,11 +33,24 @@ fn one_host() {
     test.run("26 reboot", single::reboot);
     test.run("22 restore to another directory", single::short_restore);
     test.run("27 archive by one patch", archive::turn_on);
-    test.run("28 undo of a namespace and a CRD", archive::undo);
+    test.run("28 undo of a namespace", archive::undo);
     test.run("29 restore to a second", |test| archive::restore(test, |_| {}));
+    test.run("34 manifest without the volume", archive::lose_volume);
     test.run("30 end of the archive", archive::turn_off);
     test.run("23 way back to Go's etcd", single::go_back);
     test.run("24 new cluster on a reset host", single::reset);
+    test.end();
+}
+
+#[test]
+#[ignore = "soak: a host for some minutes"]
+fn archive_without_operator() {
+    let Some(mut test) = Scenario::start_with(1, &Members::Ours, Operators::Undisturbed) else {
+        return;
+    };
+    test.run("32 archive by the commands of the document", archive::turn_on_by_hand);
+    test.run("28 undo of a namespace", archive::undo);
+    test.run("33 upgrade with the patch", archive::upgrade_with_patch);
     test.end();
 }
 

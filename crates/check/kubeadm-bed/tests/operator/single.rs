@@ -30,8 +30,10 @@ fn until_image(test: &Scenario, image: &str) {
 }
 
 /// Runs `kubeadm upgrade`, which writes the manifests anew. A first attempt may come too early.
-fn upgrade(test: &Scenario) {
-    let run = || test.bed.hosts[0].shell(UPGRADE).output().expect("the script runs");
+pub(crate) fn upgrade(test: &Scenario, flags: &str) {
+    let run = || {
+        test.bed.hosts[0].shell(&format!("{UPGRADE} {flags}")).output().expect("the script runs")
+    };
     eventually("kubeadm upgrade", run, |told| told.status.success());
 }
 
@@ -89,7 +91,7 @@ pub(crate) fn restore(test: &mut Scenario) {
 
     test.create_secret("since");
     test.new_load();
-    upgrade(test);
+    upgrade(test, "");
     assert_restored(test);
 }
 
@@ -142,7 +144,9 @@ pub(crate) fn reset(test: &mut Scenario) {
     host.run(
         "mkdir /etc/kubernetes/encryption && echo old >/etc/kubernetes/encryption/config.yaml",
     );
+    let archive = host.files("/var/lib/etcd-archive");
     host.run("kubeadm reset --force");
+    assert!(host.files("/var/lib/etcd-archive") == archive);
     test.bed.init(test.bed.our_image());
     test.install(&[]);
     assert_eq!(test.until_latest("etcd"), 1);

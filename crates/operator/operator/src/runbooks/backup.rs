@@ -35,7 +35,8 @@ fn write_both(
 ) -> anyhow::Result<()> {
     host.check_user("keys and Secrets are read")?;
     let revisions = newest_revisions(host)?;
-    fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
+    mainstay_env_os::create_private_directory(directory)
+        .with_context(|| directory.display().to_string())?;
     let snapshot = directory.join(format!("snapshot_{}.db", host.time));
     let archive = directory.join(format!("static_kuberesources_{}.tar.gz", host.time));
     for file in [&snapshot, &archive] {

@@ -136,7 +136,7 @@ fn export(
     ensure!(
         manifest::setting(etcd, "archive-keys")
             .map_or(manifest::setting(etcd, "archive-url").is_none(), |it| it == ARCHIVE_KEYS),
-        "the archive of etcd.yaml is not the operator's: restore a file of etcdutl archive export"
+        "the archive of etcd.yaml is not the operator's: restore a file of etcdctl archive export"
     );
     let files = Files::new(&host.root);
     archive::write_files(&files)?;

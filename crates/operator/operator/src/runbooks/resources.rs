@@ -16,7 +16,10 @@ const BYTES_MAX: u64 = 1 << 30;
 
 /// Writes the archive with these directories of `resources`, and syncs it.
 pub(super) fn pack(resources: &Path, revisions: &[String], to: &Path) -> io::Result<()> {
-    let mut archive = tar::Builder::new(GzEncoder::new(File::create(to)?, Compression::default()));
+    let mut archive = tar::Builder::new(GzEncoder::new(
+        mainstay_env_os::create_private_file(to)?,
+        Compression::default(),
+    ));
     archive.follow_symlinks(false);
     for name in revisions {
         archive.append_dir_all(Path::new(DIRECTORY).join(name), resources.join(name))?;

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
-use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -164,12 +163,10 @@ impl Attempt<'_> {
         self.rollback.add(format_args!("[ ! -e {member} ] || mv {member} {undone}"))?;
         if self.plan.kubeadm.is_some() {
             // Inside of the data directory, which may be a file system of its own.
+            // etcdutl gives each file the owner of that directory as it creates the file.
             let new = data.join(format!("restoring-{}", self.rollback.time));
             let restored = self.plan.restore_snapshot(&aside.join("snapshot.db"), &new);
-            let placed = restored.and_then(|()| {
-                give_to_owner(&new, &fs::metadata(&data)?)?;
-                rename(&new.join("member"), &data.join("member"))
-            });
+            let placed = restored.and_then(|()| rename(&new.join("member"), &data.join("member")));
             placed.and(remove_directory(&new))?;
             File::open(&data)?.sync_all()?;
         }
@@ -334,11 +331,4 @@ pub(super) fn poll<T>(
     };
     say(if result.is_ok() { "complete" } else { "" });
     result
-}
-
-/// Gives a tree the user and the group of `owner`.
-fn give_to_owner(path: &Path, owner: &fs::Metadata) -> anyhow::Result<()> {
-    let why = || format!("the owner of {} cannot be set", path.display());
-    lchown(path, Some(owner.uid()), Some(owner.gid())).with_context(why)?;
-    list(path).iter().try_for_each(|(_, below)| give_to_owner(below, owner))
 }

@@ -287,7 +287,8 @@ fn for_kubeadm(
     let old = old.with_context(|| format!("{} cannot be restored", snapshot.display()))?;
     // Kubelets and controllers list anew only if the revision is above all that they have seen. The
     // clock is above those of the old cluster, and above those that followed an earlier restore.
-    let to_clock = jiff::Timestamp::now().as_microsecond().saturating_sub(old);
+    // With 10,000 revisions per second it stays below 10^14, from which on Lua's JSON rounds.
+    let to_clock = (jiff::Timestamp::now().as_microsecond() / 100).saturating_sub(old);
     let bump =
         options.bump_revision.unwrap_or(if to_clock > 0 { to_clock } else { BUMP_WITHOUT_CLOCK });
     if bump > 0 {

@@ -155,6 +155,11 @@ fn queues<M: MemberApi>(t: &mut Table, member: &M) {
         "Threads that have had work and made no progress for five seconds.",
         member.stats().stuck.load().names.len() as f64,
     );
+    t.counter(
+        "mainstay_contained_panics_total",
+        "Internal errors in the archive, KMS, insight or traces, after which the member has served on.",
+        mainstay_env_os::contained_panics(),
+    );
 }
 
 /// Expiry times of certificates and revocation lists, and failed reloads. Empty without TLS.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
-use mainstay_insight::{Past, group_of, now, short_name};
+use mainstay_insight::{Past, contained, group_of, now, short_name};
 use mainstay_mvcc::KeyIndex;
 use mainstay_proto::{Message, mainstaypb as pb};
 use mainstay_types::limits::INSIGHT_ROWS_MAX;
@@ -17,7 +17,22 @@ use crate::authz::{AccessRule, Authorized, Caller};
 use crate::member::MemberApi;
 
 impl<M: MemberApi> Services<M> {
+    /// Serves a call. A panic fails only that call.
     pub(super) async fn insight_call(
+        &self,
+        caller: &Caller,
+        rpc: Rpc,
+        request: Bytes,
+        out: &mut BytesMut,
+    ) -> Result<(), Status> {
+        let mut call = std::pin::pin!(self.dispatch_insight(caller, rpc, request, out));
+        std::future::poll_fn(|context| {
+            or_internal(|| call.as_mut().poll(context)).unwrap_or_else(|status| Err(status).into())
+        })
+        .await
+    }
+
+    async fn dispatch_insight(
         &self,
         caller: &Caller,
         rpc: Rpc,
@@ -51,13 +66,8 @@ impl<M: MemberApi> Services<M> {
             }
             Rpc::LeaseGroups => {
                 let table = self.member().lease_table(&self.permitted(caller, request).await?);
-                encode(
-                    out,
-                    &self
-                        .member()
-                        .on_background_thread(move || mainstay_insight::lease_groups(&table))
-                        .await?,
-                )
+                let group = move || or_internal(|| mainstay_insight::lease_groups(&table));
+                encode(out, &self.member().on_background_thread(group).await??)
             }
             _ => {
                 let request = self.permitted::<pb::ChangeSettingsRequest>(caller, request).await?;
@@ -92,8 +102,8 @@ impl<M: MemberApi> Services<M> {
         let (request, member) =
             (self.permitted::<T>(caller, request).await?, self.member().clone());
         // A call that waits must not keep an old index in memory.
-        let walk = move || (report(&member.key_index(&request), &request), request);
-        let (response, request) = self.member().on_background_thread(walk).await?;
+        let walk = move || or_internal(|| (report(&member.key_index(&request), &request), request));
+        let (response, request) = self.member().on_background_thread(walk).await??;
         self.recheck(&request).map(|()| response)
     }
 
@@ -102,8 +112,8 @@ impl<M: MemberApi> Services<M> {
         read: impl FnOnce(&Past) -> R + Send + 'static,
     ) -> Result<R, Status> {
         let insight = Arc::clone(&self.0.insight);
-        let found =
-            self.member().on_read_pool(move |_| insight.past().map(|past| read(&past))).await?;
+        let read = move |_: &M| or_internal(|| insight.past().map(|past| read(&past)));
+        let found = self.member().on_read_pool(read).await??;
         found.ok_or_else(|| Status::new(Code::Unavailable, "mainstay: the thread insight is busy"))
     }
 
@@ -153,4 +163,10 @@ impl<M: MemberApi> Services<M> {
         };
         Ok(pb::WatchersResponse { groups: groups.into_iter().map(named).collect() })
     }
+}
+
+fn or_internal<T>(work: impl FnOnce() -> T) -> Result<T, Status> {
+    let failed =
+        || Status::new(Code::Internal, "mainstay: insight has failed, see the member's log");
+    contained(work).ok_or_else(failed)
 }

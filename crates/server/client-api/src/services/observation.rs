@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mainstay_apply::{loggable, nested};
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
-use mainstay_insight::{Attribute, Request, Trace, TraceParent, short_name};
+use mainstay_insight::{Attribute, Request, Trace, TraceParent, contained, short_name};
 use mainstay_proto::mainstaypb::{SlowRequest, Stage, stage::Kind};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use pb::compare::TargetUnion;
@@ -301,14 +301,14 @@ impl<M: MemberApi> Drop for Observation<'_, M> {
     fn drop(&mut self) {
         let (took, insight) = (self.start.elapsed(), &self.services.0.insight);
         if insight.counts_requests() && !self.operation.is_empty() {
-            self.count(took);
+            contained(|| self.count(took));
         }
         // The duration of a stream depends on its client.
         if self.call.method.rpc != Rpc::RangeStream {
             self.log_if_slow(took);
         }
         if let Some(tracer) = insight.tracer.get() {
-            self.trace(took).into_iter().for_each(tracer);
+            contained(|| self.trace(took).into_iter().for_each(tracer));
         }
     }
 }

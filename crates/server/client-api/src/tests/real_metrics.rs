@@ -156,6 +156,7 @@ const TABLE: &[(&str, Expected)] = &[
     ("mainstay_raft_unapplied_bytes", Passing),
     ("mainstay_watch_streams_waiting", Zero),
     ("mainstay_stuck_threads", Passing),
+    ("mainstay_contained_panics_total", Zero),
     ("mainstay_disk_free_bytes", Something),
     ("mainstay_disk_full", Zero),
     ("mainstay_disk_reserve_bytes", Something),

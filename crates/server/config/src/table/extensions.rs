@@ -208,18 +208,10 @@ pub(super) const OURS: &[Flag] = &[
     ),
     row(
         Works,
-        "archive-fence",
-        Bool,
-        "false",
-        "=",
-        "With --archive-restore: ends the member while the store is away, so that two never serve.",
-    ),
-    row(
-        Works,
         "archive-follow",
         Bool,
         "false",
         "=",
-        "Without data, follows the archive as a standby until etcdutl archive promote.",
+        "Without data, follows the archive as a standby until etcdctl archive promote.",
     ),
 ];

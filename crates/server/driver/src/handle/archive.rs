@@ -16,37 +16,9 @@ use parking_lot::Mutex;
 use super::Handle;
 use crate::archive::ArchiveLink;
 use crate::peers::transport::DbCopy;
-use crate::request::RequestError;
 use crate::shared::Shared;
 
 impl Handle {
-    /// Returns `Stopped` once another member may serve the data of this one.
-    ///
-    /// # Errors
-    /// The time of [`ArchiveLink::fence_at`] has come.
-    pub fn check_fence(&self) -> Result<(), RequestError> {
-        let (clock, Some(link)) = (&self.shared.clock, &self.shared.options.archive) else {
-            return Ok(());
-        };
-        match link.fence.load().as_deref() {
-            Some((now, wall)) if clock.now() >= *now || clock.wall() >= *wall => {
-                Err(RequestError::Stopped)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Ends [`ArchiveLink::hold_leases`]. Call after the member has published itself, because it has
-    /// applied the first entry of its term by then.
-    pub fn start_leases(&self) {
-        let (shared, link) = (&self.shared, self.shared.options.archive.as_ref());
-        let was_held = link.is_some_and(|link| link.holds_leases.swap(false, Ordering::SeqCst));
-        if was_held && self.membership().members().count() == 1 {
-            let (term, table) = (self.raft_status().term, self.lease_table());
-            shared.leases.promote(term, table.leases(), shared.options.election_timeout);
-        }
-    }
-
     /// Returns the member as its archive uses it, or `None` without `Options::archive`.
     pub fn for_archive(
         &self,
@@ -74,7 +46,9 @@ fn unavailable(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Memb
 
 impl Member for ArchivedMember {
     fn applied(&self) -> Checkpoint {
-        self.link.applied.load().0
+        // In this order, the checkpoint has everything that the confirmation has waited for.
+        let complete_until = self.link.confirmed.load(Ordering::SeqCst);
+        Checkpoint { complete_until, ..self.link.applied.load().0 }
     }
 
     fn take_checkpoints(&self) -> Vec<Checkpoint> {

@@ -45,7 +45,6 @@ impl Handle {
     /// `LeaseNotFound` when there is no such lease or it has expired. `NoLeader` when this member
     /// counts no leases down.
     pub async fn lease_renew(&self, lease: LeaseId) -> Result<i64, RequestError> {
-        self.check_fence()?;
         let Shared { leases: timers, hooks, .. } = &*self.shared;
         let mut has_caught_up = hooks.skips(Step::CatchUpForUnknownLease);
         if hooks.skips(Step::RenewBeforeApplied) {

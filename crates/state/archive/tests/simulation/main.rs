@@ -1,7 +1,7 @@
 //! The real archiver, keeper, log reader and replay, with a store and members that fail.
 
+mod health;
 mod member;
-mod owners;
 mod store;
 mod world;
 
@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_archive::{
-    ArchiveError, BaseName, Progress, ReplayError, Standby, Target, choose, choose_newest, verify,
+    ArchiveError, BaseName, Progress, ReplayError, Scope, Standby, Target, choose, choose_newest,
+    verify,
 };
 use mainstay_env::{Clock as _, Disk, Rng as _};
 use mainstay_env_sim::SimDisk;
@@ -85,6 +86,10 @@ fn check_exports(world: &mut World) {
             let (index, state) = (replay.reached().index, fingerprint(replay.machine()));
             owners.retain(|owner| states[*owner].get(&index) == Some(&state));
             let owner = &world.clusters[*owners.first().expect("one history has all its states")];
+            // The state has every entry from before the time that the archive vouches for.
+            let until = replay.reached().complete_until;
+            let next = |owner: &usize| world.clusters[*owner].times.get(index as usize).copied();
+            assert!(owners.iter().any(|owner| next(owner).is_none_or(|time| time >= until)));
             match target {
                 Target::Time(time) => assert!(owner.times[index as usize - 1] <= time),
                 Target::Revision(revision) => assert_eq!(state.0, revision),
@@ -170,12 +175,16 @@ fn aged(days: u32, retention: Duration) -> World {
     world
 }
 
-fn verify_all(world: &World) -> Result<usize, ReplayError> {
+fn verify_with(world: &World, scope: Scope) -> Result<usize, ReplayError> {
     let (disk, progress): (Arc<dyn Disk>, Progress) =
         (Arc::new(SimDisk::new(1)), Arc::new(|_, _| {}));
     let place = ((&disk, Path::new("/db")), &*world.clock as _);
-    verify(&world.archive, &world.timelines()[0], true, place, &progress)
+    verify(&world.archive, &world.timelines()[0], scope, place, &progress)
         .map(|it| it.bases_compared)
+}
+
+fn verify_all(world: &World) -> Result<usize, ReplayError> {
+    verify_with(world, Scope::All)
 }
 
 #[test]
@@ -335,24 +344,35 @@ fn a_failed_verification_brings_a_new_base_and_a_stray_name_brings_none() {
     assert_eq!(bases(&world).len(), 2);
     world.store.0.lock().objects.remove(&stray);
     world.store.0.lock().objects.get_mut(&first.in_timeline(1)).unwrap().0.truncate(9);
-    assert!(matches!(verify_all(&world), Err(ReplayError::NoBase { .. })));
+    assert!(matches!(verify_all(&world), Err(ReplayError::Archive(_))));
     world.run(100, 2 * SECOND);
     assert_eq!(bases(&world).len(), 2);
     world.replay(&world.timelines()[0], Target::Latest).unwrap();
 }
 
 #[test]
+fn a_base_that_no_longer_opens_is_replaced_without_a_verification() {
+    let mut world = World::new(1, 1, HOUR);
+    world.run(100, 2 * SECOND);
+    let first = world.timelines()[0].listing.bases[0].0;
+    world.store.0.lock().objects.get_mut(&first.in_timeline(1)).unwrap().0.truncate(9);
+    world.run(100, 2 * SECOND);
+    assert_eq!(world.timelines()[0].listing.bases.len(), 2);
+}
+
+#[test]
 fn a_member_that_stops_writes_its_rest_and_the_active_one_goes_on() {
     let mut world = World::new(1, 3, HOUR);
-    world.run(3, SECOND);
+    world.run(30, SECOND);
     world.commit(0);
-    let mut last = world.clusters[0].nodes.pop().unwrap();
+    let passive = (world.active() + 1) % 3;
+    let mut last = world.clusters[0].nodes.remove(passive);
     last.member.write(&[]);
     last.member.apply();
     assert!(last.archiver.finish().unwrap());
     assert_eq!(world.timelines()[0].last.bound.revision, 3);
     world.run(1, SECOND);
-    assert!(world.clusters[0].nodes[0].archiver.position().unwrap().is_active);
+    assert!(world.active() < 2);
 }
 
 #[test]

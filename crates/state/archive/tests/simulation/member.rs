@@ -87,8 +87,9 @@ impl SimMember {
             let (revision, time) =
                 (state.machine.view().revision(), self.clock.wall().as_millis() as u64);
             state.checkpoints.push(state.applied);
-            state.applied = Checkpoint { index: entry.index.0, revision, time };
+            state.applied = Checkpoint { index: entry.index.0, revision, time, complete_until: 0 };
         }
+        state.applied.complete_until = self.clock.wall().as_millis() as u64;
     }
 
     /// Writes the committed entries, and behind them those of a leader that is about to lose.

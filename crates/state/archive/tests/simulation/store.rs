@@ -20,8 +20,8 @@ pub(crate) struct State {
     pub(crate) is_full: bool,
     /// Whether a creation replaces an object, as in a store without conditional writes.
     pub(crate) overwrites: bool,
-    /// Runs before each request, while its caller stands still.
-    pub(crate) stall: Option<Arc<dyn Fn() + Send + Sync>>,
+    /// Start of the names of objects that cannot be read, as in cold storage.
+    pub(crate) cold: Option<&'static str>,
     /// Creations whose callers have given up.
     delayed: Vec<(String, Bytes)>,
     clock: Arc<SimClock>,
@@ -36,14 +36,14 @@ fn lost() -> StoreError {
 
 impl SimStore {
     pub(crate) fn new(clock: Arc<SimClock>, rng: SimRng) -> SimStore {
-        let (objects, faults, is_away, is_full, overwrites, stall, delayed) = Default::default();
+        let (objects, faults, is_away, is_full, overwrites, cold, delayed) = Default::default();
         SimStore(Mutex::new(State {
             objects,
             faults,
             is_away,
             is_full,
             overwrites,
-            stall,
+            cold,
             delayed,
             clock,
             rng,
@@ -55,11 +55,6 @@ impl SimStore {
         &self,
         run: impl FnOnce(&mut State) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let stall = self.0.lock().stall.take();
-        if let Some(stall) = stall {
-            stall();
-            self.0.lock().stall = Some(stall);
-        }
         let state = &mut *self.0.lock();
         if state.is_away || state.has_fault() {
             return Err(lost());
@@ -108,6 +103,9 @@ impl Store for SimStore {
     }
 
     fn open(&self, name: &str) -> Result<Box<dyn Read>, StoreError> {
+        if self.0.lock().cold.is_some_and(|start| name.starts_with(start)) {
+            return Err(lost());
+        }
         let object =
             self.request(|state| state.objects.get(name).cloned().ok_or(StoreError::Missing))?;
         Ok(Box::new(Cursor::new(object.0)))

@@ -21,7 +21,7 @@ use crate::store::SimStore;
 pub(crate) struct Node {
     pub(crate) member: Arc<SimMember>,
     pub(crate) archiver: Archiver,
-    keeper: Keeper,
+    pub(crate) keeper: Keeper,
 }
 
 pub(crate) struct Cluster {
@@ -94,6 +94,26 @@ impl World {
         self.clusters[cluster].nodes[n] = self.node(member);
     }
 
+    /// Lets the first member apply another entry than its log has.
+    pub(crate) fn diverge(&mut self) {
+        self.commit(0);
+        let cluster = &self.clusters[0];
+        let (member, at) = (Arc::clone(&cluster.nodes[0].member), cluster.times.len() - 1);
+        member.write(&[]);
+        let wrong = self.put(at + 1, 1);
+        let right = std::mem::replace(&mut self.clusters[0].log.lock()[at], wrong);
+        member.apply();
+        self.clusters[0].log.lock()[at] = right;
+    }
+
+    /// Replaces the first member by one with the whole log.
+    pub(crate) fn replace_member(&mut self) {
+        let member = Arc::new(SimMember::new(&self.clusters[0].log, &self.clock, (0, 1)));
+        member.write(&[]);
+        member.apply();
+        self.clusters[0].nodes[0] = self.node(member);
+    }
+
     fn put(&mut self, index: usize, term: u64) -> Entry {
         let (id, key) = (self.rng.next_u64() | 1, format!("k{}", self.rng.below(8)));
         let put = Some(pb::PutRequest {
@@ -148,6 +168,24 @@ impl World {
                 }
             }
         }
+    }
+
+    /// Returns the restorable time that the metrics of a member have.
+    pub(crate) fn restorable_until(&self, cluster: usize, n: usize) -> u64 {
+        let Node { archiver, keeper, .. } = &self.clusters[cluster].nodes[n];
+        let position = archiver.position().filter(|it| it.timeline_id == keeper.restorable_max().0);
+        position.map_or(0, |it| it.complete_until.min(keeper.restorable_max().1))
+    }
+
+    /// Returns the member of the first cluster that writes the archive.
+    pub(crate) fn active(&self) -> usize {
+        let is_active = |node: &Node| node.archiver.position().is_some_and(|it| it.is_active);
+        self.clusters[0].nodes.iter().position(is_active).expect("an active member")
+    }
+
+    /// Returns the names of the stored objects that have these letters.
+    pub(crate) fn names(&self, part: &str) -> Vec<String> {
+        self.store.0.lock().objects.keys().filter(|name| name.contains(part)).cloned().collect()
     }
 
     pub(crate) fn timelines(&self) -> Vec<Timeline> {

@@ -173,3 +173,20 @@ fn errors_have_the_words_of_cobra() {
     let missing = refused::<Etcdutl>("migrate").message;
     assert_eq!(missing, r#"required flag(s) "data-dir", "target-version" not set"#);
 }
+
+/// clap gives the value of an argument to the global flag of the same id, whatever its type.
+#[test]
+fn no_argument_has_the_id_of_a_global_flag() {
+    fn check(command: &clap::Command, globals: &[&clap::Id]) {
+        for below in command.get_subcommands() {
+            for id in below.get_arguments().map(clap::Arg::get_id) {
+                assert!(!globals.contains(&id), "`{id}` of `{}`", below.get_name());
+            }
+            check(below, globals);
+        }
+    }
+    for program in [Etcdctl::command(), Etcdutl::command()] {
+        let globals = program.get_arguments().filter(|flag| flag.is_global_set());
+        check(&program, &globals.map(clap::Arg::get_id).collect::<Vec<_>>());
+    }
+}

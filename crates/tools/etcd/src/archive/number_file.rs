@@ -19,7 +19,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<Option<u64>> {
 
 /// Replaces the file in one step, and makes it and its directory durable.
 pub(super) fn write(path: &Path, number: u64) -> io::Result<()> {
-    let mut file = File::create(path.with_extension("new"))?;
+    let mut file = mainstay_env_os::create_private_file(&path.with_extension("new"))?;
     writeln!(file, "{number}")?;
     file.sync_all()?;
     std::fs::rename(path.with_extension("new"), path)?;

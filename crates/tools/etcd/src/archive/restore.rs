@@ -1,15 +1,14 @@
 //! Makes a lone member from the archive, in a data directory without a log.
 
 use std::collections::BTreeMap;
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use mainstay_archive::{
-    Archive, ArchiveError, Progress, Replay, ReplayError, Target, choose_newest, format_time,
-    free_revision,
+    Archive, ArchiveError, Progress, Replay, ReplayError, SILENCE, Target, Timeline, choose_newest,
+    format_time, free_revision,
 };
 use mainstay_backup::{InitialMembers, Restore};
 use mainstay_cli::standby::DIRECTORY;
@@ -28,7 +27,7 @@ const CLUSTER_FILE: &str = "cluster";
 /// Creates the directory for the files of `--archive-restore` and `--archive-follow`.
 pub(super) fn directory(config: &Config) -> anyhow::Result<PathBuf> {
     let path = config.data_dir.join(DIRECTORY);
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(&path);
+    let made = mainstay_env_os::create_private_directory(&path);
     made.with_context(|| format!("{} cannot be made", path.display())).map(|()| path)
 }
 
@@ -44,16 +43,19 @@ pub(super) fn check_flags(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Restores the newest state, unless the archive is empty. Waits while store or keys are away.
+/// Restores the newest state, unless the archive is empty. Waits while store or keys are away,
+/// and while another member writes the archive.
 pub(super) fn newest(
     archive: &Archive,
     config: &Config,
-    how: ArchiveRestore,
+    (how, interval): (ArchiveRestore, Duration),
 ) -> anyhow::Result<()> {
     let (disk, silent): (Arc<dyn Disk>, Progress) = (Arc::new(OsDisk), Arc::new(|_, _| {}));
     let path = directory(config)?.join("db");
     let replay = || {
-        let Some((timeline, highest)) = choose_newest(archive)? else { return Ok(None) };
+        let Some((timeline, highest)) = newest_at_rest(archive, interval + SILENCE)? else {
+            return Ok(None);
+        };
         tracing::info!("restoring from the archive: {}", timeline.describe());
         let mut replay =
             Replay::begin(archive, &timeline, Target::Latest, (&disk, &path), &silent)?;
@@ -69,7 +71,7 @@ pub(super) fn newest(
         }
         std::thread::sleep(RETRY_INTERVAL);
     };
-    let advice = "choose a state with etcdutl archive export, and restore that file";
+    let advice = "choose a state with etcdctl archive export, and restore that file";
     let replayed =
         replayed.map_err(|error| anyhow::anyhow!("--archive-restore: {error}; {advice}"))?;
     let Some((replay, highest)) = replayed else {
@@ -84,6 +86,26 @@ pub(super) fn newest(
          run: add this member to them, or {advice}"
     );
     make_member(replay, highest, config).map(drop)
+}
+
+/// Returns the result of [`choose_newest`], once its member has stopped or has been silent for a while.
+fn newest_at_rest(
+    archive: &Archive,
+    silence: Duration,
+) -> Result<Option<(Timeline, i64)>, ReplayError> {
+    let mut waits = Failures::new(None, "waiting for another member to stop writing the archive");
+    let mut watched = None;
+    loop {
+        let Some((timeline, highest)) = choose_newest(archive)? else { return Ok(None) };
+        let end = timeline.describe();
+        watched.take_if(|(before, _)| *before != end);
+        let since = watched.get_or_insert_with(|| (end.clone(), Instant::now())).1;
+        if timeline.has_stopped() || since.elapsed() >= silence {
+            return Ok(Some((timeline, highest)));
+        }
+        waits.add(&end);
+        std::thread::sleep(RETRY_INTERVAL);
+    }
 }
 
 /// Turns a replayed state into the only member of a new cluster. Returns a sentence about it.

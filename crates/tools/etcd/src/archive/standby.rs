@@ -1,4 +1,4 @@
-//! `--archive-follow`: follows an archive until `etcdutl archive promote`.
+//! `--archive-follow`: follows an archive until `etcdctl archive promote`.
 //!
 //! A standby has no raft, no log and no listener for clients or peers, because its db names the
 //! members of the real cluster. It only serves its metrics.
@@ -15,7 +15,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use mainstay_archive::{Archive, Standby};
+use mainstay_archive::{Archive, SILENCE, Standby};
 use mainstay_cli::standby::{DONE, FORCE, SOCKET, socket_in};
 use mainstay_config::Config;
 use mainstay_env::Clock;
@@ -27,10 +27,8 @@ use tokio::net::TcpListener;
 use super::failures::Failures;
 use super::restore;
 
-/// Multiple of `--archive-interval` for which no object may have arrived before a promotion.
-const SILENCE: u32 = 15;
-/// The same for the time after a request in which the last objects of a stopped cluster arrive.
-const LAST_OBJECTS: u32 = 5;
+/// Time beyond `--archive-interval` in which the last objects of a stopped cluster arrive.
+const LAST_OBJECTS: Duration = Duration::from_secs(4);
 /// Time for one scrape, and for the byte of a request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -140,7 +138,7 @@ fn report(standby: &Standby, stats: &Stats) {
     }
 }
 
-/// A running `etcdutl archive promote`.
+/// A running `etcdctl archive promote`.
 struct Request {
     socket: UnixStream,
     is_forced: bool,
@@ -187,10 +185,10 @@ impl Request {
             "another timeline may have later writes, see archive status; {advice}"
         );
         ensure!(
-            standby.last_arrival() <= self.since + interval * LAST_OBJECTS,
+            standby.last_arrival() <= self.since + interval + LAST_OBJECTS,
             "the archive still grows: stop the old cluster first; {advice}"
         );
-        Ok(now >= standby.last_arrival() + interval * SILENCE)
+        Ok(now >= standby.last_arrival() + interval + SILENCE)
     }
 }
 

@@ -1,21 +1,24 @@
-//! The threads `archive` and `archive-keeper`. They are never joined, because a store may hang.
+//! The threads `archive`, `archive-keeper` and `archive-reads`. They are never joined, because a
+//! store may hang. After a panic a thread begins anew, as after a restart.
 
-use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use arc_swap::ArcSwapOption;
-use mainstay_archive::{Archive, ArchiveError, Archiver, Keeper, Position};
+use mainstay_archive::{Archive, ArchiveError, Archiver, Keeper, Member, Position};
 use mainstay_config::ArchiveConfig;
 use mainstay_driver::{ArchiveLink, Handle};
 use mainstay_env::{Clock, Disk};
-use mainstay_env_os::{OsClock, OsDisk, OsRng};
+use mainstay_env_os::{OsClock, OsDisk, OsRng, contain};
 
 use super::failures::{Failures, RETRY_INTERVAL};
 
 /// Longest time between two steps of the archiver.
 const STEP_INTERVAL_MAX: Duration = Duration::from_millis(100);
+/// Time between two linearizable reads, which is the precision of the restorable time.
+const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two steps of the keeper.
 const KEEPER_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two looks while the first base is awaited.
@@ -49,27 +52,28 @@ impl Threads {
             .context("the member has no archive")?;
         let (disk, clock): (Arc<dyn Disk>, Arc<dyn Clock>) =
             (Arc::new(OsDisk), Arc::new(OsClock::new()));
-        let mut archiver = Archiver::new(
-            archive.clone(),
-            member.clone(),
-            clock.clone(),
-            settings,
-            &mut OsRng::new(),
-        );
-        archiver.is_unserved = is_unserved;
-        let staging = handle.options().checksums_path().with_file_name("base");
-        let keeper = Keeper::new(archive.clone(), member, (disk, clock.clone()), settings, staging);
         let position = Arc::new(ArcSwapOption::empty());
         let ((stop, stopped), (result, ended)) = (mpsc::channel(), mpsc::channel());
         let pause = (config.interval / 10).min(STEP_INTERVAL_MAX);
-        let (their_link, their_position) = (Arc::clone(&link), Arc::downgrade(&position));
-        let thread = |name: &str| std::thread::Builder::new().name(name.into());
-        thread("archive-keeper").spawn(move || keep(keeper, &their_link, &their_position))?;
-        let their_link = Arc::clone(&link);
-        thread("archive").spawn(move || {
+        let staging = handle.options().checksums_path().with_file_name("base");
+        let shared = || (archive.clone(), Arc::clone(&member), Arc::clone(&clock));
+        let (seen, (_, reader, wall)) = (Arc::downgrade(&position), shared());
+        spawn("archive-reads", &link, move |link| confirm(&*reader, &*wall, link, &seen))?;
+        let (seen, (store, source, time)) = (Arc::downgrade(&position), shared());
+        spawn("archive-keeper", &link, move |link| {
+            let place = (Arc::clone(&disk), Arc::clone(&time));
+            let keeper =
+                Keeper::new(store.clone(), source.clone(), place, settings, staging.clone());
+            keep(keeper, link, &seen);
+        })?;
+        let (store, source, time) = shared();
+        spawn("archive", &link, move |link| {
+            let rng = &mut OsRng::new();
+            let mut archiver =
+                Archiver::new(store.clone(), source.clone(), time.clone(), settings, rng);
+            archiver.is_unserved = is_unserved;
             // Nobody waits after the timeout.
-            let _ =
-                result.send(write(archiver, &their_link, &position, (&*clock, pause), &stopped));
+            let _ = result.send(write(archiver, link, &position, pause, &stopped));
         })?;
         Ok(Threads { stop, ended, handle: handle.clone(), link })
     }
@@ -95,21 +99,53 @@ impl Threads {
     }
 }
 
+/// Starts a thread that runs `work`, and again after each panic.
+fn spawn(
+    name: &'static str,
+    link: &Arc<ArchiveLink>,
+    work: impl Fn(&Arc<ArchiveLink>) + Send + 'static,
+) -> std::io::Result<()> {
+    let link = Arc::clone(link);
+    let run = move || {
+        let mut failures = Failures::new(Some(Arc::clone(&link)), "failed to write the archive");
+        while failures.note(contain(name, || work(&link))).is_none() {
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+    };
+    std::thread::Builder::new().name(name.into()).spawn(run).map(drop)
+}
+
+/// Notes up to which time this member has every acknowledged write, until the archiver has ended.
+/// A member that is cut off, or is catching up, applies entries long after their time.
+fn confirm(
+    member: &dyn Member,
+    clock: &dyn Clock,
+    link: &ArchiveLink,
+    position: &Weak<ArcSwapOption<Position>>,
+) {
+    while position.strong_count() > 0 {
+        let begun = clock.wall();
+        if member.catch_up().is_ok() {
+            link.confirm(begun);
+        }
+        std::thread::sleep(READ_INTERVAL);
+    }
+}
+
 /// Runs the archiver until it is stopped, and returns whether it has archived everything.
 fn write(
     mut archiver: Archiver,
     link: &Arc<ArchiveLink>,
     position: &ArcSwapOption<Position>,
-    (clock, pause): (&dyn Clock, Duration),
+    pause: Duration,
     stopped: &Receiver<()>,
 ) -> bool {
     let mut failures = Failures::new(Some(Arc::clone(link)), "failed to write the archive");
     let started = Instant::now();
     loop {
-        let begun = clock.wall();
         archiver.is_unserved &= link.stats.base.get() == 0;
         let step = archiver.step();
-        link.update(&archiver, begun);
+        link.update(&archiver);
         if position.load().as_deref() != archiver.position() {
             position.store(archiver.position().cloned().map(Arc::new));
         }
@@ -123,35 +159,25 @@ fn write(
             break;
         }
     }
-    // Only the store, the claim and the own log may get better in time. The process ends at its timeout.
+    // Only the store and the own log may get better in time. The process ends at its timeout.
     loop {
         match archiver.finish() {
             Ok(true) => return true,
-            Ok(false) | Err(ArchiveError::Store { .. } | ArchiveError::Unclaimed) => {
-                std::thread::sleep(STEP_INTERVAL_MAX)
-            }
+            Ok(false) | Err(ArchiveError::Store { .. }) => std::thread::sleep(STEP_INTERVAL_MAX),
             Err(_) => return false,
         }
     }
 }
 
 /// Runs the keeper until the archiver has ended.
-fn keep(
-    mut keeper: Keeper,
-    link: &Arc<ArchiveLink>,
-    position: &std::sync::Weak<ArcSwapOption<Position>>,
-) {
+fn keep(mut keeper: Keeper, link: &Arc<ArchiveLink>, position: &Weak<ArcSwapOption<Position>>) {
     let mut failures = Failures::new(
         Some(Arc::clone(link)),
-        "failed to write a base of the archive, or to clean it up",
+        "failed to write a base of the archive, or to keep it in order",
     );
     while let Some(position) = position.upgrade().map(|position| position.load_full()) {
         let step = position.map_or(Ok(()), |position| keeper.step(&position));
-        if let Some(listing) = keeper.listing() {
-            let seconds = |millis: Option<u64>| (millis.unwrap_or(0) / 1000).cast_signed();
-            link.stats.base.set(seconds(listing.bases.last().map(|(_, stored)| stored.created)));
-            link.stats.verified.set(seconds(listing.verified.map(|verified| verified.time)));
-        }
+        link.update_bases(&keeper);
         let pause = if link.stats.base.get() == 0 { FIRST_BASE_INTERVAL } else { KEEPER_INTERVAL };
         std::thread::sleep(failures.note(step).map_or(RETRY_INTERVAL, |()| pause));
     }

@@ -44,6 +44,7 @@ impl Uncached {
             Ok(file) => (file, true),
             Err(_) => (open(OFlags::empty())?, false),
         };
+        mainstay_env_os::inherit_owner(&file);
         let buffer = vec![0; PIECE_BYTES + ALIGNMENT];
         let start = buffer.as_ptr().align_offset(ALIGNMENT);
         Ok(Uncached { file, is_direct, buffer, start, filled: 0, written: 0, synced: 0 })

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use anyhow::{Context as _, ensure};
-use mainstay_archive::{Target, Timeline, format_time};
+use anyhow::Context as _;
+use mainstay_archive::{Target, Timeline, choose, format_time};
 use mainstay_cli::archive::Changes;
 use mainstay_cli::json::{Json, Object};
 use mainstay_mvcc::Event;
 
-use super::past::{Opened, progress, scratch_directory};
+use super::past::{Opened, progress, scratch_file, warn};
 use super::print;
 use super::selection::{Selector, show_key};
 use crate::Context;
@@ -22,7 +22,7 @@ const MINUTE: u64 = 60_000;
 type Counts = [u64; 3];
 
 pub(super) fn run(line: &Changes, run: &mut Context<'_>) -> anyhow::Result<()> {
-    let (opened, scratch) = (Opened::new(&line.source)?, scratch_directory(&line.scratch)?);
+    let (opened, scratch) = (Opened::new(&line.source)?, scratch_file(&line.scratch)?);
     let timeline = timeline(&opened, line)?;
     let first = timeline.listing.first_base().with_context(|| timeline.describe())?;
     let end = timeline.last.bound.time;
@@ -30,9 +30,9 @@ pub(super) fn run(line: &Changes, run: &mut Context<'_>) -> anyhow::Result<()> {
     let since = since.map_or(Target::Index(first.index), |since| Target::Time(since.min(end)));
     // A bar and the lines of changes would overwrite each other.
     let shown = if line.summary { progress() } else { Arc::new(|_, _| {}) };
-    let mut replay = opened.begin(timeline, since, &scratch.path().join("db"), &shown)?;
+    let mut replay = opened.begin(timeline, since, &scratch.path, &shown)?;
     replay.run(since, &mut |_, _| {})?;
-    let selector = Selector::new(&line.selection);
+    let selector = Selector::new(&line.selection)?;
     let (mut total, mut by_minute) = (Counts::default(), BTreeMap::<_, Counts>::new());
     let until =
         line.until.map(|it| it.0).filter(|until| *until < end).map_or(Target::Latest, Target::Time);
@@ -64,24 +64,23 @@ pub(super) fn run(line: &Changes, run: &mut Context<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the one timeline that has a part of the time span.
+/// Returns the newest timeline that has a part of the time span.
 fn timeline<'a>(opened: &'a Opened, line: &Changes) -> anyhow::Result<&'a Timeline> {
     let is_within = |timeline: &&Timeline| {
         let first = timeline.listing.first_base().map(|base| base.time);
         line.since.is_none_or(|since| since.0 <= timeline.last.bound.time)
             && line.until.is_none_or(|until| first <= Some(until.0))
     };
-    let within: Vec<&Timeline> = opened.timelines.iter().filter(is_within).collect();
+    let within: Vec<Timeline> = opened.timelines.iter().filter(is_within).cloned().collect();
     if line.source.timeline.is_some() || within.is_empty() {
         return opened.newest();
     }
-    let all = || within.iter().map(|it| it.describe()).collect::<Vec<_>>().join("; ");
-    ensure!(
-        within.len() == 1,
-        "several histories have this time; choose one with --timeline: {}",
-        all()
-    );
-    Ok(within[0])
+    let chosen = choose(&within, Target::Latest, None)?.listing.number;
+    for other in within.iter().filter(|it| it.listing.number != chosen) {
+        warn(format_args!("{}; --timeline lists its changes", other.describe()));
+    }
+    let chosen = opened.timelines.iter().find(|it| it.listing.number == chosen);
+    chosen.context("the archive has no such timeline")
 }
 
 fn print_change(run: &mut Context<'_>, time: u64, kind: &str, event: &Event) {

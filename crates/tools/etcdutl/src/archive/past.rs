@@ -4,40 +4,57 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
 use indicatif::ProgressDrawTarget;
 use mainstay_apply::Machine;
 use mainstay_apply::quota::Quota;
-use mainstay_archive::{Archive, Progress, Replay, Target, Timeline, choose};
+use mainstay_archive::{
+    Archive, ArchiveError, Progress, Replay, Target, Timeline, choose, format_time,
+};
 use mainstay_backend::OpenOptions;
 use mainstay_cli::archive::{Moment, Scratch, Source};
 use mainstay_env::Disk;
 use mainstay_env_os::OsDisk;
 use mainstay_keys::Keys;
 use mainstay_mvcc::View;
+use mainstay_objects::printable_text;
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
-use tempfile::TempDir;
 
-use super::selection::Selector;
+use super::selection::{Selector, show_key};
+use crate::scratch::ScratchFile;
 
 /// Keys that one read of the past returns.
 const PAGE_KEYS: i64 = 1000;
+/// Milliseconds of writes that the state of a time may lack. A member confirms each second that it
+/// has all writes.
+const UNCONFIRMED_MAX: u64 = 2000;
+/// Time in which a running cluster has to archive a revision.
+const ARCHIVED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the file of a flag, or else that of the member's variable.
 fn file(flag: Option<&PathBuf>, variable: &str) -> Option<PathBuf> {
     flag.cloned().or_else(|| std::env::var_os(variable).filter(|it| !it.is_empty()).map(Into::into))
 }
 
+fn url(source: &Source) -> anyhow::Result<String> {
+    let url = source.url.clone().or_else(|| std::env::var("ETCD_ARCHIVE_URL").ok());
+    url.context("give the URL of the archive, or on a kubeadm host --kubeadm")
+}
+
 pub(super) fn open(source: &Source) -> anyhow::Result<Archive> {
     let keys = Keys::new(file(source.archive_keys.as_ref(), "ETCD_ARCHIVE_KEYS").as_deref());
     keys.check()?;
     let config = file(source.archive_config.as_ref(), "ETCD_ARCHIVE_CONFIG");
-    let url = match Path::new(&source.url) {
-        path if path.is_dir() => format!("file://{}", std::path::absolute(path)?.display()),
-        _ => source.url.clone(),
+    let url = match url(source)? {
+        path if Path::new(&path).is_dir() => {
+            format!("file://{}", std::path::absolute(path)?.display())
+        }
+        url => url,
     };
-    Ok(mainstay_store::open(&url, config.as_deref(), Arc::new(keys))?)
+    Ok(mainstay_store::open(&url, config.as_deref(), Arc::new(keys), None)?)
 }
 
 pub(super) fn target(moment: Moment) -> anyhow::Result<Target> {
@@ -49,12 +66,26 @@ pub(super) fn target(moment: Moment) -> anyhow::Result<Target> {
     }
 }
 
-pub(super) fn scratch_directory(scratch: &Scratch) -> anyhow::Result<TempDir> {
-    let parent = scratch.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let made = std::fs::create_dir_all(&parent)
-        .and_then(|()| TempDir::with_prefix_in("etcd-replay-", &parent));
-    let made = made.inspect(|directory| crate::interrupt::remove_at_signal(directory.path()));
-    made.with_context(|| format!("no directory can be made in {}", parent.display()))
+/// Returns why the state of a replay may lack writes from before its target.
+pub(super) fn doubt(replay: &Replay, target: Target) -> Option<String> {
+    let (Target::Time(time), reached) = (target, replay.reached()) else { return None };
+    (time.saturating_sub(reached.complete_until) > UNCONFIRMED_MAX).then(|| {
+        format!(
+            "the archive cannot tell which revision the cluster had at {target}, because the member \
+             that wrote it was down or cut off. It is revision {} of {}, or a later one: find it \
+             with archive changes, and give --to-revision",
+            reached.revision,
+            format_time(reached.time.max(reached.complete_until)),
+        )
+    })
+}
+
+pub(super) fn scratch_file(scratch: &Scratch) -> anyhow::Result<ScratchFile> {
+    if let Some(directory) = &scratch.dir {
+        // Creating the file reports a directory that is still missing.
+        let _ = mainstay_env_os::create_private_directory(directory);
+    }
+    ScratchFile::new(scratch.dir.as_deref())
 }
 
 /// Returns a callback that shows a bar on a terminal, until it is dropped.
@@ -67,7 +98,7 @@ pub(super) fn progress() -> Progress {
 }
 
 pub(super) fn warn(what: impl std::fmt::Display) {
-    let _ = writeln!(std::io::stderr(), "warning: {what}");
+    let _ = writeln!(std::io::stderr(), "warning: {}", printable_text(&what.to_string()));
 }
 
 /// An archive with its timelines.
@@ -76,7 +107,7 @@ pub(super) struct Opened {
     pub(super) disk: Arc<dyn Disk>,
     /// Those that can be read, ascending.
     pub(super) timelines: Vec<Timeline>,
-    /// Numbers of the others.
+    /// Numbers of the others that have a base.
     unreadable: Vec<u32>,
     /// `--timeline`.
     wanted: Option<u32>,
@@ -88,8 +119,8 @@ impl Opened {
         let (mut timelines, mut failures) = (Vec::new(), Vec::new());
         for number in archive.timelines()? {
             match Timeline::read(&archive, number) {
-                Err(error) if error.is_lasting() => failures.push((number, error)),
-                timeline => timelines.extend(timeline?),
+                Err(error) => failures.push((number, error)),
+                Ok(timeline) => timelines.extend(timeline),
             }
         }
         let is_wanted =
@@ -97,11 +128,16 @@ impl Opened {
         if let Some(at) = failures.iter().rposition(is_wanted) {
             return Err(failures.swap_remove(at).1.into());
         }
-        ensure!(!timelines.is_empty(), "{} has no archive", source.url);
+        ensure!(!timelines.is_empty(), "{} has no archive", url(source)?);
         failures
             .iter()
             .for_each(|(number, error)| warn(format_args!("timeline {number}: {error}")));
-        let unreadable = failures.into_iter().map(|(number, _)| number).collect();
+        timelines.iter().flat_map(|timeline| &timeline.warnings).for_each(warn);
+        // A directory with nothing but stray objects hides no later state.
+        let is_stray = |(number, error): &(u32, ArchiveError)| {
+            error.is_lasting() && archive.has_base(*number).is_ok_and(|has_base| !has_base)
+        };
+        let unreadable = failures.iter().filter(|it| !is_stray(it)).map(|it| it.0).collect();
         Ok(Opened {
             archive,
             disk: Arc::new(OsDisk),
@@ -140,6 +176,11 @@ impl Opened {
         path: &Path,
         progress: &Progress,
     ) -> anyhow::Result<Replay> {
+        if timeline.listing.trusted().is_some() {
+            warn(
+                "a verification has found a base that differs from the log; an older base is used",
+            );
+        }
         let replay = Replay::begin(&self.archive, timeline, target, (&self.disk, path), progress)?;
         replay
             .warnings
@@ -150,7 +191,20 @@ impl Opened {
 
     /// Rebuilds the state at `target` in the file `path`.
     pub(super) fn replay(&self, target: Target, path: &Path) -> anyhow::Result<Replay> {
-        let mut replay = self.begin(self.choose(target)?, target, path, &progress())?;
+        let timeline = self.choose(target)?;
+        // Such as after a start with an empty data directory.
+        let is_further = |it: &&Timeline| it.last.bound.revision > timeline.last.bound.revision;
+        let further = self.timelines.iter().rfind(is_further);
+        if let Some(further) = further.filter(|_| target == Target::Latest && self.wanted.is_none())
+        {
+            warn(format_args!(
+                "the newest timeline has not reached the revisions of an older one, so its cluster \
+                 began empty or from an older state. {}: give --timeline {} for that",
+                further.describe(),
+                further.listing.number
+            ));
+        }
+        let mut replay = self.begin(timeline, target, path, &progress())?;
         replay.run(target, &mut |_, _| {})?;
         replay.end_progress();
         Ok(replay)
@@ -164,7 +218,9 @@ pub struct Past {
     revision: i64,
     /// Id of the cluster, which a snapshot file does not have.
     pub cluster: Option<u64>,
-    _scratch: TempDir,
+    /// Why the keys may be older than the wanted time.
+    pub doubt: Option<String>,
+    _scratch: ScratchFile,
 }
 
 impl Past {
@@ -173,25 +229,20 @@ impl Past {
     /// # Errors
     /// The source does not have the moment, or cannot be read.
     pub fn open(source: &Source, moment: Moment, scratch: &Scratch) -> anyhow::Result<Past> {
-        let scratch = scratch_directory(scratch)?;
-        let db = scratch.path().join("db");
-        let (view, cluster) = if Path::new(&source.url).is_file() {
+        let (scratch, url) = (scratch_file(scratch)?, url(source)?);
+        let (view, cluster, doubt) = if Path::new(&url).is_file() {
             ensure!(moment.to_time.is_none(), "a snapshot file has no times: leave --to-time out");
-            (
-                load_snapshot(Path::new(&source.url), source.archive_keys.as_ref(), &db)
-                    .with_context(|| source.url.clone())?
-                    .view(),
-                None,
-            )
+            let loaded =
+                load_snapshot(Path::new(&url), source.archive_keys.as_ref(), &scratch.path);
+            (loaded.context(url)?.view(), None, None)
         } else {
             let (target, opened) = (target(moment)?, Opened::new(source)?);
-            (
-                opened.replay(target, &db)?.machine().view(),
-                Some(opened.choose(target)?.last.cluster),
-            )
+            let replay = opened.replay(target, &scratch.path)?;
+            let cluster = opened.choose(target)?.last.cluster;
+            (replay.machine().view(), Some(cluster), doubt(&replay, target))
         };
         let revision = moment.to_revision.unwrap_or_else(|| view.revision());
-        Ok(Past { view, revision, cluster, _scratch: scratch })
+        Ok(Past { view, revision, cluster, doubt, _scratch: scratch })
     }
 
     /// Returns the revision of the moment.
@@ -224,22 +275,75 @@ impl Past {
     }
 }
 
+/// Returns the last revision at which a key had a value that `is_wanted`, before it lost that value.
+/// The archive has to reach the revision `now`. A snapshot file has no such history.
+///
+/// # Errors
+/// The archive cannot be read, is behind, or has no such change.
+pub fn last_revision_with(
+    (source, scratch): (&Source, &Scratch),
+    (key, now): (&[u8], i64),
+    is_wanted: impl Fn(&[u8]) -> bool,
+) -> anyhow::Result<Option<i64>> {
+    if Path::new(&url(source)?).is_file() {
+        return Ok(None);
+    }
+    let (begun, scratch, mut opened) =
+        (Instant::now(), scratch_file(scratch)?, Opened::new(source)?);
+    // Otherwise an earlier change could pass for the last one.
+    while source.timeline.is_none() && opened.choose(Target::Latest)?.last.bound.revision < now {
+        ensure!(
+            begun.elapsed() < ARCHIVED_TIMEOUT,
+            "the archive does not reach the cluster's revision {now}: give --to-time or --to-revision"
+        );
+        std::thread::sleep(Duration::from_secs(1));
+        opened = Opened::new(source)?;
+    }
+    let (timeline, mut until) = (opened.choose(Target::Latest)?, Target::Latest);
+    let is_wanted = |kv: Bytes| mvccpb::KeyValue::decode(kv).is_ok_and(|kv| is_wanted(&kv.value));
+    let first = timeline.listing.first_base().with_context(|| timeline.describe())?;
+    for (base, _) in timeline.listing.bases.iter().rev().filter(|(it, _)| it.index >= first.index) {
+        let from = Target::Index(base.index);
+        let mut replay = opened.begin(timeline, from, &scratch.path, &progress())?;
+        let request = pb::RangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() };
+        let mut has_it = replay.machine().view().range(&request)?.kvs.into_iter().any(is_wanted);
+        let mut found = None;
+        replay.run(until, &mut |_, event| {
+            if event.key == key {
+                let is_kept = !event.deleted && is_wanted(event.kv.clone());
+                if std::mem::replace(&mut has_it, is_kept) && !is_kept {
+                    found = Some(event.revision.main - 1);
+                }
+            }
+        })?;
+        if found.is_some() {
+            return Ok(found);
+        }
+        until = from;
+    }
+    bail!(
+        "{}, and no deletion of {}: give --to-time or --to-revision",
+        timeline.describe(),
+        show_key(key)
+    )
+}
+
 /// A snapshot file that is open for reading. The file itself is never written.
 pub struct SnapshotCopy {
     /// The keys, leases and alarms.
     pub machine: Machine,
-    _scratch: TempDir,
+    _scratch: ScratchFile,
 }
 
 impl SnapshotCopy {
-    /// Copies the file to a temporary directory, checks it, and loads it.
+    /// Copies the file to a temporary file, checks it, and loads it.
     ///
     /// # Errors
     /// The file is damaged, is encrypted with other keys, or has no room.
     pub fn open(path: &Path, keys: Option<&PathBuf>) -> anyhow::Result<SnapshotCopy> {
-        let scratch = scratch_directory(&Scratch { dir: None })?;
-        let machine = load_snapshot(path, keys, &scratch.path().join("db"))
-            .with_context(|| path.display().to_string())?;
+        let scratch = ScratchFile::new(None)?;
+        let machine =
+            load_snapshot(path, keys, &scratch.path).with_context(|| path.display().to_string())?;
         Ok(SnapshotCopy { machine, _scratch: scratch })
     }
 }

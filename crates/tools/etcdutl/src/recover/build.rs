@@ -1,5 +1,6 @@
 //! Builds the directory of a cluster with one member from that of a survivor.
 
+use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -8,7 +9,7 @@ use mainstay_types::{Index, MemberId, Term};
 use mainstay_wal::{Metadata, SnapshotMark, Wal};
 
 use super::Survivor;
-use crate::data_dir::{DataDir, copy_owner, directory_of, path_error, to_failure};
+use crate::data_dir::{DataDir, directory_of, path_error, to_failure};
 use crate::repair::copy;
 use crate::{Context, Failure};
 
@@ -53,6 +54,12 @@ fn build(
     building: &Path,
 ) -> Result<(), Failure> {
     let (from, target) = (DataDir::at(&best.root, ""), DataDir::at(building, ""));
+    run.disk.create_dir_all(building).map_err(|e| path_error("mkdir", building, &e))?;
+    // The member's user must own the new directory, wherever it lies. All files in it follow.
+    if let Ok(old) = std::fs::metadata(&from.snap) {
+        // Some file systems have no owners, and only root may change them.
+        let _ = lchown(building, Some(old.uid()), Some(old.gid()));
+    }
     run.disk.create_dir_all(&target.snap).map_err(|e| path_error("mkdir", &target.snap, &e))?;
     run.start_progress("copying", &from.snap, 1);
     for name in run.disk.list(&from.snap).map_err(|e| path_error("open", &from.snap, &e))? {
@@ -66,10 +73,7 @@ fn build(
     mainstay_wal::snap::remove_after(&*run.disk, &target.snap, best.mark.index)
         .map_err(to_failure)?;
     write_log(run, best, others, term, &target.wal)?;
-    let segments = run.disk.list(&target.wal).map_err(|e| path_error("open", &target.wal, &e))?;
-    segments.iter().for_each(|name| copy_owner(&from.wal, &target.wal.join(name)));
     for made in [&*target.snap, &target.wal, directory_of(&target.wal), building] {
-        copy_owner(&from.snap, made);
         run.disk.sync_dir(made).map_err(|e| path_error("sync", made, &e))?;
     }
     Ok(())

@@ -11,7 +11,7 @@ use mainstay_wal::{Wal, WalError};
 use super::wal::Restart;
 use super::{Plan, Step, db};
 use crate::data_dir::{
-    DataDir, checksum_path, copy_owner, damage_marker_path, directory_of, path_error, to_failure,
+    DataDir, checksum_path, damage_marker_path, directory_of, path_error, to_failure,
 };
 use crate::{Context, Failure, wal_scan};
 
@@ -52,7 +52,6 @@ fn create_originals_dir(run: &Context<'_>, dir: &DataDir) -> Result<PathBuf, Fai
     }
     run.disk.create_dir_all(&kept).map_err(|e| path_error("mkdir", &kept, &e))?;
     for made in [&own_dir, &kept] {
-        copy_owner(directory_of(&dir.snap), made);
         sync(run, directory_of(made))?;
     }
     Ok(kept)
@@ -83,7 +82,6 @@ pub(crate) fn copy(run: &Context<'_>, from: &Path, to: &Path, len: u64) -> Resul
         at += n as u64;
     }
     target.sync().map_err(|e| path_error("sync", to, &e))?;
-    copy_owner(from, to);
     sync(run, directory_of(to))
 }
 
@@ -104,7 +102,6 @@ fn rebuild_db(run: &mut Context<'_>, dir: &DataDir, kept: &Path) -> Result<(), F
         return Err(failure);
     }
     copy(run, &dir.db, &kept.join("db"), length(run, &dir.db)?)?;
-    copy_owner(&dir.db, &next);
     rename(run, &next, &dir.db)?;
     sync(run, &dir.snap)?;
     // Checksums and marker describe the old db. Without them it would pass for intact, so they go
@@ -151,8 +148,7 @@ fn restart_log(
 ) -> Result<(), Failure> {
     let name = SnapName { term: restart.mark.term, index: restart.mark.index };
     if snap::load(&*run.disk, &dir.snap, name).is_err() {
-        let made = snap::save(&*run.disk, &dir.snap, &restart.snapshot).map_err(to_failure)?;
-        copy_owner(&dir.db, &made);
+        snap::save(&*run.disk, &dir.snap, &restart.snapshot).map_err(to_failure)?;
     }
     let (old, _) = wal_scan::names(run, &dir.wal)?;
     let directory = dir.wal.join(TEMPORARY_NAME);
@@ -166,14 +162,12 @@ fn restart_log(
         let first = if n == 0 { restart.mark.index.0 } else { wal_scan::first_index(name) };
         let to = dir.wal.join(format!("{:016x}-{first:016x}.wal", next + n as u64));
         let from = directory.join(name);
-        copy_owner(&dir.db, &from);
         rename(run, &from, &to)?;
     }
     remove_directory(run, &directory)?;
     sync(run, &dir.wal)?;
     let is_moved = kept.join("wal");
     run.disk.create_dir_all(&is_moved).map_err(|e| path_error("mkdir", &is_moved, &e))?;
-    copy_owner(&dir.wal, &is_moved);
     sync(run, kept)?;
     for name in &old {
         // Copy instead of renaming: the log may be on another disk. After a power failure, a rename

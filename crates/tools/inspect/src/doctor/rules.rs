@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use mainstay_insight::percentile;
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_types::format_bytes;
+use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 
 use super::Severity::{Critical, Warning};
 use super::{Facts, Finding, Needs, Severity};
@@ -28,6 +29,7 @@ pub(super) const RULES: &[(&str, Needs, Rule)] = &[
     ("undecodable", Needs::Values, undecodable),
     ("member-down", Needs::Members, member_down),
     ("member-behind", Needs::Members, member_behind),
+    ("archive", Needs::Mainstay, archive),
     ("disk-space", Needs::Mainstay, disk_space),
     ("quota", Needs::Members, quota),
     ("compaction", Needs::Keys, compaction),
@@ -197,6 +199,29 @@ fn damage(facts: &Facts) -> Option<Finding> {
         "The disk has returned other bytes than were written.",
         "Read the member's log, and replace the disk.",
     )
+}
+
+fn archive(facts: &Facts) -> Option<Finding> {
+    let lags =
+        facts.state.members.iter().filter_map(|member| {
+            Some((member, member.metrics.get("mainstay_archive_lag_seconds")?))
+        });
+    let (member, lag) = lags.min_by(|a, b| a.1.total_cmp(&b.1))?;
+    let next = "etcdctl archive status";
+    if lag <= ARCHIVE_LAG_SECONDS_MAX as f64 {
+        let (member, _) = facts.raised("mainstay_archive_conflict")?;
+        let problem = format!("Another cluster writes to the archive of {}.", member.name);
+        return found(Warning, problem, "Both have the same --archive-url.", next);
+    }
+    let problem = match facts.age(member, "mainstay_archive_restorable_timestamp_seconds") {
+        None => "Nothing is known to be restorable from the archive.".to_owned(),
+        Some(_) => format!("The archive may lack the last {}.", duration((lag * 1e6) as u64)),
+    };
+    let why = format!(
+        "The store fails, a verification has failed, or {} is cut off. Its log says which.",
+        member.name
+    );
+    found(Warning, problem, why, next)
 }
 
 fn undecodable(facts: &Facts) -> Option<Finding> {

@@ -105,6 +105,16 @@ const FAULTS: &[Fault] = &[
     ("undecodable", "/registry/pods/a", |it| {
         it.values.as_mut().unwrap().add(b"/registry/pods/a", b"k8s\0\xff")
     }),
+    ("archive", "Nothing is known", |it| metrics(it, "mainstay_archive_lag_seconds 1.8e9")),
+    ("archive", "may lack the last", |it| {
+        metrics(
+            it,
+            "mainstay_archive_lag_seconds 90\nmainstay_archive_restorable_timestamp_seconds 1",
+        )
+    }),
+    ("archive", "Another cluster", |it| {
+        metrics(it, "mainstay_archive_lag_seconds 1\nmainstay_archive_conflict 1")
+    }),
     ("member-down", "m3", |it| last(it).status = None),
     ("member-behind", "m3 knows no leader", |it| status(it).leader = 0),
     ("member-behind", "m1 is 6,000 entries", |it| status(it).raft_applied_index = 6000),

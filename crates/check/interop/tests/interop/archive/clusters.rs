@@ -48,9 +48,7 @@ fn another_member_continues_the_timeline_of_a_killed_one() {
     assert_eq!(site.hash_at(revision), theirs[0]["HashKV"]["hash"]);
 
     // A lone member must not take the data of three.
-    drop(cluster);
-    fs::create_dir_all(site.path("store/owner")).unwrap();
-    fs::write(site.path("store/owner/00000000000000000001"), "").unwrap();
+    (0..3).for_each(|n| _ = cluster.stop(n));
     let error =
         run(&mut site.start("lone").command().unwrap(), "--archive-restore=if-empty").unwrap_err();
     assert!(error.contains("the archived cluster has 3 members"), "{error}");

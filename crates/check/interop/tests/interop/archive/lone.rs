@@ -3,7 +3,6 @@
 use std::net::TcpListener;
 
 use mainstay_interop::InteractiveProcess;
-use mainstay_interop::signal::{self, Signal};
 use mainstay_testing::free_ports;
 
 use super::*;
@@ -33,12 +32,12 @@ fn a_member_without_a_disk_waits_for_the_store_and_for_the_old_member() {
     let error =
         run(&mut site.start("none").command().unwrap(), "--archive-restore=required").unwrap_err();
     assert!(error.contains("the archive is empty"), "{error}");
-    // With this interval the claim outlasts the test, however busy the machine is.
-    let first = site.start("first").flag(IF_EMPTY).flag("--archive-interval=20s");
-    let old = first.run().unwrap();
+    let old = site.start("first").flag(IF_EMPTY).run().unwrap();
+    grant(&old.endpoint());
     site.set_away(true);
-    let second = site.start("second").flag(IF_EMPTY);
-    let new = spawn(&second, "failed to claim the archive");
+    // With this interval the wait outlasts the test, however busy the machine is.
+    let second = site.start("second").flag(IF_EMPTY).flag("--archive-interval=10m");
+    let new = spawn(&second, "waiting to restore from the archive");
     site.set_away(false);
     until_logged(&new, "waiting for another member");
     ctl(&old.endpoint(), "put key value");
@@ -49,59 +48,7 @@ fn a_member_without_a_disk_waits_for_the_store_and_for_the_old_member() {
     until_logged(&new, "ready to serve client requests");
     assert_eq!(ctl(&endpoint(&second), "get  --prefix"), "key\nvalue\nlast\nvalue\n");
     assert!(revision(&endpoint(&second)) > 1 << 30);
-    let error = run(&mut first.command().unwrap(), IF_EMPTY).unwrap_err();
-    assert!(error.contains("another member has taken over"), "{error}");
-}
-
-#[test]
-fn one_of_two_newcomers_serves_and_the_other_waits() {
-    let site = Site::new();
-    // With this interval a claim outlasts the test, however busy the machine is.
-    let start = |name| site.start(name).flag(IF_EMPTY).flag("--archive-interval=20s");
-    let old = start("old").run().unwrap();
-    ctl(&old.endpoint(), "put key value");
-    old.stop();
-    let starts = ["a", "b"].map(start);
-    let processes =
-        starts.each_ref().map(|it| InteractiveProcess::start(&mut it.command().unwrap()));
-    let has_member = |n: &usize| starts[*n].data_dir.join("member").exists();
-    let winner = mainstay_testing::until_some("a restore", || (0..2).find(has_member));
-    until_logged(&processes[winner], "ready to serve client requests");
-    until_logged(&processes[1 - winner], "waiting for another member");
-    ctl(&endpoint(&starts[winner]), "put later value");
-    assert!(!has_member(&(1 - winner)));
-    processes[winner].signal(Signal::TERM);
-    until_logged(&processes[1 - winner], "ready to serve client requests");
-    assert_eq!(ctl(&endpoint(&starts[1 - winner]), "get  --prefix"), "key\nvalue\nlater\nvalue\n");
-}
-
-#[test]
-fn a_paused_member_with_a_fence_serves_nothing_after_a_takeover() {
-    let site = Site::new();
-    let old = site.start("old").flag(IF_EMPTY).flag("--archive-interval=300ms").run().unwrap();
-    ctl(&old.endpoint(), "put key old");
-    site.until_archived(2);
-    // A busy machine may end a fenced member at any time, so only the last start has the fence.
-    let start = old.start().clone().flag("--archive-fence");
-    old.stop();
-    let old = start.run().unwrap();
-    signal::send(old.pid(), Signal::STOP);
-    let new = site.start("new").flag(IF_EMPTY).run().unwrap();
-    assert_eq!(ctl(&new.endpoint(), "put key new --prev-kv"), "OK\nkey\nold\n");
-    let objects = files(&site.path("store/00000001/log"));
-    // The system accepts this connection, so the request is there when the member wakes.
-    let mut socket = std::net::TcpStream::connect(old.endpoint()).unwrap();
-    let request = "POST /v3/kv/range HTTP/1.0\r\nContent-Length: 14\r\n\r\n{\"key\":\"a2V5\"}";
-    std::io::Write::write_all(&mut socket, request.as_bytes()).unwrap();
-    signal::send(old.pid(), Signal::CONT);
-    assert!(!std::io::read_to_string(socket).unwrap_or_default().contains("200 OK"));
-    assert_eq!(old.ended().code(), Some(1));
-    // The pause may have met a request to the store, which no check can take back.
-    assert!(files(&site.path("store/00000001/log")).len() <= objects.len() + 1);
-    // A clean stop right after the start loses nothing.
-    new.stop();
-    let third = site.start("third").flag(IF_EMPTY).run().unwrap();
-    assert_eq!(ctl(&third.endpoint(), "get key"), "key\nnew\n");
+    assert!(ctl(&endpoint(&second), "lease list").starts_with("found 1 "));
 }
 
 #[test]
@@ -214,43 +161,17 @@ fn a_promotion_that_is_killed_at_any_step_leaves_a_standby_or_a_member() {
 }
 
 #[test]
-fn a_standby_is_not_promoted_beside_a_cluster_that_writes_unless_forced() {
+fn a_standby_is_not_promoted_beside_a_running_cluster_unless_forced() {
     let site = Site::new();
     let member = site.start("m").run().unwrap();
-    site.until_archived(1);
-    let start = site.start("standby").flag("--archive-follow").flag("--archive-interval=1s");
+    ctl(&member.endpoint(), "put key value");
+    site.until_archived(2);
+    let start = site.start("standby").flag("--archive-follow");
     let standby = spawn(&start, "has loaded a base");
-    let error = std::thread::scope(|scope| {
-        let promotion = scope.spawn(|| site.utl("archive promote --data-dir=standby"));
-        until("a response", || {
-            ctl(&member.endpoint(), "put key value") == "OK\n" && promotion.is_finished()
-        });
-        promotion.join().unwrap().unwrap_err()
-    });
+    // The cluster is idle meanwhile.
+    let error = site.utl("archive promote --data-dir=standby").unwrap_err();
     assert!(error.contains("the archive still grows"), "{error}");
     site.utl("archive promote --data-dir=standby --force").unwrap();
     until_logged(&standby, "ready to serve client requests");
     assert_eq!(ctl(&endpoint(&start), "get key"), "key\nvalue\n");
-}
-
-#[test]
-fn leases_begin_their_time_when_clients_are_accepted() {
-    let site = Site::new();
-    // After a crash, a member with a fence waits for its own claim, here for nine seconds.
-    let start = site.start("m").flag(IF_EMPTY).flag("--archive-interval=300ms");
-    let member = start.run().unwrap();
-    let at = &member.endpoint();
-    let lease = grant(at);
-    ctl(at, "lease grant 2");
-    member.kill();
-    let process = spawn(
-        &start.flag("--archive-fence").flag("--archive-interval=1m"),
-        "waiting for another member",
-    );
-    until_logged(&process, "ready to serve client requests");
-    let accepted = std::time::Instant::now();
-    let left =
-        json(&ctl(at, &format!("lease timetolive {lease} -w json")))["ttl"].as_u64().unwrap();
-    assert!(left + accepted.elapsed().as_secs() >= 3596, "{left}");
-    until("the short lease ends", || ctl(at, "lease list").starts_with("found 1 "));
 }

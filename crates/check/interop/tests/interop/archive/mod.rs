@@ -1,6 +1,7 @@
 //! The archive with running programs (docs/archive.md).
 
 mod clusters;
+mod harm;
 mod histories;
 mod lone;
 mod restore;
@@ -17,6 +18,8 @@ use mainstay_testing::{TIMEOUT, http, until};
 use serde_json::Value;
 
 const KEYS: &str = "providers:\n- aesgcm:\n    keys:\n    - {name: one, secret: MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=}\n";
+
+const RESTORABLE: &str = "mainstay_archive_restorable_timestamp_seconds";
 
 /// Pause between two writes of a steady load.
 const LOAD_PAUSE: Duration = Duration::from_millis(10);
@@ -74,6 +77,15 @@ fn metric(metrics: &str, name: &str) -> Option<f64> {
 
 fn metric_of(member: &Member, name: &str) -> f64 {
     metric(&member.http_get("/metrics").expect("metrics"), name).expect(name)
+}
+
+/// Waits until a member reports all writes up to now as restorable.
+fn until_restorable(member: &Member) {
+    let now = std::time::UNIX_EPOCH.elapsed().expect("a time").as_secs_f64();
+    until("a later restorable time", || {
+        put(&member.endpoint(), "tick", 3);
+        metric_of(member, RESTORABLE) > now
+    });
 }
 
 /// Returns all files below a directory, sorted.
@@ -146,7 +158,10 @@ impl Site {
     }
 
     fn archive(&self, line: &str) -> Result<String, String> {
-        self.utl(&self.line(line))
+        run(
+            Command::new(our_program("etcdctl")).current_dir(self.directory.path()),
+            &self.line(line),
+        )
     }
 
     fn timelines(&self) -> Vec<Value> {

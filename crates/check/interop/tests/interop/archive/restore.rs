@@ -83,9 +83,7 @@ fn a_restored_export_has_leases_and_users_and_begins_another_timeline() {
         assert_eq!(site.until_archived(highest).len(), timelines);
         member.stop();
     }
-    assert!(
-        site.archive("export --latest any.db").unwrap_err().contains("choose one with --timeline")
-    );
+    assert_eq!(site.archive("get key --latest").unwrap(), "key\nthird\n");
     assert_eq!(site.archive("get key --latest --timeline=1").unwrap(), "key\nlater\n");
     assert!(site.archive("prune --timeline=2").unwrap().contains("Nothing was changed"));
     assert_eq!(site.timelines().len(), 3);
@@ -169,7 +167,9 @@ fn a_member_serves_without_store_and_keys_and_then_catches_up() {
         ctl(&member.endpoint(), "put key value");
         let errors = metric_of(&member, "mainstay_archive_errors_total");
         until("a failure", || metric_of(&member, "mainstay_archive_errors_total") > errors + 1.0);
-        assert!(metric_of(&member, "mainstay_archive_lag_seconds") > 0.0);
+        let before = metric_of(&member, RESTORABLE);
+        until("a failure", || metric_of(&member, "mainstay_archive_errors_total") > errors + 2.0);
+        assert_eq!(metric_of(&member, RESTORABLE), before);
     };
     fails();
     site.set_away(false);
@@ -185,7 +185,7 @@ fn a_member_serves_without_store_and_keys_and_then_catches_up() {
     fails();
     site.set_away(false);
     assert_eq!(site.until_archived(4).len(), 1);
-    until("no lag", || metric_of(&member, "mainstay_archive_lag_seconds") == 0.0);
+    until_restorable(&member);
 }
 
 /// Writes up to 1 MB a second while the store is away for ten minutes. Returns the timelines after that.

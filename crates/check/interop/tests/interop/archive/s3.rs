@@ -59,14 +59,14 @@ fn an_archive_in_s3_takes_new_credentials_and_a_base_of_several_parts() {
     let config = site.path("store.env");
     let set_secret = |secret: &str| {
         let text = format!(
-            "AWS_ENDPOINT=http://127.0.0.1:{port}\nAWS_ALLOW_HTTP=true\nAWS_ACCESS_KEY_ID=test\nAWS_SECRET_ACCESS_KEY={secret}\n"
+            "AWS_ENDPOINT=http://127.0.0.1:{port}  # a comment\nAWS_ALLOW_HTTP=true\nAWS_ACCESS_KEY_ID=test\nAWS_SECRET_ACCESS_KEY={secret}\n"
         );
         fs::write(&config, text).unwrap();
     };
     set_secret("canary-of-a-wrong-one");
     site.url = "s3://backup/prod".to_owned();
     site.flags.push(format!("--archive-config={}", config.display()));
-    let member = site.start("m").flag("--archive-restore=if-empty");
+    let member = site.start("m");
     Start::new(Kind::Ours, &site.path("m")).run().unwrap().stop();
     let member = member.run().unwrap();
     let at = &member.endpoint();
@@ -84,6 +84,19 @@ fn an_archive_in_s3_takes_new_credentials_and_a_base_of_several_parts() {
     until("a refusal", || metric_of(&member, "mainstay_archive_errors_total") > 0.0);
     set_secret(SECRET);
     site.until_archived(11);
+    // Wrong settings leave the former ones in force.
+    let uses_old_settings = |break_them: &dyn Fn()| {
+        break_them();
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
+        until("a later restorable time", || {
+            grant(at);
+            metric_of(&member, RESTORABLE) > now
+        });
+    };
+    uses_old_settings(&|| set_secret("canary-of-a-wrong-one"));
+    uses_old_settings(&|| fs::write(&config, "AWS_ENDPOINT=localhost\n").unwrap());
+    uses_old_settings(&|| fs::remove_file(&config).unwrap());
+    set_secret(SECRET);
     ctl(at, "put key value");
     assert_eq!(site.until_archived(12).len(), 1);
     assert_eq!(site.hash_at(12), hash(at));

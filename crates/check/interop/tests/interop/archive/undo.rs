@@ -39,6 +39,7 @@ fn undo_shows_its_plan_and_overwrites_nothing_unasked() {
     let all = || ctl(at, "get / --prefix").replace('\n', " ");
     ctl(at, &format!("{undo} --apply"));
     assert_eq!(all(), "/a/shop/b old /a/shop/z old /b/shop/changed new /b/shop/created new ");
+    assert_eq!(revision(at), 11, "each key has a revision of its own");
     ctl(at, &format!("{undo} --apply --changed --created"));
     assert_eq!(all(), "/a/shop/b old /a/shop/z old /b/shop/changed old ");
 
@@ -78,4 +79,54 @@ fn a_key_that_the_cluster_refuses_does_not_keep_the_others_away() {
     let error = try_ctl(at, &site.line("undo --to-revision=3 --prefix=/ --apply")).unwrap_err();
     assert!(error.contains("request is too large") && error.contains("/kkk"), "{error}");
     assert_eq!(ctl(at, "get / --prefix"), "/later\nvalue\n");
+}
+
+#[test]
+fn the_last_deletion_of_a_namespace_is_found_and_a_time_without_a_member_is_refused() {
+    let site = Site::new();
+    let start = site.start("m");
+    let member = start.run().unwrap();
+    let at = &member.endpoint();
+    site.until_archived(1);
+    let object = |more: &str| format!(r#"{{"metadata":{{"uid":"a"{more}}}}}"#);
+    let marked = object(r#","deletionTimestamp":"2026-12-29T10:00:00Z""#);
+    let undo = site.line("undo --namespace=shop --apply");
+    for value in ["first", "second"] {
+        ctl(at, &format!("put /registry/namespaces/shop {}", object("")));
+        ctl(at, &format!("put /registry/secrets/shop/db {value}"));
+        ctl(at, &format!("put /registry/namespaces/shop {marked}"));
+        ctl(at, "del /registry/secrets/shop/db");
+        assert!(try_ctl(at, &undo).unwrap_err().contains("is still being deleted"));
+        ctl(at, "del /registry/namespaces/shop");
+    }
+    assert!(ctl(at, &undo).contains("as of revision 8: put back 2,"));
+    assert_eq!(ctl(at, "get /registry/secrets/shop/db --print-value-only"), "second\n");
+    assert!(try_ctl(at, &undo).unwrap_err().contains("shop exists: give --to-revision 8 "));
+
+    member.stop();
+    let stopped = jiff::Timestamp::now();
+    let away = stopped + Duration::from_secs(3);
+    until("some time without a member", || jiff::Timestamp::now() > away);
+    let member = start.run().unwrap();
+    until_restorable(&member);
+    let error = try_ctl(at, &site.line(&format!("undo --prefix=/ --to-time={away}"))).unwrap_err();
+    assert!(error.contains("It is revision 13 of"), "{error}");
+}
+
+#[test]
+fn a_custom_resource_does_not_return_without_its_definition() {
+    let site = Site::new();
+    let member = site.start("m").run().unwrap();
+    let at = &member.endpoint();
+    site.until_archived(1);
+    let definition = "/registry/apiextensions.k8s.io/customresourcedefinitions/carts.a.io";
+    for key in [definition, "/registry/a.io/carts/shop/one"] {
+        ctl(at, &format!(r#"put {key} {{"metadata":{{"uid":"{key}"}}}}"#));
+    }
+    ctl(at, "del --prefix /registry/");
+    site.until_archived(4);
+    let undo = site.line("undo --namespace=shop --to-revision=3");
+    let more = format!("--match {definition}");
+    assert!(try_ctl(at, &undo).unwrap_err().contains(&more));
+    assert!(ctl(at, &format!("{undo} {more}")).contains("would put back 2,"));
 }

@@ -322,7 +322,7 @@ fn incident_11_what_the_value_says() {
             );
             assert_eq!(
                 scene.text(&format!("show /registry/namespaces/prod --for-apply {source}")),
-                "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: prod\n"
+                "{\n  \"apiVersion\": \"v1\",\n  \"kind\": \"Namespace\",\n  \"metadata\": {\n    \"name\": \"prod\"\n  }\n}\n"
             );
         }
     });

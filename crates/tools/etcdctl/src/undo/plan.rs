@@ -1,0 +1,124 @@
+//! What an undo does with each key that differs from the past.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use mainstay_cli::archive::Undo;
+use mainstay_proto::mvccpb::KeyValue;
+use tonic::Status;
+
+use super::metadata::Metadata;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Action {
+    PutBack,
+    Overwrite,
+    Delete,
+    SkipLease,
+    SkipChanged,
+    SkipCreated,
+    SkipDeleted,
+    SkipControlled,
+    SkipOrphan,
+    /// The key has changed between the plan and the write.
+    Conflict,
+    /// The user may not write the key, or its transaction is too large.
+    Refused,
+    /// The key was written, and is gone.
+    DeletedAgain,
+}
+
+impl Action {
+    pub(super) fn words(self) -> &'static str {
+        match self {
+            Action::PutBack => "put back",
+            Action::Overwrite => "overwrite",
+            Action::Delete => "delete",
+            Action::SkipLease => "skip, has a lease",
+            Action::SkipChanged => "skip, needs --changed",
+            Action::SkipCreated => "skip, needs --created",
+            Action::SkipDeleted => "skip, was being deleted",
+            Action::SkipControlled => "skip, its controller creates it",
+            Action::SkipOrphan => "skip, its owner does not return",
+            Action::Conflict => "conflict, changed just now",
+            Action::Refused => "refused by the cluster",
+            Action::DeletedAgain => "deleted again",
+        }
+    }
+
+    pub(super) fn writes(self) -> bool {
+        self <= Action::Delete
+    }
+
+    pub(super) fn puts(self) -> bool {
+        self <= Action::Overwrite
+    }
+}
+
+pub(super) struct Step {
+    pub(super) action: Action,
+    /// The key as it was, or as it is if it did not exist.
+    pub(super) kv: KeyValue,
+    /// The object of Kubernetes as it was, and as it is.
+    pub(super) old: Option<Metadata>,
+    pub(super) live: Option<Metadata>,
+    /// The mod revision in the cluster, or 0 if the key is missing there.
+    pub(super) seen: i64,
+    /// Stages are written in their order, with a pause between them.
+    pub(super) stage: u32,
+    /// The revision of the write.
+    pub(super) written: Option<i64>,
+    pub(super) refusal: Option<Status>,
+}
+
+/// Returns a step for each key that differs. Older keys come first.
+pub(super) fn steps(
+    mut old: Vec<KeyValue>,
+    mut live: BTreeMap<Bytes, KeyValue>,
+    line: &Undo,
+) -> Vec<Step> {
+    // Events of Kubernetes have leases, and would fill the plan.
+    let is_event = |kv: &KeyValue| kv.lease != 0 && kv.key.starts_with(b"/registry/events/");
+    old.retain(|kv| !is_event(kv));
+    live.retain(|_, kv| !is_event(kv));
+    old.sort_by_key(|kv| kv.create_revision);
+    let mut steps = Vec::new();
+    for kv in old {
+        let now = live.remove(&kv.key);
+        let action = match &now {
+            Some(now) if now.value == kv.value => continue,
+            // Without its lease a lock would never end.
+            _ if kv.lease != 0 || now.as_ref().is_some_and(|now| now.lease != 0) => {
+                Action::SkipLease
+            }
+            None => Action::PutBack,
+            Some(_) if line.changed => Action::Overwrite,
+            Some(_) => Action::SkipChanged,
+        };
+        steps.push(Step::new(action, kv, now.as_ref()));
+    }
+    for kv in live.into_values() {
+        let action = match (kv.lease, line.created) {
+            (0, true) => Action::Delete,
+            (_, true) => Action::SkipLease,
+            (_, false) => Action::SkipCreated,
+        };
+        steps.push(Step { old: None, ..Step::new(action, kv.clone(), Some(&kv)) });
+    }
+    steps
+}
+
+impl Step {
+    pub(super) fn new(action: Action, kv: KeyValue, now: Option<&KeyValue>) -> Step {
+        Step {
+            action,
+            old: Metadata::of(&kv.key, &kv.value),
+            live: now.and_then(|now| Metadata::of(&now.key, &now.value)),
+            seen: now.map_or(0, |now| now.mod_revision),
+            kv,
+            stage: 0,
+            written: None,
+            refusal: None,
+        }
+    }
+}
