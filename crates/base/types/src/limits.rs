@@ -55,14 +55,32 @@ pub const READS_UNCONFIRMED_MAX: usize = 65_536;
 /// Proposals that may wait for the consensus thread (ours).
 pub const PROPOSALS_WAITING_MAX: usize = 16_384;
 
+/// Memory of a process without clients and keys, in bytes (measured, rounded up).
+pub const MEMORY_BASE_BYTES: usize = 16 << 20;
+/// Memory of a connection with a few small calls, in bytes (measured, rounded up).
+pub const CONNECTION_BYTES: usize = 48 << 10;
+/// Memory of a call with small messages, in bytes (measured with watch streams that are not read).
+pub const CALL_BYTES: usize = 12 << 10;
+/// Memory of a watcher without its keys, in bytes (measured, rounded up).
+pub const WATCHER_BYTES: usize = 512;
+/// Length in bytes up to which a message is part of its call, and needs no reservation (ours).
+pub const SMALL_MESSAGE_BYTES_MAX: usize = 4 << 10;
+/// Most bytes that are reserved for a message of unknown length (ours). A longer one counts once it
+/// is complete.
+pub const UNKNOWN_LENGTH_BYTES_MAX: usize = 8 << 20;
+/// Size in bytes up to which a reservation passes the queue of larger ones (ours).
+pub const SMALL_RESERVATION_BYTES_MAX: usize = 64 << 10;
+/// Bytes that an untrusted connection may send without a reservation until it is idle (ours).
+pub const UNTRUSTED_GUARANTEED_BYTES: usize = 32 << 10;
+/// Calls of a connection that may be reset before the server has seen them (ours). A pause of the
+/// server makes honest clients reset many calls.
+pub const RESET_CALLS_MAX: usize = 32_768;
+
 /// Memory of a log entry or a row beside its own bytes (ours). Counted in the limits below.
 pub const ITEM_OVERHEAD_BYTES: u64 = 128;
 /// Unanswered proposals of a member's clients, in bytes (ours). Further clients wait. Proposals of
 /// clients that gave up may wait for raft as well, up to twice as many bytes.
 pub const PROPOSAL_WINDOW_BYTES: u64 = 64 << 20;
-/// Requests of clients that wait for room in that window, in bytes. Further ones are refused (ours;
-/// etcd has no limit).
-pub const PROPOSALS_BLOCKED_BYTES_MAX: u64 = 2 << 30;
 /// Entries of raft's log that are not applied yet, in bytes, give or take a message (ours). Beyond
 /// that, proposals wait and a follower takes no further entries.
 pub const RAFT_BACKLOG_BYTES_MAX: u64 = 64 << 20;
@@ -76,8 +94,8 @@ pub const KEPT_LOG_FREE_BYTES_MIN: u64 = 8 * WAL_SEGMENT_BYTES;
 pub const OVERLAY_BYTES_MAX: u64 = 64 << 20;
 
 /// Memory of a member from which [`SNAPSHOT_BYTES`], [`PROPOSAL_WINDOW_BYTES`],
-/// [`RAFT_BACKLOG_BYTES_MAX`], [`CATCHUP_BYTES_MAX`] and [`OVERLAY_BYTES_MAX`] apply in full (ours).
-/// With less memory they shrink in proportion.
+/// [`RAFT_BACKLOG_BYTES_MAX`], [`CATCHUP_BYTES_MAX`], [`OVERLAY_BYTES_MAX`], [`WATCH_QUEUE_BYTES_MAX`]
+/// and [`WATCH_OUTBOXES_BYTES_MAX`] apply in full (ours). With less memory they shrink in proportion.
 pub const MEMORY_FOR_FULL_LIMITS_BYTES: u64 = 4 << 30;
 /// Smallest value of these limits, in bytes (ours). Two requests of the default size fit.
 pub const SHRUNK_LIMIT_BYTES_MIN: u64 = 4 << 20;
@@ -91,12 +109,6 @@ pub const WATCH_OUTBOX_BYTES_MAX: usize = 8 << 20;
 /// responses switch to reading history. An event counts for each stream in which it waits, although
 /// the streams share it.
 pub const WATCH_OUTBOXES_BYTES_MAX: usize = 64 << 20;
-/// Large watch responses that clients have not read, in bytes, give or take two responses (ours;
-/// etcd has no limit). Further ones wait. A response that streams share counts once.
-pub const WATCH_RESPONSES_BYTES_MAX: usize = 512 << 20;
-/// Memory of all watchers with their keys, in bytes (ours; etcd has no limit). This is enough for
-/// four million watchers. Further ones are refused.
-pub const WATCHERS_BYTES_MAX: usize = 2 << 30;
 /// Watch streams whose tasks are woken in one go (ours). Responses of other calls may have to wait
 /// for them.
 pub const WATCH_WAKES_PER_BATCH: usize = 16;
@@ -133,24 +145,13 @@ pub const STREAM_COALESCED_MESSAGE_BYTES_MAX: usize = 2 * 1024;
 /// Size at which a frame of combined messages is sent. Close to the default frame size of HTTP/2,
 /// give or take a message (ours).
 pub const STREAM_COALESCED_FRAME_BYTES_MAX: usize = 14 * 1024;
-/// Factor by which a compressed request may grow without a memory reservation (ours). Requests of
-/// streaming calls may grow no further, because a stream can keep them for ever.
-pub const UNRESERVED_EXPANSION_MAX: usize = 16;
 /// Output that a connection buffers within one poll before it writes to the socket (ours).
 pub const CONNECTION_WRITE_BUFFER_BYTES_MAX: usize = 128 * 1024;
 /// Maximum length of a response in bytes (etcd, `maxSendBytes`).
 pub const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
-/// Large messages that trusted connections send at the same time, in bytes (ours; etcd has no
-/// limit). Only the first message of a connection counts. Further connections wait.
-pub const MESSAGES_UNFINISHED_BYTES_MAX: usize = 256 << 20;
-/// Large messages that arrive beside another one of their connection, in bytes (ours). They cannot
-/// wait, because the frames of all messages of a connection are mixed.
-pub const MESSAGES_INTERLEAVED_BYTES_MAX: u64 = 2 << 30;
-/// Length in bytes up to which a message is read without a reservation (ours).
-pub const SMALL_MESSAGE_BYTES_MAX: usize = 32 << 10;
 /// Time for which a client may hold memory without progress while others wait for it (ours).
 pub const STALL_SECONDS_MAX: u64 = 5;
-/// Received bytes that count as progress (ours): one frame of HTTP/2.
+/// Bytes that a client must send in that time (ours): one frame of HTTP/2.
 pub const PROGRESS_BYTES: usize = 16 << 10;
 /// Time limit for a TLS handshake in seconds (etcd 3.7.1, CVE-2026-73500).
 pub const HANDSHAKE_SECONDS_MAX: u64 = 10;
@@ -158,10 +159,6 @@ pub const HANDSHAKE_SECONDS_MAX: u64 = 10;
 pub const HEADER_SECONDS_MAX: u64 = 300;
 /// Fields in the head of an HTTP/1 request (ours; Go limits only the bytes).
 pub const HEADER_FIELDS_MAX: usize = 1_024;
-/// Unread bytes of all calls of an HTTP/2 connection (ours; grpc-go has no limit). h2 ends a
-/// connection whose small unread frames would fill half of this at 256 bytes each. So the window
-/// has room for one stream's window, 1 MiB, of the smallest messages.
-pub const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// Connections that a listener accepts beyond its limit (ours). Probes among them are answered, and
 /// the others wait.
 pub const SPARE_CONNECTIONS: usize = 16;
@@ -208,61 +205,21 @@ pub fn query_connections(descriptors: u64) -> u64 {
     peer_connections(descriptors) / 8
 }
 
-/// Untrusted client connections, most of which are idle (ours; etcd has no limit). Peer connections
-/// have a separate limit of the same size.
-pub const UNTRUSTED_CONNECTIONS_MAX: usize = 65_536;
-/// Memory for the handshakes and requests of all untrusted connections, in bytes (ours). Their large
-/// messages have as much again.
-pub const UNTRUSTED_BYTES_MAX: usize = 32 << 20;
-/// Memory that an untrusted connection reserves before a request is read, in bytes (ours). Enough
-/// for a call with a small message.
-pub const UNTRUSTED_GUARANTEED_BYTES: usize = 64 << 10;
-/// Size of one read from an untrusted connection, in bytes (ours).
-pub const UNTRUSTED_READ_BYTES: usize = 2 << 10;
-/// Estimated memory of a call on an untrusted connection, in bytes (ours). Measured with a watch
-/// stream before its first request.
-pub const UNTRUSTED_STREAM_BYTES: usize = 8 << 10;
 /// Estimated memory for each byte of compressed headers (ours). One byte can refer to a table
 /// entry, which takes a hundred bytes in a map of headers.
 pub const UNTRUSTED_HEADERS_FACTOR: usize = 64;
-/// Open calls on one connection (ours), unless `--max-concurrent-streams` has another value than
-/// etcd's default of 2^32-1. Further calls wait in the client.
-pub const STREAMS_PER_CONNECTION_MAX: u32 = 32_768;
 /// HTTP/2 frames that a connection may send in one poll before other connections are served (ours).
 pub const FRAMES_PER_POLL_MAX: usize = 128;
 /// Estimated size of a range response in bytes up to which a shard reads it on its own thread
 /// (ours).
 pub const SHARD_RANGE_BYTES_MAX: usize = 1 << 20;
-/// Large requests that may wait on one shard, apart from writes of keys, in bytes (ours).
-/// Further large ones are refused, because waiting would keep them in memory.
-pub const WAITING_READS_BYTES_MAX: usize = 256 << 20;
-/// Size in bytes from which the request of a read counts as large (ours).
-pub const LARGE_READ_REQUEST_BYTES: usize = 16 << 10;
-/// Size in bytes up to which an unread response counts in no budget (ours). Such responses are
-/// part of the memory of a call, so the limits for calls and connections bound them.
-pub const SMALL_RESPONSE_BYTES_MAX: usize = 32 << 10;
-/// Unread responses that are neither small nor large, in bytes (ours). Further ones are treated as
-/// large ones.
-pub const MEDIUM_RESPONSES_BYTES_MAX: usize = 128 << 20;
-/// Size in bytes from which a response counts as large and needs a memory reservation (ours).
+/// Size in bytes from which a response counts as large, and takes a turn to be built (ours).
 pub const LARGE_RESPONSE_BYTES: usize = 1 << 20;
-/// Bytes of unread large responses from which a call gets an error instead of a large response
-/// (ours). Reads of keys wait at [`LARGE_RESPONSES_BYTES_MAX`].
-pub const UNREAD_RESPONSES_BYTES_MAX: usize = 2 << 30;
 /// Size in bytes from which a range response is read and sent in pieces of
 /// [`LARGE_RESPONSE_BYTES`] (ours).
 pub const RANGE_IN_PIECES_BYTES_MIN: usize = 4 << 20;
 /// Keys of such a response that are read at once (ours). Each may keep a page in memory.
 pub const RANGE_PIECE_KEYS_MAX: usize = 2_048;
-/// Memory for all large responses together, in bytes (ours; etcd has no limit).
-pub const LARGE_RESPONSES_BYTES_MAX: usize = 512 << 20;
-/// Bytes that a client must read in [`SLOW_READER_SECONDS`] while others wait for the memory of its
-/// large response (ours).
-pub const SLOW_READER_BYTES_MIN: u64 = 256 << 10;
-/// Time in which a client must read [`SLOW_READER_BYTES_MIN`], in seconds (ours).
-pub const SLOW_READER_SECONDS: u64 = 30;
-/// Requests, and responses, that `grpc-proxy` holds for all clients, in bytes (ours).
-pub const PROXY_BYTES_MAX: u64 = 2 << 30;
 /// Number of keys in a range up to which a shard reads it on its own thread (ours).
 pub const SHARD_RANGE_KEYS_MAX: i64 = 1_000;
 
@@ -279,7 +236,6 @@ pub const RESERVE_DISK_DIVISOR: u64 = 16;
 /// of the db.
 pub const DISK_RESERVE_MIB_DEFAULT: u64 = 64;
 
-const _: () = assert!(SMALL_MESSAGE_BYTES_MAX <= UNTRUSTED_GUARANTEED_BYTES / 2);
 const _: () = assert!(PEER_CONNECTIONS_MIN < RESERVED_FDS / 2);
 const _: () = assert!(LOG_RESERVE_BYTES < WAL_SEGMENT_BYTES / 2);
 const _: () = assert!(WAL_RECORD_BYTES_MAX > REQUEST_BYTES_DEFAULT);
@@ -298,11 +254,6 @@ pub const WATCH_RECENT_BYTES_MAX: usize = 4 << 20;
 /// Requests of one watch stream that may wait for the hub before the stream stops reading (etcd,
 /// `ctrlStreamBufLen`).
 pub const WATCH_COMMANDS_WAITING_MAX: usize = 16;
-/// Requests and new streams that may wait for the hub before all streams stop reading, in bytes
-/// (ours).
-pub const WATCH_COMMANDS_BYTES_MAX: usize = 16 << 20;
-/// Estimated memory of a new stream or a request that waits for the hub, without its keys (ours).
-pub const WATCH_COMMAND_OVERHEAD_BYTES: usize = 512;
 /// Events that may wait for the hub, in bytes. Beyond that, the hub reads the events from history
 /// (ours).
 pub const WATCH_QUEUE_BYTES_MAX: usize = 32 << 20;
@@ -331,9 +282,6 @@ pub const PEER_SNAPSHOTS_RECEIVED_MAX: usize = 4;
 pub const PEER_SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 /// Time in which a snapshot may arrive at any rate, in seconds (ours).
 pub const PEER_SNAPSHOT_GRACE_SECONDS: u64 = 60;
-/// Incomplete messages of all peers together, in bytes (ours). Enough for one message of maximum
-/// length and some more.
-pub const PEER_UNFINISHED_BYTES_MAX: usize = PEER_MESSAGE_BYTES_MAX + (64 << 20);
 /// Size of one read from the disk when a snapshot is sent, in bytes (ours).
 pub const PEER_SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 /// Chunks of a snapshot that may wait between the disk and the network (ours).

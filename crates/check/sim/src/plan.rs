@@ -194,6 +194,7 @@ fn draw_limits(rng: &mut SimRng, has_slow_election: bool) -> ByteLimits {
         catchup: pick(rng, &[1_000, 6_000, real.catchup]),
         overlay: pick(rng, &[1_000, 6_000, real.overlay]),
         snapshot: pick(rng, &[6_000, real.snapshot, real.snapshot]),
+        ..real
     }
 }
 

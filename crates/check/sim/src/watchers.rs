@@ -61,6 +61,9 @@ impl World {
         if paused {
             // Some clients give up on a paused member.
             if self.ctx.rng.one_in(10) {
+                self.ctx.log(|| format!("watcher {n} leaves {id}"));
+                // The simulator has no rule for stalled clients, which would free the stream's memory.
+                incarnation.watch_close(stream);
                 watcher.at = None;
             }
             return;

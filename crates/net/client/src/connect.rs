@@ -172,7 +172,7 @@ fn endpoint_settings(
         .http2_keep_alive_interval(options.keepalive_time.max(PING_INTERVAL_MIN))
         .keep_alive_timeout(options.keepalive_timeout)
         .initial_stream_window_size(4 << 20)
-        .initial_connection_window_size(mainstay_types::limits::CONNECTION_WINDOW_BYTES))
+        .initial_connection_window_size(64 << 20))
 }
 
 /// Explains the error of a connection without TLS: a server that requires TLS closes it, mostly

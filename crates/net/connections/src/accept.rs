@@ -17,7 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::{JoinSet, LocalSet};
 use tokio_rustls::TlsAcceptor;
 
-use super::admission::{Admission, AdmissionControl, FIRST_REQUEST_BYTES, TLS_BYTES};
+use super::admission::{Admission, AdmissionControl};
 use super::client_stream::ClientStream;
 use super::listener::{Acceptor, Listener, ListenerKind};
 use super::rewind::{Protocol, Rewind};
@@ -247,7 +247,7 @@ async fn negotiate(accept_loop: Rc<AcceptLoop>, connection: NewConnection, turn:
     let _ = accept_loop.shards[turn % accept_loop.shards.len()].send(accepted);
 }
 
-/// Detects the protocol, and waits for a place and for the memory of the first request. `permit`
+/// Detects the protocol, and waits for a place. `permit`
 /// has the connection's place, and whether that is a spare one. Only a probe keeps a spare place.
 async fn open(
     accept_loop: &AcceptLoop,
@@ -265,24 +265,20 @@ async fn open(
     let mut detecting = pin!(detecting);
     // Boxed, because thousands of silent connections have their places and keep this future.
     let mut placing = Box::pin(admission.take_place());
-    let (detected, is_client) = tokio::select! {
+    tokio::select! {
         biased;
         place = &mut placing => {
             *permit = (place, false);
             drop(placing);
-            detecting.await
+            detecting.await.0
         }
         (detected, is_client) = &mut detecting => {
             if is_client {
                 *permit = (placing.await, false);
             }
-            (detected, is_client)
+            detected
         }
-    };
-    if matches!(detected, Ok(Some(_))) {
-        admission.reserve(FIRST_REQUEST_BYTES, !is_client).await;
     }
-    detected
 }
 
 /// Logs a refused connection with the messages of etcd, which operators' scripts look for.
@@ -336,7 +332,6 @@ async fn detect_protocol(
     match (protocol, &listener.tls) {
         (Protocol::Closed, _) => Ok(None),
         (Protocol::Tls, Some(tls)) => {
-            admission.reserve(TLS_BYTES, false).await;
             // Boxed, so that a silent connection takes little memory.
             Box::pin(tls_handshake(accept_loop, tls, io, admission)).await
         }
@@ -389,8 +384,6 @@ async fn tls_handshake(
     if certificates.is_some() {
         admission.mark_trusted();
     }
-    admission.mark_request();
-    admission.mark_idle();
     let peeking = tokio::time::timeout(accept_loop.header_timeout, Rewind::peek_protocol(stream));
     let peeked = run_until_revoked(revocation_guard.as_ref(), peeking).await;
     if matches!(peeked, Some(Err(_))) {

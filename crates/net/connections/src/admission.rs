@@ -1,392 +1,347 @@
-//! Admission control: connections wait for memory, and only stalled ones are closed.
+//! Admission control: the memory of a connection and its calls.
 //!
 //! A connection is untrusted until it shows a certificate or a valid token, or logs in.
-//! Without authentication a complete request is enough.
-//!
-//! - An untrusted connection reserves memory before a handshake and before a request, and waits in
-//!   a [line](line) for it. The reservation is enough to finish, so waiting cannot deadlock.
-//! - A connection that waits for its client or for the server has no reservation, except in a
-//!   handshake. Only the number of connections limits those.
-//! - Any connection reserves the announced length of a [large message](messages) before it is read.
-//! - A connection that holds memory and [makes no progress](stall) is closed while others wait.
-//!
-//! `docs/design/admission-control.md` has the reasons.
+//! Without authentication a complete request is enough. The calls of an untrusted connection count
+//! until they are answered, and so does its data while authentication is on. It is read only as far
+//! as that has room. `docs/design/memory.md` has the reasons.
 
-mod control;
-mod line;
-mod messages;
 mod open_request;
-mod read_pause;
-mod stall;
 #[cfg(test)]
 mod tests;
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::task::{Context, Poll, Waker, ready};
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
 
-use http::HeaderMap;
+use hyper::server::conn::http2;
+use mainstay_protection::Limit;
+use mainstay_protection::memory::{Account, Budget, Client, Reservation, STALL_TICKS, Wait};
 use mainstay_types::limits::{
-    UNTRUSTED_GUARANTEED_BYTES, UNTRUSTED_HEADERS_FACTOR, UNTRUSTED_STREAM_BYTES,
+    CONNECTION_BYTES, PROGRESS_BYTES, RESET_CALLS_MAX, UNTRUSTED_GUARANTEED_BYTES,
 };
-use tokio::sync::OwnedSemaphorePermit;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Sleep, sleep};
 
-use super::cancel::CancelToken;
 use super::connection_permit::connection_permit;
-pub use control::AdmissionControl;
-use control::{Evictable, Requests};
-use line::Ticket;
-use messages::Messages;
-pub use messages::{MessageReservation, TooManyMessages};
 pub use open_request::{Counted, OpenRequest};
-pub use read_pause::ReadPause;
 
-/// Memory of a TLS handshake, in bytes (measured, rounded up).
-pub(crate) const TLS_BYTES: usize = 48 << 10;
-/// Memory of a new HTTP connection and its first request.
-pub(crate) const FIRST_REQUEST_BYTES: usize = (40 << 10) + UNTRUSTED_GUARANTEED_BYTES;
-/// Fields that fit into the headers of a call, in which each counts at least 32 bytes.
-const HEADER_FIELDS: usize = 2 << 10;
+/// Interval at which a connection without a place looks for one to close. A probe has shown itself
+/// before the first look.
+const EVICTION_INTERVAL: Duration = Duration::from_millis(20);
+/// The window of an HTTP/2 connection, in windows of its streams.
+const CONNECTION_WINDOWS: usize = 2_048;
 
-/// Position of an untrusted connection in the memory for requests.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    /// The connection has nothing in progress.
-    Idle,
-    /// The connection waits for a reservation of this many bytes.
-    Queued(Ticket, usize),
-    /// A handshake or a request arrives, with a reservation of this many bytes.
-    Reading(usize),
-    /// A request waits for the server, or for more bytes of the client. The connection has returned
-    /// its reservation and keeps its credit. So thousands of logins or slow senders can wait without
-    /// keeping other clients out.
-    Parked,
+/// Returns the flow control window of an HTTP/2 stream in bytes: 32 KiB at a limit of 256 MiB, and
+/// 1 MiB from 8 GiB on. A message that waits for memory holds at most this much.
+pub fn stream_window(budget: &Budget) -> u32 {
+    (budget.limit() / 8_192).clamp(32 << 10, 1 << 20) as u32
+}
+
+/// Sets the limits of an HTTP/2 server. Only memory limits the number of calls, unless
+/// `max_concurrent_streams` does.
+pub fn limit_http2<E>(
+    builder: &mut http2::Builder<E>,
+    budget: &Budget,
+    max_concurrent_streams: u32,
+) {
+    let window = stream_window(budget);
+    builder
+        .max_concurrent_streams(Some(max_concurrent_streams).filter(|max| *max < u32::MAX))
+        .max_pending_accept_reset_streams(RESET_CALLS_MAX)
+        .max_header_list_size(u32::try_from(Limit::HeaderBytes.get()).unwrap_or(u32::MAX))
+        .initial_stream_window_size(window)
+        .initial_connection_window_size((window * CONNECTION_WINDOWS as u32).min(i32::MAX as u32));
+}
+
+/// The memory and the file descriptors that the connections of some listeners share.
+pub struct AdmissionControl {
+    budget: Arc<Budget>,
+    stall_timeout: Duration,
+    descriptors: Arc<Semaphore>,
+    /// Untrusted connections with a place and its time, by number, so the oldest first.
+    untrusted: Mutex<BTreeMap<u64, (Instant, Client)>>,
+    next_number: AtomicU64,
+}
+
+impl AdmissionControl {
+    /// Makes the admission control for up to `connections` connections. A connection may hold memory
+    /// for `stall_timeout` without progress while others wait.
+    pub fn new(
+        budget: Arc<Budget>,
+        connections: usize,
+        stall_timeout: Duration,
+    ) -> AdmissionControl {
+        let descriptors = Arc::new(Semaphore::new(connections.clamp(1, Semaphore::MAX_PERMITS)));
+        let (untrusted, next_number) = Default::default();
+        AdmissionControl { budget, stall_timeout, descriptors, untrusted, next_number }
+    }
+
+    /// Closes the oldest untrusted connection, unless it is younger than the stall timeout.
+    fn evict_oldest(&self) -> bool {
+        let mut untrusted = self.untrusted.lock();
+        let oldest =
+            untrusted.first_entry().filter(|it| it.get().0.elapsed() >= self.stall_timeout);
+        let Some((_, oldest)) = oldest.map(|oldest| oldest.remove()) else { return false };
+        drop(untrusted);
+        oldest.close(Limit::Memory);
+        true
+    }
 }
 
 /// The admission of one connection.
 pub struct Admission {
     control: Arc<AdmissionControl>,
     number: u64,
-    remote: String,
-    cancel_token: CancelToken,
-    trusted: Cell<bool>,
+    client: Client,
+    /// The memory of the connection itself.
+    place: Cell<Option<Reservation>>,
+    is_trusted: Cell<bool>,
     /// Whether another component limits the received data.
-    exempt: Cell<bool>,
-    /// Whether a complete request makes the connection trusted.
+    is_exempt: Cell<bool>,
+    /// Whether authentication is off.
     has_access: Cell<bool>,
-    untrusted_place: Cell<Option<OwnedSemaphorePermit>>,
-    stage: Cell<Stage>,
-    /// Reserved bytes that have not arrived yet.
-    credit: Cell<usize>,
-    /// Counted bytes beyond all reservations.
-    excess: Cell<usize>,
-    /// Whether a part of a request has arrived since the connection was idle.
-    has_request: Cell<bool>,
+    /// Counted bytes since the connection was idle, and the reservation for those beyond its own.
+    received: Cell<usize>,
+    reservation: RefCell<Option<Reservation>>,
+    wait: RefCell<Option<Wait>>,
     /// Number of [`OpenRequest`]s.
     open_requests: Cell<usize>,
-    /// Number of [`ReadPause`]s.
-    pauses: Cell<usize>,
-    /// Counted memory for each block of headers whose real size is not known yet, oldest first.
-    header_estimates: RefCell<VecDeque<usize>>,
-    /// Received bytes since the last sign of progress.
-    progress: Cell<usize>,
-    /// Whether the server keeps the connection from being read, for the sake of others.
-    held_back: Cell<bool>,
-    /// Whether a read has found nothing since the last tick of the stall timeout.
-    was_silent: Cell<bool>,
-    messages: Messages,
-    /// Waker of the connection's task.
-    task: RefCell<Option<Waker>>,
+    /// Number of messages that wait for memory.
+    pub(crate) waiting_messages: Cell<usize>,
 }
 
 impl std::fmt::Debug for Admission {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Admission").field("trusted", &self.trusted).finish_non_exhaustive()
+        f.debug_struct("Admission").field("is_trusted", &self.is_trusted).finish_non_exhaustive()
+    }
+}
+
+impl Default for Admission {
+    /// Returns the admission of a trusted client with a large budget of its own.
+    fn default() -> Admission {
+        let control = AdmissionControl::new(Arc::default(), 1, Duration::MAX);
+        let admission = Admission::new(&Arc::new(control), "");
+        admission.mark_trusted();
+        admission
     }
 }
 
 impl Admission {
-    /// Begins the admission of a connection from `remote`.
+    /// Begins the admission of a connection from `remote`, which is empty on a unix socket.
     pub fn new(control: &Arc<AdmissionControl>, remote: &str) -> Admission {
         Admission {
             control: Arc::clone(control),
             number: control.next_number.fetch_add(1, Ordering::Relaxed),
-            remote: remote.to_owned(),
-            cancel_token: CancelToken::default(),
-            trusted: Cell::new(false),
-            exempt: Cell::new(false),
-            has_access: Cell::new(false),
-            untrusted_place: Cell::new(None),
-            stage: Cell::new(Stage::Idle),
-            credit: Cell::new(0),
-            excess: Cell::new(0),
-            has_request: Cell::new(false),
-            open_requests: Cell::new(0),
-            pauses: Cell::new(0),
-            header_estimates: RefCell::default(),
-            progress: Cell::new(0),
-            held_back: Cell::new(false),
-            was_silent: Cell::new(false),
-            messages: Messages::default(),
-            task: RefCell::default(),
+            client: Client::new(&control.budget, remote),
+            place: Cell::default(),
+            is_trusted: Cell::default(),
+            is_exempt: Cell::default(),
+            has_access: Cell::default(),
+            received: Cell::default(),
+            reservation: RefCell::default(),
+            wait: RefCell::default(),
+            open_requests: Cell::default(),
+            waiting_messages: Cell::default(),
         }
     }
 
-    /// Returns the handle that closes the connection.
-    pub fn cancel_token(&self) -> &CancelToken {
-        &self.cancel_token
+    /// Returns the holder of the connection's memory.
+    pub fn client(&self) -> &Client {
+        &self.client
     }
 
-    /// Returns the remote address. Empty on a unix socket.
+    /// Returns the remote address.
     pub fn remote(&self) -> &str {
-        &self.remote
+        self.client.name()
     }
 
     /// Returns whether the connection is trusted.
     pub fn is_trusted(&self) -> bool {
-        self.trusted.get()
+        self.is_trusted.get()
     }
 
-    /// Returns whether received data counts against the memory for requests.
+    /// Returns whether the calls count in [`Account::Untrusted`], and reading waits for that.
+    pub(crate) fn is_paced(&self) -> bool {
+        !self.is_trusted.get() && !self.is_exempt.get()
+    }
+
+    /// Returns whether all received data counts there too.
     pub(crate) fn is_counted(&self) -> bool {
-        !self.trusted.get() && !self.exempt.get()
+        self.is_paced() && !self.has_access.get()
+    }
+
+    /// Returns whether a client without credentials has begun a large message, or many small ones.
+    pub fn has_large_untrusted_requests(&self) -> bool {
+        self.is_counted()
+            && (self.waiting_messages.get() > 0 || self.client.held(Account::Untrusted) > 0)
+    }
+
+    /// Returns whether another message may wait. Waiting ones must leave a part of the connection's
+    /// window to those that have their memory.
+    pub(crate) fn has_window_to_wait(&self) -> bool {
+        self.waiting_messages.get() < CONNECTION_WINDOWS / 4 * 3
     }
 
     /// Sets whether another component limits the received data, so that it does not count here. The
     /// snapshot of a member that is not trusted yet may be longer than the memory limit.
     pub fn set_exempt(&self, elsewhere: bool) {
-        self.exempt.set(elsewhere);
+        self.is_exempt.set(elsewhere);
         self.mark_idle();
     }
 
-    /// Sets whether any client has access, so that a complete request makes the connection trusted.
+    /// Sets whether any client has access, so that its data need not count as that of a stranger.
     pub fn set_access(&self, has_access: bool) {
         self.has_access.set(has_access);
     }
 
-    /// Marks the connection as trusted.
-    pub fn mark_trusted(&self) {
-        if !self.trusted.get() {
-            self.mark_idle();
-            self.trusted.set(true);
-            self.leave_untrusted();
-            self.wake();
+    /// Notes a complete request, which is enough for trust while authentication is off.
+    pub(crate) fn complete_request(&self) {
+        if self.has_access.get() {
+            self.mark_trusted();
         }
     }
 
-    fn leave_untrusted(&self) {
-        if self.untrusted_place.take().is_some() {
+    /// Notes a large message. If its frames are mixed with those of other calls, no request may be
+    /// complete within the memory for untrusted connections.
+    pub(crate) fn begin_large_message(&self) {
+        if self.open_requests.get() > 1 {
+            self.complete_request();
+        }
+    }
+
+    /// Marks the connection as trusted.
+    pub fn mark_trusted(&self) {
+        if !self.is_trusted.replace(true) {
+            self.mark_idle();
             self.control.untrusted.lock().remove(&self.number);
         }
     }
 
-    /// Waits for a place among the connections. The caller keeps the permit while the socket is open.
-    pub(crate) async fn take_place(&self) -> OwnedSemaphorePermit {
+    /// Waits for the memory of a connection and for a file descriptor, and closes untrusted
+    /// connections to free them. The caller keeps the permit while the socket is open.
+    pub async fn take_place(&self) -> OwnedSemaphorePermit {
         let control = &self.control;
-        let untrusted_place =
-            control.take_place(Arc::clone(&control.untrusted_places).acquire_owned()).await;
-        let place = control.take_place(connection_permit(&control.places)).await;
-        if !self.trusted.get() {
-            self.untrusted_place.set(Some(untrusted_place));
-            let (remote, cancel_token) = (self.remote.clone(), self.cancel_token.clone());
-            let evictable = Evictable { since: Instant::now(), remote, cancel_token };
-            control.untrusted.lock().insert(self.number, evictable);
-        }
-        place
-    }
-
-    /// Waits until `bytes` are reserved for a handshake or a first request. A probe passes the line
-    /// while there is any room for it.
-    pub(crate) async fn reserve(&self, bytes: usize, is_probe: bool) {
-        if is_probe && self.is_counted() {
-            let mut requests = self.control.requests.lock();
-            if requests.line.taken + bytes <= self.control.bytes_max {
-                requests.line.taken += bytes;
-                drop(requests);
-                self.begin_reading(bytes);
+        let evicting = async {
+            loop {
+                sleep(EVICTION_INTERVAL).await;
+                if control.evict_oldest() {
+                    // A busy shard drops the connection late, which must not cost further ones.
+                    sleep(control.stall_timeout).await;
+                }
             }
+        };
+        let placing = async {
+            let memory = self.client.reserve(Account::Connections, CONNECTION_BYTES);
+            if control.budget.waiting(Account::Connections) == 1 {
+                tracing::warn!(
+                    "connections have used up their memory: new ones wait until others close; \
+                     raise the memory limit (--limits=memory-bytes)"
+                );
+            }
+            let memory = memory.await;
+            self.place.set(memory.ok());
+            connection_permit(&control.descriptors).await.expect("it is never closed")
+        };
+        let permit = tokio::select! {
+            biased;
+            permit = placing => permit,
+            never = evicting => never,
+        };
+        if !self.is_trusted() {
+            control.untrusted.lock().insert(self.number, (Instant::now(), self.client.clone()));
         }
-        if self.is_counted() {
-            poll_fn(|cx| self.poll_reserve(bytes, cx)).await;
-        }
+        permit
     }
 
-    fn poll_reserve(&self, bytes: usize, cx: &Context<'_>) -> Poll<()> {
-        match self.stage.get() {
-            Stage::Reading(_) | Stage::Parked => {}
-            Stage::Idle => {
-                let ticket = self.control.requests.lock().line.request(bytes, cx.waker());
-                if let Some(ticket) = ticket {
-                    self.stage.set(Stage::Queued(ticket, bytes));
+    /// Runs the work of the connection's task. Returns `None` if the connection must be closed.
+    ///
+    /// The connection judges itself, and counts ticks instead of time. A thread that pauses for a
+    /// minute sees one tick, so a stall of the server is never taken for one of the client.
+    pub async fn run<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+        let (client, mut timer, mut is_known) = (&self.client, None::<Pin<Box<Sleep>>>, false);
+        poll_fn(|cx| {
+            if !std::mem::replace(&mut is_known, true) {
+                client.set_task(cx.waker());
+            }
+            while !client.is_closed() {
+                if let Poll::Ready(outcome) = work.as_mut().poll(cx) {
+                    return Poll::Ready(Some(outcome));
+                }
+                if timer.is_none() && !client.is_awaited() {
                     return Poll::Pending;
                 }
-                self.begin_reading(bytes);
-            }
-            Stage::Queued(ticket, bytes) => {
-                if !self.control.requests.lock().line.is_granted(ticket) {
-                    return Poll::Pending;
+                let tick = || Box::pin(sleep(self.control.stall_timeout / STALL_TICKS));
+                ready!(timer.get_or_insert_with(tick).as_mut().poll(cx));
+                timer = None;
+                if client.is_stalled() {
+                    client.close(Limit::StallSeconds);
                 }
-                self.begin_reading(bytes);
             }
-        }
-        Poll::Ready(())
-    }
-
-    fn begin_reading(&self, bytes: usize) {
-        self.stage.set(Stage::Reading(bytes));
-        self.credit.set(UNTRUSTED_GUARANTEED_BYTES);
-        self.mark_progress();
+            Poll::Ready(None)
+        })
+        .await
     }
 
     /// Ready while an untrusted connection may be read.
-    pub(crate) fn poll_read(&self, cx: &Context<'_>) -> Poll<()> {
-        if !self.is_counted() {
-            return Poll::Ready(());
+    pub(crate) fn poll_read(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let reserved = self.reservation.borrow().as_ref().map_or(0, Reservation::bytes);
+        let missing = self.received.get().saturating_sub(UNTRUSTED_GUARANTEED_BYTES + reserved);
+        let mut wait = self.wait.borrow_mut();
+        if missing > 0 {
+            // The bytes are in memory already, and only the next ones can wait.
+            self.keep(self.client.count(Account::Untrusted, missing));
+            wait.get_or_insert_with(|| self.client.reserve(Account::Untrusted, PROGRESS_BYTES));
         }
-        if self.pauses.get() > 0 && self.excess.get() > 0 {
-            return Poll::Pending;
+        if let Some(waiting) = &mut *wait {
+            ready!(Pin::new(waiting).poll(cx)).into_iter().for_each(|more| self.keep(more));
         }
-        ready!(self.poll_reserve(UNTRUSTED_GUARANTEED_BYTES, cx));
-        // One read can begin a hundred calls, so even a reservation is no right to exceed the limit.
-        let max = match self.credit.get() {
-            0 => self.control.unreserved_bytes_max(),
-            _ => self.control.bytes_max,
-        };
-        let mut requests = self.control.requests.lock();
-        if requests.line.taken <= max {
-            return Poll::Ready(());
+        *wait = None;
+        Poll::Ready(())
+    }
+
+    /// Adds room for received bytes, until the connection is idle.
+    pub(crate) fn keep(&self, more: Reservation) {
+        match &mut *self.reservation.borrow_mut() {
+            Some(reservation) => reservation.merge(more),
+            none => none.insert(more).set_awaited(true),
         }
-        requests.paused.insert(self.number, cx.waker().clone());
-        Poll::Pending
+        if self.wait.try_borrow_mut().is_ok_and(|mut wait| wait.take().is_some()) {
+            self.client.wake();
+        }
     }
 
     /// Counts received bytes, which may be held in memory.
     pub(crate) fn count_received(&self, bytes: usize) {
-        if !self.is_counted() {
-            return;
-        }
-        let excess = bytes.saturating_sub(self.credit.get());
-        self.credit.set(self.credit.get() - (bytes - excess));
-        if excess > 0 {
-            self.excess.set(self.excess.get() + excess);
-            self.control.requests.lock().line.taken += excess;
+        if !self.has_access.get() {
+            self.count_calls(bytes);
         }
     }
 
-    /// Counts a new call.
-    pub(crate) fn count_call(&self) {
-        self.count_received(UNTRUSTED_STREAM_BYTES);
-    }
-
-    /// Counts the memory for a frame with `bytes` of compressed headers, once they are unpacked.
-    pub(crate) fn count_headers(&self, bytes: usize) {
-        if self.is_counted() {
-            let estimate = UNTRUSTED_HEADERS_FACTOR * bytes.min(HEADER_FIELDS);
-            self.header_estimates.borrow_mut().push_back(estimate);
-            self.count_received(estimate);
+    /// Counts the memory of new calls.
+    pub(crate) fn count_calls(&self, bytes: usize) {
+        if self.is_paced() {
+            self.received.set(self.received.get().saturating_add(bytes));
         }
     }
 
-    /// Replaces the oldest estimate by the size of the unpacked headers of an HTTP/2 request. A long
-    /// cookie takes far less than the worst case.
-    pub fn settle_headers(&self, headers: &HeaderMap) {
-        if !self.is_counted() {
-            return;
-        }
-        let values: usize = headers.values().map(|value| value.len()).sum();
-        let size = values + UNTRUSTED_HEADERS_FACTOR * headers.len();
-        let Some(estimate) = self.header_estimates.borrow_mut().pop_front() else {
-            // Another request of the same read has ended first, and left the connection idle.
-            if self.stage.get() == Stage::Idle {
-                self.stage.set(Stage::Parked);
-                self.credit.set(UNTRUSTED_GUARANTEED_BYTES);
-            }
-            self.mark_request();
-            self.count_received(UNTRUSTED_STREAM_BYTES + size);
-            return self.wake();
-        };
-        let refund = estimate.saturating_sub(size);
-        let of_excess = refund.min(self.excess.get());
-        self.excess.set(self.excess.get() - of_excess);
-        self.credit.set(self.credit.get() + refund - of_excess);
-        if of_excess > 0 {
-            self.return_memory(&mut self.control.requests.lock(), of_excess);
-        }
-    }
-
-    /// Notes that a part of a request has arrived.
-    pub(crate) fn mark_request(&self) {
-        self.has_request.set(true);
-    }
-
-    /// Returns the reservation, because the client has nothing to send.
-    pub(crate) fn mark_silent(&self) {
-        if self.has_request.get() {
-            self.park();
-        } else if self.is_counted() {
-            self.mark_idle();
-        }
-    }
-
-    /// Returns all memory for requests, because none is in progress and the data was freed.
+    /// Returns the memory for received data, because that was freed.
     pub fn mark_idle(&self) {
-        if !self.trusted.get() {
-            self.credit.set(0);
-            self.header_estimates.take();
-            self.release(Stage::Idle, self.excess.take(), self.has_request.take());
-        }
-    }
-
-    /// Returns the reservation, and keeps the credit.
-    pub fn park(&self) {
-        if self.is_counted() && matches!(self.stage.get(), Stage::Reading(_)) {
-            self.release(Stage::Parked, 0, false);
-        }
-    }
-
-    fn release(&self, next: Stage, excess: usize, is_served: bool) {
-        let mut requests = self.control.requests.lock();
-        if let Some(reader) = requests.paused.remove(&self.number) {
-            reader.wake();
-        }
-        match self.stage.replace(next) {
-            Stage::Queued(ticket, bytes) => {
-                requests.line.release(Some(ticket), bytes);
-                self.wake();
-            }
-            Stage::Reading(bytes) => requests.line.release(None, bytes),
-            Stage::Idle | Stage::Parked => {}
-        }
-        if is_served {
-            requests.count_served();
-        }
-        self.return_memory(&mut requests, excess);
-    }
-
-    /// Returns bytes beyond the reservations, and wakes the connections that have room now.
-    fn return_memory(&self, requests: &mut Requests, bytes: usize) {
-        requests.line.release(None, bytes);
-        if requests.line.taken <= self.control.unreserved_bytes_max() {
-            std::mem::take(&mut requests.paused).into_values().for_each(Waker::wake);
-        }
-    }
-
-    /// Wakes the connection's task.
-    fn wake(&self) {
-        if let Some(task) = &*self.task.borrow() {
-            task.wake_by_ref();
+        self.received.set(0);
+        self.reservation.take();
+        if self.wait.take().is_some() {
+            self.client.wake();
         }
     }
 }
 
 impl Drop for Admission {
     fn drop(&mut self) {
-        self.has_request.set(false);
-        self.mark_idle();
-        self.leave_untrusted();
+        self.mark_trusted();
     }
 }

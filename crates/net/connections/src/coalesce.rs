@@ -19,6 +19,8 @@ pub struct CoalescedWrites<IO>(Rc<RefCell<Inner<IO>>>);
 struct Inner<IO> {
     io: IO,
     buffer: Vec<u8>,
+    /// Length at which the buffer is full.
+    max: usize,
     written: usize,
     /// The IO has accepted all bytes, but may not have sent them yet.
     flushing: bool,
@@ -34,9 +36,10 @@ impl<IO> Clone for CoalescedWrites<IO> {
 }
 
 impl<IO: AsyncRead + AsyncWrite + Unpin> CoalescedWrites<IO> {
-    /// Wraps the IO of a connection.
-    pub fn new(io: IO) -> CoalescedWrites<IO> {
-        let inner = Inner { io, buffer: Vec::new(), written: 0, flushing: false };
+    /// Wraps the IO of a connection whose streams have a flow control window of `window` bytes.
+    pub fn new(io: IO, window: u32) -> CoalescedWrites<IO> {
+        let max = CONNECTION_WRITE_BUFFER_BYTES_MAX.min(window as usize);
+        let inner = Inner { io, buffer: Vec::new(), max, written: 0, flushing: false };
         CoalescedWrites(Rc::new(RefCell::new(inner)))
     }
 
@@ -80,7 +83,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Inner<IO> {
 
     /// Ready while the buffer accepts more. If the buffer is full, writes it out first.
     fn poll_capacity(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.buffer.len() < CONNECTION_WRITE_BUFFER_BYTES_MAX {
+        if self.buffer.len() < self.max {
             return Poll::Ready(Ok(()));
         }
         self.poll_write_buffer(cx)
@@ -116,7 +119,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<IO> {
         let mut count = 0;
         for buf in bufs {
             // The rest of a large body stays with its owner, who counts it until it is written.
-            let taken = &buf[..buf.len().min(CONNECTION_WRITE_BUFFER_BYTES_MAX - count)];
+            let taken = &buf[..buf.len().min(inner.max - inner.buffer.len())];
             inner.buffer.extend_from_slice(taken);
             count += taken.len();
         }
@@ -195,7 +198,7 @@ mod tests {
     async fn data_buffered_by_tls_is_flushed() {
         let gone = Rc::default();
         let io = BufferedIo { kept: Vec::new(), gone: Rc::clone(&gone), put_off: 3 };
-        let mut gather = CoalescedWrites::new(io);
+        let mut gather = CoalescedWrites::new(io, u32::MAX);
         gather.write_all(b"an answer").await.expect("there is room");
         poll_fn(|cx| gather.poll_write_buffer(cx)).await.expect("it goes out");
         assert_eq!(&gone.borrow()[..], b"an answer");
@@ -204,7 +207,7 @@ mod tests {
     #[tokio::test(flavor = "current_thread")]
     async fn a_large_body_is_taken_in_parts() {
         let (io, _unread) = tokio::io::duplex(1);
-        let taken = CoalescedWrites::new(io).write(&vec![0; 1 << 20]).await;
+        let taken = CoalescedWrites::new(io, u32::MAX).write(&vec![0; 1 << 20]).await;
         assert_eq!(taken.ok(), Some(CONNECTION_WRITE_BUFFER_BYTES_MAX));
     }
 }

@@ -6,18 +6,19 @@
 //! get their turn after [`FRAMES_PER_POLL_MAX`] frames of any kind.
 
 use std::cell::Cell;
-use std::future::Future as _;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mainstay_env_os::wake_after_io;
 use mainstay_protection::Limit;
-use mainstay_types::limits::{FRAMES_PER_POLL_MAX, PROGRESS_BYTES, UNTRUSTED_READ_BYTES};
+use mainstay_protection::memory::Account;
+use mainstay_types::limits::{
+    CALL_BYTES, FRAMES_PER_POLL_MAX, PROGRESS_BYTES, UNTRUSTED_HEADERS_FACTOR,
+};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Sleep, sleep};
 
 use super::admission::Admission;
 use super::ping_policy::PingPolicy;
@@ -38,10 +39,8 @@ impl PollTick {
 pub struct FloodGuard<IO> {
     io: IO,
     admission: Rc<Admission>,
-    /// Runs while a large message waits for memory.
-    unread_timer: Option<Pin<Box<Sleep>>>,
-    /// Whether the socket has refused the last write.
-    is_write_blocked: bool,
+    /// The number of calls when the socket began to refuse writes.
+    blocked_at: Option<u64>,
     tick: PollTick,
     frames: Option<Frames>,
 }
@@ -50,14 +49,7 @@ impl<IO> FloodGuard<IO> {
     /// Wraps an HTTP/1 connection.
     pub fn http1(io: IO, admission: Rc<Admission>) -> FloodGuard<IO> {
         let tick = PollTick::default();
-        FloodGuard {
-            io,
-            admission,
-            unread_timer: None,
-            is_write_blocked: false,
-            tick,
-            frames: None,
-        }
+        FloodGuard { io, admission, blocked_at: None, tick, frames: None }
     }
 
     /// Wraps an HTTP/2 connection, beginning with the client's preface. `pings` limits the client's
@@ -81,27 +73,12 @@ impl<IO> FloodGuard<IO> {
         frames.in_this_poll >= FRAMES_PER_POLL_MAX
     }
 
-    /// Pending while the connection is not read, because a large message waits for memory.
-    /// [`Admission::run`] polls the connection again once the memory is reserved.
-    fn poll_message_memory(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.admission.awaits_message_memory() {
-            self.unread_timer = None;
-            return Poll::Ready(());
-        }
-        if self.frames.is_none() || !self.admission.is_trusted() {
-            return Poll::Pending;
-        }
-        self.unread_timer.get_or_insert_with(|| Box::pin(sleep(UNREAD_MAX))).as_mut().poll(cx)
-    }
-
-    /// Ready when an untrusted connection may be read.
-    fn poll_may_read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.is_write_blocked && self.frames.is_some() {
-            // h2 would queue the headers of each further response.
-            self.admission.set_held_back(false);
-            return Poll::Pending;
-        }
-        self.admission.poll_read(cx)
+    /// Returns whether too many calls have begun since the client stopped reading. h2 queues the
+    /// headers of each response, also those of a refusal.
+    fn has_unread_responses(&self) -> bool {
+        let most = if self.admission.is_paced() { 0 } else { FRAMES_PER_POLL_MAX as u64 };
+        let calls = self.frames.as_ref().map(|frames| frames.calls);
+        calls.zip(self.blocked_at).is_some_and(|(calls, before)| calls - before >= most)
     }
 }
 
@@ -112,18 +89,12 @@ impl<IO: AsyncRead + Unpin> FloodGuard<IO> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // The rest of a message that has its memory begins no calls.
-        let reserved = match &self.frames {
-            _ if !self.admission.holds_message_memory() => 0,
-            Some(frames) => frames.skip.min(PROGRESS_BYTES),
-            None => PROGRESS_BYTES,
-        };
-        let capacity = buf.remaining().min(UNTRUSTED_READ_BYTES + reserved);
+        // Two kilobytes could begin a hundred calls, so a read ends with the next frame header.
+        let next = |frames: &Frames| frames.skip + HEADER_BYTES - frames.seen;
+        let capacity = self.frames.as_ref().map_or(usize::MAX, next).min(PROGRESS_BYTES);
+        let capacity = capacity.min(buf.remaining());
         let mut part = ReadBuf::new(buf.initialize_unfilled_to(capacity));
-        if Pin::new(&mut self.io).poll_read(cx, &mut part)?.is_pending() {
-            self.admission.mark_silent();
-            return Poll::Pending;
-        }
+        ready!(Pin::new(&mut self.io).poll_read(cx, &mut part))?;
         let count = part.filled().len();
         buf.advance(count);
         Poll::Ready(Ok(()))
@@ -138,27 +109,23 @@ impl<IO: AsyncRead + Unpin> AsyncRead for FloodGuard<IO> {
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         let before = buf.filled().len();
-        this.admission.set_held_back(true);
-        ready!(this.poll_message_memory(cx));
         if this.has_had_its_turn() {
             wake_after_io(cx);
             return Poll::Pending;
         }
-        let outcome = if !this.admission.is_counted() {
-            this.admission.set_held_back(false);
-            Pin::new(&mut this.io).poll_read(cx, buf)
+        if this.has_unread_responses() {
+            return Poll::Pending;
+        }
+        if this.admission.is_paced() {
+            ready!(this.admission.poll_read(cx));
+            ready!(this.poll_read_small(cx, buf))?;
         } else {
-            ready!(this.poll_may_read(cx));
-            this.admission.set_held_back(false);
-            this.poll_read_small(cx, buf)
-        };
+            ready!(Pin::new(&mut this.io).poll_read(cx, buf))?;
+        }
         let read = &buf.filled()[before..];
-        this.admission.count_progress(read.len());
-        ready!(outcome)?;
         match &mut this.frames {
             Some(frames) => Poll::Ready(frames.count_frames(read, &this.admission)),
             None => {
-                this.admission.mark_request();
                 this.admission.count_received(read.len());
                 Poll::Ready(Ok(()))
             }
@@ -173,15 +140,18 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for FloodGuard<IO> {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.io).poll_write(cx, buf);
-        let was_blocked = std::mem::replace(&mut self.is_write_blocked, written.is_pending());
-        let written = ready!(written)?;
-        if was_blocked {
+        if written.is_pending() {
+            let calls = self.frames.as_ref().map_or(0, |frames| frames.calls);
+            self.blocked_at.get_or_insert(calls);
+        } else if self.blocked_at.take().is_some() {
             // The reader may have paused in this poll.
             cx.waker().wake_by_ref();
         }
-        self.admission.cancel_token().count_written(written);
-        if let Some(frames) = &mut self.frames {
-            frames.count_written(written);
+        let written = ready!(written)?;
+        match &mut self.frames {
+            Some(frames) => frames.count_written(written),
+            // All bytes belong to the only call.
+            None => self.admission.client().count_moved(Account::Responses, written),
         }
         Poll::Ready(Ok(written))
     }
@@ -210,9 +180,10 @@ const ACK: u8 = 1;
 /// Length of the automatic responses to PING and SETTINGS.
 const PONG_BYTES: usize = 17;
 const SETTINGS_ACK_BYTES: usize = 9;
-/// Longest time for which a trusted HTTP/2 connection is not read while a message waits. Then only
-/// the window of the stream holds the client back, because pings and other calls need answers.
-const UNREAD_MAX: Duration = Duration::from_secs(2);
+/// Fields that fit into the headers of a call, in which each counts at least 32 bytes.
+const HEADER_FIELDS: usize = 2 << 10;
+/// Memory of a frame in h2's queue, beside its data.
+const FRAME_BYTES: usize = 256;
 
 /// Parser for the frames of a client, which may arrive in pieces of any size.
 pub(super) struct Frames {
@@ -224,8 +195,10 @@ pub(super) struct Frames {
     automatic_bytes: usize,
     /// Number of frames that began in this poll.
     in_this_poll: usize,
-    /// Length of the current frame if it has headers, which count once they have arrived.
+    /// Length of the current frame if it has headers, which are unpacked once they have arrived.
     headers_frame: usize,
+    /// Number of calls that have begun.
+    calls: u64,
     /// Length of the current block of compressed headers.
     headers_block: usize,
     pings: Option<PingPolicy>,
@@ -235,6 +208,7 @@ impl Frames {
     pub(super) fn new(pings: Option<PingPolicy>) -> Frames {
         Frames {
             in_this_poll: 0,
+            calls: 0,
             headers_frame: 0,
             headers_block: 0,
             skip: PREFACE_BYTES,
@@ -259,8 +233,9 @@ impl Frames {
                 let skipped = self.skip.min(bytes.len());
                 self.skip -= skipped;
                 bytes = &bytes[skipped..];
-                if self.skip == 0 && self.headers_frame > 0 {
-                    admission.count_headers(std::mem::take(&mut self.headers_frame));
+                if self.skip == 0 {
+                    let fields = std::mem::take(&mut self.headers_frame).min(HEADER_FIELDS);
+                    admission.count_calls(UNTRUSTED_HEADERS_FACTOR * fields);
                 }
                 continue;
             }
@@ -284,7 +259,8 @@ impl Frames {
         self.in_this_poll += 1;
         match kind {
             HEADERS => {
-                admission.count_call();
+                self.calls += 1;
+                admission.count_calls(CALL_BYTES);
                 self.headers_block = 0;
                 self.add_headers(length, admission);
                 if let Some(pings) = &mut self.pings {
@@ -297,8 +273,7 @@ impl Frames {
                 return Ok(());
             }
             DATA if length > 0 => {
-                admission.mark_request();
-                admission.count_received(HEADER_BYTES + length);
+                admission.count_received(FRAME_BYTES + length);
                 return Ok(());
             }
             PING if flags & ACK == 0 => {
@@ -310,13 +285,10 @@ impl Frames {
             SETTINGS if flags & ACK == 0 => self.automatic_bytes += SETTINGS_ACK_BYTES,
             _ => {}
         }
-        // An endless stream of such frames must not keep the reservation of a request.
-        admission.count_received(length);
         Ok(())
     }
 
     fn add_headers(&mut self, length: usize, admission: &Admission) {
-        admission.mark_request();
         admission.count_received(length);
         self.headers_frame = length;
         let (before, max) = (self.headers_block, Limit::HeaderBytes.size());

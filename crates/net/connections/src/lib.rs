@@ -9,12 +9,11 @@
 //! 4. [`FloodGuard`] counts bytes, frames and pings.
 //! 5. [`AuthorityFilter`] corrects invalid `:authority` headers for hyper, and [`CoalescedWrites`]
 //!    sends the output of one poll in one write.
-//! 6. [`WindowGate`] makes a new HTTP/2 client wait by flow control.
+//! 6. [`Messages`] reads the messages of a call, each within the memory budget.
 
 mod accept;
 mod admission;
 mod authority;
-mod cancel;
 mod client_stream;
 mod coalesce;
 mod connection_permit;
@@ -22,25 +21,22 @@ mod flood_guard;
 mod http1;
 mod keepalive;
 mod listener;
+mod messages;
+mod metrics;
 mod ping_policy;
 mod raft_handler;
 mod request_body;
 mod rewind;
 mod shutdown;
 mod socket;
-mod window_gate;
 
 use std::pin::Pin;
-use std::sync::Arc;
-use std::time::Duration;
 
 pub use accept::{AcceptLoop, Accepted, NewConnection, RefusalHook};
 pub use admission::{
-    Admission, AdmissionControl, Counted, MessageReservation, OpenRequest, ReadPause,
-    TooManyMessages,
+    Admission, AdmissionControl, Counted, OpenRequest, limit_http2, stream_window,
 };
 pub use authority::AuthorityFilter;
-pub use cancel::CancelToken;
 pub use client_stream::ClientStream;
 pub use coalesce::CoalescedWrites;
 pub use connection_permit::connection_permit;
@@ -48,6 +44,8 @@ pub use flood_guard::{FloodGuard, PollTick};
 pub use http1::{Http1, serve_http1};
 pub use keepalive::Keepalive;
 pub use listener::{Acceptor, Listener, ListenerKind, bind_tcp};
+pub use messages::{MessageReservation, Messages, too_large, too_many_calls};
+pub use metrics::report_limits;
 pub use ping_policy::{GoAway, PingPolicy};
 pub use raft_handler::{
     InFlightCount, InFlightGuard, RaftBody, RaftHttpHandler, RaftResponse, is_raft,
@@ -56,7 +54,6 @@ pub use request_body::{DRAIN_TIMEOUT, RequestBody, UnreadBody, drain_body};
 pub use rewind::{Protocol, Rewind};
 pub use shutdown::{Shutdown, ShutdownTrigger};
 pub use socket::Socket;
-pub use window_gate::WindowGate;
 
 /// A task of a server for an existing thread. The thread calls the function, and runs the future
 /// in its `LocalSet` until it ends.
@@ -66,7 +63,7 @@ pub type LocalTask = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Sen
 /// h2 would read.
 #[doc(hidden)]
 pub fn filter_http2(bytes: &[u8], piece: usize) -> Vec<u8> {
-    let admission = Admission::new(&Arc::new(AdmissionControl::new(1, Duration::ZERO)), "");
+    let admission = Admission::default();
     let (mut frames, mut headers) =
         (flood_guard::Frames::new(None), Some(authority::Headers::new()));
     let mut seen = Vec::with_capacity(bytes.len());

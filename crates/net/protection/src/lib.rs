@@ -1,8 +1,10 @@
-//! The limits that can turn a client away, in one table.
+//! The [memory] budget, and the limits that can turn a client away, in one table.
 //!
 //! The table defines the names in the flag `--limits`, the values of the label `reason` of
 //! `mainstay_refusals_total`, and the log line of a refusal. `docs/limits.md` explains each row.
 //! Values and counters belong to the process. A program sets the values once, before it serves.
+
+pub mod memory;
 
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,34 +50,16 @@ macro_rules! table {
 
 // Each row has a name, the lowest value, the default, and what happens at the limit.
 table! {
-    UntrustedConnections "untrusted-connections" 1, limits::UNTRUSTED_CONNECTIONS_MAX,
-        "closed the oldest untrusted connection for a new one; the limit of open files also applies";
-    UntrustedBytes "untrusted-bytes" 1 << 20, limits::UNTRUSTED_BYTES_MAX,
-        "closed an untrusted connection that took the memory of others";
+    Memory "memory-bytes" 32 << 20, 0,
+        "refused a call that cannot wait for memory, or closed an untrusted connection for a new one";
     StallSeconds "stall-seconds" 1, limits::STALL_SECONDS_MAX,
-        "closed a connection that stopped within a handshake or request while others waited";
+        "closed a connection that stopped sending or reading while others waited for its memory";
     HandshakeSeconds "handshake-seconds" 1, limits::HANDSHAKE_SECONDS_MAX,
         "closed a connection that did not finish its TLS handshake";
     HeaderSeconds "header-seconds" 1, limits::HEADER_SECONDS_MAX,
         "closed a connection that did not send the head of a request, or more of its body";
     HeaderBytes "header-bytes" 8 << 10, limits::HEADER_BYTES_MAX,
         "refused a request with too large headers";
-    InterleavedBytes "interleaved-bytes" 1, limits::MESSAGES_INTERLEAVED_BYTES_MAX,
-        "refused a large message that arrived beside others of its connection";
-    CompressionRatio "compression-ratio" 1, limits::UNRESERVED_EXPANSION_MAX,
-        "refused a message of a stream that grew too much when it was decompressed";
-    WaitingWrites "waiting-write-bytes" 1, limits::PROPOSALS_BLOCKED_BYTES_MAX,
-        "refused a write, because too many wait for the disk or for other members";
-    WaitingReads "waiting-read-bytes" 1, limits::WAITING_READS_BYTES_MAX,
-        "refused a large request, because too many wait on its shard";
-    WatcherBytes "watcher-bytes" 1, limits::WATCHERS_BYTES_MAX,
-        "refused a watcher, because the others take too much memory";
-    WatchResponses "watch-response-bytes" 1 << 20, limits::WATCH_RESPONSES_BYTES_MAX,
-        "closed a connection that did not read its watch responses while others waited for memory";
-    SlowReaderSeconds "slow-reader-seconds" 1, limits::SLOW_READER_SECONDS,
-        "gave up a client that reads a large response too slowly, because memory for responses is short";
-    UnreadResponses "unread-response-bytes" 1, limits::UNREAD_RESPONSES_BYTES_MAX,
-        "dropped the large response of a request that was executed, because too many are unread";
     WaitingLogins "waiting-logins" 1, limits::PASSWORDS_WAITING_MAX,
         "refused a login, because too many wait";
     SimpleTokens "simple-tokens" 8, limits::SIMPLE_TOKENS_MAX,
@@ -86,12 +70,6 @@ table! {
         "refused an alarm of a client, because too many are active";
     SnapshotRate "snapshot-bytes-per-second" 0, limits::PEER_SNAPSHOT_BYTES_PER_SECOND_MIN,
         "ended a snapshot that arrived too slowly";
-    ProxyBytes "proxy-bytes" 1, limits::PROXY_BYTES_MAX,
-        "refused a call, because the proxy holds too many requests or responses";
-    ProxyCalls "proxy-calls" 1, limits::STREAMS_PER_CONNECTION_MAX / 2,
-        "refused a call that had waited 30 s, because the proxy has too many calls at the cluster";
-    ProxyWatchStreams "proxy-watch-streams" 1, limits::STREAMS_PER_CONNECTION_MAX / 4,
-        "refused a watch, because the proxy has too many streams with different credentials";
 }
 
 struct Row {
@@ -116,6 +94,11 @@ impl Limit {
     /// Returns the value.
     pub fn get(self) -> u64 {
         self.row().value.load(Ordering::Relaxed)
+    }
+
+    /// Sets the value for the whole process.
+    pub fn set(self, value: u64) {
+        self.row().value.store(value, Ordering::Relaxed);
     }
 
     /// Returns the value as a length or a count.
@@ -201,9 +184,7 @@ fn number(text: &str) -> Option<u64> {
 impl Overrides {
     /// Sets the values for the whole process.
     pub fn apply(&self) {
-        for (limit, value) in &self.0 {
-            limit.row().value.store(*value, Ordering::Relaxed);
-        }
+        self.0.iter().for_each(|(limit, value)| limit.set(*value));
     }
 }
 

@@ -2,12 +2,14 @@
 //!
 //! By default, mimalloc returns memory that was free for a second, during a later allocation. After
 //! a hundred megabytes were freed, one request had to wait 20 ms for that (measured). So the
-//! allocator's own delay is set to its maximum, and this thread returns free memory every second.
+//! allocator's own delay is set to its maximum, and this thread returns free memory every second,
+//! or more often under a small memory limit.
 //!
 //! This crate has the workspace's only unsafe code: it declares three functions of mimalloc for
 //! which mimalloc's crate has no safe interface.
 
 use std::ffi::{c_int, c_long};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Functions of the allocator.
@@ -35,8 +37,14 @@ const PURGE_DELAY_DEFAULT: c_long = 1_000;
 /// Two weeks. The allocator multiplies the value and adds it to a clock, so it must not be too
 /// large.
 const NEVER: c_long = 1_200_000_000;
-/// Interval at which the thread returns memory.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// Milliseconds between two returns of memory.
+static INTERVAL_MILLIS: AtomicU64 = AtomicU64::new(1_000);
+
+/// Shortens the interval for a process that may use less than 4 GiB. Within a second, heavy clients
+/// leave 70 MiB of freed memory behind (measured).
+pub fn fit_to_limit(bytes: u64) {
+    INTERVAL_MILLIS.store((bytes >> 22).clamp(50, 1_000), Ordering::Relaxed);
+}
 
 /// Starts the thread. Must be called before any other thread exists. If `MIMALLOC_PURGE_DELAY` is
 /// set, the allocator keeps that delay, and no thread is started.
@@ -57,7 +65,7 @@ pub fn start_purge_thread() -> std::io::Result<()> {
 
 fn purge_loop() {
     loop {
-        std::thread::sleep(INTERVAL);
+        std::thread::sleep(Duration::from_millis(INTERVAL_MILLIS.load(Ordering::Relaxed)));
         ffi::mi_collect(true);
     }
 }

@@ -118,10 +118,13 @@ rules:
     assert_eq!(detail(rules, |r| r.user.clear()), Detail::None);
     let fail = |r: &mut Record| (r.user, r.code) = (String::new(), "Unavailable");
     assert_eq!(detail(rules, fail), Detail::Call);
-    // One key outside the prefixes is enough for the rule not to match.
+    // A key outside the prefixes leaves the decision to later rules, which cannot hide the others.
+    let with_other_key =
+        |r: &mut Record| r.request.as_mut().expect("set").push_item("put", b"/y", b"");
+    assert_eq!(detail(rules, with_other_key), Detail::Call);
     assert_eq!(
-        detail(rules, |r| r.request.as_mut().expect("set").push_item("put", b"/y", b"")),
-        Detail::None
+        detail("rules: [{detail: none, prefixes: [/registry/]}]", with_other_key),
+        Detail::Keys
     );
     assert_eq!(detail(rules, |r| r.call = CALLS[2]), Detail::Keys, "no rule fits");
     // A missing list matches all calls, and an empty policy records all calls.

@@ -4,12 +4,11 @@
 mod call;
 mod into_status;
 mod pieces;
-mod response_budget;
 mod stream;
 
+pub(crate) use call::Protocol;
 pub use call::{Call, ClientConn};
 pub(crate) use into_status::IntoStatus;
-pub(crate) use pieces::{PieceSender, ResponsePieces};
-pub(crate) use response_budget::{ResponseBudget, ResponseReservation};
-pub(crate) use stream::bytes_with_source;
+pub(crate) use mainstay_protection::memory::bytes_with_source;
+pub(crate) use pieces::{BuildPermits, PieceSender, ResponsePieces};
 pub use stream::{RequestMessages, ResponseSink};

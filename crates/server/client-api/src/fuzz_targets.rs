@@ -1,12 +1,11 @@
 //! Entry points for the fuzzer to the parsers of client input.
 
-use std::cell::Cell;
 use std::rc::Rc;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use mainstay_grpc::method::Rpc;
 
-use crate::api::{Call, ClientConn};
+use crate::api::{Call, ClientConn, Protocol};
 use crate::gateway::websocket_frames::Decoded;
 use crate::gateway::{self, websocket_frames};
 
@@ -63,15 +62,6 @@ pub fn credentials(api: Api, headers: &[(&[u8], &[u8])]) -> (Option<String>, boo
     };
     let peer =
         Rc::new(ClientConn { common_name: Some("name".to_owned()), ..ClientConn::default() });
-    let method = Rpc::Range.method();
-    let call = Call {
-        method,
-        metadata,
-        client: peer,
-        timeout: None,
-        is_urgent: false,
-        reservation: Cell::default(),
-        pieces: None,
-    };
+    let call = Call::new(Rpc::Range.method(), metadata, &peer, Protocol::Grpc);
     (call.token().map(str::to_owned), call.common_name().is_some())
 }

@@ -10,7 +10,6 @@ mod requests;
 mod routes;
 mod websocket;
 
-use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
@@ -19,12 +18,13 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method as Verb, Response, StatusC
 use mainstay_grpc::method::Kind;
 use mainstay_grpc::{Code, Status};
 use mainstay_json as json;
+use mainstay_proto::reflect::MessageDescriptor;
 
-use crate::api::{Call, ClientConn, ResponseReservation};
+use crate::api::{Call, ClientConn, Protocol, ResponsePieces};
 use crate::grpc::{self, Body, Frame, Service, SingleMessage};
 use crate::http::request::HttpRequest;
 use crate::metrics::grpc::{CallMetrics, GrpcCounters};
-use json_stream::JsonStream;
+use json_stream::{JsonPieces, JsonStream};
 use requests::{BodyLimits, JsonRequests};
 use routes::Route;
 
@@ -51,8 +51,8 @@ impl<S: Clone> Clone for Gateway<S> {
 
 /// The response of a call that has started.
 enum StartedCall {
-    /// The complete response.
-    Unary(Vec<u8>, Option<ResponseReservation>),
+    /// The response, or its start if pieces follow.
+    Unary(Bytes, Option<(ResponsePieces, MessageDescriptor)>),
     /// A stream of lines.
     Stream(JsonStream),
 }
@@ -74,7 +74,7 @@ impl<S: Service> Gateway<S> {
         let (verb, body) = (asked.request.method(), asked.body.take());
         let admitted = route(path, verb).and_then(|route| {
             let metadata = metadata::metadata(headers);
-            Ok((route.clone(), call(&route, headers, metadata, &asked.client)?))
+            Ok((route.clone(), call(&route, headers, metadata, &asked.client, Protocol::Json)?))
         });
         // Every request that gets here still has its body, so the second case does not occur.
         let ((route, call), body) = match admitted.map(|admitted| body.map(|body| (admitted, body)))
@@ -85,8 +85,10 @@ impl<S: Service> Gateway<S> {
         };
         let mut response = match self.start_call(route, call, body, true).await {
             Err(status) => error_response(&status),
-            Ok(StartedCall::Unary(text, keep)) => {
-                response(StatusCode::OK, Frame::plain(text.into()).with_reservation(keep))
+            Ok(StartedCall::Unary(text, None)) => response(StatusCode::OK, Frame::plain(text)),
+            Ok(StartedCall::Unary(start, Some((pieces, descriptor)))) => {
+                response(StatusCode::OK, Frame::default())
+                    .map(|_| Body::Lines(Box::new(JsonPieces::new(start, pieces, descriptor))))
             }
             Ok(StartedCall::Stream(lines)) => stream(lines).await,
         };
@@ -119,6 +121,7 @@ impl<S: Service> Gateway<S> {
         }
         let message =
             requests::read_single(&self.limits, &types.input(), body, whole, held).await?;
+        let message = call.keep(message)?;
         let mut call_metrics = CallMetrics::start(&self.counters, method);
         call_metrics.received(message.len());
         if method.kind == Kind::ServerStream {
@@ -130,7 +133,9 @@ impl<S: Service> Gateway<S> {
         grpc::unary(&self.services, &call, message, &mut out, &mut call_metrics).await?;
         let mut text = Vec::with_capacity(out.len() * 2);
         json::write(&types.output(), &out, &mut text).map_err(json_stream::encode_error)?;
-        Ok(StartedCall::Unary(text, call.reservation.take()))
+        text.shrink_to_fit();
+        let text = call.client.unread(text.into(), call.reservation.take());
+        Ok(StartedCall::Unary(text, call.pieces.take().map(|pieces| (pieces, types.output()))))
     }
 }
 
@@ -147,17 +152,10 @@ fn call(
     headers: &HeaderMap,
     metadata: HeaderMap,
     peer: &Rc<ClientConn>,
+    protocol: Protocol,
 ) -> Result<Call, Status> {
     let timeout = metadata::client_timeout(headers)?;
-    Ok(Call {
-        method: route.method,
-        metadata,
-        client: Rc::clone(peer),
-        timeout,
-        is_urgent: false,
-        reservation: Cell::default(),
-        pieces: None,
-    })
+    Ok(Call { timeout, ..Call::new(route.method, metadata, peer, protocol) })
 }
 
 /// Returns the response of a stream, once the stream has sent a message or ended.

@@ -5,7 +5,6 @@
 
 mod body;
 mod frame;
-mod messages;
 mod serve;
 pub(crate) mod timeout;
 mod unsent;
@@ -20,7 +19,8 @@ use crate::api::{Call, RequestMessages, ResponseSink};
 pub(crate) use body::{Body, HandlerOutput, Lines, Streaming};
 pub(crate) use frame::Frame;
 pub(crate) use serve::{
-    SingleMessage, check_response_len, is_grpc, refuse_without_name, serve, streaming, unary,
+    SingleMessage, check_response_len, error_response, is_grpc, refuse_without_name, serve,
+    streaming, unary,
 };
 
 /// Handler of all calls.

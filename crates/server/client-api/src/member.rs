@@ -19,7 +19,7 @@ use mainstay_credentials::ClientOrigin;
 use mainstay_driver::{DbCopy, DiskState, Identity, WatchClient, Watchers};
 use mainstay_grpc::Status;
 use mainstay_lease::LeaseTable;
-use mainstay_mvcc::{KeyIndex, RangePieces};
+use mainstay_mvcc::{Estimate, KeyIndex, RangePieces};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use mainstay_types::{Index, MemberId, Term, Version};
 
@@ -86,8 +86,6 @@ pub struct StoreSizes {
     pub proposals_failed: u64,
     /// Number of leader changes that this member has seen.
     pub leader_changes: u64,
-    /// Bytes of the writes that wait because too many others are unanswered.
-    pub proposals_blocked_bytes: u64,
     /// Bytes of the rows that are applied but not in the db file.
     pub db_pending: u64,
     /// Free bytes on the disk.
@@ -124,11 +122,8 @@ pub trait WatchAuthorizer: 'static {
     /// Checks whether an existing watcher may still see its range. The error is the cancel reason.
     fn recheck(&self, key: &Bytes, range_end: &Bytes) -> Result<(), Cow<'static, str>>;
 
-    /// Returns whether the ranges of watchers must be kept for [`WatchAuthorizer::recheck`].
-    fn needs_recheck(&self) -> bool;
-
     /// Returns the client of the stream.
-    fn client(&self) -> Option<Arc<dyn WatchClient>>;
+    fn client(&self) -> Option<WatchClient>;
 }
 
 /// The owner of a token.
@@ -176,8 +171,8 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     /// permitted request. Costs a few look-ups.
     fn count_keys<T>(&self, permitted: &Authorized<T>, range: &pb::RangeRequest) -> u64;
 
-    /// Returns the estimated size of the response to such a range, in bytes.
-    fn estimated_bytes<T>(&self, permitted: &Authorized<T>, range: &pb::RangeRequest) -> usize;
+    /// Returns the estimated sizes of a read of such a range.
+    fn estimate<T>(&self, permitted: &Authorized<T>, range: &pb::RangeRequest) -> Estimate;
 
     /// Returns the newest key index. The caller may show only the keys of the permitted request.
     fn key_index<T>(&self, permitted: &Authorized<T>) -> KeyIndex;

@@ -57,22 +57,21 @@ pub(crate) struct Registry {
     /// `promhttp_metric_handler_requests_total{code="200"}`.
     scrapes: Counter,
     insight: Arc<Insight>,
+    pub(crate) budget: Arc<mainstay_protection::memory::Budget>,
     /// `mainstay_prefix_quota_refusals_total`.
     pub(crate) prefix_refusals: Counter,
 }
 
 impl Registry {
-    /// Makes a registry for `shards` shards. `extensive` is `--metrics=extensive`.
+    /// Makes a registry for `shards` shards.
     pub(crate) fn new(
         shards: usize,
-        extensive: bool,
-        features: Vec<Feature>,
+        config: &crate::ServerConfig,
         network: Arc<NetworkStats>,
-        expiry: Arc<Expiry>,
         audit_log: Option<AuditLog>,
-        insight: Arc<Insight>,
     ) -> Registry {
-        let counters = |_| Arc::new(grpc::ShardCounters::new(extensive));
+        let counters = |_| Arc::new(grpc::ShardCounters::new(config.extensive_metrics));
+        let features = config.features.clone();
         let stops = |f: &Feature| f.on && f.name == STOPS_ON_DEFRAG;
         let serving = Health::new(features.iter().any(stops));
         Registry {
@@ -83,11 +82,12 @@ impl Registry {
             serving,
             features,
             network,
-            expiry,
+            expiry: Arc::clone(&config.expiry),
             audit_log,
             stream_failures: ["watch", "lease-keepalive"].map(|api| (api, Counter::default())),
             scrapes: Counter::default(),
-            insight,
+            insight: Arc::clone(&config.insight),
+            budget: Arc::clone(&config.budget),
             prefix_refusals: Counter::default(),
         }
     }

@@ -23,12 +23,12 @@ mod range;
 mod range_pieces;
 mod upgrade;
 mod wait_queue;
-mod waiting_reads;
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http::HeaderValue;
@@ -38,17 +38,18 @@ use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status, errors};
 use mainstay_insight::Insight;
 use mainstay_protection::Limit;
+use mainstay_protection::memory::Account;
 use mainstay_proto::etcdserverpb::ResponseHeader;
 use mainstay_types::MemberId;
+use mainstay_types::limits::SMALL_RESERVATION_BYTES_MAX;
 
-use crate::api::{Call, RequestMessages, ResponseBudget, ResponseSink};
+use crate::api::{BuildPermits, Call, RequestMessages, ResponseSink};
 use crate::audit::{FirstMessageTap, PendingRecord};
 use crate::authz::{self, Authorized, Caller, StreamAuth};
 use crate::grpc::Service;
 use crate::member::MemberApi;
 use crate::metrics::{Registry, VersionCalls};
 use observation::Observation;
-use waiting_reads::WaitingReads;
 
 /// All services of one shard. Cheap to clone, and bound to its thread.
 pub(crate) struct Services<M>(Rc<Inner<M>>);
@@ -64,14 +65,7 @@ struct Inner<M> {
     sampling_credit: Cell<u64>,
     /// The audit log, if it is on.
     audit_log: Option<AuditLog>,
-    /// Memory budget for large responses.
-    response_budget: ResponseBudget,
-    waiting_reads: WaitingReads,
-    /// Requests whose checks wait, for the audit log or for a member that lags. Counted apart, so
-    /// that waiting reads refuse no write.
-    waiting_for_checks: WaitingReads,
-    /// The same for untrusted connections, because a forged token makes the checks wait.
-    untrusted_checks: WaitingReads,
+    permits: BuildPermits,
     /// API version of the last caller, and its counters.
     last_client: RefCell<Option<(Option<HeaderValue>, Arc<VersionCalls>)>>,
 }
@@ -93,7 +87,7 @@ impl<M: MemberApi> Services<M> {
         stop: Shutdown,
         (insight, shard): (Arc<Insight>, usize),
         audit_log: Option<AuditLog>,
-        answers: ResponseBudget,
+        permits: BuildPermits,
     ) -> Services<M> {
         let last_client = RefCell::new(None);
         Services(Rc::new(Inner {
@@ -104,10 +98,7 @@ impl<M: MemberApi> Services<M> {
             shard,
             sampling_credit: Cell::new(0),
             audit_log,
-            response_budget: answers,
-            waiting_reads: WaitingReads::default(),
-            waiting_for_checks: WaitingReads::default(),
-            untrusted_checks: WaitingReads::default(),
+            permits,
             last_client,
         }))
     }
@@ -118,10 +109,6 @@ impl<M: MemberApi> Services<M> {
 
     fn registry(&self) -> &Registry {
         &self.0.registry
-    }
-
-    fn budget_for_checks(&self, call: &Call) -> &WaitingReads {
-        if call.client.is_trusted() { &self.0.waiting_for_checks } else { &self.0.untrusted_checks }
     }
 
     /// Checks a call before its message is decoded. Returns the authenticated caller.
@@ -161,7 +148,7 @@ impl<M: MemberApi> Services<M> {
         let caller = authz::authenticate(self.member(), call).await?;
         if !caller.identity().user.is_empty() {
             // A member that lagged did not know the token when the request arrived.
-            call.client.mark_trusted();
+            call.client.admission.mark_trusted();
         }
         Ok(caller)
     }
@@ -316,6 +303,11 @@ impl<M: MemberApi> Services<M> {
                 self.range_stream(&caller, &call, requests, responses).await
             });
         }
+        if rpc == Rpc::Snapshot {
+            return Box::pin(
+                async move { self.snapshot_while_root(&caller, &call, responses).await },
+            );
+        }
         let audit_log = self.0.audit_log.clone();
         let named = (caller.clone(), call.client.name(&caller.identity().user, &self.0.insight));
         let session = || StreamAuth::new(self.member().clone(), call, named, audit_log);
@@ -330,9 +322,6 @@ impl<M: MemberApi> Services<M> {
                 let session = session();
                 Box::pin(async move { self.lease_keep_alive(session, requests, responses).await })
             }
-            Rpc::Snapshot => {
-                Box::pin(async move { self.snapshot_while_root(&caller, responses).await })
-            }
             Rpc::HealthWatch => Box::pin(async move {
                 health::watch(&self.registry().serving, requests, responses).await
             }),
@@ -344,6 +333,7 @@ impl<M: MemberApi> Services<M> {
     async fn snapshot_while_root(
         &self,
         caller: &Caller,
+        call: &Call,
         responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let member = self.member().clone();
@@ -351,7 +341,7 @@ impl<M: MemberApi> Services<M> {
         tokio::select! {
             biased;
             status = authz::until_access_lost(member, caller.clone(), is_root) => Err(status),
-            result = self.snapshot(caller, responses) => result,
+            result = self.snapshot(caller, call, responses) => result,
         }
     }
 
@@ -368,9 +358,9 @@ impl<M: MemberApi> Services<M> {
     /// responses delay the shutdown, because their client may know no other member.
     async fn until_stream_ends(&self, rpc: Rpc) -> Status {
         self.0.shutdown.wait().await;
-        if rpc == Rpc::LeaseKeepAlive {
+        while rpc == Rpc::LeaseKeepAlive && self.registry().budget.used(Account::Responses) > 0 {
             // Boxed, because each of thousands of streams has this future.
-            Box::pin(self.0.response_budget.until_unused()).await;
+            Box::pin(tokio::time::sleep(Duration::from_millis(50))).await;
         }
         errors::STOPPED.status()
     }
@@ -401,7 +391,7 @@ impl<M: MemberApi> Services<M> {
 impl<M: MemberApi> Service for Services<M> {
     async fn check_credentials(&self, call: &Call) -> Result<(), Status> {
         let result = match self.identify(call).await {
-            Ok(_) if call.client.is_trusted() || !self.member().auth_enabled() => Ok(()),
+            Ok(_) if call.client.admission.is_trusted() || !self.member().auth_enabled() => Ok(()),
             Ok(anonymous) => authz::authorize_call(self.member(), call, &anonymous).await,
             Err(status) => Err(status),
         };
@@ -416,7 +406,6 @@ impl<M: MemberApi> Service for Services<M> {
     async fn unary(&self, call: &Call, request: Bytes, out: &mut BytesMut) -> Result<(), Status> {
         let mut pending_record =
             PendingRecord::new(self.0.audit_log.as_ref(), call, Some(&request));
-        let reservation = self.budget_for_checks(call).reserve(request.len())?;
         if let Some(pending_record) = &pending_record
             && !call.is_urgent
         {
@@ -424,7 +413,6 @@ impl<M: MemberApi> Service for Services<M> {
         }
         let before = out.len();
         let caller = self.check_call(call, true, &mut pending_record).await;
-        drop(reservation);
         let result = match caller {
             Ok(caller) => self.dispatch_unary(&caller, call, request, out).await,
             Err(status) => Err(status),
@@ -443,7 +431,6 @@ impl<M: MemberApi> Service for Services<M> {
         W: ResponseSink,
     {
         let mut pending_record = PendingRecord::new(self.0.audit_log.as_ref(), &call, None);
-        let reservation = self.budget_for_checks(&call).reserve(requests.buffered_bytes())?;
         // A lease could expire during the wait.
         if let Some(pending_record) = &pending_record
             && call.method.rpc != Rpc::LeaseKeepAlive
@@ -451,7 +438,6 @@ impl<M: MemberApi> Service for Services<M> {
             pending_record.wait_for_room().await;
         }
         let caller = self.check_call(&call, false, &mut pending_record).await;
-        drop(reservation);
         let result = match caller {
             Ok(caller) => {
                 if matches!(call.method.rpc, Rpc::Watch | Rpc::LeaseKeepAlive) {
@@ -481,35 +467,17 @@ impl<M: MemberApi> Services<M> {
         let (before, mut seen) = (out.len(), Observation::begin(self, caller, call, &request));
         let result = match call.method.rpc {
             Rpc::Range => self.range(caller, call, request, out, &mut seen).await,
-            Rpc::Put => self.put(caller, request, out, &mut seen).await,
+            Rpc::Put => self.put(caller, call, request, out, &mut seen).await,
             Rpc::Txn => Box::pin(self.txn(caller, call, request, out, &mut seen)).await,
-            Rpc::DeleteRange => Box::pin(self.delete_range(caller, request, out, &mut seen)).await,
-            // Logins, locks and reports wait in queues that count calls, not bytes.
-            _ => match self.0.waiting_reads.reserve(request.len()) {
-                Ok(_reservation) => Box::pin(self.dispatch_rare(caller, call, request, out)).await,
-                Err(status) => Err(status),
-            },
+            Rpc::DeleteRange => {
+                Box::pin(self.delete_range(caller, call, request, out, &mut seen)).await
+            }
+            _ => Box::pin(self.dispatch_rare(caller, call, request, out)).await,
         };
         let bytes = out.len().saturating_sub(before);
-        let result = result.and_then(|()| self.count_response(call, bytes));
+        let result = result.and_then(|()| check_room(call, bytes));
         seen.end(&result, bytes + call.bytes_in_pieces());
         result
-    }
-
-    /// Counts a response in the budget until it is sent. Only reads of keys have waited for the
-    /// budget. Other calls cannot be repeated, or must not wait for lists. So their responses take
-    /// memory beyond the budget, up to a limit.
-    fn count_response(&self, call: &Call, bytes: usize) -> Result<(), Status> {
-        let (budget, reservation) = (&self.0.response_budget, call.reservation.take());
-        let is_covered = reservation.is_some() || budget.covers(None, bytes);
-        if !is_covered && budget.taken() >= Limit::UnreadResponses.size() {
-            Limit::UnreadResponses.refuse("");
-            budget.cancel_slow_readers();
-            let text = "mainstay: the request was executed, but too many responses are unread to keep its own";
-            return Err(Status::new(Code::ResourceExhausted, text));
-        }
-        call.reservation.set(budget.settle(reservation, bytes, &call.client.cancel));
-        Ok(())
     }
 
     /// Serves a stream of an authorized caller.
@@ -534,4 +502,14 @@ impl<M: MemberApi> Services<M> {
             () = this.until_leader_lost(), if requires_leader => Err(errors::NO_LEADER.status()),
         }
     }
+}
+
+/// Refuses to keep a response whose size was not known before, if the memory is full.
+fn check_room(call: &Call, bytes: usize) -> Result<(), Status> {
+    if bytes <= SMALL_RESERVATION_BYTES_MAX || call.has_room_for(bytes) {
+        return Ok(());
+    }
+    Limit::Memory.refuse(&call.client.address);
+    let text = "mainstay: the request was executed, but its response does not fit into the memory limit (--limits=memory-bytes)";
+    Err(Status::new(Code::ResourceExhausted, text))
 }

@@ -28,7 +28,7 @@ use mainstay_protection::Limit;
 use mainstay_proto::etcdserverpb as pb;
 use pb::response_op::Response as Answered;
 
-use crate::api::{ResponseBudget, bytes_with_source};
+use crate::api::bytes_with_source;
 use crate::gateway::gateway_metadata;
 use crate::gateway::unknown_length;
 use crate::grpc::{Body, Frame, Service};
@@ -55,7 +55,7 @@ enum BodyError {
     #[error("peerURLs: at least one URL is needed")]
     NoPeerUrls,
     #[error(transparent)]
-    Admission(#[from] mainstay_connections::TooManyMessages),
+    Admission(#[from] Status),
     #[error(transparent)]
     Http(Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]
@@ -65,7 +65,6 @@ enum BodyError {
 /// The v2 API of one shard.
 pub(crate) struct V2<S> {
     services: S,
-    response_budget: ResponseBudget,
     /// Maximum length of a request body in bytes.
     body_max: usize,
 }
@@ -73,8 +72,8 @@ pub(crate) struct V2<S> {
 impl<S: Service> V2<S> {
     /// Makes the API for values of up to `message` bytes. An escaped byte in a form takes three
     /// bytes.
-    pub(crate) fn new(services: S, response_budget: ResponseBudget, message: usize) -> V2<S> {
-        V2 { services, response_budget, body_max: message.saturating_mul(3) }
+    pub(crate) fn new(services: S, message: usize) -> V2<S> {
+        V2 { services, body_max: message.saturating_mul(3) }
     }
 
     /// Answers a request below `/v2/`.
@@ -167,26 +166,24 @@ impl<S: Service> V2<S> {
             (event.node, event.prev) = (None, None);
         }
         // The read has waited for the budget, and has returned its reservation since.
-        let text = event.text(since_epoch());
-        let reservation = self.response_budget.settle(None, text.len(), &asked.client.cancel);
-        let mut response = json_response(status, Vec::new());
-        *response.body_mut() =
-            Body::Plain(Some(Frame::plain(text.into()).with_reservation(reservation)));
+        let text = asked.client.unread(event.text(since_epoch()).into(), None);
+        let response = json_response(status, Vec::new());
+        let mut response = response.map(|_| Body::Plain(Some(Frame::plain(text))));
         response.headers_mut().insert(INDEX, revision.into());
         Ok(response)
     }
 
     /// Reads the form in a request body, if there is one.
-    async fn body(&self, asked: &mut HttpRequest) -> Result<Vec<u8>, V2Error> {
+    async fn body(&self, asked: &mut HttpRequest) -> Result<Bytes, V2Error> {
         let kind = asked.request.headers().get(CONTENT_TYPE);
         let has_form = kind.is_some_and(|kind| kind.as_bytes().starts_with(FORM.as_bytes()));
-        let body = if has_form { self.read(asked).await } else { Ok(Vec::new()) };
+        let body = if has_form { self.read(asked).await } else { Ok(Bytes::new()) };
         body.map_err(|why| V2Error::new(Code::InvalidForm, why.to_string()))
     }
 
     /// Reads a complete body, within the limits for its length and for all incomplete bodies.
-    async fn read(&self, asked: &mut HttpRequest) -> Result<Vec<u8>, BodyError> {
-        let Some(mut body) = asked.body.take() else { return Ok(Vec::new()) };
+    async fn read(&self, asked: &mut HttpRequest) -> Result<Bytes, BodyError> {
+        let Some(mut body) = asked.body.take() else { return Ok(Bytes::new()) };
         let (mut text, mut held) = (Vec::new(), asked.client.reservation());
         let announced = body.size_hint().exact().and_then(|len| usize::try_from(len).ok());
         loop {
@@ -196,8 +193,7 @@ impl<S: Service> V2<S> {
             let frame = tokio::time::timeout(Limit::HeaderSeconds.time(), next).await;
             let frame = frame.inspect_err(|_| Limit::HeaderSeconds.refuse(""));
             let Some(frame) = frame.map_err(|_| BodyError::Timeout)? else {
-                held.finish();
-                return Ok(text);
+                return Ok(held.finish(text.into()));
             };
             let piece = frame
                 .map_err(|error| BodyError::Http(error.into()))?
@@ -206,6 +202,7 @@ impl<S: Service> V2<S> {
             if text.len() + piece.len() > self.body_max {
                 return Err(BodyError::TooLarge);
             }
+            held.count_received(piece.len());
             text.extend_from_slice(&piece);
         }
     }

@@ -247,6 +247,7 @@ fn watch_deps(
         progress_interval: options.watch_progress_interval,
         seed,
         hooks: Arc::clone(hooks),
+        limits: options.limits,
     }
 }
 

@@ -34,7 +34,7 @@ use crate::shared::Shared;
 use crate::threads::read_pool::with_reply;
 use crate::threads::stop::StopReason;
 use crate::threads::watchdog::SAMPLE_INTERVAL;
-use crate::watch::{WatchStream, Watchers};
+use crate::watch::{WatchClient, WatchStream, Watchers};
 
 /// The field of `InternalRaftRequest` that names the requesting user.
 const HEADER: u32 = 100;
@@ -313,7 +313,7 @@ impl Handle {
         let room = self.shared.proposal_window.enter(data.len());
         // Boxed, because the future of every write would have this size.
         let room = Box::pin(tokio::time::timeout(self.request_timeout(), room)).await;
-        let room = room.unwrap_or(Err(RequestError::Timeout)).inspect_err(|_| {
+        let room = room.map_err(|_| RequestError::Timeout).inspect_err(|_| {
             self.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
         })?;
         self.queue_proposal(id, data, room)
@@ -327,7 +327,7 @@ impl Handle {
     ) -> Result<QueuedProposal, RequestError> {
         // Beyond the window, the queue holds proposals of callers that gave up while raft stalled.
         if self.shared.consensus.proposal_bytes() > 2 * self.shared.options.limits.proposals {
-            Limit::WaitingWrites.refuse("");
+            Limit::Memory.refuse("");
             self.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
             return Err(RequestError::TooManyRequests);
         }
@@ -374,9 +374,9 @@ impl Handle {
         }
     }
 
-    /// Opens a watch stream.
-    pub fn watch_stream(&self) -> WatchStream {
-        self.shared.watch.open_stream()
+    /// Opens a watch stream. Without a client, its memory counts in a budget of the watch thread.
+    pub fn watch_stream(&self, client: Option<WatchClient>) -> WatchStream {
+        self.shared.watch.open_stream(client)
     }
 
     /// Returns the `nth` part of all watchers, or `None` behind the last one.
@@ -506,11 +506,6 @@ impl Handle {
         self.shared.pending_proposals.len()
     }
 
-    /// Bytes of the proposals that wait because too many others are unanswered.
-    pub fn proposals_blocked_bytes(&self) -> u64 {
-        self.shared.proposal_window.blocked_bytes()
-    }
-
     /// Changes of the leader seen since the start.
     pub fn leader_changes(&self) -> u64 {
         self.shared.status.leader_changes.load(Ordering::Relaxed)
@@ -537,7 +532,7 @@ impl Handle {
         let queued = self.shared.consensus.try_send_unannounced(command).map_err(to_request_error);
         // Only the commands of callers that gave up while raft stalled can fill the queue.
         if queued == Err(RequestError::TooManyRequests) {
-            if is_proposal { Limit::WaitingWrites } else { Limit::WaitingReads }.refuse("");
+            Limit::Memory.refuse("");
         }
         queued?;
         // Loaded after queuing, while a round clears the flag before it empties the queue.

@@ -136,6 +136,12 @@ pub struct ByteLimits {
     pub overlay: u64,
     /// [`limits::SNAPSHOT_BYTES`].
     pub snapshot: u64,
+    /// [`limits::WATCH_QUEUE_BYTES_MAX`].
+    pub watch_queue: u64,
+    /// [`limits::WATCH_OUTBOXES_BYTES_MAX`].
+    pub watch_outboxes: u64,
+    /// Previous values of one revision that watchers can get: an eighth of the memory.
+    pub previous_values: u64,
 }
 
 impl ByteLimits {
@@ -150,6 +156,9 @@ impl ByteLimits {
             catchup: shrink(limits::CATCHUP_BYTES_MAX),
             overlay: shrink(limits::OVERLAY_BYTES_MAX),
             snapshot: shrink(limits::SNAPSHOT_BYTES),
+            watch_queue: shrink(limits::WATCH_QUEUE_BYTES_MAX as u64),
+            watch_outboxes: shrink(limits::WATCH_OUTBOXES_BYTES_MAX as u64),
+            previous_values: memory / 8,
         }
     }
 

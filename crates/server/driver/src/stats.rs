@@ -129,8 +129,6 @@ mainstay_metrics::declare! {
         watchers: Gauge = "etcd_debugging_mvcc_watcher_total",
         /// Watchers that read history.
         slow_watchers: Gauge = "etcd_debugging_mvcc_slow_watcher_total",
-        /// Watch streams that wait for memory, because clients have not read other responses.
-        waiting_watch_streams: Gauge = "mainstay_watch_streams_waiting",
         /// Events that wait to be sent.
         pending_events: Gauge = "etcd_debugging_mvcc_pending_events_total",
         /// How long sending events to a watcher took.

@@ -4,13 +4,11 @@
 //! watch thread through one queue, in order. Responses go to one bounded outbox per
 //! stream, which the stream's task empties. A second thread reads old revisions, so that a disk
 //! never delays new events. Publishing never waits: events that do not fit into the queue are read
-//! from history later. Streams wait while the queue has too many commands, or while too many large
-//! responses are unread.
+//! from history later. Queued commands and large responses count in the memory budget.
 
-mod command_budget;
 pub(crate) mod history;
 mod outbox;
-mod response_budget;
+mod response_memory;
 #[cfg(test)]
 mod tests;
 
@@ -23,10 +21,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_env::Clock;
-use mainstay_protection::Limit;
-use mainstay_types::limits::{
-    SMALL_RESPONSE_BYTES_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCH_QUEUE_BYTES_MAX,
-};
+use mainstay_protection::memory::{Account, Budget, Client, Reservation};
+use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCHER_BYTES};
 use mainstay_watch::{
     Body, Config, Create, EventBatch, HistoryError, HistoryRead, HistorySlice, Hub, Port,
     PreviousError, ReadId, Response, StreamId, WatcherState,
@@ -35,15 +31,15 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::hooks::{Hooks, Setting, Step};
+use crate::options::ByteLimits;
 use crate::replies::mailbox;
 use crate::stats::Stats;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
-use command_budget::{CommandBudget, Reservation};
-use history::HistorySource;
+use history::{HistorySource, PreviousBytes};
 use outbox::{Outbox, OutboxEnd};
-use response_budget::ResponseBudget;
-pub use response_budget::WatchClient;
+use response_memory::ResponseMemory;
+pub use response_memory::WatchClient;
 
 /// Command of a client to its watch stream.
 #[derive(Clone, Debug)]
@@ -86,6 +82,7 @@ pub(crate) struct WatchDeps {
     /// Seed for the jitter of progress notifications.
     pub(crate) seed: u64,
     pub(crate) hooks: Arc<dyn Hooks>,
+    pub(crate) limits: ByteLimits,
 }
 
 enum Input {
@@ -121,6 +118,10 @@ struct HandleInner {
     next_stream: AtomicU64,
     /// Limit for [`HubState::batch_bytes`].
     batch_bytes_max: usize,
+    /// Limit for [`HubState::waiting_bytes`].
+    waiting_bytes_max: usize,
+    /// The client of streams without a connection.
+    own_client: WatchClient,
     stats: Arc<Stats>,
     state: Arc<HubState>,
     /// Lets the simulator look at the hub. Ends with the watch thread, which closes every stream.
@@ -135,7 +136,6 @@ struct HubState {
     streams: AtomicUsize,
     /// Bytes of the batches in the queue.
     batch_bytes: AtomicUsize,
-    commands: Arc<CommandBudget>,
     /// Whether the queue has an [`Input::Check`].
     is_check_queued: AtomicBool,
     /// The revision of a compaction that the hub does not know yet, or 0.
@@ -148,20 +148,21 @@ struct HubState {
 
 /// Creates the two parts, which end when [`WatchHandle::stop`] is called.
 pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
-    let WatchDeps { history, clock, stats, progress_interval, seed, hooks } = deps;
+    let WatchDeps { history, clock, stats, progress_interval, seed, hooks, limits } = deps;
     // The senders bound both queues: batches, commands and reads each have their limit.
     let ((inputs, input_queue), (reads, read_queue)) = (bounded(usize::MAX), bounded(usize::MAX));
     let state = Arc::new(HubState::default());
     let (revision, compact_revision) = (history.revision(), history.compact_revision());
-    let budget = ResponseBudget::new(
-        hooks.tune(Setting::WatchResponseBytes, Limit::WatchResponses.get()) as usize,
-        hooks.tune(Setting::SmallWatchResponseBytes, SMALL_RESPONSE_BYTES_MAX as u64) as usize,
-        Arc::clone(&clock),
-    );
+    let own_bytes = hooks.tune(Setting::WatchResponseBytes, 1 << 30) as usize;
+    let memory = Client::new(&Arc::new(Budget::sharing(own_bytes, own_bytes)), "");
+    let own_client = WatchClient { name: None, memory, needs_copies: false };
+    let small_bytes = hooks.tune(Setting::SmallWatchResponseBytes, SMALL_MESSAGE_BYTES_MAX as u64);
+    let previous_bytes = PreviousBytes::new(limits.previous_values as usize);
     let worker = Arc::new(Mutex::new(Worker {
         hub: Hub::new(Config { revision, compact_revision, progress_interval, seed }),
         port: HubPort {
-            budget,
+            memory: ResponseMemory::new(small_bytes as usize),
+            previous_bytes,
             outboxes: BTreeMap::new(),
             history: Arc::clone(&history),
             reads,
@@ -173,12 +174,20 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
         shared: Arc::clone(&state),
     }));
     let (next_stream, weak) = (AtomicU64::new(0), Arc::downgrade(&worker));
-    let batch_bytes_max =
-        hooks.tune(Setting::WatchQueueBytes, WATCH_QUEUE_BYTES_MAX as u64) as usize;
-    let front =
-        HandleInner { inputs, next_stream, batch_bytes_max, stats, state, worker: weak, hooks };
+    let batch_bytes_max = hooks.tune(Setting::WatchQueueBytes, limits.watch_queue) as usize;
+    let front = HandleInner {
+        inputs,
+        next_stream,
+        batch_bytes_max,
+        waiting_bytes_max: limits.watch_outboxes as usize,
+        own_client,
+        stats,
+        state,
+        worker: weak,
+        hooks,
+    };
     let handle = WatchHandle { front: Arc::new(front) };
-    let reader = HistoryPart { history, reads: read_queue, hub: handle.clone() };
+    let reader = HistoryPart { history, reads: read_queue, previous_bytes, hub: handle.clone() };
     (handle, WatchPart { worker, inputs: input_queue }, reader)
 }
 
@@ -240,27 +249,28 @@ impl WatchHandle {
 
     /// Opens a stream, preferably on the thread that will read from it. Dropping the stream closes
     /// it.
-    pub(crate) fn open_stream(&self) -> WatchStream {
+    pub(crate) fn open_stream(&self, client: Option<WatchClient>) -> WatchStream {
         let id = StreamId(self.front.next_stream.fetch_add(1, Ordering::Relaxed));
-        let waiting = Arc::clone(&self.front.state.waiting_bytes);
+        let waiting = (Arc::clone(&self.front.state.waiting_bytes), self.front.waiting_bytes_max);
         let most =
             self.front.hooks.tune(Setting::OutboxResponses, WATCH_OUTBOX_RESPONSES_MAX as u64);
-        let outbox = Arc::new(Outbox::new(waiting, most as usize, mailbox::current()));
-        let (handle, is_open) = (self.clone(), AtomicBool::new(false));
-        let stream = WatchStream { id, handle, outbox, is_open, taken: Default::default() };
-        if self.front.state.commands.has_capacity() {
-            stream.open();
-        }
-        stream
+        let client = client.unwrap_or_else(|| self.front.own_client.clone());
+        let queued = client.memory.count(Account::Calls, WATCHER_BYTES);
+        let outbox = Arc::new(Outbox::new(waiting, most as usize, mailbox::current(), client));
+        self.front.state.streams.fetch_add(1, Ordering::SeqCst);
+        // If the thread has ended, the outbox end is dropped with the message, which closes the
+        // stream.
+        self.send(Input::Open(id, OutboxEnd(Arc::clone(&outbox)), queued));
+        WatchStream { id, handle: self.clone(), outbox, taken: Default::default() }
     }
 
     /// Asks for the `nth` part of all watchers, which is `None` behind the last. Returns `None` if
-    /// the queue has too many commands.
+    /// too many such requests are queued.
     pub(crate) fn report(&self, nth: usize) -> Option<oneshot::Receiver<Option<Watchers>>> {
-        let (commands, (slot, answer)) = (&self.front.state.commands, oneshot::channel());
-        commands
-            .has_capacity()
-            .then(|| self.send(Input::Report(nth * REPORT_SLOTS, slot, commands.reserve(0))))?;
+        let memory = &self.front.own_client.memory;
+        let queued = memory.try_reserve(Account::Calls, REPORT_SLOTS * WATCHER_BYTES)?;
+        let (slot, answer) = oneshot::channel();
+        self.send(Input::Report(nth * REPORT_SLOTS, slot, queued));
         Some(answer)
     }
 
@@ -280,50 +290,24 @@ pub struct WatchStream {
     id: StreamId,
     handle: WatchHandle,
     outbox: Arc<Outbox>,
-    /// Whether the stream was reported to the hub. A new stream waits for space like a command.
-    is_open: AtomicBool,
     /// Responses that were taken from the outbox in one go.
     taken: std::collections::VecDeque<Response>,
 }
 
 impl WatchStream {
-    /// Sets the client of the stream. Call it before the first command.
-    pub fn set_client(&self, client: Arc<dyn WatchClient>) {
-        self.outbox.client.get_or_init(|| client);
-    }
-
     /// Passes a command to the hub. Wait for [`WatchStream::poll_ready`] first, which bounds a
     /// client that sends faster than it reads.
     pub fn send(&self, command: WatchCommand) {
-        self.open();
         self.outbox.command_sent();
-        let reservation = self.handle.front.state.commands.reserve(command.key_bytes());
+        // A command outlasts a stream that is closed while the hub is busy.
+        let reservation =
+            self.outbox.client.memory.count(Account::Calls, WATCHER_BYTES + command.key_bytes());
         self.handle.send(Input::Command(self.id, command, reservation));
     }
 
     /// Ready while the stream accepts another command.
     pub fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let commands = &self.handle.front.state.commands;
-        if !commands.has_capacity() {
-            self.outbox.store_waker(cx);
-            if !commands.has_capacity_or_wakes(self.id, &self.outbox) {
-                return Poll::Pending;
-            }
-        }
-        self.open();
         self.outbox.poll_ready(cx)
-    }
-
-    /// Reports the stream to the hub, once.
-    fn open(&self) {
-        if !self.is_open.swap(true, Ordering::Relaxed) {
-            let state = &self.handle.front.state;
-            state.streams.fetch_add(1, Ordering::SeqCst);
-            // If the thread has ended, the outbox end is dropped with the message, which closes the
-            // stream.
-            let end = OutboxEnd(Arc::clone(&self.outbox));
-            self.handle.send(Input::Open(self.id, end, state.commands.reserve(0)));
-        }
     }
 
     /// Returns the next response, or `None` when the member stops. No response is lost when the
@@ -361,19 +345,16 @@ impl WatchStream {
 impl Drop for WatchStream {
     fn drop(&mut self) {
         self.outbox.release_bytes(self.taken.iter());
-        let state = &self.handle.front.state;
-        state.commands.remove(self.id);
-        if *self.is_open.get_mut() {
-            state.streams.fetch_sub(1, Ordering::SeqCst);
-            self.handle.send(Input::Close(self.id));
-        }
+        self.handle.front.state.streams.fetch_sub(1, Ordering::SeqCst);
+        self.handle.send(Input::Close(self.id));
     }
 }
 
 /// I/O of the watch hub: the outboxes, the store and the metrics.
 struct HubPort {
     outboxes: BTreeMap<StreamId, OutboxEnd>,
-    budget: ResponseBudget,
+    memory: ResponseMemory,
+    previous_bytes: PreviousBytes,
     history: Arc<dyn HistorySource>,
     reads: Sender<HistoryRead>,
     stats: Arc<Stats>,
@@ -391,7 +372,7 @@ impl HubPort {
 
     /// Closes a stream. Events that are left in the outbox no longer count as pending.
     fn close(&mut self, stream: StreamId) {
-        self.budget.remove(stream);
+        self.memory.remove(stream);
         if let Some(end) = self.outboxes.remove(&stream) {
             self.adjust_pending(end.0.drain().iter().map(events_of).sum(), -1);
         }
@@ -406,7 +387,7 @@ impl Port for HubPort {
     fn try_send(&mut self, stream: StreamId, mut response: Response) -> bool {
         let Some(end) = self.outboxes.get(&stream) else { return true };
         if let Body::Events(events) = &mut response.body
-            && !self.budget.reserve(stream, end.0.client.get(), events)
+            && !self.memory.reserve((stream, response.watch_id), &end.0.client, events)
         {
             return false;
         }
@@ -427,7 +408,7 @@ impl Port for HubPort {
     }
 
     fn previous(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PreviousError> {
-        Ok(self.history.previous(key, revision)?)
+        Ok(self.previous_bytes.add(revision, self.history.previous(key, revision)?)?)
     }
 
     fn read(&mut self, read: HistoryRead) {
@@ -448,6 +429,7 @@ struct Worker {
 pub(crate) struct HistoryPart {
     history: Arc<dyn HistorySource>,
     reads: Receiver<HistoryRead>,
+    previous_bytes: PreviousBytes,
     hub: WatchHandle,
 }
 
@@ -457,7 +439,7 @@ impl Part for HistoryPart {
             let hooks = &self.hub.front.hooks;
             read.revisions_max =
                 hooks.tune(Setting::HistoryRevisions, read.revisions_max as u64) as usize;
-            let mut result = self.history.read(&read);
+            let mut result = self.history.read(&read, self.previous_bytes);
             hooks.history(&mut result);
             self.hub.send(Input::History(read.id, result));
         }
@@ -493,7 +475,8 @@ impl Part for WatchPart {
             hub.skip_to(shared.skipped_to.load(Ordering::SeqCst), port);
         }
         let now = clock.now();
-        for stream in port.budget.check(now) {
+        port.previous_bytes.reset();
+        for stream in port.memory.check(now) {
             if !port.hooks.skips(Step::ResumeWaitingStream) {
                 hub.outbox_drained(stream);
             }
@@ -503,7 +486,7 @@ impl Part for WatchPart {
             NextTurn::Now
         } else {
             NextTurn::OnInput(
-                hub.next_deadline().into_iter().chain(port.budget.next_deadline()).min(),
+                hub.next_deadline().into_iter().chain(port.memory.next_deadline()).min(),
             )
         };
         worker.update_gauges();
@@ -543,7 +526,7 @@ impl Worker {
             }
             Input::History(id, result) => self.hub.history_done(id, result, &mut self.port),
             Input::Report(first, slot, _reservation) => {
-                let client = |stream| Some(self.port.outboxes.get(&stream)?.0.client.get()?.name());
+                let client = |stream| self.port.outboxes.get(&stream)?.0.client.name.clone();
                 let watchers = self.hub.watchers_in(first..first + REPORT_SLOTS);
                 // A cancelled caller has dropped its receiver.
                 let _ =
@@ -558,12 +541,6 @@ impl Worker {
         // Revisions that clients may have read count as past, even if their batch is still queued.
         self.hub.observe_store(self.port.history.revision());
         match command {
-            WatchCommand::Create(_) if self.hub.watcher_bytes() >= Limit::WatcherBytes.size() => {
-                Limit::WatcherBytes.refuse("");
-                let reason =
-                    "mainstay: the watchers of this member have reached --limits=watcher-bytes";
-                self.hub.refuse(stream, reason.into(), &mut self.port);
-            }
             WatchCommand::Create(create) => self.hub.create(stream, create, &mut self.port),
             WatchCommand::Refuse(reason) => self.hub.refuse(stream, reason, &mut self.port),
             WatchCommand::Cancel(id) => self.hub.cancel(stream, id, &mut self.port),
@@ -588,6 +565,5 @@ impl Worker {
         self.stats.watch_streams.set(gauge(numbers.streams));
         self.stats.watchers.set(gauge(numbers.watchers));
         self.stats.slow_watchers.set(gauge(numbers.slow_watchers));
-        self.stats.waiting_watch_streams.set(gauge(self.port.budget.waiting_streams()));
     }
 }

@@ -18,7 +18,6 @@ use mainstay_connections::RaftBody;
 use mainstay_raft::Message;
 use mainstay_types::limits::{
     PEER_MESSAGE_BYTES_MAX, PEER_REMOTES_MAX, PEER_RESPONSE_BYTES_MAX, PEER_SNAPSHOTS_RECEIVED_MAX,
-    PEER_UNFINISHED_BYTES_MAX,
 };
 use mainstay_types::{ClusterId, MemberId};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
@@ -138,8 +137,8 @@ async fn a_body_is_read_up_to_its_bound_and_no_further() {
 #[tokio::test]
 async fn incomplete_messages_of_all_peers_share_one_limit() {
     let (_transport, shared) = start_idle();
-    let mut others = shared.message_budget.share();
-    others.set(PEER_UNFINISHED_BYTES_MAX - MEGABYTE).expect("there is room");
+    let mut others = shared.unfinished();
+    assert!(others.try_resize(shared.options.budget.limit() / 8 - MEGABYTE), "there is room");
     let refused = post(&shared, "/raft", TestBody::new(&[], 3)).await;
     assert_eq!(refused, (400, "error reading raft message".to_owned()));
     // A snapshot starts with the length of its message, here nine megabytes.
@@ -152,8 +151,8 @@ async fn incomplete_messages_of_all_peers_share_one_limit() {
         let (_, text) = post(&shared, "/raft/snapshot", snapshot()).await;
         assert!(text.contains("unexpected EOF"), "{text}");
     }
-    let mut all = shared.message_budget.share();
-    all.set(PEER_UNFINISHED_BYTES_MAX).expect("nothing else is counted any more");
+    let mut all = shared.unfinished();
+    assert!(all.try_resize(shared.options.budget.limit() / 8), "nothing else is counted any more");
 }
 
 #[tokio::test]

@@ -17,7 +17,6 @@ mod headers;
 #[cfg(test)]
 mod hostile;
 mod local_raft;
-mod message_budget;
 mod options;
 mod paths;
 mod peer;

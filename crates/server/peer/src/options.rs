@@ -1,7 +1,10 @@
 //! Options of the transport.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
+
+use mainstay_protection::memory::Budget;
 
 /// Options of the transport.
 #[derive(Clone, Debug)]
@@ -19,6 +22,8 @@ pub struct Options {
     pub local_addr: Option<IpAddr>,
     /// Most connections for queries to one peer, such as forwarded renewals.
     pub query_connections: usize,
+    /// The memory for incomplete messages.
+    pub budget: Arc<Budget>,
 }
 
 impl Options {
@@ -33,6 +38,7 @@ impl Options {
             write_timeout: five,
             local_addr: None,
             query_connections: 8,
+            budget: Arc::default(),
         }
     }
 }

@@ -6,12 +6,12 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use mainstay_driver::peer_stats::NetworkStats;
+use mainstay_protection::memory::{Account, Client, Reservation};
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::{ClusterId, MemberId};
 use parking_lot::Mutex;
 
 use crate::local_raft::{LocalRaft, ReceiveError};
-use crate::message_budget::MessageBudget;
 use crate::options::Options;
 use crate::peer::Peer;
 use crate::requests::client::Dialer;
@@ -46,11 +46,16 @@ pub(crate) struct Shared {
     pub(crate) incoming_snapshots: AtomicUsize,
     /// Number of dbs that are being sent.
     pub(crate) db_exports: AtomicUsize,
-    /// Limits the bytes of incomplete messages.
-    pub(crate) message_budget: MessageBudget,
+    /// Holds the incomplete messages of all peers.
+    pub(crate) memory: Client,
 }
 
 impl Shared {
+    /// Returns an empty reservation for the incomplete message of one connection.
+    pub(crate) fn unfinished(&self) -> Reservation {
+        self.memory.count(Account::Replication, 0)
+    }
+
     /// Returns the member. Tasks, peers and responses start only after it was attached.
     pub(crate) fn local(&self) -> &Arc<dyn LocalRaft> {
         self.local.get().expect("nothing begins before `attach`")

@@ -22,7 +22,6 @@ use tokio::sync::oneshot;
 
 use crate::handlers::PeerHttp;
 use crate::local_raft::LocalRaft;
-use crate::message_budget::MessageBudget;
 use crate::options::Options;
 use crate::peer::Sent;
 use crate::peer_tasks;
@@ -68,6 +67,7 @@ impl PeerTransport {
         let (thread, running) = TransportThread::start("peer")?;
         let shared = Arc::new(Shared {
             dialer: Dialer::new(tls, &options),
+            memory: mainstay_protection::memory::Client::new(&options.budget, "peers"),
             options,
             stats: Arc::default(),
             table: ArcSwap::from_pointee(PeerTable::default()),
@@ -77,7 +77,6 @@ impl PeerTransport {
             stopping: AtomicBool::new(false),
             incoming_snapshots: AtomicUsize::new(0),
             db_exports: AtomicUsize::new(0),
-            message_budget: MessageBudget::default(),
         });
         let for_reload = Arc::clone(&shared);
         shared.thread.spawn_local(Box::new(|| {

@@ -23,6 +23,28 @@ pub fn decode_txn(bytes: Bytes) -> Result<pb::TxnRequest, DecodeError> {
         .or_else(|error| decode_level(&bytes, TXN_DEPTH_MAX).ok_or(error))
 }
 
+/// Returns about the memory of a transaction once it is decoded. Two bytes can be an operation.
+pub fn decoded_bytes(bytes: &Bytes) -> usize {
+    fn items(txn: &Bytes, depth_left: usize) -> usize {
+        let mut count = 0;
+        fields(txn, &mut |_, item| {
+            count += 1;
+            // Field 4 of an operation is a transaction. The decoder reports malformed bytes.
+            let _ = fields(&item, &mut |number, nested| {
+                count += depth_left
+                    .checked_sub(1)
+                    .filter(|_| number == 4)
+                    .map_or(0, |left| items(&nested, left));
+                Some(())
+            });
+            Some(())
+        });
+        count
+    }
+    // A list that grows takes twice its size.
+    2 * size_of::<pb::RequestOp>() * items(bytes, TXN_DEPTH_MAX)
+}
+
 fn decode_level(bytes: &Bytes, depth_left: usize) -> Option<pb::TxnRequest> {
     let depth_left = depth_left.checked_sub(1)?;
     let mut txn = pb::TxnRequest::default();
@@ -103,6 +125,12 @@ mod tests {
             txn = pb::TxnRequest { failure, ..Default::default() };
         }
         txn
+    }
+
+    #[test]
+    fn nested_operations_count_for_the_memory_of_a_transaction() {
+        let [one, many] = [1, 50].map(|levels| decoded_bytes(&nest(levels).encode_to_vec().into()));
+        assert_eq!(2 * many, 51 * one);
     }
 
     #[test]

@@ -230,6 +230,13 @@ impl LeaseTable {
         self.leases.len()
     }
 
+    /// Returns about the memory of the leases with their timers, and of their keys.
+    pub fn memory_bytes(&self) -> usize {
+        const LEASE_BYTES: usize = 160;
+        const KEY_BYTES: usize = 200;
+        self.len() * LEASE_BYTES + self.owners.len() * KEY_BYTES
+    }
+
     /// Whether there is no lease.
     pub fn is_empty(&self) -> bool {
         self.len() == 0

@@ -2,6 +2,7 @@
 
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::KeyRange;
+use pb::range_request::SortTarget;
 
 use crate::index::Step;
 use crate::range::RangePlan;
@@ -11,41 +12,61 @@ use crate::view::View;
 const PAIR_OVERHEAD_BYTES: u64 = 24;
 /// Usual size of a key.
 const KEY_BYTES: u64 = 64;
-/// Size of a range up to which its limit is not worth looking at.
+/// Memory of a key in the lists from which a response is sorted or built.
+const LISTED_BYTES: u64 = 128;
+/// Size of a range up to which its keys are not worth looking at.
 const SMALL_RANGE_BYTES: u64 = 64 << 10;
 /// Most keys, deleted ones included, whose sizes are added one by one.
 const EXAMINED_KEYS_MAX: usize = 2_000;
 
+/// The estimated sizes of a read, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Estimate {
+    /// The pairs that are read.
+    pub bytes: u64,
+    /// The lists of the keys that are read or sorted.
+    pub lists: u64,
+    /// A pair of average size.
+    pub pair: u64,
+}
+
 impl View {
-    /// Returns the estimated size of the response in bytes. A sorted range counts as a whole, and
-    /// an older revision with the history of its keys. The first keys of a page count exactly,
-    /// because they may be much larger than the others.
-    pub fn estimated_bytes(&self, request: &pb::RangeRequest) -> u64 {
+    /// Returns the estimated sizes of a read. The first keys of an unsorted one count exactly, because
+    /// they may be much larger than the others. The others count with the average, at an older revision with that of
+    /// their history.
+    pub fn estimate(&self, request: &pb::RangeRequest) -> Estimate {
         if request.count_only {
-            return 0;
+            return Estimate::default();
         }
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
         let (sizes, plan) = (self.index.sizes(&range), RangePlan::of(request));
-        let limit = plan.limit.filter(|_| plan.is_plain).map(|limit| limit as u64);
-        if plan.from_index {
-            return sizes.keys.min(limit.unwrap_or(u64::MAX)) * (KEY_BYTES + PAIR_OVERHEAD_BYTES);
-        }
         let past = Some(request.revision).filter(|at| (1..self.revision).contains(at));
         let values = if past.is_some() { sizes.stored_bytes } else { sizes.live_bytes };
-        let whole = values + sizes.keys * PAIR_OVERHEAD_BYTES;
-        let Some(mut keys_left) = limit.filter(|_| whole > SMALL_RANGE_BYTES) else { return whole };
-        let (mut bytes, mut examined) = (0, 0);
+        // Keys may have been deleted since.
+        let keys = past.map_or(sizes.keys, |at| self.index.count_at(&range, at) as u64);
+        let listed = keys.min(plan.fetch.min(plan.listed_max) as u64);
+        let limit = plan.limit.filter(|_| request.sort_target() != SortTarget::Value);
+        let (whole, wanted) =
+            (values + keys * PAIR_OVERHEAD_BYTES, listed.min(limit.map_or(listed, |it| it as u64)));
+        let lists = listed * (LISTED_BYTES + if plan.from_index { KEY_BYTES } else { 0 });
+        let pair = if plan.from_index { KEY_BYTES } else { sizes.live_bytes / sizes.keys.max(1) };
+        if whole <= SMALL_RANGE_BYTES && wanted == keys && !plan.from_index {
+            return Estimate { bytes: whole, lists, pair };
+        }
+        if !plan.is_plain && wanted < keys && !plan.from_index {
+            return Estimate { bytes: whole / keys * wanted, lists, pair };
+        }
+        let (mut bytes, mut found, mut examined) = (0, 0, 0);
         self.index.walk_items(&range.start, &mut |key, item| {
-            if !range.contains(key) {
-                keys_left = 0;
-            } else if let Some(put) = item.put_at(past.unwrap_or(i64::MAX)) {
-                bytes += u64::from(put.bytes) + PAIR_OVERHEAD_BYTES;
-                keys_left -= 1;
+            if let Some(put) = item.put_at(past.unwrap_or(i64::MAX)).filter(|_| found < wanted) {
+                bytes += if plan.from_index { key.len() as u64 } else { put.bytes.into() };
+                (bytes, found) = (bytes + PAIR_OVERHEAD_BYTES, found + 1);
             }
             examined += 1;
-            if keys_left > 0 && examined < EXAMINED_KEYS_MAX { Step::Continue } else { Step::Stop }
+            if found < wanted && examined < EXAMINED_KEYS_MAX { Step::Continue } else { Step::Stop }
         });
-        let others = (whole / sizes.keys.max(1)).saturating_mul(keys_left);
-        bytes + others.min(whole.saturating_sub(bytes))
+        let average = if plan.from_index { bytes / found.max(1) } else { whole / keys.max(1) };
+        let others = average.saturating_mul(wanted - found).min(whole.saturating_sub(bytes));
+        Estimate { bytes: bytes + others, lists, pair }
     }
 }

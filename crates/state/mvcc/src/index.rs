@@ -103,6 +103,13 @@ impl Node {
         }
     }
 
+    fn key_bytes(&self) -> usize {
+        match self {
+            Node::Leaf(leaf) => leaf.keys().memory_bytes(),
+            Node::Branch(branch) => branch.children.iter().map(|c| c.node.key_bytes()).sum(),
+        }
+    }
+
     fn changed(&self) -> i64 {
         match self {
             Node::Leaf(leaf) => leaf.changed(),
@@ -289,6 +296,12 @@ impl KeyIndex {
     /// Returns the number of changes of all keys, which is the number of their rows.
     pub fn changes(&self) -> u64 {
         self.changes
+    }
+
+    /// Returns about the memory of the index. Visits every leaf.
+    pub fn memory_bytes(&self) -> usize {
+        const CHANGE_BYTES: usize = 64;
+        self.root.key_bytes() + self.changes as usize * CHANGE_BYTES
     }
 
     /// Returns the size of all changes of all keys.

@@ -24,6 +24,7 @@ mod view;
 
 pub use compaction::{COMPACTION_SLICE_ROWS, Slice};
 pub use error::MvccError;
+pub use estimate::Estimate;
 pub use hash::HashKv;
 pub use history::{History, PastEvent};
 pub use index::KeyIndex;

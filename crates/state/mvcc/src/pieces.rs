@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::range_request::SortTarget;
 use mainstay_types::KeyRange;
 use mainstay_types::limits::RANGE_PIECE_KEYS_MAX;
 use prost::encoding::encoded_len_varint;
 
 use crate::error::MvccError;
 use crate::index::Step;
-use crate::item::Change;
-use crate::range::{RangePlan, RangeReply, pairs, past_revision};
+use crate::item::{Change, KeyState};
+use crate::range::{RangePlan, RangeReply, filter_and_sort, pairs, past_revision, prune};
 use crate::view::View;
 
 /// The unread keys of a range response.
@@ -25,11 +26,16 @@ pub struct RangePieces {
     keys_only: bool,
     keys_left: usize,
     bytes_left: usize,
+    /// The unread keys of a request that sorts or filters.
+    sorted: Option<std::vec::IntoIter<SortedKey>>,
 }
+
+/// The key if no values are read, the length of its field, and its state.
+type SortedKey = ((Bytes, usize), KeyState);
 
 impl RangePieces {
     /// Returns the response without its `kvs`, and the pieces that have them. Returns `None` for a
-    /// request that sorts, filters or only counts, and if the length of a row is unknown.
+    /// request that sorts by value or only counts, and if the length of a row is unknown.
     ///
     /// # Errors
     /// When the revision is compacted or in the future.
@@ -40,28 +46,37 @@ impl RangePieces {
         let at = past_revision(request.revision, view.revision, view.compacted)?
             .unwrap_or(view.revision);
         let plan = RangePlan::of(request);
-        if !plan.is_plain || request.count_only {
+        if request.sort_target() == SortTarget::Value || request.count_only {
             return Ok(None);
         }
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
         let count = view.index.count_at(&range, at);
-        let keys_left = count.min(plan.limit.unwrap_or(usize::MAX));
+        let (limit, keys_only) = (plan.limit.unwrap_or(usize::MAX), plan.from_index);
+        let mut sorted = (!plan.is_plain)
+            .then(|| Vec::with_capacity(count.min(plan.fetch).min(plan.listed_max)));
         let (mut keys, mut bytes) = (0, Some(0));
         view.index.walk_puts(&range, Some(at), &mut |key, put| {
-            keys += 1;
-            bytes = bytes.zip(field_len(key, put, plan.from_index)).map(|(sum, more)| sum + more);
-            if keys < keys_left { Step::Continue } else { Step::Stop }
+            let len = field_len(key, put, keys_only);
+            (keys, bytes) = (keys + 1, bytes.zip(len).map(|(sum, more)| sum + more));
+            let Some(sorted) = &mut sorted else {
+                return if keys < limit { Step::Continue } else { Step::Stop };
+            };
+            let key = if keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
+            sorted.push(((key, len.unwrap_or(0)), put.key_state()));
+            prune(request, &plan, sorted);
+            if keys < plan.fetch { Step::Continue } else { Step::Stop }
         });
-        let reply = RangeReply {
-            kvs: Vec::new(),
-            more: count > keys_left,
-            count: count as i64,
-            revision: view.revision,
-        };
-        let keys_only = plan.from_index;
-        Ok(bytes.map(|bytes_left| {
-            (reply, RangePieces { view, range, at, keys_only, keys_left, bytes_left })
-        }))
+        let (Some(mut bytes_left), mut found) = (bytes, count) else { return Ok(None) };
+        if let Some(sorted) = &mut sorted {
+            filter_and_sort(request, sorted);
+            found = sorted.len();
+            sorted.truncate(limit);
+            bytes_left = sorted.iter().map(|((_, len), _)| len).sum();
+        }
+        let (more, count, revision) = (found > limit, count as i64, view.revision);
+        let (keys_left, sorted) = (found.min(limit), sorted.map(Vec::into_iter));
+        let pieces = RangePieces { view, range, at, keys_only, keys_left, bytes_left, sorted };
+        Ok(Some((RangeReply { kvs: Vec::new(), more, count, revision }, pieces)))
     }
 
     /// Returns the number of unread keys.
@@ -92,6 +107,17 @@ impl RangePieces {
     pub fn read(&mut self, bytes_max: usize) -> Result<Vec<Bytes>, MvccError> {
         let keys_max = self.keys_left.min(RANGE_PIECE_KEYS_MAX);
         let (mut found, mut bytes, mut next) = (Vec::new(), 0, None);
+        if let Some(sorted) = &mut self.sorted {
+            for ((key, len), state) in sorted.take(keys_max) {
+                found.push((key, state));
+                bytes += len;
+                if bytes >= bytes_max {
+                    break;
+                }
+            }
+            (self.bytes_left, self.keys_left) = (self.bytes_left - bytes, sorted.len());
+            return pairs(&*self.view, self.keys_only, &found);
+        }
         self.view.index.walk_puts(&self.range, Some(self.at), &mut |key, put| {
             if found.len() == keys_max || bytes >= bytes_max.max(1) {
                 next = Some(Bytes::copy_from_slice(key));

@@ -61,20 +61,22 @@ pub(crate) fn range(
         return Ok(reply);
     }
     let plan = RangePlan::of(request);
-    let mut found = Vec::with_capacity(plan.fetch.min(count));
+    let mut found = Vec::with_capacity(plan.fetch.min(plan.listed_max).min(count));
     source.index().walk(&range, past, &mut |key, state| {
         let key = if request.keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
         found.push((key, state));
+        prune(request, &plan, &mut found);
         if found.len() >= plan.fetch { Step::Stop } else { Step::Continue }
     });
-    if plan.is_plain {
-        let cut = plan.limit.unwrap_or(usize::MAX);
-        reply.more = found.len() > cut;
-        found.truncate(cut);
-        reply.kvs = pairs(source, plan.from_index, &found)?;
-        return Ok(reply);
+    if !plan.is_plain {
+        filter_and_sort(request, &mut found);
     }
-    sorted(source, request, &plan, found, &mut reply)?;
+    let limit = plan.limit.unwrap_or(usize::MAX);
+    reply.more = found.len() > limit;
+    reply.kvs = match request.sort_target() {
+        SortTarget::Value => sorted_by_value(source, request, limit, &found)?,
+        _ => pairs(source, plan.from_index, &found[..limit.min(found.len())])?,
+    };
     Ok(reply)
 }
 
@@ -99,7 +101,9 @@ pub(crate) fn past_revision(
 /// How a request is executed.
 pub(crate) struct RangePlan {
     /// Maximum number of keys to read from the index.
-    fetch: usize,
+    pub(crate) fetch: usize,
+    /// Maximum number of them that are kept at once.
+    pub(crate) listed_max: usize,
     pub(crate) limit: Option<usize>,
     /// Whether the result needs no filters and no sorting.
     pub(crate) is_plain: bool,
@@ -121,8 +125,11 @@ impl RangePlan {
             Some(limit) if pushed_down && !filters => limit.saturating_add(1),
             _ => usize::MAX,
         };
+        let kept = limit.filter(|_| target != SortTarget::Value);
         RangePlan {
             fetch,
+            listed_max: kept
+                .map_or(usize::MAX, |limit| limit.saturating_mul(2).saturating_add(1_024)),
             limit,
             // A sort target without an order sorts the fetched keys in ascending order (2.6).
             is_plain: !filters && pushed_down && target == SortTarget::Key,
@@ -157,57 +164,65 @@ fn pair_without_value(key: &[u8], state: &KeyState) -> Bytes {
     })
 }
 
-/// Filters, sorts and truncates the keys, which are all fetched first, as in etcd.
-fn sorted(
-    source: &impl RangeSource,
-    request: &pb::RangeRequest,
-    plan: &RangePlan,
-    mut found: Vec<(Bytes, KeyState)>,
-    reply: &mut RangeReply,
-) -> Result<(), MvccError> {
+/// Filters the keys, which are all fetched first as in etcd, and sorts them by what the index
+/// knows. Equal elements stay in the order of their keys, as in etcd for up to twelve of them.
+pub(crate) fn filter_and_sort<T>(request: &pb::RangeRequest, found: &mut Vec<(T, KeyState)>) {
     let within =
         |value: i64, min: i64, max: i64| (max == 0 || value <= max) && (min == 0 || value >= min);
     found.retain(|(_, f)| {
         within(f.modified.main, request.min_mod_revision, request.max_mod_revision)
             && within(f.created, request.min_create_revision, request.max_create_revision)
     });
-    let by_value = request.sort_target() == SortTarget::Value;
-    let values = match by_value {
-        true => pairs(source, false, &found)?,
-        false => Vec::new(),
-    };
-    let mut order: Vec<usize> = (0..found.len()).collect();
-    let descends = request.sort_order() == SortOrder::Descend;
-    if descends && request.sort_target() != SortTarget::Key {
-        // Equal elements stay in the order of their keys, as in etcd for up to twelve of them.
-        order.reverse();
-    }
-    let value_of = |at: usize| KeyValueRef::decode(&values[at]).map(|kv| kv.value);
+    let sign = if request.sort_order() == SortOrder::Descend { -1 } else { 1 };
     match request.sort_target() {
-        SortTarget::Key => {}
-        SortTarget::Version => order.sort_by_key(|at| found[*at].1.version),
-        SortTarget::Create => order.sort_by_key(|at| found[*at].1.created),
-        SortTarget::Mod => order.sort_by_key(|at| found[*at].1.modified.main),
-        SortTarget::Value => order.sort_by(|a, b| value_of(*a).cmp(&value_of(*b))),
+        SortTarget::Key if sign < 0 => found.reverse(),
+        SortTarget::Key | SortTarget::Value => {}
+        SortTarget::Version => found.sort_by_key(|(_, state)| sign * state.version),
+        SortTarget::Create => found.sort_by_key(|(_, state)| sign * state.created),
+        SortTarget::Mod => found.sort_by_key(|(_, state)| sign * state.modified.main),
     }
-    if descends {
-        order.reverse();
+}
+
+/// Drops the keys that the limit will cut off, once a walk has found [`RangePlan::listed_max`].
+pub(crate) fn prune<T>(
+    request: &pb::RangeRequest,
+    plan: &RangePlan,
+    found: &mut Vec<(T, KeyState)>,
+) {
+    if let Some(limit) = plan.limit.filter(|_| found.len() >= plan.listed_max) {
+        filter_and_sort(request, found);
+        // One more key shows that there are more.
+        found.truncate(limit + 1);
+        if (request.sort_target(), request.sort_order()) == (SortTarget::Key, SortOrder::Descend) {
+            found.reverse();
+        }
     }
-    if let Some(limit) = plan.limit {
-        reply.more = order.len() > limit;
-        order.truncate(limit);
+}
+
+/// Returns a copy of a small value, which would otherwise keep its whole page in memory.
+pub(crate) fn without_page(value: Bytes) -> Bytes {
+    if value.len() < 2_048 { Bytes::copy_from_slice(&value) } else { value }
+}
+
+/// Returns the first `limit` of the encoded `KeyValue`s of `found`, in the order of their values.
+fn sorted_by_value(
+    source: &impl RangeSource,
+    request: &pb::RangeRequest,
+    limit: usize,
+    found: &[(Bytes, KeyState)],
+) -> Result<Vec<Bytes>, MvccError> {
+    let values = pairs(source, false, found)?;
+    let mut order: Vec<usize> = (0..found.len()).collect();
+    let value_of = |at: &usize| KeyValueRef::decode(&values[*at]).map(|kv| kv.value);
+    match request.sort_order() {
+        SortOrder::Descend => order.sort_by(|a, b| value_of(b).cmp(&value_of(a))),
+        SortOrder::Ascend | SortOrder::None => order.sort_by(|a, b| value_of(a).cmp(&value_of(b))),
     }
-    if by_value {
-        let pair = |at: usize| match request.keys_only {
-            true => without_value(found[at].1.modified, &values[at]),
-            false => Ok(values[at].clone()),
-        };
-        reply.kvs = order.into_iter().map(pair).collect::<Result<_, _>>()?;
-    } else {
-        let ordered: Vec<_> = order.into_iter().map(|at| std::mem::take(&mut found[at])).collect();
-        reply.kvs = pairs(source, plan.from_index, &ordered)?;
-    }
-    Ok(())
+    let pair = |at: usize| match request.keys_only {
+        true => without_value(found[at].1.modified, &values[at]),
+        false => Ok(values[at].clone()),
+    };
+    order.into_iter().take(limit).map(pair).collect()
 }
 
 fn without_value(revision: Revision, pair: &[u8]) -> Result<Bytes, MvccError> {

@@ -196,7 +196,9 @@ impl<'s> WriteTxn<'s> {
         let mut deleted = Vec::with_capacity(keys.len());
         for (key, found) in keys {
             let prev = match want_prev {
-                true => Some(decode(found.modified, self.value(found.modified)?)?),
+                true => {
+                    Some(decode(found.modified, range::without_page(self.value(found.modified)?))?)
+                }
                 false => None,
             };
             self.delete(&key, found);

@@ -90,7 +90,7 @@ impl View {
             return Ok(None);
         }
         let Some(found) = self.index.get_at(key, at) else { return Ok(None) };
-        self.value(found.modified).map(Some)
+        self.value(found.modified).map(range::without_page).map(Some)
     }
 
     /// Returns the encoded `KeyValue` that was put at exactly this revision.

@@ -14,9 +14,6 @@ use crate::index::{Hits, WatcherIndex};
 use crate::recent::Recent;
 use crate::response::{Body, Events, Response};
 
-/// Memory of a watcher without its keys, in the hub and in its stream, in bytes.
-const WATCHER_BYTES: usize = 512;
-
 /// Identifies a watch stream. The caller chooses the number and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
@@ -190,8 +187,6 @@ pub struct Hub {
     pub(crate) streams: BTreeMap<StreamId, Stream>,
     watchers: Vec<Option<Watcher>>,
     free: Vec<u32>,
-    /// Memory of all watchers.
-    watcher_bytes: usize,
     serial: u64,
     synced: WatcherIndex,
     /// Watchers in [`Phase::Unsynced`], ordered by their next revision.
@@ -219,7 +214,6 @@ impl Hub {
             streams: BTreeMap::new(),
             watchers: Vec::new(),
             free: Vec::new(),
-            watcher_bytes: 0,
             serial: 0,
             synced: WatcherIndex::default(),
             unsynced: BTreeSet::new(),
@@ -247,11 +241,6 @@ impl Hub {
             watchers: self.watchers.len() - self.free.len(),
             slow_watchers: self.lagging,
         }
-    }
-
-    /// Returns the memory of all watchers with their keys, in bytes.
-    pub fn watcher_bytes(&self) -> usize {
-        self.watcher_bytes
     }
 
     /// Returns the watchers in some slots, or `None` if all watchers lie before them.
@@ -340,7 +329,6 @@ impl Hub {
         };
         entry.created += 1;
         self.serial += 1;
-        self.watcher_bytes += WATCHER_BYTES + watcher.range.key_bytes();
         let ix = match self.free.pop() {
             Some(ix) => ix,
             None => {
@@ -604,7 +592,6 @@ impl Hub {
             self.lagging -= 1;
         }
         let watcher = self.watchers[ix as usize].take().expect(HELD);
-        self.watcher_bytes -= WATCHER_BYTES + watcher.range.key_bytes();
         let entry = self.streams.get_mut(&watcher.stream).expect(OPEN);
         entry.unsynced_watchers -= 1;
         entry.canceled_watchers -= usize::from(watcher.phase == Phase::Canceled);

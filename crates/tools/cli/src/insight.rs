@@ -113,7 +113,7 @@ pub struct Du {
 #[derive(Args, Debug)]
 pub struct Top {
     /// The list to begin with; in a pipe, the only one.
-    #[arg(long, value_name = "LIST", value_parser = ["prefixes", "keys", "clients", "slow", "watches", "leases", "timeline"])]
+    #[arg(long, value_name = "LIST", value_parser = ["prefixes", "keys", "clients", "slow", "watches", "leases", "timeline", "memory"])]
     pub view: Option<String>,
     /// Show this moment of the last day: 03:10, 2026-12-22T03:10:00Z, or -15m.
     #[arg(long, value_name = "TIME", value_parser = moment, allow_hyphen_values = true)]

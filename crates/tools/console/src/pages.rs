@@ -86,6 +86,9 @@ pub(crate) async fn overview(source: &Source, query: &Query) -> Result<Page, Err
         @if state.snapshot.is_none() {
             (card("Members", None, &table(query, state.members_report(end - 10_000))))
             (charts(&state, &[REQUESTS, LATENCY, DB, MEMORY]))
+            @if state.members.iter().any(|it| it.is_mainstay) {
+                (card("Memory budget", None, &table(query, state.memory_report())))
+            }
             div.charts {
                 (card("Busiest prefixes", Some(tab(&query.link("traffic", &[]), "Traffic", false)), &first_rows(View::Prefixes.report(source, &state).await, 3)))
                 (card("Latest events", Some(tab(&query.link("timeline", &[]), "Timeline", false)), &first_rows(timeline::report(&state), 4)))

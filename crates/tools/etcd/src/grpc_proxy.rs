@@ -109,7 +109,7 @@ async fn start(line: &GrpcProxy) -> anyhow::Result<i32> {
 
     let settings = settings(line, files.as_ref()).await?;
     let endpoints = json_strings(&settings.endpoints);
-    let proxy = Proxy::start(settings)?;
+    let proxy = Proxy::start(settings, Arc::clone(&crate::memory::BUDGET))?;
     let keepalive = Keepalive {
         interval: Some(line.grpc_keepalive_interval).filter(|time| !time.is_zero()),
         timeout: keepalive_timeout(line.grpc_keepalive_timeout),

@@ -1,27 +1,56 @@
-//! Fits the member's queues and its log in memory to the memory that the process may use.
+//! Finds the memory limit of the process, and counts the key index in its budget.
 
-use mainstay_driver::ByteLimits;
-use mainstay_types::limits::MEMORY_FOR_FULL_LIMITS_BYTES;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use mainstay_driver::Handle;
+use mainstay_protection::Limit;
+use mainstay_protection::memory::{Account, Budget, Client};
+
+/// Interval at which the memory of the key index is counted.
+const INDEX_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Units of `GOMEMLIMIT` (Go, package `runtime`), with their powers of two.
 const UNITS: [(&str, u32); 6] =
     [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40), ("B", 0), ("", 0)];
 
-/// Returns the limits for this process. `GOMEMLIMIT` counts too, because manifests of etcd set it.
-pub(crate) fn byte_limits() -> ByteLimits {
-    let wished = std::env::var("GOMEMLIMIT").ok().and_then(|text| parse_go_limit(&text));
-    let memory =
-        mainstay_env_os::memory_limit().into_iter().chain(wished).min().unwrap_or(u64::MAX);
-    let limits = ByteLimits::for_memory(memory);
-    if memory < MEMORY_FOR_FULL_LIMITS_BYTES {
-        tracing::info!(
-            "memory-limit-bytes" = memory,
-            "catch-up-bytes" = limits.catchup,
-            "queue-bytes" = limits.backlog,
-            "fitted the queues and the log in memory to the memory limit"
-        );
+/// The budget of this process, once `--limits` is applied. `GOMEMLIMIT` counts too, because
+/// manifests of etcd set it.
+pub(crate) static BUDGET: LazyLock<Arc<Budget>> = LazyLock::new(|| {
+    if Limit::Memory.get() == 0 {
+        let wished = std::env::var("GOMEMLIMIT").ok().and_then(|text| parse_go_limit(&text));
+        let found = mainstay_env_os::memory_limit().into_iter().chain(wished).min();
+        Limit::Memory.set(found.unwrap_or(Budget::default().limit() as u64));
     }
-    limits
+    tracing::info!("memory-limit-bytes" = Limit::Memory.get(), "set the memory budget");
+    mainstay_heap::fit_to_limit(Limit::Memory.get());
+    Arc::new(Budget::new(Limit::Memory.size()))
+});
+
+/// Keeps the key index, the leases and the users counted in the budget, and warns while
+/// they grow beyond half of it. Never returns.
+pub(crate) async fn count_index(member: Handle) {
+    let mut counted = Client::new(&BUDGET, "").count(Account::Index, 0);
+    let (mut changes, mut index_bytes, mut warns_at) = (0, 0, BUDGET.shared() / 2);
+    loop {
+        let index = member.view().key_index().clone();
+        if index.changes().abs_diff(changes) > changes / 64 {
+            (changes, index_bytes) = (index.changes(), index.memory_bytes());
+        }
+        drop(index);
+        let bytes = index_bytes + member.lease_table().memory_bytes() + member.auth().bytes();
+        counted.resize(bytes);
+        if bytes > warns_at {
+            warns_at = bytes + BUDGET.shared() / 8;
+            tracing::warn!(
+                "index-bytes" = bytes,
+                "budget-bytes" = BUDGET.shared(),
+                "the key index and the leases take over half of the memory budget; compact, delete \
+                 keys, or raise the memory limit"
+            );
+        }
+        tokio::time::sleep(INDEX_INTERVAL).await;
+    }
 }
 
 /// Returns the bytes of a value of `GOMEMLIMIT`, or `None` for `off` and anything malformed.

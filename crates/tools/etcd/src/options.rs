@@ -13,6 +13,8 @@ use mainstay_log::json_strings;
 use mainstay_membership::Member;
 use mainstay_tls::{AllowList, ClientTls, Expiry, TlsError, TlsSettings};
 
+use crate::memory::BUDGET;
+
 /// Timeout of a repair from peers, for a member whose db or log is damaged. The peers may be
 /// starting, too.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
@@ -101,7 +103,7 @@ pub(crate) fn options(config: &Config) -> Options {
         scrub_bytes_per_second: config.scrub.rate_megabytes.saturating_mul(1_000_000),
         initial_cluster: other_initial_members(config),
         no_fsync: config.system.no_fsync,
-        limits: crate::memory::byte_limits(),
+        limits: mainstay_driver::ByteLimits::for_memory(BUDGET.limit() as u64),
     }
 }
 
@@ -123,6 +125,7 @@ pub(crate) fn server_config(config: &Config, expiry: &Arc<Expiry>) -> ServerConf
         v2: config.enable_v2,
         extensive_metrics: config.metrics_extensive,
         features: features(config),
+        budget: Arc::clone(&BUDGET),
         ..ServerConfig::default()
     }
 }
@@ -142,6 +145,8 @@ pub(crate) fn peer_server_config(config: &Config, expiry: &Arc<Expiry>) -> Serve
         reuse_port: config.system.reuse_port,
         shards: 1,
         header_timeout: PEER_IDLE_TIMEOUT,
+        // Other members must not wait for the memory of clients.
+        budget: Arc::new(mainstay_protection::memory::Budget::new(BUDGET.limit())),
         ..ServerConfig::default()
     }
 }
@@ -150,6 +155,7 @@ pub(crate) fn peer_options(config: &Config) -> mainstay_peer::Options {
     let queries = mainstay_types::limits::query_connections(mainstay_env_os::descriptor_limit());
     mainstay_peer::Options {
         query_connections: queries as usize,
+        budget: Arc::clone(&BUDGET),
         peer_urls: texts(&config.initial_advertise_peer_urls),
         // As in etcd: 1 s for the queue, and an election timeout.
         dial_timeout: Duration::from_secs(1) + config.election_timeout,

@@ -79,6 +79,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let mut signals = StopSignals::listen()?;
     let handle = driver.handle();
     transport.attach(Arc::new(handle.clone()));
+    runtime.spawn(crate::memory::count_index(handle.clone()));
     traces::start(config, &insight)?;
     let collector = insight::Collector::start(insight, handle.clone())?;
     let member = local_member(config, &handle, login.login);

@@ -1,21 +1,21 @@
 //! gRPC calls: answered by the proxy, or passed on to the cluster.
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, HOST};
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
+use mainstay_connections::{Admission, MessageReservation};
 use mainstay_grpc::method::{Kind, Method, Rpc, route};
-use mainstay_grpc::{Code, Encoding, Status};
-use mainstay_protection::Limit;
+use mainstay_grpc::{Encoding, Status};
+use mainstay_protection::memory::Client;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::GRPC_OVERHEAD_BYTES;
 use tokio::task::spawn_local;
 
 use crate::Proxy;
-use crate::grpc::{Body, Messages, Refusal, Reservation, framed, read, refuse, respond, stream};
+use crate::grpc::{Body, Messages, Refusal, framed, messages, read, refuse, respond, stream};
 use crate::lease::forward_renewals;
 use crate::metrics::CallMetrics;
 use crate::upstream::refusal;
@@ -26,13 +26,14 @@ const RENEWAL_BYTES_MAX: usize = 1 << 10;
 /// Time after which a call goes on without the end of its request. A client could otherwise hold
 /// the budget for ever.
 const REQUEST_END_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
-/// Time for which a call waits while the proxy has too many calls at the cluster. Such calls may be
-/// locks and streams that last for days.
-const PERMIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 impl Proxy {
     /// Handles a call.
-    pub(crate) async fn call(&self, request: Request<Incoming>) -> Response<Body> {
+    pub(crate) async fn call(
+        &self,
+        request: Request<Incoming>,
+        admission: &Rc<Admission>,
+    ) -> Response<Body> {
         let (parts, body) = request.into_parts();
         let method = match route(parts.uri.path()) {
             Ok(method) => method,
@@ -40,7 +41,7 @@ impl Proxy {
                 return refuse(&Status::unimplemented(unknown.to_string()).into(), None);
             }
         };
-        let mut call_metrics = self.metrics.begin(method);
+        let call_metrics = self.metrics.begin(method);
         let mut headers = parts.headers;
         let encoding = match Encoding::of(&headers) {
             Ok(encoding) => encoding,
@@ -53,42 +54,27 @@ impl Proxy {
         {
             headers.remove(name);
         }
+        let requests =
+            |bytes_max| messages(body, (encoding, bytes_max), MessageReservation::new(admission));
         if method.rpc == Rpc::Watch {
-            return match self.watches.serve(&headers, encoding, body) {
-                Ok(outbox) => stream(&outbox, call_metrics),
-                Err(status) => refuse(&status.into(), Some(call_metrics)),
-            };
+            return stream(
+                &self.watches.serve(&headers, requests(crate::watch::REQUEST_BYTES_MAX)),
+                call_metrics,
+            );
         }
-        let mut held = self.request_budget.reserve();
-        let request = match method.kind {
-            Kind::BidiStream => Err(body),
-            kind => match self.read_message(kind, body, encoding, &mut held).await {
-                Ok(message) => Ok(message),
-                Err(refusal) => return refuse(&refusal, Some(call_metrics)),
-            },
-        };
-        // Count the call only now, so that clients that begin calls and never finish the request
-        // cannot use up the limit.
-        let permit = Arc::clone(&self.call_permits).acquire_owned();
-        match tokio::time::timeout(PERMIT_TIMEOUT, permit).await {
-            Ok(Ok(permit)) => call_metrics.hold_permit(permit),
-            Ok(Err(_)) | Err(_) => {
-                Limit::ProxyCalls.refuse("");
-                let text = "the cluster is busy with too many calls of this proxy";
-                let status = Status::new(Code::ResourceExhausted, text);
-                return refuse(&status.into(), Some(call_metrics));
-            }
+        // A stream of lease renewals, the only other kind.
+        if method.kind == Kind::BidiStream {
+            let (outbox, upstream) = (self.watches.new_outbox(), Rc::clone(&self.upstream));
+            let requests = requests(RENEWAL_BYTES_MAX);
+            spawn_local(forward_renewals(upstream, headers, requests, Rc::clone(&outbox)));
+            return stream(&outbox, call_metrics);
         }
-        match request {
-            Ok(message) => self.one_request(method, headers, message, call_metrics).await,
-            // A stream of lease renewals, the only other kind.
-            Err(renewals) => {
-                let outbox = self.watches.new_outbox();
-                let requests = Messages::new(renewals, RENEWAL_BYTES_MAX).with_encoding(encoding);
-                let upstream = Rc::clone(&self.upstream);
-                spawn_local(forward_renewals(upstream, headers, requests, Rc::clone(&outbox)));
-                stream(&outbox, call_metrics)
+        let bytes_max = self.upstream.options().send_bytes_max + GRPC_OVERHEAD_BYTES as usize;
+        match read_message(requests(bytes_max)).await {
+            Ok(message) => {
+                self.one_request(method, (headers, message), admission.client(), call_metrics).await
             }
+            Err(refusal) => refuse(&refusal, Some(call_metrics)),
         }
     }
 
@@ -96,8 +82,8 @@ impl Proxy {
     async fn one_request(
         &self,
         method: &'static Method,
-        headers: HeaderMap,
-        message: Bytes,
+        (headers, message): (HeaderMap, Bytes),
+        client: &Client,
         call_metrics: CallMetrics,
     ) -> Response<Body> {
         match method.rpc {
@@ -111,52 +97,20 @@ impl Proxy {
                 refuse(&Status::unimplemented(text).into(), Some(call_metrics))
             }
             Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn | Rpc::Compact => {
-                self.finish(self.kv.call(method.rpc, &headers, message).await, call_metrics)
+                finish(self.kv.call(method.rpc, &headers, message).await, client, call_metrics)
             }
             Rpc::LeaseTimeToLive if !self.namespace.is_empty() => {
-                self.finish(self.time_to_live(method, &headers, &message).await, call_metrics)
+                finish(self.time_to_live(method, &headers, &message).await, client, call_metrics)
             }
             Rpc::MemberList if !self.registry.address.is_empty() => {
                 let members = self.registry.members().await.encode_to_vec();
-                respond(&members, call_metrics, self.upstream.reply_budget())
+                respond(&members, call_metrics, client)
             }
             _ => {
                 let body = Body::Whole(Some(framed(&[&message])), None);
                 self.forward(method, headers, body, call_metrics).await
             }
         }
-    }
-
-    fn finish(&self, answer: Result<Bytes, Refusal>, call_metrics: CallMetrics) -> Response<Body> {
-        match answer {
-            Ok(message) => respond(&message, call_metrics, self.upstream.reply_budget()),
-            Err(refusal) => refuse(&refusal, Some(call_metrics)),
-        }
-    }
-
-    /// Reads the only message of a request, and waits for the end of the stream. In HTTP/2 a reply
-    /// before that end looks like an aborted call.
-    async fn read_message(
-        &self,
-        kind: Kind,
-        body: Incoming,
-        encoding: Encoding,
-        held: &mut Reservation,
-    ) -> Result<Bytes, Refusal> {
-        let bytes_max = self.upstream.options().send_bytes_max + GRPC_OVERHEAD_BYTES as usize;
-        let messages = Messages::new(body, bytes_max).with_encoding(encoding);
-        let mut messages = messages.with_budget(&self.request_budget);
-        // The request of a streaming call outlives its reservation, so it must stay small.
-        let budget = matches!(kind, Kind::Unary).then_some(&self.request_budget);
-        let message = messages.next_within(budget).await?;
-        let message = message.ok_or_else(|| Status::internal("unexpected EOF"))?;
-        held.resize(message.len())?;
-        let end = async {
-            while messages.next().await?.is_some() {}
-            Ok::<(), Status>(())
-        };
-        tokio::time::timeout(REQUEST_END_TIMEOUT, end).await.unwrap_or(Ok(()))?;
-        Ok(message)
     }
 
     async fn time_to_live(
@@ -187,4 +141,27 @@ impl Proxy {
             Err(status) => refuse(&status.into(), Some(call_metrics)),
         }
     }
+}
+
+fn finish(
+    answer: Result<Bytes, Refusal>,
+    client: &Client,
+    call_metrics: CallMetrics,
+) -> Response<Body> {
+    match answer {
+        Ok(message) => respond(&message, call_metrics, client),
+        Err(refusal) => refuse(&refusal, Some(call_metrics)),
+    }
+}
+
+/// Reads the only message of a request, and waits for the end of the stream. In HTTP/2 a reply
+/// before that end looks like an aborted call.
+async fn read_message(mut messages: Messages) -> Result<Bytes, Refusal> {
+    let message = messages.next().await?.ok_or_else(|| Status::internal("unexpected EOF"))?;
+    let end = async {
+        while messages.next().await?.is_some() {}
+        Ok::<(), Status>(())
+    };
+    tokio::time::timeout(REQUEST_END_TIMEOUT, end).await.unwrap_or(Ok(()))?;
+    Ok(message)
 }

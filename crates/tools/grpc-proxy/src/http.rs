@@ -58,7 +58,7 @@ impl Proxy {
                 Some(metrics) => with_type(METRICS, metrics),
                 None => text(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error\n"),
             },
-            "/proxy/metrics" => with_type(METRICS, self.metrics.text()),
+            "/proxy/metrics" => with_type(METRICS, self.metrics.text(&self.budget)),
             _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
     }

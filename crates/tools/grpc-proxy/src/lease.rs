@@ -5,9 +5,10 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use http::HeaderMap;
+use mainstay_grpc::Encoding;
 use mainstay_grpc::method::Rpc;
 
-use crate::grpc::{Body, Messages, framed};
+use crate::grpc::{Body, Messages, framed, messages};
 use crate::outbox::{Outbox, Reader};
 use crate::upstream::{Upstream, refusal};
 
@@ -45,7 +46,7 @@ pub(crate) async fn forward_renewals(
                 }
                 Ok(begun) => {
                     let bytes_max = upstream.options().receive_bytes_max;
-                    answers = Some(Messages::new(begun.into_body(), bytes_max));
+                    answers = Some(messages(begun.into_body(), (Encoding::Identity, bytes_max), Default::default()));
                 }
                 Err(status) => break Some(status.into()),
             },

@@ -30,12 +30,10 @@ use std::time::Duration;
 
 use mainstay_client::{ConnectError, Options};
 use mainstay_grpc::method::Rpc;
-use mainstay_protection::Limit;
+use mainstay_protection::memory::Budget;
 use mainstay_proto::etcdserverpb as pb;
-use tokio::sync::Semaphore;
 use tokio::task::spawn_local;
 
-use grpc::ByteBudget;
 use kv::Kv;
 use metrics::Metrics;
 use namespace::Namespace;
@@ -82,10 +80,7 @@ pub struct Proxy {
     registry: Registry,
     own: Options,
     logs_calls: bool,
-    /// Byte budget for requests in progress.
-    request_budget: ByteBudget,
-    /// Permits for calls in progress at the cluster.
-    call_permits: Arc<Semaphore>,
+    budget: Arc<Budget>,
 }
 
 impl Proxy {
@@ -93,9 +88,9 @@ impl Proxy {
     ///
     /// # Errors
     /// An endpoint or a certificate cannot be used.
-    pub fn start(settings: Settings) -> Result<Rc<Proxy>, ConnectError> {
+    pub fn start(settings: Settings, budget: Arc<Budget>) -> Result<Rc<Proxy>, ConnectError> {
         let Settings { endpoints, upstream, pings, own, logs_calls, .. } = settings;
-        let upstream = Rc::new(Upstream::start(&endpoints, upstream, pings)?);
+        let upstream = Rc::new(Upstream::start(&endpoints, upstream, pings, &budget)?);
         if let Some(interval) = settings.sync_interval {
             let requires_tls = upstream.options().have_tls(&endpoints);
             spawn_local(sync_endpoints(Rc::clone(&upstream), interval, requires_tls));
@@ -104,16 +99,7 @@ impl Proxy {
         let kv =
             Kv::new(Rc::clone(&upstream), namespace.clone(), Rc::clone(&counts), settings.in_order);
         let kv = Rc::new(kv);
-        let (budget, permits) = (
-            ByteBudget::new(Limit::ProxyBytes.size()),
-            Arc::new(Semaphore::new(Limit::ProxyCalls.size())),
-        );
-        let watches = Watches::new(
-            Rc::clone(&upstream),
-            namespace.clone(),
-            Rc::clone(&counts),
-            budget.clone(),
-        );
+        let watches = Watches::new(Rc::clone(&upstream), namespace.clone(), Rc::clone(&counts));
         let registry = Registry {
             upstream: Rc::clone(&upstream),
             kv: Rc::clone(&kv),
@@ -129,8 +115,7 @@ impl Proxy {
             registry,
             own,
             logs_calls,
-            request_budget: budget,
-            call_permits: permits,
+            budget,
         }))
     }
 }

@@ -8,8 +8,7 @@ use http::HeaderMap;
 use mainstay_grpc::Code;
 use mainstay_grpc::method::Method;
 use mainstay_metrics::{Sample, Table, Type};
-use mainstay_protection::{Limit, METRIC, METRIC_HELP};
-use tokio::sync::OwnedSemaphorePermit;
+use mainstay_protection::memory::Budget;
 
 mainstay_metrics::declare! {
     /// Values for `/proxy/metrics`. As in etcd, hits and misses are gauges.
@@ -43,7 +42,7 @@ impl Metrics {
         let mut calls = self.calls.borrow_mut();
         let new = Calls { method, started: 0, ended: [0; Code::ALL.len()] };
         calls.entry(method.path).or_insert(new).started += 1;
-        CallMetrics { counts: Rc::clone(self), method, has_ended: false, permit: None }
+        CallMetrics { counts: Rc::clone(self), method, has_ended: false }
     }
 
     fn end(&self, method: &'static Method, code: Code) {
@@ -53,7 +52,7 @@ impl Metrics {
     }
 
     /// Formats all metrics in Prometheus' text format.
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn text(&self, budget: &Budget) -> String {
         let mut table = Table::default();
         self.report(&mut table);
         let (mut started, mut handled) = (Vec::new(), Vec::new());
@@ -72,10 +71,7 @@ impl Metrics {
         }
         table.add(Type::Counter, "grpc_server_started_total", "Calls started.", started);
         table.add(Type::Counter, "grpc_server_handled_total", "Calls ended, by code.", handled);
-        let refusals = |limit: &Limit| {
-            Sample::Value(vec![("reason", limit.name().to_owned())], limit.refusals() as f64)
-        };
-        table.add(Type::Counter, METRIC, METRIC_HELP, Limit::ALL.iter().map(refusals).collect());
+        mainstay_connections::report_limits(&mut table, budget);
         table.text()
     }
 }
@@ -85,8 +81,6 @@ pub(crate) struct CallMetrics {
     counts: Rc<Metrics>,
     method: &'static Method,
     has_ended: bool,
-    /// Permit for the number of calls in progress at the cluster.
-    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl CallMetrics {
@@ -97,11 +91,6 @@ impl CallMetrics {
         let code = number.and_then(|number: usize| Code::ALL.get(number).copied());
         self.has_ended = true;
         self.counts.end(self.method, code.unwrap_or(Code::Unknown));
-    }
-
-    /// Holds the permit until the call ends.
-    pub(crate) fn hold_permit(&mut self, permit: OwnedSemaphorePermit) {
-        self.permit = Some(permit);
     }
 
     /// Returns whether the end is counted.

@@ -2,8 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
-use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,19 +13,20 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_connections::{
-    Http1, Keepalive, Protocol, Rewind, connection_permit, drain_body, serve_http1,
+    Admission, AdmissionControl, Counted, Http1, Keepalive, OpenRequest, Protocol, Rewind,
+    drain_body, limit_http2, serve_http1,
 };
 use mainstay_dial::{TCP_KEEPALIVE, set_tcp_options};
 use mainstay_protection::Limit;
+use mainstay_protection::memory::Budget;
 use mainstay_tls::{ServerTls, run_until_revoked};
-use mainstay_types::limits::{CONNECTION_WINDOW_BYTES, RESERVED_FDS, STREAMS_PER_CONNECTION_MAX};
+use mainstay_types::limits::RESERVED_FDS;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::task::spawn_local;
 
 use crate::Proxy;
-use crate::grpc::Body;
+use crate::grpc::{Body, refuse};
 use crate::upstream::LocalExecutor;
 
 /// Timeout for closing an encrypted connection.
@@ -62,15 +62,21 @@ impl Proxy {
         serving: ConnectionSettings,
         stop: impl Future<Output = ()>,
     ) {
-        let permits = Arc::new(Semaphore::new(connections_max()));
+        let control = |budget, connections| {
+            Arc::new(AdmissionControl::new(budget, connections, Limit::StallSeconds.time()))
+        };
+        let clients = control(Arc::clone(&self.budget), connections_max());
         for listener in listeners {
-            // Probes have connections of their own, out of the reserved descriptors.
-            let permits = match listener.metrics_only {
-                true => Arc::new(Semaphore::new(RESERVED_FDS as usize / 2)),
-                false => Arc::clone(&permits),
+            // Probes have memory and descriptors of their own.
+            let control = match listener.metrics_only {
+                true => control(
+                    Arc::new(Budget::new(self.budget.limit() / 4)),
+                    RESERVED_FDS as usize / 2,
+                ),
+                false => Arc::clone(&clients),
             };
             let proxy = Rc::clone(&self);
-            spawn_local(accept(proxy, Rc::new(listener), serving, permits));
+            spawn_local(accept(proxy, Rc::new(listener), serving, control));
         }
         self.registry.keep_registered(stop).await;
     }
@@ -78,7 +84,7 @@ impl Proxy {
     async fn handle(
         &self,
         request: Request<Incoming>,
-        remote: SocketAddr,
+        admission: &Rc<Admission>,
         metrics_only: bool,
     ) -> Response<Body> {
         let kind = request.headers().get(http::header::CONTENT_TYPE);
@@ -96,11 +102,11 @@ impl Proxy {
             // Log no contents: they include keys, values and passwords.
             tracing::info!(
                 "grpc.path" = request.uri().path(),
-                "peer.address" = %remote,
+                "peer.address" = admission.remote(),
                 "received a call"
             );
         }
-        self.call(request).await
+        self.call(request, admission).await
     }
 }
 
@@ -109,23 +115,28 @@ impl Proxy {
 fn connections_max() -> usize {
     let all = mainstay_env_os::descriptor_limit();
     let free = all.saturating_sub(RESERVED_FDS.min(all / 2));
-    usize::try_from(free).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS)
+    usize::try_from(free).unwrap_or(usize::MAX)
 }
 
 async fn accept(
     proxy: Rc<Proxy>,
     listener: Rc<Listener>,
     serving: ConnectionSettings,
-    permits: Arc<Semaphore>,
+    control: Arc<AdmissionControl>,
 ) {
     loop {
-        // At the limit, connections wait in the system's queue. (The semaphore is never closed.)
-        let permit = connection_permit(&permits).await.ok();
         match listener.socket.accept().await {
             Ok((socket, remote)) => {
+                // The members check the credentials, so all clients get the same share.
+                let admission = Rc::new(Admission::new(&control, &remote.to_string()));
+                admission.mark_trusted();
+                // At the limit, further connections wait in the system's queue.
+                let permit = admission.take_place().await;
                 let (proxy, listener) = (Rc::clone(&proxy), Rc::clone(&listener));
                 spawn_local(async move {
-                    handshake(proxy, &listener, serving, socket, remote).await;
+                    admission
+                        .run(pin!(handshake(proxy, &listener, serving, socket, &admission)))
+                        .await;
                     drop(permit);
                 });
             }
@@ -142,18 +153,19 @@ async fn handshake(
     listener: &Listener,
     serving: ConnectionSettings,
     socket: TcpStream,
-    remote: SocketAddr,
+    admission: &Rc<Admission>,
 ) {
+    let remote = admission.remote();
     set_tcp_options(&socket, TCP_KEEPALIVE);
     let metrics_only = listener.metrics_only;
     let Some(tls) = &listener.tls else {
-        return serve_connection(proxy, metrics_only, serving, socket, remote).await;
+        return serve_connection(proxy, metrics_only, serving, socket, admission).await;
     };
     let handshake = tokio::time::timeout(Limit::HandshakeSeconds.time(), tls.accept(socket)).await;
-    let handshake = handshake.inspect_err(|_| Limit::HandshakeSeconds.refuse(&remote.to_string()));
+    let handshake = handshake.inspect_err(|_| Limit::HandshakeSeconds.refuse(remote));
     match handshake.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
         Ok((socket, let_in)) => {
-            let speaking = serve_connection(proxy, metrics_only, serving, socket, remote);
+            let speaking = serve_connection(proxy, metrics_only, serving, socket, admission);
             run_until_revoked(let_in.as_ref(), speaking).await;
         }
         Err(error) => {
@@ -167,33 +179,31 @@ async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
     metrics_only: bool,
     serving: ConnectionSettings,
     io: IO,
-    remote: SocketAddr,
+    admission: &Rc<Admission>,
 ) {
+    let (remote, of_calls) = (admission.remote(), Rc::clone(admission));
     let service = service_fn(move |request| {
-        let proxy = Rc::clone(&proxy);
+        let (proxy, admission) = (Rc::clone(&proxy), Rc::clone(&of_calls));
         // Boxed, because hyper moves the future of a call several times before it first runs.
-        Box::pin(
-            async move { Ok::<_, Infallible>(proxy.handle(request, remote, metrics_only).await) },
-        )
+        Box::pin(async move {
+            let (response, open) = match OpenRequest::begin(&admission, &request) {
+                Ok(open) => (proxy.handle(request, &admission, metrics_only).await, Some(open)),
+                Err(status) => (refuse(&status.into(), None), None),
+            };
+            Ok::<_, Infallible>(response.map(|body| Counted::new(body, open)))
+        })
     });
     let header_timeout = Limit::HeaderSeconds.time();
     let peeked = tokio::time::timeout(header_timeout, Rewind::peek_protocol(io)).await;
-    let peeked = peeked.inspect_err(|_| Limit::HeaderSeconds.refuse(&remote.to_string()));
+    let peeked = peeked.inspect_err(|_| Limit::HeaderSeconds.refuse(remote));
     let Ok(Ok((opening, io))) = peeked else { return };
     let ended = match opening {
         Protocol::Closed => return,
         Protocol::Http2 => {
             let mut builder = http2::Builder::new(LocalExecutor);
+            limit_http2(&mut builder, admission.client().budget(), serving.max_concurrent_streams);
             builder
                 .timer(TokioTimer::new())
-                .max_concurrent_streams(match serving.max_concurrent_streams {
-                    u32::MAX => STREAMS_PER_CONNECTION_MAX,
-                    chosen => chosen,
-                })
-                // After a pause of the proxy, many calls of an honest client have timed out.
-                .max_pending_accept_reset_streams(STREAMS_PER_CONNECTION_MAX as usize)
-                .max_header_list_size(u32::try_from(Limit::HeaderBytes.get()).unwrap_or(u32::MAX))
-                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
                 .keep_alive_interval(serving.keepalive.interval)
                 .keep_alive_timeout(serving.keepalive.timeout);
             builder.serve_connection(TokioIo::new(io), service).await

@@ -5,6 +5,7 @@ use std::convert::identity;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -16,25 +17,25 @@ use hyper::client::conn::http2::{self, SendRequest};
 use hyper::rt::Executor;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_client::{ConnectError, Dialer, Options};
+use mainstay_connections::{Admission, AdmissionControl, MessageReservation, stream_window};
 use mainstay_grpc::method::Rpc;
-use mainstay_grpc::{Code, Status};
-use mainstay_protection::Limit;
+use mainstay_grpc::{Code, Encoding, Status};
+use mainstay_protection::memory::Budget;
 use mainstay_proto::Message;
-use mainstay_types::limits::STREAMS_PER_CONNECTION_MAX;
+use mainstay_types::limits::RESET_CALLS_MAX;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::Instant;
 
-use crate::grpc::{Body, ByteBudget, Messages, Refusal, framed, lost, own_headers, read};
+use crate::grpc::{Body, Refusal, framed, lost, messages, own_headers, read};
 
 /// Timeout for connecting to a member, and for a call that waits for a connection (as for Go's
 /// client in etcd's proxy).
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// First and longest pause before a member that did not answer is dialed again.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
-/// Flow control windows for unread bytes of one response and of a whole connection. The connection
-/// has no effective limit, or a client that does not read its response would block all others.
-const STREAM_WINDOW: u32 = 1 << 20;
+/// Flow control window of a connection. It has no effective limit, or a client that does not read
+/// its response would block all others.
 const CONNECTION_WINDOW: u32 = i32::MAX as u32;
 /// Time for which a call continues after its client has canceled it. Members slow down untrusted
 /// connections that reset many unprocessed calls, and all clients share the connection. The time is
@@ -46,7 +47,7 @@ const KV_CANCEL_DELAY: Duration = Duration::from_secs(10);
 /// Maximum length of a request that gets [`KV_CANCEL_DELAY`]. No budget counts it any more.
 const CANCELED_KV_BYTES_MAX: usize = 8 << 10;
 /// Permits of the canceled calls that get [`KV_CANCEL_DELAY`].
-static CANCELED_KV_CALLS: Semaphore = Semaphore::const_new(STREAMS_PER_CONNECTION_MAX as usize / 8);
+static CANCELED_KV_CALLS: Semaphore = Semaphore::const_new(RESET_CALLS_MAX / 8);
 /// Timeout for the proxy's own calls (as for a sync in clientv3).
 const OWN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -57,8 +58,8 @@ pub(crate) struct Upstream {
     pings: Option<bool>,
     members: RefCell<Vec<Rc<UpstreamMember>>>,
     next: Cell<usize>,
-    /// Byte budget for complete replies, until they are sent to their clients.
-    reply_budget: ByteBudget,
+    /// Holds the memory of replies, until they are copied for their clients.
+    admission: Rc<Admission>,
 }
 
 struct UpstreamMember {
@@ -96,10 +97,13 @@ impl Upstream {
         endpoints: &[String],
         options: Options,
         pings: Option<bool>,
+        budget: &Arc<Budget>,
     ) -> Result<Upstream, ConnectError> {
         let (members, turn) = (RefCell::default(), Cell::new(0));
-        let answers = ByteBudget::new(Limit::ProxyBytes.size());
-        let upstream = Upstream { options, pings, members, next: turn, reply_budget: answers };
+        let control = AdmissionControl::new(Arc::clone(budget), 1, Duration::ZERO);
+        let admission = Rc::new(Admission::new(&Arc::new(control), ""));
+        admission.mark_trusted();
+        let upstream = Upstream { options, pings, members, next: turn, admission };
         upstream.set_endpoints(endpoints)?;
         Ok(upstream)
     }
@@ -112,11 +116,6 @@ impl Upstream {
     /// Returns a number that grows with every call.
     pub(crate) fn next_number(&self) -> usize {
         self.next.get()
-    }
-
-    /// Returns the byte budget for replies.
-    pub(crate) fn reply_budget(&self) -> &ByteBudget {
-        &self.reply_budget
     }
 
     /// Returns the connection options.
@@ -145,9 +144,11 @@ impl Upstream {
                 }),
             });
         }
+        let window = stream_window(self.admission.client().budget());
         for member in &members {
             let mut task = member.task.borrow_mut();
-            let keeping = || keep_connected(Rc::clone(member), self.options.clone(), self.pings);
+            let keeping =
+                || keep_connected(Rc::clone(member), self.options.clone(), (self.pings, window));
             task.get_or_insert_with(|| spawn_local(keeping()).abort_handle());
         }
         for old in self.members.replace(members) {
@@ -239,8 +240,12 @@ impl Upstream {
         if response.headers().contains_key("grpc-status") {
             return Err(CallError::Refused(refusal(response.headers())));
         }
-        let messages = Messages::new(response.into_body(), self.options.receive_bytes_max);
-        let mut messages = messages.with_budget(&self.reply_budget);
+        let form = (Encoding::Identity, self.options.receive_bytes_max);
+        let mut messages = messages(
+            response.into_body(),
+            form,
+            MessageReservation::for_responses(&self.admission),
+        );
         let mut answer = None;
         while let Some(message) = messages.next().await.map_err(CallError::Lost)? {
             answer = Some(message);
@@ -376,11 +381,15 @@ impl UpstreamMember {
 }
 
 /// Keeps a member connected until it is removed.
-async fn keep_connected(member: Rc<UpstreamMember>, options: Options, pings: Option<bool>) {
+async fn keep_connected(
+    member: Rc<UpstreamMember>,
+    options: Options,
+    (pings, window): (Option<bool>, u32),
+) {
     let mut pause = RETRY.0;
     loop {
         let (begun, mut was_there) = (Instant::now(), false);
-        let error = match connect(&member.dialer, &options, pings).await {
+        let error = match connect(&member.dialer, &options, pings, window).await {
             Ok((sender, connection)) => {
                 member.set(Connection::Up(sender));
                 let ended = connection.await;
@@ -433,6 +442,7 @@ async fn connect(
     dialer: &Dialer,
     options: &Options,
     pings: Option<bool>,
+    window: u32,
 ) -> Result<Connected, DialError> {
     let deadline = Instant::now() + DIAL_TIMEOUT;
     let connecting = async {
@@ -442,8 +452,8 @@ async fn connect(
             .timer(TokioTimer::new())
             // Clients that cancel calls must not end the connection for others.
             .max_local_error_reset_streams(None)
-            .max_concurrent_reset_streams(Limit::ProxyCalls.size())
-            .initial_stream_window_size(STREAM_WINDOW)
+            .max_concurrent_reset_streams(RESET_CALLS_MAX / 2)
+            .initial_stream_window_size(window)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .keep_alive_interval(pings.map(|_| options.keepalive_time))
             .keep_alive_timeout(options.keepalive_timeout)

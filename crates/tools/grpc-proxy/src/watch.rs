@@ -17,10 +17,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::HeaderMap;
-use hyper::body::Incoming;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Encoding, Status, errors};
-use mainstay_protection::Limit;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::BOLT_KEY_BYTES_MAX;
 use pb::watch_request::RequestUnion;
@@ -28,7 +26,7 @@ use tokio::sync::Notify;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
 
-use crate::grpc::{Body, ByteBudget, Messages, Refusal, framed, framed_before, read};
+use crate::grpc::{Body, Messages, Refusal, framed, framed_before, messages, read};
 use crate::metrics::Metrics;
 use crate::namespace::Namespace;
 use crate::outbox::{Outbox, Reader};
@@ -46,7 +44,7 @@ const PROGRESS_EVERY: Duration = Duration::from_millis(100);
 const SHARED_BYTES: usize = 4 << 10;
 /// Maximum bytes of a client's request: two keys of maximum length, and a margin. If a member
 /// refused a longer one, all watches of the shared stream would end.
-const REQUEST_BYTES_MAX: usize = 4 * BOLT_KEY_BYTES_MAX;
+pub(crate) const REQUEST_BYTES_MAX: usize = 4 * BOLT_KEY_BYTES_MAX;
 /// Headers of a client's call that are passed on to the cluster.
 const FORWARDED_HEADERS: [&str; 3] = ["token", "authorization", "hasleader"];
 
@@ -59,8 +57,6 @@ pub(crate) struct Watches {
     last_client: Cell<ClientId>,
     /// Bytes that wait for all clients.
     waiting_bytes: Rc<Cell<usize>>,
-    /// Byte budget for incomplete requests.
-    request_budget: ByteBudget,
 }
 
 /// Clients with equal keys may share an upstream stream.
@@ -116,7 +112,6 @@ impl Watches {
         upstream: Rc<Upstream>,
         namespace: Namespace,
         counts: Rc<Metrics>,
-        budget: ByteBudget,
     ) -> Rc<Watches> {
         let (upstream_streams, last_client, waiting) = Default::default();
         Rc::new(Watches {
@@ -126,24 +121,15 @@ impl Watches {
             upstream_streams,
             last_client,
             waiting_bytes: waiting,
-            request_budget: budget,
         })
     }
 
     /// Serves a client's stream: reads its `requests`, and puts the responses into the outbox.
-    ///
-    /// # Errors
-    /// Too many upstream streams are open.
-    pub(crate) fn serve(
-        self: &Rc<Self>,
-        headers: &HeaderMap,
-        encoding: Encoding,
-        requests: Incoming,
-    ) -> Result<Rc<Outbox>, Status> {
+    pub(crate) fn serve(self: &Rc<Self>, headers: &HeaderMap, requests: Messages) -> Rc<Outbox> {
         let outbox = self.new_outbox();
         let client = self.last_client.get() + 1;
         self.last_client.set(client);
-        let upstream_stream = self.upstream_stream(StreamKey::of(headers))?;
+        let upstream_stream = self.upstream_stream(StreamKey::of(headers));
         let subscriber = Subscriber {
             watches: Rc::clone(self),
             upstream_stream,
@@ -151,10 +137,8 @@ impl Watches {
             outbox: Rc::clone(&outbox),
         };
         subscriber.subscribe(Watchers::default());
-        let requests = Messages::new(requests, REQUEST_BYTES_MAX).with_encoding(encoding);
-        let requests = requests.with_budget(&self.request_budget);
         spawn_local(subscriber.serve_client(requests));
-        Ok(outbox)
+        outbox
     }
 
     /// Returns a queue for messages to a client, within the limit that all clients share.
@@ -163,14 +147,9 @@ impl Watches {
     }
 
     /// Returns the upstream stream for this key, and opens one if there is none.
-    fn upstream_stream(self: &Rc<Self>, key: StreamKey) -> Result<Rc<UpstreamStream>, Status> {
+    fn upstream_stream(self: &Rc<Self>, key: StreamKey) -> Rc<UpstreamStream> {
         if let Some(upstream_stream) = self.upstream_streams.borrow().get(&key) {
-            return Ok(Rc::clone(upstream_stream));
-        }
-        if self.upstream_streams.borrow().len() >= Limit::ProxyWatchStreams.size() {
-            Limit::ProxyWatchStreams.refuse("");
-            let text = "the proxy has too many streams of watches";
-            return Err(Status::new(Code::ResourceExhausted, text));
+            return Rc::clone(upstream_stream);
         }
         let upstream_stream = Rc::new(UpstreamStream {
             key: key.clone(),
@@ -184,7 +163,7 @@ impl Watches {
         });
         self.upstream_streams.borrow_mut().insert(key, Rc::clone(&upstream_stream));
         spawn_local(Rc::clone(self).run(Rc::clone(&upstream_stream)));
-        Ok(upstream_stream)
+        upstream_stream
     }
 
     /// Keeps an upstream stream open as long as it has clients.
@@ -236,7 +215,8 @@ impl Watches {
                 return Ok(refusal(response.headers()));
             }
             let bytes_max = self.upstream.options().receive_bytes_max;
-            let mut messages = Messages::new(response.into_body(), bytes_max);
+            let mut messages =
+                messages(response.into_body(), (Encoding::Identity, bytes_max), Default::default());
             while let Some(message) = messages.next().await? {
                 has_response.set(true);
                 let mut response: pb::WatchResponse = read(message)?;
@@ -440,7 +420,7 @@ impl Subscriber {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 if self.upstream_stream.key.only_client.is_none() {
-                    self.use_own_stream()?;
+                    self.use_own_stream();
                 }
                 self.upstream_stream.progress_pending.set(true);
                 self.watches.with_coalescer(&self.upstream_stream, WatchCoalescer::ask_progress);
@@ -451,12 +431,11 @@ impl Subscriber {
     }
 
     /// Moves the client to an upstream stream of its own.
-    fn use_own_stream(&mut self) -> Result<(), Status> {
+    fn use_own_stream(&mut self) {
         let key = StreamKey { only_client: Some(self.client), ..self.upstream_stream.key.clone() };
-        let upstream_stream = self.watches.upstream_stream(key)?;
+        let upstream_stream = self.watches.upstream_stream(key);
         let watchers = self.unsubscribe();
         self.upstream_stream = upstream_stream;
         self.subscribe(watchers);
-        Ok(())
     }
 }

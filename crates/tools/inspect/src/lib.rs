@@ -31,11 +31,12 @@ pub enum View {
     Watches,
     Leases,
     Timeline,
+    Memory,
 }
 
 impl View {
     /// All lists with their names.
-    pub const ALL: [(View, &str); 7] = [
+    pub const ALL: [(View, &str); 8] = [
         (View::Prefixes, "prefixes"),
         (View::Keys, "keys"),
         (View::Clients, "clients"),
@@ -43,6 +44,7 @@ impl View {
         (View::Watches, "watches"),
         (View::Leases, "leases"),
         (View::Timeline, "timeline"),
+        (View::Memory, "memory"),
     ];
 
     /// Makes the list. If that fails, the report says why.
@@ -58,6 +60,7 @@ impl View {
                 Err(error) => Report::new(format!("The leases cannot be read: {error}.")),
             },
             View::Timeline => timeline::report(state),
+            View::Memory => state.memory_report(),
         }
     }
 }

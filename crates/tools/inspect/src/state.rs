@@ -99,6 +99,14 @@ impl Member {
         }
     }
 
+    /// Returns the bytes of an account of the memory budget.
+    pub(crate) fn memory(&self, account: &str) -> u64 {
+        let mut samples = self.metrics.samples("mainstay_memory_bytes");
+        samples
+            .find(|it| crate::metrics::label(it.0, "account") == account)
+            .map_or(0, |it| it.1 as u64)
+    }
+
     /// Returns one period for all that end at `from` or later.
     pub fn since(&self, from: i64) -> pb::Period {
         merge(self.activity.periods.iter().filter(|it| it.end >= from).cloned())
@@ -243,6 +251,43 @@ impl State {
             "db", "version",
         ];
         Report::new(self.summary()).with_rows(columns, self.members.iter().map(row))
+    }
+
+    /// Returns the accounts of the memory budget, for each member that has one.
+    pub fn memory_report(&self) -> Report {
+        const COLUMNS: &[&str] = &[
+            "member",
+            "budget",
+            "index",
+            "connections",
+            "calls",
+            "untrusted",
+            "requests",
+            "responses",
+            "replication",
+            "waiting",
+        ];
+        let row = |member: &Member| {
+            let metrics = &member.metrics;
+            let budget = Cell::Bytes(metrics.get("mainstay_memory_budget_bytes")? as u64);
+            let accounts =
+                COLUMNS[2..COLUMNS.len() - 1].iter().map(|it| Cell::Bytes(member.memory(it)));
+            let waiting = Cell::Count(metrics.get("mainstay_memory_waiting")? as u64);
+            Some(
+                [member.name.as_str().into(), budget]
+                    .into_iter()
+                    .chain(accounts)
+                    .chain([waiting])
+                    .collect(),
+            )
+        };
+        let waiting: f64 =
+            self.members.iter().filter_map(|it| it.metrics.get("mainstay_memory_waiting")).sum();
+        let sentence = match waiting as u64 {
+            0 => "No call waits for memory.".to_owned(),
+            waiting => format!("{} for memory.", plural(waiting, "call waits", "calls wait")),
+        };
+        Report::new(sentence).with_rows(COLUMNS, self.members.iter().filter_map(row))
     }
 
     /// Returns one sentence about the members and the leader.

@@ -615,6 +615,8 @@ pub struct ActivityResponse {
     pub metrics: ::prost::alloc::string::String,
     #[prost(bool, tag = "8")]
     pub counts_requests: bool,
+    #[prost(message, repeated, tag = "9")]
+    pub memory_holders: ::prost::alloc::vec::Vec<MemoryHolder>,
 }
 impl ::prost::Name for ActivityResponse {
     const NAME: &'static str = "ActivityResponse";
@@ -624,6 +626,25 @@ impl ::prost::Name for ActivityResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/mainstaypb.ActivityResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemoryHolder {
+    #[prost(string, tag = "1")]
+    pub account: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub client: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+}
+impl ::prost::Name for MemoryHolder {
+    const NAME: &'static str = "MemoryHolder";
+    const PACKAGE: &'static str = "mainstaypb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "mainstaypb.MemoryHolder".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/mainstaypb.MemoryHolder".into()
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

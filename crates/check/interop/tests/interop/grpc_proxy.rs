@@ -417,46 +417,48 @@ async fn gzip_expands_as_far_as_in_a_member() {
     };
     let range = pb::RangeRequest { key: vec![1; 10_000].into(), ..Default::default() };
     let exhausted = Some("8".to_owned());
+    let bomb = pb::RangeRequest { key: vec![1; 10 << 20].into(), ..Default::default() };
     for address in [&member.endpoint(), &proxy.address] {
         assert_eq!(refusal_in_gzip(address, "/etcdserverpb.KV/Range", &range).await, None);
         assert_eq!(refusal_in_gzip(address, WATCH, &watch(100)).await, None);
-        assert_eq!(refusal_in_gzip(address, WATCH, &watch(10_000)).await, exhausted);
-        let streamed = refusal_in_gzip(address, "/etcdserverpb.KV/RangeStream", &range).await;
-        assert_eq!(streamed, exhausted);
+        assert_eq!(refusal_in_gzip(address, WATCH, &watch(10_000)).await, None);
+        assert_eq!(refusal_in_gzip(address, "/etcdserverpb.KV/Range", &bomb).await, exhausted);
     }
 }
 
 #[tokio::test]
-async fn calls_wait_at_the_limit_of_a_proxy_and_refusals_are_counted() {
+async fn large_calls_wait_in_a_small_proxy_and_a_client_with_many_streams_leaves_room_for_others() {
     let directory = Directory::new("grpc-proxy-limits");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.run().expect("ours is never missing");
-    let limits = "--limits=proxy-calls=3,proxy-bytes=512KiB,proxy-watch-streams=1";
-    let proxy = ours(&member.endpoint(), &[limits]);
-    let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
-    put(&client, "first").await;
-    let write = |bytes: usize| {
-        let (key, value) = ("k".into(), vec![0; bytes].into());
-        let mut kv = client.kv();
-        async move { kv.put(pb::PutRequest { key, value, ..Default::default() }).await.map(drop) }
+    let proxy = ours(&member.endpoint(), &["--limits=memory-bytes=64MiB"]);
+    let connect =
+        async || Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
+    let (client, other) = (connect().await, connect().await);
+    let write_and_read = |_| {
+        let (value, mut kv) = (vec![0; 1 << 20].into(), client.kv());
+        async move {
+            kv.put(pb::PutRequest { key: "k".into(), value, ..Default::default() }).await?;
+            kv.range(pb::RangeRequest { key: "k".into(), ..Default::default() }).await.map(drop)
+        }
     };
-    let writers: tokio::task::JoinSet<_> = (0..20).map(|_| write(1_000)).collect();
-    assert!(writers.join_all().await.iter().all(Result::is_ok));
+    let calls: tokio::task::JoinSet<_> = (0..40).map(write_and_read).collect();
+    calls.join_all().await.into_iter().for_each(|result| result.expect("it waits"));
 
-    let exhausted = Some(tonic::Code::ResourceExhausted);
-    assert_eq!(write(1 << 20).await.err().map(|status| status.code()), exhausted);
-    let _shared = [Watch::begin(&client, "a").await, Watch::begin(&client, "b").await];
-    // A stream with other headers cannot share the stream to the member.
-    let mut other = tonic::Request::new(tokio_stream::pending::<pb::WatchRequest>());
-    other.metadata_mut().insert("hasleader", "true".parse().expect("a value"));
-    assert_eq!(client.watch().watch(other).await.err().map(|status| status.code()), exhausted);
+    let mut streams = Vec::new();
+    let refusal = loop {
+        match client.watch().watch(tokio_stream::pending::<pb::WatchRequest>()).await {
+            Ok(stream) => streams.push(stream),
+            Err(status) => break status,
+        }
+    };
+    assert!(streams.len() > 500 && refusal.message().contains("memory-bytes"), "{refusal}");
+    put(&other, "served").await;
+    Watch::begin(&other, "a").await;
     let metrics =
         mainstay_client::http_get(&proxy.address, &patient::options(), "/proxy/metrics").await;
     let metrics = metrics.expect("an answer");
-    for (reason, count) in [("proxy-calls", 0), ("proxy-bytes", 1), ("proxy-watch-streams", 1)] {
-        let line = format!("mainstay_refusals_total{{reason=\"{reason}\"}} {count}\n");
-        assert!(metrics.contains(&line), "{line} in {metrics}");
-    }
+    assert!(metrics.contains("mainstay_refusals_total{reason=\"memory-bytes\"} 1\n"), "{metrics}");
 }
 
 #[tokio::test]

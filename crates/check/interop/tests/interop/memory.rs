@@ -1,7 +1,9 @@
-//! The memory of a member whose one large key is overwritten again and again.
+//! The memory of members with a limit: under one large key, and under mixes of heavy clients.
+
+mod heavy;
 
 use mainstay_client::Client;
-use mainstay_interop::{Directory, Kind, Member, Start};
+use mainstay_interop::{Directory, Kind, Start};
 use mainstay_proto::etcdserverpb as pb;
 
 use crate::patient;
@@ -10,9 +12,8 @@ const LIMIT_MIB: u64 = 192;
 /// Puts of 1 MiB. Their entries alone would exceed the limit.
 const PUTS: u64 = 200;
 
-fn peak_mib(member: &Member) -> u64 {
-    let status =
-        std::fs::read_to_string(format!("/proc/{}/status", member.pid())).expect("it runs");
+fn peak_mib(pid: u32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
     let kib = status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next());
     kib.and_then(|kib| kib.parse::<u64>().ok()).expect("Linux tells it") >> 10
 }
@@ -34,8 +35,8 @@ async fn a_member_stays_within_its_limit_and_starts_again_within_it() {
             client.kv().compact(compaction).await.expect("compacted");
         }
     }
-    assert!(peak_mib(&member) < LIMIT_MIB, "{} MiB", peak_mib(&member));
+    assert!(peak_mib(member.pid()) < LIMIT_MIB, "{} MiB", peak_mib(member.pid()));
     member.kill();
     let member = start.run().expect("ours is there");
-    assert!(peak_mib(&member) < LIMIT_MIB, "{} MiB after the start", peak_mib(&member));
+    assert!(peak_mib(member.pid()) < LIMIT_MIB, "{} MiB after the start", peak_mib(member.pid()));
 }

@@ -41,7 +41,7 @@ async fn grant(client: &Client, id: i64) -> i64 {
     id
 }
 
-fn all_keys() -> pb::RangeRequest {
+pub(crate) fn all_keys() -> pb::RangeRequest {
     pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
 }
 
@@ -49,9 +49,16 @@ async fn range(client: &Client, request: pb::RangeRequest) -> pb::RangeResponse 
     client.kv().range(request).await.expect("read").into_inner()
 }
 
-/// Reads with a filter that every key passes, so that the response is built as a whole.
+/// Reads in a transaction, whose response is built as a whole.
 async fn whole(client: &Client, request: pb::RangeRequest) -> pb::RangeResponse {
-    range(client, pb::RangeRequest { min_create_revision: 1, ..request }).await
+    let reply =
+        client.kv().txn(txn(vec![Op::RequestRange(request)])).await.expect("read").into_inner();
+    match reply.responses.into_iter().next().and_then(|it| it.response) {
+        Some(pb::response_op::Response::ResponseRange(range)) => {
+            pb::RangeResponse { header: reply.header, ..range }
+        }
+        other => panic!("{other:?}"),
+    }
 }
 
 async fn delete(client: &Client, key: &'static str, end: &'static str) -> i64 {
@@ -90,7 +97,30 @@ async fn a_list_in_pieces_equals_the_whole_one_also_if_its_client_pauses_beyond_
             "{revision} {limit}"
         );
     }
+    for (sort_order, sort_target, limit) in [(2, 0, 0), (2, 3, 7_000), (0, 2, 7_000), (1, 1, 9)] {
+        let request =
+            pb::RangeRequest { sort_order, sort_target, limit, min_mod_revision: 4, ..all_keys() };
+        let (pieces, whole) =
+            (range(&client, request.clone()).await, whole(&client, request).await);
+        assert!(pieces == whole, "{sort_order} {sort_target} {limit}");
+    }
+    // With a limit, the keys are pruned while they are found.
+    for (sort_order, sort_target) in [(2, 0), (2, 3), (1, 2)] {
+        let all = pb::RangeRequest { sort_order, sort_target, ..all_keys() };
+        let first = range(&client, pb::RangeRequest { limit: 200, ..all.clone() }).await;
+        assert!(first.more && first.kvs == range(&client, all).await.kvs[..200]);
+    }
     let expected = whole(&client, all_keys()).await;
+    let json = |path: &str, body: &str| {
+        let client =
+            mainstay_testing::http::Client::tcp(&member.endpoint().replace("http://", ""), TIMEOUT);
+        let response = client.request_once("POST", path, &[], body.as_bytes()).expect("answered");
+        serde_json::from_str::<serde_json::Value>(&response.text()).expect("JSON")
+    };
+    let page = r#"{"key":"aw==","range_end":"bA==","limit":4000}"#;
+    let mut in_txn = json("/v3/kv/txn", &format!(r#"{{"success":[{{"request_range":{page}}}]}}"#));
+    in_txn["responses"][0]["response_range"]["header"] = in_txn["header"].clone();
+    assert!(json("/v3/kv/range", page) == in_txn["responses"][0]["response_range"]);
 
     let paused = begin_lists(&member, 1).await.remove(0).await.expect("answered").into_body();
     compact(&client, delete(&client, "k", "l").await).await;
@@ -107,8 +137,8 @@ async fn a_list_in_pieces_equals_the_whole_one_also_if_its_client_pauses_beyond_
 #[tokio::test]
 async fn a_client_reads_many_lists_in_the_order_of_its_requests() {
     let directory = Directory::new("lists-in-order");
-    let member =
-        Start::new(Kind::Ours, &directory.path().join("m.etcd")).run().expect("ours is there");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let member = start.flag("--limits=memory-bytes=256MiB").run().expect("ours is there");
     fill(&connect(&member).await, 0..4_000, 4_000, 0).await;
     for list in begin_lists(&member, 300).await.iter_mut().take(3) {
         let response = read_list(list.await.expect("answered").into_body()).await;
@@ -121,11 +151,12 @@ async fn a_client_reads_many_lists_in_the_order_of_its_requests() {
 async fn lists_that_are_read_steadily_outlast_a_compaction() {
     let directory = Directory::new("steady-lists");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.flag("--limits=slow-reader-seconds=4").run().expect("ours is there");
+    let member =
+        start.flag("--limits=stall-seconds=1,memory-bytes=1GiB").run().expect("ours is there");
     let client = connect(&member).await;
     fill(&client, 0..8_000, 4_000, 0).await;
     let mut bodies = Vec::new();
-    for list in begin_lists(&member, 170).await {
+    for list in begin_lists(&member, 72).await {
         bodies.push(list.await.expect("answered").into_body());
     }
     let mut steady = bodies.remove(0);
@@ -165,70 +196,54 @@ async fn a_member_that_stops_lets_a_slow_client_finish_its_list_and_renews_lease
     stopped.await.expect("stops");
 }
 
-fn txn(ops: Vec<Op>) -> pb::TxnRequest {
+pub(crate) fn txn(ops: Vec<Op>) -> pb::TxnRequest {
     let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
     pb::TxnRequest { success, ..Default::default() }
 }
 
 #[tokio::test]
-async fn unread_responses_of_writes_have_a_limit() {
-    let directory = Directory::new("unread-writes");
+async fn a_write_whose_response_can_never_fit_is_refused_before_it_is_executed() {
+    let directory = Directory::new("large-responses");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let start = start.flag("--limits=unread-response-bytes=4MiB").flag("--enable-v2");
-    let member = start.run().expect("ours is there");
+    let member = start.flag("--limits=memory-bytes=64MiB").run().expect("ours is there");
     let client = connect(&member).await;
-    let write = |reads| {
-        let value = vec![1; 1 << 20].into();
-        let put = Op::RequestPut(pb::PutRequest { key: "k".into(), value, ..Default::default() });
-        txn([vec![put], vec![Op::RequestRange(all_keys()); reads]].concat())
+    fill(&client, 0..8_000, 4_000, 0).await;
+    let create = pb::WatchCreateRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: true,
+        ..Default::default()
     };
-    let unread = begin_calls(&member, "KV/Txn", &write(8).encode_to_vec(), 1).await.remove(0).await;
-    let refused = client.kv().txn(write(3)).await.expect_err("the limit is reached");
-    assert!(refused.message().contains("the request was executed"), "{refused}");
-    client.kv().txn(write(1)).await.expect("one value always passes");
-    assert_eq!(range(&client, all_keys()).await.kvs[0].version, 3);
-    drop(unread);
-
-    for n in 0..16 {
-        begin_http(
-            &member,
-            &format!("PUT /v2/keys/{n}"),
-            &format!("value={}", "v".repeat(1 << 20)),
-        )
-        .await;
+    let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let mut watch =
+        client.watch().watch(tokio_stream::iter([create])).await.expect("a stream").into_inner();
+    assert!(watch.message().await.expect("open").expect("open").created);
+    let all = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
+    let nested = Op::RequestTxn(txn(vec![Op::RequestDeleteRange(all.clone())]));
+    for refusal in [
+        client.kv().delete_range(all).await.err(),
+        client.kv().txn(txn(vec![nested])).await.err(),
+        client.kv().txn(txn(vec![Op::RequestRange(all_keys())])).await.err(),
+    ] {
+        assert!(refusal.expect("refused").message().contains("limit of 67 MB"));
     }
-    let everything = r#"{"key": "AA==", "range_end": "AA=="}"#;
-    for (line, body) in [("GET /v2/keys/", ""), ("POST /v3/kv/range", everything)] {
-        let end = tokio::time::Instant::now() + TIMEOUT;
-        while client.kv().txn(write(3)).await.is_err() {
-            assert!(tokio::time::Instant::now() < end, "a closed connection keeps its memory");
-        }
-        let _unread = begin_http(&member, line, body).await;
-        client.kv().txn(write(3)).await.expect_err(line);
-    }
+    assert_eq!(range(&client, all_keys()).await.kvs.len(), 8_000);
+    assert_eq!(
+        whole(&client, pb::RangeRequest { limit: 1, sort_order: 2, ..all_keys() }).await.kvs.len(),
+        1
+    );
+    delete(&client, "k", "l").await;
+    let cancelled = watch.message().await.expect("open").expect("open");
+    assert!(cancelled.cancel_reason.contains("previous values"), "{}", cancelled.cancel_reason);
 }
 
-#[tokio::test]
-async fn a_transaction_reads_the_last_key_of_a_large_range_many_times() {
-    let directory = Directory::new("sorted-pages");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.flag("--max-txn-ops=5000").run().expect("ours is there");
-    let client = connect(&member).await;
-    for (key, bytes) in [("k1", 1 << 20), ("k2", 1)] {
-        let put =
-            pb::PutRequest { key: key.into(), value: vec![1; bytes].into(), ..Default::default() };
-        client.kv().put(put).await.expect("put");
-    }
-    let last = pb::RangeRequest { limit: 1, sort_order: 2, ..all_keys() };
-    client.kv().txn(txn(vec![Op::RequestRange(last); 5_000])).await.expect("a short response");
-}
-
-/// A client that reads nothing is closed only while calls wait for the budget.
+/// Calls wait for the memory of unread responses, and `doctor` names their client.
 #[tokio::test]
 async fn transactions_single_values_and_lists_of_long_keys_wait_for_the_budget_of_responses() {
     let directory = Directory::new("response-budget");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.flag("--limits=slow-reader-seconds=1").run().expect("ours is there");
+    let member =
+        start.flag("--limits=memory-bytes=256MiB,stall-seconds=999").run().expect("ours is there");
     let client = connect(&member).await;
     let put = |key: Vec<u8>| pb::PutRequest { key: key.into(), ..Default::default() };
     for n in 0..8 {
@@ -246,14 +261,23 @@ async fn transactions_single_values_and_lists_of_long_keys_wait_for_the_budget_o
         ("KV/RangeStream", keys.encode_to_vec()),
         ("KV/Txn", txn(vec![Op::RequestRange(keys)]).encode_to_vec()),
     ];
-    let closed = || refusals(&member, "slow-reader-seconds");
-    for (method, request) in calls {
-        let (before, end) = (closed(), tokio::time::Instant::now() + TIMEOUT);
-        let _unread = begin_calls(&member, method, &request, 800).await;
-        while closed() == before {
-            assert!(tokio::time::Instant::now() < end, "no call of {method} waits");
-            tokio::time::sleep(Duration::from_millis(100)).await;
+    let until_waiting = async |wanted: bool| {
+        let end = tokio::time::Instant::now() + TIMEOUT;
+        while (metric(&member, "mainstay_memory_waiting{account=\"responses\"}") > 0) != wanted {
+            assert!(tokio::time::Instant::now() < end, "calls wait: {}", !wanted);
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    };
+    for (method, request) in calls {
+        let unread = begin_calls(&member.endpoint(), method, &request, 200).await;
+        until_waiting(true).await;
+        let mut doctor = patient::etcdctl(mainstay_interop::our_program("etcdctl"));
+        let told =
+            doctor.args(["doctor", "--endpoints", &member.endpoint()]).output().expect("it runs");
+        let told = String::from_utf8_lossy(&told.stdout);
+        assert!(told.contains("The client at 127.0.0.1:"), "{method}: {told}");
+        drop(unread);
+        until_waiting(false).await;
     }
 }
 
@@ -261,20 +285,34 @@ async fn transactions_single_values_and_lists_of_long_keys_wait_for_the_budget_o
 async fn watchers_have_a_limit_in_bytes() {
     let directory = Directory::new("watcher-bytes");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.flag("--limits=watcher-bytes=8KiB").run().expect("ours is there");
+    let member = start.flag("--limits=memory-bytes=32MiB").run().expect("ours is there");
     let create = |bytes| {
         let key = vec![1; bytes].into();
         RequestUnion::CreateRequest(pb::WatchCreateRequest { key, ..Default::default() })
     };
-    let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 });
-    let requests = [create(8 << 10), create(1), cancel, create(1)];
-    let requests = requests.map(|it| pb::WatchRequest { request_union: Some(it) });
-    let responses = connect(&member).await.watch().watch(tokio_stream::iter(requests)).await;
-    let mut responses = responses.expect("a stream").into_inner();
-    for is_refused in [false, true, false, false] {
-        let response = responses.message().await.expect("open").expect("open");
-        assert_eq!(response.cancel_reason.contains("watcher-bytes"), is_refused, "{response:?}");
+    let (requests, unsent) = tokio::sync::mpsc::unbounded_channel();
+    let responses =
+        async { connect(&member).await.watch().watch(UnboundedReceiverStream::new(unsent)).await };
+    let send =
+        |request| requests.send(pb::WatchRequest { request_union: Some(request) }).expect("open");
+    send(create(1));
+    let mut responses = responses.await.expect("a stream").into_inner();
+    let mut is_refused = async || {
+        responses
+            .message()
+            .await
+            .expect("open")
+            .expect("open")
+            .cancel_reason
+            .contains("memory-bytes")
+    };
+    while !is_refused().await {
+        send(create(200 << 10));
     }
+    send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 }));
+    assert!(!is_refused().await);
+    send(create(100 << 10));
+    assert!(!is_refused().await);
 }
 
 #[tokio::test]
@@ -319,12 +357,12 @@ async fn users_roles_and_alarms_have_limits() {
     }
 }
 
-/// Two unread responses fill the budget. A third watcher waits until one of them is disconnected.
+/// Unread responses fill the budget. Another watcher waits until their client is disconnected.
 #[tokio::test]
 async fn unread_watch_responses_have_a_limit_in_every_protocol() {
     let directory = Directory::new("watch-responses");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--enable-v2");
-    let start = start.flag("--limits=watch-response-bytes=1MiB,slow-reader-seconds=1");
+    let start = start.flag("--limits=memory-bytes=96MiB,stall-seconds=1");
     let member = start.run().expect("ours is there");
     for n in 0..8 {
         let value = format!("value={}", "v".repeat(1 << 20));
@@ -349,13 +387,14 @@ async fn unread_watch_responses_have_a_limit_in_every_protocol() {
     for protocol in ["gRPC", "JSON", "websocket", "v2"] {
         let member = start.run().expect("ours is there");
         let mut unread: Vec<Box<dyn std::any::Any>> = Vec::new();
-        for _ in 0..2 {
+        for _ in 0..if protocol == "gRPC" { 2 } else { 1 } {
             let sent = || metric(&member, "etcd_debugging_mvcc_events_total");
             let before = sent();
             unread.push(match protocol {
                 "gRPC" => {
                     let mut calls =
-                        begin_calls(&member, "Watch/Watch", &request.encode_to_vec(), 1).await;
+                        begin_calls(&member.endpoint(), "Watch/Watch", &request.encode_to_vec(), 1)
+                            .await;
                     Box::new(calls.remove(0).await.expect("created"))
                 }
                 "JSON" => Box::new(begin_http(&member, "POST /v3/watch", &json).await),
@@ -364,14 +403,14 @@ async fn unread_watch_responses_have_a_limit_in_every_protocol() {
             });
             until("the stream has its response", || sent() > before);
         }
-        assert_eq!(refusals(&member, "watch-response-bytes"), 0, "{protocol}: nobody waits");
+        assert_eq!(refusals(&member, "stall-seconds"), 0, "{protocol}: nobody waits");
         let responses =
             connect(&member).await.watch().watch(tokio_stream::iter([request.clone()])).await;
         let mut responses = responses.expect("a stream").into_inner();
         assert!(responses.message().await.expect("open").expect("open").created);
         let response = tokio::time::timeout(TIMEOUT, responses.message()).await.expect(protocol);
         assert!(response.expect("open").expect("open").encoded_len() > 8 << 20);
-        assert!(refusals(&member, "watch-response-bytes") > 0, "{protocol} has reserved nothing");
+        assert!(refusals(&member, "stall-seconds") > 0, "{protocol} has reserved nothing");
         member.kill();
     }
 }
@@ -412,17 +451,17 @@ async fn begin_request(member: &Member, request: &str) -> TcpStream {
 
 /// Asks for all keys several times on one connection.
 async fn begin_lists(member: &Member, count: usize) -> Vec<h2::client::ResponseFuture> {
-    begin_calls(member, "KV/Range", &all_keys().encode_to_vec(), count).await
+    begin_calls(&member.endpoint(), "KV/Range", &all_keys().encode_to_vec(), count).await
 }
 
 /// Makes a call such as `KV/Range` several times on one connection.
-async fn begin_calls(
-    member: &Member,
+pub(crate) async fn begin_calls(
+    endpoint: &str,
     method: &str,
     request: &[u8],
     count: usize,
 ) -> Vec<h2::client::ResponseFuture> {
-    let address = member.endpoint().replace("http://", "");
+    let address = endpoint.replace("http://", "");
     let socket = TcpStream::connect(&address).await.expect("connects");
     let handshake =
         h2::client::Builder::new().initial_connection_window_size(1 << 30).handshake(socket);

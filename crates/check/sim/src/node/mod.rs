@@ -20,7 +20,6 @@ mod scheduler;
 mod service;
 mod snapshots;
 mod transport;
-mod watch_connection;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -166,7 +165,7 @@ pub(crate) struct RunningNode {
     remotes: BTreeSet<MemberId>,
     tasks: Vec<Task>,
     woken: Arc<WokenFlag>,
-    streams: BTreeMap<StreamId, (WatchStream, Arc<watch_connection::WatchConnection>)>,
+    streams: BTreeMap<StreamId, WatchStream>,
     defrag: Option<Defrag>,
     list: Option<List>,
 
@@ -375,7 +374,6 @@ impl RunningNode {
         self.check_service(ctx);
         self.check_limits(ctx, &before);
         self.poll_tasks(ctx)?;
-        self.streams.retain(|_, (_, connection)| !connection.is_closed());
         if stop.is_some() {
             ctx.stats.count("members removed");
             return Err(NodeEnd::Removed);

@@ -198,7 +198,7 @@ impl Hooks for Observer {
             Setting::RoundIntervalMicros => rng.below(self.round_interval + 1),
             Setting::OutboxResponses => 1,
             Setting::WatchQueueBytes => WATCH_QUEUE_BYTES,
-            Setting::WatchResponseBytes => [200, 2_000, usual][rng.below(3) as usize],
+            Setting::WatchResponseBytes => [400, 4_000, usual][rng.below(3) as usize],
             Setting::SmallWatchResponseBytes => rng.below(400),
             Setting::WatchInputs if self.locked_parts.lock().contains(&PartName::Watch) => 2,
             Setting::WatchInputs => usual,

@@ -12,7 +12,6 @@ use mainstay_proto::{etcdserverpb as pb, membershippb};
 use mainstay_types::{LeaseId, MemberId};
 use mainstay_watch::{Create, Response, StreamId};
 
-use super::watch_connection::WatchConnection;
 use super::{NodeEnd, NodeEvent, RunningNode};
 use crate::auth;
 use crate::ctx::Ctx;
@@ -198,18 +197,16 @@ impl RunningNode {
 
     /// Opens a stream with one watch.
     pub(crate) fn watch(&mut self, ctx: &mut Ctx, create: Create) -> StreamId {
-        let (id, stream) = (StreamId(ctx.next_id()), self.handle().watch_stream());
-        let connection = Arc::new(WatchConnection::default());
-        stream.set_client(Arc::clone(&connection) as _);
+        let (id, stream) = (StreamId(ctx.next_id()), self.handle().watch_stream(None));
         stream.send(WatchCommand::Create(create));
-        self.streams.insert(id, (stream, connection));
+        self.streams.insert(id, stream);
         self.schedule_threads(ctx);
         id
     }
 
     /// Requests progress for a stream. Returns `false` if too many of its requests wait.
     pub(crate) fn watch_progress(&mut self, ctx: &mut Ctx, stream: StreamId) -> bool {
-        let (stream, _) = &self.streams[&stream];
+        let stream = &self.streams[&stream];
         let has_room = stream.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();
         if has_room {
             stream.send(WatchCommand::Progress);
@@ -220,8 +217,7 @@ impl RunningNode {
 
     /// Returns the responses that wait for a client.
     pub(crate) fn watch_take(&mut self, ctx: &mut Ctx, stream: StreamId) -> Vec<Response> {
-        let (stream, _) =
-            self.streams.get_mut(&stream).expect("the client has not closed the stream");
+        let stream = self.streams.get_mut(&stream).expect("the client has not closed the stream");
         let (mut taken, mut cx) = (Vec::new(), Context::from_waker(Waker::noop()));
         while let Poll::Ready(Some(response)) = stream.poll_next(&mut cx) {
             taken.push(response);
@@ -230,7 +226,7 @@ impl RunningNode {
         taken
     }
 
-    /// Returns whether a stream is open. The member closes those of slow readers.
+    /// Returns whether a stream is open.
     pub(crate) fn has_stream(&self, stream: StreamId) -> bool {
         self.streams.contains_key(&stream)
     }

@@ -14,7 +14,10 @@ fn frame(kind: u8, flags: u8, length: usize) -> Vec<u8> {
 }
 
 fn untrusted() -> Admission {
-    Admission::new(&Arc::new(AdmissionControl::new(100, Duration::ZERO)), "")
+    Admission::new(
+        &Arc::new(AdmissionControl::new(Arc::default(), 100, std::time::Duration::ZERO)),
+        "",
+    )
 }
 
 #[test]
@@ -24,9 +27,9 @@ fn headers_are_counted_as_they_unpack() {
     frames.count_frames(&[0; PREFACE_BYTES], &ticket).expect("the preface");
     let bomb = frame(HEADERS, 4, 2_000);
     let each = mainstay_types::limits::UNTRUSTED_HEADERS_FACTOR * 2_000;
-    let fits = mainstay_types::limits::UNTRUSTED_BYTES_MAX / each;
+    let fits = (64 << 20) / each;
     let may_be_read =
-        || ticket.poll_read(&Context::from_waker(std::task::Waker::noop())).is_ready();
+        || ticket.poll_read(&mut Context::from_waker(std::task::Waker::noop())).is_ready();
     let mut bombs = 0;
     while may_be_read() {
         frames.count_frames(&bomb, &ticket).expect("a frame");

@@ -5,16 +5,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::HeaderMap;
-use mainstay_connections::{Admission, CancelToken, MessageReservation};
+use mainstay_connections::{Admission, MessageReservation, too_large, too_many_calls};
 use mainstay_driver::WatchClient;
-use mainstay_grpc::method::Method;
+use mainstay_grpc::method::{Kind, Method, Rpc};
 use mainstay_grpc::{Status, errors};
 use mainstay_insight::Insight;
-use mainstay_protection::Limit;
+use mainstay_protection::memory::{Account, Client, Reservation};
+use mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX;
 
 use super::pieces::ResponsePieces;
-use super::response_budget::ResponseReservation;
 
 /// The client at the other end of a connection.
 #[derive(Debug, Default)]
@@ -26,10 +27,8 @@ pub struct ClientConn {
     /// Common name of the client's certificate. `None` unless `--client-cert-auth` makes the common
     /// name a user name.
     pub common_name: Option<String>,
-    /// Closes the connection.
-    pub(crate) cancel: CancelToken,
-    /// Limits of the connection. `None` for a client inside the server.
-    pub(crate) admission: Option<Rc<Admission>>,
+    /// The memory and the trust of the connection.
+    pub(crate) admission: Rc<Admission>,
     /// The user of the last call, and the name under which it is counted.
     pub(crate) name: RefCell<Option<(String, Arc<str>)>>,
 }
@@ -45,19 +44,38 @@ impl ClientConn {
         Arc::clone(last.as_ref().map_or(insight.other_clients(), |(_, name)| name))
     }
 
-    /// Ends the limits for untrusted connections, because the client has proved who it is.
-    pub(crate) fn mark_trusted(&self) {
-        self.admission.iter().for_each(|admission| admission.mark_trusted());
-    }
-
-    pub(crate) fn is_trusted(&self) -> bool {
-        self.admission.as_ref().is_none_or(|admission| admission.is_trusted())
-    }
-
     /// Returns an empty reservation for the messages of one call.
     pub(crate) fn reservation(&self) -> MessageReservation {
-        self.admission.clone().map(MessageReservation::new).unwrap_or_default()
+        MessageReservation::new(&self.admission)
     }
+
+    /// Returns the holder of the connection's memory.
+    pub(crate) fn memory(&self) -> &Client {
+        self.admission.client()
+    }
+
+    /// Returns a response that is built, and stays counted until the client has read it. Its
+    /// `reservation` gets the real size.
+    pub(crate) fn unread(&self, response: Bytes, reservation: Option<Reservation>) -> Bytes {
+        if response.len() <= SMALL_MESSAGE_BYTES_MAX {
+            return response;
+        }
+        let mut reservation =
+            reservation.unwrap_or_else(|| self.memory().count(Account::Responses, 0));
+        reservation.resize(response.len());
+        reservation.set_awaited(true);
+        reservation.attach(response)
+    }
+}
+
+/// The form in which a client gets its responses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    Grpc,
+    /// JSON in a body of HTTP.
+    Json,
+    /// Whole messages that are converted: for a websocket, the v2 API, locks and elections.
+    Converted,
 }
 
 /// A call being served.
@@ -72,26 +90,104 @@ pub struct Call {
     pub timeout: Option<Duration>,
     /// Whether a unary call is executed even while the audit log is full. Its record follows.
     pub(crate) is_urgent: bool,
-    /// Memory reserved for the response, held until the response is sent.
-    pub(crate) reservation: Cell<Option<ResponseReservation>>,
-    /// Takes the rest of a large response. `None` if the protocol needs whole responses.
-    pub(crate) pieces: Option<RefCell<Option<ResponsePieces>>>,
+    pub(crate) protocol: Protocol,
+    /// Memory reserved for the response.
+    pub(crate) reservation: Cell<Option<Reservation>>,
+    /// Takes the rest of a large response.
+    pub(crate) pieces: RefCell<Option<ResponsePieces>>,
 }
 
 impl Call {
+    /// Makes a call without a timeout.
+    pub(crate) fn new(
+        method: &'static Method,
+        metadata: HeaderMap,
+        client: &Rc<ClientConn>,
+        protocol: Protocol,
+    ) -> Call {
+        let (client, (reservation, pieces)) = (Rc::clone(client), Default::default());
+        Call {
+            method,
+            metadata,
+            client,
+            timeout: None,
+            is_urgent: false,
+            protocol,
+            reservation,
+            pieces,
+        }
+    }
+
     /// Returns the client of a watch stream, with its `name` for reports.
-    pub(crate) fn watch_client(&self, name: Arc<str>) -> Arc<dyn WatchClient> {
-        // A protocol needs whole responses because it converts them.
-        let needs_copies = self.pieces.is_none();
-        let (address, cancel) = (self.client.address.clone(), self.client.cancel.clone());
-        Arc::new(WatchConnection { name, address, cancel, needs_copies })
+    pub(crate) fn watch_client(&self, name: Arc<str>) -> WatchClient {
+        let (memory, needs_copies) =
+            (self.client.memory().clone(), self.protocol != Protocol::Grpc);
+        WatchClient { name: Some(name), memory, needs_copies }
+    }
+
+    /// Returns the only request of the call. That of a call which may last for days moves to the
+    /// account of open calls, so that no other request waits for it.
+    ///
+    /// # Errors
+    /// That account is full.
+    pub(crate) fn keep(&self, request: Bytes) -> Result<Bytes, Status> {
+        let lasts =
+            self.method.kind != Kind::Unary || matches!(self.method.rpc, Rpc::Lock | Rpc::Campaign);
+        if !lasts || request.len() <= SMALL_MESSAGE_BYTES_MAX {
+            return Ok(request);
+        }
+        let memory = self.client.memory();
+        let reservation = memory.try_reserve(Account::Calls, 2 * request.len());
+        Ok(reservation
+            .ok_or_else(|| too_many_calls(memory))?
+            .attach(Bytes::copy_from_slice(&request)))
+    }
+
+    /// Returns the memory in which a response is built from rows of `bytes`: the rows, the message,
+    /// and its conversion.
+    pub(crate) fn memory_for(&self, bytes: usize) -> usize {
+        bytes.saturating_mul(if self.protocol == Protocol::Grpc { 2 } else { 4 })
+    }
+
+    /// Waits until `bytes` are reserved for the response, instead of earlier ones. A small response
+    /// needs none.
+    ///
+    /// # Errors
+    /// They can never fit.
+    pub(crate) async fn reserve(&self, bytes: usize) -> Result<(), Status> {
+        if !self.try_reserve(bytes) {
+            // Boxed, because the future of every call would have this size.
+            let wait = Box::pin(self.client.memory().reserve(Account::Responses, bytes));
+            self.reservation.set(Some(wait.await.map_err(too_large)?));
+        }
+        Ok(())
+    }
+
+    /// Like [`Call::reserve`], but returns `false` instead of waiting.
+    pub(crate) fn try_reserve(&self, bytes: usize) -> bool {
+        self.reservation.take();
+        if bytes <= self.memory_for(SMALL_MESSAGE_BYTES_MAX) {
+            return true;
+        }
+        let reservation = self.client.memory().try_reserve(Account::Responses, bytes);
+        reservation.map(|it| self.reservation.set(Some(it))).is_some()
+    }
+
+    /// Returns whether a response of `bytes`, which may be larger than its estimate, has room.
+    pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
+        if bytes <= SMALL_MESSAGE_BYTES_MAX {
+            return true;
+        }
+        let empty = || self.client.memory().count(Account::Responses, 0);
+        let mut reservation = self.reservation.take().unwrap_or_else(empty);
+        let has_room = bytes <= reservation.bytes() || reservation.try_resize(bytes);
+        self.reservation.set(Some(reservation));
+        has_room
     }
 
     /// Returns the length of the pieces that follow the response.
     pub(crate) fn bytes_in_pieces(&self) -> usize {
-        let bytes =
-            |slot: &RefCell<Option<ResponsePieces>>| Some(slot.borrow().as_ref()?.bytes_left());
-        self.pieces.as_ref().and_then(bytes).unwrap_or(0)
+        self.pieces.borrow().as_ref().map_or(0, ResponsePieces::bytes_left)
     }
 
     /// Returns whether the client prefers an error to a response while there is no leader
@@ -126,35 +222,5 @@ impl Call {
         let Some(value) = self.metadata.get("client-api-version") else { return Ok("unknown") };
         std::str::from_utf8(value.as_bytes())
             .map_err(|_| errors::INVALID_CLIENT_API_VERSION.status())
-    }
-}
-
-/// The connection of a watch stream, as the watch thread sees it.
-#[derive(Debug)]
-struct WatchConnection {
-    name: Arc<str>,
-    address: String,
-    cancel: CancelToken,
-    needs_copies: bool,
-}
-
-impl WatchClient for WatchConnection {
-    fn name(&self) -> Arc<str> {
-        Arc::clone(&self.name)
-    }
-
-    fn needs_copies(&self) -> bool {
-        self.needs_copies
-    }
-
-    fn written_bytes(&self) -> u64 {
-        self.cancel.written()
-    }
-
-    fn disconnect(&self) {
-        if !self.cancel.is_cancelled() {
-            self.cancel.cancel();
-            Limit::WatchResponses.refuse(&self.address);
-        }
     }
 }

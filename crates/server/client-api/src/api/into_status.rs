@@ -24,12 +24,6 @@ fn unnamed(error: &impl std::error::Error) -> Status {
     Status::new(Code::Unknown, error.to_string())
 }
 
-impl IntoStatus for mainstay_connections::TooManyMessages {
-    fn into_status(self) -> Status {
-        Status::new(Code::ResourceExhausted, self.to_string())
-    }
-}
-
 impl IntoStatus for AuthError {
     fn into_status(self) -> Status {
         let named = match self {

@@ -5,10 +5,32 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use mainstay_grpc::Status;
-use tokio::sync::mpsc;
+use mainstay_protection::memory::Reservation;
+use tokio::sync::{Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::response_budget::ResponseReservation;
+/// Most pieces that are built at the same time. They overtake other reads, so they must not occupy
+/// all threads of the read pool.
+const PIECE_BUILDS_MAX: usize = 4;
+
+/// Permits of all shards for long work, which leave a core to small requests.
+#[derive(Clone)]
+pub(crate) struct BuildPermits {
+    pub(crate) responses: Arc<Semaphore>,
+    /// Pieces would otherwise wait for a whole response each.
+    pub(crate) pieces: Arc<Semaphore>,
+    /// One report waits for the background thread, which also reads each piece of a snapshot.
+    pub(crate) reports: Arc<Semaphore>,
+}
+
+impl Default for BuildPermits {
+    fn default() -> BuildPermits {
+        let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1).max(1);
+        let [responses, pieces, reports] =
+            [cores, cores.min(PIECE_BUILDS_MAX), 1].map(|count| Arc::new(Semaphore::new(count)));
+        BuildPermits { responses, pieces, reports }
+    }
+}
 
 /// Takes the pieces of a response in order, or the error that ends it.
 pub(crate) type PieceSender = mpsc::Sender<Result<Bytes, Status>>;
@@ -16,7 +38,7 @@ pub(crate) type PieceSender = mpsc::Sender<Result<Bytes, Status>>;
 /// The unsent pieces of a message. Dropping them ends the task that reads them.
 pub(crate) struct ResponsePieces {
     bytes_left: usize,
-    reservation: Arc<ResponseReservation>,
+    reservation: Arc<Reservation>,
     receiver: mpsc::Receiver<Result<Bytes, Status>>,
     _task: AbortOnDropHandle<()>,
 }
@@ -25,16 +47,12 @@ impl ResponsePieces {
     /// Starts a task that has to send `bytes` in all. One piece may wait for the connection.
     pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
         bytes: usize,
-        reservation: Arc<ResponseReservation>,
+        reservation: Arc<Reservation>,
         task: impl FnOnce(PieceSender) -> F,
     ) -> ResponsePieces {
         let (sender, receiver) = mpsc::channel(1);
         let task = AbortOnDropHandle::new(tokio::task::spawn_local(task(sender)));
         ResponsePieces { bytes_left: bytes, reservation, receiver, _task: task }
-    }
-
-    pub(crate) fn reservation(&self) -> Arc<ResponseReservation> {
-        Arc::clone(&self.reservation)
     }
 
     pub(crate) fn bytes_left(&self) -> usize {
@@ -57,6 +75,6 @@ impl ResponsePieces {
             )));
         };
         self.bytes_left -= piece.len();
-        Poll::Ready(Ok(Some(piece)))
+        Poll::Ready(Ok(Some(super::bytes_with_source(piece, Arc::clone(&self.reservation)))))
     }
 }

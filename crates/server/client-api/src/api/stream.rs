@@ -15,8 +15,6 @@ use bytes::Bytes;
 use mainstay_grpc::Status;
 use mainstay_watch::Tail;
 
-use super::response_budget::ResponseReservation;
-
 /// The request messages of a call, in order.
 pub trait RequestMessages: 'static {
     /// Returns the next message, or `None` once the client has closed its side. The call itself
@@ -29,20 +27,20 @@ pub trait RequestMessages: 'static {
     fn next(&mut self) -> impl Future<Output = Option<Result<Bytes, Status>>> {
         poll_fn(|cx| self.poll_next(cx))
     }
+}
 
-    /// Returns the length of a message that was read ahead, and that no other limit counts.
-    fn buffered_bytes(&self) -> usize {
-        0
+impl<B> RequestMessages for mainstay_connections::Messages<B>
+where
+    B: http_body::Body<Data = Bytes> + Unpin + 'static,
+{
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+        mainstay_connections::Messages::poll_next(self, cx).map(Result::transpose)
     }
 }
 
 impl<R: RequestMessages> RequestMessages for Box<R> {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         R::poll_next(self, cx)
-    }
-
-    fn buffered_bytes(&self) -> usize {
-        R::buffered_bytes(self)
     }
 }
 
@@ -56,34 +54,8 @@ pub trait ResponseSink: 'static {
     /// If the future is dropped before it is ready, nothing is sent.
     fn send_parts(&mut self, head: Bytes, tail: Tail) -> impl Future<Output = ()>;
 
-    /// Sends one message, whose memory stays reserved until its last byte is written.
-    #[expect(private_interfaces, reason = "only this crate has a budget")]
-    fn send_reserved(
-        &mut self,
-        message: Bytes,
-        reservation: Option<ResponseReservation>,
-    ) -> impl Future<Output = ()> {
-        async move {
-            self.send(message).await;
-            drop(reservation);
-        }
-    }
-
     /// Sends one message.
     fn send(&mut self, message: Bytes) -> impl Future<Output = ()> {
         self.send_parts(message, Tail::default())
     }
-}
-
-/// Returns `copy` as bytes that keep `source` alive, and so its memory reservation.
-pub(crate) fn bytes_with_source(copy: impl Into<Bytes>, source: impl Send + 'static) -> Bytes {
-    struct WithSource<S>(Bytes, S);
-
-    impl<S> AsRef<[u8]> for WithSource<S> {
-        fn as_ref(&self) -> &[u8] {
-            &self.0
-        }
-    }
-
-    Bytes::from_owner(WithSource(copy.into(), source))
 }

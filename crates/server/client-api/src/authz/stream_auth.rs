@@ -121,14 +121,8 @@ impl<M: MemberApi> WatchAuthorizer for StreamAuth<M> {
         seen.map(drop).map_err(|(status, _)| cancel_reason(&status))
     }
 
-    fn client(&self) -> Option<Arc<dyn WatchClient>> {
+    fn client(&self) -> Option<WatchClient> {
         Some(self.call.watch_client(Arc::clone(&self.client)))
-    }
-
-    fn needs_recheck(&self) -> bool {
-        // A stream with a user outlives a time without authentication. Other streams end when
-        // authentication is turned on.
-        self.member.auth_enabled() || !self.caller.identity().user.is_empty()
     }
 }
 

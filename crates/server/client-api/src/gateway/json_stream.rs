@@ -3,12 +3,14 @@
 use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
 
+use bytes::Bytes;
 use http::StatusCode;
 use mainstay_grpc::{Code, Status};
 use mainstay_json as json;
 use mainstay_proto::reflect::MessageDescriptor;
 
 use super::http_status;
+use crate::api::{ResponsePieces, bytes_with_source};
 use crate::grpc::{Frame, HandlerOutput, Lines, Streaming};
 
 /// The lines of a streaming call: `{"result":…}` for each message, and `{"error":…}` as the last
@@ -66,6 +68,59 @@ impl Lines for JsonStream {
 
     fn has_ended(&self) -> bool {
         self.ended
+    }
+}
+
+/// The JSON of a range response that is read in pieces. After an error the JSON stays incomplete.
+pub(crate) struct JsonPieces {
+    /// The object with the header, without its end.
+    start: Option<Bytes>,
+    pieces: Option<ResponsePieces>,
+    descriptor: MessageDescriptor,
+    has_pairs: bool,
+}
+
+impl JsonPieces {
+    /// At least one of the `pieces` has pairs, and the last one has the count.
+    pub(crate) fn new(
+        start: Bytes,
+        pieces: ResponsePieces,
+        descriptor: MessageDescriptor,
+    ) -> JsonPieces {
+        let start = Some(start.slice(..start.len() - "}".len()));
+        JsonPieces { start, pieces: Some(pieces), descriptor, has_pairs: false }
+    }
+
+    fn convert(&mut self, piece: Bytes) -> Option<Bytes> {
+        const PAIRS: &[u8] = b"{\"kvs\":[";
+        let mut text = Vec::with_capacity(piece.len() * 3 / 2);
+        json::write(&self.descriptor, &piece, &mut text).ok()?;
+        if text.starts_with(PAIRS) {
+            text.truncate(text.len() - "]}".len());
+            let opening =
+                if std::mem::replace(&mut self.has_pairs, true) { PAIRS.len() } else { 1 };
+            text.splice(..opening, *b",");
+        } else {
+            text.splice(..1, *b"],");
+        }
+        Some(bytes_with_source(text, piece))
+    }
+}
+
+impl Lines for JsonPieces {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
+        let text = match (self.start.take(), &mut self.pieces) {
+            (None, Some(pieces)) => {
+                ready!(pieces.poll_next(cx)).ok().flatten().and_then(|it| self.convert(it))
+            }
+            (start, _) => start,
+        };
+        self.pieces.take_if(|_| text.is_none());
+        Poll::Ready(text.map(Frame::plain))
+    }
+
+    fn has_ended(&self) -> bool {
+        self.pieces.is_none()
     }
 }
 

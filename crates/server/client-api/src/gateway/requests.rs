@@ -13,9 +13,9 @@ use mainstay_grpc::{Code, Status};
 use mainstay_json::{NextObject, ObjectSplitter, ReadError, read};
 use mainstay_protection::Limit;
 use mainstay_proto::reflect::MessageDescriptor;
-use mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX;
+use mainstay_types::limits::UNKNOWN_LENGTH_BYTES_MAX;
 
-use crate::api::{IntoStatus, RequestMessages};
+use crate::api::RequestMessages;
 use crate::metrics::grpc::GrpcCounters;
 
 /// Limits for request bodies.
@@ -47,7 +47,8 @@ impl BodyLimits {
 /// Returns the length to reserve for a text of unknown length, of which `received` bytes have
 /// arrived. A text that is not small may be as long as `max`.
 pub(crate) fn unknown_length(received: usize, max: usize) -> usize {
-    if received > SMALL_MESSAGE_BYTES_MAX { max } else { received }
+    const SMALL_TEXT_BYTES_MAX: usize = 16 << 10;
+    if received > SMALL_TEXT_BYTES_MAX { max.min(UNKNOWN_LENGTH_BYTES_MAX) } else { 0 }
 }
 
 fn too_long(len: usize, max: usize) -> Status {
@@ -94,9 +95,10 @@ pub(crate) async fn read_single<B: Body<Data = Bytes> + Unpin>(
     let (mut object, mut total) = (None, 0);
     while whole || object.is_none() {
         let length = if announced > 0 { announced } else { unknown_length(total, bounds.text) };
-        held.reserve(length).await.map_err(IntoStatus::into_status)?;
+        held.reserve(length).await?;
         let Some(piece) = next_chunk(&mut body).await? else { break };
         total += piece.len();
+        held.count_received(piece.len());
         if total > bounds.text {
             return Err(too_long(total, bounds.text));
         }
@@ -113,9 +115,8 @@ pub(crate) async fn read_single<B: Body<Data = Bytes> + Unpin>(
             }
         }
     }
-    held.finish();
     match object {
-        Some(object) => bounds.message(descriptor, &object),
+        Some(object) => bounds.message(descriptor, &object).map(|it| held.finish(it)),
         None if values.buffered_bytes() > 0 => {
             Err(Status::new(Code::InvalidArgument, "unexpected EOF"))
         }
@@ -167,8 +168,8 @@ impl<B> JsonRequests<B> {
                 return None;
             }
         };
-        self.reservation.finish();
         let message = self.limits.message(&self.descriptor, &object);
+        let message = message.map(|it| self.reservation.finish(it));
         if let Ok(message) = &message {
             self.counters.received(self.method, message.len());
         }
@@ -180,6 +181,7 @@ impl<B> JsonRequests<B> {
         if total > self.limits.text {
             return Err(too_long(total, self.limits.text));
         }
+        self.reservation.count_received(piece.len());
         self.values.add(piece);
         Ok(())
     }
@@ -198,7 +200,7 @@ impl<B: Body<Data = Bytes> + Unpin + 'static> RequestMessages for JsonRequests<B
                 return Poll::Ready(None);
             };
             let length = unknown_length(self.values.buffered_bytes(), self.limits.text);
-            ready!(self.reservation.poll_reserve(length, cx)).map_err(IntoStatus::into_status)?;
+            ready!(self.reservation.poll_reserve(length, cx))?;
             match ready!(Pin::new(body).poll_frame(cx)) {
                 None => self.body = None,
                 Some(Err(_)) => return Poll::Ready(Some(Err(cancelled()))),

@@ -32,6 +32,7 @@ use tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 use super::metadata::gateway_metadata;
 use super::requests::unknown_length;
 use super::{Gateway, StartedCall, call, json_stream, route};
+use crate::api::Protocol;
 use crate::grpc::{Body, Service};
 use crate::http::request::HttpRequest;
 use crate::http::response::error;
@@ -68,7 +69,10 @@ pub(super) fn upgrade<S: Service>(
     let subprotocol = headers.get(SEC_WEBSOCKET_PROTOCOL);
     let bearer = subprotocol.is_some_and(|value| value.as_bytes().starts_with(b"Bearer"));
     let made = route(&path, &Verb::POST).and_then(|route| {
-        Ok((route.clone(), call(&route, &HeaderMap::new(), metadata(headers), &asked.client)?))
+        Ok((
+            route.clone(),
+            call(&route, &HeaderMap::new(), metadata(headers), &asked.client, Protocol::Converted)?,
+        ))
     });
     let (gateway, max) = (gateway.clone(), gateway.limits.text);
     let held = asked.client.reservation();
@@ -140,7 +144,7 @@ async fn serve(
     let ended = async {
         let mut many = match socket.run_with_input(feed, begun).await? {
             Ok(StartedCall::Stream(lines)) => lines,
-            Ok(StartedCall::Unary(text, _keep)) => return socket.send(&text[..]).await,
+            Ok(StartedCall::Unary(text, _)) => return socket.send(&text[..]).await,
             Err(status) => {
                 let mut text = Vec::new();
                 json_stream::write_error(&status, &mut text);
@@ -221,10 +225,7 @@ impl WebSocket {
         loop {
             self.flush().await?;
             match frames::decode(&mut self.protocol) {
-                Decoded::Message(message) => {
-                    self.reservation.finish();
-                    return Ok(message);
-                }
+                Decoded::Message(message) => return Ok(self.reservation.finish(message)),
                 Decoded::Control => continue,
                 Decoded::Closed => return self.flush().await.and(Err(SessionEnd::Closed)),
                 Decoded::Refused(code) => return Err(SessionEnd::Failed(code)),
@@ -235,8 +236,9 @@ impl WebSocket {
             let reserved = self.reservation.reserve(length).await;
             reserved.map_err(|_| SessionEnd::Failed(CloseCode::Again))?;
             buffers.inbox.reserve(frames::READ_BYTES);
-            if self.io.read_buf(&mut buffers.inbox).await? == 0 {
-                return Err(SessionEnd::Disconnected);
+            match self.io.read_buf(&mut buffers.inbox).await? {
+                0 => return Err(SessionEnd::Disconnected),
+                count => self.reservation.count_received(count),
             }
         }
     }

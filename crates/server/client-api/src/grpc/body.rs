@@ -21,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::frame::Frame;
 use super::unsent::{UnsentBytes, UnsentReservation};
-use crate::api::{ResponsePieces, ResponseReservation, ResponseSink};
+use crate::api::{ResponsePieces, ResponseSink};
 use crate::metrics::grpc::CallMetrics;
 
 /// The body of any response that this server gives.
@@ -111,7 +111,7 @@ fn poll_piece(
 ) -> Poll<Option<HttpFrame<Frame>>> {
     let Some(unsent) = pieces else { return Poll::Ready(None) };
     Poll::Ready(Some(match std::task::ready!(unsent.poll_next(cx)) {
-        Ok(Some(bytes)) => HttpFrame::data(Frame::piece(bytes, unsent.reservation())),
+        Ok(Some(bytes)) => HttpFrame::data(Frame::plain(bytes)),
         end => {
             *pieces = None;
             HttpFrame::trailers(trailers(&end.map(drop)))
@@ -235,14 +235,6 @@ impl ResponseSink for Sink {
     async fn send_parts(&mut self, head: Bytes, tail: Tail) {
         poll_fn(|cx| self.unsent_bytes.poll_capacity(cx)).await;
         self.queue.borrow_mut().push(head, tail, &self.unsent_bytes);
-    }
-
-    async fn send_reserved(&mut self, message: Bytes, reservation: Option<ResponseReservation>) {
-        self.send(message).await;
-        let mut queue = self.queue.borrow_mut();
-        queue.close();
-        let frame = queue.frames.pop_back().map(|frame| frame.with_reservation(reservation));
-        queue.frames.extend(frame);
     }
 }
 
@@ -375,19 +367,6 @@ mod tests {
         assert_eq!(all.iter().map(Vec::len).collect::<Vec<_>>(), [2_025, 2_054, 25]);
         assert_eq!(alone.len(), lengths.len());
         assert_eq!(all.concat(), alone.concat());
-    }
-
-    #[tokio::test]
-    async fn an_unread_message_keeps_its_reservation() {
-        let ((mut sink, receiver), budget) =
-            (ResponseReceiver::new(), crate::api::ResponseBudget::default());
-        let (cancel, all) = (Default::default(), mainstay_types::limits::LARGE_RESPONSES_BYTES_MAX);
-        sink.send_reserved("chunk".into(), budget.reserve(all, &cancel).await).await;
-        let is_free =
-            || futures_util::FutureExt::now_or_never(budget.reserve(all, &cancel)).is_some();
-        assert!(!is_free());
-        drop(receiver.0.borrow_mut().pop());
-        assert!(is_free());
     }
 
     #[tokio::test]

@@ -1,14 +1,12 @@
 //! One piece of a response body.
 
 use std::io::IoSlice;
-use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use mainstay_grpc::{PREFIX_BYTES, prefix};
 use mainstay_watch::Tail;
 
 use super::unsent::UnsentReservation;
-use crate::api::ResponseReservation;
 
 /// Up to three parts that are sent in one DATA frame: gRPC's prefix, the head of a message, and its
 /// shared tail.
@@ -19,8 +17,6 @@ pub(crate) struct Frame {
     prefix_sent: usize,
     head: Bytes,
     tail: Tail,
-    /// Memory reservation, returned after the last byte.
-    reservation: Option<Arc<ResponseReservation>>,
     /// Counts the frame as unsent until its last byte is written.
     #[expect(dead_code, reason = "dropped with the frame")]
     unsent: Option<UnsentReservation>,
@@ -37,17 +33,6 @@ impl Frame {
         Frame { prefix: prefix(head.len() + tail.remaining()), head, tail, ..Frame::default() }
     }
 
-    /// Attaches a memory reservation.
-    pub(crate) fn with_reservation(self, keep: Option<ResponseReservation>) -> Frame {
-        keep.iter().for_each(ResponseReservation::begin_counting);
-        Frame { reservation: keep.map(Arc::new), ..self }
-    }
-
-    /// Makes the frame of a piece, which shares the reservation of its message.
-    pub(crate) fn piece(bytes: Bytes, reservation: Arc<ResponseReservation>) -> Frame {
-        Frame { reservation: Some(reservation), ..Frame::plain(bytes) }
-    }
-
     /// Counts the frame among the unsent bytes of its call.
     pub(crate) fn with_unsent(self, part: UnsentReservation) -> Frame {
         Frame { unsent: Some(part), ..self }
@@ -60,8 +45,10 @@ impl Frame {
         mut self,
         convert: impl FnOnce(&[u8]) -> Result<Vec<u8>, E>,
     ) -> Result<Frame, E> {
+        let source = self.head.clone();
         let mut message = (&mut self.head).chain(&mut self.tail);
-        let head = convert(&message.copy_to_bytes(message.remaining()))?.into();
+        let copy = convert(&message.copy_to_bytes(message.remaining()))?;
+        let head = crate::api::bytes_with_source(copy, source);
         Ok(Frame { prefix_sent: PREFIX_BYTES, head, ..self })
     }
 }
@@ -95,7 +82,6 @@ impl Buf for Frame {
     }
 
     fn advance(&mut self, mut count: usize) {
-        self.reservation.iter().for_each(|it| it.count_sent(count));
         let prefix = count.min(PREFIX_BYTES - self.prefix_sent);
         self.prefix_sent += prefix;
         count -= prefix;

@@ -1,6 +1,5 @@
 //! Serves one gRPC request, from its headers to its trailers.
 
-use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -11,16 +10,15 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Method as Verb, Request, Response, StatusCode};
-use mainstay_connections::ReadPause;
+use mainstay_connections::Messages;
 use mainstay_grpc::method::{Kind, Method, Rpc, route};
 use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, prefix, trailers};
 use mainstay_types::limits::RESPONSE_BYTES_MAX;
 
 use super::body::{Body, ResponseReceiver, Streaming};
 use super::frame::Frame;
-use super::messages::Messages;
 use super::{Service, timeout};
-use crate::api::{Call, ClientConn, RequestMessages};
+use crate::api::{Call, ClientConn, Protocol, RequestMessages};
 use crate::metrics::grpc::{CallMetrics, GrpcCounters};
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -69,26 +67,17 @@ where
         Ok(admitted) => admitted,
         Err((http, status)) => return error_response(http, &status),
     };
-    let call = Call {
-        method,
-        metadata: parts.headers,
-        client: Rc::clone(peer),
-        timeout,
-        is_urgent: false,
-        reservation: Cell::default(),
-        pieces: Some(RefCell::default()),
-    };
-    let mut messages = Messages::new(body, encoding, message_bytes, peer.reservation());
-    if method.kind != Kind::Unary {
-        messages.set_streaming();
-    }
+    let call = Call { timeout, ..Call::new(method, parts.headers, peer, Protocol::Grpc) };
+    // The client has reset the call, or the connection is gone.
+    let on_error = |_: &_| Status::new(Code::Canceled, "context canceled");
+    let messages = Messages::new(body, (encoding, message_bytes), peer.reservation(), on_error);
     if method.kind == Kind::BidiStream {
         // Boxed, like all futures that run a call, so that a call without a message takes little
         // memory.
         return Box::pin(stream(service.clone(), call, messages, counters)).await;
     }
-    let first = with_timeout(timeout, pin!(read_request(service, &call, &mut messages))).await;
-    match first {
+    let first = with_timeout(timeout, pin!(read_request(service, &call, messages))).await;
+    match first.map(|it| it.map(|message| call.keep(message?))) {
         Err(status) | Ok(Some(Err(status))) => error_response(StatusCode::OK, &status),
         Ok(None) => error_response(StatusCode::OK, &Status::internal("unexpected EOF")),
         Ok(Some(Ok(message))) if method.kind == Kind::ServerStream => {
@@ -110,22 +99,16 @@ where
 async fn read_request(
     service: &impl Service,
     call: &Call,
-    messages: &mut impl RequestMessages,
+    mut messages: impl RequestMessages,
 ) -> Option<Result<Bytes, Status>> {
-    let admission = call.client.admission.as_ref();
     let early = poll_fn(|cx| match messages.poll_next(cx) {
-        Poll::Pending if admission.is_some_and(|it| it.has_large_untrusted_requests()) => {
-            Poll::Ready(None)
-        }
+        Poll::Pending if call.client.admission.has_large_untrusted_requests() => Poll::Ready(None),
         message => message.map(Some),
     });
     if let Some(message) = early.await {
         return message;
     }
-    let check = async {
-        let _pause = admission.map(ReadPause::begin);
-        Box::pin(service.check_credentials(call)).await
-    };
+    let check = Box::pin(service.check_credentials(call));
     tokio::select! {
         biased;
         Err(status) = check => Some(Err(status)),
@@ -188,8 +171,8 @@ async fn unary_response<S: Service>(
     out[..PREFIX_BYTES].copy_from_slice(&prefix(len));
     call_metrics.sent(1);
     call_metrics.sent_bytes(len as u64);
-    let message = Frame::plain(out.freeze()).with_reservation(call.reservation.take());
-    respond(match call.pieces.as_ref().and_then(RefCell::take) {
+    let message = Frame::plain(call.client.unread(out.freeze(), call.reservation.take()));
+    respond(match call.pieces.take() {
         Some(pieces) => Body::Pieces(Some(message), Some(Box::new(pieces))),
         None => Body::Unary(Some(message), Some(trailers(&Ok(())))),
     })
@@ -272,14 +255,10 @@ impl RequestMessages for SingleMessage {
     fn poll_next(&mut self, _: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         Poll::Ready(self.0.take().map(Ok))
     }
-
-    fn buffered_bytes(&self) -> usize {
-        self.0.as_ref().map_or(0, Bytes::len)
-    }
 }
 
 /// Counts messages as the handler takes them.
-struct CountedMessages<B> {
+struct CountedMessages<B: http_body::Body> {
     messages: Messages<B>,
     counters: Rc<GrpcCounters>,
     method: &'static Method,
@@ -290,7 +269,7 @@ where
     B: http_body::Body<Data = Bytes> + Unpin + 'static,
 {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        let next = self.messages.poll_next(cx);
+        let next = RequestMessages::poll_next(&mut self.messages, cx);
         if let Poll::Ready(Some(Ok(message))) = &next {
             self.counters.received(self.method, message.len());
         }
@@ -319,7 +298,7 @@ fn respond(body: Body) -> Response<Body> {
 }
 
 /// Returns a response that consists of trailers only.
-fn error_response(http: StatusCode, status: &Status) -> Response<Body> {
+pub(crate) fn error_response(http: StatusCode, status: &Status) -> Response<Body> {
     let mut response = respond_with_trailers(&Err(status.clone()));
     *response.status_mut() = http;
     response

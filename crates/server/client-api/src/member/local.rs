@@ -19,7 +19,7 @@ use mainstay_driver::{
 };
 use mainstay_grpc::{Code, Status};
 use mainstay_lease::LeaseTable;
-use mainstay_mvcc::{KeyIndex, RangePieces};
+use mainstay_mvcc::{Estimate, KeyIndex, RangePieces};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use mainstay_types::limits::GRPC_OVERHEAD_BYTES;
 use mainstay_types::{KeyRange, LeaseId, MemberId, Version};
@@ -160,8 +160,8 @@ impl MemberApi for LocalMember {
         self.handle.view().count(&range) as u64
     }
 
-    fn estimated_bytes<T>(&self, _: &Authorized<T>, range: &pb::RangeRequest) -> usize {
-        usize::try_from(self.handle.view().estimated_bytes(range)).unwrap_or(usize::MAX)
+    fn estimate<T>(&self, _: &Authorized<T>, range: &pb::RangeRequest) -> Estimate {
+        self.handle.view().estimate(range)
     }
 
     fn key_index<T>(&self, _: &Authorized<T>) -> KeyIndex {
@@ -206,7 +206,6 @@ impl MemberApi for LocalMember {
             proposals_pending: self.handle.proposals_pending() as u64,
             proposals_failed: self.handle.proposals_failed(),
             leader_changes: self.handle.leader_changes(),
-            proposals_blocked_bytes: self.handle.proposals_blocked_bytes(),
             db_pending: backend.pending_bytes(),
             disk_free,
             disk_reserve,
@@ -504,8 +503,10 @@ impl MemberApi for LocalMember {
         responses: impl ResponseSink,
     ) -> impl Future<Output = Result<(), Status>> {
         let this = self.clone();
-        let link = Link { stream: self.handle.watch_stream(), handle: self.handle.clone() };
-        authorizer.client().into_iter().for_each(|client| link.stream.set_client(client));
+        let link = Link {
+            stream: self.handle.watch_stream(authorizer.client()),
+            handle: self.handle.clone(),
+        };
         let header = move || {
             let identity = this.handle.identity();
             Header {

@@ -12,12 +12,15 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
+use mainstay_connections::too_many_calls;
 use mainstay_driver::WatchCommand;
 use mainstay_failpoints::fail_delay;
 use mainstay_grpc::{Status, errors};
+use mainstay_protection::memory::{Account, Client, Reservation};
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb::{self as pb, watch_create_request::FilterType};
 use mainstay_types::KeyRange;
+use mainstay_types::limits::WATCHER_BYTES;
 use mainstay_watch::{Body, Create, Filters, Header, NO_WATCHER, Response, Tail};
 use pb::watch_request::RequestUnion;
 
@@ -74,6 +77,7 @@ pub(crate) async fn serve(
     let mut writer = Writer::default();
     let mut turns = FairPoll { responses: 0, open: true };
     let mut watched = PermittedRanges::default();
+    let memory = authorizer.client().map(|client| client.memory).unwrap_or_default();
     loop {
         match poll_fn(|cx| turns.poll(cx, &mut link, &mut authorizer, &mut requests)).await {
             StreamEvent::Changed(outcome) => {
@@ -82,7 +86,9 @@ pub(crate) async fn serve(
             }
             StreamEvent::Request(None) => turns.open = false,
             StreamEvent::Request(Some(request)) => {
-                if let Some(command) = parse_request(request?, &mut authorizer, &mut watched)? {
+                if let Some(command) =
+                    parse_request(request?, &mut authorizer, &mut watched, &memory)?
+                {
                     link.send(command);
                 }
             }
@@ -201,6 +207,8 @@ struct PermittedRanges {
 struct Range {
     key: Bytes,
     end: Bytes,
+    /// The memory of the watcher.
+    _reservation: Reservation,
 }
 
 impl PermittedRanges {
@@ -263,6 +271,7 @@ fn parse_request(
     request: Bytes,
     authorizer: &mut impl WatchAuthorizer,
     watched: &mut PermittedRanges,
+    memory: &Client,
 ) -> Result<Option<WatchCommand>, Status> {
     let request = pb::WatchRequest::decode(request).map_err(|error| {
         Status::internal(format!("grpc: failed to unmarshal the received message: {error}"))
@@ -282,12 +291,16 @@ fn parse_request(
             }
             Ok(create) => {
                 let (mut create, _) = create.into_parts();
+                let bytes = WATCHER_BYTES + create.key.len() + create.range_end.len();
+                let Some(_reservation) = memory.try_reserve(Account::Calls, bytes) else {
+                    watched.requested.push_back(None);
+                    return Ok(Some(WatchCommand::Refuse(too_many_calls(memory).message)));
+                };
                 // A slice would keep the whole request in memory as long as the watcher lives.
                 create.key = Bytes::copy_from_slice(&create.key);
                 create.range_end = Bytes::copy_from_slice(&create.range_end);
                 let (key, end) = (create.key.clone(), create.range_end.clone());
-                let range = authorizer.needs_recheck().then_some(Range { key, end });
-                watched.requested.push_back(range);
+                watched.requested.push_back(Some(Range { key, end, _reservation }));
                 WatchCommand::Create(translate_create(create))
             }
         },

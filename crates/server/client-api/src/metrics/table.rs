@@ -14,7 +14,6 @@ use mainstay_driver::stats::Stats;
 use mainstay_grpc::Code;
 use mainstay_grpc::method::{METHODS, Method};
 use mainstay_metrics::{Labels, Sample, Table, Type};
-use mainstay_protection::Limit;
 use mainstay_proto::etcdserverpb::{self as pb, AlarmMember};
 use mainstay_tls::{Expiry, ExpiryEntry};
 use mainstay_types::{ETCD_VERSION, MemberId};
@@ -39,7 +38,7 @@ pub(super) fn families<M: MemberApi>(
     features(&mut table, registry);
     requests(&mut table, registry);
     audit(&mut table, registry);
-    refusals(&mut table);
+    mainstay_connections::report_limits(&mut table, &registry.budget);
     prefix_quotas(&mut table, registry, member);
     applied(&mut table, member.stats());
     queues(&mut table, member);
@@ -141,11 +140,6 @@ fn proposals<M: MemberApi>(t: &mut Table, member: &M) {
 fn queues<M: MemberApi>(t: &mut Table, member: &M) {
     let sizes = member.sizes();
     t.gauge(
-        "mainstay_proposals_blocked_bytes",
-        "Bytes of the writes that wait because too many others are unanswered.",
-        sizes.proposals_blocked_bytes as f64,
-    );
-    t.gauge(
         "mainstay_db_pending_bytes",
         "Bytes of the rows that are applied but not in the db file.",
         sizes.db_pending as f64,
@@ -187,14 +181,6 @@ fn certificates(t: &mut Table, expiry: &Expiry) {
         "Changed certificates, keys or lists of revoked ones that could not be used: the old ones were kept.",
         expiry.failures().into_iter().map(count).collect(),
     );
-}
-
-fn refusals(t: &mut Table) {
-    let sample = |limit: &Limit| {
-        Sample::Value(vec![("reason", limit.name().to_owned())], limit.refusals() as f64)
-    };
-    let samples = Limit::ALL.iter().map(sample).collect();
-    t.add(Type::Counter, mainstay_protection::METRIC, mainstay_protection::METRIC_HELP, samples);
 }
 
 /// Empty without `--prefix-quota`. Only the operator's own prefixes become labels.

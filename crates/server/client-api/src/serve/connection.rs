@@ -10,8 +10,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use http::header::CONNECTION;
-use http::{HeaderMap, HeaderValue, Request, Response, Version};
-use hyper::body::{Body as _, Incoming};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
+use hyper::body::Incoming;
 use hyper::rt::Executor;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
@@ -19,11 +19,10 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_connections::{
     Accepted, Admission, AuthorityFilter, ClientStream, CoalescedWrites, Counted, FloodGuard,
     GoAway, InFlightCount, ListenerKind, OpenRequest, PingPolicy, PollTick, Protocol, RequestBody,
-    Shutdown, UnreadBody, WindowGate, is_raft, serve_http1,
+    Shutdown, UnreadBody, is_raft, limit_http2, serve_http1, stream_window,
 };
-use mainstay_protection::Limit;
+use mainstay_protection::memory::Budget;
 use mainstay_tls::run_until_revoked;
-use mainstay_types::limits::{CONNECTION_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
 use super::shard_context::ShardContext;
@@ -63,8 +62,7 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
         address: admission.remote().to_owned(),
         tls,
         common_name,
-        cancel: admission.cancel_token().clone(),
-        admission: Some(Rc::clone(&admission)),
+        admission: Rc::clone(&admission),
         name: Default::default(),
     });
     let context = Rc::new(ConnectionContext {
@@ -108,7 +106,8 @@ async fn run_http2<M: MemberApi>(
     io: ClientStream,
 ) -> hyper::Result<()> {
     let shutdown = context.shard.shutdown.clone();
-    let builder = http2_builder(&context.shard);
+    let budget = context.admission.client().budget();
+    let (builder, window) = (http2_builder(&context.shard, budget), stream_window(budget));
     let goaway = GoAway::default();
     // grpc-go limits pings only on connections that it serves itself. Encrypted connections that
     // also serve HTTP belong to Go's HTTP server, which has no limit.
@@ -124,8 +123,8 @@ async fn run_http2<M: MemberApi>(
     let guarded = FloodGuard::http2(io, Rc::clone(&admission), tick.clone(), pings);
     // Boxed, because hyper and tokio move the future of a call four times before its first poll.
     let service = service_fn(move |request| Box::pin(http2_request(Rc::clone(&context), request)));
-    let mut writes = CoalescedWrites::new(AuthorityFilter::new(guarded));
-    let io = TokioIo::new(WindowGate::new(writes.clone(), Rc::clone(&admission)));
+    let mut writes = CoalescedWrites::new(AuthorityFilter::new(guarded), window);
+    let io = TokioIo::new(writes.clone());
     let outcome = {
         let connection = pin!(builder.serve_connection(io, service));
         drive(connection, &writes, &tick, &shutdown).await
@@ -172,7 +171,7 @@ async fn run_http1<M: MemberApi>(
     let service = service_fn(move |request| {
         Box::pin(http1_request(Rc::clone(&context), Some(slot.clone()), request))
     });
-    let writes = CoalescedWrites::new(guarded);
+    let writes = CoalescedWrites::new(guarded, stream_window(admission.client().budget()));
     let ended = serve_http1(writes.clone(), service, header_timeout, idles, async |connection| {
         drive(connection, &writes, &PollTick::default(), &shutdown).await
     });
@@ -186,7 +185,6 @@ async fn run_http1<M: MemberApi>(
         }
         Some(session) => {
             if let Some(io) = io.into_inner() {
-                admission.set_exempt(true);
                 session(Box::new(io), read).await;
             }
         }
@@ -238,8 +236,15 @@ async fn http2_request<M: MemberApi>(
     context: Rc<ConnectionContext<M>>,
     request: Request<Incoming>,
 ) -> Result<Response<Counted<Body>>, Infallible> {
-    let open = OpenRequest::begin(&context.admission);
-    context.admission.settle_headers(request.headers());
+    let proves_access = context.begin_request(request.headers());
+    let open = match OpenRequest::begin(&context.admission, &request) {
+        Ok(open) => Some(open),
+        Err(status) => {
+            let is_grpc = grpc::is_grpc(request.headers());
+            let code = if is_grpc { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+            return Ok(grpc::error_response(code, &status).map(|body| Counted::new(body, None)));
+        }
+    };
     let shard = &context.shard;
     let grpc = match context.listener {
         // Without TLS, all HTTP/2 requests are gRPC, as behind etcd's connection multiplexer.
@@ -248,7 +253,6 @@ async fn http2_request<M: MemberApi>(
         ListenerKind::ClientHttp | ListenerKind::Metrics | ListenerKind::Peer => false,
     };
     if grpc {
-        let proves_access = context.begin_request(request.headers());
         let call = context.calls.enter();
         // With TLS gRPC is a part of etcd's HTTP server, which needs no name.
         let needs_name = !context.client.tls || context.listener == ListenerKind::ClientGrpc;
@@ -279,12 +283,9 @@ async fn http1_request<M: MemberApi>(
     upgrade: Option<Upgrade>,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, Infallible> {
-    let _open = OpenRequest::begin(&context.admission);
     let proves_access = context.begin_request(request.headers());
-    if request.body().is_end_stream() {
-        context.admission.park();
-    }
     let one_at_a_time = request.version() < Version::HTTP_2;
+    let _open = one_at_a_time.then(|| OpenRequest::begin(&context.admission, &request));
     let unread = UnreadBody::default();
     let mut response = handle_http(&context, upgrade, request, &unread).await;
     if one_at_a_time {
@@ -323,20 +324,16 @@ async fn handle_http<M: MemberApi>(
     crate::http::handle(&context.shard.http, request).await
 }
 
-fn http2_builder<M: MemberApi>(shard: &ShardContext<M>) -> http2::Builder<LocalExecutor> {
+fn http2_builder<M: MemberApi>(
+    shard: &ShardContext<M>,
+    budget: &Budget,
+) -> http2::Builder<LocalExecutor> {
     let mut builder = http2::Builder::new(LocalExecutor);
     let keepalive = shard.keepalive;
+    limit_http2(&mut builder, budget, shard.max_concurrent_streams);
     builder
         .timer(TokioTimer::new())
         .auto_date_header(false)
-        .max_concurrent_streams(match shard.max_concurrent_streams {
-            u32::MAX => STREAMS_PER_CONNECTION_MAX,
-            chosen => chosen,
-        })
-        // A pause of the member makes honest clients reset many calls. `FloodGuard` bounds a turn.
-        .max_pending_accept_reset_streams(STREAMS_PER_CONNECTION_MAX as usize)
-        .max_header_list_size(u32::try_from(Limit::HeaderBytes.get()).unwrap_or(u32::MAX))
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .keep_alive_interval(keepalive.interval)
         .keep_alive_timeout(keepalive.timeout);
     builder
@@ -460,7 +457,7 @@ mod tests {
         let ((io, mut client), (_trigger, shutdown)) = (tokio::io::duplex(256), Shutdown::pair());
         let body = "x".repeat(10_000);
         let serving = async {
-            let writes = CoalescedWrites::new(io);
+            let writes = CoalescedWrites::new(io, u32::MAX);
             let respond = |_| std::future::ready(Ok::<_, io::Error>(Response::new(body.clone())));
             let io = hyper_util::rt::TokioIo::new(writes.clone());
             let connection = pin!(http1::Builder::new().serve_connection(io, service_fn(respond)));

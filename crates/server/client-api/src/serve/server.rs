@@ -15,6 +15,7 @@ use mainstay_connections::{
 use mainstay_driver::peer_stats::NetworkStats;
 use mainstay_insight::Insight;
 use mainstay_protection::Limit;
+use mainstay_protection::memory::{Account, Budget};
 use mainstay_tls::{Expiry, ReloadThread, ServerTls, TlsError, TlsSettings};
 use mainstay_types::limits::{
     self, ACCEPT_THREADS_MAX, EVENT_LOOP_FDS, GRPC_OVERHEAD_BYTES, METRICS_CONNECTIONS_MIN,
@@ -25,7 +26,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::shard::Shard;
 use super::shard_context::ShardContext;
-use crate::api::ResponseBudget;
+use crate::api::BuildPermits;
 use crate::audit::HandshakeRefusals;
 use crate::gateway::Gateway;
 use crate::http::{Access, Http};
@@ -79,6 +80,8 @@ pub struct ServerConfig {
     pub gateway: bool,
     /// `--enable-v2`: whether client listeners serve the v2 API below `/v2/`.
     pub v2: bool,
+    /// The memory for connections and their calls.
+    pub budget: Arc<Budget>,
     /// Takes the counts of requests, and has the settings that change without a restart.
     pub insight: Arc<Insight>,
     /// `--enable-pprof`.
@@ -115,6 +118,7 @@ impl Default for ServerConfig {
             access: Access::default(),
             gateway: true,
             v2: false,
+            budget: Arc::default(),
             insight: Arc::default(),
             pprof: false,
             extensive_metrics: false,
@@ -314,12 +318,9 @@ impl<M: MemberApi> Server<M> {
     {
         let registry = Arc::new(Registry::new(
             count,
-            self.config.extensive_metrics,
-            self.config.features.clone(),
+            &self.config,
             Arc::clone(&self.network),
-            Arc::clone(&self.config.expiry),
             self.audit_log.clone(),
-            Arc::clone(&self.config.insight),
         ));
         let access = Arc::new(self.config.access.clone());
         let (shutdown_trigger, shutdown) = Shutdown::pair();
@@ -327,13 +328,11 @@ impl<M: MemberApi> Server<M> {
         let (senders, receivers): (Vec<_>, Vec<_>) =
             (0..count).map(|_| mpsc::unbounded_channel()).unzip();
         let mut shards = Vec::with_capacity(count);
-        let response_budget = ResponseBudget::default();
+        let permits = BuildPermits::default();
         for (number, accepted) in receivers.into_iter().enumerate() {
             let shard = Shard { accepted, drain_timeout: drain_timeout_receiver.clone() };
-            shards.push((
-                shard,
-                self.shard_context(&registry, &access, &shutdown, &response_budget, number),
-            ));
+            shards
+                .push((shard, self.shard_context(&registry, &access, &shutdown, &permits, number)));
         }
         let threads = self.spawn_accept_threads(senders, &shutdown)?;
         let encrypted = self.listeners.iter().filter_map(|listener| listener.tls.as_ref());
@@ -341,7 +340,7 @@ impl<M: MemberApi> Server<M> {
         let running = RunningServer {
             shutdown_trigger,
             drain_timeout,
-            response_budget,
+            budget: Arc::clone(&self.config.budget),
             threads,
             local_shards: Vec::new(),
             reload_thread,
@@ -358,11 +357,17 @@ impl<M: MemberApi> Server<M> {
     ) -> io::Result<Vec<JoinHandle<()>>> {
         let encrypted = self.listeners.iter().any(|listener| listener.tls.is_some());
         let count = if encrypted { shards.len().min(ACCEPT_THREADS_MAX) } else { 1 };
-        let control = |limit| Arc::new(AdmissionControl::new(limit, self.config.stall_timeout));
+        let ServerConfig { budget, stall_timeout, .. } = &self.config;
+        let control =
+            |budget, limit| Arc::new(AdmissionControl::new(budget, limit, *stall_timeout));
         let accept_loop = AcceptLoop {
             listeners: Arc::clone(&self.listeners),
-            admission: control(self.connection_limit(shards.len() + count)),
-            metrics_admission: control(self.metrics_connection_limit()),
+            admission: control(Arc::clone(budget), self.connection_limit(shards.len() + count)),
+            // Probes must not wait for the memory of clients.
+            metrics_admission: control(
+                Arc::new(Budget::new(budget.limit() / 4)),
+                self.metrics_connection_limit(),
+            ),
             shards,
             shutdown: shutdown.clone(),
             accepts_clients: self.accepts_clients.clone(),
@@ -401,13 +406,13 @@ impl<M: MemberApi> Server<M> {
         registry: &Arc<Registry>,
         access: &Arc<Access>,
         shutdown: &Shutdown,
-        response_budget: &ResponseBudget,
+        permits: &BuildPermits,
         number: usize,
     ) -> impl FnOnce() -> ShardContext<M> + Send + use<M> {
         let (registry, access) = (Arc::clone(registry), Arc::clone(access));
         let (member, shutdown) = (self.member.clone(), shutdown.clone());
         let (config, raft) = (self.config.clone(), self.raft.clone());
-        let (audit_log, response_budget) = (self.audit_log.clone(), response_budget.clone());
+        let (audit_log, permits) = (self.audit_log.clone(), permits.clone());
         let (message_bytes, accepts_clients) = (self.message_bytes(), self.accepts_clients.clone());
         move || {
             let counters = GrpcCounters::new(Arc::clone(&registry.shards[number]));
@@ -417,11 +422,11 @@ impl<M: MemberApi> Server<M> {
                 shutdown.clone(),
                 (Arc::clone(&config.insight), number),
                 audit_log,
-                response_budget.clone(),
+                permits,
             );
             let gateway = || Gateway::new(services.clone(), &counters, message_bytes);
             let gateway = config.gateway.then(gateway);
-            let v2 = || V2::new(services.clone(), response_budget, message_bytes);
+            let v2 = || V2::new(services.clone(), message_bytes);
             let v2 = config.v2.then(v2);
             ShardContext {
                 http: Http {
@@ -502,7 +507,7 @@ const LARGE_RESPONSE_DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
 pub struct RunningServer {
     shutdown_trigger: ShutdownTrigger,
     drain_timeout: watch::Sender<Duration>,
-    response_budget: ResponseBudget,
+    budget: Arc<Budget>,
     threads: Vec<JoinHandle<()>>,
     /// Each channel closes when a shard on an existing thread has ended.
     local_shards: Vec<std::sync::mpsc::Receiver<Infallible>>,
@@ -515,7 +520,7 @@ impl RunningServer {
     /// `deadline` to finish. Large responses on their way get etcd's time, seven seconds. Returns
     /// when every connection is closed.
     pub fn shutdown(self, mut deadline: Duration) {
-        if self.response_budget.is_in_use() {
+        if self.budget.used(Account::Responses) > 0 {
             deadline = deadline.max(LARGE_RESPONSE_DRAIN_TIMEOUT);
         }
         // An error means that the shards have already ended.

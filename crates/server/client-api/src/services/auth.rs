@@ -83,7 +83,7 @@ impl<M: MemberApi> Services<M> {
         let request: pb::AuthenticateRequest = decode(request)?;
         let from = ClientOrigin::of(&call.client.address);
         let mut reply = self.member().authenticate(request, from).await?;
-        call.client.mark_trusted();
+        call.client.admission.mark_trusted();
         reply.header = self.complete_header(reply.header);
         encode(out, &reply)
     }

@@ -16,5 +16,8 @@ pub(super) fn undecodable(error: mainstay_proto::prost::DecodeError) -> Status {
 
 /// Appends an encoded response message.
 pub(super) fn encode(out: &mut BytesMut, message: &impl Message) -> Result<(), Status> {
-    message.encode(out).map_err(|error| Status::internal(error.to_string()))
+    // A buffer that grows would take up to three times the memory.
+    out.reserve(message.encoded_len());
+    message.encode_raw(out);
+    Ok(())
 }

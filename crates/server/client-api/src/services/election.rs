@@ -18,7 +18,7 @@ use super::internal_client::{
     prefix_of,
 };
 use super::wait_queue::{CallerState, QueueEntry, wait_in_queue};
-use crate::api::{Call, RequestMessages, ResponseReservation, ResponseSink, bytes_with_source};
+use crate::api::{Call, RequestMessages, ResponseSink, bytes_with_source};
 use crate::grpc::Service;
 use crate::member::MemberApi;
 
@@ -89,10 +89,9 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let Some(request) = requests.next().await else { return Ok(()) };
         let request = request?;
-        let _reservation = self.0.waiting_reads.reserve(request.len())?;
         let request: LeaderRequest = decode(request)?;
         let client = InternalClient::new(self.clone(), call);
-        let reserve = |bytes| self.0.response_budget.settle(None, bytes, &call.client.cancel);
+        let reserve = |bytes| call.client.unread(bytes, None);
         observe(&client, &prefix_of(&request.name), reserve, &mut responses).await
     }
 }
@@ -105,7 +104,7 @@ fn no_leader_key() -> Status {
 async fn observe<S: Service>(
     client: &InternalClient<S>,
     prefix: &Bytes,
-    reserve: impl Fn(usize) -> Option<ResponseReservation>,
+    reserve: impl Fn(Bytes) -> Bytes,
     responses: &mut impl ResponseSink,
 ) -> Result<(), Status> {
     loop {
@@ -116,10 +115,8 @@ async fn observe<S: Service>(
         };
         let after = header.as_ref().map_or(0, |header| header.revision) + 1;
         let mut watching = client.watch(kv.key.clone(), Bytes::new(), after);
-        let message = leader_message(header, kv);
-        // The message keeps the pair, which is as large.
-        let reservation = reserve(2 * message.len());
-        responses.send_reserved(message, reservation).await;
+        let message = LeaderResponse { header, kv: Some(kv) }.encode_to_vec();
+        responses.send(reserve(message.into())).await;
         'leads: loop {
             let response = watching.next().await?;
             for event in response.events {

@@ -8,6 +8,7 @@ use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
 use mainstay_insight::{Past, contained, group_of, now, short_name};
 use mainstay_mvcc::KeyIndex;
+use mainstay_protection::memory::Account;
 use mainstay_proto::{Message, mainstaypb as pb};
 use mainstay_types::limits::INSIGHT_ROWS_MAX;
 
@@ -67,7 +68,7 @@ impl<M: MemberApi> Services<M> {
             Rpc::LeaseGroups => {
                 let table = self.member().lease_table(&self.permitted(caller, request).await?);
                 let group = move || or_internal(|| mainstay_insight::lease_groups(&table));
-                encode(out, &self.member().on_background_thread(group).await??)
+                encode(out, &self.in_background(group).await??)
             }
             _ => {
                 let request = self.permitted::<pb::ChangeSettingsRequest>(caller, request).await?;
@@ -103,8 +104,16 @@ impl<M: MemberApi> Services<M> {
             (self.permitted::<T>(caller, request).await?, self.member().clone());
         // A call that waits must not keep an old index in memory.
         let walk = move || or_internal(|| (report(&member.key_index(&request), &request), request));
-        let (response, request) = self.member().on_background_thread(walk).await??;
+        let (response, request) = self.in_background(walk).await??;
         self.recheck(&request).map(|()| response)
+    }
+
+    async fn in_background<R: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> R + Send + 'static,
+    ) -> Result<R, Status> {
+        let _turn = self.0.permits.reports.acquire().await;
+        self.member().on_background_thread(work).await
     }
 
     async fn with_past<R: Send + 'static>(
@@ -130,7 +139,18 @@ impl<M: MemberApi> Services<M> {
             .collect();
         let (settings, counts_requests) =
             (self.0.insight.settings.list(), self.0.insight.counts_requests());
-        Ok(pb::ActivityResponse { metrics, settings, counts_requests, ..past })
+        let budget = &self.registry().budget;
+        let wanted = Account::ALL.into_iter().filter(|it| budget.is_short(*it));
+        let holder = |account: Account| {
+            let (client, bytes) = budget.largest_holder(account)?;
+            Some(pb::MemoryHolder {
+                account: account.name().to_owned(),
+                client,
+                bytes: bytes as u64,
+            })
+        };
+        let memory_holders = wanted.filter_map(holder).collect();
+        Ok(pb::ActivityResponse { metrics, settings, counts_requests, memory_holders, ..past })
     }
 
     async fn watchers(

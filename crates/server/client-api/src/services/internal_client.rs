@@ -4,7 +4,7 @@
 //! connection. Their errors are converted like in etcd's lock and election services: `Unknown`,
 //! with the text (rpc.md 4.2).
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -19,7 +19,7 @@ use mainstay_proto::{Message, etcdserverpb as pb};
 use mainstay_watch::Tail;
 use pb::range_request::{SortOrder, SortTarget};
 
-use crate::api::{Call, ClientConn, ResponseSink, bytes_with_source};
+use crate::api::{Call, ClientConn, Protocol, ResponseSink, bytes_with_source};
 use crate::grpc::{Service, SingleMessage};
 
 /// Client for internal calls in the name of one caller.
@@ -56,16 +56,9 @@ impl<S: Service> InternalClient<S> {
     }
 
     fn new_call(&self, rpc: Rpc) -> Call {
-        let (metadata, peer) = (self.metadata.clone(), Rc::clone(&self.client));
-        Call {
-            method: rpc.method(),
-            metadata,
-            client: peer,
-            timeout: None,
-            is_urgent: self.is_urgent,
-            reservation: Cell::default(),
-            pieces: None,
-        }
+        let call =
+            Call::new(rpc.method(), self.metadata.clone(), &self.client, Protocol::Converted);
+        Call { is_urgent: self.is_urgent, ..call }
     }
 
     pub(crate) async fn unary<A: Message + Default>(

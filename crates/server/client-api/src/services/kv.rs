@@ -7,8 +7,9 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use mainstay_apply::{ApplyError, check, classify, nested, quota};
 use mainstay_driver::DiskState;
 use mainstay_grpc::{Status, errors};
+use mainstay_mvcc::Estimate;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
-use mainstay_types::limits::{GRPC_OVERHEAD_BYTES, RESPONSE_BYTES_MAX};
+use mainstay_types::limits::{GRPC_OVERHEAD_BYTES, LARGE_RESPONSE_BYTES, SMALL_MESSAGE_BYTES_MAX};
 use pb::request_op::Request as Op;
 
 use super::Services;
@@ -17,9 +18,7 @@ use super::observation::Observation;
 use super::range::{
     bytes_field_head, encode_range, fits_on_shard, has_revision_filter, is_plain, key_of, range_len,
 };
-use crate::api::{
-    Call, ClientConn, IntoStatus, RequestMessages, ResponseReservation, ResponseSink,
-};
+use crate::api::{Call, IntoStatus, RequestMessages, ResponseSink};
 use crate::authz::{self, Authorized, Caller};
 use crate::grpc::check_response_len;
 use crate::member::{MemberApi, RangeResult};
@@ -37,7 +36,6 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
         seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
-        let _reservation = self.0.waiting_reads.reserve(request.len())?;
         let request: pb::RangeRequest = decode(request)?;
         seen.set_range(&request);
         if !request.serializable && self.member().raft_status().learner {
@@ -60,45 +58,44 @@ impl<M: MemberApi> Services<M> {
         let caller = authz::confirm_read(self.member(), caller, request.serializable).await?;
         seen.confirm();
         let request = self.authorize(&caller, request).await?;
-        let bytes = if fits_on_shard(self.member(), &request, &request) {
+        if fits_on_shard(self.member(), &request, &request) {
             let answer = self.range_here(&request)?;
-            let bytes = range_len(None, &answer);
-            if self.0.response_budget.covers(None, bytes) {
+            if call.try_reserve(call.memory_for(range_len(None, &answer))) {
                 let header = self.header_at(answer.revision);
                 encode_range(out, Some(&header), &answer);
                 seen.count = answer.kvs.len() as i64;
                 return Ok(());
             }
-            bytes
-        } else {
-            self.member().estimated_bytes(&request, &request)
-        };
-        Box::pin(self.read_long(call, (request, bytes), out, seen)).await
+        }
+        Box::pin(self.read_long(call, request, out, seen)).await
     }
 
-    /// Reads a range of about `bytes` on the read pool, within the budget for responses.
+    /// Reads a range on the read pool, within the memory budget.
     async fn read_long(
         &self,
         call: &Call,
-        (mut request, mut bytes): (Authorized<pb::RangeRequest>, usize),
+        mut request: Authorized<pb::RangeRequest>,
         out: &mut BytesMut,
         seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
-        let budget = &self.0.response_budget;
+        let mut estimate = self.member().estimate(&request, &request);
         loop {
-            let Some(whole) = self.begin_pieces(call, (request, bytes), out, seen).await? else {
+            let Some(whole) = self.begin_pieces(call, (request, &mut estimate), out, seen).await?
+            else {
                 return Ok(());
             };
-            let reservation = budget.reserve(bytes, &call.client.cancel).await;
-            let turn = if reservation.is_some() { budget.build_permit().await } else { None };
+            call.reserve(memory_of(call, estimate)).await?;
+            let turn = match estimate.bytes + estimate.lists >= LARGE_RESPONSE_BYTES as u64 {
+                true => Arc::clone(&self.0.permits.responses).acquire_owned().await.ok(),
+                false => None,
+            };
             // The response is encoded on the read pool too, because copying a large one would block
             // the shard.
             let (mut appended, mut header) = (std::mem::take(out), self.header_at(0));
-            let registry = Arc::clone(&self.0.registry);
-            let (budget, cancel) = (budget.clone(), call.client.cancel.clone());
+            let (registry, reservation) = (Arc::clone(&self.0.registry), call.reservation.take());
+            let room = reservation.as_ref().map_or(SMALL_MESSAGE_BYTES_MAX, |it| it.bytes());
             let work = move |member: &M| {
-                // The permit is returned once the response is built, even if the caller has
-                // disconnected.
+                // Permit and memory last until the response is built, even if the caller has left.
                 let _turn = turn;
                 let start = Instant::now();
                 let answer = member.range(&whole);
@@ -106,23 +103,22 @@ impl<M: MemberApi> Services<M> {
                 registry.requests.record_range(start, answer.is_ok());
                 answer.map(|answer| {
                     let len = range_len(None, &answer);
-                    // The response counts at once, because its shard may stall.
-                    let settled = budget.covers(reservation.as_ref(), len).then(|| {
+                    if len <= room {
                         header.revision = answer.revision;
                         encode_range(&mut appended, Some(&header), &answer);
-                        reservation.or_else(|| budget.settle(None, len, &cancel))
-                    });
-                    (whole, appended, len, settled, answer.kvs.len() as i64, Some(start))
+                    }
+                    (whole, appended, len, reservation, answer.kvs.len() as i64, Some(start))
                 })
             };
-            let settled;
+            let (len, reservation);
             seen.read_from = None;
-            (request, *out, bytes, settled, seen.count, seen.read_from) =
+            (request, *out, len, reservation, seen.count, seen.read_from) =
                 self.member().on_read_pool(work).await??;
-            if let Some(reservation) = settled {
-                call.reservation.set(reservation);
+            call.reservation.set(reservation);
+            if len <= room {
                 return Ok(());
             }
+            estimate.bytes = len as u64;
         }
     }
 
@@ -135,22 +131,20 @@ impl<M: MemberApi> Services<M> {
         answer
     }
 
-    /// Reads a chunk of a RangeStream, within the budget for responses.
+    /// Reads a chunk of a RangeStream, within the memory budget.
     async fn read_chunk(
         &self,
         request: &Arc<Authorized<pb::RangeRequest>>,
-        client: &ClientConn,
-    ) -> Result<(RangeResult, Option<ResponseReservation>), Status> {
-        let budget = &self.0.response_budget;
-        let mut bytes = self.member().estimated_bytes(request, request);
+        call: &Call,
+    ) -> Result<RangeResult, Status> {
+        let mut estimate = self.member().estimate(request, request);
         loop {
-            let reservation = budget.reserve(bytes, &client.cancel).await;
+            call.reserve(memory_of(call, estimate)).await?;
             let answer = self.range_anywhere(request).await?;
-            let len = range_len(None, &answer);
-            if budget.covers(reservation.as_ref(), len) {
-                return Ok((answer, budget.settle(reservation, len, &client.cancel)));
+            estimate.bytes = range_len(None, &answer) as u64;
+            if call.has_room_for(estimate.bytes as usize) {
+                return Ok(answer);
             }
-            bytes = len;
         }
     }
 
@@ -162,8 +156,6 @@ impl<M: MemberApi> Services<M> {
         if fits_on_shard(self.member(), request, request) {
             return self.range_here(request);
         }
-        let _reservation =
-            self.0.waiting_reads.reserve(request.key.len() + request.range_end.len())?;
         let request = Arc::clone(request);
         let registry = Arc::clone(&self.0.registry);
         let work = move |member: &M| {
@@ -179,18 +171,24 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn put(
         &self,
         caller: &Caller,
+        call: &Call,
         request: Bytes,
         out: &mut BytesMut,
         seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
-        let reservation = self.0.waiting_for_checks.reserve(request.len())?;
         let request: pb::PutRequest = decode(request)?;
         seen.set_key("put", &request.key, true);
         self.check_quota(caller, &request, quota::put_cost(&request)).await?;
         check::put(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
         self.check_prefix_quotas(&request, |test| test(&request.key)).await?;
-        drop(reservation);
+        call.reserve(self.memory_of_previous(
+            call,
+            &request,
+            request.prev_kv,
+            [&request.key, &Bytes::new()],
+        ))
+        .await?;
         let reply = self.member().put(request).await;
         seen.revision = reply.as_ref().ok().and_then(|it| it.header).map_or(0, |it| it.revision);
         self.registry().requests.record(Kind::Put, seen.start, reply.is_ok());
@@ -202,16 +200,22 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn delete_range(
         &self,
         caller: &Caller,
+        call: &Call,
         request: Bytes,
         out: &mut BytesMut,
         seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
-        let reservation = self.0.waiting_for_checks.reserve(request.len())?;
         let request: pb::DeleteRangeRequest = decode(request)?;
         seen.set_key("delete", &request.key, request.range_end.is_empty());
         check::delete_range(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
-        drop(reservation);
+        call.reserve(self.memory_of_previous(
+            call,
+            &request,
+            request.prev_kv,
+            [&request.key, &request.range_end],
+        ))
+        .await?;
         let reply = self.member().delete_range(request).await;
         if let Some(reply) = reply.as_ref().ok().filter(|it| it.deleted > 0) {
             (seen.revision, seen.count) = (reply.header.map_or(0, |it| it.revision), reply.deleted);
@@ -231,74 +235,88 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
         seen: &mut Observation<'_, M>,
     ) -> Result<(), Status> {
-        let bytes = request.len();
-        let unchecked = self.0.waiting_for_checks.reserve(bytes)?;
+        let decoded = if request.len() > SMALL_MESSAGE_BYTES_MAX {
+            nested::decoded_bytes(&request)
+        } else {
+            0
+        };
+        call.reserve(decoded).await?;
         let request = nested::decode_txn(request).map_err(undecodable)?;
         seen.set_txn(&request);
         self.check_quota(caller, &request, quota::txn_cost(&request)).await?;
         check::txn(&request, self.member().settings().max_txn_ops)
             .map_err(IntoStatus::into_status)?;
         let (kind, reply) = if classify::is_read_only(&request) {
-            drop(unchecked);
-            let _reservation = self.0.waiting_reads.reserve(bytes)?;
             (Kind::ReadonlyTxn, self.read_txn(caller, call, request, seen).await)
         } else {
             let request = self.authorize(caller, request).await?;
-            self.check_response_size(&request)?;
             self.check_prefix_quotas(&request, |test| {
                 super::prefix_quota::puts_any(&request, test)
             })
             .await?;
-            drop(unchecked);
-            (Kind::Txn, self.member().txn(request).await.map(|reply| (reply, None)))
+            call.reserve(self.memory_of_txn(call, &request, &request).max(decoded)).await?;
+            (Kind::Txn, self.member().txn(request).await)
         };
-        reply.iter().for_each(|(reply, _)| seen.set_outcome(reply));
+        reply.iter().for_each(|reply| seen.set_outcome(reply));
         self.registry().requests.record(kind, seen.start, reply.is_ok());
-        let (mut reply, reservation) = reply?;
+        let mut reply = reply?;
         reply.header = self.complete_header(reply.header);
         check_response_len(reply.encoded_len())?;
-        call.reservation.set(reservation);
         encode(out, &reply)
     }
 
-    /// Refuses a transaction whose response is certain to be too long, before gigabytes are read
-    /// for it. Only whole ranges at the current revision count, and only the smaller branch.
-    fn check_response_size(&self, request: &Authorized<pb::TxnRequest>) -> Result<(), Status> {
-        let bytes = |ops: &[pb::RequestOp]| {
-            let ranges = ops.iter().map_while(|op| match &op.request {
-                Some(Op::RequestRange(range)) => Some(Some(range)),
-                // Later ranges may find less.
-                Some(Op::RequestDeleteRange(_) | Op::RequestTxn(_)) => None,
-                Some(Op::RequestPut(_)) | None => Some(None),
-            });
-            let whole = ranges.flatten().filter(|it| {
-                !it.range_end.is_empty() && (it.limit, it.revision) == (0, 0) && is_plain(it)
-            });
-            whole
-                .map(|it| self.member().estimated_bytes(request, it))
-                .fold(0, usize::saturating_add)
-        };
-        let mut least = bytes(&request.success);
-        if !request.compare.is_empty() {
-            least = least.min(bytes(&request.failure));
+    /// Returns the memory for the response of a write that may ask for the previous values.
+    fn memory_of_previous<T>(
+        &self,
+        call: &Call,
+        permitted: &Authorized<T>,
+        prev_kv: bool,
+        range: [&Bytes; 2],
+    ) -> usize {
+        if !prev_kv {
+            return 0;
         }
-        // The estimate is too high for very small pairs.
-        if least / 2 > RESPONSE_BYTES_MAX { check_response_len(least) } else { Ok(()) }
+        let [key, range_end] = range.map(Bytes::clone);
+        let range = pb::RangeRequest { key, range_end, ..Default::default() };
+        memory_of(call, self.member().estimate(permitted, &range))
     }
 
-    /// Returns the response of a transaction that only reads, and its reservation.
+    /// Returns the memory for the response of a transaction, by its larger branch.
+    fn memory_of_txn<T>(
+        &self,
+        call: &Call,
+        permitted: &Authorized<T>,
+        txn: &pb::TxnRequest,
+    ) -> usize {
+        let of_op = |op: &pb::RequestOp| match &op.request {
+            Some(Op::RequestRange(range)) => {
+                memory_of(call, self.member().estimate(permitted, range))
+            }
+            Some(Op::RequestPut(put)) => {
+                self.memory_of_previous(call, permitted, put.prev_kv, [&put.key, &Bytes::new()])
+            }
+            Some(Op::RequestDeleteRange(it)) => {
+                self.memory_of_previous(call, permitted, it.prev_kv, [&it.key, &it.range_end])
+            }
+            Some(Op::RequestTxn(nested)) => self.memory_of_txn(call, permitted, nested),
+            None => 0,
+        };
+        let of_ops = |ops: &[pb::RequestOp]| ops.iter().map(of_op).fold(0, usize::saturating_add);
+        of_ops(&txn.success).max(if txn.compare.is_empty() { 0 } else { of_ops(&txn.failure) })
+    }
+
+    /// Returns the response of a transaction that only reads.
     async fn read_txn(
         &self,
         caller: &Caller,
         call: &Call,
         request: pb::TxnRequest,
         seen: &mut Observation<'_, M>,
-    ) -> Result<(pb::TxnResponse, Option<ResponseReservation>), Status> {
+    ) -> Result<pb::TxnResponse, Status> {
         let caller =
             authz::confirm_read(self.member(), caller, classify::is_serializable(&request)).await?;
         seen.confirm();
         let request = Arc::new(self.authorize(&caller, request).await?);
-        self.check_response_size(&request)?;
         let compares_keys = request.compare.iter().all(|compare| compare.range_end.is_empty());
         let mut ops = request.success.iter().chain(&request.failure);
         let short = compares_keys
@@ -306,11 +324,10 @@ impl<M: MemberApi> Services<M> {
                 Some(Op::RequestRange(range)) => fits_on_shard(self.member(), &request, range),
                 _ => true,
             });
-        // Most responses are small, and estimates are far too high for sorted pages.
-        let mut bytes = 0;
+        let mut bytes = self.memory_of_txn(call, &request, &request);
         loop {
-            let reservation = self.0.response_budget.reserve(bytes, &call.client.cancel).await;
-            let reply = if short && reservation.is_none() {
+            call.reserve(bytes).await?;
+            let reply = if short && bytes <= call.memory_for(LARGE_RESPONSE_BYTES) {
                 self.member().read_txn(&request)?
             } else {
                 let request = Arc::clone(&request);
@@ -321,10 +338,10 @@ impl<M: MemberApi> Services<M> {
             self.member().stats().txns.inc_by(u64::from(ranges > 1));
             let len = reply.encoded_len();
             check_response_len(len)?;
-            if self.0.response_budget.covers(reservation.as_ref(), len) {
-                return Ok((reply, reservation));
+            if call.has_room_for(len) {
+                return Ok(reply);
             }
-            bytes = len;
+            bytes = call.memory_for(len);
         }
     }
 
@@ -390,7 +407,6 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let Some(request) = requests.next().await else { return Ok(()) };
         let request = request?;
-        let _reservation = self.0.waiting_reads.reserve(request.len())?;
         let mut seen = Observation::begin(self, caller, call, &request);
         let request: pb::RangeRequest = decode(request)?;
         seen.set_range(&request);
@@ -407,7 +423,7 @@ impl<M: MemberApi> Services<M> {
         let request = self.authorize(&caller, request).await?;
         seen.confirm();
         let result =
-            self.send_chunks(request, &call.client, &mut responses, &mut seen.response_bytes).await;
+            self.send_chunks(request, call, &mut responses, &mut seen.response_bytes).await;
         seen.end(&result, 0);
         result
     }
@@ -415,7 +431,7 @@ impl<M: MemberApi> Services<M> {
     async fn send_chunks(
         &self,
         request: Authorized<pb::RangeRequest>,
-        client: &ClientConn,
+        call: &Call,
         responses: &mut impl ResponseSink,
         sent_bytes: &mut usize,
     ) -> Result<(), Status> {
@@ -426,7 +442,15 @@ impl<M: MemberApi> Services<M> {
         let mut first: Option<(i64, i64)> = None;
         loop {
             piece(&mut chunk)?.set_limit(left.map_or(keys, |left| left.min(keys)));
-            let (mut answer, reservation) = self.read_chunk(&chunk, client).await?;
+            // The next values may be far larger than the last ones.
+            if keys > 1
+                && self.member().estimate(&chunk, &chunk).bytes
+                    > (4 * target).min(8 * LARGE_RESPONSE_BYTES) as u64
+            {
+                keys /= 2;
+                continue;
+            }
+            let mut answer = self.read_chunk(&chunk, call).await?;
             *sent_bytes += range_len(None, &answer);
             // The first chunk determines the revision of all further reads, and the count in the
             // last chunk.
@@ -441,18 +465,23 @@ impl<M: MemberApi> Services<M> {
                 let header = self.header_at(revision);
                 let message = chunk_message(Some(&header), &answer);
                 drop(answer);
-                responses.send_reserved(message, reservation).await;
+                responses.send(call.client.unread(message, call.reservation.take())).await;
                 return Ok(());
             };
             (answer.more, answer.count) = (false, 0);
             let message = chunk_message(None, &answer);
             keys = next_chunk(keys, message.len(), target);
             drop(answer);
-            responses.send_reserved(message, reservation).await;
+            responses.send(call.client.unread(message, call.reservation.take())).await;
             let revision = if chunk.revision > 0 { chunk.revision } else { revision };
             piece(&mut chunk)?.advance_to(next, revision);
         }
     }
+}
+
+/// Returns the memory in which the response to a read is built.
+fn memory_of(call: &Call, estimate: Estimate) -> usize {
+    call.memory_for(estimate.bytes as usize).saturating_add(estimate.lists as usize)
 }
 
 /// Returns the request of a stream for changes between two reads.

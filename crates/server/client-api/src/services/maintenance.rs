@@ -16,7 +16,7 @@ use pb::downgrade_request::DowngradeAction;
 
 use super::Services;
 use super::codec::{decode, encode};
-use crate::api::{IntoStatus, ResponseSink};
+use crate::api::{Call, IntoStatus, ResponseSink};
 use crate::authz::{Authorized, Caller};
 use crate::member::{DISK_IS_FULL, MemberApi};
 use crate::metrics::Kind;
@@ -219,12 +219,16 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn snapshot(
         &self,
         caller: &Caller,
+        call: &Call,
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let request = self.authorize(caller, pb::SnapshotRequest {}).await?;
         let version = self.member().storage_version();
         let version = version.map(|version| version.to_string()).unwrap_or_default();
         let start = Instant::now();
+        // The blobs that are read, and those that the connection has taken.
+        call.reserve(3 * BLOBS_PER_READ * SNAPSHOT_BLOB_BYTES).await?;
+        let reservation = call.reservation.take().expect("so many bytes are reserved");
         let source = self.member().snapshot(&request).await?;
         let total = source.len();
         tracing::info!(total_bytes = total, "sending database snapshot to client");
@@ -233,7 +237,9 @@ impl<M: MemberApi> Services<M> {
         while sent < total {
             let source = Arc::clone(&source);
             let work = move || read_blobs(&*source, sent, total, hasher);
+            reservation.set_awaited(false);
             let read = self.member().on_background_thread(work).await?;
+            reservation.set_awaited(true);
             let (bytes, hashed) = read.map_err(read_failed)?;
             hasher = hashed;
             let mut rest = bytes;

@@ -86,7 +86,7 @@ pub(super) fn fits_on_shard<M: MemberApi, T>(
         return true;
     }
     has_few_keys(member, permitted, request)
-        && member.estimated_bytes(permitted, request) <= SHARD_RANGE_BYTES_MAX
+        && member.estimate(permitted, request).bytes <= SHARD_RANGE_BYTES_MAX as u64
 }
 
 fn has_few_keys<M: MemberApi, T>(

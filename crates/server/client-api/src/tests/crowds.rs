@@ -28,7 +28,8 @@ const VALUE_BYTES: usize = 1_500_000;
 fn patient(shards: usize) -> ServerConfig {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("the soft limit");
-    ServerConfig { shards, stall_timeout: TIMEOUT, ..local() }
+    let budget = mainstay_protection::memory::Budget::new(256 << 20).into();
+    ServerConfig { shards, stall_timeout: TIMEOUT, budget, ..local() }
 }
 
 fn large_put() -> Bytes {
@@ -80,7 +81,7 @@ fn json_clients_write_large_values_at_once() {
     run(join_all([&sized, &chunked].repeat(10).into_iter().map(|request| write(request))));
 }
 
-/// The frames of all writes are mixed, so none is complete before nearly all have arrived.
+/// The frames of all writes are mixed, and few of them fit into the memory at once.
 #[test]
 fn a_new_connection_carries_many_large_writes_at_once() {
     let server = Running::start(patient(1));
@@ -98,44 +99,6 @@ fn a_token_from_another_connection_counts_before_the_first_write_is_complete() {
         enable(&root).await;
         let token = log_in(&root, "root").await;
         write_together(&vec![Client::connect(&member.address).await; WRITERS], Some(&token)).await;
-    });
-}
-
-/// Returns the next increment of the window of a whole connection.
-async fn next_window(socket: &mut TcpStream) -> u32 {
-    loop {
-        let mut header = [0; 9];
-        socket.read_exact(&mut header).await.expect("a frame");
-        let mut payload = vec![0; usize::from(u16::from_be_bytes([header[1], header[2]]))];
-        socket.read_exact(&mut payload).await.expect("a frame");
-        if header == [0, 0, 4, 8, 0, 0, 0, 0, 0] {
-            return u32::from_be_bytes(payload.try_into().expect("four bytes"));
-        }
-    }
-}
-
-/// Go's client drops a connection whose data is not acknowledged, or whose server is silent.
-#[test]
-fn a_waiting_writer_gets_signs_of_life_and_no_window() {
-    let server = Running::start(patient(1));
-    run(async {
-        let mut others = Vec::new();
-        for _ in 0..8 {
-            let mut socket = TcpStream::connect(server.address()).await.expect("it listens");
-            let head = "host: m\r\nexpect: 100-continue\r\ncontent-length: 4100000\r\n\r\n";
-            let request = format!("POST /v3/kv/put HTTP/1.1\r\n{head}");
-            socket.write_all(request.as_bytes()).await.expect("sent");
-            socket.read_u8().await.expect("the body has its memory");
-            others.push(socket);
-        }
-        let mut socket = super::hostile::open(&server.address()).await;
-        let call = b"\x83\x86\x04\x14/etcdserverpb.KV/Put\x01\x01m\x5f\x10application/grpc";
-        let frames = [(1, 4, &call[..]), (0, 0, &large_put()[..16_000])]
-            .map(|(kind, flags, payload)| super::hostile::frame(kind, flags, 1, payload));
-        socket.write_all(&frames.concat()).await.expect("sent");
-        assert_eq!(next_window(&mut socket).await, 1);
-        drop(others);
-        while next_window(&mut socket).await < VALUE_BYTES as u32 {}
     });
 }
 

@@ -195,12 +195,17 @@ impl MemberApi for Fake {
         self.0.kvs.lock().keys().filter(|key| range.contains(key)).count() as u64
     }
 
-    fn estimated_bytes<T>(&self, permitted: &Authorized<T>, request: &pb::RangeRequest) -> usize {
+    fn estimate<T>(
+        &self,
+        permitted: &Authorized<T>,
+        request: &pb::RangeRequest,
+    ) -> mainstay_mvcc::Estimate {
         let sizes = self.sizes();
         let limit = if request.limit > 0 { request.limit as u64 } else { u64::MAX };
         let keys = self.count_keys(permitted, request).min(limit);
         let has_values = !request.count_only && !request.keys_only;
-        (u64::from(has_values) * sizes.db_in_use * keys / sizes.keys.max(1)) as usize
+        let bytes = u64::from(has_values) * sizes.db_in_use * keys / sizes.keys.max(1);
+        mainstay_mvcc::Estimate { bytes, ..Default::default() }
     }
 
     fn key_index<T>(&self, _: &Authorized<T>) -> mainstay_mvcc::KeyIndex {
@@ -400,7 +405,8 @@ impl MemberApi for Fake {
         if request.key.as_ref() == b"hang" {
             self.hang().await;
         }
-        let revision = self.set(request.key, request.value);
+        // A slice would keep the memory of its request reserved.
+        let revision = self.set(request.key.to_vec(), request.value.to_vec());
         Ok(pb::PutResponse { header: header(revision), prev_kv: None })
     }
 

@@ -145,20 +145,6 @@ fn messages_in_gzip_are_unpacked() {
 }
 
 #[test]
-fn a_stream_refuses_a_small_message_that_unpacks_to_a_megabyte() {
-    let server = Running::plain();
-    run(async {
-        let client = Client::connect(&server.address()).await;
-        for path in ["/grpc.health.v1.Health/Watch", "/etcdserverpb.Watch/Watch"] {
-            let mut request = client.request(path);
-            request.headers_mut().insert("grpc-encoding", "gzip".parse().expect("a value"));
-            let answer = client.send(request, packed(&vec![0; 1 << 20])).await;
-            assert_eq!(answer.code, Code::ResourceExhausted as u8, "{path}: {}", answer.text);
-        }
-    });
-}
-
-#[test]
 fn other_compression_is_refused() {
     let server = Running::plain();
     run(async {

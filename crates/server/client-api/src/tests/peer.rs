@@ -8,7 +8,7 @@ use mainstay_connections::{RaftBody, RaftHttpHandler, RaftResponse};
 use mainstay_grpc::errors;
 use mainstay_membership::Downgrade;
 use mainstay_proto::{Message as _, etcdserverpb as pb, leasepb};
-use mainstay_types::limits::{PEER_REQUEST_BYTES_MAX, UNTRUSTED_BYTES_MAX};
+use mainstay_types::limits::PEER_REQUEST_BYTES_MAX;
 use mainstay_types::{Index, MemberId};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -289,7 +289,7 @@ impl RaftHttpHandler for LengthHandler {
 fn a_first_request_of_raft_may_be_as_long_as_a_db() {
     let peer =
         PeerListener::with(Fake::default(), |server| server.with_raft(Arc::new(LengthHandler)));
-    let db = vec![7; UNTRUSTED_BYTES_MAX + UNTRUSTED_BYTES_MAX / 4];
+    let db = vec![7; 70 << 20];
     let (status, _, told) = run(peer.ask("POST", "/raft/snapshot", &db));
     assert_eq!((status, told), (200, db.len().to_string().into()));
 }

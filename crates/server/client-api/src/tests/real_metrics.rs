@@ -145,6 +145,10 @@ const TABLE: &[(&str, Expected)] = &[
     ("mainstay_audit_records_total", Zero),
     // Other tests of this process count too. tests/hostile.rs has a refusal.
     ("mainstay_refusals_total", Passing),
+    ("mainstay_memory_budget_bytes", Something),
+    ("mainstay_memory_bytes", Something),
+    // The interop tests of the budget make calls wait.
+    ("mainstay_memory_waiting", Zero),
     ("mainstay_db_damaged_pages_total", Zero),
     // Scrubbing runs once a day.
     ("mainstay_db_scrub_last_end_seconds", Zero),
@@ -152,9 +156,7 @@ const TABLE: &[(&str, Expected)] = &[
     ("mainstay_db_scrubs_total", Zero),
     // The driver's tests of stalls fill the queues.
     ("mainstay_db_pending_bytes", Passing),
-    ("mainstay_proposals_blocked_bytes", Zero),
     ("mainstay_raft_unapplied_bytes", Passing),
-    ("mainstay_watch_streams_waiting", Zero),
     ("mainstay_stuck_threads", Passing),
     ("mainstay_contained_panics_total", Zero),
     ("mainstay_disk_free_bytes", Something),

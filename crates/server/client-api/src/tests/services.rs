@@ -6,9 +6,9 @@ use bytes::Bytes;
 use mainstay_grpc::Code;
 use mainstay_grpc::errors::{self, EtcdError};
 use mainstay_grpc::method::{Kind, METHODS, Rpc};
+use mainstay_protection::memory::{Account, Budget};
 use mainstay_proto::{Message as _, etcdserverpb as pb, health};
 use mainstay_types::MemberId;
-use mainstay_types::limits::WAITING_READS_BYTES_MAX;
 use sha2::{Digest as _, Sha256};
 
 use super::client::{Answer, Client, eventually, frame, run};
@@ -385,9 +385,11 @@ fn a_lone_member_cannot_hand_over_or_step_down() {
 }
 
 #[test]
-fn large_requests_of_waiting_reads_have_a_limit() {
+fn large_requests_wait_for_the_memory_of_hanging_ones_and_small_ones_pass() {
     const RANGE: &str = "/etcdserverpb.KV/Range";
-    let server = Running::plain();
+    let budget = std::sync::Arc::new(Budget::new(256 << 20));
+    let server =
+        Running::start(crate::ServerConfig { budget: budget.clone(), ..super::fake::local() });
     let state = &server.member.0;
     state.reads_hang.store(true, Ordering::SeqCst);
     run(async {
@@ -397,24 +399,28 @@ fn large_requests_of_waiting_reads_have_a_limit() {
         let _: pb::RangeResponse = client.call(RANGE, &large).await.ok();
         let hanging = pb::RangeRequest { serializable: false, ..large.clone() };
         let mut waiting = tokio::task::JoinSet::new();
-        for count in 1..=WAITING_READS_BYTES_MAX >> 20 {
+        for _ in 0..20 {
             let (client, hanging) = (client.clone(), hanging.clone());
             waiting.spawn(async move { client.call(RANGE, &hanging).await.code });
-            eventually(|| state.hung.load(Ordering::SeqCst) == count).await;
         }
-        // All of these requests have bytes in their first field.
-        for path in [
-            RANGE,
-            "/etcdserverpb.KV/RangeStream",
-            "/etcdserverpb.Auth/Authenticate",
-            "/v3lockpb.Lock/Lock",
-            "/v3electionpb.Election/Observe",
-        ] {
-            assert_error(&client.call(path, &large).await, errors::TOO_MANY_REQUESTS);
-        }
+        eventually(|| state.hung.load(Ordering::SeqCst) == 7).await;
+        eventually(|| budget.waiting(Account::Requests) == 13).await;
         let _: pb::RangeResponse = client.call(RANGE, &small).await.ok();
         waiting.shutdown().await;
         eventually(|| state.hung.load(Ordering::SeqCst) == 0).await;
         let _: pb::RangeResponse = client.call(RANGE, &large).await.ok();
     });
+}
+
+#[test]
+fn the_request_of_a_call_that_may_last_leaves_the_account_of_requests() {
+    use crate::api::{Call, ClientConn, Protocol};
+    use mainstay_grpc::method::Rpc;
+    let client = std::rc::Rc::new(ClientConn::default());
+    for (rpc, is_moved) in [(Rpc::Put, false), (Rpc::Campaign, true), (Rpc::Observe, true)] {
+        let call = Call::new(rpc.method(), http::HeaderMap::new(), &client, Protocol::Grpc);
+        let _request = call.keep(client.reservation().finish(vec![0; 1 << 20].into()));
+        let held = [Account::Requests, Account::Calls].map(|it| client.memory().held(it) > 0);
+        assert_eq!(held, [!is_moved, is_moved], "{rpc:?}");
+    }
 }

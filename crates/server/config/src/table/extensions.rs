@@ -108,7 +108,7 @@ pub(super) const OURS: &[Flag] = &[
         Text,
         "",
         "=",
-        "Other values for the limits that can turn a client away (docs/limits.md), as NAME=NUMBER with commas between.",
+        "Other values for the memory limit and the other limits of docs/limits.md, such as memory-bytes=1GiB, with commas between.",
     ),
     row(
         Works,

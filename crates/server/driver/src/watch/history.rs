@@ -5,7 +5,49 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use mainstay_mvcc::{History, MvccError, PastEvent, View};
+use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
 use mainstay_watch::{Event, EventBatch, EventKind, HistoryError, HistoryRead, HistorySlice};
+
+/// Counts the previous values of one revision. One deletion can make them as large as the db, and
+/// they are read before their response reserves its memory.
+#[derive(Clone, Copy)]
+pub(crate) struct PreviousBytes {
+    max: usize,
+    revision: i64,
+    bytes: usize,
+}
+
+/// The previous values of a revision exceed their limit, which has so many bytes.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "mainstay: the previous values of one revision exceed {}, which the memory limit allows \
+     (--limits=memory-bytes): watch without prev_kv, or from a later revision",
+    mainstay_types::format_bytes(*.0 as u64)
+)]
+pub(crate) struct TooManyPrevious(usize);
+
+impl PreviousBytes {
+    pub(crate) fn new(max: usize) -> PreviousBytes {
+        PreviousBytes { max, revision: 0, bytes: 0 }
+    }
+
+    pub(crate) fn reset(&mut self) {
+        self.bytes = 0;
+    }
+
+    /// Counts a value, and returns it if the values of its revision are within the limit.
+    pub(crate) fn add(
+        &mut self,
+        revision: i64,
+        value: Option<Bytes>,
+    ) -> Result<Option<Bytes>, TooManyPrevious> {
+        if std::mem::replace(&mut self.revision, revision) != revision {
+            self.reset();
+        }
+        self.bytes += value.as_ref().map_or(0, |value| value.len() + ITEM_OVERHEAD_BYTES as usize);
+        if self.bytes > self.max { Err(TooManyPrevious(self.max)) } else { Ok(value) }
+    }
+}
 
 /// Reads of the newest published view. Calls may block as long as the disk does.
 pub(crate) trait HistorySource: Send + Sync + 'static {
@@ -27,7 +69,7 @@ pub(crate) trait HistorySource: Send + Sync + 'static {
     ///
     /// # Errors
     /// When the first revision is compacted, or the disk failed.
-    fn read(&self, read: &HistoryRead) -> Result<HistorySlice, HistoryError>;
+    fn read(&self, read: &HistoryRead, limit: PreviousBytes) -> Result<HistorySlice, HistoryError>;
 }
 
 /// Reads from the view that is published at the time of the call.
@@ -46,7 +88,11 @@ impl HistorySource for ViewHistory {
         self.0.load_full().previous(key, revision)
     }
 
-    fn read(&self, read: &HistoryRead) -> Result<HistorySlice, HistoryError> {
+    fn read(
+        &self,
+        read: &HistoryRead,
+        mut limit: PreviousBytes,
+    ) -> Result<HistorySlice, HistoryError> {
         let view = self.0.load_full();
         let failed = |error: MvccError| match error {
             MvccError::Compacted => HistoryError::Compacted(view.compact_revision()),
@@ -55,8 +101,11 @@ impl HistorySource for ViewHistory {
         let History { events, next } = view
             .history(&read.range, read.from, read.revisions_max, read.bytes_max)
             .map_err(failed)?;
-        let previous = |key: &[u8], revision| view.previous(key, revision);
-        let (batches, cut) = batches_of(events, read, previous).map_err(failed)?;
+        let previous = |key: &[u8], revision| {
+            let value = view.previous(key, revision).map_err(failed)?;
+            limit.add(revision, value).map_err(|error| HistoryError::Failed(error.to_string()))
+        };
+        let (batches, cut) = batches_of(events, read, previous)?;
         Ok(HistorySlice {
             batches: batches.into_iter().map(Arc::new).collect(),
             next_revision: cut.unwrap_or(next),
@@ -70,8 +119,8 @@ impl HistorySource for ViewHistory {
 pub(super) fn batches_of(
     events: Vec<PastEvent>,
     read: &HistoryRead,
-    previous: impl Fn(&[u8], i64) -> Result<Option<Bytes>, MvccError>,
-) -> Result<(Vec<EventBatch>, Option<i64>), MvccError> {
+    mut previous: impl FnMut(&[u8], i64) -> Result<Option<Bytes>, HistoryError>,
+) -> Result<(Vec<EventBatch>, Option<i64>), HistoryError> {
     let (mut batches, mut bytes) = (Vec::<EventBatch>::new(), 0);
     for past in events {
         let revision = past.revision.main;

@@ -4,17 +4,15 @@
 //! that a burst costs one wake-up.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 
-use mainstay_types::limits::{
-    WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_BYTES_MAX, WATCH_OUTBOXES_BYTES_MAX,
-};
+use mainstay_types::limits::{WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_BYTES_MAX};
 use mainstay_watch::{Body, Response};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::response_budget::WatchClient;
+use super::response_memory::WatchClient;
 use crate::replies::mailbox::Mailbox;
 
 pub(super) struct Outbox {
@@ -23,10 +21,10 @@ pub(super) struct Outbox {
     state: Mutex<State>,
     /// Bytes that wait for all streams, including responses that the tasks have taken.
     all_bytes: Arc<AtomicUsize>,
+    all_bytes_max: usize,
     /// Mailbox of the thread that the task runs on, if that thread gathers.
     mailbox: Option<Arc<Mailbox>>,
-    /// The client, if it has a connection.
-    pub(super) client: OnceLock<Arc<dyn WatchClient>>,
+    pub(super) client: WatchClient,
 }
 
 #[derive(Default)]
@@ -46,17 +44,12 @@ struct State {
 
 impl Outbox {
     pub(super) fn new(
-        all: Arc<AtomicUsize>,
+        (all_bytes, all_bytes_max): (Arc<AtomicUsize>, usize),
         responses_max: usize,
         mailbox: Option<Arc<Mailbox>>,
+        client: WatchClient,
     ) -> Outbox {
-        Outbox {
-            responses_max,
-            state: Mutex::default(),
-            all_bytes: all,
-            mailbox,
-            client: OnceLock::new(),
-        }
+        Outbox { responses_max, state: Mutex::default(), all_bytes, all_bytes_max, mailbox, client }
     }
 
     /// Returns whether to refuse responses. An empty outbox always accepts one, because the hub is
@@ -65,7 +58,7 @@ impl Outbox {
         state.queue.len() >= self.responses_max + 2 * state.watchers
             || state.bytes >= WATCH_OUTBOX_BYTES_MAX
             || !state.queue.is_empty()
-                && self.all_bytes.load(Ordering::Relaxed) >= WATCH_OUTBOXES_BYTES_MAX
+                && self.all_bytes.load(Ordering::Relaxed) >= self.all_bytes_max
     }
 
     fn put(&self, mut state: MutexGuard<'_, State>, response: Response) {
@@ -89,12 +82,6 @@ impl Outbox {
             (Some(waker), None) => waker.wake(),
             (None, _) => {}
         }
-    }
-
-    /// Wakes the stream's task, if it waits.
-    pub(super) fn wake_task(&self) {
-        let waker = self.state.lock().waker.take();
-        self.wake(waker);
     }
 
     /// Queues a response unless the outbox is full. Returns whether it was queued.
@@ -152,11 +139,6 @@ impl Outbox {
         let waker = if was_full { state.waker.take() } else { None };
         drop(state);
         self.wake(waker);
-    }
-
-    /// Keeps the waker for [`Outbox::wake_task`].
-    pub(super) fn store_waker(&self, cx: &mut Context<'_>) {
-        self.state.lock().store_waker(cx);
     }
 
     /// Ready while another command may be sent, and when the outbox is closed.

@@ -9,8 +9,8 @@ use mainstay_proto::Message as _;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
 use mainstay_types::KeyRange;
 use mainstay_types::limits::{
-    WATCH_COMMANDS_BYTES_MAX, WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_RESPONSES_MAX,
-    WATCH_OUTBOXES_BYTES_MAX,
+    WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCH_OUTBOXES_BYTES_MAX,
+    WATCH_QUEUE_BYTES_MAX,
 };
 use mainstay_watch::{Body, Event, EventKind, Filters, Header};
 use parking_lot::Mutex;
@@ -61,7 +61,7 @@ impl HistorySource for Store {
         let found = known.find(|batch| batch.events[0].key == key);
         Ok(found.map(|batch| batch.events[0].kv.clone()))
     }
-    fn read(&self, read: &HistoryRead) -> Result<HistorySlice, HistoryError> {
+    fn read(&self, read: &HistoryRead, _: PreviousBytes) -> Result<HistorySlice, HistoryError> {
         let batches = self.batches.lock();
         let at_revision = batches.len() as i64 + 1;
         let wanted = |batch: &&Arc<EventBatch>| {
@@ -129,6 +129,7 @@ fn stalled_parts() -> (Arc<Store>, Arc<Stats>, WatchHandle, WatchPart, HistoryPa
         progress_interval: Duration::from_secs(600),
         seed: 1,
         hooks: Arc::new(()),
+        limits: ByteLimits::default(),
     };
     let (handle, hub, reader) = new(deps);
     (store, stats, handle, hub, reader)
@@ -176,7 +177,7 @@ fn revisions(stream: &mut WatchStream, last: i64) -> Vec<i64> {
 #[test]
 fn a_slow_stream_gets_everything() {
     let (store, stats, handle, joins) = start_threads();
-    let mut stream = handle.open_stream();
+    let mut stream = handle.open_stream(None);
     stream.send(create("k", "l", 0));
     assert_eq!(next(&mut stream).unwrap().body, Body::Created);
     for _ in 0..5_000 {
@@ -190,7 +191,7 @@ fn a_slow_stream_gets_everything() {
     handle.stop();
     assert_eq!(next(&mut stream), None);
     joins.into_iter().for_each(|join| join.join().unwrap());
-    assert_eq!(next(&mut handle.open_stream()), None, "opened after the end");
+    assert_eq!(next(&mut handle.open_stream(None)), None, "opened after the end");
 }
 
 #[test]
@@ -199,7 +200,7 @@ fn events_published_without_streams_are_read_from_history() {
     for _ in 0..3_000 {
         handle.publish(store.write());
     }
-    let mut stream = handle.open_stream();
+    let mut stream = handle.open_stream(None);
     stream.send(create("k3", "", 1_500));
     stream.send(WatchCommand::Progress);
     let seen = revisions(&mut stream, 2_993);
@@ -223,7 +224,7 @@ fn events_published_without_streams_are_read_from_history() {
 #[test]
 fn revisions_already_read_are_not_sent_and_skipped_ones_are() {
     let (store, _, handle, _) = start_threads();
-    let mut stream = handle.open_stream();
+    let mut stream = handle.open_stream(None);
     let shown = store.write();
     stream.send(create("k", "l", 0));
     let created = next(&mut stream).unwrap();
@@ -244,7 +245,7 @@ fn readers_of_any_pace_beside_a_writer() {
     let (store, _, handle, _) = start_threads();
     std::thread::scope(|scope| {
         for n in 0..4 {
-            let mut stream = handle.open_stream();
+            let mut stream = handle.open_stream(None);
             let store = &store;
             scope.spawn(move || {
                 let start = if n == 0 { 1 } else { store.revision() + 1 };
@@ -270,7 +271,7 @@ fn readers_of_any_pace_beside_a_writer() {
 #[test]
 fn a_thousand_streams_get_an_event_each() {
     let (store, _, handle, _) = start_threads();
-    let mut streams: Vec<WatchStream> = (0..1_000).map(|_| handle.open_stream()).collect();
+    let mut streams: Vec<WatchStream> = (0..1_000).map(|_| handle.open_stream(None)).collect();
     for stream in &mut streams {
         stream.send(create("k", "l", 0));
         assert_eq!(next(stream).unwrap().body, Body::Created);
@@ -283,7 +284,9 @@ fn a_thousand_streams_get_an_event_each() {
 
 #[test]
 fn an_outbox_is_bounded_both_ways() {
-    let outbox = Outbox::new(Arc::default(), WATCH_OUTBOX_RESPONSES_MAX, None);
+    let client = WatchClient { name: None, memory: Client::default(), needs_copies: false };
+    let outbox =
+        Outbox::new((Arc::default(), usize::MAX), WATCH_OUTBOX_RESPONSES_MAX, None, client);
     let mut cx = Context::from_waker(Waker::noop());
     let response = || Response::refused(1, "no");
     for _ in 0..WATCH_OUTBOX_RESPONSES_MAX {
@@ -311,7 +314,7 @@ fn an_outbox_is_bounded_both_ways() {
 fn all_outboxes_share_a_bound_and_lose_nothing() {
     let (store, stats, handle, _) = start_threads();
     let waiting = Arc::clone(&handle.front.state.waiting_bytes);
-    let mut streams = [handle.open_stream(), handle.open_stream()];
+    let mut streams = [handle.open_stream(None), handle.open_stream(None)];
     for stream in &mut streams {
         stream.send(create("k", "l", 0));
         assert_eq!(next(stream).unwrap().body, Body::Created);
@@ -341,7 +344,7 @@ fn queued_inputs(hub: &WatchPart) -> usize {
 #[test]
 fn a_stalled_hub_queues_limited_bytes_and_loses_no_event() {
     let (store, _, handle, mut hub, reader) = stalled_parts();
-    let mut stream = handle.open_stream();
+    let mut stream = handle.open_stream(None);
     stream.send(create("k", "l", 0));
     hub.turn();
     let value = Bytes::from(vec![0; 1 << 20]);
@@ -360,7 +363,7 @@ fn a_stalled_hub_queues_limited_bytes_and_loses_no_event() {
 #[test]
 fn gaps_and_compactions_take_one_place_in_the_queue() {
     let (_, _, handle, mut hub, _reader) = stalled_parts();
-    let _stream = handle.open_stream();
+    let _stream = handle.open_stream(None);
     hub.turn();
     for revision in 2..100 {
         handle.skip_to(revision);
@@ -372,55 +375,29 @@ fn gaps_and_compactions_take_one_place_in_the_queue() {
 #[test]
 fn commands_do_not_keep_the_hub_from_skipped_revisions() {
     let (store, _, handle, mut hub, _reader) = stalled_parts();
-    let stream = handle.open_stream();
+    let stream = handle.open_stream(None);
     handle.skip_to(store.write().revision);
     (0..2 * INPUTS_PER_TURN).for_each(|_| stream.send(WatchCommand::Progress));
     hub.turn();
     assert_eq!(hub.worker.lock().hub.revision(), 2);
 }
 
-#[derive(Default)]
-struct Woken(AtomicBool);
-
-impl Wake for Woken {
-    fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 #[test]
-fn streams_wait_while_commands_of_closed_streams_fill_the_queue() {
-    let (_, stats, handle, mut hub, _reader) = stalled_parts();
-    let woken = Arc::new(Woken::default());
-    let waker = Waker::from(Arc::clone(&woken));
-    let mut cx = Context::from_waker(&waker);
+fn commands_of_closed_streams_count_until_the_hub_has_taken_them() {
+    let (_, _, handle, mut hub, _reader) = stalled_parts();
     let key: &'static str = "k".repeat(1 << 20).leak();
-    let mut sent = 0;
-    for _ in 0..1_000 {
-        let stream = handle.open_stream();
-        if stream.poll_ready(&mut cx).is_ready() {
-            stream.send(create(key, "", 0));
-            sent += key.len();
-        }
-    }
-    assert_eq!(sent, WATCH_COMMANDS_BYTES_MAX);
-    let mut stream = handle.open_stream();
-    assert!(stream.poll_ready(&mut cx).is_pending());
-    assert!(!woken.0.load(Ordering::Relaxed));
+    handle.open_stream(None).send(create(key, "", 0));
+    let held = || handle.front.own_client.memory.held(Account::Calls);
+    assert!(held() > key.len());
     hub.turn();
-    assert!(hub.inputs.is_empty(), "streams that never got their turn have left nothing");
-    assert!(woken.0.load(Ordering::Relaxed) && stream.poll_ready(&mut cx).is_ready());
-    stream.send(create("k", "l", 0));
-    hub.turn();
-    assert_eq!(next(&mut stream).unwrap().body, Body::Created);
-    assert_eq!(stats.watch_streams.get(), 1);
+    assert_eq!(held(), 0);
 }
 
 #[test]
 fn previous_values_count_for_the_size_of_a_history_read() {
     let (store, _, handle, mut hub, reader) = stalled_parts();
     handle.skip_to(store.write().revision);
-    let stream = handle.open_stream();
+    let stream = handle.open_stream(None);
     stream.send(create("k3", "", 1));
     hub.turn();
     let read = reader.reads.try_recv().expect("the watcher needs history");

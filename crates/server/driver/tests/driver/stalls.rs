@@ -62,7 +62,7 @@ fn a_stalled_committer_makes_writers_wait_and_refuses_none() {
         let writes = (0..100).map(|_| handle.propose(RequestField::Put, &put(PUT_BYTES)));
         let mut writes = pin!(writes.collect::<tokio::task::JoinSet<_>>().join_all());
         let pending = || handle.backend().pending_bytes();
-        while pending() < LIMIT || handle.proposals_blocked_bytes() == 0 {
+        while pending() < LIMIT {
             assert!(writes.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
             tokio::task::yield_now().await;
         }

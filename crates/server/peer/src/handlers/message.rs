@@ -111,10 +111,10 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let (mut input, mut unfinished) = (ChunkQueue::default(), shared.message_budget.share());
+    let (mut input, mut unfinished) = (ChunkQueue::default(), shared.unfinished());
     while let Some(chunk) = next_chunk(&mut body).await? {
         input.push_copy(&chunk);
-        let fits = unfinished.set(input.len()).is_ok();
+        let fits = unfinished.try_resize(input.len());
         if !fits || input.len() > PEER_MESSAGE_BYTES_MAX {
             return Err(BodyError::TooLong);
         }

@@ -196,7 +196,7 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let mut unfinished = shared.message_budget.share();
+    let mut unfinished = shared.unfinished();
     let mut decoder = PlainDecoder::new(PEER_SNAPSHOT_MESSAGE_BYTES_MAX);
     loop {
         match decoder.decode(input)? {
@@ -206,7 +206,7 @@ where
         }
         let chunk = next_chunk(body).await?.ok_or(SnapshotError::Eof)?;
         input.push(chunk);
-        unfinished.set(input.len()).map_err(|_| SnapshotError::OverBudget)?;
+        unfinished.try_resize(input.len()).then_some(()).ok_or(SnapshotError::OverBudget)?;
     }
 }
 

@@ -18,7 +18,6 @@ use crate::codec::{AppDecoder, ChunkQueue, Malformed, PlainDecoder, StreamItem};
 use crate::headers::{
     CLUSTER_ID, INCOMPATIBLE, OTHER_CLUSTER, RAFT_TO, REMOVED, SERVER_VERSION, text, value,
 };
-use crate::message_budget::BudgetShare;
 use crate::peer::Peer;
 use crate::requests::client::{Connection, RequestBody, read_response, to_io_error};
 use crate::shared::{Rejected, Shared};
@@ -218,7 +217,7 @@ struct StreamReader<'a> {
     peer: &'a Peer,
     decoder: Decoder,
     input: ChunkQueue,
-    budget: BudgetShare,
+    budget: mainstay_protection::memory::Reservation,
 }
 
 impl<'a> StreamReader<'a> {
@@ -227,7 +226,7 @@ impl<'a> StreamReader<'a> {
             StreamKind::App => Decoder::App(AppDecoder::new(shared.me().1, peer.id)),
             StreamKind::Plain => Decoder::Plain(PlainDecoder::new(PEER_MESSAGE_BYTES_MAX)),
         };
-        let unfinished = shared.message_budget.share();
+        let unfinished = shared.unfinished();
         StreamReader { shared, peer, decoder, input: ChunkQueue::default(), budget: unfinished }
     }
 
@@ -293,7 +292,10 @@ impl<'a> StreamReader<'a> {
         }
         read?;
         let waiting = self.input.len() + self.decoder.partial_bytes();
-        self.budget.set(waiting).map_err(|_| Malformed("peers send too much at once"))
+        self.budget
+            .try_resize(waiting)
+            .then_some(())
+            .ok_or(Malformed("peers send too much at once"))
     }
 
     fn deliver(&self, message: Message) {

@@ -22,6 +22,11 @@ impl Keys {
         self.ends.len()
     }
 
+    /// Returns the memory of the keys.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.bytes.capacity() + 4 * (self.ends.capacity() + self.heads.capacity())
+    }
+
     pub(crate) fn prefix(&self) -> &[u8] {
         &self.bytes[..self.shared]
     }

@@ -54,13 +54,13 @@ fn the_estimate_of_a_page_has_the_sizes_of_its_own_keys_at_its_revision() {
     };
     for limit in [0, 9, 2_500] {
         let estimates = [
-            large.estimated_bytes(&page(0, limit)),
-            shrunk.estimated_bytes(&page(large.revision(), limit)),
+            large.estimate(&page(0, limit)).bytes,
+            shrunk.estimate(&page(large.revision(), limit)).bytes,
         ];
         assert!(
             estimates.iter().all(|bytes| (900_000..1_200_000).contains(bytes)),
             "{estimates:?}"
         );
-        assert!(shrunk.estimated_bytes(&page(0, limit)) < 100_000);
+        assert!(shrunk.estimate(&page(0, limit)).bytes < 100_000);
     }
 }

@@ -40,6 +40,7 @@ pub(super) const RULES: &[(&str, Needs, Rule)] = &[
     ("slow-sync", Needs::Metrics, slow_sync),
     ("slow-peer", Needs::Metrics, slow_peer),
     ("cpu-limit", Needs::Mainstay, cpu_limit),
+    ("memory", Needs::Mainstay, memory),
     ("elections", Needs::Metrics, elections),
     ("large-lists", Needs::Mainstay, large_lists),
     ("watchers", Needs::Mainstay, watchers),
@@ -474,6 +475,34 @@ fn cpu_limit(facts: &Facts) -> Option<Finding> {
             why,
             "Remove the CPU limit from its container or its unit.",
         )
+    })
+}
+
+fn memory(facts: &Facts) -> Option<Finding> {
+    facts.state.members.iter().find_map(|member| {
+        if let Some(holder) = member.activity.memory_holders.last() {
+            let (client, bytes) = (&holder.client, format_bytes(holder.bytes));
+            let why =
+                format!("The client at {client} holds most of it: {bytes} for {}.", holder.account);
+            let next = "Make that client ask for less at once, or raise the memory limit.";
+            return found(
+                Warning,
+                format!("{} is short of memory for clients.", member.name),
+                why,
+                next,
+            );
+        }
+        let (index, budget) =
+            (member.memory("index"), member.metrics.get("mainstay_memory_budget_bytes")? as u64);
+        let problem =
+            format!("The key index of {} takes over half of its memory budget.", member.name);
+        let why = format!(
+            "Keys, their history and leases take {} of {}.",
+            format_bytes(index),
+            format_bytes(budget)
+        );
+        found(Warning, problem, why, "Compact, delete keys, or raise the memory limit.")
+            .filter(|_| index > budget / 2)
     })
 }
 

@@ -154,6 +154,20 @@ const FAULTS: &[Fault] = &[
         metrics(it, "etcd_network_peer_round_trip_time_seconds_bucket{To=\"1\",le=\"0.4096\"} 9")
     }),
     ("cpu-limit", "50 %", |it| period(it).throttled_micros = 30_000_000),
+    ("memory", "10.0.0.9:7 holds most of it: 50 MB for responses", |it| {
+        let (account, client) = ("responses".into(), "10.0.0.9:7".into());
+        last(it).activity.memory_holders.push(pb::MemoryHolder {
+            account,
+            client,
+            bytes: 50_000_000,
+        });
+    }),
+    ("memory", "60 MB of 100 MB", |it| {
+        metrics(
+            it,
+            "mainstay_memory_budget_bytes 1e8\nmainstay_memory_bytes{account=\"index\"} 6e7",
+        )
+    }),
     ("elections", "3 times", |it| {
         let election = |term: i64| pb::Event {
             time: NOW - 60_000 * term,

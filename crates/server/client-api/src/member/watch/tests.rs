@@ -41,7 +41,7 @@ impl WatchLink for FakeStream {
 }
 
 impl WatchAuthorizer for FakeStream {
-    fn client(&self) -> Option<std::sync::Arc<dyn mainstay_driver::WatchClient>> {
+    fn client(&self) -> Option<mainstay_driver::WatchClient> {
         None
     }
 
@@ -61,9 +61,6 @@ impl WatchAuthorizer for FakeStream {
     fn recheck(&self, key: &Bytes, _: &Bytes) -> Result<(), Cow<'static, str>> {
         let barred = self.0.borrow().denied.iter().any(|barred| barred == key);
         if barred { Err("barred".into()) } else { Ok(()) }
-    }
-    fn needs_recheck(&self) -> bool {
-        true
     }
 }
 

@@ -1,18 +1,17 @@
 //! Tests for the content of the audit log, and for the values that must never be in it.
 
-use std::cell::Cell;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
 use mainstay_audit::{AuditLog, Policy, Settings};
-use mainstay_grpc::errors::{PERMISSION_DENIED, TOO_MANY_REQUESTS};
+use mainstay_grpc::errors::PERMISSION_DENIED;
 use mainstay_grpc::method::Rpc;
 use mainstay_proto::prost::Message as _;
 use mainstay_proto::v3electionpb::CampaignRequest;
 use mainstay_proto::{RPCS, etcdserverpb as pb};
 use mainstay_testing::TIMEOUT;
-use mainstay_types::limits::{AUDIT_RECORDS_WAITING_MAX, WAITING_READS_BYTES_MAX};
+use mainstay_types::limits::AUDIT_RECORDS_WAITING_MAX;
 use serde_json::{Value, json};
 
 use super::super::client::{Client, get, run};
@@ -21,7 +20,7 @@ use super::super::net::scratch;
 use super::super::real::put;
 use super::matrix::row;
 use super::*;
-use crate::api::Call;
+use crate::api::{Call, Protocol};
 use crate::audit::PendingRecord;
 
 /// Value that no line may contain.
@@ -223,15 +222,12 @@ fn a_call_that_is_given_up_is_recorded() {
 fn calls_that_wait_take_no_room_from_others() {
     let audited = audited("audit-waiting");
     run(async {
-        let call = Call {
-            method: Rpc::HealthWatch.method(),
-            metadata: http::HeaderMap::new(),
-            client: Rc::default(),
-            timeout: None,
-            is_urgent: false,
-            reservation: Cell::default(),
-            pieces: None,
-        };
+        let call = Call::new(
+            Rpc::HealthWatch.method(),
+            http::HeaderMap::new(),
+            &Rc::default(),
+            Protocol::Grpc,
+        );
         let mut waiting = Vec::new();
         for _ in 0..=AUDIT_RECORDS_WAITING_MAX {
             let begun = PendingRecord::new(Some(&audited.trail), &call, None).expect("recorded");
@@ -243,28 +239,6 @@ fn calls_that_wait_take_no_room_from_others() {
             noted.end(Ok(()), &[]).await;
         }
         assert_eq!(audited.lines().await.len(), begun);
-    });
-}
-
-#[test]
-fn large_requests_that_wait_for_the_audit_log_have_a_limit() {
-    let audited = audited("audit-full");
-    run(async {
-        let client = Client::connect(&audited.member.address).await;
-        let slots: Vec<_> = std::iter::from_fn(|| audited.trail.try_reserve()).collect();
-        let large = pb::RangeRequest { key: vec![1; 1 << 20].into(), ..Default::default() };
-        let mut calls = tokio::task::JoinSet::new();
-        for _ in 0..=WAITING_READS_BYTES_MAX >> 20 {
-            let (client, large) = (client.clone(), large.clone());
-            calls.spawn(async move { client.call("/etcdserverpb.KV/Range", &large).await });
-        }
-        let first = tokio::time::timeout(TIMEOUT, calls.join_next()).await.expect("one is refused");
-        first
-            .expect("a call")
-            .expect("no panic")
-            .assert_refused(TOO_MANY_REQUESTS.code, TOO_MANY_REQUESTS.text);
-        calls.shutdown().await;
-        drop(slots);
     });
 }
 

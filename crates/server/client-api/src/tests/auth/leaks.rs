@@ -41,7 +41,7 @@ fn response_length_is_hidden_from_unauthorized_users() {
         let range = pb::RequestOp { request: Some(Op::RequestRange(all())) };
         let txn = pb::TxnRequest { success: vec![range; 128], ..Default::default() };
         let answer = call(&client, &root, TXN, &txn).await;
-        assert!(answer.text.contains("larger than max"), "{answer:?}");
+        assert!(answer.text.contains("the call needs"), "{answer:?}");
         let answer = call(&client, &token, TXN, &txn).await;
         answer.assert_refused(PERMISSION_DENIED.code, PERMISSION_DENIED.text);
     });

@@ -3,7 +3,6 @@
 use bytes::BytesMut;
 use mainstay_raft::Entry;
 use mainstay_types::Term;
-use mainstay_types::limits::PEER_UNFINISHED_BYTES_MAX;
 
 use super::*;
 use crate::codec::{encode_entry, entry_len};
@@ -15,8 +14,8 @@ use crate::peer_tasks::start_pipeline;
 fn messages_that_do_not_end_are_bounded_for_all_together() {
     let (_transport, shared) = start_idle();
     let peer = start_pipeline(&shared, mainstay_types::MemberId(2), &[]);
-    let mut others = shared.message_budget.share();
-    others.set(PEER_UNFINISHED_BYTES_MAX - 2 * MEGABYTE).expect("there is room");
+    let mut others = shared.unfinished();
+    assert!(others.try_resize(shared.options.budget.limit() / 8 - 2 * MEGABYTE), "there is room");
     let entry = Entry { term: Term(1), data: vec![7; MEGABYTE].into(), ..Entry::default() };
     let mut bytes = BytesMut::from(&(entry_len(&entry) as u64).to_be_bytes()[..]);
     encode_entry(&entry, &mut bytes);

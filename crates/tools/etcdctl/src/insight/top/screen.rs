@@ -106,7 +106,7 @@ impl Screen {
                 self.sorted_by = (self.sorted_by.map_or(0, |it| it + 1)..table.columns.len())
                     .find(|it| table.is_numeric(*it))
             }
-            KeyCode::Char(digit @ '1'..='7') => {
+            KeyCode::Char(digit @ '1'..='8') => {
                 (self.question.view, self.question.opened) =
                     (views[digit as usize - '1' as usize], Vec::new())
             }
