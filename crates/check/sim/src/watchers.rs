@@ -49,9 +49,7 @@ impl World {
             let paused = node.faults.paused;
             node.running
                 .as_mut()
-                .filter(|incarnation| {
-                    incarnation.number == number && incarnation.has_stream(stream)
-                })
+                .filter(|incarnation| incarnation.number == number)
                 .map(|incarnation| (incarnation, paused))
         });
         let Some((incarnation, paused)) = incarnation else {

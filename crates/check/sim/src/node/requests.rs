@@ -226,11 +226,6 @@ impl RunningNode {
         taken
     }
 
-    /// Returns whether a stream is open.
-    pub(crate) fn has_stream(&self, stream: StreamId) -> bool {
-        self.streams.contains_key(&stream)
-    }
-
     /// Closes a stream.
     pub(crate) fn watch_close(&mut self, stream: StreamId) {
         self.streams.remove(&stream);
