@@ -31,7 +31,7 @@ const ACCOUNTS: usize = Account::ALL.len();
 pub enum Account {
     /// The key index, leases and users. They never wait, and reduce the memory for clients.
     Index,
-    /// Incomplete messages of other members, with an eighth of the limit to themselves.
+    /// Incomplete messages of other members, which no client can take memory from.
     Replication,
     /// Open connections.
     Connections,
@@ -172,7 +172,8 @@ impl Budget {
         use Account::*;
         let share = self.share();
         match account {
-            Index | Replication => self.limit / 8,
+            // A follower has to take any entry that its leader has accepted.
+            Index | Replication => (self.limit / 2).min(1 << 30),
             Untrusted => share.min(64 << 20),
             Connections | Calls | Requests | Responses => {
                 let others = [Connections, Calls, Requests, Responses].into_iter();

@@ -138,7 +138,7 @@ async fn a_body_is_read_up_to_its_bound_and_no_further() {
 async fn incomplete_messages_of_all_peers_share_one_limit() {
     let (_transport, shared) = start_idle();
     let mut others = shared.unfinished();
-    assert!(others.try_resize(shared.options.budget.limit() / 8 - MEGABYTE), "there is room");
+    assert!(others.try_resize((1 << 30) - MEGABYTE), "there is room");
     let refused = post(&shared, "/raft", TestBody::new(&[], 3)).await;
     assert_eq!(refused, (400, "error reading raft message".to_owned()));
     // A snapshot starts with the length of its message, here nine megabytes.
@@ -152,7 +152,7 @@ async fn incomplete_messages_of_all_peers_share_one_limit() {
         assert!(text.contains("unexpected EOF"), "{text}");
     }
     let mut all = shared.unfinished();
-    assert!(all.try_resize(shared.options.budget.limit() / 8), "nothing else is counted any more");
+    assert!(all.try_resize(1 << 30), "nothing else is counted any more");
 }
 
 #[tokio::test]

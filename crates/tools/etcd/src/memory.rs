@@ -18,7 +18,7 @@ const UNITS: [(&str, u32); 6] =
 /// manifests of etcd set it.
 pub(crate) static BUDGET: LazyLock<Arc<Budget>> = LazyLock::new(|| {
     if Limit::Memory.get() == 0 {
-        let wished = std::env::var("GOMEMLIMIT").ok().and_then(|text| parse_go_limit(&text));
+        let wished = std::env::var("GOMEMLIMIT").ok().and_then(|text| wished_limit(&text));
         let found = mainstay_env_os::memory_limit().into_iter().chain(wished).min();
         Limit::Memory.set(found.unwrap_or(Budget::default().limit() as u64));
     }
@@ -53,6 +53,12 @@ pub(crate) async fn count_index(member: Handle) {
     }
 }
 
+/// Returns the limit for a value of `GOMEMLIMIT`. etcd serves under any value, and only collects
+/// garbage more often, so a small one must not make this member refuse ordinary calls.
+fn wished_limit(text: &str) -> Option<u64> {
+    parse_go_limit(text).map(|bytes| bytes.max(128 << 20))
+}
+
 /// Returns the bytes of a value of `GOMEMLIMIT`, or `None` for `off` and anything malformed.
 fn parse_go_limit(text: &str) -> Option<u64> {
     let (number, shift) =
@@ -68,5 +74,6 @@ mod tests {
     fn the_limit_of_go_has_binary_units() {
         let parsed = ["512MiB", "2GiB", "7B", "1000", "off", "1MB", ""].map(parse_go_limit);
         assert_eq!(parsed, [Some(512 << 20), Some(2 << 30), Some(7), Some(1000), None, None, None]);
+        assert_eq!(["0", "1GiB"].map(wished_limit), [Some(128 << 20), Some(1 << 30)]);
     }
 }

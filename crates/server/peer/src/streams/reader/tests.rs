@@ -15,7 +15,7 @@ fn messages_that_do_not_end_are_bounded_for_all_together() {
     let (_transport, shared) = start_idle();
     let peer = start_pipeline(&shared, mainstay_types::MemberId(2), &[]);
     let mut others = shared.unfinished();
-    assert!(others.try_resize(shared.options.budget.limit() / 8 - 2 * MEGABYTE), "there is room");
+    assert!(others.try_resize((1 << 30) - 2 * MEGABYTE), "there is room");
     let entry = Entry { term: Term(1), data: vec![7; MEGABYTE].into(), ..Entry::default() };
     let mut bytes = BytesMut::from(&(entry_len(&entry) as u64).to_be_bytes()[..]);
     encode_entry(&entry, &mut bytes);
