@@ -45,7 +45,7 @@ impl RunningNode {
     pub(super) fn snapshot_wanted(&mut self, ctx: &mut Ctx, index: Index) {
         self.snapshots.wanted = Some(index);
         let may_stall = ctx.faults && ctx.plan.stalling_parts.contains(&PartName::Committer);
-        if may_stall && self.status.role == Role::Follower && ctx.rng.one_in(8) {
+        if may_stall && self.status.role == Role::Follower && ctx.rng.one_in(4) {
             // The stall has to outlast the isolation, and then the transfer of the snapshot.
             let time = ctx.jittered(100 * SECOND);
             self.stall(ctx, PartName::Committer, time, false);
