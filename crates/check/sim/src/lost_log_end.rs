@@ -49,7 +49,11 @@ impl World {
         if !self.may_damage_member() {
             return;
         }
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.running.is_some()) else {
+        // A member that has applied nothing can only be repaired with the db of another member,
+        // which the simulated network does not carry.
+        let has_data = |running: &RunningNode| running.applied > Index(0);
+        let node = self.nodes.get_mut(&id);
+        let Some(node) = node.filter(|node| node.running.as_ref().is_some_and(has_data)) else {
             return;
         };
         node.power_off(&mut self.ctx);
