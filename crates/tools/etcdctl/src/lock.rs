@@ -1,5 +1,8 @@
-//! Commands `lock` and `elect`: wait at the server for a lock, with a key that a lease of ours
-//! holds.
+//! Commands `lock` and `elect`, built from keys, leases and watches like Go's package
+//! `concurrency`.
+//!
+//! Each contender creates the key `NAME/LEASE`, and the oldest key wins. The Lock and Election
+//! services are not used, because proxies do not apply their namespace to them.
 
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
@@ -9,108 +12,243 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_cli::etcdctl::{Elect, Lock};
 use mainstay_cli::quote::quote;
 use mainstay_client::Client;
 use mainstay_env_os::{StopSignals, spawn_child};
-use mainstay_proto::v3electionpb::{CampaignRequest, LeaderRequest};
-use mainstay_proto::v3lockpb::{LockRequest, LockResponse};
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
+use mvccpb::event::EventType;
+use pb::range_request::{SortOrder, SortTarget};
+use pb::request_op::Request;
+use pb::response_op::Response;
 use tokio::time::Instant;
+use tokio_stream::StreamExt as _;
 
 use crate::error::Failure;
+use crate::kv::prefix_end;
 use crate::lease;
 use crate::output::print_error;
 use crate::session::Session;
-use mainstay_cli::etcdctl::{Elect, Lock};
-
-/// Outcome of one attempt to get the lock.
-enum Attempt {
-    Done,
-    /// The connection broke while waiting. A member that loses its client deletes the key of the
-    /// client's lease, maybe much later, so the next attempt needs another lease.
-    Disconnected,
-}
+use crate::watch::{cancel_reason, stale_token};
 
 /// Default time to live of a lease, in seconds (Go's client).
 const TTL: i64 = 60;
 
 pub(crate) async fn lock(session: &Session, line: &Lock) -> Result<(), Failure> {
-    let words = &line.args;
-    let Some((name, command)) = words.split_first() else {
+    let Some((name, command)) = line.args.split_first() else {
         return Err(Failure::bad_args(
             "lock takes a lock name argument and an optional command to execute",
         ));
     };
     let mut stop = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
     let ttl = Some(line.ttl).filter(|ttl| *ttl > 0).unwrap_or(TTL);
-    let runs = Cell::new(false);
-    with_lease(session, ttl, "session expired", &runs, async |client, lease| {
-        let request = LockRequest { name: Bytes::copy_from_slice(name.as_bytes()), lease };
-        let mut service = client.lock();
+    let (queue, runs) = (Queue::new(session, name).await?, Cell::new(false));
+    with_lease(&queue, ttl, "session expired", &runs, async |lease| {
         let held = tokio::select! {
-            held = service.lock(request) => held,
+            held = queue.acquire(lease, Bytes::new()) => held?,
             _ = stop.recv() => return Err(Failure::error("context canceled")),
-        };
-        let Some(held) = retryable_reply(session, client, held).await? else {
-            return Ok(Attempt::Disconnected);
         };
         if let Some((program, args)) = command.split_first() {
             runs.set(true);
-            return run(program, args, held).await.map(|()| Attempt::Done);
+            return run(program, args, &held).await;
         }
-        if !print_key(session, client, held.key).await? {
-            return Err(Failure::error("lock lost on init"));
-        }
+        session.printer.get(&held)?;
         stop.recv().await;
-        Ok(Attempt::Done)
+        Ok(())
     })
     .await
 }
 
-/// Returns the reply to a lock request; `None` when another attempt may succeed.
-async fn retryable_reply<T>(
-    session: &Session,
-    client: &Client,
-    answer: Result<tonic::Response<T>, tonic::Status>,
-) -> Result<Option<T>, Failure> {
-    match answer {
-        Err(status) if session.can_resume(client, &status).await => Ok(None),
-        answer => Ok(Some(answer?.into_inner())),
+pub(crate) async fn elect(session: &Session, line: &Elect) -> Result<(), Failure> {
+    let (name, proposal) = match (line.args.as_slice(), line.listen) {
+        ([name], true) => (name, None),
+        ([name, proposal], false) => (name, Some(Bytes::copy_from_slice(proposal.as_bytes()))),
+        ([_], _) => return Err(Failure::bad_args("no proposal argument but -l not set")),
+        ([_, _], _) => return Err(Failure::bad_args("proposal given but -l is set")),
+        _ => {
+            return Err(Failure::bad_args(
+                "elect takes one election name argument and an optional proposal argument",
+            ));
+        }
+    };
+    let mut stop = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
+    let queue = Queue::new(session, name).await?;
+    let Some(proposal) = proposal else {
+        return tokio::select! {
+            lost = queue.observe() => lost,
+            _ = stop.recv() => Ok(()),
+        };
+    };
+    with_lease(&queue, TTL, "elect: session expired", &Cell::new(false), async |lease| {
+        let elected = tokio::select! {
+            elected = queue.acquire(lease, proposal) => elected?,
+            _ = stop.recv() => return Err(Failure::error("context canceled")),
+        };
+        session.printer.get(&elected)?;
+        stop.recv().await;
+        Ok(())
+    })
+    .await
+}
+
+/// The keys of all contenders for one lock or election, in the order of their creation.
+struct Queue<'a> {
+    session: &'a Session,
+    client: Client,
+    /// The request for the oldest key.
+    first: pb::RangeRequest,
+}
+
+impl<'a> Queue<'a> {
+    async fn new(session: &'a Session, name: &OsStr) -> Result<Queue<'a>, Failure> {
+        let prefix = Bytes::from([name.as_bytes(), b"/"].concat());
+        let first = pb::RangeRequest {
+            range_end: prefix_end(&prefix),
+            key: prefix,
+            limit: 1,
+            sort_target: SortTarget::Create.into(),
+            sort_order: SortOrder::Ascend.into(),
+            ..Default::default()
+        };
+        Ok(Queue { session, client: session.client().await?, first })
+    }
+
+    /// Creates a key with the lease, waits until no older key is left, and returns the key.
+    async fn acquire(&self, lease: i64, value: Bytes) -> Result<pb::RangeResponse, Failure> {
+        let key = Bytes::from([&self.first.key, format!("{lease:x}").as_bytes()].concat());
+        let own =
+            Request::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() });
+        let is_missing = pb::Compare {
+            key: key.clone(),
+            target: pb::compare::CompareTarget::Create.into(),
+            target_union: Some(pb::compare::TargetUnion::CreateRevision(0)),
+            ..Default::default()
+        };
+        let put = Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() });
+        let expired = || Failure::error("mutex: session is expired");
+        let [created] = self.txn(vec![is_missing], &[put, own.clone()]).await?;
+        let older = Request::RequestRange(pb::RangeRequest {
+            sort_order: SortOrder::Descend.into(),
+            max_create_revision: created.kvs.first().ok_or_else(expired)?.create_revision - 1,
+            ..self.first.clone()
+        });
+        loop {
+            // Both are read at one revision: the lease may expire together with an older one.
+            let [held, older] = self.txn(Vec::new(), &[own.clone(), older.clone()]).await?;
+            held.kvs.first().ok_or_else(expired)?;
+            let Some(previous) = older.kvs.first() else { return Ok(held) };
+            let previous = pb::RangeRequest { key: previous.key.clone(), ..Default::default() };
+            self.watch(&previous, &older, |event| Ok(event.r#type() == EventType::Delete)).await?;
+        }
+    }
+
+    /// Runs the requests, of which the writes depend on `compare`, and returns the responses to the
+    /// `N` reads. The transaction may be repeated.
+    async fn txn<const N: usize>(
+        &self,
+        compare: Vec<pb::Compare>,
+        requests: &[Request],
+    ) -> Result<[pb::RangeResponse; N], Failure> {
+        let op = |request: &Request| pb::RequestOp { request: Some(request.clone()) };
+        let reads = requests.iter().filter(|request| matches!(request, Request::RequestRange(_)));
+        let (success, failure) = (requests.iter().map(op).collect(), reads.map(op).collect());
+        let txn = pb::TxnRequest { compare, success, failure };
+        let send = async || self.client.kv().txn(txn.clone()).await;
+        let pb::TxnResponse { header, responses, .. } =
+            self.session.retry(&self.client, send).await?.into_inner();
+        let ranges = responses.into_iter().filter_map(|op| match op.response? {
+            Response::ResponseRange(range) => Some(pb::RangeResponse { header, ..range }),
+            _ => None,
+        });
+        let ranges: Vec<_> = ranges.collect();
+        ranges.try_into().map_err(|_| Failure::error("the response to a transaction lacks a read"))
+    }
+
+    /// Prints the leader, and every later leader or value.
+    async fn observe(&self) -> Result<(), Failure> {
+        let mut last = None;
+        let mut print = |kv: &mvccpb::KeyValue, header| {
+            if last.replace(kv.mod_revision) == Some(kv.mod_revision) {
+                return Ok(());
+            }
+            let shown = pb::RangeResponse { header, kvs: vec![kv.clone()], ..Default::default() };
+            self.session.printer.get(&shown)
+        };
+        loop {
+            let [found] =
+                self.txn(Vec::new(), &[Request::RequestRange(self.first.clone())]).await?;
+            let mut leader = found.kvs.first().map(|kv| kv.key.clone());
+            found.kvs.iter().try_for_each(|kv| print(kv, found.header))?;
+            let until_resignation = |event: &mvccpb::Event| {
+                let Some(kv) = &event.kv else { return Ok(false) };
+                if *leader.get_or_insert_with(|| kv.key.clone()) != kv.key {
+                    return Ok(false);
+                }
+                if event.r#type() == EventType::Delete {
+                    return Ok(true);
+                }
+                let at = |header| pb::ResponseHeader { revision: kv.mod_revision, ..header };
+                print(kv, found.header.map(at)).map(|()| false)
+            };
+            self.watch(&self.first, &found, until_resignation).await?;
+        }
+    }
+
+    /// Shows the changes of `keys` after the response `read` to `is_last`, until it returns true.
+    /// Also returns after a compaction or a lost connection, so that the caller reads again.
+    async fn watch(
+        &self,
+        keys: &pb::RangeRequest,
+        read: &pb::RangeResponse,
+        mut is_last: impl FnMut(&mvccpb::Event) -> Result<bool, Failure>,
+    ) -> Result<(), Failure> {
+        let create = pb::watch_request::RequestUnion::CreateRequest(pb::WatchCreateRequest {
+            key: keys.key.clone(),
+            range_end: keys.range_end.clone(),
+            start_revision: read.header.map_or(0, |header| header.revision) + 1,
+            ..Default::default()
+        });
+        let create = pb::WatchRequest { request_union: Some(create) };
+        // The watch ends when its request stream does, so the stream stays open.
+        let requests = tokio_stream::once(create).chain(tokio_stream::pending());
+        let end = match self.client.watch().watch(requests).await {
+            Err(status) => status,
+            Ok(mut responses) => loop {
+                let response = match responses.get_mut().message().await {
+                    Ok(Some(response)) => response,
+                    Ok(None) => break tonic::Status::unavailable("the member ended the stream"),
+                    Err(status) => break status,
+                };
+                for event in &response.events {
+                    if is_last(event)? {
+                        return Ok(());
+                    }
+                }
+                let is_stale = stale_token(&self.client, &response).await.is_some();
+                if is_stale || response.compact_revision > 0 {
+                    return Ok(());
+                }
+                if response.canceled {
+                    return Err(Failure::error(cancel_reason(&response)));
+                }
+            },
+        };
+        if self.session.can_resume(&self.client, &end).await { Ok(()) } else { Err(end.into()) }
     }
 }
 
-/// Runs `work` while a lease lasts. If the lease ends first, the result is the error `expired`.
-/// Once `runs` is set, a user's command holds the lock and cannot be stopped, so the user gets a
-/// warning instead.
+/// Runs `work` with a lease, which is renewed meanwhile and revoked afterwards. If the lease
+/// expires first, the result is the error `expired`. Once `runs` is set, a user's command holds the
+/// lock and cannot be stopped, so the user gets a warning instead.
 async fn with_lease(
-    session: &Session,
+    Queue { session, client, .. }: &Queue<'_>,
     ttl: i64,
     expired: &str,
     runs: &Cell<bool>,
-    mut work: impl AsyncFnMut(&Client, i64) -> Result<Attempt, Failure>,
+    work: impl AsyncFnOnce(i64) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let client = &session.client().await?;
-    let grant = pb::LeaseGrantRequest { ttl, id: 0 };
-    let mut granted = client.lease().lease_grant(grant).await?.into_inner();
-    while let Attempt::Disconnected =
-        attempt(session, client, &granted, expired, runs, &mut work).await?
-    {
-        let again = async || client.lease().lease_grant(grant).await;
-        granted = session.retry(client, again).await?.into_inner();
-    }
-    Ok(())
-}
-
-/// Runs `work` once, renews the lease meanwhile, and revokes the lease afterwards.
-async fn attempt(
-    session: &Session,
-    client: &Client,
-    granted: &pb::LeaseGrantResponse,
-    expired: &str,
-    runs: &Cell<bool>,
-    work: &mut impl AsyncFnMut(&Client, i64) -> Result<Attempt, Failure>,
-) -> Result<Attempt, Failure> {
-    let (id, ttl) = (granted.id, granted.ttl);
+    let granted = client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
+    let pb::LeaseGrantResponse { id, ttl, .. } = granted.into_inner();
     let ends = Instant::now() + Duration::from_secs(ttl.unsigned_abs());
     let lasting = async {
         let renewal = lease::Renewal { id, once: false, on_renewal: &|_| Ok(()) };
@@ -127,7 +265,7 @@ async fn attempt(
     };
     let done = tokio::select! {
         expired = lasting => return Err(expired),
-        done = work(client, id) => done,
+        done = work(id) => done,
     };
     let revoking = async {
         loop {
@@ -140,20 +278,18 @@ async fn attempt(
             }
         }
     };
-    match (done, session.with_command_timeout(revoking).await) {
-        // If no member answers, the lease expires by itself.
-        (Ok(Attempt::Disconnected), _) => Ok(Attempt::Disconnected),
-        (done, revoked) => done.and_then(|done| revoked.map(|()| done)),
-    }
+    let revoked = session.with_command_timeout(revoking).await;
+    done.and(revoked)
 }
 
 /// Runs a command and returns its exit code. Signals do not end this program while the command
 /// runs: without the lease's renewal another client would get the lock beside the command.
-async fn run(program: &OsStr, args: &[OsString], held: LockResponse) -> Result<(), Failure> {
+async fn run(program: &OsStr, args: &[OsString], held: &pb::RangeResponse) -> Result<(), Failure> {
+    let key = held.kvs.first().map_or(&[][..], |kv| &kv.key);
     let mut command = Command::new(program);
     command
         .args(args)
-        .env("ETCD_LOCK_KEY", OsStr::from_bytes(&held.key))
+        .env("ETCD_LOCK_KEY", OsStr::from_bytes(key))
         .env("ETCD_LOCK_REV", held.header.map_or(0, |header| header.revision).to_string())
         .stdin(Stdio::null());
     let running = tokio::task::spawn_blocking(move || spawn_child(&mut command)?.wait()).await;
@@ -169,95 +305,5 @@ async fn run(program: &OsStr, args: &[OsString], held: LockResponse) -> Result<(
         Some(0) => Ok(()),
         Some(code) => Err(Failure::new(code as u8, format!("exit status {code}"))),
         None => Err(Failure::new(u8::MAX, status.to_string())),
-    }
-}
-
-/// Shows a key as `get` does, and returns whether the key exists.
-async fn print_key(session: &Session, client: &Client, key: Bytes) -> Result<bool, Failure> {
-    let request = pb::RangeRequest { key, ..Default::default() };
-    let found = client.kv().range(request).await?.into_inner();
-    if found.kvs.is_empty() {
-        return Ok(false);
-    }
-    session.printer.get(&found).map(|()| true)
-}
-
-pub(crate) async fn elect(session: &Session, line: &Elect) -> Result<(), Failure> {
-    let listens = line.listen;
-    match line.args.as_slice() {
-        [name] if listens => observe(session, name).await,
-        [name, proposal] if !listens => campaign(session, name, proposal).await,
-        [_] => Err(Failure::bad_args("no proposal argument but -l not set")),
-        [_, _] => Err(Failure::bad_args("proposal given but -l is set")),
-        _ => Err(Failure::bad_args(
-            "elect takes one election name argument and an optional proposal argument",
-        )),
-    }
-}
-
-async fn campaign(session: &Session, name: &OsStr, proposal: &OsStr) -> Result<(), Failure> {
-    let mut stop = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
-    with_lease(session, TTL, "elect: session expired", &Cell::new(false), async |client, lease| {
-        let [name, value] = [name, proposal].map(|text| Bytes::copy_from_slice(text.as_bytes()));
-        let request = CampaignRequest { name, lease, value };
-        let mut service = client.election();
-        let elected = tokio::select! {
-            elected = service.campaign(request) => elected,
-            _ = stop.recv() => return Err(Failure::error("context canceled")),
-        };
-        let elected = retryable_reply(session, client, elected).await?;
-        let Some(elected) = elected else { return Ok(Attempt::Disconnected) };
-        print_key(session, client, elected.leader.unwrap_or_default().key).await?;
-        stop.recv().await;
-        Ok(Attempt::Done)
-    })
-    .await
-}
-
-/// Shows the leader of an election, and every later one.
-async fn observe(session: &Session, name: &OsStr) -> Result<(), Failure> {
-    let mut stop = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
-    let name = Bytes::copy_from_slice(name.as_bytes());
-    let listening = async {
-        let client = session.client().await?;
-        let mut last = None;
-        loop {
-            let request = LeaderRequest { name: name.clone() };
-            let end = observe_once(session, &client, request, &mut last).await?;
-            if !session.can_resume(&client, &end).await {
-                return Err(Failure::error("elect: observer lost"));
-            }
-        }
-    };
-    tokio::select! {
-        lost = listening => lost,
-        _ = stop.recv() => Ok(()),
-    }
-}
-
-/// Shows leaders over one connection, and returns why the connection ended. A leader that equals
-/// `last` is not shown again.
-async fn observe_once(
-    session: &Session,
-    client: &Client,
-    request: LeaderRequest,
-    last: &mut Option<mvccpb::KeyValue>,
-) -> Result<tonic::Status, Failure> {
-    let mut leaders = match client.election().observe(request).await {
-        Ok(leaders) => leaders.into_inner(),
-        Err(status) => return Ok(status),
-    };
-    loop {
-        let leader = match leaders.message().await {
-            Ok(Some(leader)) => leader,
-            Ok(None) => return Ok(tonic::Status::unavailable("the member ended the stream")),
-            Err(status) => return Ok(status),
-        };
-        if leader.kv != *last {
-            last.clone_from(&leader.kv);
-            let kvs = leader.kv.into_iter().collect();
-            let shown = pb::RangeResponse { header: leader.header, kvs, ..Default::default() };
-            session.printer.get(&shown)?;
-        }
     }
 }

@@ -461,6 +461,25 @@ async fn large_calls_wait_in_a_small_proxy_and_a_client_with_many_streams_leaves
     assert!(metrics.contains("mainstay_refusals_total{reason=\"memory-bytes\"} 1\n"), "{metrics}");
 }
 
+#[test]
+fn locks_and_elections_of_etcdctl_lie_in_the_namespace() {
+    let directory = Directory::new("grpc-proxy-lock");
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let member = start.run().expect("ours is never missing");
+    let proxy = ours(&member.endpoint(), &["--namespace=n/"]);
+    let begin = |endpoint: &str, line: &str| {
+        let mut command = patient::etcdctl(our_program("etcdctl"));
+        InteractiveProcess::start(command.args(["--endpoints", endpoint]).args(line.split(' ')))
+    };
+    for line in ["lock --ttl=600 job", "elect chief me"] {
+        let holder = begin(&proxy.address, line);
+        let key = holder.line();
+        let name = key.split('/').next().expect("a name");
+        assert_eq!(begin(&proxy.address, &format!("elect --listen {name}")).line(), key);
+        assert_eq!(begin(&member.endpoint(), &format!("get n/{key}")).line(), format!("n/{key}"));
+    }
+}
+
 #[tokio::test]
 async fn a_namespace_hides_all_other_keys() {
     let directory = Directory::new("grpc-proxy-namespace");
