@@ -135,14 +135,23 @@ fn split_command(
     args: &[OsString],
 ) -> (Vec<String>, Vec<OsString>) {
     let (mut path, mut rest, mut selected) = (Vec::new(), Vec::new(), program);
-    let mut args = args.iter();
+    let mut args = args.iter().peekable();
+    let is_flag = |arg: &OsString| arg.as_encoded_bytes().starts_with(b"-");
     while selected.has_subcommands()
         && let Some(arg) = args.next()
     {
         let word = arg.to_string_lossy();
         if word.starts_with('-') && word != "--" {
             rest.push(arg.clone());
-            rest.extend(takes_next(program, &word).then(|| args.next().cloned()).flatten());
+            // A flag may be a switch in one command and have a value in another, like `--prefix`.
+            // cobra skips the word behind it, unless it has skipped the flag as another one's value.
+            let is_skipped = rest.iter().nth_back(1).is_some_and(is_flag);
+            let is_switch = is_skipped && has_flag(program, &word, false);
+            let is_value = |next: &&OsString| {
+                let is_more = is_flag(next) || selected.find_subcommand(next).is_some();
+                has_flag(program, &word, true) && !(is_switch && is_more)
+            };
+            rest.extend(args.next_if(is_value).cloned());
             continue;
         }
         let is_etcds = |command: &&Command| {
@@ -167,14 +176,16 @@ fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
     items.next().filter(|_| items.next().is_none())
 }
 
-/// Returns whether some command has this flag with a value, which is then the next argument.
-fn takes_next(command: &Command, flag: &str) -> bool {
+/// Returns whether some command has this flag, with or without a value.
+fn has_flag(command: &Command, flag: &str, with_value: bool) -> bool {
     let is_named = |arg: &Arg| {
         arg.get_long().is_some_and(|long| flag.strip_prefix("--") == Some(long))
             || arg.get_short().is_some_and(|short| flag == format!("-{short}"))
     };
-    command.get_arguments().any(|arg| is_named(arg) && arg.get_action().takes_values())
-        || command.get_subcommands().any(|command| takes_next(command, flag))
+    command
+        .get_arguments()
+        .any(|arg| is_named(arg) && arg.get_action().takes_values() == with_value)
+        || command.get_subcommands().any(|command| has_flag(command, flag, with_value))
 }
 
 /// Gives all commands the syntax of pflag.

@@ -58,11 +58,13 @@ pub fn unquote(quoted: &[u8]) -> Option<Vec<u8>> {
 
 fn unescape(rest: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {
     let (letter, after) = rest.split_first()?;
-    *rest = after;
+    // An octal escape has no letter.
+    let radix = if letter.is_ascii_digit() { 8 } else { 16 };
+    *rest = if radix == 8 { rest } else { after };
     let mut code = |digits: usize| {
         let (text, after) = rest.split_at_checked(digits)?;
         *rest = after;
-        u32::from_str_radix(std::str::from_utf8(text).ok()?, 16).ok()
+        u32::from_str_radix(std::str::from_utf8(text).ok()?, radix).ok()
     };
     match letter {
         b'a' => out.push(7),
@@ -75,6 +77,7 @@ fn unescape(rest: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {
         b'\\' => out.push(b'\\'),
         b'"' => out.push(b'"'),
         b'x' => out.push(u8::try_from(code(2)?).ok()?),
+        b'0'..=b'7' => out.push(u8::try_from(code(3)?).ok()?),
         b'u' | b'U' => {
             let c = char::from_u32(code(if *letter == b'u' { 4 } else { 8 })?)?;
             out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
@@ -109,6 +112,8 @@ mod tests {
         }
         assert_eq!(quote(b"\xff\x01"), r#""\xff\x01""#);
         assert_eq!(quote("a\u{202e}".as_bytes()), r#""a\u202e""#);
+        assert_eq!(unquote(br#""\303\251\000""#), Some(b"\xc3\xa9\0".to_vec()));
+        assert_eq!((unquote(br#""\400""#), unquote(br#""\08""#)), (None, None));
         assert_eq!(unquote(b"\"open"), None);
         assert_eq!(unquote(br#""\q""#), None);
         assert_eq!(unquote(b"\"\xe9\""), Some(b"\xe9".to_vec()), "raw bytes stay");

@@ -1,11 +1,11 @@
-//! The variables `ETCDCTL_*`, each of which stands for a global flag.
+//! The variables `ETCDCTL_*`, each of which stands for a flag that a command inherits.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, CommandFactory as _};
-use mainstay_cli::args::parse_with_matches;
-use mainstay_cli::etcdctl::{Command, Etcdctl};
+use clap::{Arg, ArgMatches, Args as _, CommandFactory as _};
+use mainstay_cli::args::{parse, parse_with_matches};
+use mainstay_cli::etcdctl::{Command, Endpoints, Etcdctl};
 use serde_json::json;
 
 use crate::error::Failure;
@@ -18,20 +18,29 @@ const CONFLICT: &str = "conflicting environment variable is shadowed by correspo
 /// Parses the arguments again, with the flags of the environment. Also returns whether
 /// `--command-timeout` was given in either way.
 ///
-/// A variable whose flag is also set is refused, and an unknown one causes a warning.
+/// A variable whose flag is also set is refused, and an unknown or invalid one causes a
+/// warning.
 pub(crate) fn apply(
     args: &[OsString],
     command: &Command,
     matches: &ArgMatches,
 ) -> Result<(Etcdctl, bool), Failure> {
     let program = Etcdctl::command();
+    let mut flags: Vec<_> = program.get_arguments().map(|flag| (flag, matches)).collect();
+    // In etcdctl, `--cluster` belongs to the group `endpoint`. No other group has a flag.
+    let group = Endpoints::augment_args(clap::Command::new("endpoint"));
+    if let Some((_, inner)) =
+        matches.subcommand_matches("endpoint").and_then(ArgMatches::subcommand)
+    {
+        flags.extend(group.get_arguments().map(|flag| (flag, inner)));
+    }
     let mut all = Vec::new();
     for (name, value) in std::env::vars_os() {
         // Most variables belong to other programs, and may be any bytes.
         let Some(name) = name.to_str().filter(|name| name.starts_with("ETCDCTL_")) else {
             continue;
         };
-        let Some(flag) = program.get_arguments().find(|flag| variable(flag) == name) else {
+        let Some((flag, matches)) = flags.iter().find(|(flag, _)| variable(flag) == name) else {
             let is_watch = matches!(command, Command::Watch(_))
                 && matches!(name, "ETCDCTL_WATCH_KEY" | "ETCDCTL_WATCH_RANGE_END");
             // Most scripts set the API, and etcd up to 3.5 wants it or takes it without a word.
@@ -48,9 +57,7 @@ pub(crate) fn apply(
             return Err(Failure::error(""));
         }
         if !value.is_empty() {
-            let mut arg = OsString::from(format!("--{}=", flag.get_long().unwrap_or_default()));
-            arg.push(value);
-            all.push(arg);
+            all.extend(argument(flag, &value));
         }
     }
     all.extend_from_slice(args);
@@ -69,6 +76,18 @@ pub(crate) fn apply(
         program.get_arguments().for_each(|flag| print_flag(flag, &matches));
     }
     Ok((line, is_given(&matches, "command_timeout")))
+}
+
+/// Returns the argument that sets a flag. As in etcdctl, an invalid value is no error, and makes a
+/// switch false.
+fn argument(flag: &Arg, value: &OsStr) -> Option<OsString> {
+    let name = format!("--{}=", flag.get_long().unwrap_or_default());
+    let arg = OsString::from_iter([name.as_ref(), value]);
+    if parse::<Etcdctl>(&["endpoint".into(), "health".into(), arg.clone()]).is_ok() {
+        return Some(arg);
+    }
+    log("warn", "invalid value in environment variable", &variable(flag));
+    (!flag.get_action().takes_values()).then(|| format!("{name}false").into())
 }
 
 fn is_given(matches: &ArgMatches, id: &str) -> bool {

@@ -219,9 +219,10 @@ async fn endpoints(line: &Global) -> Result<Vec<String>, Failure> {
         });
     }
     if found.is_empty() {
-        // etcdctl reads a line of CSV. Docker leaves the quotes of an `--env-file` in a variable.
-        let endpoint = |text: &String| text.trim().trim_matches('"').to_owned();
-        found = line.endpoints.iter().map(endpoint).collect();
+        // etcdctl reads one line of CSV. Docker leaves the quotes of an `--env-file` in a variable.
+        let all = line.endpoints.join(",");
+        let first = all.trim_start().lines().next().unwrap_or_default();
+        found = first.split(',').map(|text| text.trim().trim_matches('"').to_owned()).collect();
     }
     Ok(found)
 }

@@ -113,9 +113,14 @@ type Parts<'a> = (Option<Vec<u8>>, Option<Cow<'a, str>>, Option<Vec<u8>>);
 /// Parses the text behind the opening parenthesis.
 fn parts(text: &[u8]) -> Parts<'_> {
     let quoted = |text: &[u8]| {
+        if let Some(raw) = text.strip_prefix(b"`") {
+            let len = raw.iter().position(|byte| *byte == b'`')?;
+            return Some((raw[..len].to_vec(), len + 2));
+        }
         let end = closing_quote(text)?;
         Some((unquote(text.get(..end)?)?, end))
     };
+    let text = text.trim_ascii_start();
     let Some((key, end)) = quoted(text) else { return (None, None, None) };
     let Some(rest) = text[end..].strip_prefix(b")") else { return (Some(key), None, None) };
     let rest = rest.trim_ascii_start();
@@ -192,6 +197,12 @@ pub(crate) fn words(text: &[u8]) -> Option<Vec<OsString>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_comparison_takes_both_kinds_of_quotes() {
+        let (key, _, value) = parts(br#" `a\"`) = "\101""#);
+        assert_eq!((key, value), (Some(br#"a\""#.to_vec()), Some(b"A".to_vec())));
+    }
 
     #[test]
     fn a_transaction_is_read() {

@@ -339,6 +339,7 @@ async fn run_command(
     let kind = if event.r#type == 1 { "DELETE" } else { "PUT" };
     let mut run = std::process::Command::new(program);
     run.args(args)
+        .stdin(std::process::Stdio::null())
         .env("ETCD_WATCH_REVISION", revision.to_string())
         .env("ETCD_WATCH_EVENT_TYPE", quote(kind.as_bytes()))
         .env("ETCD_WATCH_KEY", quote(&kv.key))

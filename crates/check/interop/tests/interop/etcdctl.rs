@@ -184,6 +184,8 @@ fn watches_in_all_forms() {
         Step { env: vec![("ETCDCTL_WATCH_KEY", "w")], ..step("watch w") },
         step("watch"),
         step("watch w x --prefix"),
+        // The command does not get the input of etcdctl.
+        Step { input: "for the caller\n", ..step_until_lines("watch w --rev 5 -- wc -c", 4) },
         Step { input: "watch w --rev 5\n", ..step_until_lines("watch -i", 3) },
         Step { input: "watch w --rev 5 -w json\n", ..step("watch -i") },
         Step { input: "watch w --rev 5 -- echo happened\n", ..step_until_lines("watch -i", 4) },
@@ -315,6 +317,8 @@ fn the_environment_gives_flags() {
         ("get a -w json", env(&[("ETCDCTL_WRITE_OUT", "simple")])),
         ("get a", env(&[("ETCDCTL_WRITE_OUT", "")])),
         ("get a -w json", env(&[("ETCDCTL_WRITE_OUT", "")])),
+        ("get a", env(&[("ETCDCTL_DIAL_TIMEOUT", "3"), ("ETCDCTL_HEX", "on")])),
+        ("get a", vec![("ETCDCTL_ENDPOINTS", format!("{endpoint}\nnowhere:1").leak())]),
     ] {
         let step = Step { env, ..step(line) };
         let theirs = session.with(&debian).step(&step);

@@ -124,6 +124,31 @@ fn a_command_knows_its_lock() {
 }
 
 #[test]
+fn the_variable_for_cluster_selects_the_urls_of_the_member_list() {
+    let Some(place) = Fixture::new("cluster-variable") else { return };
+    for ctl in place.both() {
+        let mut command = patient::etcdctl(ctl);
+        let address = place.member.endpoint().replace("http://", "");
+        command
+            .args(["endpoint", "status", "--endpoints", &address])
+            .env("ETCDCTL_CLUSTER", "true");
+        let told = command.output().expect("it runs");
+        assert!(told.stdout.starts_with(b"http://"), "{told:?}");
+    }
+}
+
+#[test]
+fn a_contender_whose_key_is_gone_does_not_get_the_lock() {
+    let Some(place) = Fixture::new("contests-gone") else { return };
+    let holder = place.begin(&place.theirs, "lock --ttl=600 l");
+    holder.line();
+    let waiter = place.begin(&place.ours, "lock --ttl=600 l true");
+    place.until_keys("l/", 2);
+    place.run_ok("del l/ --prefix");
+    assert_eq!(waiter.end(), (Some(1), "Error: mutex: session is expired\n".to_owned()));
+}
+
+#[test]
 fn a_lock_passes_from_one_to_the_next() {
     let Some(place) = Fixture::new("contests-lock") else { return };
     let mut line = Vec::new();

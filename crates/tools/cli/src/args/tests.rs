@@ -190,3 +190,11 @@ fn no_argument_has_the_id_of_a_global_flag() {
         check(&program, &globals.map(clap::Arg::get_id).collect::<Vec<_>>());
     }
 }
+
+#[test]
+fn a_switch_before_its_command_takes_no_value() {
+    for line in ["--keys-only --prefix get /a", "--keys-only --prefix -w json get /a"] {
+        assert!(get(line).keys_only, "{line}");
+    }
+    assert_eq!(selected::<Etcdctl>("--prefix /a make-mirror b:2379"), "make-mirror");
+}
