@@ -38,6 +38,8 @@ enum Task {
     },
     /// Build the fastest `etcd`, with profile-guided optimization.
     Pgo,
+    /// Make static programs that run on any Linux, with their debug information beside them.
+    Programs(PackageFlags),
     /// Make an OCI image with etcd, etcdctl, etcdutl and the operator.
     Image(ImageFlags),
     /// Make Debian packages: etcd-server with all programs and a unit; etcd-client with the tools.
@@ -53,6 +55,9 @@ struct Suite {
     /// Every test at its full size, with etcd 3.5, 3.6 and 3.7.
     #[arg(long)]
     soak: bool,
+    /// The static programs, the image and the Debian packages.
+    #[arg(long)]
+    packages: bool,
     /// The scenarios of the operator whose names have one of the words, or all.
     #[arg(long, num_args = 0.., value_name = "WORD")]
     operator: Option<Vec<String>>,
@@ -66,8 +71,10 @@ fn main() -> ExitCode {
         Task::Test(Suite { missed: true, .. }) => suites::missed(),
         Task::Test(Suite { soak: true, .. }) => suites::soak(),
         Task::Test(Suite { operator: Some(chosen), .. }) => suites::operator(&chosen),
+        Task::Test(Suite { packages: true, .. }) => suites::packages(),
         Task::Test(_) => suites::run_all(),
         Task::Pgo => packages::pgo(),
+        Task::Programs(flags) => packages::programs(flags),
         Task::Image(flags) => packages::image(flags),
         Task::Deb(flags) => packages::deb(flags),
         Task::Fix => codegen(&[]).and_then(|()| cargo(&["fmt", "--all"])),

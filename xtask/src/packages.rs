@@ -1,7 +1,5 @@
-//! Packages for operators: an OCI image and two Debian packages, from release builds.
+//! Packages for operators: static programs, an OCI image and two Debian packages.
 //!
-//! The programs are linked against glibc. A static glibc still loads libraries when
-//! it resolves names, and musl's resolver answers differently from the one that users of etcd know.
 //! Times are those of the commit (or `SOURCE_DATE_EPOCH`). Entries are sorted and belong to root.
 //! So equal programs make equal packages.
 
@@ -9,7 +7,7 @@ mod deb;
 mod image;
 mod manuals;
 mod pgo;
-mod shared_libraries;
+mod programs;
 mod stage;
 
 use std::fs;
@@ -19,19 +17,19 @@ use std::process::Command;
 use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, ValueEnum};
 use mainstay_types::ETCD_VERSION;
-use shared_libraries::SharedLibraries;
-use stage::run;
+use programs::PROGRAMS;
+use stage::{StagingDir, run};
 
-/// The programs of the image and of `etcd-server`.
-const PROGRAMS: [&str; 4] = ["etcd", "etcdctl", "etcdutl", "mainstay-operator"];
-
-/// The flags of `image` and `deb`.
+/// The flags of `programs`, `image` and `deb`.
 #[derive(Args)]
 pub(crate) struct PackageFlags {
     /// Architecture (default that of this machine).
     #[arg(long)]
     arch: Option<Arch>,
-    /// Take the programs from there instead of building them.
+    /// Profile of Cargo: `dev` builds sooner, for tests.
+    #[arg(long, default_value = "release")]
+    profile: String,
+    /// Take static programs from there instead of building them.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
     /// Take this program as etcd, such as that of `cargo xtask pgo`.
@@ -50,8 +48,8 @@ pub(crate) struct ImageFlags {
     /// Name of the repository, as imageRepository of kubeadm.
     #[arg(long, value_name = "NAME", default_value = "localhost/mainstay")]
     repository: String,
-    /// A root directory with glibc and BusyBox, / for that of this machine (default Debian's
-    /// current packages, by apt).
+    /// A root directory with a static BusyBox, / for that of this machine (default Debian's
+    /// current package, by apt).
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
 }
@@ -75,7 +73,7 @@ impl Arch {
         }
     }
 
-    /// The name of the GNU tools for it, which is also that of Debian's library directories.
+    /// The prefix of the GNU tools for it.
     fn gnu(self) -> &'static str {
         match self {
             Arch::Amd64 => "x86_64-linux-gnu",
@@ -103,13 +101,17 @@ impl Arch {
 /// The options of `image` and `deb`.
 struct PackageOptions {
     arch: Arch,
-    /// Where the programs are.
+    /// Where the stripped programs are.
     programs: PathBuf,
-    /// Replaces the `etcd` of that directory.
-    etcd: Option<PathBuf>,
     to: PathBuf,
     /// Modification time of every file, in seconds since 1970.
     time: u64,
+}
+
+/// `cargo xtask programs`.
+pub(crate) fn programs(flags: PackageFlags) -> anyhow::Result<()> {
+    eprintln!("{}", PackageOptions::new(flags)?.programs.display());
+    Ok(())
 }
 
 /// `cargo xtask image`.
@@ -129,6 +131,11 @@ pub(crate) fn deb(flags: PackageFlags) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Builds the programs of `--profile dev`.
+pub(crate) fn build_for_tests() -> anyhow::Result<()> {
+    programs::build(Arch::HOST, "dev", &target_directory()?).map(drop)
+}
+
 /// `cargo xtask pgo`.
 pub(crate) fn pgo() -> anyhow::Result<()> {
     let program = pgo::build(&target_directory()?)?;
@@ -137,28 +144,27 @@ pub(crate) fn pgo() -> anyhow::Result<()> {
 }
 
 impl PackageOptions {
-    /// Builds the programs unless they are given.
+    /// Builds the programs unless they are given, and strips them into `TO/ARCH`.
     fn new(flags: PackageFlags) -> anyhow::Result<PackageOptions> {
         let (target, arch, time) = (target_directory()?, flags.arch.unwrap_or(Arch::HOST), time()?);
-        let programs = flags.programs.map_or_else(|| build(arch, &target), Ok)?;
+        let build = || programs::build(arch, &flags.profile, &target);
+        let built = flags.programs.map_or_else(build, Ok)?;
         let to = flags.to.unwrap_or_else(|| target.join("packages"));
-        fs::create_dir_all(&to).map_err(|e| stage::io_error(&to, &e))?;
-        Ok(PackageOptions { arch, programs, etcd: flags.etcd, to, time })
+        let programs = to.join(arch.debian());
+        if fs::canonicalize(&programs).is_ok_and(|it| fs::canonicalize(&built).ok() == Some(it)) {
+            bail!("{} is replaced by the stripped programs: give another --to", built.display());
+        }
+        let new = StagingDir::new(programs.clone())?;
+        for name in PROGRAMS {
+            let given = flags.etcd.clone().filter(|_| name == "etcd");
+            programs::strip(&given.unwrap_or_else(|| built.join(name)), name, arch, &new)?;
+        }
+        Ok(PackageOptions { arch, programs, to, time })
     }
 
     /// Returns the path of a program.
     fn program(&self, name: &str) -> PathBuf {
-        let given = self.etcd.clone().filter(|_| name == "etcd");
-        given.unwrap_or_else(|| self.programs.join(name))
-    }
-
-    /// Returns the libraries that the programs need together.
-    fn shared_libraries(&self) -> anyhow::Result<SharedLibraries> {
-        let mut all = SharedLibraries::default();
-        for program in PROGRAMS {
-            all.add(SharedLibraries::of(&self.program(program), self.arch)?);
-        }
-        Ok(all)
+        self.programs.join(name)
     }
 
     /// Formats the time as `strftime` does.
@@ -189,49 +195,4 @@ fn time() -> anyhow::Result<u64> {
         .trim()
         .parse()
         .map_err(|_| anyhow!("SOURCE_DATE_EPOCH is no number of seconds: {output}"))
-}
-
-/// Builds the programs, and returns their directory.
-fn build(arch: Arch, target: &Path) -> anyhow::Result<PathBuf> {
-    let mut cargo = Command::new("cargo");
-    cargo.args(["build", "--locked", "--release"]).arg("--target-dir").arg(target);
-    cargo.args(["-p", "mainstay-etcd", "-p", "mainstay-etcdctl", "-p", "mainstay-etcdutl"]);
-    cargo.args(["-p", "mainstay-operator"]);
-    let mut directory = target.to_owned();
-    if arch != Arch::HOST {
-        cross(&mut cargo, arch)?;
-        directory.push(arch.target());
-    }
-    run(&mut cargo)?;
-    Ok(directory.join("release"))
-}
-
-/// Names the compilers for another architecture, where the environment names none.
-fn cross(cargo: &mut Command, arch: Arch) -> anyhow::Result<()> {
-    let (target, gnu, debian) = (arch.target(), arch.gnu(), arch.debian());
-    let library =
-        run(Command::new("rustc").args(["--print", "target-libdir", "--target", target]))?;
-    if !Path::new(library.trim_end()).is_dir() {
-        bail!("Rust has no standard library for {debian}: rustup target add {target}");
-    }
-    let under = target.replace('-', "_");
-    let linker = format!("CARGO_TARGET_{}_LINKER", under.to_uppercase());
-    let tools = [(linker, "gcc"), (format!("CC_{under}"), "gcc"), (format!("AR_{under}"), "ar")];
-    for (variable, tool) in tools {
-        if std::env::var_os(&variable).is_some() {
-            continue;
-        }
-        let tool = format!("{gnu}-{tool}");
-        if !Command::new(&tool)
-            .arg("--version")
-            .output()
-            .is_ok_and(|output| output.status.success())
-        {
-            let package = format!("gcc-{}", gnu.replace('_', "-"));
-            bail!("{tool} is missing: apt-get install {package}, or set {variable}");
-        }
-        cargo.env(variable, tool);
-    }
-    cargo.args(["--target", target]);
-    Ok(())
 }

@@ -72,6 +72,14 @@ pub(crate) fn soak() -> anyhow::Result<()> {
     if failed.is_empty() { Ok(()) } else { Err(anyhow!(failed.join("\n"))) }
 }
 
+/// Runs the tests of the packages, for which the programs are built a second time.
+pub(crate) fn packages() -> anyhow::Result<()> {
+    // The tests would be silent while this builds.
+    crate::packages::build_for_tests()?;
+    let test = ["test", "--locked", "--workspace", "--test", "interop", "--"];
+    tests(&[&test[..], &["--include-ignored", "packages::"]].concat(), &[])
+}
+
 /// Runs the acceptance scenarios of the operator whose names contain one of the words, or all.
 pub(crate) fn operator(chosen: &[String]) -> anyhow::Result<()> {
     let test = ["test", "--locked", "--workspace", "--test", "operator", "--"];

@@ -12,9 +12,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::bail;
-
-use super::shared_libraries::SharedLibraries;
 use super::stage::{StagingDir, gzip, io_error, run, sum};
 use super::{PROGRAMS, PackageOptions, manuals, version};
 
@@ -65,7 +62,7 @@ pub(super) fn make(options: &PackageOptions, package: Package) -> anyhow::Result
         manuals::write(program, &options.date("%Y-%m-%d")?, &files)?;
     }
     let (size, sums) = content(files.root())?;
-    files.write("DEBIAN/control", header(options, package, size)?.as_bytes(), 0o644)?;
+    files.write("DEBIAN/control", header(options, package, size).as_bytes(), 0o644)?;
     files.write("DEBIAN/md5sums", sums.as_bytes(), 0o644)?;
     for script in SCRIPTS.into_iter().filter(|_| package == Package::Server) {
         files.copy(&Path::new("deploy/debian").join(script), &format!("DEBIAN/{script}"), 0o755)?;
@@ -87,7 +84,8 @@ fn documents(options: &PackageOptions, package: Package, files: &StagingDir) -> 
     let directory = &format!("usr/share/doc/{}", package.name());
     let copyright = format!(
         "Mainstay: etcd, written in Rust.\n\nCopyright {} the authors of Mainstay\n\n\
-         License: {license}, in full in /usr/share/common-licenses/{license}\n",
+         License: {license}, in full in /usr/share/common-licenses/{license}\n\n\
+         The programs contain the GNU C Library, under /usr/share/common-licenses/LGPL-2.1.\n",
         options.date("%Y")?,
         license = env!("CARGO_PKG_LICENSE"),
     );
@@ -132,44 +130,26 @@ fn content(root: &Path) -> anyhow::Result<(u64, String)> {
 }
 
 /// The file `control`.
-fn header(options: &PackageOptions, package: Package, size: u64) -> anyhow::Result<String> {
+fn header(options: &PackageOptions, package: Package, size: u64) -> String {
     let (name, version, arch) = (package.name(), version("+"), options.arch.debian());
-    let (kib, needs) = (size.div_ceil(1024), depends(&options.shared_libraries()?)?);
+    let kib = size.div_ceil(1024);
     let rest = match package {
         Package::Server => format!(
-            "Depends: adduser, {needs}\nProvides: etcd-client (= {version})\n\
+            "Depends: adduser\nProvides: etcd-client (= {version})\n\
              Conflicts: etcd, etcd-client\nReplaces: etcd, etcd-client\n\
              Description: etcd, written in Rust (Mainstay): member, client and tools\n \
              A replicated key-value store with the interfaces, flags and files of etcd.\n \
              It takes the place of Debian's etcd-server and etcd-client, with their data\n \
              and configuration.\n"
         ),
-        Package::Client => format!(
-            "Depends: {needs}\n\
-             Description: etcd, written in Rust (Mainstay): etcdctl and etcdutl\n \
+        Package::Client => String::from(
+            "Description: etcd, written in Rust (Mainstay): etcdctl and etcdutl\n \
              The client, the tools for snapshots and data directories, and backup and\n \
-             restore for control plane hosts. This package starts no member.\n"
+             restore for control plane hosts. This package starts no member.\n",
         ),
     };
-    Ok(format!(
+    format!(
         "Package: {name}\nSource: mainstay\nVersion: {version}\nArchitecture: {arch}\n\
          Maintainer: {MAINTAINER}\nInstalled-Size: {kib}\nSection: net\nPriority: optional\n{rest}"
-    ))
-}
-
-/// Debian's packages with the libraries that the programs need.
-fn depends(needs: &SharedLibraries) -> anyhow::Result<String> {
-    let mut packages = Vec::new();
-    for library in &needs.libraries {
-        let package = match library.split(".so").next().unwrap_or_default() {
-            "libgcc_s" => "libgcc-s1".to_owned(),
-            "libc" | "libm" => format!("libc6 (>= {}.{})", needs.glibc.0, needs.glibc.1),
-            name if name.starts_with("ld-linux") => continue,
-            _ => bail!("no package of Debian's is known for {library}"),
-        };
-        if !packages.contains(&package) {
-            packages.push(package);
-        }
-    }
-    Ok(packages.join(", "))
+    )
 }

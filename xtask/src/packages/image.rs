@@ -11,12 +11,12 @@ use std::process::Command;
 use anyhow::{Context as _, anyhow};
 use serde_json::{Value, json};
 
-use super::shared_libraries::SharedLibraries;
+use super::programs::check_static;
 use super::stage::{StagingDir, gzip, io_error, run, sum};
 use super::{Arch, PROGRAMS, PackageOptions, version};
 
-/// Debian's packages with the libraries that the programs need, and with a shell.
-const PACKAGES: [&str; 3] = ["libc6", "libgcc-s1", "busybox"];
+/// Debian's package with a shell that needs no library.
+const BUSYBOX: &str = "busybox-static";
 /// Commands of BusyBox that get a name in `/bin`. `busybox NAME` runs the others.
 const COMMANDS: &str = "awk base64 basename cat chmod chown chroot clear cmp cp cut date dd df diff \
     dirname du echo env false find grep gunzip gzip head hexdump hostname id kill less ln ls mkdir \
@@ -51,7 +51,6 @@ pub(super) fn make(
 
 /// Adds every file that a container sees.
 fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> anyhow::Result<()> {
-    let mut needs = options.shared_libraries()?;
     for program in PROGRAMS {
         let path = format!("usr/local/bin/{program}");
         files.copy(&options.program(program), &path, 0o755)?;
@@ -61,28 +60,14 @@ fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> anyhow::Re
         ["bin", "usr/bin"].into_iter().map(|directory| root.join(directory).join("busybox"));
     let busybox = busybox.find(|path| path.is_file());
     let busybox = busybox.with_context(|| format!("{} has no busybox", root.display()))?;
-    needs.add(SharedLibraries::of(&busybox, options.arch)?);
+    check_static(&busybox, options.arch).with_context(|| format!("install {BUSYBOX}"))?;
     files.copy(&busybox, "bin/busybox", 0o755)?;
     for command in COMMANDS.split_whitespace() {
         files.link(&format!("bin/{command}"), "busybox")?;
     }
-    // Every loader looks in one of the two.
-    files.directory("lib", 0o755)?;
-    files.link("lib64", "lib")?;
-    let mut todo = needs.libraries;
-    while let Some(name) = todo.pop() {
-        let path = format!("lib/{name}");
-        if !files.root().join(&path).exists() {
-            let library = library(root, &name, options.arch)?;
-            todo.extend(SharedLibraries::of(&library, options.arch)?.libraries);
-            files.copy(&library, &path, 0o755)?;
-        }
-    }
-    for package in PACKAGES {
-        let notice = format!("usr/share/doc/{package}/copyright");
-        if root.join(&notice).is_file() {
-            files.copy(&root.join(&notice), &notice, 0o644)?;
-        }
+    let notice = format!("usr/share/doc/{BUSYBOX}/copyright");
+    if root.join(&notice).is_file() {
+        files.copy(&root.join(&notice), &notice, 0o644)?;
     }
     if Path::new(AUTHORITIES).is_file() {
         files.copy(Path::new(AUTHORITIES), AUTHORITIES.trim_start_matches('/'), 0o644)?;
@@ -95,17 +80,7 @@ fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> anyhow::Re
     files.directory("var/lib/etcd", 0o700)
 }
 
-/// The path of a library below a root directory.
-fn library(root: &Path, name: &str, arch: Arch) -> anyhow::Result<PathBuf> {
-    let gnu = arch.gnu();
-    let own = [format!("lib/{gnu}"), format!("usr/lib/{gnu}")];
-    let directories =
-        own.into_iter().chain(["lib64", "usr/lib64", "lib", "usr/lib"].map(str::to_owned));
-    let mut paths = directories.map(|directory| root.join(directory).join(name));
-    paths.find(|path| path.is_file()).with_context(|| format!("{} has no {name}", root.display()))
-}
-
-/// Unpacks Debian's current packages for the architecture, which the system itself may lack. The
+/// Unpacks Debian's current BusyBox for the architecture, which the system itself may lack. The
 /// system's own lists and packages stay as they are.
 fn debian(arch: Arch, work: &Path) -> anyhow::Result<PathBuf> {
     for directory in ["state/lists/partial", "cache/archives/partial", "packages", "root"] {
@@ -131,9 +106,9 @@ fn debian(arch: Arch, work: &Path) -> anyhow::Result<PathBuf> {
         }
         apt
     };
-    let without = |e| anyhow!("{e:#}; --root DIR takes glibc and BusyBox from there, not by apt");
+    let without = |e| anyhow!("{e:#}; --root DIR takes BusyBox from there, not by apt");
     run(apt().arg("update")).map_err(without)?;
-    run(apt().arg("download").args(PACKAGES)).map_err(without)?;
+    run(apt().arg("download").arg(BUSYBOX)).map_err(without)?;
     let (packages, root) = (work.join("packages"), work.join("root"));
     for entry in fs::read_dir(&packages).map_err(|e| io_error(&packages, &e))?.flatten() {
         run(Command::new("dpkg-deb").arg("--extract").arg(entry.path()).arg(&root))?;
@@ -159,8 +134,10 @@ fn describe(
         "created": created,
         "config": {
             "Env": ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"],
-            "Cmd": ["/usr/local/bin/etcd"],
-            "WorkingDir": "/var/lib/etcd",
+            // `kubectl cp` needs the working directory of Kubernetes' image. Without a command, the
+            // data directory is where the image of etcd's own releases has it.
+            "Cmd": ["/bin/sh", "-c", "cd /var/lib/etcd && exec /usr/local/bin/etcd"],
+            "WorkingDir": "/",
             "ExposedPorts": { "2379/tcp": {}, "2380/tcp": {} },
             "Labels": {
                 "org.opencontainers.image.title": "etcd (Mainstay)",

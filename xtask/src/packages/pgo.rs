@@ -12,6 +12,8 @@ use std::process::Command;
 
 use anyhow::bail;
 
+use super::Arch;
+use super::programs::static_build;
 use super::stage::{StagingDir, io_error, run};
 
 /// Arguments of `bench` for each training run. Code that no run reaches is optimized for size.
@@ -68,19 +70,9 @@ pub(super) fn build(target: &Path) -> anyhow::Result<PathBuf> {
     Ok(program)
 }
 
-/// Builds `etcd` with further flags for rustc, and returns its path. Cargo ignores the `rustflags`
-/// of its configuration then, so only `RUSTFLAGS` can add more.
+/// Builds a static `etcd` with further flags for rustc, and returns its path.
 fn build_etcd(target: &Path, flags: &[&str]) -> anyhow::Result<PathBuf> {
-    let host = run(Command::new("rustc").args(["--print", "host-tuple"]))?;
-    let host = host.trim_end();
-    let given = std::env::var("RUSTFLAGS").unwrap_or_default();
-    let flags = given.split_whitespace().chain(flags.iter().copied()).chain([NO_VALUE_PROFILES]);
-    let mut cargo = Command::new("cargo");
-    cargo.args(["build", "--locked", "--release", "--package", "mainstay-etcd"]);
-    // `etcd` exits in its panic hook, so code for unwinding would never run.
-    cargo.args(["--config", "profile.release.panic='abort'"]);
-    // With an explicit target, build scripts and macros are compiled once, without the flags.
-    cargo.args(["--target", host]).arg("--target-dir").arg(target);
-    run(cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.collect::<Vec<_>>().join("\x1f")))?;
-    Ok(target.join(host).join("release/etcd"))
+    let mut cargo = static_build(Arch::HOST, target, &[flags, &[NO_VALUE_PROFILES]].concat());
+    run(cargo.args(["--release", "--package", "mainstay-etcd"]))?;
+    Ok(target.join(Arch::HOST.target()).join("release/etcd"))
 }

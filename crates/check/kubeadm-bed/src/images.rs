@@ -32,16 +32,11 @@ pub(crate) struct Images {
 impl Images {
     /// Builds our programs unless they are up to date, and makes the images.
     pub(crate) fn make(realkube: &Realkube, members: &Members) -> Images {
-        let names = ["xtask", "etcd", "etcdctl", "etcdutl", "mainstay-operator"];
         let built = own_programs::build_directory().expect("a running program has a path");
-        own_programs::build(env!("CARGO"), &built, &names, &[]).expect("our own programs build");
-        let [programs, images] = ["programs", "images"].map(|name| realkube.directory.join(name));
-        fs::create_dir_all(&programs).expect("a directory");
-        for name in &names[1..] {
-            run(Command::new("strip").arg("-o").arg(programs.join(name)).arg(built.join(name)));
-        }
+        own_programs::build(env!("CARGO"), &built, &["xtask"], &[]).expect("xtask builds");
+        let images = realkube.directory.join("images");
         let mut xtask = Command::new(built.join("xtask"));
-        xtask.current_dir(REPOSITORY).args(["image", "--root", "/", "--programs"]).arg(&programs);
+        xtask.current_dir(REPOSITORY).args(["image", "--root=/", "--profile=dev"]);
         run(xtask.arg("--to").arg(&images));
         let manifest = include_str!("../../../../deploy/kubeadm-etcd.yaml");
         let ours = manifest.lines().find_map(|line| line.strip_prefix("    image: "));
@@ -50,8 +45,10 @@ impl Images {
             Members::Ours => ours.clone(),
             Members::Go(etcd) => go_image(realkube, etcd, &images.join("go.tar")),
         };
-        let files = fs::read_dir(images).expect("a directory").flatten();
-        let files = files.map(|file| file.path().display().to_string()).collect();
+        let paths = fs::read_dir(images).expect("a directory").flatten().map(|file| file.path());
+        let (directories, files): (Vec<_>, Vec<_>) = paths.partition(|path| path.is_dir());
+        let programs = directories.into_iter().next().expect("xtask leaves the programs there");
+        let files = files.iter().map(|file| file.display().to_string()).collect();
         Images { files, ours, first, programs }
     }
 }

@@ -1,5 +1,7 @@
-//! The image and the Debian package of `cargo xtask`, unpacked as their readers unpack them, and
-//! their programs run.
+//! The static programs, the image and the Debian packages of `cargo xtask`, as their users run them.
+//!
+//! The programs are built a second time, so these tests have their own command:
+//! `cargo xtask test --packages`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,30 +23,22 @@ fn prints(command: &mut Command) -> String {
     String::from_utf8(told.stdout).expect("text")
 }
 
-/// Makes a package from the test build's programs; the directory that has it and nothing else.
+/// Makes a package, and returns the directory that has it beside the directory of the programs.
 fn made(directory: &Directory, kind: &str, options: &[&str]) -> PathBuf {
-    let (programs, to) = (directory.path().join("programs"), directory.path().join("made"));
-    fs::create_dir_all(&programs).expect("a directory");
-    for program in ["etcd", "etcdctl", "etcdutl", "mainstay-operator"] {
-        // Without the lines for a debugger, which are most of a test build.
-        prints(
-            Command::new("strip").arg("-o").arg(programs.join(program)).arg(our_program(program)),
-        );
-    }
+    let to = directory.path().join("made");
     let mut xtask = Command::new(our_program("xtask"));
     xtask.current_dir(repository()).env("SOURCE_DATE_EPOCH", "1798015112").arg(kind);
-    xtask.arg("--programs").arg(&programs).arg("--to").arg(&to).args(options);
+    xtask.arg("--profile=dev").arg("--to").arg(&to).args(options);
     prints(&mut xtask);
     to
 }
 
-/// The only file of a directory.
-fn only(directory: &Path) -> PathBuf {
-    let mut files =
-        fs::read_dir(directory).expect("a directory").map(|file| file.expect("a file").path());
-    let file = files.next().expect("a file");
-    assert_eq!(files.next(), None, "nothing is left beside {}", file.display());
-    file
+/// Returns the only entry of a directory that is of this kind.
+fn only(directory: &Path, is_of_kind: fn(&Path) -> bool) -> PathBuf {
+    let paths = fs::read_dir(directory).expect("a directory").flatten().map(|file| file.path());
+    let found: Vec<PathBuf> = paths.filter(|path| is_of_kind(path)).collect();
+    let [one] = found.try_into().expect("nothing else is left");
+    one
 }
 
 fn unpack(archive: &Path, to: &Path) {
@@ -56,12 +50,57 @@ fn json(path: &Path) -> serde_json::Value {
     serde_json::from_slice(&fs::read(path).expect("a file")).expect("JSON")
 }
 
+/// Only the third member is in `/etc/hosts`. The others are known to a name server.
+const CLUSTER_BY_NAMES: &str = r#"
+    trap 'kill $(jobs -p)' EXIT
+    busybox ip link set lo up
+    printf 'm1.test 127.0.0.11\nm2.test 127.0.0.12\n' >dnsd.conf
+    busybox dnsd -s -i 127.0.0.53 -c dnsd.conf &
+    mkdir root/etc
+    echo 'nameserver 127.0.0.53' >root/etc/resolv.conf
+    echo '127.0.0.13 m3.test' >root/etc/hosts
+    echo 'hosts: mdns4_minimal [UNAVAIL=return] myhostname' >root/etc/nsswitch.conf
+    for n in 1 2 3; do
+      chroot root /etcd --name m$n --log-level error \
+        --listen-peer-urls http://127.0.0.1$n:2380 --listen-client-urls http://127.0.0.1$n:2379 \
+        --initial-advertise-peer-urls http://m$n.test:2380 --advertise-client-urls http://m$n.test:2379 \
+        --initial-cluster m1=http://m1.test:2380,m2=http://m2.test:2380,m3=http://m3.test:2380 &
+    done
+    ctl() { chroot root /etcdctl --command-timeout 4m --endpoints "$@"; }
+    ctl m1.test:2379 put key value
+    ctl m2.test:2379 get key --print-value-only
+    ctl m3.test:2379 snapshot save /saved.db >&2
+    chroot root /etcdutl snapshot restore /saved.db --data-dir /restored >&2
+"#;
+
 #[test]
+#[ignore = "soak"]
+fn programs_in_an_empty_root_form_a_cluster_by_names() {
+    let Some(_) = tool("busybox") else { return };
+    let directory = Directory::new("static");
+    let root = directory.path().join("root");
+    fs::rename(only(&made(&directory, "programs", &[]), Path::is_dir), &root).expect("moved");
+    let inside = || namespace(&["--user", "--map-root-user", "--net"]);
+    for program in ["etcd", "etcdctl", "etcdutl", "mainstay-operator"] {
+        let has_symbols = |name: &str| {
+            prints(Command::new("readelf").arg("-S").arg(root.join(name))).contains(".symtab")
+        };
+        assert!(!has_symbols(program) && has_symbols(&format!("{program}.debug")), "{program}");
+        let Some(mut help) = inside() else { return };
+        prints(help.arg("--root").arg(&root).arg(format!("/{program}")).arg("--help"));
+    }
+    let mut script = inside().expect("it was possible just now");
+    script.current_dir(directory.path()).args(["bash", "-ec", CLUSTER_BY_NAMES]);
+    assert_eq!(prints(&mut script), "OK\nvalue\n");
+}
+
+#[test]
+#[ignore = "soak"]
 fn an_image_is_named_by_the_manifest_and_serves_from_its_own_root() {
     let Some(_) = tool("busybox") else { return };
     let directory = Directory::new("image");
     let image = directory.path().join("image");
-    unpack(&only(&made(&directory, "image", &["--root", "/"])), &image);
+    unpack(&only(&made(&directory, "image", &["--root", "/"]), Path::is_file), &image);
     let docker = &json(&image.join("manifest.json"))[0];
     let name = docker["RepoTags"][0].as_str().expect("a name");
     for manifest in ["kubeadm-etcd.yaml", "restore-etcd-pod.yaml", "mainstay-operator.yaml"] {
@@ -78,13 +117,14 @@ fn an_image_is_named_by_the_manifest_and_serves_from_its_own_root() {
     };
     let manifest = json(&blob(&index["digest"]));
     let config = json(&blob(&manifest["config"]["digest"]));
-    assert_eq!(config["config"]["Cmd"][0], "/usr/local/bin/etcd");
+    assert_eq!(config["config"]["WorkingDir"], "/");
     let layer = blob(&manifest["layers"][0]["digest"]);
     assert_eq!(image.join(docker["Layers"][0].as_str().expect("a path")), layer);
 
     let root = directory.path().join("root");
     unpack(&layer, &root);
     assert!(root.join("usr/local/bin/etcdutl").is_file() && root.join("tmp").is_dir());
+    assert!(!root.join("lib").exists(), "the image has no libraries");
     let (client, peer) = free_ports();
     fs::write(root.join("etc/hosts"), "127.0.0.1 etcd.test\n").expect("a file");
     let inside = || {
@@ -101,7 +141,7 @@ fn an_image_is_named_by_the_manifest_and_serves_from_its_own_root() {
     etcd.arg(format!("--initial-advertise-peer-urls=http://127.0.0.1:{peer}"));
     etcd.arg(format!("--initial-cluster=default=http://127.0.0.1:{peer}"));
     let _etcd = InteractiveProcess::start(&mut etcd);
-    // The name is resolved by the image's own glibc, the command found by its shell.
+    // The name is resolved in the image's own files, the command found by its shell.
     let line = format!("etcdctl --endpoints=http://etcd.test:{client} put a b");
     let puts = || {
         let mut shell = inside().expect("it was possible just now");
@@ -133,6 +173,7 @@ fn unpack_package(made: &Path, name: &str) -> (PathBuf, PathBuf) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn debian_packages_hold_what_their_tables_and_sums_say() {
     let Some(_) = tool("dpkg-deb") else { return };
     let directory = Directory::new("deb");
@@ -148,7 +189,7 @@ fn debian_packages_hold_what_their_tables_and_sums_say() {
     let (parts, root) = unpack_package(&made, "etcd-server");
     let control = fs::read_to_string(parts.join("control")).expect("a file");
     let depends = control.lines().find(|line| line.starts_with("Depends: ")).expect("a line");
-    assert!(depends.contains("libc6 (>= 2.") && depends.contains("libgcc-s1"), "{depends}");
+    assert_eq!(depends, "Depends: adduser");
     for script in ["postinst", "prerm", "postrm"] {
         prints(Command::new("sh").arg("-n").arg(parts.join(script)));
     }
