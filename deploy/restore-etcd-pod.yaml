@@ -14,7 +14,7 @@ spec:
   containers:
   - name: etcd
     # The image of `cargo xtask image`, loaded on the host: docs/kubeadm.md says how.
-    image: localhost/mainstay/etcd:3.7.3-mainstay0.1.0
+    image: localhost/mainstay/etcd:3.7.5-mainstay0.1.0
     imagePullPolicy: IfNotPresent
     command:
     - /bin/sh

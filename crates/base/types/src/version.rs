@@ -3,7 +3,7 @@
 use std::{fmt, str::FromStr};
 
 /// The etcd version whose behaviour Mainstay meets, and which all programs report.
-pub const ETCD_VERSION: Version = Version { major: 3, minor: 7, patch: 3 };
+pub const ETCD_VERSION: Version = Version { major: 3, minor: 7, patch: 5 };
 
 /// An etcd version: `major.minor.patch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

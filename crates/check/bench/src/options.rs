@@ -8,8 +8,9 @@ use clap::{Args, Parser, value_parser};
 const ROWS: &str = "\
 ROWS are LOAD@CLIENTS (closed loop) or LOAD@RATE/s (open loop: latency counts from the intended \
 start), with commas between. A row with errors or missing events fails the command. Loads:
-  put, range, range-serializable, txn, page500, page1000, count, keepalive
+  put, range, range-serializable, txn, page500, page1000, page10000, count, keepalive
   page500-pinned    an older revision, beside 200 puts/s, whose CPU counts with it
+  page500-stream    through RangeStream, which needs etcd 3.7; also page10000-stream
   watch1000s10      1000 watchers of one prefix on 10 streams; figures are of delivered events
   watchkeys1000s10  the same, each watcher with its own key
   kube              the Kubernetes mix on 10000 pods, with 12 watches; kube2000 has a fifth

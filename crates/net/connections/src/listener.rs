@@ -4,7 +4,7 @@
 mod tests;
 
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -125,8 +125,8 @@ impl Listener {
 }
 
 /// Binds like Go. If a name has several addresses, the first IPv4 address is used, so `localhost`
-/// is 127.0.0.1 even if ::1 comes first. The address 0.0.0.0 includes all IPv6 addresses, and
-/// `:PORT` stands for it.
+/// is 127.0.0.1 even if ::1 comes first. `0.0.0.0`, `[::]` and `:PORT` all mean every address of
+/// both families.
 ///
 /// # Errors
 /// The host is unknown, or the operating system refuses the address.
@@ -136,15 +136,16 @@ pub fn bind_tcp(host: &str, reuse_port: bool) -> io::Result<TcpListener> {
     let Some(address) = found.iter().find(|address| address.is_ipv4()).or(found.first()) else {
         return Err(io::Error::new(io::ErrorKind::NotFound, "no such host"));
     };
-    if address.is_ipv4() && address.ip().is_unspecified() {
-        let both = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
-        match listen(both, reuse_port) {
-            Err(e) if e.kind() == io::ErrorKind::AddrInUse => return Err(e),
-            Err(_) => {} // A machine without IPv6.
-            bound => return bound,
-        }
+    if !address.ip().is_unspecified() {
+        return listen(*address, reuse_port);
     }
-    listen(*address, reuse_port)
+    match listen((Ipv6Addr::UNSPECIFIED, port).into(), reuse_port) {
+        // A machine without IPv6.
+        Err(e) if e.kind() != io::ErrorKind::AddrInUse => {
+            listen((Ipv4Addr::UNSPECIFIED, port).into(), reuse_port)
+        }
+        bound => bound,
+    }
 }
 
 fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {

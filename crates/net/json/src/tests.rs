@@ -224,7 +224,12 @@ fn to_json(path: &str, message: &impl Message) -> String {
 #[test]
 fn answers_leave_zeros_out_and_quote_long_integers() {
     let header = |revision| {
-        Some(pb::ResponseHeader { cluster_id: u64::MAX, member_id: 1, revision, raft_term: 0 })
+        Some(pb::ResponseHeader {
+            cluster_id: u64::MAX,
+            member_id: 1,
+            revision,
+            ..Default::default()
+        })
     };
     let kv = KeyValue {
         key: "foo".into(),

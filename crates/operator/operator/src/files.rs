@@ -5,7 +5,7 @@
 //! interrupted. Nothing is deleted but markers.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -65,7 +65,7 @@ impl Files {
             (self.manifest_path(component), self.kubernetes(STOPPED_FOR_RESTORE));
         create_private(&directory)?;
         optional(fs::rename(&from, directory.join(from.file_name().unwrap_or_default())))?;
-        File::open(self.kubernetes("manifests"))?.sync_all()
+        mainstay_env_os::sync_directory(self.kubernetes("manifests"))
     }
 
     fn manifest_path(&self, component: Component) -> PathBuf {
@@ -396,7 +396,7 @@ impl Files {
 
     fn finish(&self, new: &Path, directory: &Path) -> io::Result<()> {
         fs::rename(new, directory)?;
-        File::open(self.resources())?.sync_all()
+        mainstay_env_os::sync_directory(self.resources())
     }
 
     /// Returns the encryption file of this host's API server.
@@ -439,7 +439,7 @@ impl Files {
         let aside = data.join(format!("replaced-{}", Timestamp::now().as_second()));
         create_private(&aside)?;
         fs::rename(data.join("member"), aside.join("member"))?;
-        File::open(&data)?.sync_all()?;
+        mainstay_env_os::sync_directory(&data)?;
         Ok(aside)
     }
 }
@@ -516,7 +516,7 @@ pub(crate) fn write_bytes(directory: &Path, name: &str, bytes: &[u8]) -> io::Res
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&new, directory.join(name))?;
-    File::open(directory)?.sync_all()
+    mainstay_env_os::sync_directory(directory)
 }
 
 #[cfg(test)]

@@ -123,9 +123,7 @@ impl Disk for OsDisk {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        // Uses fsync instead of fdatasync. Both sync the names in a directory on all common file
-        // systems, but only fsync guarantees it.
-        fs::File::open(path)?.sync_all()
+        sync_directory(path)
     }
 
     fn fs_stats(&self, path: &Path) -> io::Result<FsStats> {
@@ -223,5 +221,23 @@ impl File for OsFile {
         // Only a hint to the kernel, so errors are ignored.
         let len = std::num::NonZeroU64::new(len);
         let _ = fadvise(&self.file, at, len, Advice::DontNeed);
+    }
+}
+
+/// Makes the names in a directory durable, if that is possible. Like PostgreSQL, accepts a
+/// directory that may be written but not read, and a file system that cannot sync directories.
+///
+/// # Errors
+/// Any other error of the operating system.
+pub fn sync_directory(path: impl AsRef<Path>) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    let directory = match fs::File::open(path) {
+        Err(error) if error.kind() == PermissionDenied => return Ok(()),
+        opened => opened?,
+    };
+    // fdatasync also syncs the names on all common file systems, but only fsync guarantees it.
+    match directory.sync_all() {
+        Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
+        synced => synced,
     }
 }

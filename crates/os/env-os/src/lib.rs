@@ -23,7 +23,7 @@ mod yield_to_io;
 pub use blocking::Blocking;
 pub use clock::OsClock;
 pub use descriptors::{descriptor_limit, open_descriptors, spawn_child};
-pub use disk::{OsDisk, OsFile};
+pub use disk::{OsDisk, OsFile, sync_directory};
 pub use file_stamp::{FileStamp, ReloadedFiles};
 pub use memory::memory_limit;
 pub use owner::{create_private_directory, create_private_file, inherit_owner};
@@ -39,6 +39,7 @@ pub use yield_to_io::wake_after_io;
 pub fn prepare_process() {
     descriptors::raise_limit();
     signals::set_default_actions();
+    mainstay_name_service::use_builtin_sources();
 }
 
 #[cfg(test)]

@@ -154,3 +154,11 @@ fn clock_and_rng_advance() {
     rolled.dedup();
     assert_eq!(rolled.len(), 200);
 }
+
+#[test]
+fn a_directory_that_cannot_be_synced_is_accepted_unless_it_is_missing() {
+    let refusal = std::fs::File::open("/proc").and_then(|it| it.sync_all()).expect_err("EINVAL");
+    assert_eq!(refusal.kind(), std::io::ErrorKind::InvalidInput);
+    crate::sync_directory("/proc").expect("nothing more can be done");
+    crate::sync_directory("/nowhere/at/all").expect_err("no such directory");
+}

@@ -5,8 +5,8 @@
 //! allocator's own delay is set to its maximum, and this thread returns free memory every second,
 //! or more often under a small memory limit.
 //!
-//! This crate has the workspace's only unsafe code: it declares three functions of mimalloc for
-//! which mimalloc's crate has no safe interface.
+//! The unsafe code declares three functions of mimalloc for which mimalloc's crate has no safe
+//! interface.
 
 use std::ffi::{c_int, c_long};
 use std::sync::atomic::{AtomicU64, Ordering};

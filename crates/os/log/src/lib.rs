@@ -14,6 +14,7 @@ mod backups;
 mod line;
 mod sampler;
 mod sink;
+mod systemd;
 mod time;
 
 use std::cell::Cell;
@@ -24,10 +25,11 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Metadata, Subscriber, span};
+use tracing::{Event, Level, Metadata, Subscriber, span};
 
 pub use line::{JSON_SUFFIX, json_string, json_strings};
 pub use sink::{LogFile, Rotation};
+pub use systemd::notify_ready;
 pub use time::push_timestamp;
 
 /// Format of a line.
@@ -47,6 +49,8 @@ pub enum Output {
     Stderr,
     /// Standard output.
     Stdout,
+    /// systemd's journal, or standard error while the journal takes no lines.
+    Journal,
     /// A file, which is created if it does not exist. Lines are appended.
     File(PathBuf),
 }
@@ -171,11 +175,11 @@ impl Logger {
         self.level().max(OBSERVER.get().map_or(LevelFilter::OFF, |_| LevelFilter::INFO))
     }
 
-    fn write(&self, line: &str, now_micros: i64) {
+    fn write(&self, line: &str, level: Level, now_micros: i64) {
         let mut sinks = self.sinks.lock().unwrap_or_else(PoisonError::into_inner);
         for sink in sinks.iter_mut() {
             // A failed write cannot be logged, and must not stop the member.
-            let _ = sink.write(line.as_bytes(), now_micros);
+            let _ = sink.write(line, level, now_micros);
         }
     }
 }
@@ -205,7 +209,7 @@ impl Subscriber for Logger {
         let mut line = LINE.take();
         line.clear();
         line::render(&mut line, self.format, event.metadata(), &fields, now);
-        self.write(&line, now);
+        self.write(&line, level, now);
         if line.capacity() <= LINE_BYTES_KEPT {
             LINE.set(line);
         }

@@ -6,9 +6,11 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use mainstay_env_os::Blocking;
+use tracing::Level;
 
 use crate::Output;
 use crate::backups::{Backups, Compressor};
+use crate::systemd::send_to_journal;
 
 /// Settings for the rotation of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +31,7 @@ pub struct Rotation {
 pub(crate) enum Sink {
     Writer(Box<dyn Write + Send>),
     File(LogFile),
+    Journal,
 }
 
 impl Sink {
@@ -37,6 +40,7 @@ impl Sink {
             Output::Stderr => Sink::Writer(Box::new(Blocking(io::stderr()))),
             // Rust buffers standard output by line, and each write is a whole line.
             Output::Stdout => Sink::Writer(Box::new(Blocking(io::stdout()))),
+            Output::Journal => Sink::Journal,
             Output::File(path) => {
                 // With rotation etcd makes the directory. After a failure here, `open` names the
                 // path.
@@ -48,13 +52,15 @@ impl Sink {
         })
     }
 
-    pub(crate) fn write(&mut self, line: &[u8], now_micros: i64) -> io::Result<()> {
+    pub(crate) fn write(&mut self, line: &str, level: Level, now_micros: i64) -> io::Result<()> {
         match self {
             Sink::Writer(writer) => {
-                writer.write_all(line)?;
+                writer.write_all(line.as_bytes())?;
                 writer.flush()
             }
-            Sink::File(file) => file.write(line, now_micros),
+            Sink::File(file) => file.write(line.as_bytes(), now_micros),
+            Sink::Journal => send_to_journal(line, level)
+                .or_else(|_| Blocking(io::stderr()).write_all(line.as_bytes())),
         }
     }
 }

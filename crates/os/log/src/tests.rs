@@ -126,7 +126,7 @@ fn full_files_are_put_aside_and_old_ones_go() {
     let rotation = Rotation { backups_max: 2, ..TINY };
     let mut sink = sink::Sink::open(&Output::File(path.clone()), Some(rotation)).unwrap();
     for n in 0..5 {
-        sink.write(format!("line {n}\n").as_bytes(), 1_000_000).unwrap();
+        sink.write(&format!("line {n}\n"), Level::INFO, 1_000_000).unwrap();
     }
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "line 4\n");
     let mut names: Vec<String> = std::fs::read_dir(&dir)
@@ -158,7 +158,7 @@ fn files_put_aside_are_compressed_and_counted_once() {
     let rotation = Rotation { backups_max: 3, compress: true, ..TINY };
     let mut sink = sink::Sink::open(&Output::File(path.clone()), Some(rotation)).unwrap();
     for n in 0..3 {
-        sink.write(format!("line {n}\n").as_bytes(), 1_000_000).unwrap();
+        sink.write(&format!("line {n}\n"), Level::INFO, 1_000_000).unwrap();
     }
     // Waits until the files are compressed.
     drop(sink);
@@ -183,7 +183,7 @@ fn files_put_aside_are_compressed_and_counted_once() {
     assert_eq!(text, "early\nline 0\nline 1\n");
     // The oldest file is removed, although it is compressed.
     let mut sink = sink::Sink::open(&Output::File(path), Some(rotation)).unwrap();
-    sink.write(b"line 3\n", 1_000_000).unwrap();
+    sink.write("line 3\n", Level::INFO, 1_000_000).unwrap();
     drop(sink);
     assert!(!dir.join(expected[0]).exists());
     assert!(dir.join("etcd-1970-01-01T00-00-01.002.log.gz").exists());

@@ -57,16 +57,47 @@ pub(crate) async fn handle<M: MemberApi>(http: &Http<M>, mut asked: HttpRequest)
             }
             let mut response = if asked.request.method() == Method::OPTIONS {
                 Response::new(Body::Empty)
+            } else if let Some(redirect) = redirect_to_clean_path(&asked) {
+                redirect
             } else {
                 handle_client(http, &mut asked).await
             };
             http.access.allow_origin(&asked, response.headers_mut());
             response
         }
-        ListenerKind::Metrics => metrics_and_health(http, &asked).await.unwrap_or_else(not_found),
-        ListenerKind::Peer => peer::handle(http, asked).await,
+        ListenerKind::Metrics => match redirect_to_clean_path(&asked) {
+            Some(redirect) => redirect,
+            None => metrics_and_health(http, &asked).await.unwrap_or_else(not_found),
+        },
+        ListenerKind::Peer => match redirect_to_clean_path(&asked) {
+            Some(redirect) => redirect,
+            None => peer::handle(http, asked).await,
+        },
         ListenerKind::ClientGrpc => not_found(),
     }
+}
+
+/// Redirects a path that has `//`, `.` or `..`, as Go's router does. The v2 API cleans keys itself.
+fn redirect_to_clean_path(asked: &HttpRequest) -> Option<Response<Body>> {
+    let path = asked.path();
+    if !(path.contains("//") || path.contains("/.")) || path.starts_with("/v2/") {
+        return None;
+    }
+    let mut parts = Vec::new();
+    for part in path.split('/').filter(|part| !matches!(*part, "" | ".")) {
+        match part {
+            ".." => parts.truncate(parts.len().saturating_sub(1)),
+            _ => parts.push(part),
+        }
+    }
+    parts.extend(path.ends_with('/').then_some(""));
+    let clean = Some(format!("/{}", parts.join("/"))).filter(|clean| clean != path)?;
+    let query = asked.request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
+    // Browsers would take `/\host` for another host.
+    let location = (clean.replace('\\', "%5C") + &query).try_into().ok()?;
+    let mut response = error(StatusCode::TEMPORARY_REDIRECT, "Temporary Redirect");
+    response.headers_mut().insert(http::header::LOCATION, location);
+    Some(response)
 }
 
 /// Refuses gateway requests of clients with a certificate while authentication is on. The gateway

@@ -187,12 +187,13 @@ impl<M: MemberApi> Services<M> {
     }
 
     fn header_at(&self, revision: i64) -> ResponseHeader {
-        let identity = self.member().identity();
+        let (identity, raft) = (self.member().identity(), self.member().raft_status());
         ResponseHeader {
             cluster_id: identity.cluster.0,
             member_id: identity.member.0,
             revision,
-            raft_term: self.member().raft_status().term.0,
+            raft_term: raft.term.0,
+            leader_id: raft.leader.0,
         }
     }
 

@@ -374,8 +374,10 @@ pub enum LogFormat {
 /// Destination of log lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogOutput {
-    /// Standard error, which systemd forwards to its journal.
+    /// Standard error.
     Stderr,
+    /// systemd's journal.
+    Journal,
     /// Standard output.
     Stdout,
     /// A file.

@@ -17,17 +17,7 @@ use crate::{Gates, Invalid, Notice};
 ///
 /// The text is not YAML, not a map, or a key has a value of the wrong type.
 pub(crate) fn read(document: &str, notices: &mut Vec<Notice>) -> Result<Settings, Invalid> {
-    // As in etcd, the last value of a repeated key counts. Errors contain no part of the file,
-    // because it may hold secrets that must not be logged.
-    let options = serde_saphyr::options! {
-        duplicate_keys: DuplicateKeyPolicy::LastWins,
-        with_snippet: false,
-    };
-    // As in etcd the first document counts; templates put more `---` into a file than one.
-    let mut document = document.as_bytes();
-    let tree: Json = serde_saphyr::read_with_options(&mut document, options)
-        .next()
-        .unwrap_or(Ok(Json::Null))
+    let tree = parse(document)
         .map_err(|e| Invalid(format!("error parsing the configuration file: {e}")))?;
     let root = match tree {
         Json::Null => Json::Object(serde_json::Map::new()),
@@ -72,6 +62,30 @@ pub(crate) fn read(document: &str, notices: &mut Vec<Notice>) -> Result<Settings
         }
     }
     Ok(settings)
+}
+
+/// Parses YAML as etcd does.
+fn parse(document: &str) -> Result<Json, serde_saphyr::Error> {
+    let mut document = document.trim_start_matches('\u{feff}').to_owned();
+    loop {
+        // Errors contain no part of the file, because it may hold secrets that must not be logged.
+        let options = serde_saphyr::options! {
+            duplicate_keys: DuplicateKeyPolicy::LastWins,
+            legacy_octal_numbers: true,
+            with_snippet: false,
+        };
+        // The first document counts; templates put more `---` into a file than one.
+        let tree = serde_saphyr::read_with_options(&mut document.as_bytes(), options).next();
+        // A word such as the token `5e871234` is too large for a float, so etcd takes it as a text.
+        let Some(Err(serde_saphyr::Error::NonFiniteFloat { value, location })) = &tree else {
+            return tree.unwrap_or(Ok(Json::Null));
+        };
+        let start = document.char_indices().nth(location.span().offset() as usize);
+        let Some((at, _)) = start.filter(|(at, _)| document[*at..].starts_with(value)) else {
+            return tree.unwrap_or(Ok(Json::Null));
+        };
+        document.replace_range(at..at + value.len(), &format!("'{value}'"));
+    }
 }
 
 /// Returns whether an empty value means the default. That applies to URLs, and to the lists that
@@ -192,5 +206,18 @@ fn list(json: &Json) -> Result<Vec<String>, JsonError> {
     match json {
         Json::Array(items) => items.iter().map(text).collect(),
         _ => Err(JsonError::Expected("a list of texts")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scalars_have_the_types_of_etcds_parser() {
+        let text = "\u{feff}# é\r\na: 5e871234\r\nb: [1e999, 0100, 1e3] # 1e999\nc: x5e871234\n";
+        let wanted =
+            serde_json::json!({"a": "5e871234", "b": ["1e999", 64, 1e3], "c": "x5e871234"});
+        assert_eq!(parse(text).expect("valid"), wanted);
     }
 }

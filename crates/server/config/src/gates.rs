@@ -11,7 +11,7 @@ enum Stage {
     Beta,
 }
 
-/// A feature gate of etcd 3.7.
+/// A feature gate of etcd 3.7 or 3.8.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Gate {
     /// The leader compares the compaction hashes of its followers.
@@ -24,6 +24,8 @@ pub enum Gate {
     LeaseCheckpoint,
     /// Lease checkpoints are kept on disk.
     LeaseCheckpointPersist,
+    /// Requests are served during a defragmentation (3.8). Mainstay always does that.
+    NonBlockingDefrag,
     /// Under load, revocations and similar requests may be proposed even if many entries are not
     /// applied yet.
     PriorityRequest,
@@ -75,6 +77,7 @@ const GATES: &[Row] = &[
     (Gate::InitialCorruptCheck, "InitialCorruptCheck", Stage::Alpha, false, true),
     (Gate::LeaseCheckpoint, "LeaseCheckpoint", Stage::Alpha, false, true),
     (Gate::LeaseCheckpointPersist, "LeaseCheckpointPersist", Stage::Alpha, false, true),
+    (Gate::NonBlockingDefrag, "NonBlockingDefrag", Stage::Beta, true, false),
     (Gate::PriorityRequest, "PriorityRequest", Stage::Alpha, false, false),
     (Gate::SetMemberLocalAddr, "SetMemberLocalAddr", Stage::Alpha, false, true),
     (Gate::StopGRPCServiceOnDefrag, "StopGRPCServiceOnDefrag", Stage::Alpha, false, true),

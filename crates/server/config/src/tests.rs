@@ -188,7 +188,7 @@ fn every_row_is_sound() {
         }
     }
     assert!(REMOVED.iter().all(|row| seen.insert(row.name)));
-    assert_eq!(Gate::all().map(Gate::name).collect::<std::collections::BTreeSet<_>>().len(), 9);
+    assert_eq!(Gate::all().map(Gate::name).collect::<std::collections::BTreeSet<_>>().len(), 10);
     for gate in Gate::all() {
         assert_eq!(Gate::find(gate.name()), Some(gate));
     }

@@ -586,7 +586,8 @@ fn log(source: &Source, notices: &mut Vec<Notice>) -> Result<LogConfig, Invalid>
     let outputs: Vec<LogOutput> = names
         .iter()
         .map(|name| match name.as_str() {
-            "default" | "stderr" | "systemd/journal" => LogOutput::Stderr,
+            "default" | "stderr" => LogOutput::Stderr,
+            "systemd/journal" => LogOutput::Journal,
             "stdout" => LogOutput::Stdout,
             path => LogOutput::File(to_path(path.strip_prefix("file://").unwrap_or(path))),
         })

@@ -140,7 +140,7 @@ impl Directory {
                 Err(StoreError::Exists)
             }
             Err(refused) => Err(refused.error.into()),
-            Ok(_) => Ok(File::open(directory)?.sync_all()?),
+            Ok(_) => Ok(mainstay_env_os::sync_directory(directory)?),
         }
     }
 
@@ -163,7 +163,7 @@ impl Directory {
             let _ = create_private_file(note).and_then(|mut file| {
                 file.write_all(root)?;
                 file.sync_all()?;
-                File::open(note.parent().unwrap_or(note))?.sync_all()
+                mainstay_env_os::sync_directory(note.parent().unwrap_or(note))
             });
         }
         Ok(())
@@ -192,7 +192,7 @@ fn create_synced(directory: &Path) -> io::Result<()> {
     let Some(parent) = directory.parent().filter(|_| !directory.is_dir()) else { return Ok(()) };
     create_synced(parent)?;
     create_private_directory(directory)?;
-    File::open(parent)?.sync_all()
+    mainstay_env_os::sync_directory(parent)
 }
 
 /// Returns the entries of a directory. A missing one has none.

@@ -68,9 +68,7 @@ async fn start(line: &Gateway) -> anyhow::Result<i32> {
         "listen-addr" = %listener.local_addr()?,
         "ready to proxy client requests"
     );
-    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::warn!(%error, "failed to notify systemd for readiness");
-    }
+    mainstay_log::notify_ready();
     tokio::select! {
         never = proxy::run(listener, targets, retry_delay) => match never {},
         signal = signals.recv() => Ok(signal),

@@ -128,9 +128,7 @@ async fn start(line: &GrpcProxy) -> anyhow::Result<i32> {
     let ended = std::cell::Cell::new(SIGTERM);
     let stop = async { ended.set(signals.recv().await) };
     tracing::info!(%address, "endpoints.json" = %endpoints, "started gRPC proxy");
-    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::warn!(%error, "failed to notify systemd for readiness");
-    }
+    mainstay_log::notify_ready();
     proxy.serve(listeners, serving, stop).await;
     Ok(ended.get())
 }

@@ -320,9 +320,7 @@ fn announce_ready(driver: &Driver, bound: &BoundUrls) {
             if secure { "securely" } else { "insecurely; this is strongly discouraged!" }
         );
     }
-    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::warn!(%error, "failed to notify systemd for readiness");
-    }
+    mainstay_log::notify_ready();
 }
 
 /// Go's name of a signal that ends the process.

@@ -22,6 +22,7 @@ pub(crate) fn log_settings(log: &LogConfig) -> Settings {
             .iter()
             .map(|output| match output {
                 LogOutput::Stderr => Output::Stderr,
+                LogOutput::Journal => Output::Journal,
                 LogOutput::Stdout => Output::Stdout,
                 LogOutput::File(path) => Output::File(path.clone()),
             })

@@ -3,7 +3,7 @@
 
 mod uncached;
 
-use std::fs::{self, File};
+use std::fs::{self};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -158,8 +158,7 @@ fn finish(part: &Path, path: &Path) -> Result<(), Failure> {
         invalid_snapshot(format!("could not rename {part} to {path} ({why})"))
     })?;
     let directory = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let synced = File::open(directory).and_then(|directory| directory.sync_all());
-    synced.map_err(|error| {
+    mainstay_env_os::sync_directory(directory).map_err(|error| {
         invalid_snapshot(format!("could not fsync {}: {}", directory.display(), go_text(&error)))
     })
 }

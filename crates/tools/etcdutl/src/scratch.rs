@@ -53,7 +53,7 @@ impl ScratchFile {
                 copy.as_file().sync_all()?;
                 copy.persist_noclobber(name)?;
             }
-            File::open(directory_of(name))?.sync_all()
+            mainstay_env_os::sync_directory(directory_of(name))
         };
         link().with_context(|| format!("{} cannot be written", name.display()))
     }

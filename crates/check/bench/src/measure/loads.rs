@@ -23,6 +23,8 @@ pub(crate) enum Kind {
     Page(i64),
     /// Page from a random key to the end of the prefix, at an older revision.
     PagePinned(i64),
+    /// The same as [`Kind::Page`], through RangeStream.
+    PageStream(i64),
     /// Count of the whole prefix.
     Count,
     /// Kubernetes' update: compare the mod revision, then put or read.
@@ -52,6 +54,9 @@ impl Kind {
             "page500" => Kind::Page(500),
             "page1000" => Kind::Page(1000),
             "page500-pinned" => Kind::PagePinned(500),
+            "page500-stream" => Kind::PageStream(500),
+            "page10000" => Kind::Page(10_000),
+            "page10000-stream" => Kind::PageStream(10_000),
             "count" => Kind::Count,
             "txn" => Kind::Txn,
             "keepalive" => Kind::KeepAlive,
@@ -79,6 +84,7 @@ impl fmt::Display for Kind {
             Kind::RangeSerializable => f.write_str("range-serializable"),
             Kind::Page(n) => write!(f, "page{n}"),
             Kind::PagePinned(n) => write!(f, "page{n}-pinned"),
+            Kind::PageStream(n) => write!(f, "page{n}-stream"),
             Kind::Count => f.write_str("count"),
             Kind::Txn => f.write_str("txn"),
             Kind::KeepAlive => f.write_str("keepalive"),
@@ -149,7 +155,7 @@ impl Requester for Client {
             Kind::Put => self.put().await,
             Kind::Range => self.range(false).await,
             Kind::RangeSerializable => self.range(true).await,
-            Kind::Page(limit) => self.page(limit, 0).await,
+            Kind::Page(limit) | Kind::PageStream(limit) => self.page(limit, 0).await,
             Kind::PagePinned(limit) => self.page(limit, self.space.pinned).await,
             Kind::Count => self.count().await,
             Kind::Txn => self.txn().await,
@@ -199,7 +205,13 @@ impl Client {
             revision,
             ..Default::default()
         };
-        self.connection.unary_bytes(RANGE, frame(&request)).await.map(drop)
+        if !matches!(self.kind, Kind::PageStream(_)) {
+            return self.connection.unary_bytes(RANGE, frame(&request)).await.map(drop);
+        }
+        let mut call = self.connection.stream("/etcdserverpb.KV/RangeStream").await?;
+        call.send(frame(&request), true)?;
+        while call.next().await?.is_some() {}
+        Ok(())
     }
 
     async fn count(&mut self) -> Result<(), GrpcError> {

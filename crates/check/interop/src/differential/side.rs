@@ -182,7 +182,8 @@ impl MemberConnection {
         match stream.create(request, TIMEOUT).await {
             Some(mut created) => {
                 if let Some(header) = &mut created.header {
-                    (header.cluster_id, header.member_id, header.raft_term) = (0, 0, 0);
+                    *header =
+                        pb::ResponseHeader { revision: header.revision, ..Default::default() };
                 }
                 Reply::Watch(Box::new(created))
             }

@@ -199,7 +199,7 @@ impl Log {
         let id = response.watch_id;
         let told = response.header.as_ref().map_or(0, |header| header.revision);
         if let Some(header) = &mut response.header {
-            (header.cluster_id, header.member_id, header.raft_term) = (0, 0, 0);
+            *header = pb::ResponseHeader { revision: header.revision, ..Default::default() };
         }
         if response.created {
             self.creations += 1;

@@ -368,8 +368,9 @@ fn a_member_that_is_away() {
 
 /// Outputs in which our members follow 3.7 and differ from 3.5.16.
 const ACCEPTED_MEMBER_DIFFERENCES: &[(&str, &str, &str, &str)] = &[
-    ("endpoint status --cluster", "3.5.16", "3.7.3", "3.7 says more of itself"),
+    ("endpoint status --cluster", "3.5.16", "3.7.5", "3.7 says more of itself"),
     ("endpoint hashkv --cluster", "", "", "3.7 adds the hash revision"),
+    ("move-leader $M1 --endpoints=$ALL -w json", "{}", "{\"header\":{", "3.8 adds the header"),
 ];
 
 #[test]
@@ -464,7 +465,7 @@ fn versions_go_down_and_up_when_they_are_told_to() {
     version_is("3.7.0");
     let status = eventually("every member tells its versions", || {
         let status = ask("upgrade status").out;
-        (status.matches(", 3.7.3, 3.7.0, false").count() == 3).then_some(status)
+        (status.matches(", 3.7.5, 3.7.0, false").count() == 3).then_some(status)
     });
     assert!(!status.contains("held"), "{status}");
     says("upgrade finalize", "The cluster version is 3.7.0 already");

@@ -168,7 +168,7 @@ impl Attempt<'_> {
             let restored = self.plan.restore_snapshot(&aside.join("snapshot.db"), &new);
             let placed = restored.and_then(|()| rename(&new.join("member"), &data.join("member")));
             placed.and(remove_directory(&new))?;
-            File::open(&data)?.sync_all()?;
+            mainstay_env_os::sync_directory(&data)?;
         }
         self.rollback.add(match self.plan.layout {
             Layout::Kubeadm => {

@@ -9,7 +9,10 @@ use mainstay_driver::DiskState;
 use mainstay_grpc::{Status, errors};
 use mainstay_mvcc::Estimate;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
-use mainstay_types::limits::{GRPC_OVERHEAD_BYTES, LARGE_RESPONSE_BYTES, SMALL_MESSAGE_BYTES_MAX};
+use mainstay_types::limits::{
+    GRPC_OVERHEAD_BYTES, LARGE_RESPONSE_BYTES, SHARD_RANGE_BYTES_MAX, SHARD_RANGE_KEYS_MAX,
+    SMALL_MESSAGE_BYTES_MAX,
+};
 use pb::request_op::Request as Op;
 
 use super::Services;
@@ -135,12 +138,18 @@ impl<M: MemberApi> Services<M> {
     async fn read_chunk(
         &self,
         request: &Arc<Authorized<pb::RangeRequest>>,
+        mut estimate: Estimate,
         call: &Call,
     ) -> Result<RangeResult, Status> {
-        let mut estimate = self.member().estimate(request, request);
         loop {
             call.reserve(memory_of(call, estimate)).await?;
-            let answer = self.range_anywhere(request).await?;
+            let is_small = request.limit <= SHARD_RANGE_KEYS_MAX
+                && estimate.bytes <= SHARD_RANGE_BYTES_MAX as u64;
+            let answer = if is_small {
+                self.range_here(request)?
+            } else {
+                self.range_anywhere(request).await?
+            };
             estimate.bytes = range_len(None, &answer) as u64;
             if call.has_room_for(estimate.bytes as usize) {
                 return Ok(answer);
@@ -437,20 +446,19 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let mut left = (request.limit > 0).then_some(request.limit);
         let target = self.member().settings().max_request_bytes.max(GRPC_OVERHEAD_BYTES) as usize;
+        let target = target.min(4 * LARGE_RESPONSE_BYTES);
         let mut keys = FIRST_CHUNK_KEYS;
         let mut chunk = Arc::new(request);
         let mut first: Option<(i64, i64)> = None;
         loop {
             piece(&mut chunk)?.set_limit(left.map_or(keys, |left| left.min(keys)));
             // The next values may be far larger than the last ones.
-            if keys > 1
-                && self.member().estimate(&chunk, &chunk).bytes
-                    > (4 * target).min(8 * LARGE_RESPONSE_BYTES) as u64
-            {
+            let estimate = self.member().estimate(&chunk, &chunk);
+            if keys > 1 && estimate.bytes > 2 * target as u64 {
                 keys /= 2;
                 continue;
             }
-            let mut answer = self.read_chunk(&chunk, call).await?;
+            let mut answer = self.read_chunk(&chunk, estimate, call).await?;
             *sent_bytes += range_len(None, &answer);
             // The first chunk determines the revision of all further reads, and the count in the
             // last chunk.
@@ -470,7 +478,8 @@ impl<M: MemberApi> Services<M> {
             };
             (answer.more, answer.count) = (false, 0);
             let message = chunk_message(None, &answer);
-            keys = next_chunk(keys, message.len(), target);
+            // etcd doubles the number, but each chunk has a cost of its own (semantics 2.15).
+            keys = (answer.kvs.len() * target / message.len()).max(1) as i64;
             drop(answer);
             responses.send(call.client.unread(message, call.reservation.take())).await;
             let revision = if chunk.revision > 0 { chunk.revision } else { revision };
@@ -508,37 +517,11 @@ fn after(key: &[u8]) -> Bytes {
     next.freeze()
 }
 
-/// Returns the number of keys in the next chunk: doubled while chunks are small, halved when they
-/// are large (semantics 2.15).
-fn next_chunk(keys: i64, bytes: usize, target: usize) -> i64 {
-    if bytes < target / 2 {
-        keys.saturating_mul(2)
-    } else if bytes > target * 2 {
-        (keys / 2).max(1)
-    } else {
-        keys
-    }
-}
-
 /// Encodes a `RangeStreamResponse`, which has a `RangeResponse` in field 1.
 fn chunk_message(header: Option<&pb::ResponseHeader>, answer: &RangeResult) -> Bytes {
-    let mut range = BytesMut::with_capacity(range_len(header, answer));
-    encode_range(&mut range, header, answer);
-    let mut out = BytesMut::with_capacity(range.len() + 6);
-    bytes_field_head(&mut out, 1, range.len());
-    out.unsplit(range);
+    let len = range_len(header, answer);
+    let mut out = BytesMut::with_capacity(len + 11);
+    bytes_field_head(&mut out, 1, len);
+    encode_range(&mut out, header, answer);
     out.freeze()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn chunks_grow_and_shrink() {
-        assert_eq!(next_chunk(10, 100, 1000), 20);
-        assert_eq!(next_chunk(10, 500, 1000), 10);
-        assert_eq!(next_chunk(10, 2001, 1000), 5);
-        assert_eq!(next_chunk(1, 5000, 1000), 1);
-    }
 }

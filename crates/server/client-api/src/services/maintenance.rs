@@ -102,7 +102,7 @@ impl<M: MemberApi> Services<M> {
             return Err(status);
         }
         tracing::info!("finished defragment");
-        encode(out, &pb::DefragmentResponse { header: None })
+        encode(out, &pb::DefragmentResponse { header: Some(self.header()) })
     }
 
     pub(super) async fn hash(&self, caller: &Caller, out: &mut BytesMut) -> Result<(), Status> {
@@ -159,7 +159,7 @@ impl<M: MemberApi> Services<M> {
             );
             self.member().move_leader(request.map(to)).await?;
         }
-        encode(out, &pb::MoveLeaderResponse { header: None })
+        encode(out, &pb::MoveLeaderResponse { header: Some(self.header()) })
     }
 
     pub(super) async fn downgrade(
@@ -229,9 +229,17 @@ impl<M: MemberApi> Services<M> {
         // The blobs that are read, and those that the connection has taken.
         call.reserve(3 * BLOBS_PER_READ * SNAPSHOT_BLOB_BYTES).await?;
         let reservation = call.reservation.take().expect("so many bytes are reserved");
+        // The snapshot has at least this revision.
+        let header = self.header();
         let source = self.member().snapshot(&request).await?;
         let total = source.len();
-        tracing::info!(total_bytes = total, "sending database snapshot to client");
+        let size = mainstay_types::format_bytes(total);
+        tracing::info!(
+            "total-bytes" = total,
+            size,
+            "storage-version" = version,
+            "sending database snapshot to client"
+        );
         let mut hasher = Context::new(&SHA256);
         let mut sent = 0;
         while sent < total {
@@ -246,13 +254,13 @@ impl<M: MemberApi> Services<M> {
             while !rest.is_empty() {
                 let blob = rest.split_to(rest.len().min(SNAPSHOT_BLOB_BYTES));
                 sent += blob.len() as u64;
-                send_blob(&mut responses, total - sent, blob, &version).await;
+                send_blob(&mut responses, header, total - sent, blob, &version).await;
             }
         }
         let sum = Bytes::copy_from_slice(hasher.finish().as_ref());
-        send_blob(&mut responses, 0, sum, &version).await;
+        send_blob(&mut responses, header, 0, sum, &version).await;
         self.member().stats().backend_snapshot.observe(start.elapsed());
-        tracing::info!(total_bytes = total, "successfully sent database snapshot to client");
+        tracing::info!("total-bytes" = total, size, took = ?start.elapsed(), "storage-version" = version, "successfully sent database snapshot to client");
         Ok(())
     }
 }
@@ -282,11 +290,12 @@ fn read_failed(error: std::io::Error) -> Status {
 
 async fn send_blob(
     responses: &mut impl ResponseSink,
+    header: pb::ResponseHeader,
     remaining_bytes: u64,
     blob: Bytes,
     version: &str,
 ) {
     let version = version.to_owned();
-    let message = pb::SnapshotResponse { header: None, remaining_bytes, blob, version };
+    let message = pb::SnapshotResponse { header: Some(header), remaining_bytes, blob, version };
     responses.send(Bytes::from(message.encode_to_vec())).await;
 }

@@ -43,12 +43,13 @@ pub(super) fn encode_range(
     }
 }
 
-/// Returns the maximum number of bytes that [`encode_range`] appends.
+/// Returns the number of bytes that [`encode_range`] appends.
 pub(super) fn range_len(header: Option<&ResponseHeader>, answer: &RangeResult) -> usize {
     let field = |len: usize| key_len(KVS) + encoded_len_varint(len as u64) + len;
     let header = header.map_or(0, |header| field(header.encoded_len()));
     let kvs: usize = answer.kvs.iter().map(|kv| field(kv.len())).sum();
-    header + kvs + 2 + 11
+    let number = |n: u64| if n == 0 { 0 } else { key_len(COUNT) + encoded_len_varint(n) };
+    header + kvs + number(answer.more.into()) + number(answer.count as u64)
 }
 
 /// Appends the key and the length of a field with bytes or a message.
@@ -131,8 +132,13 @@ mod tests {
             version: 1,
             lease: 0,
         };
-        let header =
-            ResponseHeader { cluster_id: 7, member_id: u64::MAX, revision: 9, raft_term: 2 };
+        let header = ResponseHeader {
+            cluster_id: 7,
+            member_id: u64::MAX,
+            revision: 9,
+            raft_term: 2,
+            leader_id: 3,
+        };
         for (count, more) in [(0, false), (1, false), (3, true)] {
             let kvs: Vec<KeyValue> = (1..=count as u8).map(pair).collect();
             let raw = kvs.iter().map(|kv| Bytes::from(kv.encode_to_vec())).collect();

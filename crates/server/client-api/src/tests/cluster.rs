@@ -267,7 +267,7 @@ fn only_the_leader_hands_over_and_only_to_a_voter() {
         }
         let moved = || server.member.0.cluster.leader_transfers.lock().clone();
         let reply: pb::MoveLeaderResponse = client.call(path, &to(MEMBER)).await.ok();
-        assert_eq!((reply.header, moved()), (None, vec![]));
+        assert_eq!((reply.header.map(|it| it.leader_id), moved()), (Some(MEMBER.0), vec![]));
         let _: pb::MoveLeaderResponse = client.call(path, &to(0xb)).await.ok();
         assert_eq!(moved(), [MemberId(0xb)]);
         server.member.0.raft_status.lock().leader = MemberId(0xb);
@@ -328,15 +328,15 @@ fn versions_are_told_and_finalized() {
         assert_eq!((told.cluster_version.as_str(), told.target_version.as_str()), ("3.5.0", ""));
         let servers: Vec<&str> =
             told.members.iter().map(|member| member.server_version.as_str()).collect();
-        assert_eq!(servers, ["3.7.3", "3.5.16", ""]);
+        assert_eq!(servers, ["3.7.5", "3.5.16", ""]);
         assert_eq!(told.members[1].cluster_version, "3.5.0");
         assert_eq!(told.holds, ["member mc (c) does not answer", "member mb (b) runs 3.5.16"]);
-        member.queue_answer(runs("3.7.3"));
+        member.queue_answer(runs("3.7.5"));
         let answer = client.call(finalize, &mainstaypb::FinalizeRequest {}).await;
         let text = "mainstay: the cluster version cannot be finalized: \
                     member mc (c) does not answer";
         answer.assert_refused(Code::FailedPrecondition, text);
-        member.queue_answer(runs("3.7.3"));
+        member.queue_answer(runs("3.7.5"));
         member.queue_answer(runs("3.6.4"));
         let answer = client.call(finalize, &mainstaypb::FinalizeRequest {}).await;
         let done: mainstaypb::FinalizeResponse = answer.ok();

@@ -99,7 +99,7 @@ fn errors_are_returned_as_json() {
             assert_eq!((status, code), (400, 3), "{body}: {text}");
         }
         let unknown = (404, 5, "Not Found".to_owned());
-        for path in ["/v3/", "/v3/kv/range/", "/v3//kv/range", "/v3/kv/rangestream"] {
+        for path in ["/v3/", "/v3/kv/range/", "/v3/kv/rangestream"] {
             assert_eq!(refused(path, "{}").await, unknown, "{path}");
         }
         let (status, _, body) = get(&server.address(), "/v3/kv/range").await;

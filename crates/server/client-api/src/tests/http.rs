@@ -20,7 +20,26 @@ fn version_is_one_line_without_an_end() {
     let (status, head, body) = run(get(&server.address(), "/version"));
     assert_eq!(status, 200);
     assert!(head.contains("content-type: application/json"));
-    assert_eq!(body, r#"{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"unknown"}"#);
+    assert_eq!(body, r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"unknown"}"#);
+}
+
+#[test]
+fn a_path_is_redirected_to_its_clean_form() {
+    let server = Running::plain();
+    for (path, clean) in [
+        ("//health", "/health"),
+        ("/a/../health/.?x=1", "/health?x=1"),
+        ("/v3//kv/range/", "/v3/kv/range/"),
+        ("/../\\host", "/%5chost"),
+    ] {
+        let (status, head, _) = run(get(&server.address(), path));
+        assert_eq!(status, 307, "{path}");
+        assert!(
+            head.to_lowercase().lines().any(|line| line == format!("location: {clean}")),
+            "{head}"
+        );
+    }
+    assert_eq!(run(get(&server.address(), "/.well-known")).0, 404);
 }
 
 /// Scripts search for `X-Etcd-Index` and `Content-Type`, and `grep` tells capitals apart.

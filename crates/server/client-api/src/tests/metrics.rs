@@ -47,7 +47,7 @@ fn calls_are_counted_by_method_and_code() {
     has("etcd_network_client_grpc_received_bytes_total 22");
     has("etcd_server_has_leader 1");
     has("etcd_server_is_leader 1");
-    has(r#"etcd_server_version{server_version="3.7.3"} 1"#);
+    has(r#"etcd_server_version{server_version="3.7.5"} 1"#);
     has(r#"etcd_server_id{server_id="a"} 1"#);
     has(r#"etcd_cluster_version{cluster_version="3.7"} 1"#);
     has("etcd_server_health_success 1");

@@ -24,7 +24,7 @@ fn one_port_speaks_grpc_and_http() {
     run(async {
         let client = Client::connect(&server.address()).await;
         let reply: pb::StatusResponse = client.call(STATUS, &status()).await.ok();
-        assert_eq!((reply.version.as_str(), reply.leader), ("3.7.3", 0xa));
+        assert_eq!((reply.version.as_str(), reply.leader), ("3.7.5", 0xa));
         assert_eq!(get(&server.address(), "/health").await.0, 200);
     });
 }

@@ -63,7 +63,7 @@ fn a_header_without_a_revision_gets_the_current_one() {
         assert_eq!(reply.members[0].id, MEMBER);
         let answer =
             client.call("/etcdserverpb.Maintenance/Defragment", &pb::DefragmentRequest {}).await;
-        assert_eq!(answer.ok::<pb::DefragmentResponse>().header, None);
+        assert_eq!(answer.ok::<pb::DefragmentResponse>().header.expect("a header").leader_id, 0xa);
     });
 }
 
@@ -302,7 +302,7 @@ fn a_range_stream_ends_with_its_header() {
         };
         let all = chunks(0).await;
         let sizes: Vec<usize> = all.iter().map(|chunk| chunk.kvs.len()).collect();
-        assert_eq!(sizes, [10, 20, 40, 30]);
+        assert_eq!(sizes, [10, 90]);
         let (last, rest) = all.split_last().expect("chunks");
         assert!(rest.iter().all(|chunk| chunk.header.is_none() && chunk.count == 0 && !chunk.more));
         assert_eq!((last.count, last.more), (100, false));

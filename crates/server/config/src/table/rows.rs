@@ -710,7 +710,7 @@ const LOGGING: &[Flag] = &[
         WordSet,
         "default",
         "=",
-        "Where to log: default (stderr), stderr, stdout, systemd/journal (written to stderr) or files.",
+        "Where to log: default (stderr), stderr, stdout, systemd/journal or files.",
     ),
     row(
         Works,

@@ -157,10 +157,15 @@ impl Applier {
         stats.index_compaction_pause_ms.observe_value(millis(running.index_time));
         let wall = self.shared.clock.wall().as_secs();
         stats.compaction_last.set(i64::try_from(wall).unwrap_or(i64::MAX));
+        let (size, in_use) = (self.shared.backend.size(), self.shared.backend.size_in_use());
         tracing::info!(
-            compact_revision = revision,
+            "compact-revision" = revision,
             took = ?took,
-            deleted = running.deleted,
+            "number-of-keys-compacted" = running.deleted,
+            "current-db-size-bytes" = size,
+            "current-db-size" = mainstay_types::format_bytes(size),
+            "current-db-size-in-use-bytes" = in_use,
+            "current-db-size-in-use" = mainstay_types::format_bytes(in_use),
             "finished scheduled compaction"
         );
         self.shared.pending_proposals.complete_all(running.waiting);

@@ -409,6 +409,11 @@ impl Start<'_> {
         let identity = Identity { cluster, member: me };
         let machine = open_machine(self.disk, options, identity, self.seed)?;
         let backend = machine.backend().clone();
+        defragment(
+            options,
+            &backend,
+            options.bootstrap_defrag_threshold_mib.saturating_mul(1 << 20),
+        )?;
         let wal_path = options.wal_path();
         let metadata = Metadata { member: me, cluster };
         let file = self.wal_options();

@@ -262,7 +262,11 @@ impl Committer {
         let took = self.clock.now().saturating_sub(before);
         self.stats.snap_save.observe(took);
         self.stats.snap_fsync.observe(took);
-        tracing::info!(snapshot.index = index.0, snapshot.term = term.0, "saved snapshot");
+        tracing::info!(
+            "snapshot-index" = index.0,
+            "snapshot-term" = term.0,
+            "saved snapshot to disk"
+        );
         let purged = snap::purge_received(&*self.disk, &self.snap_dir, index);
         purged.map_err(Failure::of_snapshot)?;
         // Only now, because raft requests no other snapshot until this one is reported.

@@ -81,7 +81,7 @@ fn requests_for_streams() {
         assert!(answer.head.contains("\r\nallow: get"));
         let answer = send_request(b, "GET", path, &[("X-Server-Version", "2.3.0")], b"");
         assert_refused(&answer, 412, "incompatible version\n");
-        assert!(answer.head.contains("\r\nx-server-version: 3.7.3"));
+        assert!(answer.head.contains("\r\nx-server-version: 3.7.5"));
         assert!(answer.head.contains("\r\nx-etcd-cluster-id: c1"));
         assert!(answer.head.contains("\r\ncontent-type: text/plain; charset=utf-8"));
         assert!(answer.head.contains("\r\nx-content-type-options: nosniff"));

@@ -1,6 +1,5 @@
 //! Files with one random number, which outlives a crash.
 
-use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
 
@@ -23,5 +22,5 @@ pub(super) fn write(path: &Path, number: u64) -> io::Result<()> {
     writeln!(file, "{number}")?;
     file.sync_all()?;
     std::fs::rename(path.with_extension("new"), path)?;
-    path.ancestors().skip(1).take(2).try_for_each(|directory| File::open(directory)?.sync_all())
+    path.ancestors().skip(1).take(2).try_for_each(mainstay_env_os::sync_directory)
 }

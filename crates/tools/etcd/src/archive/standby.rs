@@ -95,7 +95,7 @@ fn follow(
     let mut standby = Standby::new(archive, (Arc::new(OsDisk), Arc::clone(clock)), &path);
     tracing::info!("following the archive as a standby");
     // Only systemd has a use for it, and says so itself.
-    let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+    mainstay_log::notify_ready();
     let (mut failures, mut request) = (Failures::new(None, "failed to follow the archive"), None);
     let mut socket = loop {
         if request.is_none()

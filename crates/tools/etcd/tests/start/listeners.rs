@@ -25,7 +25,7 @@ fn the_peer_listener_says_who_is_there() {
         serde_json::from_str(&body).unwrap_or_else(|e| panic!("{e}: {body}"))
     };
     let version = json(&peer, "/version");
-    assert_eq!(version["etcdserver"], "3.7.3");
+    assert_eq!(version["etcdserver"], "3.7.5");
     assert_eq!(version, json(&client, "/version"));
     let members = json(&peer, "/members");
     let id = member.wait_line("now serving")["local-member-id"].as_str().map(str::to_owned);

@@ -201,7 +201,7 @@ fn help_and_versions_are_printed() {
     let (code, stdout, stderr) = outcome(command);
     assert_eq!((code, stderr.as_str()), (0, ""));
     let lines: Vec<&str> = stdout.lines().collect();
-    assert_eq!(lines[0], "etcd Version: 3.7.3");
+    assert_eq!(lines[0], "etcd Version: 3.7.5");
     for (line, start) in lines[1..].iter().zip(["Git SHA: ", "Go Version: ", "Go OS/Arch: "]) {
         assert!(line.starts_with(start) && line.len() > start.len(), "{stdout}");
     }

@@ -1,6 +1,7 @@
 //! A member as a service: the unit file, readiness, signals and exit codes.
 
-use std::os::unix::net::UnixDatagram;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 
@@ -28,13 +29,39 @@ fn wait_ready(socket: &UnixDatagram, member: &Program) {
 #[test]
 fn systemd_is_told_once_the_member_serves() {
     let directory = Directory::new();
-    let socket = UnixDatagram::bind(directory.at("notify")).expect("a socket");
+    // The unit file's test has a socket with a path.
+    let name = SocketAddr::from_abstract_name(directory.at("notify")).expect("a short name");
+    let socket = UnixDatagram::bind_addr(&name).expect("a socket");
     let mut command = ours();
-    command.args(member_flags(&directory)).env("NOTIFY_SOCKET", directory.at("notify"));
+    command
+        .args(member_flags(&directory))
+        .env("NOTIFY_SOCKET", format!("@{}", directory.at("notify")));
     let member = Program::start(command);
     wait_ready(&socket, &member);
     assert_eq!(get(&member.client_url(), "/readyz").0, 200);
     member.stop();
+}
+
+#[test]
+fn lines_reach_the_journal_with_their_priority() {
+    let Some(mut command) = namespace(&["--user", "--map-root-user", "--mount"]) else { return };
+    let directory = Directory::new();
+    std::fs::create_dir_all(directory.at("run/systemd/journal")).expect("a directory");
+    let journal = UnixDatagram::bind(directory.at("run/systemd/journal/socket")).expect("a socket");
+    journal.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+    command.args(["sh", "-ec", "mount --bind $0 /run; exec \"$@\"", &directory.at("run")]);
+    command.arg(ours().get_program()).args(member_flags(&directory));
+    command.arg("--log-outputs=systemd/journal").env("ETCD_UNKNOWN", "1");
+    let _member = Program::start(command);
+    let mut entries = std::iter::repeat_with(|| {
+        let mut entry = vec![0; 1 << 16];
+        let size = journal.recv(&mut entry).expect("an entry");
+        String::from_utf8_lossy(&entry[..size]).into_owned()
+    });
+    for (text, priority) in [("ETCD_UNKNOWN", "PRIORITY=4\n"), ("ready to serve", "PRIORITY=6\n")] {
+        let entry = entries.find(|entry| entry.contains(text)).expect("they do not end");
+        assert!(entry.contains(priority), "{entry}");
+    }
 }
 
 /// The unit file in `deploy/`, with its paths replaced.

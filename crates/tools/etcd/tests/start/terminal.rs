@@ -35,7 +35,7 @@ fn a_bare_start_on_a_terminal_says_what_it_did_and_how_to_go_on() {
         let text = lines.join("\n");
         assert!(lines.len() < 20, "{text}");
         for part in [
-            "etcd 3.7.3 (Mainstay",
+            "etcd 3.7.5 (Mainstay",
             "default.etcd",
             made,
             "http://localhost:2379",

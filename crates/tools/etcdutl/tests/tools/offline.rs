@@ -15,7 +15,7 @@ use crate::fixture::{DirSpec, Directory, damaged, run, tree};
 #[test]
 fn versions_and_completions_are_told() {
     let directory = Directory::new();
-    assert_eq!(run(&directory.0, "version").ok(), "etcdutl version: 3.7.3\nAPI version: 3.7\n");
+    assert_eq!(run(&directory.0, "version").ok(), "etcdutl version: 3.7.5\nAPI version: 3.7\n");
     for shell in ["bash", "zsh", "fish", "powershell"] {
         let script = run(&directory.0, &format!("completion {shell}")).ok();
         assert!(script.contains("etcdutl") && script.contains("hashkv"), "{script}");

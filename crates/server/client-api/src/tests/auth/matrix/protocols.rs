@@ -159,7 +159,8 @@ fn a_name_that_is_almost_a_calls_is_no_call() {
             for (_, path) in PATHS.iter().filter(|_| !caller.by_certificate) {
                 for name in [format!("/{path}"), format!("{path}/"), path.to_ascii_uppercase()] {
                     let answer = post_almost(&scene.member.address, &name, &caller.token).await;
-                    assert!(answer.starts_with("HTTP/1.1 404"), "{name}: {answer}");
+                    let status = if name.starts_with("//") { "307" } else { "404" };
+                    assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{name}: {answer}");
                 }
             }
         }

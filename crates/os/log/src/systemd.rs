@@ -1,0 +1,26 @@
+//! Messages to systemd: lines for its journal, and readiness.
+
+use std::io;
+
+use libsystemd::daemon::{NotifyState, notify};
+use libsystemd::logging::{Priority, journal_send};
+use tracing::Level;
+
+/// Tells the service manager at `NOTIFY_SOCKET`, if there is one, that this program serves.
+pub fn notify_ready() {
+    if let Err(error) = notify(false, &[NotifyState::Ready]) {
+        tracing::warn!(%error, "failed to notify systemd for readiness");
+    }
+}
+
+/// Sends a line to the journal, with the priority of its level.
+pub(crate) fn send_to_journal(line: &str, level: Level) -> io::Result<()> {
+    let priority = match level {
+        Level::ERROR => Priority::Error,
+        Level::WARN => Priority::Warning,
+        Level::INFO => Priority::Info,
+        _ => Priority::Debug,
+    };
+    let fields = [("SYSLOG_IDENTIFIER", "etcd")];
+    journal_send(priority, line.trim_end(), fields.into_iter()).map_err(io::Error::other)
+}
