@@ -75,6 +75,11 @@ impl Bed {
         self.realkube.run(&["join", &self.hosts[n].number]);
     }
 
+    /// Lets the first host run ordinary pods, with DNS, Services and volumes.
+    pub fn start_services(&self) {
+        self.realkube.run(&["services"]);
+    }
+
     /// Returns the name of the image with which the members began.
     pub fn first_image(&self) -> &str {
         &self.images.first

@@ -1,4 +1,5 @@
-//! Decisions of the operator for kubeadm control planes, as pure functions.
+//! Decisions of the operator for kubeadm control planes and of the [`supervisor`] of one member, as
+//! pure functions.
 //!
 //! A round of the operator looks at the cluster, and these functions answer with the next step. They
 //! have no clock, no randomness and no memory: a crash between two steps, a second controller or a
@@ -11,6 +12,7 @@ mod members;
 mod obstacle;
 mod rollout;
 mod safety;
+pub mod supervisor;
 mod view;
 
 pub use encryption::{Cipher, EncryptionStep, Facts, Keyring, Provider};

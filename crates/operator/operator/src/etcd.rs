@@ -75,11 +75,19 @@ impl Etcd {
 
     /// Returns the members by a linearizable read.
     pub(crate) async fn members(&self, endpoint: &str) -> Result<Vec<pb::Member>, EtcdError> {
+        Ok(self.member_list(endpoint).await?.members)
+    }
+
+    /// Returns the response to a linearizable read of the members.
+    pub(crate) async fn member_list(
+        &self,
+        endpoint: &str,
+    ) -> Result<pb::MemberListResponse, EtcdError> {
         self.within(TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberListRequest { linearizable: true };
             let answer = client.cluster().member_list(request).await.map_err(refused)?;
-            Ok(answer.into_inner().members)
+            Ok(answer.into_inner())
         })
         .await
     }
@@ -157,6 +165,39 @@ impl Etcd {
             let client = self.client(endpoint).await?;
             let request = pb::MemberRemoveRequest { id };
             client.cluster().member_remove(request).await.map(drop).map_err(refused)
+        })
+        .await
+    }
+
+    /// Turns authentication on with this password for root, and returns whether it was off.
+    pub(crate) async fn enable_auth(
+        &self,
+        endpoint: &str,
+        password: &str,
+    ) -> Result<bool, EtcdError> {
+        self.within(TIMEOUT * 5, async {
+            let mut auth = self.client(endpoint).await?.auth();
+            let status = auth.auth_status(pb::AuthStatusRequest {}).await.map_err(refused)?;
+            if status.into_inner().enabled {
+                return Ok(false);
+            }
+            let (name, password) = ("root".to_owned(), password.to_owned());
+            // The user may exist, with any password. If it could not be added, the next call fails.
+            let add = pb::AuthUserAddRequest {
+                name: name.clone(),
+                password: password.clone(),
+                ..Default::default()
+            };
+            let _ = auth.user_add(add).await;
+            let change = pb::AuthUserChangePasswordRequest {
+                name: name.clone(),
+                password,
+                ..Default::default()
+            };
+            auth.user_change_password(change).await.map_err(refused)?;
+            let grant = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name };
+            auth.user_grant_role(grant).await.map_err(refused)?;
+            auth.auth_enable(pb::AuthEnableRequest {}).await.map(|_| true).map_err(refused)
         })
         .await
     }

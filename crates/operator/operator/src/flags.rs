@@ -9,6 +9,7 @@ use mainstay_cli::args::duration;
 use mainstay_decisions::Periods;
 
 use crate::runbooks::Runbook;
+use crate::supervisor;
 
 /// Looks after the static pods of a kubeadm control plane.
 #[derive(Clone, Debug, Parser)]
@@ -44,6 +45,12 @@ pub(crate) struct Flags {
 pub(crate) enum Command {
     /// Print the definitions of the operator's kinds.
     Crds,
+    /// Run a member of etcd, and keep it in its cluster. Needs no running operator.
+    ///
+    /// The hosts of the cluster are those of the member's --initial-cluster. A host with an empty or
+    /// unusable data directory replaces its former member. The first host founds the cluster if all
+    /// are empty. Data is set aside, and never deleted.
+    Supervise(Box<supervisor::Flags>),
     #[command(flatten)]
     Runbook(Box<Runbook>),
 }

@@ -25,6 +25,7 @@ mod member_flags;
 mod metrics;
 mod rewrite;
 mod runbooks;
+mod supervisor;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -61,6 +62,7 @@ fn main() -> ExitCode {
     let ended = match flags.command {
         Some(Command::Crds) => print_definitions(),
         Some(Command::Runbook(runbook)) => return runbook.run(),
+        Some(Command::Supervise(flags)) => return supervisor::run(&flags),
         None => start(flags),
     };
     ended.inspect_err(|why| error!("{why}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)

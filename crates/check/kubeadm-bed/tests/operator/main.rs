@@ -7,6 +7,7 @@
 //! of `docs/operator.md`. `cargo xtask test --operator` runs all tests.
 
 mod archive;
+mod chart;
 mod encryption;
 mod faults;
 mod insight;
@@ -163,4 +164,19 @@ fn many_secrets_undisturbed() {
 #[ignore = "soak: three hosts for many minutes"]
 fn many_secrets_killed() {
     many_secrets(Operators::Killed);
+}
+
+#[test]
+#[ignore = "soak: a host for many minutes"]
+fn helm_chart() {
+    let Some(host) = chart::HelmHost::start() else { return };
+    host.run("installation", chart::install);
+    host.run("a deleted volume", chart::lose_volume);
+    host.run("3, 5, 3, 1 and 3 members, and all pods killed meanwhile", chart::resize);
+    host.run("zero replicas and back", chart::stop_and_start);
+    host.run("upgrade", chart::upgrade);
+    host.run("two volumes lost at once", chart::lose_quorum);
+    host.run("restore from the archive", chart::restore_archive);
+    host.run("restore from a snapshot, with TLS and a password", chart::restore_snapshot);
+    host.run("from Bitnami's layout and back", chart::migrate);
 }

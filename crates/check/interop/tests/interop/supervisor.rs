@@ -1,0 +1,201 @@
+//! `mainstay-operator supervise` with three hosts on loopback addresses, as under systemd or Compose.
+//! The scenario `helm_chart` of `crates/check/kubeadm-bed` covers changes of the size.
+
+use std::fs;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{Child, Command};
+
+use mainstay_interop::{Directory, RealProgram, free_ports, our_program, real_program};
+use mainstay_testing::{until, until_some};
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use crate::patient;
+
+struct Hosts {
+    running: [Option<Child>; 3],
+    ports: (u16, u16),
+    /// Flags of the supervisors, and of the members.
+    flags: [Vec<String>; 2],
+    directory: Directory,
+}
+
+impl Hosts {
+    fn new(name: &str) -> Hosts {
+        let directory = Directory::new(name);
+        let password = directory.path().join("password");
+        fs::write(&password, "secret\n").expect("a file");
+        let flags = [vec![format!("--root-password-file={}", password.display())], Vec::new()];
+        Hosts { running: Default::default(), ports: free_ports(), flags, directory }
+    }
+
+    fn data(&self, n: usize) -> PathBuf {
+        self.directory.path().join(format!("m{n}"))
+    }
+
+    fn urls(&self, n: usize) -> [String; 2] {
+        [self.ports.0, self.ports.1].map(|port| format!("http://127.0.0.1{n}:{port}"))
+    }
+
+    fn start(&mut self, n: usize) {
+        let mut command = Command::new(our_program("mainstay-operator"));
+        command.arg("supervise").args(&self.flags[0]).arg("--").arg(our_program("etcd"));
+        self.spawn(n, command);
+    }
+
+    /// Runs a command that ends with the program `etcd`.
+    fn spawn(&mut self, n: usize, mut command: Command) {
+        let [client, peer] = self.urls(n);
+        let all: Vec<String> = (0..3).map(|n| format!("m{n}={}", self.urls(n)[1])).collect();
+        command.arg(format!("--name=m{n}")).arg("--data-dir").arg(self.data(n));
+        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+        command.args(["--initial-cluster", &all.join(","), "--bcrypt-cost=4"]).args(&self.flags[1]);
+        let log = fs::File::create(self.data(n).with_extension("log")).expect("a file");
+        self.running[n] = Some(command.stderr(log).process_group(0).spawn().expect("it starts"));
+    }
+
+    fn kill(&mut self, n: usize) {
+        if let Some(mut child) = self.running[n].take() {
+            // The group is empty if the supervisor has exited.
+            let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
+            child.wait().expect("it was started");
+            let peer = self.urls(n)[1].replace("http://", "");
+            until("the member is gone", || std::net::TcpStream::connect(&peer).is_err());
+        }
+    }
+
+    fn lose(&mut self, n: usize) {
+        self.kill(n);
+        fs::remove_dir_all(self.data(n)).expect("it has data");
+    }
+
+    /// Waits for a line of the log, and returns what follows the words.
+    fn logs(&self, n: usize, words: &str) -> String {
+        until_some(words, || {
+            let log = fs::read_to_string(self.data(n).with_extension("log")).ok()?;
+            Some(log.split_once(words)?.1.split_once('\n')?.0.to_owned())
+        })
+    }
+
+    /// Repeats a command of root until it succeeds, and returns its output.
+    fn ctl(&self, n: usize, line: &str) -> String {
+        until_some(line, || {
+            let mut command = patient::etcdctl(our_program("etcdctl"));
+            command.args(["--user=root:secret", "--endpoints", &self.urls(n)[0]]);
+            let told = command.args(line.split(' ')).output().expect("it runs");
+            told.status.success().then(|| String::from_utf8_lossy(&told.stdout).into_owned())
+        })
+    }
+
+    /// Waits until all hosts are voters that have the key, and returns their ids.
+    fn settle(&self) -> Vec<String> {
+        (0..3).for_each(|n| assert_eq!(self.ctl(n, "get key"), "key\nvalue\n"));
+        until_some("three voters", || {
+            let list = self.ctl(0, "member list");
+            let id = |n| {
+                let line = list.lines().find(|line| line.contains(&format!(", m{n}, ")))?;
+                line.split(',').next().filter(|_| line.ends_with("false")).map(str::to_owned)
+            };
+            (0..3).map(id).collect::<Option<_>>().filter(|_| list.lines().count() == 3)
+        })
+    }
+
+    fn found(&mut self) -> Vec<String> {
+        (0..3).for_each(|n| self.start(n));
+        self.ctl(0, "put key value");
+        self.settle()
+    }
+
+    /// Returns the number of former members whose db is kept on a host.
+    fn kept(&self, n: usize) -> usize {
+        let entries = fs::read_dir(self.data(n)).expect("a directory").flatten();
+        entries.filter(|entry| entry.path().join("member/snap/db").exists()).count()
+    }
+}
+
+impl Drop for Hosts {
+    fn drop(&mut self) {
+        (0..3).for_each(|n| self.kill(n));
+    }
+}
+
+#[test]
+fn a_member_that_is_lost_damaged_or_removed_comes_back_with_a_new_id() {
+    let mut hosts = Hosts::new("supervisor-replace");
+    let first = hosts.found();
+    assert!(hosts.ctl(0, "auth status").contains("Status: true"));
+
+    // The founder must not found again, also while nobody answers.
+    (0..3).for_each(|n| hosts.kill(n));
+    hosts.lose(0);
+    hosts.start(0);
+    hosts.logs(0, "none is founded while m1, m2 may hold data");
+    (1..3).for_each(|n| hosts.start(n));
+    let second = hosts.settle();
+    assert!(second[0] != first[0] && second[1..] == first[1..], "{first:?} {second:?}");
+
+    hosts.kill(1);
+    fs::remove_dir_all(hosts.data(1).join("member/wal")).expect("it has a log");
+    hosts.start(1);
+    assert_ne!(hosts.settle()[1], first[1]);
+
+    hosts.ctl(0, &format!("member remove {}", first[2]));
+    hosts.logs(2, "joining as learner");
+    assert_ne!(hosts.settle()[2], first[2]);
+    assert_eq!([0, 1, 2].map(|n| hosts.kept(n)), [0, 1, 1]);
+}
+
+#[test]
+fn a_lost_quorum_is_recovered_only_by_the_command_in_the_log() {
+    let mut hosts = Hosts::new("supervisor-recover");
+    let first = hosts.found();
+    (0..2).for_each(|n| hosts.kill(n));
+    // The others may come back with their data.
+    fs::write(hosts.data(2).join("recover"), "").expect("a file");
+    hosts.logs(2, "the cluster is not recovered, because its quorum is not lost");
+
+    for n in 0..2 {
+        hosts.lose(n);
+        hosts.start(n);
+    }
+    hosts.logs(0, "none is founded while m2 may hold data");
+    let command = hosts.logs(2, "may lack the last writes, run: ");
+    assert!(Command::new("sh").args(["-c", &command]).status().expect("it runs").success());
+    assert_eq!((&hosts.settle()[2], hosts.kept(2)), (&first[2], 1));
+}
+
+#[test]
+fn empty_hosts_beside_an_archive_wait_until_they_are_told_to_restore_it() {
+    let mut hosts = Hosts::new("supervisor-archive");
+    let url = format!("file://{}/archive", hosts.directory.path().display());
+    hosts.flags[1].push(format!("--archive-url={url}"));
+    hosts.found();
+    hosts.ctl(0, "put last write");
+    let read = format!("archive get {url} --latest last");
+    until("the archive has the write", || hosts.ctl(0, &read).contains("write"));
+    for flag in [None, Some(format!("--restore-archive={url}"))] {
+        (0..3).for_each(|n| hosts.lose(n));
+        hosts.flags[0].extend(flag.clone());
+        (0..3).for_each(|n| hosts.start(n));
+        hosts.logs(
+            0,
+            if flag.is_none() { "has the data of a cluster" } else { "founded a cluster" },
+        );
+    }
+    hosts.settle();
+}
+
+#[test]
+fn an_empty_host_replaces_its_member_among_members_of_etcd() {
+    let Some(etcd) = real_program(RealProgram::Etcd) else { return };
+    let mut hosts = Hosts::new("supervisor-mixed");
+    (0..3).for_each(|n| hosts.spawn(n, Command::new(&etcd)));
+    hosts.ctl(0, "put key value");
+    let first = hosts.settle();
+    hosts.lose(1);
+    hosts.flags[1].push("--unsafe-old-members-with-auth".to_owned());
+    hosts.start(1);
+    assert_ne!(hosts.settle()[1], first[1]);
+    until("authentication is on", || hosts.ctl(1, "auth status").contains("Status: true"));
+}

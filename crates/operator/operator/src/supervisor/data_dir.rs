@@ -1,0 +1,144 @@
+//! The member's data directory. Each change is one rename, so a kill leaves the old or the new state.
+//!
+//! | entry | content |
+//! | --- | --- |
+//! | `member` | the member's log and db |
+//! | `replaced-TIME` | the data directory of a former member, which only an administrator deletes |
+//! | `staging` | a data directory that is being made, and has never served a client |
+//! | `recover` | an administrator's request to recover the cluster |
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use mainstay_backend::{Backend, OpenOptions};
+use mainstay_decisions::supervisor::Volume;
+use mainstay_env_os::{OsDisk, sync_directory};
+use mainstay_types::{ClusterId, MemberId};
+use mainstay_wal::{Metadata, Wal};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use tracing::warn;
+
+use super::process::{Failed, run, tool};
+
+const MEMBER: &str = "member";
+const REPLACED: &str = "replaced-";
+
+pub(super) struct DataDir(PathBuf);
+
+impl DataDir {
+    pub(super) fn new(path: &Path) -> DataDir {
+        DataDir(std::path::absolute(path).unwrap_or_else(|_| path.to_owned()))
+    }
+
+    fn named<T>(&self, result: io::Result<T>) -> Result<T> {
+        result.with_context(|| self.0.display().to_string())
+    }
+
+    /// Returns whether there is a log. Without one, etcd would begin a member by its flags.
+    pub(super) fn has_member(&self) -> Result<bool> {
+        Ok(mainstay_wal::exists(&OsDisk, &self.0.join("member/wal"))?)
+    }
+
+    /// Returns the ids in the log, if they can be read.
+    pub(super) fn owner(&self) -> Option<Metadata> {
+        mainstay_wal::owner(&OsDisk, &self.0.join("member/wal")).ok()
+    }
+
+    /// Returns what the directory holds while no member can run on it.
+    pub(super) fn volume(&self) -> Result<Volume> {
+        self.named(fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0))?;
+        self.0.parent().map_or(Ok(()), |parent| self.named(sync_directory(parent)))?;
+        for entry in self.named(fs::read_dir(&self.0))? {
+            let name = self.named(entry)?.file_name();
+            if name == MEMBER || name.to_string_lossy().starts_with(REPLACED) {
+                return Ok(Volume::Unusable);
+            }
+        }
+        Ok(Volume::New)
+    }
+
+    /// Returns whether `etcdutl verify` finds a fault.
+    pub(super) async fn is_damaged(&self) -> bool {
+        let verify =
+            async { run(tool("etcdutl")?.arg("verify").arg("--data-dir").arg(&self.0)).await };
+        let fault = verify.await.inspect_err(|error| warn!("etcdutl verify: {error:#}"));
+        fault.is_err_and(|error| error.is::<Failed>())
+    }
+
+    fn new_replaced(&self) -> PathBuf {
+        self.0.join(format!("{REPLACED}{}", jiff::Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ")))
+    }
+
+    /// Moves the member's files, if there are any, out of the way.
+    pub(super) fn set_aside(&self) -> Result<()> {
+        if !self.named(self.0.join(MEMBER).try_exists())? {
+            return Ok(());
+        }
+        let to = self.new_replaced();
+        self.named(fs::create_dir(&to))?;
+        if let Err(error) = fs::rename(self.0.join(MEMBER), to.join(MEMBER)) {
+            // Each attempt would leave one more empty directory.
+            let _ = fs::remove_dir(&to);
+            return self.named(Err(error));
+        }
+        self.named(sync_directory(&to).and(sync_directory(&self.0)))?;
+        warn!("the former data is in {}: delete it once the cluster is healthy", to.display());
+        Ok(())
+    }
+
+    /// Returns an empty directory in which a member can be prepared.
+    pub(super) fn staging(&self) -> Result<PathBuf> {
+        let staging = self.0.join("staging");
+        match fs::remove_dir_all(&staging) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            removed => self.named(removed)?,
+        }
+        self.named(fs::DirBuilder::new().mode(0o700).create(&staging)).map(|()| staging)
+    }
+
+    /// Makes the member of a prepared data directory this one's.
+    pub(super) fn install(&self, prepared: &Path) -> Result<()> {
+        self.named(fs::rename(prepared.join(MEMBER), self.0.join(MEMBER)))?;
+        self.named(sync_directory(&self.0))?;
+        self.named(fs::remove_dir_all(self.0.join("staging")))
+    }
+
+    /// Creates the empty db and log of a member that was just added. If etcd looked its id up by its peer
+    /// URL, a lagging peer could name the former member, whose log is lost.
+    pub(super) fn create_member(&self, cluster: ClusterId, member: MemberId) -> Result<()> {
+        let staging = self.staging()?;
+        let snap = staging.join("member/snap");
+        self.named(fs::DirBuilder::new().recursive(true).mode(0o700).create(&snap))?;
+        Backend::open(
+            Arc::new(OsDisk),
+            &snap.join("db"),
+            OpenOptions::default(),
+            &mut |_, _, _| {},
+        )?;
+        self.named(sync_directory(&snap))?;
+        Wal::create(Arc::new(OsDisk), &staging.join("member/wal"), Metadata { member, cluster })?;
+        self.install(&staging)
+    }
+
+    pub(super) fn recovery_request(&self) -> PathBuf {
+        self.0.join("recover")
+    }
+
+    /// Returns whether there was a request, which then counts only once.
+    pub(super) fn take_recovery_request(&self) -> bool {
+        fs::remove_file(self.recovery_request()).is_ok()
+    }
+
+    /// Makes the stopped member the only one of its cluster, and returns where its old files are.
+    pub(super) async fn recover(&self) -> Result<PathBuf> {
+        let other = self.new_replaced();
+        run(tool("etcdutl")?.args(["recover", "--apply", "--to"]).arg(&other).arg(&self.0)).await?;
+        let (old, new) = (self.0.join(MEMBER), other.join(MEMBER));
+        self.named(renameat_with(CWD, &old, CWD, &new, RenameFlags::EXCHANGE).map_err(Into::into))?;
+        self.named(sync_directory(&other).and(sync_directory(&self.0))).map(|()| other)
+    }
+}

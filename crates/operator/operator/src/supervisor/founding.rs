@@ -1,0 +1,104 @@
+//! Founds a cluster of one member, empty or from a backup.
+//!
+//! The member first runs in the staging directory, where no client reaches it. So a cluster with a
+//! root password is never open, and an interrupted founding leaves nothing behind.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use mainstay_client::Options;
+use tracing::info;
+
+use super::data_dir::DataDir;
+use super::process::{Failed, Process, run, tool};
+use super::settings::Settings;
+use crate::etcd::Etcd;
+
+pub(super) async fn found(settings: &Settings<'_>, data: &DataDir) -> Result<()> {
+    let staging = data.staging()?;
+    let (prepared, own) = (staging.join("data"), &settings.hosts[settings.own]);
+    let mut identity: Vec<OsString> = vec![
+        format!("--name={}", own.name).into(),
+        format!("--initial-advertise-peer-urls={}", own.peer_url).into(),
+        format!("--initial-cluster={0}={1}", own.name, own.peer_url).into(),
+        // The ids differ from those of every earlier cluster on these hosts.
+        format!("--initial-cluster-token={}", jiff::Timestamp::now().as_nanosecond()).into(),
+    ];
+    identity.extend(["--data-dir".into(), prepared.clone().into()]);
+    if let Some(snapshot) = snapshot(settings, &staging).await? {
+        let mut restore = tool("etcdutl")?;
+        restore.args(["snapshot", "restore"]).arg(&snapshot).args(&identity);
+        run(&mut restore)
+            .await
+            .with_context(|| format!("cannot restore {}", snapshot.display()))?;
+    }
+    run_privately(settings, &staging, &identity).await?;
+    data.install(&prepared)?;
+    info!("founded a cluster");
+    Ok(())
+}
+
+/// Returns the snapshot file that the cluster begins with, if any.
+async fn snapshot(settings: &Settings<'_>, staging: &Path) -> Result<Option<PathBuf>> {
+    let (flags, archive) = (settings.flags, settings.member.archive.as_ref());
+    if let Some(file) = &flags.restore_snapshot {
+        ensure!(file.exists(), "waiting for the snapshot file {}", file.display());
+        return Ok(Some(file.clone()));
+    }
+    let mut etcdctl = tool("etcdctl")?;
+    etcdctl.envs(archive.and_then(|it| Some(("ETCD_ARCHIVE_CONFIG", it.config.as_ref()?))));
+    etcdctl.envs(archive.and_then(|it| Some(("ETCD_ARCHIVE_KEYS", it.keys.as_ref()?))));
+    if let Some(url) = &flags.restore_archive {
+        let file = staging.join("exported.db");
+        let moment = flags.restore_time.as_ref().map(|time| format!("--to-time={time}"));
+        etcdctl.args(["archive", "export", &moment.unwrap_or("--latest".into()), url]).arg(&file);
+        run(&mut etcdctl).await.with_context(|| format!("cannot restore from {url}"))?;
+        return Ok(Some(file));
+    }
+    let Some(url) = archive.map(|archive| &archive.url) else { return Ok(None) };
+    let is_empty = |failed: &Failed| failed.0.ends_with("has no archive");
+    match run(etcdctl.args(["archive", "status", url])).await {
+        Err(error) if error.downcast_ref().is_some_and(is_empty) => Ok(None),
+        Err(error) => Err(error.context(format!("cannot tell whether {url} has a cluster's data"))),
+        Ok(()) => bail!(
+            "all volumes are empty, but {url} has the data of a cluster. Restore it with the \
+             chart's value restore.archive or with --restore-archive, or archive to another URL"
+        ),
+    }
+}
+
+/// Runs the member on sockets in the staging directory until it serves, and sets the password.
+async fn run_privately(
+    settings: &Settings<'_>,
+    staging: &Path,
+    identity: &[OsString],
+) -> Result<()> {
+    let [clients, peers] =
+        ["c", "p"].map(|name| format!("unix://{}", staging.join(name).display()));
+    let mut etcd = Command::new(&settings.flags.command[0]);
+    for (name, _) in std::env::vars_os().filter(|(name, _)| is_for_member(name)) {
+        etcd.env_remove(name);
+    }
+    let version = settings.member.initial_cluster_version;
+    etcd.args(identity)
+        .arg(format!("--initial-cluster-version={}.{}", version.major, version.minor));
+    etcd.arg(format!("--bcrypt-cost={}", settings.member.auth.bcrypt_cost));
+    etcd.args(["--log-level=error", "--listen-peer-urls", &peers]);
+    etcd.args(["--listen-client-urls", &clients, "--advertise-client-urls"]);
+    let mut member = Process::start(etcd.arg(settings.hosts[settings.own].client_url.as_str()))?;
+    while mainstay_client::http_get(&clients, &Options::default(), "/version").await.is_err() {
+        ensure!(member.runs(), "the new member has exited");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    if let Some(password) = settings.root_password()? {
+        Etcd::new(Options::default()).enable_auth(&clients, &password).await?;
+    }
+    member.stop().await.map(drop)
+}
+
+fn is_for_member(variable: &OsString) -> bool {
+    variable.as_encoded_bytes().starts_with(b"ETCD_") || variable == "NOTIFY_SOCKET"
+}

@@ -1,0 +1,215 @@
+//! What the supervisor asks of members and of other supervisors, and what it answers.
+//!
+//! While no member runs on a host, its supervisor answers plain HTTP on the peer port with its peer
+//! URL and `new` or `unusable`. Every response is checked against the URL that was asked, because the
+//! cached address of a pod may belong to another one by now.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use futures_util::future::{FutureExt as _, join_all, select_ok};
+use mainstay_client::{Login, Options, http_get};
+use mainstay_config::TlsFiles;
+use mainstay_decisions::supervisor::{Member, Peer, View, Volume};
+use mainstay_proto::etcdserverpb as pb;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::timeout;
+
+use super::settings::{Host, Settings};
+use crate::etcd::{Etcd, EtcdError};
+
+/// Timeout of an HTTP request.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A member that has answered a linearizable read.
+pub(super) struct Quorum {
+    pub(super) etcd: Etcd,
+    pub(super) endpoint: String,
+    pub(super) cluster: u64,
+}
+
+/// Client of all hosts.
+pub(super) struct Hosts<'a> {
+    settings: &'a Settings<'a>,
+    options: Options,
+    /// One for each host, so that the failure of one keeps the connections to the others.
+    clients: Vec<Etcd>,
+    /// Why a member has refused the last look, such as a wrong password.
+    refusal: Option<String>,
+}
+
+impl<'a> Hosts<'a> {
+    pub(super) fn new(settings: &'a Settings<'a>) -> Hosts<'a> {
+        let mut options = tls_options(&settings.member.client_tls);
+        options.ca_file = settings.flags.cacert.clone().or(options.ca_file);
+        Hosts { settings, options, clients: Vec::new(), refusal: None }
+    }
+
+    pub(super) fn refusal(&self) -> Option<&str> {
+        self.refusal.as_deref()
+    }
+
+    /// Returns what the hosts say, without the size of the cluster.
+    pub(super) async fn look(&mut self, volume: Volume) -> (View, Option<Quorum>) {
+        let Settings { hosts, own, .. } = self.settings;
+        let peers = vec![Peer::Unknown; hosts.len()];
+        let mut view = View {
+            own: *own,
+            volume,
+            size: None,
+            peers,
+            has_quorum: false,
+            members: Vec::new(),
+            leads: false,
+        };
+        let Some((host, list)) = self.member_list(volume).await else {
+            view.peers = join_all(hosts.iter().map(ask_supervisor)).await;
+            if matches!(volume, Volume::Member(_)) {
+                view.members = self.own_member_list().await.unwrap_or_default();
+            }
+            return (view, None);
+        };
+        let header = list.header.unwrap_or_default();
+        view.has_quorum = true;
+        view.leads = host == *own && header.leader_id == header.member_id;
+        let member = |it: &pb::Member| self.member(it.id, &it.peer_ur_ls, it.is_learner);
+        view.members = list.members.iter().map(member).collect();
+        // A follower's supervisor decides nothing about other members.
+        let asked = view.members.iter().filter(|member| view.leads || member.host == Some(*own));
+        for host in
+            join_all(asked.map(|member| self.serving_host(member))).await.into_iter().flatten()
+        {
+            view.peers[host] = Peer::Serves;
+        }
+        let (etcd, endpoint) = (self.clients[host].clone(), hosts[host].client_url.to_string());
+        (view, Some(Quorum { etcd, endpoint, cluster: header.cluster_id }))
+    }
+
+    fn member(&self, id: u64, peer_urls: &[String], is_learner: bool) -> Member {
+        let has_url = |host: &Host| peer_urls.iter().any(|url| url == host.peer_url.as_str());
+        Member { id, host: self.settings.hosts.iter().position(has_url), is_learner }
+    }
+
+    /// Returns a linearizable member list and its source, which is this host if possible.
+    async fn member_list(&mut self, volume: Volume) -> Option<(usize, pb::MemberListResponse)> {
+        let Settings { hosts, own, .. } = self.settings;
+        let password = self.settings.root_password().ok().flatten();
+        let login = password.map(|password| Login::Password { user: "root".to_owned(), password });
+        if self.clients.is_empty() || login != self.options.login {
+            self.options.login = login;
+            self.clients = hosts.iter().map(|_| Etcd::new(self.options.clone())).collect();
+        }
+        let refusal = std::cell::Cell::new(None);
+        let ask = async |host: usize| {
+            let list = self.clients[host].member_list(hosts[host].client_url.as_str()).await;
+            let list = list.map_err(|error| refusal.set(refusal.take().or(why_refused(&error))))?;
+            let id = list.header.map_or(0, |header| header.member_id);
+            let url = hosts[host].peer_url.to_string();
+            let is_there =
+                list.members.iter().any(|it| it.id == id && it.peer_ur_ls.contains(&url));
+            if is_there { Ok((host, list)) } else { Err(()) }
+        };
+        let mut found =
+            if matches!(volume, Volume::Member(_)) { ask(*own).await.ok() } else { None };
+        if found.is_none() && hosts.len() > 1 {
+            let others = (0..hosts.len()).filter(|host| host != own);
+            found = select_ok(others.map(|host| ask(host).boxed_local())).await.ok().map(|it| it.0);
+        }
+        self.refusal = refusal.take().filter(|_| found.is_none());
+        found
+    }
+
+    /// Returns the members that this host's member knows. Its peer port answers without a quorum.
+    async fn own_member_list(&self) -> Option<Vec<Member>> {
+        #[derive(serde::Deserialize)]
+        struct Listed {
+            id: u64,
+            #[serde(rename = "peerURLs")]
+            peer_urls: Vec<String>,
+            #[serde(rename = "isLearner", default)]
+            is_learner: bool,
+        }
+        let url = self.settings.hosts[self.settings.own].peer_url.as_str();
+        let text = get(url, &tls_options(&self.settings.member.peer_tls), "/members").await?;
+        let listed: Vec<Listed> = serde_json::from_str(&text).ok()?;
+        Some(listed.iter().map(|it| self.member(it.id, &it.peer_urls, it.is_learner)).collect())
+    }
+
+    /// Returns the host of a member if it serves. A learner accepts no login, so HTTP is used.
+    async fn serving_host(&self, member: &Member) -> Option<usize> {
+        let path = format!("/health?exclude=NOSPACE&serializable={}", member.is_learner);
+        let url = self.settings.hosts[member.host?].client_url.as_str();
+        get(url, &self.options, &path).await.and(member.host)
+    }
+
+    /// Listens on the peer port, and returns the task that answers other supervisors.
+    pub(super) fn answer_with(
+        &self,
+        volume: Volume,
+    ) -> Result<impl Future<Output = Infallible> + use<>> {
+        let url = self.settings.member.listen_peer_urls.first().context("no --listen-peer-urls")?;
+        let address = mainstay_types::url::Origin::parse(url.as_str()).context("no peer port")?;
+        let listener = mainstay_connections::bind_tcp(address.host(), false)
+            .and_then(|listener| listener.set_nonblocking(true).map(|()| listener))
+            .and_then(tokio::net::TcpListener::from_std)
+            .with_context(|| format!("cannot listen on {url}"))?;
+        let state = if volume == Volume::New { "new" } else { "unusable" };
+        let body = format!("{} {state}", self.settings.hosts[self.settings.own].peer_url);
+        let response = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        Ok(async move {
+            loop {
+                let Ok((mut socket, _)) = listener.accept().await else {
+                    tokio::time::sleep(TIMEOUT).await;
+                    continue;
+                };
+                let response = response.clone();
+                tokio::spawn(timeout(TIMEOUT, async move {
+                    // Members also connect, and must not take this for a member's response.
+                    let mut request = [0; 1024];
+                    let len = socket.read(&mut request).await?;
+                    let is_asked = request[..len].starts_with(b"GET /supervisor ");
+                    socket.write_all(if is_asked { response.as_bytes() } else { b"" }).await
+                }));
+            }
+        })
+    }
+}
+
+async fn ask_supervisor(host: &Host) -> Peer {
+    let plain = host.peer_url.as_str().replacen("https:", "http:", 1);
+    let body = get(&plain, &Options::default(), "/supervisor").await.unwrap_or_default();
+    match body.strip_prefix(host.peer_url.as_str()) {
+        Some(" new") => Peer::New,
+        Some(" unusable") => Peer::Unusable,
+        _ => Peer::Unknown,
+    }
+}
+
+async fn get(endpoint: &str, options: &Options, path: &str) -> Option<String> {
+    timeout(TIMEOUT, http_get(endpoint, options, path)).await.ok()?.ok()
+}
+
+/// Returns the text of an error that waiting does not end: one of a password or a certificate.
+fn why_refused(error: &EtcdError) -> Option<String> {
+    let first: &(dyn std::error::Error + 'static) = error;
+    let causes = std::iter::successors(Some(first), |cause| cause.source());
+    let is_lasting = |text: &String| {
+        ["authentication", "permission", "user name", "certificate"]
+            .iter()
+            .any(|it| text.contains(it))
+    };
+    causes.map(ToString::to_string).find(is_lasting)
+}
+
+/// Returns the options of a client that has the member's own certificate.
+fn tls_options(files: &TlsFiles) -> Options {
+    let pair =
+        |cert: &Option<_>, key: &Option<_>| Option::zip(Clone::clone(cert), Clone::clone(key));
+    Options {
+        ca_file: files.trusted_ca.clone(),
+        identity: pair(&files.client_cert, &files.client_key).or(pair(&files.cert, &files.key)),
+        skip_verify: files.auto,
+        ..Options::default()
+    }
+}

@@ -1,0 +1,114 @@
+//! The supervisor's own flags, and what it reads from those of the member.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use mainstay_config::{Config, Input, Loaded, Url};
+
+/// Flags of `supervise`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct Flags {
+    /// StatefulSet of this pod. Its replicas say how many of the hosts are members (default all).
+    #[arg(long, value_name = "NAME")]
+    pub(super) stateful_set: Option<String>,
+    /// File with the password of root. Authentication is turned on if it is off.
+    #[arg(long, value_name = "FILE")]
+    root_password_file: Option<PathBuf>,
+    /// CA of the members' certificates for clients (default their --trusted-ca-file).
+    #[arg(long, value_name = "FILE")]
+    pub(super) cacert: Option<PathBuf>,
+    /// Found the cluster from this snapshot file, once it is there.
+    #[arg(long, value_name = "FILE")]
+    pub(super) restore_snapshot: Option<PathBuf>,
+    /// Found the cluster from this archive.
+    #[arg(long, value_name = "URL", conflicts_with = "restore_snapshot")]
+    pub(super) restore_archive: Option<String>,
+    /// Time to restore from the archive, such as 2026-12-22T10:14:59Z (default its end).
+    #[arg(long, value_name = "TIME", requires = "restore_archive", allow_hyphen_values = true)]
+    pub(super) restore_time: Option<String>,
+    /// The program etcd and its flags.
+    #[arg(last = true, required = true)]
+    pub(super) command: Vec<String>,
+}
+
+/// An entry of `--initial-cluster`.
+pub(super) struct Host {
+    pub(super) name: String,
+    pub(super) peer_url: Url,
+    /// The first client URL of this host's member, with the host of `peer_url`.
+    pub(super) client_url: Url,
+}
+
+/// Everything that the supervisor is told.
+pub(super) struct Settings<'a> {
+    pub(super) flags: &'a Flags,
+    pub(super) member: Box<Config>,
+    /// In the order of `--initial-cluster`.
+    pub(super) hosts: Vec<Host>,
+    /// Position of this host.
+    pub(super) own: usize,
+}
+
+impl Settings<'_> {
+    /// Reads the member's settings as the member will. A wrong one ends the start here, before the
+    /// member's failure could be taken for a fault of its data.
+    pub(super) fn new(flags: &Flags) -> Result<Settings<'_>> {
+        let text = |text: std::ffi::OsString| mainstay_config::to_text(&text);
+        let env: Vec<_> = std::env::vars_os().map(|(name, it)| (text(name), text(it))).collect();
+        let (args, read_file) = (&flags.command[1..], &|path: &str| fs::read_to_string(path));
+        let member = match mainstay_config::load(&Input {
+            args,
+            env: &env,
+            read_file,
+            default_host: &|| None,
+        }) {
+            Loaded::Run { config, .. } => config,
+            Loaded::Refused { invalid, .. } => bail!("the member's settings are wrong: {invalid}"),
+            Loaded::Print { stderr, .. } => {
+                bail!("these flags start no member: {}", stderr.lines().next().unwrap_or_default())
+            }
+        };
+        ensure!(
+            member.wal_dir.is_none(),
+            "--wal-dir is not supported: the log must be in --data-dir"
+        );
+        ensure!(
+            !member.force_new_cluster,
+            "--force-new-cluster would found a cluster on every host"
+        );
+        let client_url =
+            member.advertise_client_urls.first().context("no --advertise-client-urls")?;
+        let host = |entry: &str| {
+            let (name, url) = entry.split_once('=').unwrap_or((entry, ""));
+            let peer_url =
+                Url::parse(url).with_context(|| format!("--initial-cluster: {entry}"))?;
+            let client_url = client_url.with_host(peer_url.host());
+            Ok(Host { name: name.to_owned(), peer_url, client_url })
+        };
+        let entries = member.initial_cluster.split(',').filter(|entry| !entry.is_empty());
+        let hosts = entries.map(host).collect::<Result<Vec<Host>>>()?;
+        let is_unique = |host: &Host| {
+            let clashes = |it: &&Host| it.name == host.name || it.client_url == host.client_url;
+            hosts.iter().filter(clashes).count() == 1
+        };
+        ensure!(
+            hosts.iter().all(is_unique),
+            "each entry of --initial-cluster needs its own name and host"
+        );
+        let own = hosts.iter().position(|host| host.name == member.name);
+        let own = own.with_context(|| format!("--initial-cluster lacks {}", member.name))?;
+        let settings = Settings { flags, member, hosts, own };
+        settings.root_password()?;
+        Ok(settings)
+    }
+
+    /// Reads the password, which may change while the supervisor runs.
+    pub(super) fn root_password(&self) -> Result<Option<String>> {
+        let Some(path) = &self.flags.root_password_file else { return Ok(None) };
+        let text = fs::read_to_string(path).with_context(|| path.display().to_string())?;
+        let password = text.trim_end_matches('\n');
+        ensure!(!password.is_empty(), "{} has no password", path.display());
+        Ok(Some(password.to_owned()))
+    }
+}

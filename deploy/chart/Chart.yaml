@@ -1,0 +1,8 @@
+apiVersion: v2
+name: etcd
+description: An etcd cluster (Mainstay) whose members come back by themselves
+type: application
+version: 0.1.0
+appVersion: 3.7.5-mainstay0.1.0
+kubeVersion: ">=1.27.0-0"
+keywords: [etcd, mainstay, key-value]

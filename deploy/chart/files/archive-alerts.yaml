@@ -1,0 +1,43 @@
+# Alert rules of Prometheus for members with --archive-url (docs/archive.md). They take `job` for
+# the label that tells clusters apart.
+groups:
+- name: mainstay-archive
+  rules:
+  - alert: EtcdArchiveBehind
+    expr: time() - max by (job) (mainstay_archive_restorable_timestamp_seconds) > 120
+    for: 2m
+    labels: {severity: critical}
+    annotations:
+      summary: Recent writes of {{ $labels.job }} are not known to be restorable.
+      description: Run etcdctl archive status, and search the log of the members for "archive".
+  - alert: EtcdArchiveAbsent
+    expr: >-
+      group by (job) (last_over_time(mainstay_archive_restorable_timestamp_seconds[7d]))
+      unless group by (job) (mainstay_archive_restorable_timestamp_seconds)
+      or absent(mainstay_archive_restorable_timestamp_seconds)
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: No member of {{ or $labels.job "any cluster" }} reports an archive.
+      description: The members that write it are down, or have lost --archive-url.
+  - alert: EtcdArchiveConflict
+    expr: max by (job) (mainstay_archive_conflict) > 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: Another cluster writes to the archive of {{ $labels.job }}.
+      description: etcdctl archive status lists both timelines. Stop one cluster, or give it another URL.
+  - alert: EtcdArchiveBaseOld
+    expr: time() - max by (job) (mainstay_archive_base_timestamp_seconds) > 2 * 86400
+    for: 1h
+    labels: {severity: warning}
+    annotations:
+      summary: The archive of {{ $labels.job }} has no base of the last two days, so it keeps growing.
+      description: Search the log of the members for "failed to write a base".
+  - alert: EtcdArchiveNotVerified
+    expr: time() - max by (job) (mainstay_archive_verified_timestamp_seconds) > 3 * 86400
+    for: 25h
+    labels: {severity: warning}
+    annotations:
+      summary: The archive of {{ $labels.job }} was not verified for days.
+      description: Run etcdctl archive verify.

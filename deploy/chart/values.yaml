@@ -1,0 +1,107 @@
+# Number of members: 1, 3, 5 or 7. 0 stops the cluster and keeps its data.
+replicas: 3
+
+image:
+  # Made by `cargo xtask image`. Push it to a registry that the nodes reach.
+  repository: localhost/mainstay/etcd
+  # Default: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# One volume for each member. Kubernetes allows no change of these after the installation.
+storage:
+  size: 8Gi
+  # Default: the cluster's default class. "-" selects volumes without a class.
+  class: ""
+
+# The member fits its memory budget to the limit, which should be at least 256Mi.
+resources:
+  requests: {cpu: 100m, memory: 512Mi}
+  limits: {memory: 1Gi}
+
+# History that is kept. "0" turns automatic compaction off.
+compaction:
+  mode: periodic
+  retention: 1h
+
+# Authentication with the user root. Either of the last two values also turns it on.
+auth:
+  enabled: false
+  # Default: a random one. Only the first password counts; the README says how to change it.
+  rootPassword: ""
+  # A Secret with the key etcd-root-password.
+  existingSecret: ""
+
+# Certificates come from existingSecret (with tls.crt, tls.key and ca.crt), or from cert-manager's
+# issuerRef ({name: ..., kind: ...}). Without both, Helm makes a CA and a certificate for ten years.
+tls:
+  # Between members. It cannot be turned on or off after the installation.
+  peer:
+    enabled: true
+    existingSecret: ""
+    issuerRef: {}
+  client:
+    enabled: false
+    existingSecret: ""
+    issuerRef: {}
+    # Whether clients need a certificate from the same CA.
+    requireCertificate: false
+
+# Continuous backup.
+archive:
+  # s3://BUCKET/PATH, gs://, az://, or file:///DIR in a volume that all pods share.
+  url: ""
+  # A Secret with the variables of the store, such as AWS_ACCESS_KEY_ID and AWS_REGION.
+  envSecret: ""
+  # A Secret whose key keys.yaml has the keys that encrypt the archive.
+  keysSecret: ""
+
+# What a new cluster begins with. These have no effect while any volume has data.
+restore:
+  # URL of an archive, which may be archive.url.
+  archive: ""
+  # Moment of that archive, such as 2026-12-22T10:14:59Z. Default: its end.
+  time: ""
+  # Path of a snapshot file in the first pod, which waits until the file is there.
+  snapshot: ""
+
+networkPolicy:
+  enabled: false
+  # Who may reach the client port, as entries of an ingress rule's `from`.
+  clients:
+  - podSelector: {}
+
+# A PodMonitor, alert rules, and a ConfigMap with the dashboard. Needs the Prometheus operator.
+monitoring:
+  enabled: false
+  # Labels by which Prometheus selects its resources, such as {release: prometheus}.
+  labels: {}
+
+# Flags of etcd, such as --quota-backend-bytes=4294967296.
+extraFlags: []
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+
+# Default: the release's name, with "-etcd" unless it contains "etcd".
+fullnameOverride: ""
+clusterDomain: cluster.local
+# Seconds between two pods of an upgrade, in which cached addresses of the former pod expire.
+minReadySeconds: 30
+serviceAccountAnnotations: {}
+podAnnotations: {}
+podLabels: {}
+priorityClassName: ""
+nodeSelector: {}
+tolerations: []
+# Default: members prefer different nodes.
+affinity: {}
+# Set the ids to null where the platform assigns them, as OpenShift does.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 1001
+  runAsGroup: 1001
+  fsGroup: 1001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
