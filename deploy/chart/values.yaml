@@ -15,12 +15,13 @@ storage:
   # Default: the cluster's default class. "-" selects volumes without a class.
   class: ""
 
-# The member fits its memory budget to the limit, which should be at least 256Mi.
+# The member fits its memory budget to the limit, which should be at least 256Mi. Without a
+# request of memory, Kubernetes requests the limit.
 resources:
-  requests: {cpu: 100m, memory: 512Mi}
+  requests: {cpu: 100m}
   limits: {memory: 1Gi}
 
-# History that is kept. "0" turns automatic compaction off.
+# History that is kept: a duration, or with the mode revision a number. "0" turns automatic compaction off.
 compaction:
   mode: periodic
   retention: 1h
@@ -57,7 +58,8 @@ archive:
   # A Secret whose key keys.yaml has the keys that encrypt the archive.
   keysSecret: ""
 
-# What a new cluster begins with. These have no effect while any volume has data.
+# What a new cluster begins with. These have no effect while any volume has data. Clear them
+# afterwards: if all volumes are ever lost, they would apply again.
 restore:
   # URL of an archive, which may be archive.url.
   archive: ""

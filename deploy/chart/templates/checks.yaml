@@ -3,6 +3,18 @@
 {{- if gt (len $name) 52 }}
 {{- fail (printf "the name %s has more than 52 characters: set fullnameOverride" $name) }}
 {{- end }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]*$" $name) }}
+{{- fail (printf "%s cannot be the name of a Service: set fullnameOverride" $name) }}
+{{- end }}
+{{- if regexMatch "[:@][^/]*$" .Values.image.repository }}
+{{- fail "image.repository must not have a tag: set image.tag" }}
+{{- end }}
+{{- if and (eq .Values.compaction.mode "revision") (regexMatch "[hms]" (toString .Values.compaction.retention)) }}
+{{- fail "with compaction.mode=revision, compaction.retention is a number of revisions" }}
+{{- end }}
+{{- if and .Values.archive.keysSecret (not .Values.archive.url) }}
+{{- fail "archive.keysSecret needs archive.url" }}
+{{- end }}
 {{- if and .Values.restore.archive .Values.restore.snapshot }}
 {{- fail "set only one of restore.archive and restore.snapshot" }}
 {{- end }}
@@ -13,6 +25,9 @@
 {{- fail "set only one of auth.rootPassword and auth.existingSecret" }}
 {{- end }}
 {{- range $side, $tls := .Values.tls }}
+{{- if and $tls.issuerRef (not $tls.issuerRef.name) }}
+{{- fail (printf "tls.%s.issuerRef needs a name" $side) }}
+{{- end }}
 {{- if and $tls.existingSecret $tls.issuerRef }}
 {{- fail (printf "set only one of tls.%s.existingSecret and tls.%s.issuerRef" $side $side) }}
 {{- end }}

@@ -3,6 +3,8 @@
 //! A cluster has a fixed list of hosts, such as the pods of a StatefulSet. A host is named by its
 //! position in that list. The first hosts are to be members, and the others are surplus.
 
+use std::cmp::Reverse;
+
 /// What the data directory of a host holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Volume {
@@ -25,6 +27,8 @@ pub enum Peer {
     New,
     /// Its supervisor waits with [`Volume::Unusable`].
     Unusable,
+    /// Its member runs without a quorum, and has committed the log up to this index.
+    Survivor(u64),
     /// Its member serves clients.
     Serves,
 }
@@ -93,16 +97,21 @@ pub enum Reason {
     Surplus,
     /// There is no cluster to join, and the first host has not founded one.
     NoCluster,
+    /// No wanted host has a member that can start.
+    NoUsableData,
     /// These hosts may hold the data of a cluster, so no other one is founded.
     MayHoldData(Vec<usize>),
     /// This host's learner does not serve yet.
     CatchingUp,
     /// The removal of a surplus member would leave no quorum.
     RemovalUnsafe,
-    /// There is no quorum, but there is one if the members of these hosts come back.
+    /// There is no quorum, and the members of these hosts may come back.
     NoQuorum(Vec<usize>),
-    /// So many voters have lost their data that only an administrator can recover the cluster.
+    /// So many voters have lost their data that only an administrator can recover the cluster,
+    /// on this host.
     QuorumLost(Vec<usize>),
+    /// The quorum is lost, and this other host is the one to recover it on.
+    RecoverOn(usize),
 }
 
 /// Returns the next step.
@@ -130,6 +139,11 @@ fn before_member(view: &View) -> Step {
         // Even a learner that has never started gets a new id: a lost volume leaves no trace.
         let old = view.members.iter().find(|member| member.host == Some(view.own));
         return Step::Join { old: old.map(|member| member.id) };
+    }
+    let is_lost =
+        |host: usize| host == view.own || matches!(view.peers[host], Peer::New | Peer::Unusable);
+    if view.volume == Volume::Unusable && (0..size.min(view.peers.len())).all(is_lost) {
+        return Step::Wait(Reason::NoUsableData);
     }
     // With one founder, two hosts cannot found at the same time.
     if view.own != 0 || view.volume != Volume::New {
@@ -178,14 +192,24 @@ fn shrink(view: &View, leader: u64) -> Step {
 }
 
 fn without_quorum(view: &View) -> Reason {
-    let others = view.voters().filter_map(|member| member.host).filter(|host| *host != view.own);
+    let hosts = view.voters().filter_map(|member| member.host);
     let (lost, others): (Vec<usize>, Vec<usize>) =
-        others.partition(|host| matches!(view.peers[*host], Peer::New | Peer::Unusable));
+        hosts.partition(|host| matches!(view.peers[*host], Peer::New | Peer::Unusable));
+    let rank = |host: &usize| match view.peers[*host] {
+        Peer::Survivor(index) => Some((index, Reverse(*host))),
+        _ => None,
+    };
+    let silent: Vec<usize> = others.iter().copied().filter(|host| rank(host).is_none()).collect();
     let voters = view.voters().count();
-    if !lost.is_empty() && voters - lost.len() <= voters / 2 {
-        Reason::QuorumLost(lost)
-    } else {
-        Reason::NoQuorum(others)
+    // Two recoveries would make two clusters, so all survivors must agree on one of them.
+    match others.iter().copied().max_by_key(rank) {
+        Some(best) if silent.is_empty() && voters - lost.len() <= voters / 2 => {
+            match best == view.own {
+                true => Reason::QuorumLost(lost),
+                false => Reason::RecoverOn(best),
+            }
+        }
+        _ => Reason::NoQuorum(silent),
     }
 }
 

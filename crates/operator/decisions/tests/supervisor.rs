@@ -15,6 +15,7 @@ enum Bug {
     SurplusVolumeIsUnseen,
     DeadMemberServes,
     OldListHasQuorum,
+    OwnLogLooksNewest,
 }
 
 #[derive(Clone, Default)]
@@ -74,6 +75,10 @@ impl World {
             (Some(Volume::New), true) => Peer::New,
             (Some(Volume::Unusable), true) => Peer::Unusable,
             (Some(Volume::Member(_)), true) if has_quorum => Peer::Serves,
+            (Some(Volume::Member(_)), true) if bug == Some(Bug::OwnLogLooksNewest) => {
+                Peer::Survivor((n == own).into())
+            }
+            (Some(Volume::Member(id)), true) => Peer::Survivor(id % 3),
             _ => Peer::Unknown,
         };
         let peers = self.hosts.iter().enumerate().map(peer).collect();
@@ -164,6 +169,13 @@ impl World {
         if self.voters().filter(has_data).count() > self.voters().count() / 2 {
             return Err("a cluster is recovered that could get its quorum back".to_owned());
         }
+        for other in (0..HOSTS).filter(|other| *other != own) {
+            if self.hosts[other].runs
+                && matches!(next_step(&self.view(other)), Step::Wait(Reason::QuorumLost(_)))
+            {
+                return Err(format!("hosts {own} and {other} both offer the recovery"));
+            }
+        }
         let volume = self.hosts[own].volume;
         let survivor = self.voters().find(|it| volume == Some(Volume::Member(it.id))).copied();
         if let Some(survivor) = survivor {
@@ -247,6 +259,7 @@ fn planted_bugs_are_caught() {
         (Bug::SurplusVolumeIsUnseen, "a second cluster"),
         (Bug::DeadMemberServes, "has taken the quorum"),
         (Bug::OldListHasQuorum, "is given up"),
+        (Bug::OwnLogLooksNewest, "both offer the recovery"),
     ] {
         let is_caught = |seed| run(seed, Some(bug)).is_err_and(|why| why.contains(fault));
         assert!((0..2_000).any(is_caught), "{bug:?}: {fault}");

@@ -106,7 +106,9 @@ impl<'a> Supervisor<'a> {
                     End::Exited(status) if !self.is_unusable(status).await => {
                         return Ok(process::exit_code(status));
                     }
-                    _ => warn!("this member is damaged or was removed, and will be replaced"),
+                    _ => warn!(
+                        "this member is damaged or was removed. It is replaced once others have a quorum"
+                    ),
                 }
             }
             self.run_before_member().await?;
@@ -166,7 +168,9 @@ impl<'a> Supervisor<'a> {
             match (&step, self.data.take_recovery_request()) {
                 (Step::Stop, _) => return self.stop_member().await.map(|_| End::Removed),
                 (Step::Wait(Reason::QuorumLost(_)), true) => return self.recover().await,
-                (_, true) => warn!("the cluster is not recovered, because its quorum is not lost"),
+                (_, true) => {
+                    warn!("the request is ignored: this host does not offer a recovery now")
+                }
                 _ => {}
             }
             if let Err(error) = self.carry_out(&step, quorum.as_ref()).await {
@@ -301,13 +305,29 @@ impl<'a> Supervisor<'a> {
             let names = hosts.iter().map(|host| self.settings.hosts[*host].name.as_str());
             names.collect::<Vec<_>>().join(", ")
         };
-        let refusal = self.hosts.refusal().map(|why| format!(" (last error: {why})"));
-        let text = match reason {
+        if let Some(why) = self.hosts.refusal() {
+            return format!(
+                "the members refuse this supervisor: {why}. Check the root password (in the \
+                 chart: auth) and the certificates for clients"
+            );
+        }
+        match reason {
             Reason::SizeUnknown => {
                 format!("cannot read the replicas of the StatefulSet: {}", self.api_error)
             }
             Reason::Surplus => "this host is not meant to be a member".into(),
-            Reason::CatchingUp => "waiting for this learner to catch up".into(),
+            Reason::CatchingUp => "waiting for this learner to catch up. No other member joins \
+                meanwhile. If this lasts, the member's own lines say why, such as a wrong certificate".into(),
+            Reason::NoUsableData => format!(
+                "no host that runs has a usable member. `etcdutl repair --data-dir {}` says what \
+                 can be saved here. Otherwise restore a backup into empty volumes",
+                self.data.path().display()
+            ),
+            Reason::RecoverOn(host) => format!(
+                "the quorum is lost. The log of {} has the command that recovers the cluster",
+                names(&[*host])
+            ),
+            Reason::NoQuorum(hosts) if hosts.is_empty() => "waiting for a quorum".into(),
             Reason::RemovalUnsafe => "the cluster shrinks once the members that stay are up".into(),
             Reason::NoCluster => format!(
                 "waiting for a cluster with a quorum to join. If none comes, read the log of a \
@@ -320,7 +340,7 @@ impl<'a> Supervisor<'a> {
                 names(hosts)
             ),
             Reason::NoQuorum(hosts) => format!(
-                "waiting for a quorum of the other voters: [{}]. Start those that are down. If \
+                "waiting for a quorum: {} do not answer. Start them. If \
                  their volumes are lost, start them with empty ones",
                 names(hosts)
             ),
@@ -335,10 +355,6 @@ impl<'a> Supervisor<'a> {
                     self.data.recovery_request().display()
                 )
             }
-        };
-        match refusal {
-            Some(refusal) if !matches!(reason, Reason::QuorumLost(_)) => text + &refusal,
-            _ => text,
         }
     }
 

@@ -153,7 +153,7 @@ fn a_lost_quorum_is_recovered_only_by_the_command_in_the_log() {
     (0..2).for_each(|n| hosts.kill(n));
     // The others may come back with their data.
     fs::write(hosts.data(2).join("recover"), "").expect("a file");
-    hosts.logs(2, "the cluster is not recovered, because its quorum is not lost");
+    hosts.logs(2, "the request is ignored");
 
     for n in 0..2 {
         hosts.lose(n);
@@ -198,4 +198,23 @@ fn an_empty_host_replaces_its_member_among_members_of_etcd() {
     hosts.start(1);
     assert_ne!(hosts.settle()[1], first[1]);
     until("authentication is on", || hosts.ctl(1, "auth status").contains("Status: true"));
+}
+
+#[test]
+fn lists_that_do_not_agree_found_nothing_and_replace_nobody() {
+    let mut hosts = Hosts::new("supervisor-lists");
+    let list = |order: [usize; 3]| order.map(|n| format!("m{n}={}", hosts.urls(n)[1])).join(",");
+    let other_order = format!("--initial-cluster={}", list([1, 0, 2]));
+    for (n, flag) in [(2, "--name=m1"), (1, &other_order), (0, "--name=m0")] {
+        hosts.flags[1] = vec![flag.to_owned()];
+        hosts.start(n);
+        hosts.logs(
+            n,
+            if n == 2 { "missing from --initial-advertise-peer-urls" } else { "none is founded" },
+        );
+    }
+    hosts.kill(2);
+    hosts.flags[1].clear();
+    hosts.start(2);
+    hosts.logs(0, "none is founded while m1 may hold data");
 }

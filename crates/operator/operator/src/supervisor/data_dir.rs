@@ -66,7 +66,10 @@ impl DataDir {
         let verify =
             async { run(tool("etcdutl")?.arg("verify").arg("--data-dir").arg(&self.0)).await };
         let fault = verify.await.inspect_err(|error| warn!("etcdutl verify: {error:#}"));
-        fault.is_err_and(|error| error.is::<Failed>())
+        // A missing file is damage. Other errors of the system, such as permissions, are not.
+        let is_damage =
+            |Failed(text): &Failed| !text.contains("(os error") || text.contains("(os error 2)");
+        fault.is_err_and(|error| error.downcast_ref().is_some_and(is_damage))
     }
 
     fn new_replaced(&self) -> PathBuf {
@@ -122,6 +125,10 @@ impl DataDir {
         self.named(sync_directory(&snap))?;
         Wal::create(Arc::new(OsDisk), &staging.join("member/wal"), Metadata { member, cluster })?;
         self.install(&staging)
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.0
     }
 
     pub(super) fn recovery_request(&self) -> PathBuf {

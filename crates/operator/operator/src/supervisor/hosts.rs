@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use futures_util::future::{FutureExt as _, join_all, select_ok};
 use mainstay_client::{Login, Options, http_get};
-use mainstay_config::TlsFiles;
+use mainstay_config::{TlsFiles, Url};
 use mainstay_decisions::supervisor::{Member, Peer, View, Volume};
 use mainstay_proto::etcdserverpb as pb;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -64,9 +64,9 @@ impl<'a> Hosts<'a> {
             leads: false,
         };
         let Some((host, list)) = self.member_list(volume).await else {
-            view.peers = join_all(hosts.iter().map(ask_supervisor)).await;
+            view.peers = join_all(hosts.iter().map(|host| self.ask_without_quorum(host))).await;
             if matches!(volume, Volume::Member(_)) {
-                view.members = self.own_member_list().await.unwrap_or_default();
+                view.members = self.local_member_list(&hosts[*own]).await.unwrap_or_default();
             }
             return (view, None);
         };
@@ -120,8 +120,8 @@ impl<'a> Hosts<'a> {
         found
     }
 
-    /// Returns the members that this host's member knows. Its peer port answers without a quorum.
-    async fn own_member_list(&self) -> Option<Vec<Member>> {
+    /// Returns the members that a host's member knows. Its peer port answers without a quorum.
+    async fn local_member_list(&self, host: &Host) -> Option<Vec<Member>> {
         #[derive(serde::Deserialize)]
         struct Listed {
             id: u64,
@@ -130,10 +130,43 @@ impl<'a> Hosts<'a> {
             #[serde(rename = "isLearner", default)]
             is_learner: bool,
         }
-        let url = self.settings.hosts[self.settings.own].peer_url.as_str();
+        let url = host.peer_url.as_str();
         let text = get(url, &tls_options(&self.settings.member.peer_tls), "/members").await?;
         let listed: Vec<Listed> = serde_json::from_str(&text).ok()?;
         Some(listed.iter().map(|it| self.member(it.id, &it.peer_urls, it.is_learner)).collect())
+    }
+
+    /// Returns how the response of a waiting supervisor begins. It has the founder, because hosts
+    /// that list each other in different orders would both found a cluster.
+    fn greeting(&self, host: &Host) -> String {
+        format!("{} {}", self.settings.hosts[0].peer_url, host.peer_url)
+    }
+
+    async fn ask_without_quorum(&self, host: &Host) -> Peer {
+        if self.local_member_list(host).await.is_some() {
+            return self.committed_index(host).await.map_or(Peer::Unknown, Peer::Survivor);
+        }
+        let plain = host.peer_url.as_str().replacen("https:", "http:", 1);
+        let body = get(&plain, &Options::default(), "/supervisor").await.unwrap_or_default();
+        match body.strip_prefix(&self.greeting(host)) {
+            Some(" new") => Peer::New,
+            Some(" unusable") => Peer::Unusable,
+            _ => Peer::Unknown,
+        }
+    }
+
+    /// Returns the commit index of a member, which without a quorum only a metrics listener tells.
+    /// Members that have none on all addresses count as equal.
+    async fn committed_index(&self, host: &Host) -> Option<u64> {
+        let is_public = |url: &&Url| matches!(url.host(), "0.0.0.0" | "::");
+        let Some(url) = self.settings.member.listen_metrics_urls.iter().find(is_public) else {
+            return Some(0);
+        };
+        let options = if url.is_tls() { &self.options } else { &Options::default() };
+        let text = get(url.with_host(host.peer_url.host()).as_str(), options, "/metrics").await?;
+        let value =
+            text.lines().find_map(|it| it.strip_prefix("etcd_server_proposals_committed_total "));
+        value?.parse::<f64>().ok().map(|index| index as u64)
     }
 
     /// Returns the host of a member if it serves. A learner accepts no login, so HTTP is used.
@@ -155,7 +188,7 @@ impl<'a> Hosts<'a> {
             .and_then(tokio::net::TcpListener::from_std)
             .with_context(|| format!("cannot listen on {url}"))?;
         let state = if volume == Volume::New { "new" } else { "unusable" };
-        let body = format!("{} {state}", self.settings.hosts[self.settings.own].peer_url);
+        let body = format!("{} {state}", self.greeting(&self.settings.hosts[self.settings.own]));
         let response = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         Ok(async move {
             loop {
@@ -173,16 +206,6 @@ impl<'a> Hosts<'a> {
                 }));
             }
         })
-    }
-}
-
-async fn ask_supervisor(host: &Host) -> Peer {
-    let plain = host.peer_url.as_str().replacen("https:", "http:", 1);
-    let body = get(&plain, &Options::default(), "/supervisor").await.unwrap_or_default();
-    match body.strip_prefix(host.peer_url.as_str()) {
-        Some(" new") => Peer::New,
-        Some(" unusable") => Peer::Unusable,
-        _ => Peer::Unknown,
     }
 }
 

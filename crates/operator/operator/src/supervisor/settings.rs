@@ -98,6 +98,13 @@ impl Settings<'_> {
         );
         let own = hosts.iter().position(|host| host.name == member.name);
         let own = own.with_context(|| format!("--initial-cluster lacks {}", member.name))?;
+        // With another host's name, this one would replace that host's member.
+        let listed = &hosts[own].peer_url;
+        ensure!(
+            member.initial_advertise_peer_urls.contains(listed),
+            "--initial-cluster has {}={listed}, which is missing from --initial-advertise-peer-urls",
+            member.name
+        );
         let settings = Settings { flags, member, hosts, own };
         settings.root_password()?;
         Ok(settings)
