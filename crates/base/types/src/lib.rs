@@ -21,4 +21,6 @@ pub use revision::Revision;
 pub use size::format_bytes;
 pub use splitmix::SplitMix64;
 pub use tls_version::TlsVersion;
-pub use version::{ETCD_VERSION, ParseVersionError, ServerVersion, Version};
+pub use version::{
+    ETCD_VERSION, MIN_COMPATIBLE_VERSIONS, ParseVersionError, ServerVersion, Version,
+};

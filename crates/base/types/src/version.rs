@@ -5,6 +5,14 @@ use std::{fmt, str::FromStr};
 /// The etcd version whose behaviour Mainstay meets, and which all programs report.
 pub const ETCD_VERSION: Version = Version { major: 3, minor: 7, patch: 5 };
 
+/// First patch release of each minor version that applies entries like 3.7.1. With authentication,
+/// Mainstay does not run beside older ones.
+pub const MIN_COMPATIBLE_VERSIONS: [Version; 3] = [
+    Version { major: 3, minor: 5, patch: 33 },
+    Version { major: 3, minor: 6, patch: 14 },
+    Version { major: 3, minor: 7, patch: 1 },
+];
+
 /// An etcd version: `major.minor.patch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {

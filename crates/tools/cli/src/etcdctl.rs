@@ -39,6 +39,7 @@ impl Program for Etcdctl {
         "doctor",
         "console",
         "settings",
+        "trial",
     ];
 }
 
@@ -178,6 +179,8 @@ pub enum Command {
     /// See what the cluster holds and does.
     #[command(flatten)]
     Insight(crate::insight::Insight),
+    /// Try Mainstay on a private copy of a running cluster, which is only read.
+    Trial(Trial),
     /// Keep keys the same in another cluster.
     MakeMirror(MakeMirror),
     /// Measure the cluster under a load.
@@ -190,6 +193,36 @@ pub enum Command {
     Version,
     /// Print the flags that every command takes.
     Options,
+}
+
+/// Arguments of `trial`.
+#[derive(Args, Debug)]
+pub struct Trial {
+    /// The member's pod manifest, systemd unit, environment file or configuration file (default
+    /// with --kubeadm: etcd.yaml).
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// How long to follow the cluster; 0 until interrupted.
+    #[arg(long, default_value = "2m", value_parser = duration)]
+    pub duration: Duration,
+    /// Time between two comparisons, each of which reads all keys once.
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration)]
+    pub compare_every: Duration,
+    /// Also compare the history with HashKV, which can pause etcd's writes on a large database.
+    #[arg(long)]
+    pub hash: bool,
+    /// Where the private directory is made. Another disk than etcd's is best.
+    #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
+    pub dir: PathBuf,
+    /// Memory limit of the private member.
+    #[arg(long, value_name = "SIZE", default_value = "1GiB")]
+    pub memory: String,
+    /// Mainstay's etcd (default the one beside this program).
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+    /// Upstream's etcd, to time its start on the same copy. Its memory is not limited.
+    #[arg(long, value_name = "FILE")]
+    pub upstream: Option<PathBuf>,
 }
 
 /// Arguments of `get`.

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::error::Failure;
 
-const MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
+pub(crate) const MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
 const PKI: &str = "/etc/kubernetes/pki/etcd";
 
 /// Fills in the endpoint and the certificates of this host's member.
@@ -48,16 +48,7 @@ fn fill_in(source: &mut Source, spec: &Value) {
         let words = items(&container["command"]).chain(items(&container["args"]));
         words.filter_map(|word| word.as_str()?.strip_prefix(name)?.strip_prefix('=')).next_back()
     };
-    let on_host = |path: &str| -> PathBuf {
-        let through = |mount: &Value| {
-            let below = Path::new(path).strip_prefix(mount["mountPath"].as_str()?).ok()?;
-            let volume = items(&spec["volumes"]).find(|volume| volume["name"] == mount["name"])?;
-            let host = Path::new(volume["hostPath"]["path"].as_str()?);
-            Some((below.iter().count(), host.iter().chain(below).collect()))
-        };
-        let nearest = items(&container["volumeMounts"]).filter_map(through).min();
-        nearest.map_or_else(|| path.into(), |(_, path)| path)
-    };
+    let on_host = |path: &str| path_on_host(spec, Path::new(path));
     let url = flag("--archive-url").map(|url| match url.strip_prefix("file://") {
         Some(path) => format!("file://{}", on_host(path).display()),
         None => url.to_owned(),
@@ -67,7 +58,19 @@ fn fill_in(source: &mut Source, spec: &Value) {
     source.archive_keys = source.archive_keys.take().or(flag("--archive-keys").map(on_host));
 }
 
-fn items(list: &Value) -> impl DoubleEndedIterator<Item = &Value> {
+/// Returns where the host has a file of a pod's first container.
+pub(crate) fn path_on_host(spec: &Value, path: &Path) -> PathBuf {
+    let through = |mount: &Value| {
+        let below = path.strip_prefix(mount["mountPath"].as_str()?).ok()?;
+        let volume = items(&spec["volumes"]).find(|volume| volume["name"] == mount["name"])?;
+        let host = Path::new(volume["hostPath"]["path"].as_str()?);
+        Some((below.iter().count(), host.iter().chain(below).collect()))
+    };
+    let nearest = items(&spec["containers"][0]["volumeMounts"]).filter_map(through).min();
+    nearest.map_or_else(|| path.into(), |(_, path)| path)
+}
+
+pub(crate) fn items(list: &Value) -> impl DoubleEndedIterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 

@@ -18,6 +18,7 @@ mod output;
 mod password;
 mod session;
 mod snapshot;
+mod trial;
 mod txn;
 mod undo;
 mod urls;
@@ -118,6 +119,7 @@ async fn dispatch(session: &Session, command: &Command) -> Result<(), Failure> {
         Command::Elect(line) => lock::elect(session, line).await,
         Command::Archive(Archive::Undo(line)) => undo::run(session, line).await,
         Command::Insight(command) => insight::run(session, command).await,
+        Command::Trial(line) => trial::run(session, line).await,
         Command::MakeMirror(line) => mirror::make_mirror(session, line).await,
         Command::Check(Check::Perf(line)) => check::perf(session, line).await,
         Command::Check(Check::Datascale(line)) => check::data_scale(session, line).await,

@@ -3,7 +3,7 @@
 
 mod uncached;
 
-use std::fs::{self};
+use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -76,7 +76,8 @@ fn invalid_snapshot(why: impl Into<String>) -> Failure {
     Failure::new(INTERRUPTED, why)
 }
 
-async fn receive(
+/// Writes a snapshot to `part`, checks its checksum, and returns the storage version.
+pub(crate) async fn receive(
     session: &Session,
     endpoint: &str,
     part: &Path,

@@ -55,6 +55,7 @@ mod supervisor;
 mod swap;
 mod third_party;
 mod tls;
+mod trial;
 mod trio;
 mod v2;
 

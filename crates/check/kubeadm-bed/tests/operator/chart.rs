@@ -254,6 +254,9 @@ pub(crate) fn migrate(host: &HelmHost) {
     host.shell(&format!("helm install etcd former --server-side=false --set image={image}"));
     *host.flags.lock().expect("no panic") = "--user root:former";
     let before = host.settle(3);
+    // For its first seconds a cluster has no version that Mainstay could keep.
+    let version = format!("curl -s etcd-0.{DOMAIN}:2379/version");
+    host.until(&version, |version| version.contains(r#""etcdcluster":"3.5.0""#));
     host.shell(&format!(
         "{} && {}",
         host.client("user add root:former"),

@@ -20,17 +20,10 @@ use std::sync::atomic::Ordering;
 
 use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
 use mainstay_types::limits::PEER_REMOTES_MAX;
-use mainstay_types::{MemberId, ServerVersion, Version};
+use mainstay_types::{MIN_COMPATIBLE_VERSIONS, MemberId, ServerVersion, Version};
 
 use crate::incompatible_peer::IncompatiblePeer;
 use crate::shared::Shared;
-
-/// First patch release of each minor version that applies entries like 3.7.1.
-const MIN_COMPATIBLE_VERSIONS: [Version; 3] = [
-    Version { major: 3, minor: 5, patch: 33 },
-    Version { major: 3, minor: 6, patch: 14 },
-    Version { major: 3, minor: 7, patch: 1 },
-];
 
 /// First 3.5 that checks permissions while an alarm is raised.
 const MIN_CHECKED_VERSION: Version = Version { major: 3, minor: 5, patch: 36 };

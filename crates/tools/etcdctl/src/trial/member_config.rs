@@ -1,0 +1,196 @@
+//! Reads the settings of a member from a pod manifest, a systemd unit, an environment file or etcd's
+//! configuration file.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+use serde_json::Value;
+
+use crate::kubeadm::{items, path_on_host};
+
+/// What a member is started with.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct MemberConfig {
+    /// Each flag with the words that follow it.
+    pub(super) flags: Vec<Vec<String>>,
+    pub(super) env: Vec<(String, String)>,
+    /// The pod whose paths these settings have, or null.
+    spec: Value,
+}
+
+impl MemberConfig {
+    pub(super) fn read(path: &Path) -> Result<MemberConfig> {
+        let text = fs::read_to_string(path)?;
+        let mut config = MemberConfig::default();
+        let yaml: Value = serde_saphyr::from_str(&text).unwrap_or_default();
+        if text.lines().any(|line| line.trim() == "[Service]") {
+            config.read_unit(&with_drop_ins(path, text))?;
+        } else if yaml["kind"].is_string() {
+            let spec = &yaml["spec"];
+            config.read_pod(spec.pointer("/template/spec").unwrap_or(spec))?;
+        } else if text
+            .lines()
+            .any(|line| assignment(line).is_some_and(|it| it.0.starts_with("ETCD_")))
+        {
+            config.env = text.lines().filter_map(assignment).collect();
+        } else {
+            config.flags.push(vec![format!("--config-file={}", path.display())]);
+        }
+        Ok(config)
+    }
+
+    /// Returns where this host has a file that the settings name.
+    pub(super) fn on_host(&self, path: &Path) -> PathBuf {
+        path_on_host(&self.spec, path)
+    }
+
+    fn read_pod(&mut self, spec: &Value) -> Result<()> {
+        let container = &spec["containers"][0];
+        for variable in items(&container["env"]) {
+            let name = variable["name"].as_str().unwrap_or_default();
+            // The kubelet fills some in, mostly with a name or an address.
+            let value = self.expand(variable["value"].as_str().unwrap_or("127.0.0.1"), "$(", ")");
+            let is_unknown = variable["valueFrom"].is_object()
+                && name.starts_with("ETCD_")
+                && name != "ETCD_NAME";
+            self.env.extend((!is_unknown).then(|| (name.to_owned(), value)));
+        }
+        let words = items(&container["command"]).chain(items(&container["args"]));
+        let words = words.map(|word| self.expand(word.as_str().unwrap_or_default(), "$(", ")"));
+        self.read_command(words.collect())?;
+        self.spec = spec.clone();
+        Ok(())
+    }
+
+    fn read_unit(&mut self, text: &str) -> Result<()> {
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let lines: Vec<&str> =
+            text.lines().filter(|line| !line.trim_start().starts_with(['#', ';'])).collect();
+        let text = lines.join("\n").replace("\\\n", " ").replace("%H", &host).replace("%m", &host);
+        let values =
+            |key: &'static str| text.lines().filter_map(move |line| line.trim().strip_prefix(key));
+        let mut env: Vec<String> =
+            values("Environment=").filter_map(shlex::split).flatten().collect();
+        for file in values("EnvironmentFile=") {
+            match fs::read_to_string(file.trim_start_matches('-').replace("%p", "etcd")) {
+                Err(error)
+                    if file.starts_with('-') && error.kind() == std::io::ErrorKind::NotFound => {}
+                text => env.extend(text.with_context(|| file.to_owned())?.lines().map(Into::into)),
+            }
+        }
+        // The last value of a variable counts.
+        let env: std::collections::BTreeMap<_, _> =
+            env.iter().filter_map(|it| assignment(it)).collect();
+        self.env = env.into_iter().collect();
+        let command =
+            values("ExecStart=").next_back().and_then(shlex::split).context("no ExecStart")?;
+        let words = command.iter().flat_map(|word| {
+            match word.strip_prefix('$').filter(|it| !it.starts_with('{')) {
+                Some(name) => self
+                    .env
+                    .iter()
+                    .filter(|it| it.0 == name)
+                    .filter_map(|it| shlex::split(&it.1))
+                    .flatten()
+                    .collect(),
+                None => vec![self.expand(word, "${", "}")],
+            }
+        });
+        self.read_command(words.collect())
+    }
+
+    fn expand(&self, text: &str, open: &str, close: &str) -> String {
+        let replace = |text: String, (name, value): &(String, String)| {
+            text.replace(&format!("{open}{name}{close}"), value)
+        };
+        self.env.iter().fold(text.to_owned(), replace)
+    }
+
+    /// Takes the words behind the program `etcd`, which may follow another one such as `nice`.
+    fn read_command(&mut self, words: Vec<String>) -> Result<()> {
+        let is_etcd = |word: &String| word.rsplit('/').next() == Some("etcd");
+        let first = match words.first().is_none_or(|word| word.starts_with("--")) {
+            // The image names the program.
+            true => Some(0),
+            false => words.iter().position(is_etcd).map(|at| at + 1),
+        };
+        let Some(first) = first else {
+            bail!("a script starts etcd: give a file with its ETCD_ variables instead");
+        };
+        for word in words.into_iter().skip(first) {
+            match self.flags.last_mut() {
+                Some(flag) if !word.starts_with('-') || word.parse::<i64>().is_ok() => {
+                    flag.push(word)
+                }
+                _ => self.flags.push(vec![word]),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Appends the files that `systemctl edit` makes for a unit.
+fn with_drop_ins(unit: &Path, text: String) -> String {
+    let name = format!("{}.d", unit.file_name().unwrap_or_default().display());
+    let directories = [unit.with_file_name(&name), Path::new("/etc/systemd/system").join(&name)];
+    let files = directories.iter().filter_map(|directory| fs::read_dir(directory).ok()).flatten();
+    let files = files.flatten().map(|file| (file.file_name(), file.path()));
+    let files: std::collections::BTreeMap<_, _> =
+        files.filter(|it| it.1.extension().is_some_and(|end| end == "conf")).collect();
+    files
+        .values()
+        .filter_map(|path| fs::read_to_string(path).ok())
+        .fold(text, |all, more| all + "\n" + &more)
+}
+
+/// Parses `NAME=value`, whose value may be in quotes.
+fn assignment(line: &str) -> Option<(String, String)> {
+    let (name, value) = line.trim().trim_start_matches("export ").split_once('=')?;
+    let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let unquoted =
+        ['"', '\''].iter().find_map(|quote| value.strip_prefix(*quote)?.strip_suffix(*quote));
+    is_name.then(|| (name.to_owned(), unquoted.unwrap_or(value).to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_of_file_gives_flags_and_variables() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let read = |name: &str, text: &str| {
+            fs::write(directory.path().join(name), text).expect("a file");
+            let config = MemberConfig::read(&directory.path().join(name)).expect(name);
+            let env: Vec<String> =
+                config.env.iter().map(|it| format!("{}={}", it.0, it.1)).collect();
+            (
+                config.flags.iter().map(|flag| flag.join(" ")).collect::<Vec<_>>().join("|"),
+                env.join("|"),
+            )
+        };
+        let env = "# ETCD_OLD=1\nETCD_NAME=\"b\"\nMORE='--x 1 --y'\n";
+        assert_eq!(read("env", env), (String::new(), "ETCD_NAME=b|MORE=--x 1 --y".to_owned()));
+        let unit = format!(
+            "[Service]\nEnvironment=ETCD_NAME=a \"DIR=/d e\"\nEnvironmentFile={}/env\nEnvironmentFile=-/nowhere\n\
+             ExecStart=/usr/bin/nice /opt/etcd \\\n# --old \\\n  --data-dir=${{DIR}} $MORE $NONE\n",
+            directory.path().display()
+        );
+        let wanted = (
+            "--data-dir=/d e|--x 1|--y".to_owned(),
+            "DIR=/d e|ETCD_NAME=b|MORE=--x 1 --y".to_owned(),
+        );
+        assert_eq!(read("trial.service", &unit), wanted);
+        let pod = "{kind: Pod, spec: {containers: [{command: [etcd, --name, $(N)], env: [{name: N, value: a}]}]}}";
+        assert_eq!(
+            read("pod.yaml", &pod.replace(": N,", ": 'N',")),
+            ("--name a".to_owned(), "N=a".to_owned())
+        );
+        assert!(
+            read("etcd.yaml", "name: a\ninitial-cluster: a=http://a:2380\n")
+                .0
+                .starts_with("--config-file=")
+        );
+    }
+}
