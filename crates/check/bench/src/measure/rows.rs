@@ -39,7 +39,7 @@ pub(crate) const PROXY: &str = "put@1,put@64,range@1,range@64,range-serializable
 /// Default rows of `bench compare`.
 pub(crate) const DEFAULT: &str = "put@1,put@64,put@1000,put@2000/s,\
     range@1,range@64,range@1000,range@2000/s,txn@1,txn@64,txn@1000,txn@2000/s,\
-    page500@4,page500-stream@4,page1000@4,page500-pinned@4,count@4,keepalive@64,\
+    page500@4,page1000@4,page500-pinned@4,count@4,keepalive@64,\
     watch1000s1@50/s,watch1000s100@50/s,watch1000s100@4,watchkeys10000s10@500/s,kube@1000/s";
 
 impl Row {
