@@ -63,7 +63,10 @@ pub(crate) async fn run(session: &Session, line: &Trial) -> Result<(), Failure> 
     };
     tokio::select! {
         end = run.follow_until_end() => run.outcome.borrow_mut().end = end,
-        () = interrupted => {}
+        () = interrupted => {
+            let why = "the trial has ended before its last comparison".to_owned();
+            run.outcome.borrow_mut().end = Some(End::Failed(why));
+        }
     }
     let outcome = run.outcome.borrow();
     match session.printer.format {
@@ -218,7 +221,8 @@ impl Run<'_> {
                     return Err(End::Restart("the cluster was restored or replaced".to_owned()));
                 }
                 if let Some(view) = &view {
-                    self.outcome.borrow_mut().figures = self.figures(copy, endpoint).await;
+                    let figures = self.figures(copy, endpoint).await;
+                    self.outcome.borrow_mut().set_figures(figures);
                     self.show(view, header.revision.saturating_sub(applied.get()).max(0));
                 }
             }

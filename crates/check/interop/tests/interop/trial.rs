@@ -249,6 +249,29 @@ fn a_copy_that_falls_behind_starts_again_and_a_killed_trial_leaves_nothing() {
 }
 
 #[test]
+fn an_earlier_comparison_does_not_stand_for_the_last_one() {
+    let directory = Directory::new("trial-unfinished");
+    let Some(member) = upstream(&directory) else { return };
+    let trial = Trial::start(&directory, &member, "--compare-every=1s");
+    trial.reaches(1);
+    write(&member.endpoint(), 0, "");
+    let copy = trial.reaches(revision(&member.endpoint(), ""));
+    // The copy is compacted between two comparisons.
+    for revision in [2, 3] {
+        ctl(&member.endpoint(), &format!("compact {revision}"));
+        let compacted = format!("\"compact_revision\":{revision}");
+        until("the copy is compacted", || {
+            ctl(&copy, "endpoint hashkv -w json").contains(&compacted)
+        });
+    }
+    member.kill();
+    trial.running.signal(Signal::TERM);
+    let (code, report) = trial.end();
+    assert_eq!((code, &report["equal"]), (Some(1), &Value::Null), "{report}");
+    assert!(report["revision"].is_number(), "{report}");
+}
+
+#[test]
 #[ignore = "soak: needs the kube-apiserver of .ci/kubernetes"]
 fn a_copy_stays_equal_under_kube_apiserver() {
     let directory = Directory::new("trial-kube");

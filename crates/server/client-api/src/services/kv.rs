@@ -29,6 +29,8 @@ use crate::metrics::Kind;
 
 /// Number of keys in the first chunk of a RangeStream (etcd).
 const FIRST_CHUNK_KEYS: i64 = 10;
+/// Maximum keys of a chunk. Each key takes memory while the chunk is read, however small it is.
+const CHUNK_KEYS_MAX: usize = 10_000;
 
 impl<M: MemberApi> Services<M> {
     pub(super) async fn range(
@@ -479,7 +481,7 @@ impl<M: MemberApi> Services<M> {
             (answer.more, answer.count) = (false, 0);
             let message = chunk_message(None, &answer);
             // etcd doubles the number, but each chunk has a cost of its own (semantics 2.15).
-            keys = (answer.kvs.len() * target / message.len()).max(1) as i64;
+            keys = (answer.kvs.len() * target / message.len()).clamp(1, CHUNK_KEYS_MAX) as i64;
             drop(answer);
             responses.send(call.client.unread(message, call.reservation.take())).await;
             let revision = if chunk.revision > 0 { chunk.revision } else { revision };

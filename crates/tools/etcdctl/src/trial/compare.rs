@@ -24,6 +24,9 @@ const PAGE_KEYS: u64 = 500;
 const PAGE_BYTES: u64 = 8 << 20;
 const PAGES_MAX: usize = 100;
 
+/// Time after which a comparison is given up while the cluster does not answer.
+const PATIENCE: Duration = Duration::from_secs(60);
+
 /// The cluster and its copy.
 #[derive(Clone, Copy)]
 pub(super) struct Sides<'a> {
@@ -38,18 +41,14 @@ pub(super) async fn revision(client: &Client) -> Result<pb::ResponseHeader, Stat
     Ok(client.kv().range(request).await?.into_inner().header.unwrap_or_default())
 }
 
-/// Watches all keys from a revision on. A member without a leader ends the watch.
+/// Watches all keys from a revision on. A member without a leader ends the watch. Fragments are not
+/// asked for: etcd takes minutes of CPU to cut the deletion of 150,000 keys into them.
 pub(super) async fn watch(
     client: &Client,
     start_revision: i64,
 ) -> Result<Streaming<pb::WatchResponse>, Status> {
-    let create = pb::WatchCreateRequest {
-        key: ALL,
-        range_end: ALL,
-        start_revision,
-        fragment: true,
-        ..Default::default()
-    };
+    let create =
+        pb::WatchCreateRequest { key: ALL, range_end: ALL, start_revision, ..Default::default() };
     let create = pb::WatchRequest {
         request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
     };
@@ -65,7 +64,8 @@ impl Sides<'_> {
         Ok(self.session.retry(self.source, async || revision(self.source).await).await?)
     }
 
-    /// Calls the cluster until it answers. Returns `None` if it does not have the revision.
+    /// Calls the cluster until it answers. Returns `None` if it does not have the revision, or
+    /// stays away.
     async fn ask<T>(
         &self,
         call: impl AsyncFn() -> Result<tonic::Response<T>, Status>,
@@ -74,7 +74,9 @@ impl Sides<'_> {
             Err(status) if status.code() == Code::OutOfRange => Ok(None),
             answer => answer.map(|it| Some(it.into_inner())),
         };
-        Ok(self.session.retry(self.source, ask).await?)
+        Ok(tokio::time::timeout(PATIENCE, self.session.retry(self.source, ask))
+            .await
+            .unwrap_or(Ok(None))?)
     }
 
     async fn read(&self, request: &pb::RangeRequest) -> Result<Option<pb::RangeResponse>, End> {
@@ -141,26 +143,26 @@ impl Sides<'_> {
             // The cluster spends at most half of this time on the comparison.
             tokio::time::sleep(begun.elapsed().min(Duration::from_secs(1))).await;
         }
-        if hashes && !self.compare_hashes(revision).await? {
-            return Ok(None);
-        }
+        let has_equal_history =
+            if hashes { Some(self.compare_hashes(revision).await?) } else { None };
         let mut largest: Vec<_> =
             sizes.into_iter().map(|(prefix, (keys, bytes))| (prefix, keys, bytes)).collect();
         largest.sort_by_key(|(_, _, bytes)| std::cmp::Reverse(*bytes));
         largest.truncate(LISTS);
-        Ok(Some(Equal { revision, keys, largest }))
+        Ok(Some(Equal { revision, keys, has_equal_history, largest }))
     }
 
-    /// Fails if the histories differ. Returns false if they are compacted at different revisions.
+    /// Fails if the histories differ. Returns false if they cannot be compared, because of a
+    /// compaction.
     async fn compare_hashes(&self, revision: i64) -> Result<bool, End> {
         let request = pb::HashKvRequest { revision };
         let ours = match self.copy.maintenance().hash_kv(request).await {
             // Nothing was written since the last compaction, so there is no history.
-            Err(status) if status.code() == Code::OutOfRange => return Ok(true),
+            Err(status) if status.code() == Code::OutOfRange => return Ok(false),
             ours => ours?.into_inner(),
         };
         let theirs = self.ask(async || self.source.maintenance().hash_kv(request).await).await?;
-        let Some(theirs) = theirs else { return Ok(true) };
+        let Some(theirs) = theirs else { return Ok(false) };
         if theirs.compact_revision == ours.compact_revision && theirs.hash != ours.hash {
             let (theirs, ours) = (theirs.hash, ours.hash);
             let why = format!(
@@ -168,7 +170,7 @@ impl Sides<'_> {
             );
             return Err(End::Failed(why));
         }
-        Ok(theirs.compact_revision == ours.compact_revision)
+        Ok(theirs.hash == ours.hash)
     }
 
     /// Times the largest lists on both sides. One that a compaction interrupts is left out.

@@ -19,6 +19,7 @@ use mainstay_backup::{InitialMembers, Restore};
 use mainstay_cli::etcdctl::Trial;
 use mainstay_cli::progress;
 use mainstay_client::{Client, Options, http_get};
+use mainstay_config::{Input, Loaded};
 use mainstay_env_os::OsDisk;
 use mainstay_keys::Keys;
 use mainstay_proto::{Message as _, leasepb};
@@ -64,8 +65,9 @@ impl Copy {
         let program = own_program(line)?;
         // The snapshot and the restored db exist at the same time.
         check_space(&line.dir, 2 * db_bytes.unsigned_abs() + LOG_BYTES)?;
-        yield_to_others();
         let directory = Directory::new(&line.dir)?;
+        check_flags(line, directory.path())?;
+        yield_to_others();
         let (root, keys) = (directory.path(), Keys::new(None));
         snapshot::receive(session, endpoint, &root.join("snapshot.db"), &keys).await?;
         let _waiting = progress::wait("starting the copy");
@@ -122,6 +124,17 @@ fn own_program(line: &Trial) -> Result<PathBuf> {
         program.display()
     );
     Ok(program)
+}
+
+/// Refuses what the member would refuse only after the whole snapshot was sent.
+fn check_flags(line: &Trial, root: &Path) -> Result<()> {
+    std::os::unix::net::SocketAddr::from_pathname(root.join("client"))
+        .context("the path of --dir is too long for a socket")?;
+    let args = &[format!("--limits=memory-bytes={}", line.memory)];
+    let input = Input { args, env: &[], read_file: &|_| Ok(String::new()), default_host: &|| None };
+    let is_valid = matches!(mainstay_config::load(&input), Loaded::Run { .. });
+    ensure!(is_valid, "--memory {} is no memory limit: give one such as 512MiB", line.memory);
+    Ok(())
 }
 
 fn check_space(directory: &Path, needed: u64) -> Result<()> {

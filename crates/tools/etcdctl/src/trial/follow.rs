@@ -60,7 +60,6 @@ impl Follower<'_> {
             Ok(responses) => responses,
             Err(status) => return Ok(Some(status)),
         };
-        let mut events = Vec::new();
         while !self.is_done.get() {
             let response = match tokio::time::timeout(IDLE, responses.message()).await {
                 Ok(Ok(Some(response))) => response,
@@ -82,13 +81,8 @@ impl Follower<'_> {
             if response.canceled {
                 return Err(End::Failed(cancel_reason(&response)));
             }
-            events.extend(response.events);
-            if !response.fragment {
-                for changes in
-                    std::mem::take(&mut events).chunk_by(|a, b| revision_of(a) == revision_of(b))
-                {
-                    self.apply(changes).await?;
-                }
+            for changes in response.events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
+                self.apply(changes).await?;
             }
         }
         Ok(None)

@@ -4,7 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
+use mainstay_config::table::{self, Flag};
 use serde_json::Value;
 
 use crate::kubeadm::{items, path_on_host};
@@ -29,12 +30,21 @@ impl MemberConfig {
         } else if yaml["kind"].is_string() {
             let spec = &yaml["spec"];
             config.read_pod(spec.pointer("/template/spec").unwrap_or(spec))?;
-        } else if text
-            .lines()
-            .any(|line| assignment(line).is_some_and(|it| it.0.starts_with("ETCD_")))
-        {
+        } else if text.lines().any(|line| {
+            assignment(line).is_some_and(|it| it.0.starts_with("ETCD_") || it.0 == "DAEMON_ARGS")
+        }) {
             config.env = text.lines().filter_map(assignment).collect();
+            // Debian's unit passes this variable as flags.
+            let flags = config.env.iter().filter(|it| it.0 == "DAEMON_ARGS");
+            config.read_command(flags.filter_map(|it| shlex::split(&it.1)).flatten().collect())?;
         } else {
+            let is_known = |flag: &Flag| flag.yaml.is_some_and(|key| !yaml[key].is_null());
+            // A Compose file may have a name too.
+            let is_etcds = table::all().any(is_known) && yaml["services"].is_null();
+            ensure!(
+                is_etcds,
+                "this is no pod, unit, environment file or configuration file of etcd"
+            );
             config.flags.push(vec![format!("--config-file={}", path.display())]);
         }
         Ok(config)
@@ -45,8 +55,14 @@ impl MemberConfig {
         path_on_host(&self.spec, path)
     }
 
+    /// Returns whether the pod takes variables from a ConfigMap or a Secret.
+    pub(super) fn has_env_from(&self) -> bool {
+        items(&self.spec["containers"][0]["envFrom"]).next().is_some()
+    }
+
     fn read_pod(&mut self, spec: &Value) -> Result<()> {
         let container = &spec["containers"][0];
+        ensure!(container.is_object(), "it has no container: give the pod of a member");
         for variable in items(&container["env"]) {
             let name = variable["name"].as_str().unwrap_or_default();
             // The kubelet fills some in, mostly with a name or an address.
@@ -110,13 +126,18 @@ impl MemberConfig {
     /// Takes the words behind the program `etcd`, which may follow another one such as `nice`.
     fn read_command(&mut self, words: Vec<String>) -> Result<()> {
         let is_etcd = |word: &String| word.rsplit('/').next() == Some("etcd");
+        let is_engine =
+            |word: &String| ["docker", "podman", "nerdctl"].iter().any(|it| word.ends_with(it));
         let first = match words.first().is_none_or(|word| word.starts_with("--")) {
             // The image names the program.
             true => Some(0),
+            false if is_engine(&words[0]) => None,
             false => words.iter().position(is_etcd).map(|at| at + 1),
         };
         let Some(first) = first else {
-            bail!("a script starts etcd: give a file with its ETCD_ variables instead");
+            bail!(
+                "a script or a container engine starts etcd: give a file with its ETCD_ variables instead"
+            );
         };
         for word in words.into_iter().skip(first) {
             match self.flags.last_mut() {
@@ -192,5 +213,15 @@ mod tests {
                 .0
                 .starts_with("--config-file=")
         );
+        assert_eq!(read("default", "DAEMON_ARGS='--a=1'\n").0, "--a=1");
+        for other in [
+            "kind: ClusterConfiguration",
+            "{name: a, services: {}}",
+            "a: b",
+            "[Service]\nExecStart=/bin/docker run --name etcd image",
+        ] {
+            fs::write(directory.path().join("other"), other).expect("a file");
+            MemberConfig::read(&directory.path().join("other")).expect_err(other);
+        }
     }
 }

@@ -10,6 +10,8 @@ use serde_json::{Value, json};
 
 use crate::error::{Failure, status_text};
 
+/// How the text of a finding begins if a check could not be made.
+pub(super) const NOT_CHECKED: &str = "not checked";
 /// What a trial does not show.
 const LIMITS: [&str; 2] = [
     "etcd's figures are those of a member that serves your clients. The copy only gets the writes.",
@@ -60,6 +62,8 @@ pub(super) struct Finding {
 pub(super) struct Equal {
     pub(super) revision: i64,
     pub(super) keys: u64,
+    /// Whether the hashes were equal, if they were asked for. A compaction may prevent that.
+    pub(super) has_equal_history: Option<bool>,
     /// The prefixes with the most bytes, each with its keys and bytes.
     pub(super) largest: Vec<(Bytes, u64, u64)>,
 }
@@ -80,7 +84,7 @@ pub(super) struct Outcome {
     comparisons: u64,
     last: Option<Equal>,
     /// These pairs have etcd first.
-    pub(super) figures: [Metrics; 2],
+    figures: [Metrics; 2],
     pub(super) start_times: [Option<Duration>; 2],
     lists: Vec<ListTime>,
     pub(super) end: Option<End>,
@@ -98,7 +102,15 @@ impl Outcome {
         lists: Vec<ListTime>,
     ) {
         self.comparisons += 1;
-        (self.last, self.figures, self.lists) = (Some(equal), figures, lists);
+        (self.last, self.lists) = (Some(equal), lists);
+        self.set_figures(figures);
+    }
+
+    /// Takes new figures, unless etcd has given none and there are older ones.
+    pub(super) fn set_figures(&mut self, figures: [Metrics; 2]) {
+        if own_memory(&figures[0]).is_some() || own_memory(&self.figures[0]).is_none() {
+            self.figures = figures;
+        }
     }
 
     fn is_refused(&self) -> bool {
@@ -121,6 +133,9 @@ impl Outcome {
     fn start(&self) -> Report {
         let answer = match (&self.config, self.is_refused()) {
             (_, true) => "Not without changes.".to_owned(),
+            (Some(_), false) if self.findings.iter().any(|it| it.text.starts_with(NOT_CHECKED)) => {
+                "Nothing is refused, but not everything could be checked.".to_owned()
+            }
             (Some(config), false) => format!("Yes, with {config}."),
             (None, false) => {
                 "Give --config FILE to check the member's flags and certificates.".to_owned()
@@ -151,6 +166,15 @@ impl Outcome {
             (None, None) => "Not known before the first comparison.".to_owned(),
         };
         let mut report = Report::new(format!("Would it hold the same data? {answer}"));
+        report.notes.extend(self.last.as_ref().and_then(|it| it.has_equal_history).map(
+            |is_equal| {
+                match is_equal {
+                    true => "The hashes of the history were equal.".to_owned(),
+                    false => "A compaction has kept the hashes of the history from being compared."
+                        .to_owned(),
+                }
+            },
+        ));
         let counts = [self.revisions, self.compactions, self.comparisons, self.restarts.into()];
         let columns = &["revisions followed", "compactions", "comparisons", "new snapshots"];
         report.table = Table { columns, rows: vec![counts.map(Cell::Count).to_vec()] };

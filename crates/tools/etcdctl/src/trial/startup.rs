@@ -13,7 +13,7 @@ use mainstay_tls::{ClientTls, ServerTls, TlsSettings};
 use mainstay_types::{MIN_COMPATIBLE_VERSIONS, Version};
 
 use super::member_config::MemberConfig;
-use super::outcome::Finding;
+use super::outcome::{Finding, NOT_CHECKED};
 use crate::error::Failure;
 
 fn refused(subject: impl Into<String>, text: impl Into<String>) -> Finding {
@@ -28,6 +28,10 @@ fn note(subject: impl Into<String>, text: impl Into<String>) -> Finding {
 pub(super) fn check_member(path: &Path) -> Result<Vec<Finding>, Failure> {
     let unreadable = |why| Failure::bad_args(format!("{}: {why:#}", path.display()));
     let (mut given, mut findings) = (MemberConfig::read(path).map_err(unreadable)?, Vec::new());
+    let elsewhere = "its variables are in the cluster. Give them in a file, in a second trial";
+    findings.extend(
+        given.has_env_from().then(|| note("envFrom", format!("{NOT_CHECKED}: {elsewhere}"))),
+    );
     if let Some(config) = check_settings(&mut given, &mut findings) {
         findings.extend(check_tls(&given, &config, "", &config.client_tls));
         findings.extend(check_tls(&given, &config, "peer-", &config.peer_tls));
@@ -126,7 +130,7 @@ fn check_tls(
     let finding = |error| match &unreadable {
         Some(path) => note(
             &subject,
-            format!("not checked: run the trial where it can read {}", path.display()),
+            format!("{NOT_CHECKED}: run the trial where it can read {}", path.display()),
         ),
         None => refused(&subject, format!("{error}")),
     };
@@ -149,7 +153,9 @@ fn check_v2_keys(given: &MemberConfig, config: &Config) -> Option<Finding> {
     let why = mainstay_etcdutl::run(OsStr::new("etcdutl"), &args, &mut run).err()?.message;
     Some(match why.contains("custom content") {
         true => refused("v2 keys", format!("{why}. docs/v2.md says how they move")),
-        false => note("v2 keys", format!("not checked, which matters only up to etcd 3.5: {why}")),
+        false => {
+            note("v2 keys", format!("{NOT_CHECKED}, which matters only up to etcd 3.5: {why}"))
+        }
     })
 }
 
