@@ -1,6 +1,10 @@
 # A template with the names, labels, user and directories of a release of Bitnami's chart 12, and
 # with upstream etcd. It has none of that chart's scripts.
 apiVersion: v1
+kind: ServiceAccount
+metadata: {name: etcd}
+---
+apiVersion: v1
 kind: Secret
 metadata: {name: etcd}
 stringData: {etcd-root-password: former}
@@ -27,6 +31,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: etcd, app.kubernetes.io/instance: etcd, app.kubernetes.io/component: etcd}
     spec:
+      serviceAccountName: etcd
       enableServiceLinks: false
       securityContext: {fsGroup: 1001, runAsUser: 1001, runAsGroup: 1001}
       containers:
