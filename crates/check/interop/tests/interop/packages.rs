@@ -50,12 +50,24 @@ fn json(path: &Path) -> serde_json::Value {
     serde_json::from_slice(&fs::read(path).expect("a file")).expect("JSON")
 }
 
+/// A name server that knows the IPv4 addresses of `m1.test` and `m2.test`.
+const NAME_SERVER: &str = r#"
+import socket
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind(("127.0.0.53", 53))
+while True:
+    query, client = server.recvfrom(512)
+    is_known = query[12:15] in (b"\2m1", b"\2m2") and query[-3] == 1
+    record = b"\xc0\x0c\0\1\0\1\0\0\0\0\0\4" + bytes([127, 0, 0, query[14] - 38])
+    header = query[:2] + bytes([0x85, 0x80, 0, 1, 0, is_known, 0, 0, 0, 0])
+    server.sendto(header + query[12:] + record * is_known, client)
+"#;
+
 /// Only the third member is in `/etc/hosts`. The others are known to a name server.
 const CLUSTER_BY_NAMES: &str = r#"
     trap 'kill $(jobs -p)' EXIT
     busybox ip link set lo up
-    printf 'm1.test 127.0.0.11\nm2.test 127.0.0.12\n' >dnsd.conf
-    busybox dnsd -s -i 127.0.0.53 -c dnsd.conf &
+    python3 -c "$0" &
     mkdir root/etc
     echo 'nameserver 127.0.0.53' >root/etc/resolv.conf
     echo '127.0.0.13 m3.test' >root/etc/hosts
@@ -76,7 +88,7 @@ const CLUSTER_BY_NAMES: &str = r#"
 #[test]
 #[ignore = "soak"]
 fn programs_in_an_empty_root_form_a_cluster_by_names() {
-    let Some(_) = tool("busybox") else { return };
+    let Some(_) = tool("busybox").and(tool("python3")) else { return };
     let directory = Directory::new("static");
     let root = directory.path().join("root");
     fs::rename(only(&made(&directory, "programs", &[]), Path::is_dir), &root).expect("moved");
@@ -90,7 +102,7 @@ fn programs_in_an_empty_root_form_a_cluster_by_names() {
         prints(help.arg("--root").arg(&root).arg(format!("/{program}")).arg("--help"));
     }
     let mut script = inside().expect("it was possible just now");
-    script.current_dir(directory.path()).args(["bash", "-ec", CLUSTER_BY_NAMES]);
+    script.current_dir(directory.path()).args(["bash", "-ec", CLUSTER_BY_NAMES, NAME_SERVER]);
     assert_eq!(prints(&mut script), "OK\nvalue\n");
 }
 

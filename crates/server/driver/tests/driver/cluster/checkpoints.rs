@@ -55,8 +55,15 @@ fn wait_until_all(cluster: &Cluster, what: &str, holds: impl Fn(i64) -> bool) {
 fn skip_to_checkpoint(cluster: &Cluster) {
     // The countdown must have begun.
     counted_down(&leader(cluster));
-    cluster.clock.skip(Duration::from_secs(2 * STEP.unsigned_abs()));
-    wait_until_all(cluster, "all know what is left", |left| left > 0 && left <= TTL - STEP);
+    let (handles, skip) = (handles(cluster), Duration::from_secs(2 * STEP.unsigned_abs()));
+    cluster.clock.skip(skip);
+    until("all know what is left", || {
+        // A leader that is elected before the checkpoint counts from the full TTL again.
+        if handles.iter().any(|it| it.lease_times(ID).is_some_and(|it| it.remaining > TTL - STEP)) {
+            cluster.clock.skip(skip);
+        }
+        handles.iter().all(|handle| (1..=TTL - STEP).contains(&remaining(handle)))
+    });
 }
 
 fn with_checkpoints(name: &str) -> Cluster {
