@@ -27,7 +27,7 @@ fn prints(command: &mut Command) -> String {
 fn made(directory: &Directory, kind: &str, options: &[&str]) -> PathBuf {
     let to = directory.path().join("made");
     let mut xtask = Command::new(our_program("xtask"));
-    xtask.current_dir(repository()).env("SOURCE_DATE_EPOCH", "1798015112").arg(kind);
+    xtask.current_dir(repository()).arg(kind);
     xtask.arg("--profile=dev").arg("--to").arg(&to).args(options);
     prints(&mut xtask);
     to
