@@ -1,7 +1,7 @@
 //! Command `supervise`: runs one member, and keeps it in its cluster (`docs/design/supervisor.md`).
 //!
 //! Each round looks at the cluster and carries out one step of [`next_step`]. A directory that has a
-//! member starts at once, whatever else fails. The member only ever starts on a directory with a log,
+//! member starts at once, without a call to others. The member only ever starts on a directory with a log,
 //! so it neither founds nor joins by its own flags.
 
 mod data_dir;

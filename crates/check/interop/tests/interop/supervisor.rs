@@ -218,3 +218,21 @@ fn lists_that_do_not_agree_found_nothing_and_replace_nobody() {
     hosts.start(2);
     hosts.logs(0, "none is founded while m1 may hold data");
 }
+
+#[test]
+fn a_missing_password_stops_no_member_and_founds_no_open_cluster() {
+    let mut hosts = Hosts::new("supervisor-password");
+    let password = hosts.directory.path().join("password");
+    fs::write(&password, "").expect("a file");
+    (0..3).for_each(|n| hosts.start(n));
+    hosts.logs(0, "has no password");
+    assert!(!hosts.data(0).join("member").exists());
+    fs::write(&password, "secret").expect("a file");
+    hosts.ctl(0, "put key value");
+    let before = hosts.settle();
+
+    (0..3).for_each(|n| hosts.kill(n));
+    fs::remove_file(&password).expect("it is there");
+    (0..3).for_each(|n| hosts.start(n));
+    assert_eq!(hosts.settle(), before);
+}

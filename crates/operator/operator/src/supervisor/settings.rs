@@ -105,9 +105,7 @@ impl Settings<'_> {
             "--initial-cluster has {}={listed}, which is missing from --initial-advertise-peer-urls",
             member.name
         );
-        let settings = Settings { flags, member, hosts, own };
-        settings.root_password()?;
-        Ok(settings)
+        Ok(Settings { flags, member, hosts, own })
     }
 
     /// Reads the password, which may change while the supervisor runs.
