@@ -33,6 +33,7 @@ mod kill;
 mod kube_apiserver;
 mod kubeadm;
 mod log_texts;
+mod long_run;
 mod member_state;
 mod memory;
 mod metrics;

@@ -277,7 +277,10 @@ fn a_copy_stays_equal_under_kube_apiserver() {
     let directory = Directory::new("trial-kube");
     let Some(member) = upstream(&directory) else { return };
     let flags = ["--etcd-compaction-interval=2s"];
-    let Some(_server) = crate::kube_apiserver::start(&directory, &member, &flags) else { return };
+    let Some(_server) = crate::kube_apiserver::start(&directory, &[member.endpoint()], &flags)
+    else {
+        return;
+    };
     let (at, trial) =
         (member.endpoint(), Trial::start(&directory, &member, "--hash --compare-every=2s"));
     until("the API server has started", || {

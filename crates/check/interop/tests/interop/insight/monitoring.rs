@@ -102,7 +102,10 @@ fn one_trace_has_spans_of_kube_apiserver_and_of_the_member() {
     let tracing = json!({ "apiVersion": "apiserver.config.k8s.io/v1", "kind": "TracingConfiguration", "endpoint": address, "samplingRatePerMillion": 1_000_000 });
     std::fs::write(directory.path().join("tracing"), tracing.to_string()).expect("a file");
     let flags = ["--tracing-config-file=tracing"];
-    let Some(_server) = crate::kube_apiserver::start(&directory, &member, &flags) else { return };
+    let Some(_server) = crate::kube_apiserver::start(&directory, &[member.endpoint()], &flags)
+    else {
+        return;
+    };
     // The API server creates its own namespaces through its own API.
     let (mut creations, mut transactions) = (BTreeSet::new(), BTreeSet::new());
     let deadline = std::time::Instant::now() + TIMEOUT;
