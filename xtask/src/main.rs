@@ -44,6 +44,8 @@ enum Task {
     Image(ImageFlags),
     /// Make Debian packages: etcd-server with all programs and a unit; etcd-client with the tools.
     Deb(PackageFlags),
+    /// Make all files of a release: tarballs, Debian packages, image, chart, SBOMs and checksums.
+    Release(ImageFlags),
 }
 
 #[derive(Args)]
@@ -55,7 +57,7 @@ struct Suite {
     /// Every test at its full size, with etcd 3.5, 3.6 and 3.7.
     #[arg(long)]
     soak: bool,
-    /// The static programs, the image and the Debian packages.
+    /// The static binaries and the files of a release.
     #[arg(long)]
     packages: bool,
     /// The scenarios of the operator whose names have one of the words, or all.
@@ -74,9 +76,10 @@ fn main() -> ExitCode {
         Task::Test(Suite { packages: true, .. }) => suites::packages(),
         Task::Test(_) => suites::run_all(),
         Task::Pgo => packages::pgo(),
-        Task::Programs(flags) => packages::programs(flags),
-        Task::Image(flags) => packages::image(flags),
-        Task::Deb(flags) => packages::deb(flags),
+        Task::Programs(flags) => packages::programs(&flags),
+        Task::Image(flags) => packages::image(&flags),
+        Task::Deb(flags) => packages::deb(&flags),
+        Task::Release(flags) => packages::release(&flags),
         Task::Fix => codegen(&[]).and_then(|()| cargo(&["fmt", "--all"])),
     };
     match result {

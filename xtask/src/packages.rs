@@ -1,13 +1,16 @@
-//! Packages for operators: static programs, an OCI image and two Debian packages.
+//! Packages for operators: static binaries, an OCI image, two Debian packages, and a release
+//! that contains them all.
 //!
 //! Times are those of the commit (or `SOURCE_DATE_EPOCH`). Entries are sorted and belong to root.
 //! So equal programs make equal packages.
 
 mod deb;
+mod dependencies;
 mod image;
 mod manuals;
 mod pgo;
 mod programs;
+mod release;
 mod stage;
 
 use std::fs;
@@ -16,16 +19,20 @@ use std::process::Command;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, ValueEnum};
+use dependencies::Dependencies;
 use mainstay_types::ETCD_VERSION;
 use programs::PROGRAMS;
 use stage::{StagingDir, run};
 
-/// The flags of `programs`, `image` and `deb`.
+/// The repository of the image in the manifests, the chart and the guides.
+const DEFAULT_REPOSITORY: &str = "localhost/mainstay";
+
+/// The flags of all commands that make packages.
 #[derive(Args)]
 pub(crate) struct PackageFlags {
-    /// Architecture (default that of this machine).
-    #[arg(long)]
-    arch: Option<Arch>,
+    /// Architectures (default both for a release, otherwise that of this machine).
+    #[arg(long, value_delimiter = ',')]
+    arch: Vec<Arch>,
     /// Profile of Cargo: `dev` builds sooner, for tests.
     #[arg(long, default_value = "release")]
     profile: String,
@@ -35,18 +42,18 @@ pub(crate) struct PackageFlags {
     /// Take this program as etcd, such as that of `cargo xtask pgo`.
     #[arg(long, value_name = "FILE")]
     etcd: Option<PathBuf>,
-    /// Where the package is written (default target/packages).
+    /// Output directory (default target/packages). A release is in its subdirectory `release`.
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
 }
 
-/// The flags of `image`.
+/// The flags of `image` and `release`.
 #[derive(Args)]
 pub(crate) struct ImageFlags {
     #[command(flatten)]
     package: PackageFlags,
     /// Name of the repository, as imageRepository of kubeadm.
-    #[arg(long, value_name = "NAME", default_value = "localhost/mainstay")]
+    #[arg(long, value_name = "NAME", default_value = DEFAULT_REPOSITORY)]
     repository: String,
     /// A root directory with a static BusyBox, / for that of this machine (default Debian's
     /// current package, by apt).
@@ -98,7 +105,7 @@ impl Arch {
     }
 }
 
-/// The options of `image` and `deb`.
+/// The binaries of one architecture, and what their packages need to know.
 struct PackageOptions {
     arch: Arch,
     /// Where the stripped programs are.
@@ -106,28 +113,44 @@ struct PackageOptions {
     to: PathBuf,
     /// Modification time of every file, in seconds since 1970.
     time: u64,
+    dependencies: Dependencies,
 }
 
 /// `cargo xtask programs`.
-pub(crate) fn programs(flags: PackageFlags) -> anyhow::Result<()> {
-    eprintln!("{}", PackageOptions::new(flags)?.programs.display());
+pub(crate) fn programs(flags: &PackageFlags) -> anyhow::Result<()> {
+    for build in flags.build(&[Arch::HOST])? {
+        eprintln!("{}", build.programs.display());
+    }
     Ok(())
 }
 
 /// `cargo xtask image`.
-pub(crate) fn image(flags: ImageFlags) -> anyhow::Result<()> {
-    let (options, repository) = (PackageOptions::new(flags.package)?, &flags.repository);
-    let path = image::make(&options, repository.trim_end_matches('/'), flags.root)?;
+pub(crate) fn image(flags: &ImageFlags) -> anyhow::Result<()> {
+    let builds = flags.package.build(&[Arch::HOST])?;
+    let path = image::make(&builds, flags.repository.trim_end_matches('/'), flags.root.as_deref())?;
     eprintln!("{}", path.display());
     Ok(())
 }
 
 /// `cargo xtask deb`.
-pub(crate) fn deb(flags: PackageFlags) -> anyhow::Result<()> {
-    let options = PackageOptions::new(flags)?;
-    for package in [deb::Package::Server, deb::Package::Client] {
-        eprintln!("{}", deb::make(&options, package)?.display());
+pub(crate) fn deb(flags: &PackageFlags) -> anyhow::Result<()> {
+    for build in flags.build(&[Arch::HOST])? {
+        for package in [deb::Package::Server, deb::Package::Client] {
+            eprintln!("{}", deb::make(&build, package)?.display());
+        }
     }
+    Ok(())
+}
+
+/// `cargo xtask release`.
+pub(crate) fn release(flags: &ImageFlags) -> anyhow::Result<()> {
+    if flags.package.profile == "release" {
+        release::check_committed()?;
+    }
+    let builds = flags.package.build(&[Arch::Amd64, Arch::Arm64])?;
+    let to = builds[0].to.join("release");
+    release::make(&builds, flags.repository.trim_end_matches('/'), flags.root.as_deref(), &to)?;
+    eprintln!("{}", to.display());
     Ok(())
 }
 
@@ -143,13 +166,25 @@ pub(crate) fn pgo() -> anyhow::Result<()> {
     Ok(())
 }
 
+impl PackageFlags {
+    /// Prepares the binaries for each chosen architecture, or else for each of `default`.
+    fn build(&self, default: &[Arch]) -> anyhow::Result<Vec<PackageOptions>> {
+        let chosen = if self.arch.is_empty() { default } else { &self.arch };
+        // A missing cross compiler is reported before the first build, which takes long.
+        for arch in chosen.iter().filter(|_| self.programs.is_none()) {
+            programs::cross_tools(*arch)?;
+        }
+        chosen.iter().map(|arch| PackageOptions::new(self, *arch)).collect()
+    }
+}
+
 impl PackageOptions {
     /// Builds the programs unless they are given, and strips them into `TO/ARCH`.
-    fn new(flags: PackageFlags) -> anyhow::Result<PackageOptions> {
-        let (target, arch, time) = (target_directory()?, flags.arch.unwrap_or(Arch::HOST), time()?);
+    fn new(flags: &PackageFlags, arch: Arch) -> anyhow::Result<PackageOptions> {
+        let (target, time) = (target_directory()?, time()?);
         let build = || programs::build(arch, &flags.profile, &target);
-        let built = flags.programs.map_or_else(build, Ok)?;
-        let to = flags.to.unwrap_or_else(|| target.join("packages"));
+        let built = flags.programs.clone().map_or_else(build, Ok)?;
+        let to = flags.to.clone().unwrap_or_else(|| target.join("packages"));
         let programs = to.join(arch.debian());
         if fs::canonicalize(&programs).is_ok_and(|it| fs::canonicalize(&built).ok() == Some(it)) {
             bail!("{} is replaced by the stripped programs: give another --to", built.display());
@@ -159,7 +194,7 @@ impl PackageOptions {
             let given = flags.etcd.clone().filter(|_| name == "etcd");
             programs::strip(&given.unwrap_or_else(|| built.join(name)), name, arch, &new)?;
         }
-        Ok(PackageOptions { arch, programs, to, time })
+        Ok(PackageOptions { arch, programs, to, time, dependencies: Dependencies::find(arch)? })
     }
 
     /// Returns the path of a program.
@@ -194,5 +229,5 @@ fn time() -> anyhow::Result<u64> {
     output
         .trim()
         .parse()
-        .map_err(|_| anyhow!("SOURCE_DATE_EPOCH is no number of seconds: {output}"))
+        .map_err(|_| anyhow!("SOURCE_DATE_EPOCH is not a number of seconds: {output}"))
 }

@@ -90,6 +90,7 @@ fn documents(options: &PackageOptions, package: Package, files: &StagingDir) -> 
         license = env!("CARGO_PKG_LICENSE"),
     );
     files.write(&format!("{directory}/copyright"), copyright.as_bytes(), 0o644)?;
+    options.dependencies.write_licenses(files, directory)?;
     let entry = format!(
         "mainstay ({}) unstable; urgency=medium\n\n  * CHANGELOG.md.gz says what has changed.\n\n \
          -- {MAINTAINER}  {}\n",

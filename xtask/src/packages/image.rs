@@ -1,4 +1,4 @@
-//! The OCI image, as one file that containerd, Docker and Podman load.
+//! The OCI image, as one file for all architectures, which containerd, Docker and Podman load.
 //!
 //! Programs are where registry.k8s.io/etcd has them. BusyBox serves probes, `kubectl exec` and
 //! `kubectl cp`. The name is REPOSITORY/etcd:TAG, which kubeadm makes of `imageRepository` and
@@ -26,27 +26,63 @@ const COMMANDS: &str = "awk base64 basename cat chmod chown chroot clear cmp cp 
 /// The CAs of this machine, for discovery over https.
 const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
 
-/// Writes the image, and returns its path.
+/// Writes the image with one platform for each of `builds`, and returns its path.
 pub(super) fn make(
-    options: &PackageOptions,
+    builds: &[PackageOptions],
     repository: &str,
-    root: Option<PathBuf>,
+    root: Option<&Path>,
 ) -> anyhow::Result<PathBuf> {
-    let work = options.to.join(format!("image-{}", options.arch.debian()));
-    let files = StagingDir::new(work.join("files"))?;
-    let root = match root {
-        Some(root) => root,
-        None => debian(options.arch, &work.join("debian"))?,
-    };
-    fill(options, &root, &files)?;
+    let (to, time) = (&builds[0].to, builds[0].time);
+    let (work, name) = (to.join("image"), format!("{repository}/etcd:{}", version("-")));
     let blobs = StagingDir::new(work.join("blobs"))?;
-    let name = format!("{repository}/etcd:{}", version("-"));
-    describe(options, &files, &blobs, &name)?;
-    let path = options.to.join(format!("etcd-{}-{}.tar", version("-"), options.arch.debian()));
-    blobs.pack(&path, options.time)?;
+    let (mut manifests, mut docker) = (Vec::new(), Vec::new());
+    for options in builds {
+        let (arch, files) = (options.arch.debian(), StagingDir::new(work.join("files"))?);
+        let root = match root {
+            Some(root) => root.to_owned(),
+            None => debian(options.arch, StagingDir::new(work.join("debian"))?.root())?,
+        };
+        fill(options, &root, &files)?;
+        let (config, layer) = add_platform(options, &files, &blobs)?;
+        let manifest = json!({
+            "schemaVersion": 2,
+            "mediaType": media("manifest.v1+json"),
+            "config": config.descriptor("config.v1+json"),
+            "layers": [layer.descriptor("layer.v1.tar+gzip")],
+        });
+        let mut manifest = add_json(&blobs, &manifest)?.descriptor("manifest.v1+json");
+        manifest["platform"] = json!({ "architecture": arch, "os": "linux" });
+        manifests.push(manifest);
+        // Docker's own format has one platform per tag. Upstream etcd has the same suffixes.
+        let tag = if docker.is_empty() { name.clone() } else { format!("{name}-{arch}") };
+        docker
+            .push(json!({ "Config": config.path(), "RepoTags": [tag], "Layers": [layer.path()] }));
+    }
+    let mut image = add_json(&blobs, &index(&manifests))?.descriptor("index.v1+json");
+    image["annotations"] = json!({
+        "io.containerd.image.name": name,
+        "org.opencontainers.image.ref.name": version("-"),
+    });
+    for (file, value) in [
+        ("oci-layout", json!({ "imageLayoutVersion": "1.0.0" })),
+        ("index.json", index(&[image])),
+        ("manifest.json", json!(docker)),
+    ] {
+        blobs.write(file, value.to_string().as_bytes(), 0o644)?;
+    }
+    let path = to.join(format!("etcd-{}-image.tar", version("-")));
+    blobs.pack(&path, time)?;
     fs::remove_dir_all(&work).map_err(|e| io_error(&work, &e))?;
     eprintln!("{name}");
     Ok(path)
+}
+
+fn index(manifests: &[Value]) -> Value {
+    json!({ "schemaVersion": 2, "mediaType": media("index.v1+json"), "manifests": manifests })
+}
+
+fn media(kind: &str) -> String {
+    format!("application/vnd.oci.image.{kind}")
 }
 
 /// Adds every file that a container sees.
@@ -72,6 +108,7 @@ fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> anyhow::Re
     if Path::new(AUTHORITIES).is_file() {
         files.copy(Path::new(AUTHORITIES), AUTHORITIES.trim_start_matches('/'), 0o644)?;
     }
+    options.dependencies.write_licenses(files, "usr/share/doc/etcd")?;
     files.write("etc/passwd", b"root:x:0:0:root:/root:/bin/sh\n", 0o644)?;
     files.write("etc/group", b"root:x:0:\n", 0o644)?;
     files.write("etc/nsswitch.conf", b"hosts: files dns\n", 0o644)?;
@@ -116,13 +153,12 @@ fn debian(arch: Arch, work: &Path) -> anyhow::Result<PathBuf> {
     Ok(root)
 }
 
-/// Packs the files as the only layer, with everything that OCI and Docker say about them.
-fn describe(
+/// Packs the files as the only layer of a platform, and returns its configuration and that layer.
+fn add_platform(
     options: &PackageOptions,
     files: &StagingDir,
     blobs: &StagingDir,
-    name: &str,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<(Blob, Blob)> {
     let layer = blobs.root().join("layer.tar");
     files.pack(&layer, options.time)?;
     let unpacked = sum("sha256sum", &layer)?;
@@ -148,32 +184,7 @@ fn describe(
         "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{unpacked}")] },
         "history": [{ "created": created, "created_by": "cargo xtask image" }],
     });
-    let config = add_json(blobs, &config)?;
-    let media = |kind: &str| format!("application/vnd.oci.image.{kind}");
-    let manifest = json!({
-        "schemaVersion": 2,
-        "mediaType": media("manifest.v1+json"),
-        "config": config.descriptor(&media("config.v1+json")),
-        "layers": [layer.descriptor(&media("layer.v1.tar+gzip"))],
-    });
-    let mut manifest = add_json(blobs, &manifest)?.descriptor(&media("manifest.v1+json"));
-    manifest["platform"] = json!({ "architecture": arch, "os": "linux" });
-    manifest["annotations"] = json!({
-        "io.containerd.image.name": name,
-        "org.opencontainers.image.ref.name": version("-"),
-    });
-    let index = json!({
-        "schemaVersion": 2, "mediaType": media("index.v1+json"), "manifests": [manifest],
-    });
-    let docker = json!([{ "Config": config.path(), "RepoTags": [name], "Layers": [layer.path()] }]);
-    for (file, value) in [
-        ("oci-layout", json!({ "imageLayoutVersion": "1.0.0" })),
-        ("index.json", index),
-        ("manifest.json", docker),
-    ] {
-        blobs.write(file, value.to_string().as_bytes(), 0o644)?;
-    }
-    Ok(())
+    Ok((add_json(blobs, &config)?, layer))
 }
 
 /// A file that is named for its sum.
@@ -187,8 +198,9 @@ impl Blob {
         format!("blobs/sha256/{}", self.sum)
     }
 
-    fn descriptor(&self, media: &str) -> Value {
-        json!({ "mediaType": media, "digest": format!("sha256:{}", self.sum), "size": self.size })
+    fn descriptor(&self, kind: &str) -> Value {
+        let digest = format!("sha256:{}", self.sum);
+        json!({ "mediaType": media(kind), "digest": digest, "size": self.size })
     }
 }
 

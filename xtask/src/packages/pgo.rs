@@ -72,7 +72,7 @@ pub(super) fn build(target: &Path) -> anyhow::Result<PathBuf> {
 
 /// Builds a static `etcd` with further flags for rustc, and returns its path.
 fn build_etcd(target: &Path, flags: &[&str]) -> anyhow::Result<PathBuf> {
-    let mut cargo = static_build(Arch::HOST, target, &[flags, &[NO_VALUE_PROFILES]].concat());
+    let mut cargo = static_build(Arch::HOST, target, &[flags, &[NO_VALUE_PROFILES]].concat())?;
     run(cargo.args(["--release", "--package", "mainstay-etcd"]))?;
     Ok(target.join(Arch::HOST.target()).join("release/etcd"))
 }

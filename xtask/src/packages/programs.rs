@@ -14,30 +14,51 @@ use super::stage::{StagingDir, run};
 
 /// The programs of the image and of `etcd-server`.
 pub(super) const PROGRAMS: [&str; 4] = ["etcd", "etcdctl", "etcdutl", "mainstay-operator"];
+/// The flags with which Cargo selects the packages of [`PROGRAMS`].
+pub(super) const PACKAGES: [&str; 4] =
+    ["-pmainstay-etcd", "-pmainstay-etcdctl", "-pmainstay-etcdutl", "-pmainstay-operator"];
 
 /// Builds the programs with a profile of Cargo, and returns their directory.
 pub(super) fn build(arch: Arch, profile: &str, target: &Path) -> anyhow::Result<PathBuf> {
-    let mut cargo = static_build(arch, target, &[]);
-    cargo.args(["--profile", profile, "-p", "mainstay-etcd", "-p", "mainstay-etcdctl"]);
-    cargo.args(["-p", "mainstay-etcdutl", "-p", "mainstay-operator"]);
-    if arch != Arch::HOST {
-        cross(&mut cargo, arch)?;
-    }
-    run(&mut cargo)?;
+    let mut cargo = static_build(arch, target, &[])?;
+    run(cargo.args(["--profile", profile]).args(PACKAGES).envs(cross_tools(arch)?))?;
     Ok(target.join(arch.target()).join(if profile == "dev" { "debug" } else { profile }))
 }
 
 /// Returns a `cargo build` that links statically, with further flags for rustc. Cargo ignores the
 /// `rustflags` of its configuration then, so only `RUSTFLAGS` can add more.
-pub(super) fn static_build(arch: Arch, target: &Path, flags: &[&str]) -> Command {
-    let given = std::env::var("RUSTFLAGS").unwrap_or_default();
-    let all = given.split_whitespace().chain(["-Ctarget-feature=+crt-static"]);
-    let all: Vec<&str> = all.chain(flags.iter().copied()).collect();
+///
+/// The binaries contain neither a directory of this machine nor the time, so that the same sources
+/// and compilers produce the same bytes anywhere.
+pub(super) fn static_build(arch: Arch, target: &Path, flags: &[&str]) -> anyhow::Result<Command> {
+    let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
+    let home = home.or_else(|| Some(std::env::home_dir()?.join(".cargo"))).unwrap_or_default();
+    let sysroot = run(Command::new("rustc").args(["--print", "sysroot"]))?;
+    // Both compilers take the last prefix that matches.
+    let prefixes = [
+        (std::env::current_dir()?, "/mainstay"),
+        (home, "/cargo"),
+        (sysroot.trim_end().into(), "/rust"),
+        (target.to_owned(), "/target"),
+    ]
+    .map(|(real, name)| format!("{}={name}", real.display()));
+
+    let given = |name: &str| std::env::var(name).unwrap_or_default();
+    let mut all: Vec<String> = given("RUSTFLAGS").split_whitespace().map(str::to_owned).collect();
+    all.push("-Ctarget-feature=+crt-static".to_owned());
+    all.extend(flags.iter().map(|flag| (*flag).to_owned()));
+    all.extend(prefixes.iter().map(|prefix| format!("--remap-path-prefix={prefix}")));
+    let c_flags = prefixes.map(|prefix| format!("-ffile-prefix-map={prefix}")).join(" ");
+    let c_variable = format!("CFLAGS_{}", arch.target().replace('-', "_"));
+
     let mut cargo = Command::new("cargo");
     // With an explicit target, build scripts and macros are compiled without the flags.
     cargo.args(["build", "--locked", "--target", arch.target()]).arg("--target-dir").arg(target);
     cargo.env("CARGO_ENCODED_RUSTFLAGS", all.join("\x1f"));
-    cargo
+    cargo.env(&c_variable, format!("{} {c_flags}", given(&c_variable)));
+    // mimalloc contains `__DATE__`. The time of the commit would recompile it for each commit.
+    cargo.env("SOURCE_DATE_EPOCH", "0").env("CARGO_INCREMENTAL", "0");
+    Ok(cargo)
 }
 
 /// Writes `NAME` without symbols, and `NAME.debug` with them. Backtraces, `perf` and `gdb` find the
@@ -70,8 +91,12 @@ pub(super) fn check_static(path: &Path, arch: Arch) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Names the compilers for another architecture, where the environment names none.
-fn cross(cargo: &mut Command, arch: Arch) -> anyhow::Result<()> {
+/// Returns the variables that name the compilers for another architecture, unless they are set.
+pub(super) fn cross_tools(arch: Arch) -> anyhow::Result<Vec<(String, String)>> {
+    let mut variables = Vec::new();
+    if arch == Arch::HOST {
+        return Ok(variables);
+    }
     let (target, gnu, debian) = (arch.target(), arch.gnu(), arch.debian());
     let library =
         run(Command::new("rustc").args(["--print", "target-libdir", "--target", target]))?;
@@ -94,7 +119,7 @@ fn cross(cargo: &mut Command, arch: Arch) -> anyhow::Result<()> {
             let package = format!("gcc-{}", gnu.replace('_', "-"));
             bail!("{tool} is missing: apt-get install {package}, or set {variable}");
         }
-        cargo.env(variable, tool);
+        variables.push((variable, tool));
     }
-    Ok(())
+    Ok(variables)
 }

@@ -1,5 +1,6 @@
 //! A directory that becomes an archive whose bytes depend on its content alone.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
@@ -61,10 +62,20 @@ impl StagingDir {
 
     /// Packs the directory: sorted, owned by root, and with the one time. Names begin with `./`.
     pub(super) fn pack(&self, to: &Path, time: u64) -> anyhow::Result<()> {
+        Self::tar(&self.root, OsStr::new("."), to, time)
+    }
+
+    /// As [`StagingDir::pack`], but names begin with the name of the directory.
+    pub(super) fn pack_with_name(&self, to: &Path, time: u64) -> anyhow::Result<()> {
+        let name = self.root.file_name().context("a directory without a name")?;
+        Self::tar(&self.root.join(".."), name, to, time)
+    }
+
+    fn tar(parent: &Path, name: &OsStr, to: &Path, time: u64) -> anyhow::Result<()> {
         let mut tar = Command::new("tar");
         tar.args(["--create", "--format=gnu", "--sort=name", "--numeric-owner"]);
         tar.args(["--owner=0", "--group=0", &format!("--mtime=@{time}")]);
-        run(tar.arg("--directory").arg(&self.root).arg("--file").arg(to).arg("."))?;
+        run(tar.arg("--directory").arg(parent).arg("--file").arg(to).arg(name))?;
         Ok(())
     }
 
