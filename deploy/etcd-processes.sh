@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# The etcd processes of this host, told apart by the addresses they serve clients at:
+# The etcd processes of this host, identified by their client addresses:
 #
 #   etcd-processes.sh [URL]
 #
 # One line each: process id, --listen-client-urls, data directory on the host, and the systemd unit or pod it
-# belongs to, separated by tabs. Flags count, and ETCD_ variables where there are none. With a
-# URL only the process that listens there; ends with 1 when there is none. ETCD is the name of
-# the program (etcd). Processes of other users are seen by root alone.
+# belongs to, separated by tabs. Flags take precedence over ETCD_ variables. With a URL, prints
+# only the process that listens there, and exits with 1 if there is none. ETCD is the name of
+# the binary (default: etcd). Only root can see the processes of other users.
 set -euo pipefail
 program=${ETCD:-etcd} wanted=${1:-} found=1
 
-# The setting of a process, from its flags (one a line) or its environment.
+# The setting of a process, from its flags (one per line) or its environment.
 setting() {
   local value variable
   value=$(sed -n "/^--\{0,1\}$1\$/{n;p;}; s/^--\{0,1\}$1=//p" <<<"$args")
@@ -34,7 +34,7 @@ on_host() {
 
 for process in /proc/[0-9]*; do
   [ "$(cat "$process/comm" 2>/dev/null || true)" = "$program" ] || continue
-  # The process may end at any moment, and another user's process is unreadable.
+  # The process may exit at any moment, and another user's process is unreadable.
   args=$(tr '\0' '\n' 2>/dev/null <"$process/cmdline") || continue
   environment=$(tr '\0' '\n' 2>/dev/null <"$process/environ") || environment=
   urls=$(setting listen-client-urls http://localhost:2379)

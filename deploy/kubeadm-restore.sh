@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs `mainstay-operator kubeadm-restore`, whose --help says more. The package etcd-client has that
-# program. It is looked for beside ETCDCTL, and then on the path.
+# Runs `mainstay-operator kubeadm-restore`; see its --help. The binary is in the etcd-client
+# package. It is looked up in the directory of ETCDCTL, and then in PATH.
 case ${ETCDCTL:-} in */*) PATH=${ETCDCTL%/*}:$PATH ;; esac
 exec mainstay-operator kubeadm-restore "$@"

@@ -1,5 +1,5 @@
 # The operator as a static pod: copy this file to /etc/kubernetes/manifests/ of each control plane
-# host. docs/operator.md says what the operator does there and how to leave it.
+# host. docs/operator.md describes what the operator does and how to remove it.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -13,7 +13,7 @@ metadata:
 spec:
   containers:
   - name: etcd-operator
-    # The image of `cargo xtask image`, loaded on the host: docs/kubeadm.md says how.
+    # The image built by `cargo xtask image` and loaded on the host; see docs/kubeadm.md.
     image: localhost/mainstay/etcd:3.7.5-mainstay0.1.0
     imagePullPolicy: IfNotPresent
     command:
@@ -48,11 +48,11 @@ spec:
     volumeMounts:
     - mountPath: /etc/kubernetes
       name: kubernetes
-    # The parent, because humans move the directory itself.
+    # Mounts the parent, because administrators may move the data directory itself.
     - mountPath: /var/lib
       mountPropagation: HostToContainer
       name: var-lib
-    # For the error of a revision that does not start.
+    # Used to report the error of a revision that does not start.
     - mountPath: /var/log/pods
       name: logs
       readOnly: true

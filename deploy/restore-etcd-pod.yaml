@@ -13,7 +13,7 @@ metadata:
 spec:
   containers:
   - name: etcd
-    # The image of `cargo xtask image`, loaded on the host: docs/kubeadm.md says how.
+    # The image built by `cargo xtask image` and loaded on the host; see docs/kubeadm.md.
     image: localhost/mainstay/etcd:3.7.5-mainstay0.1.0
     imagePullPolicy: IfNotPresent
     command:
@@ -21,7 +21,7 @@ spec:
     - -c
     - |
       set -eu
-      # The restore leaves nothing or everything, so a container that starts again goes on.
+      # The restore is atomic, so a restarted container can safely continue.
       # A token of its own keeps the members of the lost cluster away from this one.
       if [ ! -d /var/lib/etcd/member ]; then
         read -r token </proc/sys/kernel/random/uuid

@@ -4,13 +4,13 @@
 #   roll.sh --member HOST:PORT --endpoints HOST:PORT,... --stop CMD --start CMD [--swap CMD]
 #           [--timeout SECONDS]
 #
-# The stop command returns once the member has ended, as systemctl's does.
+# The stop command returns once the member has exited, as systemctl's does.
 #
-# Checks that every endpoint is healthy and no alarm is raised, hands leadership away, runs
+# Checks that every endpoint is healthy and no alarm is raised, transfers leadership, runs
 # the stop command, waits until the member is gone, runs the swap and the start command, and
-# waits until the member is healthy and has applied what the cluster had. Ends with 1, with
-# nothing stopped, when the cluster is not fit for it. TLS and users come from etcdctl's
-# variables (ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, ETCDCTL_USER); ETCDCTL names the program.
+# waits until the member is healthy and has applied what the cluster had. Exits with 1, with
+# nothing stopped, if the cluster is not ready for it. TLS and users come from etcdctl's
+# variables (ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, ETCDCTL_USER); ETCDCTL names the binary.
 set -euo pipefail
 
 ctl=${ETCDCTL:-etcdctl} member= endpoints= stop= start= swap=: patience=120
@@ -22,7 +22,7 @@ while [ $# -gt 0 ]; do
     --start) start=$2 ;;
     --swap) swap=$2 ;;
     --timeout | --patience) patience=$2 ;;
-    *) echo "roll: $1 is none of --member --endpoints --stop --start --swap --timeout" >&2; exit 2 ;;
+    *) echo "roll: $1 is not one of --member --endpoints --stop --start --swap --timeout" >&2; exit 2 ;;
   esac
   shift 2
 done
@@ -43,21 +43,21 @@ field() {
 await() {
   local what=$1 end=$((SECONDS + patience)); shift
   until "$@"; do
-    [ $SECONDS -le $end ] || fail "not within $patience s: $what"
+    [ $SECONDS -le $end ] || fail "timed out after $patience s waiting until $what"
     sleep 0.2
   done
 }
 
-# 1. Is the cluster fit to do without one member?
+# 1. Check that the cluster can tolerate the loss of one member.
 others=$(tr , '\n' <<<"$endpoints" | grep -vxF "$member" || true)
-[ -n "$others" ] || fail "no other endpoint than $member: a lone member is just restarted"
+[ -n "$others" ] || fail "no endpoint other than $member: simply restart a single-member cluster"
 for endpoint in $member $others; do
   healthy "$endpoint" || fail "$endpoint is not healthy; nothing was stopped"
 done
-alarms=$(ask "$member" alarm list) || fail "$member does not list its alarms; nothing was stopped"
+alarms=$(ask "$member" alarm list) || fail "cannot list the alarms of $member; nothing was stopped"
 [ -z "$alarms" ] || fail "an alarm is raised; nothing was stopped"
 
-# 2. Leadership goes to another voter, so that the stop is no election.
+# 2. Leadership goes to another voter, so that stopping the member causes no election.
 # A member that does not answer, or knows no leader, may lead.
 follows() {
   local status id leader
@@ -71,16 +71,16 @@ hand_over() {
   for heir in $others; do
     [ "$(field "$heir" IsLearner)" = true ] && continue
     id=$(printf %x "$(field "$heir" MemberID)")
-    say "$member is not known to follow; leadership goes to $id at $heir"
+    say "$member may be the leader; transferring leadership to $id at $heir"
     ask "$member" move-leader "$id" >/dev/null && break
   done
   follows "$member"
 }
-await "$member gives leadership away; nothing was stopped" hand_over
+await "$member has transferred leadership; nothing was stopped" hand_over
 
 # 3. Stop, swap, start.
 has_index() { before=$(field "${others%%$'\n'*}" RaftIndex); [ -n "$before" ]; }
-await "another member tells its index; nothing was stopped" has_index
+await "another member reports its index; nothing was stopped" has_index
 say "stopping $member"
 bash -c "$stop"
 gone() { ! ask "$member" endpoint status >/dev/null; }
@@ -89,7 +89,7 @@ bash -c "$swap"
 say "starting $member"
 bash -c "$start"
 
-# 4. Healthy is an answer to a linearizable read; caught up is what was there before it left.
+# 4. Wait until it serves a linearizable read and has applied the index from before the stop.
 await "$member is healthy" healthy "$member"
 caught_up() { local at; at=$(field "$member" RaftAppliedIndex); [ -n "$at" ] && [ "$at" -ge "$before" ]; }
 await "$member has caught up" caught_up

@@ -5,12 +5,12 @@
 #   systemd-restore.sh [--root DIR] [--unit NAME] [--name NAME] [--peer-urls URLS]
 #                      [--bump-revision N] --to DIRECTORY FILE
 #
-# The old directory is not touched. The snapshot is restored, and wholly checked, while the unit
+# The old directory is not touched. The snapshot is restored, and fully verified, while the unit
 # still runs. Then the unit is stopped, the one place that sets the data directory is changed
 # (--data-dir in ExecStart, or ETCD_DATA_DIR in the unit, a drop-in, or its EnvironmentFile), and
 # the unit is started. Owner and mode are those of the old directory. Name and peer URLs are those
 # of the unit, unless given. The host is found below the root directory. SYSTEMCTL and ETCDUTL
-# name the programs.
+# name the binaries.
 set -euo pipefail
 
 util=${ETCDUTL:-etcdutl} systemctl=${SYSTEMCTL:-systemctl}
@@ -30,13 +30,13 @@ while [ $# -gt 0 ]; do
         --to) to=${2%/} ;;
       esac
       shift 2 ;;
-    -*) wrong "$1 is none of --root --unit --name --peer-urls --bump-revision --to" ;;
-    *) [ -z "$file" ] || wrong "one file, not $file and $1"; file=$1; shift ;;
+    -*) wrong "$1 is not one of --root --unit --name --peer-urls --bump-revision --to" ;;
+    *) [ -z "$file" ] || wrong "expected one file, got $file and $1"; file=$1; shift ;;
   esac
 done
-[ -n "$file" ] || wrong "the snapshot's file is missing"
+[ -n "$file" ] || wrong "no snapshot file was given"
 [ -z "$root" ] || root=$(realpath -m -- "$root")
-[[ $to =~ ^/[A-Za-z0-9._/-]+$ ]] || wrong "--to is an absolute path of letters, digits and ._/- to a new directory on this host"
+[[ $to =~ ^/[A-Za-z0-9._/-]+$ ]] || wrong "--to must be an absolute path of letters, digits and ._/- to a new directory on this host"
 
 time=$(date +%Y-%m-%d_%H%M%S) place= drop_in=$root/etc/systemd/system/$unit.service.d/restored.conf
 built= changed= stopped= scratch=$(mktemp -d)
@@ -45,7 +45,7 @@ at_end() {
   rm -rf -- "$scratch"
   [ "$code" -ne 0 ] || return 0
   if [ -n "$stopped" ]; then
-    say "the unit is stopped, or does not come up with $to; journalctl -u $unit says why"
+    say "the unit is stopped, or does not start with $to; see journalctl -u $unit"
     say "to go back to the old data, which was not touched, run:"
     [ -z "$changed" ] || printf '  cp -p %q %q\n' "$place.$time" "$place" >&2
     printf '  %q daemon-reload\n  %q restart %q\n' "$systemctl" "$systemctl" "$unit" >&2
@@ -60,7 +60,7 @@ fail() { say "$*"; exit 1; }
 
 # 1. Read the unit: its own file, its drop-ins, and the files of its environment.
 [ -r "$file" ] || fail "$file cannot be read"
-[ ! -e "$root$to" ] || fail "$root$to is there already; choose a new directory"
+[ ! -e "$root$to" ] || fail "$root$to already exists; choose a new directory"
 files=()
 for directory in etc/systemd/system usr/lib/systemd/system lib/systemd/system; do
   if [ -f "$root/$directory/$unit.service" ]; then files+=("$root/$directory/$unit.service"); break; fi
@@ -84,14 +84,14 @@ places=$(grep -lE -- "$sets" "${files[@]}" || true)
   fail "exactly one line must set the data directory of $unit; it is set in: ${places:-no file}"
 place=$places from=$(setting data-dir)
 case $place in
-  "$root"/etc/*) [ -w "$place" ] || fail "no right to change $place" ;;
+  "$root"/etc/*) [ -w "$place" ] || fail "no permission to change $place" ;;
   *) fail "$place belongs to a package: copy it to /etc/systemd/system and run again" ;;
 esac
-[ -d "$root$from" ] || fail "the data directory of $unit is no directory: $from"
+[ -d "$root$from" ] || fail "the data directory of $unit is not a directory: $from"
 name=${name:-$(setting name)} name=${name:-default} name=${name//%H/$(uname -n)}
 peers=${peers:-$(setting initial-advertise-peer-urls)} peers=${peers:-http://localhost:2380}
 
-# 2. The new directory. Watchers list anew only if the revision is above all that they have seen.
+# 2. The new directory. Watchers relist only if the revision is above all that they have seen.
 # The clock is above those of the old cluster, and above those that followed an earlier restore.
 if [ -z "$bump" ]; then
   bump=$("$util" snapshot status "$file" -w fields | sed -n 's/^"Revision" : //p') || fail "$file cannot be restored"
@@ -105,14 +105,14 @@ for url in ${peers//,/ }; do cluster+=${cluster:+,}$name=$url; done
 "$util" snapshot restore "$file" --data-dir="$built" --name="$name" --initial-cluster="$cluster" \
   --initial-advertise-peer-urls="$peers" --initial-cluster-token="restored-$time" \
   ${more[@]+"${more[@]}"} >"$scratch/log" 2>&1 || { cat "$scratch/log" >&2; fail "$file cannot be restored"; }
-chown -R --reference="$root$from" -- "$built" || fail "no right to give $built the owner of $from"
+chown -R --reference="$root$from" -- "$built" || fail "no permission to give $built the owner of $from"
 chmod --reference="$root$from" -- "$built"
 grep '^warning: ' "$scratch/log" >&2 || true
 say "restored $file to $to, for member $name at $peers"
 
 # 3. Stop, point at it, start.
 stopped=1
-"$systemctl" stop "$unit" || fail "$unit does not stop"
+"$systemctl" stop "$unit" || fail "failed to stop $unit"
 cp -p -- "$place" "$place.$time"
 cp -p -- "$place" "$place.part"
 sed -E "/$sets/s#(data-dir[= ]\"?|ETCD_DATA_DIR=\"?)$from/?([ \"]|\$)#\1$to\2#" "$place.$time" >"$place.part"
@@ -125,8 +125,8 @@ if grep -q '^ProtectSystem=' "${files[@]}"; then
   printf '[Service]\nReadWritePaths=-%s\n' "$to" >>"$drop_in"
 fi
 [ "$(setting data-dir)" = "$to" ] || fail "$place could not be changed to $to"
-say "$place says $to now; before it was $place.$time"
-"$systemctl" daemon-reload || fail "systemd does not read its units again"
-"$systemctl" start "$unit" || fail "$unit does not start"
+say "$place now points to $to; the previous version is $place.$time"
+"$systemctl" daemon-reload || fail "systemctl daemon-reload failed"
+"$systemctl" start "$unit" || fail "failed to start $unit"
 "$systemctl" is-active --quiet "$unit" || fail "$unit did not stay up"
 say "$unit runs with the restored data in $to; the old data is in $from"

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: etcd
-description: An etcd cluster (Mainstay) whose members come back by themselves
+description: An etcd cluster (Mainstay) whose members recover automatically
 type: application
 version: 0.1.0
 appVersion: 3.7.5-mainstay0.1.0

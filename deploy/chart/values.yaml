@@ -2,40 +2,40 @@
 replicas: 3
 
 image:
-  # Made by `cargo xtask image`. Push it to a registry that the nodes reach.
+  # Built by `cargo xtask image`. Push it to a registry that the nodes can reach.
   repository: localhost/mainstay/etcd
   # Default: the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# One volume for each member. Kubernetes allows no change of these after the installation.
+# One volume per member. Kubernetes does not allow changing these values after installation.
 storage:
   size: 8Gi
   # Default: the cluster's default class. "-" selects volumes without a class.
   class: ""
 
-# The member fits its memory budget to the limit, which should be at least 256Mi. Without a
-# request of memory, Kubernetes requests the limit.
+# The member derives its memory budget from the limit, which should be at least 256Mi. Without a
+# memory request, Kubernetes uses the limit as the request.
 resources:
   requests: {cpu: 100m}
   limits: {memory: 1Gi}
 
-# History that is kept: a duration, or with the mode revision a number. "0" turns automatic compaction off.
+# History to retain: a duration, or a number of revisions in revision mode. "0" disables auto compaction.
 compaction:
   mode: periodic
   retention: 1h
 
-# Authentication with the user root. Either of the last two values also turns it on.
+# Authentication with the root user. Setting rootPassword or existingSecret also enables it.
 auth:
   enabled: false
-  # Default: a random one. Only the first password counts; the README says how to change it.
+  # Default: a random password. Only the initial value is used; the README explains how to change it.
   rootPassword: ""
   # A Secret with the key etcd-root-password.
   existingSecret: ""
 
 # Certificates come from existingSecret (with tls.crt, tls.key and ca.crt), or from cert-manager's
-# issuerRef ({name: ..., kind: ...}). Without both, Helm makes a CA and a certificate for ten years.
+# issuerRef ({name: ..., kind: ...}). If neither is set, Helm generates a CA and a ten-year certificate.
 tls:
   # Between members. It cannot be turned on or off after the installation.
   peer:
@@ -55,17 +55,17 @@ archive:
   url: ""
   # A Secret with the variables of the store, such as AWS_ACCESS_KEY_ID and AWS_REGION.
   envSecret: ""
-  # A Secret whose key keys.yaml has the keys that encrypt the archive.
+  # A Secret whose key keys.yaml contains the keys that encrypt the archive.
   keysSecret: ""
 
-# What a new cluster begins with. These have no effect while any volume has data. Clear them
+# Initial data of a new cluster. These have no effect while any volume has data. Clear them
 # afterwards: if all volumes are ever lost, they would apply again.
 restore:
   # URL of an archive, which may be archive.url.
   archive: ""
-  # Moment of that archive, such as 2026-12-22T10:14:59Z. Default: its end.
+  # Point in time to restore, such as 2026-12-22T10:14:59Z. Default: the latest.
   time: ""
-  # Path of a snapshot file in the first pod, which waits until the file is there.
+  # Path of a snapshot file in the first pod, which waits until the file exists.
   snapshot: ""
 
 networkPolicy:
@@ -80,7 +80,7 @@ monitoring:
   # Labels by which Prometheus selects its resources, such as {release: prometheus}.
   labels: {}
 
-# Flags of etcd, such as --quota-backend-bytes=4294967296.
+# Additional etcd flags, such as --quota-backend-bytes=4294967296.
 extraFlags: []
 extraEnv: []
 extraVolumes: []
@@ -89,7 +89,7 @@ extraVolumeMounts: []
 # Default: the release's name, with "-etcd" unless it contains "etcd".
 fullnameOverride: ""
 clusterDomain: cluster.local
-# Seconds between two pods of an upgrade, in which cached addresses of the former pod expire.
+# Seconds to wait between pods during an upgrade, so that cached addresses of the old pod expire.
 minReadySeconds: 30
 serviceAccountAnnotations: {}
 podAnnotations: {}
@@ -99,7 +99,7 @@ nodeSelector: {}
 tolerations: []
 # Default: members prefer different nodes.
 affinity: {}
-# Set the ids to null where the platform assigns them, as OpenShift does.
+# Set the IDs to null where the platform assigns them, as OpenShift does.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 1001

@@ -1,4 +1,4 @@
-# Alert rules of Prometheus for what etcd's mixin lacks. The rules of the mixin stay valid, and
+# Prometheus alert rules that supplement etcd's mixin. The mixin's rules remain valid, and
 # archive-alerts.yaml has those for --archive-url. docs/insight.md explains the rules of doctor.
 groups:
 - name: mainstay
@@ -8,59 +8,59 @@ groups:
     for: 30m
     labels: {severity: warning}
     annotations:
-      summary: 'The db of {{ $labels.instance }} reaches its quota within a day.'
-      description: Run etcdctl doctor, and read its finding "quota".
+      summary: 'The database of {{ $labels.instance }} will reach its quota within a day.'
+      description: Run etcdctl doctor and see the finding "quota".
   - alert: EtcdDiskNearlyFull
     expr: mainstay_disk_free_bytes < mainstay_disk_reserve_bytes + etcd_mvcc_db_total_size_in_use_in_bytes
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: 'The disk of {{ $labels.instance }} has no room for a second db.'
-      description: Run etcdctl doctor, and read its finding "disk-space".
+      summary: 'The disk of {{ $labels.instance }} has no room for a copy of the database.'
+      description: Run etcdctl doctor and see the finding "disk-space".
   - alert: EtcdDiskFull
     expr: mainstay_disk_full > 0
     for: 1m
     labels: {severity: critical}
     annotations:
       summary: 'The disk of {{ $labels.instance }} is full.'
-      description: Run etcdctl doctor, and read its finding "disk-space".
+      description: Run etcdctl doctor and see the finding "disk-space".
   - alert: EtcdDamagedPages
     expr: mainstay_db_damaged_pages_total > 0
     labels: {severity: critical}
     annotations:
-      summary: '{{ $labels.instance }} has found damaged pages in its db.'
-      description: Run etcdctl doctor, and read its finding "damage".
+      summary: '{{ $labels.instance }} has found damaged pages in its database.'
+      description: Run etcdctl doctor and see the finding "damage".
   - alert: EtcdThreadStuck
     expr: mainstay_stuck_threads > 0
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: 'A thread of {{ $labels.instance }} makes no progress.'
-      description: Run etcdctl doctor, and read its finding "stuck".
+      summary: 'A thread of {{ $labels.instance }} is making no progress.'
+      description: Run etcdctl doctor and see the finding "stuck".
   - alert: EtcdCertificateExpires
     expr: mainstay_tls_not_after_timestamp_seconds - time() < 14 * 86400
     for: 10m
     labels: {severity: warning}
     annotations:
       summary: 'A certificate of {{ $labels.instance }} expires within two weeks.'
-      description: Run etcdctl doctor, and read its finding "certificate".
+      description: Run etcdctl doctor and see the finding "certificate".
   - alert: EtcdWatchersLag
     expr: etcd_debugging_mvcc_slow_watcher_total > 0
     for: 15m
     labels: {severity: warning}
     annotations:
-      summary: 'Watchers of {{ $labels.instance }} do not catch up.'
-      description: Run etcdctl doctor, and read its finding "watchers".
+      summary: 'Watchers of {{ $labels.instance }} are not catching up.'
+      description: Run etcdctl doctor and see the finding "watchers".
   - alert: EtcdPrefixQuotaSoon
     expr: mainstay_prefix_quota_used_bytes > 0.9 * mainstay_prefix_quota_bytes
     for: 10m
     labels: {severity: warning}
     annotations:
       summary: 'A prefix is near its quota on {{ $labels.instance }}.'
-      description: Run etcdctl doctor, and read its finding "prefix-quota".
+      description: Run etcdctl doctor and see the finding "prefix-quota".
   - alert: EtcdAuditRecordsLost
     expr: increase(mainstay_audit_lost_total[10m]) > 0
     labels: {severity: warning}
     annotations:
-      summary: '{{ $labels.instance }} loses records of its audit log.'
+      summary: '{{ $labels.instance }} is losing audit log records.'
       description: Check the disk of the audit log.

@@ -1,5 +1,5 @@
-# Alert rules of Prometheus for members with --archive-url (docs/archive.md). They take `job` for
-# the label that tells clusters apart.
+# Prometheus alert rules for members with --archive-url (docs/archive.md). They assume that the
+# `job` label identifies the cluster.
 groups:
 - name: mainstay-archive
   rules:
@@ -9,7 +9,7 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: Recent writes of {{ $labels.job }} are not known to be restorable.
-      description: Run etcdctl archive status, and search the log of the members for "archive".
+      description: Run etcdctl archive status, and search the members' logs for "archive".
   - alert: EtcdArchiveAbsent
     expr: >-
       group by (job) (last_over_time(mainstay_archive_restorable_timestamp_seconds[7d]))
@@ -19,7 +19,7 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: No member of {{ or $labels.job "any cluster" }} reports an archive.
-      description: The members that write it are down, or have lost --archive-url.
+      description: The members that write it are down, or no longer have --archive-url set.
   - alert: EtcdArchiveConflict
     expr: max by (job) (mainstay_archive_conflict) > 0
     for: 5m
@@ -32,12 +32,12 @@ groups:
     for: 1h
     labels: {severity: warning}
     annotations:
-      summary: The archive of {{ $labels.job }} has no base of the last two days, so it keeps growing.
-      description: Search the log of the members for "failed to write a base".
+      summary: The archive of {{ $labels.job }} has had no new base for two days, so it keeps growing.
+      description: Search the members' logs for "failed to write a base".
   - alert: EtcdArchiveNotVerified
     expr: time() - max by (job) (mainstay_archive_verified_timestamp_seconds) > 3 * 86400
     for: 25h
     labels: {severity: warning}
     annotations:
-      summary: The archive of {{ $labels.job }} was not verified for days.
+      summary: The archive of {{ $labels.job }} has not been verified for several days.
       description: Run etcdctl archive verify.

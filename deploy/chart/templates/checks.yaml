@@ -1,4 +1,4 @@
-{{- /* Mistakes that values.schema.json cannot name clearly. This template makes no object. */ -}}
+{{- /* Mistakes that values.schema.json cannot name clearly. This template renders no object. */ -}}
 {{- $name := include "etcd.name" . }}
 {{- if gt (len $name) 52 }}
 {{- fail (printf "the name %s has more than 52 characters: set fullnameOverride" $name) }}
@@ -7,7 +7,7 @@
 {{- fail (printf "%s cannot be the name of a Service: set fullnameOverride" $name) }}
 {{- end }}
 {{- if regexMatch "[:@][^/]*$" .Values.image.repository }}
-{{- fail "image.repository must not have a tag: set image.tag" }}
+{{- fail "image.repository must not contain a tag: set image.tag" }}
 {{- end }}
 {{- if and (eq .Values.compaction.mode "revision") (regexMatch "[hms]" (toString .Values.compaction.retention)) }}
 {{- fail "with compaction.mode=revision, compaction.retention is a number of revisions" }}
@@ -37,7 +37,7 @@
 {{- end }}
 {{- range .Values.extraFlags }}
 {{- if regexMatch "^--(name|data-dir|wal-dir|config-file|force-new-cluster|initial-cluster|initial-cluster-state|(listen|advertise|initial-advertise)-(peer|client|metrics)-urls|archive-(url|restore|follow))(=|$)" . }}
-{{- fail (printf "extraFlags must not have %s: the chart manages that setting" .) }}
+{{- fail (printf "extraFlags must not contain %s: the chart manages that setting" .) }}
 {{- end }}
 {{- end }}
 
@@ -54,7 +54,7 @@
 {{- end }}
 {{- $isOurs := has "supervise" ((first $spec.template.spec.containers).command | default list) }}
 {{- if and (not $isOurs) $spec.replicas (include "etcd.passwordSecret" .) (not (has "--unsafe-old-members-with-auth" .Values.extraFlags)) }}
-{{- fail (printf "with authentication, Mainstay does not run beside older members of etcd. Stop them first, as docs/from-bitnami.md says: kubectl -n %s scale statefulset %s --replicas=0" .Release.Namespace $name) }}
+{{- fail (printf "with authentication, Mainstay does not run alongside older etcd members. Stop them first, as described in docs/from-bitnami.md: kubectl -n %s scale statefulset %s --replicas=0" .Release.Namespace $name) }}
 {{- end }}
 {{- end }}
 {{- $password := dig "data" "etcd-root-password" "" (lookup "v1" "Secret" .Release.Namespace $name) }}
@@ -62,5 +62,5 @@
 {{- fail (printf "the Secret %s has a root password: set auth.enabled=true. If authentication is off, delete that Secret" $name) }}
 {{- end }}
 {{- if and $password .Values.auth.rootPassword (ne $password (b64enc .Values.auth.rootPassword)) }}
-{{- fail (printf "auth.rootPassword differs from the password in the Secret %s: the chart's README says how to change it" $name) }}
+{{- fail (printf "auth.rootPassword differs from the password in the Secret %s: the chart's README explains how to change it" $name) }}
 {{- end }}

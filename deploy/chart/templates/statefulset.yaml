@@ -31,7 +31,7 @@ spec:
       serviceAccountName: {{ $name }}
       automountServiceAccountToken: true
       priorityClassName: {{ .Values.priorityClassName | quote }}
-      # When the cluster shrinks, a member serves for up to 90 seconds until it was removed.
+      # When the cluster shrinks, a member serves for up to 90 seconds until it is removed.
       terminationGracePeriodSeconds: 120
       {{- if .Values.affinity }}
       affinity: {{ toJson .Values.affinity }}
@@ -89,7 +89,7 @@ spec:
         - --peer-key-file=/etc/etcd/peer/tls.key
         - --peer-trusted-ca-file=/etc/etcd/peer/ca.crt
         - --peer-client-cert-auth
-        # A peer proves itself by a name in its certificate. DNS learns the address of a new pod late.
+        # A peer is authenticated by a name in its certificate. DNS learns the address of a new pod late.
         - --peer-cert-allowed-hostname={{ $name }}-0.{{ $domain }}
         - --peer-skip-client-san-verification
         {{- end }}

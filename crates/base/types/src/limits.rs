@@ -428,9 +428,9 @@ pub const INSIGHT_PERIOD_BYTES_MAX: usize = 10 << 10;
 pub const INSIGHT_SLOW_MAX: usize = 512;
 /// The same for one second (ours).
 pub const INSIGHT_SLOW_PER_SECOND_MAX: usize = 8;
-/// Events of the timeline, and delays, that are kept (ours).
+/// Cluster events and delays that are kept (ours).
 pub const INSIGHT_EVENTS_MAX: usize = 2_048;
-/// Events that wait for the timeline (ours). Further ones are only in the log.
+/// Events that wait to be recorded (ours). Further ones are only in the log.
 pub const INSIGHT_EVENTS_WAITING_MAX: usize = 256;
 /// Traces that wait for the collector (ours, as in OpenTelemetry). Further ones are dropped.
 pub const TRACES_WAITING_MAX: usize = 2_048;

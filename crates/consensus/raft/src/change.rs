@@ -138,7 +138,7 @@ impl ProgressTracker {
         last: Index,
     ) -> Result<(), Refusal> {
         if self.conf.is_joint() {
-            return Err("the configuration is joint already");
+            return Err("the configuration is already joint");
         }
         if self.conf.voters.is_empty() {
             return Err("a configuration without voters cannot be made joint");

@@ -14,7 +14,7 @@ use crate::{
 
 /// The bytes are not a configuration change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no configuration change: {what} at offset {at}")]
+#[error("invalid configuration change: {what} at offset {at}")]
 pub struct DecodeError {
     what: &'static str,
     at: usize,
@@ -202,7 +202,7 @@ impl Reader<'_> {
     fn varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
-            let byte = *self.data.get(self.at).ok_or_else(|| self.wrong("a cut number"))?;
+            let byte = *self.data.get(self.at).ok_or_else(|| self.wrong("a truncated number"))?;
             self.at += 1;
             value |= u64::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {

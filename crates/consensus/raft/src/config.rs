@@ -115,10 +115,10 @@ impl Config {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
     /// The settings contradict each other.
-    #[error("raft cannot be configured so: {0}")]
+    #[error("invalid raft configuration: {0}")]
     Config(&'static str),
     /// Entries are missing or their terms fall: the log is damaged.
-    #[error("the log has entry {found} behind entry {after}")]
+    #[error("the log has entry {found} after entry {after}")]
     Gap {
         /// The last good index.
         after: Index,
@@ -134,7 +134,7 @@ pub enum StartError {
         last: Index,
     },
     /// The configuration contradicts itself.
-    #[error("no such configuration can exist: {0}")]
+    #[error("invalid configuration: {0}")]
     Conf(&'static str),
 }
 

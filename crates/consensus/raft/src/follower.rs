@@ -198,7 +198,7 @@ fn check_entries(message: &Message) -> Result<(), StepError> {
             return malformed("a gap between entries");
         }
         if entry.term < before.term {
-            return malformed("a falling term");
+            return malformed("a decreasing term");
         }
         before = EntryId { term: entry.term, index: entry.index };
     }

@@ -102,7 +102,10 @@ pub enum StepError {
     TwoLeaders(MemberId, Term, MemberId),
     /// The leader relies on entries that this member does not have, though it once
     /// acknowledged them: the log was damaged, cut, or lost.
-    #[error("the leader relies on entry {commit}, but the log ends at {last}: was it cut or lost?")]
+    #[error(
+        "the leader relies on entry {commit}, but the log ends at {last}: was it truncated or \
+         lost?"
+    )]
     CommitBeyondLog {
         /// The leader's commit index.
         commit: Index,

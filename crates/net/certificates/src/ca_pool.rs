@@ -110,11 +110,11 @@ impl CaPool {
         let mut shown = Vec::with_capacity(chain.len());
         for (position, der) in chain.iter().enumerate() {
             shown.push(parse_presented(der).map_err(|refusal| {
-                refusal.of(|| format!("{} of {} that were shown", position + 1, chain.len()))
+                refusal.of(|| format!("{} of {} that were presented", position + 1, chain.len()))
             })?);
         }
         let mut shown = shown.into_iter();
-        let malformed = || Refusal::new(Fault::Malformed, "no certificate was shown");
+        let malformed = || Refusal::new(Fault::Malformed, "no certificate was presented");
         let leaf = shown.next().ok_or_else(malformed)?;
         let mut others = Pool::default();
         shown.for_each(|certificate| others.add(certificate));
@@ -289,15 +289,15 @@ impl<'a> Search<'a> {
             Err(Refusal::new(fault, why).of(|| self.trusted.describe(certificate)))
         };
         if !policies::are_satisfied(chain) {
-            let why = "the chain lacks a policy that one of its authorities demands";
+            let why = "the chain lacks a policy that one of its authorities requires";
             return refuse(Fault::Invalid, why.to_owned(), chain[0]);
         }
         for certificate in chain.iter().rev() {
             let purposes = certificate.extensions.purposes;
             if purposes.is_some_and(|purposes| !purposes.allow(self.purpose)) {
                 let why = match self.purpose {
-                    Purpose::Client => "the certificate is not for clients",
-                    Purpose::Server => "the certificate is not for servers",
+                    Purpose::Client => "the certificate is not valid for clients",
+                    Purpose::Server => "the certificate is not valid for servers",
                 };
                 let why = format!("certificate specifies an incompatible key usage: {why}");
                 return refuse(Fault::Purpose, why, certificate);

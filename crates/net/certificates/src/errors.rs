@@ -4,7 +4,7 @@ use std::io;
 
 /// Advice for a key that aws-lc refuses.
 pub(crate) const NEW_KEY: &str =
-    "make a new key with `openssl genrsa -out new.key 2048`, and a certificate for it";
+    "generate a new key with `openssl genrsa -out new.key 2048`, and a certificate for it";
 
 /// A certificate that cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -42,7 +42,7 @@ pub enum KeyError {
     P224,
     #[error("unsupported elliptic curve")]
     UnknownCurve,
-    #[error("ECDSA key that is no point of its curve")]
+    #[error("ECDSA key that is not a point on its curve")]
     NotOnCurve,
 }
 

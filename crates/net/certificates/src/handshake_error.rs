@@ -39,7 +39,7 @@ pub fn refuse(why: String) -> Error {
 
 /// Returns the error for a handshake whose signature does not match the key of the certificate.
 pub(crate) fn refuse_signature(why: &str) -> Error {
-    let text = format!("tls: the handshake's signature does not fit the certificate: {why}");
+    let text = format!("tls: the handshake's signature does not match the certificate: {why}");
     store_reason(text, CertificateError::BadSignature)
 }
 

@@ -195,7 +195,9 @@ impl Cluster {
         let Some(login) = &self.0.options.login else { return Ok(()) };
         let endpoints = u32::try_from(self.0.endpoints.len()).unwrap_or(u32::MAX);
         let share = end.saturating_duration_since(Instant::now()) / endpoints.max(1);
-        let late = |_| Err(Status::unavailable("the member does not answer the login"));
+        let late = |_| {
+            Err(Status::unavailable("the member did not respond to the authentication request"))
+        };
         let token = timeout(share, authenticate(channel.clone(), login)).await;
         match token.unwrap_or_else(late)? {
             Some(token) => self.0.token.set(&token),

@@ -45,7 +45,9 @@ pub enum ConnectError {
     #[error("endpoint {0:?} is not host:port or a URL with http, https, unix or unixs")]
     Endpoint(String),
     /// The endpoint has no TLS, and [`Options::requires_tls`] is set.
-    #[error("no credentials are sent to {0}, because it has no TLS and the given endpoints have")]
+    #[error(
+        "no credentials are sent to {0}, because it does not use TLS and the given endpoints do"
+    )]
     Plain(String),
     /// A certificate or key file cannot be used.
     #[error("{path}: {why}")]

@@ -28,8 +28,8 @@ pub(crate) fn explain(error: &io::Error, shown: Option<&PathBuf>) -> io::Error {
         && is_about_certificate(*alert)
     {
         text += &match shown {
-            Some(file) => format!(" (the server refuses the certificate in {})", file.display()),
-            None => " (the server wants a certificate, and none was shown)".to_owned(),
+            Some(file) => format!(" (the server rejected the certificate in {})", file.display()),
+            None => " (the server requires a certificate, and none was presented)".to_owned(),
         };
     }
     io::Error::new(error.kind(), text)
@@ -99,11 +99,10 @@ mod tests {
             |alert| io::Error::new(io::ErrorKind::InvalidData, rustls::Error::AlertReceived(alert));
         let file = PathBuf::from("client.crt");
         let told = explain(&alert(AlertDescription::BadCertificate), Some(&file)).to_string();
-        let wanted =
-            "remote error: tls: bad certificate (the server refuses the certificate in client.crt)";
+        let wanted = "remote error: tls: bad certificate (the server rejected the certificate in client.crt)";
         assert_eq!(told, wanted);
         let told = explain(&alert(AlertDescription::CertificateRequired), None).to_string();
-        assert!(told.ends_with("none was shown)"), "{told}");
+        assert!(told.ends_with("none was presented)"), "{told}");
         let told = explain(&alert(AlertDescription::InternalError), None).to_string();
         assert_eq!(told, "remote error: tls: internal error");
     }

@@ -37,7 +37,7 @@ impl<S> FirstFrame<S> {
         let answer = match read {
             Err(error) => Err(io::Error::new(error.kind(), causes(error))),
             Ok(()) if bytes.is_empty() => {
-                let why = "the server closed the connection without an answer";
+                let why = "the server closed the connection without a response";
                 Err(io::Error::new(io::ErrorKind::UnexpectedEof, why))
             }
             Ok(()) => {

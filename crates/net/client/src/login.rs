@@ -78,7 +78,8 @@ impl TokenCell {
     /// The token is not a valid header value.
     pub(crate) fn set(&self, token: &str) -> Result<(), Status> {
         let value = HeaderValue::from_str(token);
-        let mut value = value.map_err(|_| Status::internal("the token is no header"))?;
+        let mut value =
+            value.map_err(|_| Status::internal("the token is not a valid header value"))?;
         value.set_sensitive(true);
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(value);
         Ok(())

@@ -240,8 +240,8 @@ impl Admission {
             let memory = self.client.reserve(Account::Connections, CONNECTION_BYTES);
             if control.budget.waiting(Account::Connections) == 1 {
                 tracing::warn!(
-                    "connections have used up their memory: new ones wait until others close; \
-                     raise the memory limit (--limits=memory-bytes)"
+                    "connections have used up their memory: new connections wait until others \
+                     close; raise the memory limit (--limits=memory-bytes)"
                 );
             }
             let memory = memory.await;

@@ -15,9 +15,9 @@ pub fn report_limits(table: &mut Table, budget: &Budget) {
         };
         Account::ALL.map(sample).into()
     };
-    let help = "Reserved bytes of each account of the memory budget.";
+    let help = "Bytes reserved in each account of the memory budget.";
     table.add(Type::Gauge, "mainstay_memory_bytes", help, by_account(Budget::used));
-    let help = "Reservations that wait for each account of the memory budget.";
+    let help = "Number of reservations waiting in each account of the memory budget.";
     table.add(Type::Gauge, "mainstay_memory_waiting", help, by_account(Budget::waiting));
     let help = "Bytes of the memory limit that the key index and clients share.";
     let shared = vec![Sample::Value(Vec::new(), budget.shared() as f64)];

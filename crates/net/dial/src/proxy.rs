@@ -179,7 +179,7 @@ where
     // Read single bytes, because the bytes behind the head belong to the tunnel.
     while !head.ends_with(b"\r\n\r\n") {
         if head.len() == HEAD_BYTES_MAX {
-            return Err(refused("the response of the proxy has no end"));
+            return Err(refused("the proxy's response is incomplete"));
         }
         head.push(socket.read_u8().await?);
     }

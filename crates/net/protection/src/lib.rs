@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 pub const METRIC: &str = "mainstay_refusals_total";
 /// Help text of [`METRIC`].
 pub const METRIC_HELP: &str =
-    "Calls and connections that a limit has ended, by its name in --limits.";
+    "Total number of calls and connections terminated by a limit, by its name in --limits.";
 
 /// Shortest time between two log lines about one limit.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -57,19 +57,20 @@ table! {
     HandshakeSeconds "handshake-seconds" 1, limits::HANDSHAKE_SECONDS_MAX,
         "closed a connection that did not finish its TLS handshake";
     HeaderSeconds "header-seconds" 1, limits::HEADER_SECONDS_MAX,
-        "closed a connection that did not send the head of a request, or more of its body";
+        "closed a connection that did not send its request headers, or the rest of the body, in \
+         time";
     HeaderBytes "header-bytes" 8 << 10, limits::HEADER_BYTES_MAX,
-        "refused a request with too large headers";
+        "rejected a request whose headers are too large";
     WaitingLogins "waiting-logins" 1, limits::PASSWORDS_WAITING_MAX,
-        "refused a login, because too many wait";
+        "rejected an authentication request because too many are waiting";
     SimpleTokens "simple-tokens" 8, limits::SIMPLE_TOKENS_MAX,
         "removed the least recently used tokens, whose clients must log in again";
     AuthBytes "auth-bytes" 1, limits::AUTH_BYTES_MAX,
-        "refused a user, role or grant, because users and roles take too much memory";
+        "rejected a user, role or grant because users and roles use too much memory";
     Alarms "alarms" 1, limits::ALARMS_MAX,
-        "refused an alarm of a client, because too many are active";
+        "rejected a client's alarm because too many are active";
     SnapshotRate "snapshot-bytes-per-second" 0, limits::PEER_SNAPSHOT_BYTES_PER_SECOND_MIN,
-        "ended a snapshot that arrived too slowly";
+        "aborted a snapshot that arrived too slowly";
 }
 
 struct Row {
@@ -133,7 +134,7 @@ impl Limit {
             "remote-addr" = Some(client).filter(|client| !client.is_empty()),
             total,
             flag = format!("--limits={}={}", row.name, self.get()),
-            "a limit turned a client away"
+            "a client was rejected by a limit"
         );
     }
 }
@@ -147,10 +148,10 @@ pub struct Overrides(Vec<(Limit, u64)>);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OverrideError {
     /// No limit has this name.
-    #[error("there is no limit {0:?}; the limits are {names}", names = names())]
+    #[error("unknown limit {0:?}; the limits are {names}", names = names())]
     Name(String),
     /// The number is missing or out of range.
-    #[error("write {}=NUMBER, with a number from {} to {VALUE_MAX}", .0.name(), .0.row().lowest)]
+    #[error("expected {}=NUMBER, with a number from {} to {VALUE_MAX}", .0.name(), .0.row().lowest)]
     Value(Limit),
 }
 

@@ -63,7 +63,7 @@ impl Account {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "mainstay: the call needs {} of memory, and the limit of {} (--limits=memory-bytes) leaves {} \
-     for one call now: ask for less at once, or raise the limit",
+     for one call at the moment: request less data per call, or raise the limit",
     format_bytes(*.bytes as u64), format_bytes(*.limit as u64), format_bytes(*.largest as u64)
 )]
 pub struct TooLarge {

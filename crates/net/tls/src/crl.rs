@@ -140,7 +140,7 @@ impl RevocationList {
                 tracing::warn!(
                     path = %self.path.display(),
                     %error,
-                    "kept the old list of revoked certificates"
+                    "kept the previous certificate revocation list"
                 );
                 return;
             }
@@ -155,7 +155,7 @@ impl RevocationList {
         let ended =
             state.connections.values().filter(is_revoked).map(|open| open.cancel.cancel()).count();
         drop(state);
-        tracing::info!(path = %self.path.display(), revoked, "list of revoked certificates read again");
+        tracing::info!(path = %self.path.display(), revoked, "reloaded the certificate revocation list");
         if ended > 0 {
             tracing::warn!(
                 path = %self.path.display(),

@@ -17,9 +17,9 @@ pub enum Rejection {
     #[error("tls: \"{remote}\" does not match any of DNSNames [{named}]{lookup_error}")]
     OtherHost { named: String, remote: IpAddr, lookup_error: String },
     #[error(
-        "client certificate authentication failed: certificate {certificate} is for clients alone \
-         and does not name {address}; if a member shows it, add its address to the certificate, or \
-         name the certificate in --peer-cert-allowed-cn"
+        "client certificate authentication failed: certificate {certificate} is a client-only \
+         certificate and does not name {address}; if a member presents it, add its address to the \
+         certificate, or name the certificate in --peer-cert-allowed-cn"
     )]
     ClientOnly { certificate: String, address: String },
 }
@@ -31,8 +31,8 @@ pub(crate) enum CrlError {
     Read(#[from] std::io::Error),
     #[error(transparent)]
     Pem(#[from] rustls_pki_types::pem::Error),
-    #[error("no list of revoked certificates in it")]
+    #[error("the file contains no certificate revocation list")]
     Empty,
-    #[error("no list of revoked certificates: {0}")]
+    #[error("invalid certificate revocation list: {0}")]
     Malformed(Box<dyn std::error::Error + Send + Sync>),
 }

@@ -156,11 +156,11 @@ impl Expiry {
             match (what, left > 0) {
                 (TlsMaterial::Revocations, true) => tracing::warn!(
                     side, path = %shown, days, seconds,
-                    "list of revoked certificates is to be replaced soon"
+                    "certificate revocation list is due for an update soon"
                 ),
                 (TlsMaterial::Revocations, false) => tracing::warn!(
                     side, path = %shown,
-                    "list of revoked certificates should have been replaced; the list stays in use"
+                    "certificate revocation list is overdue for an update; it remains in use"
                 ),
                 (_, true) => tracing::warn!(
                     side, path = %shown, kind = what.name(), days, seconds,

@@ -51,15 +51,15 @@ pub enum TlsError {
     },
     /// Client certificates are required, but there is no CA that signs them.
     #[error(
-        "--{0}client-cert-auth needs --{0}trusted-ca-file; to trust all authorities of this \
-         machine, as etcd would, name their bundle, such as /etc/ssl/certs/ca-certificates.crt"
+        "--{0}client-cert-auth needs --{0}trusted-ca-file; to trust all of the system's CAs, as \
+         upstream etcd would, specify their bundle, such as /etc/ssl/certs/ca-certificates.crt"
     )]
     NoAuthority(&'static str),
     /// The minimum version is higher than the maximum version.
     #[error("--tls-min-version is above --tls-max-version")]
     NoVersion,
     /// The cipher suite is not supported.
-    #[error("--cipher-suites: {0} is not among the suites that are spoken")]
+    #[error("--cipher-suites: {0} is not a supported cipher suite")]
     NoCipherSuite(String),
 }
 
@@ -91,7 +91,7 @@ pub(super) fn warn_of_open_key(files: &TlsSettings) {
         tracing::warn!(
             path = %files.key_file.display(),
             mode = %format!("{:o}", found.mode() & 0o777),
-            "private key may be read by others than its owner"
+            "private key is readable by users other than its owner"
         );
     }
 }

@@ -11,7 +11,7 @@ pub enum Obstacle {
     UnsupportedCluster(String),
     #[error("{0} restarts {name}", name = .1.name())]
     OtherRestart(String, Component),
-    #[error("the last restart ended less than {0} s ago")]
+    #[error("the last restart finished less than {0} s ago")]
     Settling(u64),
     #[error("{0} has no Node")]
     NoNode(String),
@@ -25,7 +25,7 @@ pub enum Obstacle {
     ApiServerNotReady(String),
     #[error("{0} has the only API server: patch kubeapiserver to start others")]
     OnlyApiServer(String),
-    #[error("etcd gives no linearizable answer")]
+    #[error("etcd does not serve linearizable reads")]
     NoQuorum,
     #[error("etcd has an alarm")]
     Alarm,
@@ -35,7 +35,7 @@ pub enum Obstacle {
     MemberNotStarted(String),
     #[error("member {0} is a learner")]
     Learner(String),
-    #[error("member {0} does not answer")]
+    #[error("member {0} does not respond")]
     MemberSilent(String),
     #[error(
         "{0} has lost the data of member {1:x}: remove the member with `etcdctl member remove {1:x}`"

@@ -126,7 +126,7 @@ mod tests {
         };
         assert_eq!(check(true, true, false), Ok(()));
         assert_eq!(check(false, true, false).unwrap_err().to_string(), "b is not ready");
-        assert_eq!(check(true, false, false).unwrap_err().to_string(), "member b does not answer");
+        assert_eq!(check(true, false, false).unwrap_err().to_string(), "member b does not respond");
         assert_eq!(check(true, true, true).unwrap_err().to_string(), "b is cordoned");
     }
 }

@@ -141,7 +141,7 @@ async fn stop_for_restore(context: &Context, round: &Round) -> Result<()> {
     let at = lease.and_then(|lease| leases::annotation(lease, STOP_AT)?.parse::<u64>().ok());
     let wait = at.and_then(|at| at.checked_sub(now())).filter(|wait| *wait <= STOP_DELAY_MAX);
     let Some((host, wait)) = host.zip(wait) else { return Ok(()) };
-    warn!("{host} restores the cluster: etcd and kube-apiserver stop in {wait} s");
+    warn!("{host} is restoring the cluster: etcd and kube-apiserver stop in {wait} s");
     tokio::time::sleep(Duration::from_secs(wait.saturating_sub(LAST_LOOK))).await;
     // An interrupted restore takes its request back. Without an API, the others have stopped.
     let look = leases::read(&round.server, RESTORE);
@@ -175,7 +175,8 @@ async fn take(context: &Context, step: Step, seen: Option<&(Round, Instant)>) ->
             let error = container::last_error(&context.flags.root, component, since);
             let error = error.map(|error| format!(", and logged: {error}")).unwrap_or_default();
             let why = format!("{} was not healthy within {limit} s{error}", component.name());
-            let end = former.map_or("stays".to_owned(), |former| format!("goes back to {former}"));
+            let end =
+                former.map_or("stays".to_owned(), |former| format!("rolling back to {former}"));
             warn!("{why}; revision {revision} {end}");
             context.metrics.reverts.get_or_create(&[("component", component.name())]).inc();
             let reverted = context.files.revert(component, revision, former, &why);
@@ -187,7 +188,7 @@ async fn take(context: &Context, step: Step, seen: Option<&(Round, Instant)>) ->
             replace(context, round, component, revision, *checked).await
         }
         (Step::Renumber(component, revision), Some((round, _))) => {
-            info!("{} runs on as revision {revision}", component.name());
+            info!("{} keeps running as revision {revision}", component.name());
             let renumbered =
                 context.files.renumber(component, revision, requested_at(round, component));
             renumbered.map_err(Error::from)
@@ -237,7 +238,7 @@ async fn replace(
     if checked.elapsed() > CHECK_AGE_MAX {
         return Err(Error::StaleCheck);
     }
-    info!("{} goes to revision {revision}", component.name());
+    info!("{} is being updated to revision {revision}", component.name());
     context.metrics.restarts.get_or_create(&[("component", component.name())]).inc();
     if is_same_pod && processes.is_none() {
         text = manifest::as_new_pod(&text, revision);
@@ -365,7 +366,7 @@ fn write_keys(context: &Context, round: &Round) -> Result<()> {
     };
     let old = context.files.encryption_file()?;
     if old.as_ref() != Some(&text) {
-        info!("the encryption file changes");
+        info!("updating the encryption file");
     }
     context.files.write_encryption_file(&text, &hash).map_err(Error::from)
 }
@@ -395,7 +396,7 @@ async fn hand_over(context: &Context, round: &Round) {
     for heir in members.filter(|member| !member.leader && !member.learner && member.healthy) {
         match context.etcd.move_leader(OWN, heir.id).await {
             Ok(()) => return,
-            Err(why) => info!("leadership stays for now: {why}"),
+            Err(why) => info!("leadership is not transferred for now: {why}"),
         }
     }
 }
@@ -465,7 +466,7 @@ async fn start(
             text = manifest::with_flag(&text, "initial-cluster", &cluster);
         }
     }
-    info!("{} starts at revision {revision}", component.name());
+    info!("{} is starting at revision {revision}", component.name());
     install(context, round, component, revision, &text)
 }
 

@@ -124,7 +124,7 @@ pub(crate) fn check_room(directory: &Path, size: u64) -> io::Result<()> {
     let disk = rustix::fs::statvfs(directory)?;
     let (free, need) = (disk.f_bavail * disk.f_frsize, size.saturating_mul(ROOM_FACTOR));
     if free < need {
-        return Err(io::Error::other(format!("{free} bytes are free: make room for {need}")));
+        return Err(io::Error::other(format!("{free} bytes are free: {need} are needed")));
     }
     Ok(())
 }
@@ -155,7 +155,7 @@ fn verify(snapshot: &Path) -> io::Result<()> {
     if hash.finish().as_ref() == sum {
         return Ok(());
     }
-    Err(io::Error::other("the snapshot differs from its checksum: check the disk"))
+    Err(io::Error::other("the snapshot does not match its checksum: check the disk"))
 }
 
 /// Removes the oldest backups beyond `keep`. The backup `new` stays, whatever the clock has done.

@@ -278,7 +278,7 @@ impl Context {
         }
         let text = self.files.newest_manifest(Component::ApiServer)?;
         let Some(text) = text else {
-            return Ok(Some("this host has no kube-apiserver.yaml of kubeadm".to_owned()));
+            return Ok(Some("this host has no kube-apiserver.yaml from kubeadm".to_owned()));
         };
         let servers = manifest::flag(&text, "etcd-servers").unwrap_or("127.0.0.1");
         let is_local = ["127.0.0.1", "localhost", "[::1]"].iter().any(|own| servers.contains(own));

@@ -248,7 +248,7 @@ async fn write(round: &Round, kind: &Kind, old: &Operand, object: &Operand) -> R
 /// Returns an error that the operator of a host has reported.
 fn reported<'a>(round: &'a Round, node: &str, key: &str) -> Option<&'a str> {
     if round.view.hosts.get(node)?.report.is_none() {
-        return Some("the operator does not report");
+        return Some("the operator is not reporting");
     }
     let lease = round.leases.get(&leases::of_host(node))?;
     annotation(lease, key).filter(|why| !why.is_empty())
@@ -329,7 +329,7 @@ fn obstacle(context: &Context, round: &Round, component: Component, status: &Sta
             let why = why.as_deref().or_else(|| reported(round, name, AGENT_ERROR));
             why.map(|why| format!("{name} waits: {why}")).unwrap_or_default()
         }
-        (None, Some(name)) if is_behind => format!("the operator of {name} does not report"),
+        (None, Some(name)) if is_behind => format!("the operator on {name} is not reporting"),
         _ => {
             let lacking = round.view.hosts.iter().find(|(_, host)| host.lacks(component));
             let advice = "has no manifest: set a new forceRedeploymentReason";
@@ -340,7 +340,7 @@ fn obstacle(context: &Context, round: &Round, component: Component, status: &Sta
 
 fn describe_members(object: &mut Operand, round: &Round, now: &str) {
     let Some(members) = &round.view.members else {
-        let unknown = (false, "NoQuorum", "etcd gives no linearizable answer");
+        let unknown = (false, "NoQuorum", "etcd does not serve linearizable reads");
         return object.set_condition("EtcdMembersAvailable", unknown, now);
     };
     let healthy = members.iter().filter(|member| member.healthy && !member.learner).count();
@@ -361,7 +361,7 @@ async fn change_members(context: &Context, round: &Round) -> Result<()> {
         MemberStep::Promote(id) => {
             // etcd refuses until the learner is in sync.
             if context.etcd.promote(&endpoint, id).await.is_ok() {
-                info!("member {id:x} votes now");
+                info!("member {id:x} was promoted to a voting member");
                 crash::after(("promoted", id));
             }
             Ok(())
@@ -377,7 +377,7 @@ async fn change_members(context: &Context, round: &Round) -> Result<()> {
                     return Err(Error::NodeRemains(id, member.name.clone()));
                 }
             }
-            info!("member {id:x} is removed: its Node is gone, and it does not answer");
+            info!("member {id:x} was removed: its Node is gone, and it does not respond");
             context.etcd.remove(&endpoint, id).await?;
             crash::after(("removed", id));
             Ok(())

@@ -31,39 +31,39 @@ pub(crate) enum Error {
     Json(#[from] serde_json::Error),
     #[error("the files of {name}: {1}", name = .0.name())]
     Files(Component, io::Error),
-    #[error("no manifest of etcd names this Node: set --node-name")]
+    #[error("no etcd manifest names this Node: set --node-name")]
     NoNodeName,
     #[error("no API server is ready")]
     NoApiServer,
     #[error("{0}: {1}")]
     NoMemberList(String, EtcdError),
-    #[error("this host is left alone while {} exists", .0.display())]
+    #[error("this host is not managed while {} exists", .0.display())]
     UnfinishedRestore(PathBuf),
     #[error("etcd and kube-apiserver are stopped for the restore on {0}")]
     StoppedForRestore(String),
-    #[error("the restore was interrupted, so this host runs on")]
+    #[error("the restore was interrupted, so this host keeps running")]
     RestoreCancelled,
-    #[error("this host is left alone: {0}")]
+    #[error("this host is not managed: {0}")]
     UnsupportedHost(String),
-    #[error("this cluster is left alone: {0}")]
+    #[error("this cluster is not managed: {0}")]
     UnsupportedCluster(String),
     #[error("another operator is the controller now")]
     Deposed,
-    #[error("the failed revision of etcd stays for now: {0}")]
+    #[error("the failed revision of etcd is not rolled back yet: {0}")]
     RevertWaits(Obstacle),
-    #[error("the safety check took too long, and is repeated")]
+    #[error("the safety check took too long and will be retried")]
     StaleCheck,
-    #[error("no manifest of kubeadm for {}: run `kubeadm init phase`", .0.name())]
+    #[error("no kubeadm manifest for {}: run `kubeadm init phase`", .0.name())]
     NoManifest(Component),
-    #[error("the manifest of etcd lacks --{0}")]
+    #[error("the etcd manifest lacks --{0}")]
     MissingFlag(&'static str),
-    #[error("etcd's hostPath is not /var/lib/etcd: add the member by hand")]
+    #[error("etcd's hostPath is not /var/lib/etcd: add the member manually")]
     OtherDataPath,
-    #[error("member {0:x} stays until Node {1} is gone")]
+    #[error("member {0:x} is kept until Node {1} is deleted")]
     NodeRemains(u64, String),
-    #[error("spec.backup.every of etcd is no duration, such as 24h")]
+    #[error("spec.backup.every of etcd must be a duration, such as 24h")]
     BackupSchedule,
-    #[error("the member of this host gives no linearizable answer")]
+    #[error("the member on this host does not serve linearizable reads")]
     OwnMemberUnhealthy,
     #[error("no backup in {path}: {1}", path = .0.display())]
     Backup(PathBuf, Box<Error>),
@@ -72,26 +72,25 @@ pub(crate) enum Error {
 /// Reason why the archive is degraded.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ArchiveFault {
-    #[error("the member is Go's etcd, which writes no archive")]
+    #[error("the member runs upstream etcd, which does not write an archive")]
     GoMember,
     #[error("the member does not have the flags of spec.archive yet")]
     NoFlags,
-    #[error("the member gives no metrics")]
+    #[error("the member does not serve metrics")]
     NoMetrics,
     #[error(
         "kubeadm has written etcd.yaml without the archive's volume: patch forceRedeploymentReason"
     )]
     NoVolume,
-    #[error(
-        "the writes of the last minute are not known to be restorable: the member's log says why"
-    )]
+    #[error("the writes of the last minute are not known to be restorable: see the member's log")]
     Lag,
     #[error("another cluster writes to the same URL")]
     Conflict,
     #[error("the verification has failed: {0}")]
     Verification(String),
     #[error(
-        "ClusterConfiguration in kubeadm-config has an unknown form, so kubeadm upgrade would end the archive"
+        "ClusterConfiguration in kubeadm-config has an unknown format, so kubeadm upgrade would \
+         stop archiving"
     )]
     KubeadmConfiguration,
 }
@@ -104,32 +103,33 @@ pub(crate) enum EncryptionObstacle {
     #[error("kube-apiserver has --encryption-provider-config={0}: decrypt, and remove it")]
     OtherFile(String),
     #[error(
-        "ClusterConfiguration in kubeadm-config has an unknown form or another encryption file: set \
-         the flags encryption-provider-config and encryption-provider-config-automatic-reload by hand"
+        "ClusterConfiguration in kubeadm-config has an unknown format or another encryption file: \
+         set the flags encryption-provider-config and encryption-provider-config-automatic-reload \
+         manually"
     )]
     KubeadmConfiguration,
-    #[error("kube-apiserver of {0} gets a new revision")]
+    #[error("kube-apiserver on {0} is being updated to a new revision")]
     Rollout(String),
-    #[error("the API server at {0} belongs to no Node")]
+    #[error("the API server at {0} does not belong to any Node")]
     UnknownApiServer(String),
     #[error("{0} has no address")]
     NoAddress(String),
-    #[error("kube-apiserver of {0} has not loaded the new file")]
+    #[error("kube-apiserver on {0} has not loaded the new file")]
     NotLoaded(String),
     #[error("etcd has no ConfigMap in /registry: --etcd-prefix is not supported")]
     OtherPrefix,
-    #[error("{0} has a key that status.encryption lacks: decrypt by hand")]
+    #[error("{0} has a key that status.encryption lacks: decrypt manually")]
     UnknownKey(String),
-    #[error("{0} in etcd is no object")]
+    #[error("{0} in etcd is not an object")]
     NoObject(String),
     #[error("{0}: {1}")]
     RewriteRefused(String, ApiError),
-    #[error("defragmentation waits for the restart on {0}")]
+    #[error("defragmentation is waiting for the restart on {0}")]
     Restart(String),
-    #[error("defragmentation waits for the new revision of etcd on {0}")]
+    #[error("defragmentation is waiting for the new revision of etcd on {0}")]
     EtcdRollout(String),
-    #[error("defragmentation waits until all members answer and vote")]
+    #[error("defragmentation is waiting until all members respond and are voting members")]
     MembersNotVoting,
-    #[error("defragmentation waits for the member at {0}")]
+    #[error("defragmentation is waiting for the member at {0}")]
     MemberUnhealthy(String),
 }

@@ -34,7 +34,7 @@ pub(crate) enum EtcdError {
     Connect(Box<ConnectError>),
     #[error("{}", .0.message())]
     Refused(tonic::Status),
-    #[error("etcd gave no answer in time")]
+    #[error("etcd did not respond in time")]
     Timeout,
 }
 

@@ -11,29 +11,29 @@ use mainstay_decisions::Periods;
 use crate::runbooks::Runbook;
 use crate::supervisor;
 
-/// Looks after the static pods of a kubeadm control plane.
+/// Manages the static pods of a kubeadm control plane.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "mainstay-operator", version, args_override_self = true)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Flags {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
-    /// Node of this host (default --name in the manifest of etcd).
+    /// Name of this host's Node (default: --name in the etcd manifest).
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
-    /// Directory below which the files of the host are.
+    /// Root directory of the host's file system.
     #[arg(long, value_name = "DIR", default_value = "/")]
     pub(crate) root: PathBuf,
-    /// Time between two restarts.
+    /// Interval between restarts.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
     settle: Duration,
-    /// Time in which a new revision must be healthy.
+    /// Time within which a new revision must become healthy.
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
     restart_timeout: Duration,
-    /// Time between two rotations of the encryption key.
+    /// Interval between rotations of the encryption key.
     #[arg(long, value_name = "DURATION", default_value = "168h", value_parser = duration)]
     rotation: Duration,
-    /// Time between two rounds in a rollout; otherwise four times as long.
+    /// Interval between reconciliations during a rollout; four times as long otherwise.
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration)]
     interval: Duration,
     /// Address at which /metrics is served.
@@ -43,13 +43,13 @@ pub(crate) struct Flags {
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Print the definitions of the operator's kinds.
+    /// Print the operator's CustomResourceDefinitions.
     Crds,
-    /// Run a member of etcd, and keep it in its cluster. Needs no running operator.
+    /// Run an etcd member and keep it in its cluster. Does not require a running operator.
     ///
-    /// The hosts of the cluster are those of the member's --initial-cluster. A host with an empty or
-    /// unusable data directory replaces its former member. The first host founds the cluster if all
-    /// are empty. Data is set aside, and never deleted.
+    /// The hosts of the cluster are listed in the member's --initial-cluster. A host with an empty or
+    /// unusable data directory replaces its former member. The first host bootstraps the cluster
+    /// if all are empty. Data is moved aside, never deleted.
     Supervise(Box<supervisor::Flags>),
     #[command(flatten)]
     Runbook(Box<Runbook>),

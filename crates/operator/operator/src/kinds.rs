@@ -84,30 +84,30 @@ pub(crate) struct Operand {
     pub(crate) status: OperandStatus,
 }
 
-/// What the administrator wants of a component.
+/// The desired state of a component.
 #[derive(Clone, CustomResource, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[kube(group = "mainstay.internal", version = "v1", kind = "Etcd", status = "OperandStatus")]
 #[kube(doc = "A component of the control plane.")]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct OperandSpec {
-    /// With Unmanaged, the operator changes nothing of this component.
+    /// If Unmanaged, the operator does not change this component.
     pub(crate) management_state: ManagementState,
-    /// Each new text restarts the component, on one host after the other.
+    /// Changing this value restarts the component, one host at a time.
     #[schemars(length(max = 1024))]
     pub(crate) force_redeployment_reason: String,
-    /// Flags of the component, without their dashes.
+    /// Flags of the component, without the leading dashes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     #[schemars(extend("additionalProperties" = {"type": "string", "maxLength": 1024}))]
     pub(crate) arguments: BTreeMap<String, String>,
-    /// Each new text in encryption.reason of kubeapiserver rotates the key.
+    /// Changing encryption.reason of kubeapiserver rotates the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("type" = "object", "x-kubernetes-preserve-unknown-fields" = true))]
     pub(crate) unsupported_config_overrides: Option<Value>,
     /// Scheduled backups on each host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) backup: Option<Backup>,
-    /// Continuous backup, from which any second can be restored. The members must run Mainstay.
+    /// Continuous backup for point-in-time restore. The members must run Mainstay.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) archive: Option<Archive>,
 }
@@ -115,16 +115,16 @@ pub(crate) struct OperandSpec {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Archive {
-    /// s3://, gs://, az://, or file:///var/lib/etcd-archive, which may also be a directory below it.
+    /// s3://, gs://, az://, or file:///var/lib/etcd-archive or one of its subdirectories.
     #[schemars(
         length(max = 512),
         pattern(r"^((s3|gs|az)://[A-Za-z0-9._/-]+|file:///var/lib/etcd-archive(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*/?)$")
     )]
     pub(crate) url: String,
-    /// Time for which any second can be restored; 168h by default.
+    /// How far back a point-in-time restore is possible; 168h by default.
     #[schemars(pattern(r"^[0-9]{1,6}h$"))]
     pub(crate) retention: Option<String>,
-    /// Time between two trial restores; 24h by default.
+    /// Interval between trial restores; 24h by default.
     #[schemars(pattern(r"^[1-9][0-9]{0,5}[smh]$"))]
     pub(crate) verify_every: Option<String>,
 }
@@ -157,7 +157,7 @@ pub(crate) enum ManagementState {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Backup {
-    /// Time between two backups, such as 24h.
+    /// Interval between backups, such as 24h.
     #[schemars(pattern(r"^[1-9][0-9]{0,5}[smh]$"))]
     pub(crate) every: String,
     /// Number of backups that each host keeps; 15 by default.
@@ -165,7 +165,7 @@ pub(crate) struct Backup {
     pub(crate) keep: Option<i32>,
 }
 
-/// The state of a component. Fields of later versions of the operator stay.
+/// The observed state of a component. Fields added by later operator versions are preserved.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 #[schemars(extend("x-kubernetes-preserve-unknown-fields" = true))]
@@ -174,7 +174,7 @@ pub(crate) struct OperandStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<i32>")]
     latest_available_revision: Option<u32>,
-    /// The request for which that revision was made.
+    /// The request for which that revision was created.
     #[serde(skip_serializing_if = "Option::is_none")]
     observed_request: Option<String>,
     /// Time of that request, in seconds since 1970.
@@ -194,7 +194,7 @@ pub(crate) struct OperandStatus {
         "message": "only one node may have a target revision",
     }]))]
     pub(crate) node_statuses: Vec<Node>,
-    /// Time since which each member without a Node is silent, by its id in hexadecimal.
+    /// Time since which each member without a Node has been unresponsive, by hexadecimal member ID.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(skip)]
     silent_members: BTreeMap<String, u64>,
@@ -237,7 +237,7 @@ pub(crate) struct Node {
     last_failed_revision_errors: Vec<String>,
 }
 
-/// What the administrator wants of all API servers.
+/// The desired state of all API servers.
 #[derive(Clone, CustomResource, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[kube(group = "mainstay.internal", version = "v1", kind = "APIServer", root = "ApiServer")]
 #[kube(doc = "Settings of all API servers.")]
@@ -247,7 +247,7 @@ pub(crate) struct ApiServerSpec {
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 struct EncryptionSpec {
-    /// Cipher of Secrets and ConfigMaps in etcd.
+    /// Cipher that encrypts Secrets and ConfigMaps in etcd.
     #[serde(rename = "type")]
     #[schemars(extend("enum" = ["", "identity", "aescbc", "aesgcm", "secretbox"]))]
     cipher: Option<String>,
@@ -331,7 +331,7 @@ impl Kind {
 }
 
 fn ban(flag: &str) -> ValidationRule {
-    let why = "can make a member start a new cluster: edit the manifest by hand";
+    let why = "can make a member start a new cluster: edit the manifest manually";
     let (rule, message) = (format!("!('{flag}' in self)"), Some(format!("--{flag} {why}")));
     ValidationRule { rule, message, ..ValidationRule::default() }
 }

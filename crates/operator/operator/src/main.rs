@@ -85,7 +85,7 @@ fn start(flags: Flags) -> error::Result<()> {
 
 /// Runs all roles until SIGTERM or SIGINT.
 async fn run(context: Arc<Context>) -> error::Result<()> {
-    info!("the operator of {} starts", context.node);
+    info!("the operator on {} is starting", context.node);
     let mut signals = StopSignals::listen()?;
     tokio::spawn(metrics::listen(context.flags.metrics_address, context.metrics.registry()));
     let agent = tokio::spawn(rounds(Arc::clone(&context), Role::Agent));
@@ -94,10 +94,10 @@ async fn run(context: Arc<Context>) -> error::Result<()> {
     let backups = tokio::spawn(rounds(context, Role::Backups));
     tokio::select! {
         _ = signals.recv() => {}
-        _ = agent => error!("the agent has ended"),
-        _ = controller => error!("the controller has ended"),
-        _ = archive => error!("the checks of the archive have ended"),
-        _ = backups => error!("the backups have ended"),
+        _ = agent => error!("the agent has exited"),
+        _ = controller => error!("the controller has exited"),
+        _ = archive => error!("the archive checks have stopped"),
+        _ = backups => error!("the backups have stopped"),
     }
     Ok(())
 }

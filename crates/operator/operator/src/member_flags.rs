@@ -10,10 +10,10 @@ use crate::manifest;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WrongFlag {
     /// The member's own error.
-    #[error("etcd refuses its flags: {0}")]
+    #[error("etcd rejects its flags: {0}")]
     Refused(String),
     /// The name of a flag that Go's etcd lacks.
-    #[error("only Mainstay has --{0}, and this member is Go's etcd")]
+    #[error("only Mainstay has --{0}, and this member runs upstream etcd")]
     Extension(String),
 }
 
@@ -45,7 +45,7 @@ fn check_one(root: &Path, text: &str, is_mainstay: bool) -> Result<(), WrongFlag
     {
         Loaded::Run { .. } => return Ok(()),
         Loaded::Refused { invalid, .. } => invalid.to_string(),
-        Loaded::Print { code: 0, .. } => "it would print a text and end".to_owned(),
+        Loaded::Print { code: 0, .. } => "it would print a message and exit".to_owned(),
         Loaded::Print { stderr, .. } => stderr.lines().next().unwrap_or_default().to_owned(),
     };
     Err(WrongFlag::Refused(error))

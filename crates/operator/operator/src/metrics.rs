@@ -33,14 +33,26 @@ pub(crate) struct Metrics {
 impl Metrics {
     pub(crate) fn registry(&self) -> Registry {
         let mut all = Registry::with_prefix("mainstay_operator");
-        all.register("rounds", "Rounds by role and result", self.rounds.clone());
-        all.register("restarts", "Restarts for a new revision on this host", self.restarts.clone());
+        all.register(
+            "rounds",
+            "Total number of reconciliation rounds, by role and result",
+            self.rounds.clone(),
+        );
+        all.register(
+            "restarts",
+            "Total number of restarts for a new revision on this host",
+            self.restarts.clone(),
+        );
         all.register(
             "failed_revisions",
-            "Revisions that failed on this host",
+            "Total number of revisions that failed on this host",
             self.reverts.clone(),
         );
-        all.register("is_controller", "1 on the controller", self.is_controller.clone());
+        all.register(
+            "is_controller",
+            "1 if this operator is the controller",
+            self.is_controller.clone(),
+        );
         let (name, help) = ("last_backup_timestamp_seconds", "Time of this host's newest backup");
         all.register(name, help, self.last_backup.clone());
         all
@@ -51,7 +63,9 @@ impl Metrics {
 pub(crate) async fn listen(address: SocketAddr, registry: Registry) {
     match TcpListener::bind(address).await {
         Ok(listener) => serve(listener, Arc::new(registry)).await,
-        Err(error) => tracing::warn!("no metrics at --metrics-address={address}: {error}"),
+        Err(error) => {
+            tracing::warn!("cannot serve metrics at --metrics-address={address}: {error}")
+        }
     }
 }
 

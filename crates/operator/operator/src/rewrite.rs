@@ -110,7 +110,7 @@ fn api_path(key: &str) -> Option<String> {
 /// # Errors
 /// An API server refuses or does not answer. The next round begins again.
 pub(crate) async fn rewrite(server: &Server, keys: &[String]) -> Result<()> {
-    info!("{} values get another key", keys.len());
+    info!("re-encrypting {} values with another key", keys.len());
     let writes: Vec<_> = keys.iter().map(|key| rewrite_one(server, key)).collect();
     let mut writes = stream::iter(writes).buffer_unordered(PARALLEL);
     // An object that a webhook refuses must not keep the others in their old form.
@@ -159,7 +159,7 @@ pub(crate) async fn forget(context: &Context, round: &Round, revision: i64) -> R
     if members.iter().any(|member| !member.healthy || member.learner) {
         return Err(EncryptionObstacle::MembersNotVoting.into());
     }
-    info!("plain values leave etcd's history");
+    info!("removing unencrypted values from etcd's history");
     let (leader, others): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.leader);
     // A compaction waits only for the rows of the member that is asked, and needs a new revision.
     for (member, revision) in others.iter().chain(&leader).zip(revision..) {

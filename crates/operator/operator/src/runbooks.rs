@@ -19,34 +19,35 @@ use clap::{Args, Subcommand};
 
 use host::{Host, Layout, warn};
 
-const ENVIRONMENT: &str = "ETCDCTL, ETCDUTL and CRICTL name programs that are not on the path.";
+const ENVIRONMENT: &str =
+    "Set ETCDCTL, ETCDUTL and CRICTL to the paths of those binaries if they are not in PATH.";
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Runbook {
     /// Back up etcd and the static pods of this host.
     ///
     /// Writes DIR/snapshot_TIME.db and DIR/static_kuberesources_TIME.tar.gz, both or none.
-    /// Certificates are those of ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY, or else the host's.
+    /// Uses the certificates in ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY, or else the host's.
     #[command(after_help = ENVIRONMENT)]
     ClusterBackup(ClusterBackup),
     /// Save and check a snapshot of kubeadm's etcd on this host.
     #[command(after_help = ENVIRONMENT)]
     KubeadmBackup(KubeadmBackup),
-    /// Make a cluster of one member from a backup, on this host.
+    /// Restore a backup as a single-member cluster on this host.
     ///
     /// Everything is checked before anything is stopped, and old data is only moved. After a
-    /// failure the command prints how to go back. Certificates are those of ETCDCTL_CACERT,
+    /// failure the command prints how to roll back. Uses the certificates in ETCDCTL_CACERT,
     /// ETCDCTL_CERT and ETCDCTL_KEY, or else the host's.
     #[command(visible_alias = "kubeadm-restore", after_help = ENVIRONMENT)]
     ClusterRestore(Restore),
-    /// Wait until no process of kubeadm's etcd runs. The rollback of a restore calls this.
+    /// Wait until kubeadm's etcd process has exited. Used when a restore is rolled back.
     #[command(hide = true)]
     WaitForEtcdToStop(Root),
 }
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Root {
-    /// Directory below which the files of the host are.
+    /// Root directory of the host's file system.
     #[arg(long, value_name = "DIR", default_value = "/")]
     root: PathBuf,
 }
@@ -85,32 +86,32 @@ pub(crate) struct KubeadmBackup {
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Restore {
-    /// Directory that cluster-backup has written. Under kubeadm also a snapshot file.
+    /// Directory written by cluster-backup or, under kubeadm, a snapshot file.
     #[arg(required_unless_present = "archive", conflicts_with_all = ["archive", "moment", "timeline", "lost"])]
     backup: Option<PathBuf>,
-    /// Restore all hosts from the operator's archive (default: that of etcd.yaml).
+    /// Restore all hosts from the operator's archive (default: the one in etcd.yaml).
     #[arg(long, value_name = "URL", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     #[arg(requires = "moment")]
     archive: Option<String>,
-    /// With --archive: the time, such as 2026-12-22T10:14:59Z, or -15m for so long ago.
+    /// With --archive: the time to restore, such as 2026-12-22T10:14:59Z, or -15m for 15 minutes ago.
     #[arg(long, value_name = "TIME", group = "moment", allow_hyphen_values = true)]
     to_time: Option<String>,
-    /// With --archive: the revision.
+    /// With --archive: the revision to restore.
     #[arg(long, value_name = "N", group = "moment")]
     to_revision: Option<i64>,
-    /// With --archive: the end of the archive.
+    /// With --archive: restore the latest state.
     #[arg(long, group = "moment")]
     latest: bool,
-    /// With --archive: the timeline, where several have that moment.
+    /// With --archive: the timeline to use if several contain that point.
     #[arg(long, value_name = "N")]
     timeline: Option<u32>,
-    /// With --archive: a host that is gone for good. Its Node is deleted. May be repeated.
+    /// With --archive: a host that is permanently lost. Its Node is deleted. May be repeated.
     #[arg(long, value_name = "NODE")]
     lost: Vec<String>,
-    /// Time for each container to stop, and for the member to answer.
+    /// Time to wait for each container to stop, and for the member to respond.
     #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 600)]
     timeout: u32,
-    /// Client URL of the member (default: that of etcd.yaml, or https://localhost:2379).
+    /// Client URL of the member (default: the one in etcd.yaml, or https://localhost:2379).
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
     /// Under kubeadm: etcd.local.dataDir of kubeadm-config (default: /var/lib/etcd).
@@ -132,12 +133,15 @@ pub(crate) struct Restore {
 fn plain_path(text: &str) -> anyhow::Result<String> {
     let path = text.trim_end_matches('/');
     let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "._/-".contains(c));
-    ensure!(path.starts_with('/') && is_plain, "give an absolute path of letters, digits and ._/-");
+    ensure!(
+        path.starts_with('/') && is_plain,
+        "specify an absolute path of letters, digits and ._/-"
+    );
     Ok(path.to_owned())
 }
 
 fn other_directory(_: &str) -> anyhow::Result<String> {
-    bail!("leave --to out: kubeadm upgrade would go back from another directory to the old data")
+    bail!("omit --to: kubeadm upgrade would switch from another directory back to the old data")
 }
 
 impl Runbook {

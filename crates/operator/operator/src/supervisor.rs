@@ -107,7 +107,8 @@ impl<'a> Supervisor<'a> {
                         return Ok(process::exit_code(status));
                     }
                     _ => warn!(
-                        "this member is damaged or was removed. It is replaced once others have a quorum"
+                        "this member is damaged or was removed. It will be replaced once the \
+                         others have a quorum"
                     ),
                 }
             }
@@ -210,7 +211,7 @@ impl<'a> Supervisor<'a> {
             }
         };
         if timeout(LEAVE_TIMEOUT, leave).await.is_err() {
-            warn!("this member stops although it was not removed from the cluster");
+            warn!("this member is stopping although it was not removed from the cluster");
         }
         self.stop_member().await
     }
@@ -260,7 +261,7 @@ impl<'a> Supervisor<'a> {
         let Quorum { etcd, endpoint, cluster } = match (step, quorum) {
             (Step::Wait(reason), _) => bail!(self.explain(reason)),
             (Step::Found, _) => return founding::found(self.settings, &self.data).await,
-            (_, quorum) => quorum.context("no member with a quorum answers")?,
+            (_, quorum) => quorum.context("no member with a quorum responds")?,
         };
         match *step {
             Step::Join { old } => {
@@ -279,10 +280,10 @@ impl<'a> Supervisor<'a> {
             }
             Step::Promote(id) => {
                 etcd.promote(endpoint, id).await.context("cannot be promoted yet")?;
-                info!("promoted member {} to a voter", MemberId(id));
+                info!("promoted member {} to a voting member", MemberId(id));
             }
             Step::MoveLeader(id) => {
-                etcd.move_leader(endpoint, id).await.context("cannot move the leader")?;
+                etcd.move_leader(endpoint, id).await.context("cannot transfer leadership")?;
             }
             Step::Remove(id) => {
                 etcd.remove(endpoint, id).await.context("cannot remove a surplus member")?;
@@ -307,8 +308,8 @@ impl<'a> Supervisor<'a> {
         };
         if let Some(why) = self.hosts.refusal() {
             return format!(
-                "the members refuse this supervisor: {why}. Check the root password (in the \
-                 chart: auth) and the certificates for clients"
+                "the members reject this supervisor: {why}. Check the root password (in the \
+                 chart: auth) and the client certificates"
             );
         }
         match reason {
@@ -316,40 +317,45 @@ impl<'a> Supervisor<'a> {
                 format!("cannot read the replicas of the StatefulSet: {}", self.api_error)
             }
             Reason::Surplus => "this host is not meant to be a member".into(),
-            Reason::CatchingUp => "waiting for this learner to catch up. No other member joins \
-                meanwhile. If this lasts, the member's own lines say why, such as a wrong certificate".into(),
+            Reason::CatchingUp => {
+                "waiting for this learner to catch up. No other member can join meanwhile. If \
+                 this persists, check the member's log for the cause, such as a wrong certificate"
+                    .into()
+            }
             Reason::NoUsableData => format!(
-                "no host that runs has a usable member. `etcdutl repair --data-dir {}` says what \
-                 can be saved here. Otherwise restore a backup into empty volumes",
+                "no running host has a usable member. `etcdutl repair --data-dir {}` reports what \
+                 can be recovered here. Otherwise restore a backup into empty volumes",
                 self.data.path().display()
             ),
             Reason::RecoverOn(host) => format!(
-                "the quorum is lost. The log of {} has the command that recovers the cluster",
+                "the quorum is lost. The log of {} shows the command that recovers the cluster",
                 names(&[*host])
             ),
             Reason::NoQuorum(hosts) if hosts.is_empty() => "waiting for a quorum".into(),
-            Reason::RemovalUnsafe => "the cluster shrinks once the members that stay are up".into(),
+            Reason::RemovalUnsafe => {
+                "the cluster will shrink once the remaining members are up".into()
+            }
             Reason::NoCluster => format!(
-                "waiting for a cluster with a quorum to join. If none comes, read the log of a \
+                "waiting for a cluster with a quorum to join. If none appears, read the log of a \
                  host that has its data, or that of {}",
                 names(&[0])
             ),
             Reason::MayHoldData(hosts) => format!(
-                "no cluster with a quorum answers, and none is founded while {} may hold data. \
-                 If this lasts, start them and read their logs",
+                "no cluster with a quorum responds, and none is bootstrapped while {} may hold \
+                 data. If this persists, start them and read their logs",
                 names(hosts)
             ),
             Reason::NoQuorum(hosts) => format!(
-                "waiting for a quorum: {} do not answer. Start them. If \
-                 their volumes are lost, start them with empty ones",
+                "waiting for a quorum: {} do not respond. Start them. If their volumes are lost, \
+                 start them with empty ones",
                 names(hosts)
             ),
             Reason::QuorumLost(hosts) => {
                 let exec =
                     self.stateful_set.as_ref().map(|set| set.exec(&self.settings.member.name));
                 format!(
-                    "the quorum is lost with the data of {}. To go on with the data of this \
-                     member, which may lack the last writes, run: {}touch {}",
+                    "the quorum is lost with the data of {}. To continue with the data of this \
+                     member, which may lack the latest writes, run: {}touch {}",
                     names(hosts),
                     exec.unwrap_or_default(),
                     self.data.recovery_request().display()

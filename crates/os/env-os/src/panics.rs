@@ -20,7 +20,7 @@ thread_local! {
 
 /// An optional part has panicked.
 #[derive(Debug, thiserror::Error)]
-#[error("internal error in the part {part}, please report it: {message}")]
+#[error("internal error in component {part}, please report it: {message}")]
 pub struct Panicked {
     part: &'static str,
     message: String,

@@ -99,7 +99,7 @@ pub fn level_named(name: &str) -> Option<LevelFilter> {
 pub fn init(settings: &Settings) -> io::Result<()> {
     let logger = Logger::open(settings)?;
     tracing::subscriber::set_global_default(logger)
-        .map_err(|_| io::Error::other("the process has a logger already"))
+        .map_err(|_| io::Error::other("the process already has a logger"))
 }
 
 /// The levels that [`set_level`] knows.

@@ -66,7 +66,7 @@ pub enum PolicyError {
     Syntax(String),
     /// A rule names a call that does not exist.
     #[error(
-        "rule {rule}: there is no call {call:?}; write a method such as Put, or etcdserverpb.KV/Put"
+        "rule {rule}: unknown call {call:?}; specify a method such as Put, or etcdserverpb.KV/Put"
     )]
     Call {
         /// Number of the rule, from 1.

@@ -51,7 +51,7 @@ pub(crate) enum CallError {
     Timeout,
     #[error("{}", .0.message())]
     Status(Box<Status>),
-    #[error("the service ended the watch")]
+    #[error("the service closed the watch")]
     WatchEnded,
     /// The service canceled a watch, with a text of its own.
     #[error("{reason}")]

@@ -26,7 +26,7 @@ enum MatchError {
     #[error(
         "PeerURLs: no match found for existing member ({id}, [{}]), last resolver error ({})",
         urls.join(" "),
-        last.as_ref().map_or("every listed member is another".to_owned(), ToString::to_string)
+        last.as_ref().map_or("no listed member matches this member".to_owned(), ToString::to_string)
     )]
     NoMatch { id: MemberId, urls: Vec<String>, last: Option<Box<UrlMismatch>> },
     #[error("two members of the cluster have the same peer URLs")]
@@ -79,7 +79,8 @@ impl<N: Resolver> Bootstrapper<'_, N> {
             warn!(
                 "local-member-id" = %me,
                 "this member has run before and its data directory is gone: its votes are lost. \
-                 Remove the member and add it again when the cluster can spare it"
+                 Remove the member and add it again when the cluster can keep its quorum without \
+                 it"
             );
         }
         Ok(Bootstrap::Join { cluster: existing.cluster, me, members: existing.members })

@@ -48,7 +48,7 @@ const FORM: &str = "application/x-www-form-urlencoded";
 /// Reason why the body of a request is refused.
 #[derive(Debug, thiserror::Error)]
 enum BodyError {
-    #[error("the body does not come")]
+    #[error("the request body was not received")]
     Timeout,
     #[error("http: request body too large")]
     TooLarge,

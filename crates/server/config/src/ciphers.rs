@@ -74,14 +74,14 @@ pub fn tls12_suites(
     let left_out = left_out.join(",");
     if suites.is_empty() && !has_tls13 {
         return Err(Invalid(format!(
-            "--{flag} names no suite that is supported, only such without forward secrecy or \
+            "--{flag} lists only unsupported cipher suites, which lack forward secrecy or \
              authenticated encryption ({left_out}); add one of {}",
             SUPPORTED.join(", ")
         )));
     }
     notices.push(Notice::warn(format!(
-        "--{flag}: left out {left_out}, which lack forward secrecy or authenticated \
-         encryption; clients use the other suites of the list"
+        "--{flag}: ignoring {left_out}, which lack forward secrecy or authenticated encryption; \
+         clients use the other suites in the list"
     )));
     Ok(suites)
 }
@@ -110,7 +110,7 @@ mod tests {
             assert!(text.contains(&format!("left out {name},")), "{text}");
             assert_eq!(read(&[name, TLS13_SUITES[0]]).map(|(suites, _)| suites), Ok(vec![]));
             let why = read(&[name]).expect_err("no suite is left").to_string();
-            assert!(why.contains("no suite that is supported"), "{why}");
+            assert!(why.contains("only unsupported cipher suites"), "{why}");
         }
         for kind in ["RSA", "ECDSA"] {
             let short = format!("TLS_ECDHE_{kind}_WITH_CHACHA20_POLY1305");

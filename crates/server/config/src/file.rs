@@ -136,7 +136,7 @@ fn value_of(kind: Kind, json: &Json) -> Result<Value, JsonError> {
         Kind::Origins => Value::parse(kind, &text(json)?)?,
         Kind::Urls => match json.as_str() {
             Some(urls) => Value::Urls(Url::parse_list(urls).map_err(ValueError::Url)?),
-            None => return Err(JsonError::Expected("URLs in one text, with commas between them")),
+            None => return Err(JsonError::Expected("a string of comma-separated URLs")),
         },
         Kind::Uint => {
             Value::Uint(whole(json).ok_or(JsonError::Expected("a whole number, 0 or more"))?)
@@ -194,10 +194,8 @@ fn boolean(json: &Json) -> Option<bool> {
 fn text(json: &Json) -> Result<String, JsonError> {
     match json {
         Json::String(text) => Ok(text.clone()),
-        Json::Number(_) | Json::Bool(_) => {
-            Err(JsonError::Expected("a text; put it between quotes"))
-        }
-        _ => Err(JsonError::Expected("a text")),
+        Json::Number(_) | Json::Bool(_) => Err(JsonError::Expected("a string; put it in quotes")),
+        _ => Err(JsonError::Expected("a string")),
     }
 }
 
@@ -205,7 +203,7 @@ fn text(json: &Json) -> Result<String, JsonError> {
 fn list(json: &Json) -> Result<Vec<String>, JsonError> {
     match json {
         Json::Array(items) => items.iter().map(text).collect(),
-        _ => Err(JsonError::Expected("a list of texts")),
+        _ => Err(JsonError::Expected("a list of strings")),
     }
 }
 

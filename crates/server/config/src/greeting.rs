@@ -12,7 +12,7 @@ pub fn greeting(config: &Config, is_new: bool) -> String {
         format!(" --endpoints={client}")
     };
     format!(
-        "etcd {spoken} (Mainstay {ours}) is running, a cluster of one member.\n\
+        "etcd {spoken} (Mainstay {ours}) is running as a single-member cluster.\n\
          \n\
          \x20 data       {data} ({made})\n\
          \x20 clients    {client}\n\
@@ -22,11 +22,11 @@ pub fn greeting(config: &Config, is_new: bool) -> String {
          \x20 etcdctl{endpoints} put greeting hello\n\
          \x20 etcdctl{endpoints} get greeting\n\
          \n\
-         Anybody on this machine may read and write. etcd --help lists the flags; any flag brings\n\
-         back the log lines. Ctrl-C stops it, and the data stays.\n",
+         Anyone on this machine can read and write. etcd --help lists the flags; pass any flag\n\
+         to see the log instead. Press Ctrl-C to stop; the data is kept.\n",
         spoken = mainstay_types::ETCD_VERSION,
         ours = env!("CARGO_PKG_VERSION"),
         data = config.data_dir.display(),
-        made = if is_new { "just made" } else { "as it was left" },
+        made = if is_new { "new" } else { "existing" },
     )
 }

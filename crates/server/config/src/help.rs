@@ -15,7 +15,7 @@ pub fn usage() -> String {
      \x20   Start an etcd server.\n\
      \n\
      \x20 etcd --version\n\
-     \x20   Show the versions.\n\
+     \x20   Show the version.\n\
      \n\
      \x20 etcd -h | --help\n\
      \x20   Show every flag.\n\
@@ -61,20 +61,20 @@ pub fn version_lines() -> String {
 /// Returns the content of `docs/flags.md`.
 pub fn flags_markdown() -> String {
     let mut out = String::from(
-        "# Flags\n\n\
-         Written by the table in `crates/server/config/src/table/rows.rs`; do not edit \
-         (`UPDATE=1 cargo test -p mainstay-config` writes it again).\n\n\
-         Every flag `--x-y` is also the variable `ETCD_X_Y`. With `--config-file` only the file \
-         counts. *no effect yet*: accepted, with a warning. *no effect*, and why: accepted, and \
-         nothing is missing.\n\n\
-         In a file, keys match without regard to case, unknown ones are passed over, durations \
-         are whole nanoseconds, a text that looks like a number needs quotes, and an empty URL \
-         leaves the default.\n",
+        "# Flags\n\nGenerated from the table in `crates/server/config/src/table/rows.rs`; do not \
+         edit (`UPDATE=1 cargo test -p mainstay-config` regenerates it).\n\nEvery flag `--x-y` \
+         can also be set with the environment variable `ETCD_X_Y`. With `--config-file`, all \
+         other flags and variables are ignored. A flag marked *no effect yet* is accepted with a \
+         warning. A flag marked *no effect* is accepted, but is not needed for the reason \
+         given.\n\nIn a configuration file, keys are case-insensitive, unknown keys are ignored, \
+         durations are whole nanoseconds, a string that looks like a number needs quotes, and an \
+         empty URL selects the default.\n",
     );
     for section in SECTIONS.iter().filter(|section| has_help(section.flags)) {
         let _ = writeln!(out, "\n## {}\n", section.title);
         out.push_str(
-            "| Flag | Type | Default | File key | Here | Meaning |\n|---|---|---|---|---|---|\n",
+            "| Flag | Type | Default | File key | Status | Description \
+             |\n|---|---|---|---|---|---|\n",
         );
         for flag in section.flags {
             let default = if flag.default.is_empty() { String::new() } else { code(flag.default) };
@@ -89,7 +89,7 @@ pub fn flags_markdown() -> String {
             );
         }
     }
-    out.push_str("\n## Feature gates\n\n| Gate | Default | Here |\n|---|---|---|\n");
+    out.push_str("\n## Feature gates\n\n| Gate | Default | Status |\n|---|---|---|\n");
     for gate in Gate::all() {
         let here = if gate.has_effect() { "works" } else { "no effect yet" };
         let _ = writeln!(out, "| `{}` | {} | {here} |", gate.name(), gate.default_on());
@@ -107,7 +107,8 @@ pub fn flags_markdown() -> String {
         .filter(|flag| flag.status == Status::Ignored)
         .map(|flag| code(flag.name))
         .collect();
-    let _ = writeln!(out, "\n## Accepted and ignored\n\nAs etcd does: {}.", ignored.join(", "));
+    let _ =
+        writeln!(out, "\n## Accepted and ignored\n\nAs in upstream etcd: {}.", ignored.join(", "));
     out
 }
 

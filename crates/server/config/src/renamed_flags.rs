@@ -152,4 +152,4 @@ pub const REMOVED: &[Removed] = &[
 
 const PROXY_OFF: &str = "off";
 const NO_V2: &str = "--enable-v2 serves the v2 API from the v3 store";
-const NO_PROXY: &str = "the v2 proxy is gone, use etcd gateway or etcd grpc-proxy";
+const NO_PROXY: &str = "the v2 proxy was removed; use etcd gateway or etcd grpc-proxy";

@@ -652,7 +652,8 @@ fn rotation(text: &str, notices: &mut Vec<Notice>) -> Result<LogRotation, Invali
     let (mut megabytes, mut days, mut backups) = (0, 0, 0);
     let (mut compress, mut local_time) = (false, false);
     for (name, value) in map.iter().filter(|(_, value)| !value.is_null()) {
-        let number = || value.as_i64().ok_or_else(|| wrong(format!("{name} is no whole number")));
+        let number =
+            || value.as_i64().ok_or_else(|| wrong(format!("{name} is not a whole number")));
         let switch =
             || value.as_bool().ok_or_else(|| wrong(format!("{name} is neither true nor false")));
         match name.to_ascii_lowercase().as_str() {
@@ -666,8 +667,8 @@ fn rotation(text: &str, notices: &mut Vec<Notice>) -> Result<LogRotation, Invali
     }
     if megabytes < 0 {
         notices.push(Notice::warn(format!(
-            "a maxsize of {megabytes} in --log-rotation-config-json is no size: the log file is \
-             never put aside (etcd would log nothing at all)"
+            "a maxsize of {megabytes} in --log-rotation-config-json is not a valid size: the log \
+             file is never rotated (upstream etcd would log nothing at all)"
         )));
     }
     // In both fields, negative values mean no limit, like 0.

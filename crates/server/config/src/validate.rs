@@ -219,7 +219,7 @@ fn tls(config: &Config, source: &Source, notices: &mut Vec<Notice>) -> Result<()
     let no_suite = config.cipher_suites.as_ref().is_some_and(Vec::is_empty);
     if no_suite && config.tls_max_version == Some(TlsVersion::Tls12) {
         return wrong(
-            "--cipher-suites names no suite of TLS1.2, and --tls-max-version allows no other version",
+            "--cipher-suites lists no TLS1.2 suite, and --tls-max-version allows no other version",
         );
     }
     let (cns, hostnames) = (&config.peer_tls.allowed_cns, &config.peer_tls.allowed_hostnames);
@@ -270,17 +270,17 @@ fn own_certificates(config: &Config) -> Result<(), Invalid> {
             || !files.allowed_hostnames.is_empty();
         if files.auto && checks {
             return wrong(format!(
-                "--{side}auto-tls makes a self-signed certificate and requests none from \
+                "--{side}auto-tls generates a self-signed certificate and requests none from \
                  callers, so the flag cannot be combined with flags that check the certificates \
-                 of callers (--{side}trusted-ca-file and others); etcd would ignore them"
+                 of callers (--{side}trusted-ca-file and others); upstream etcd would ignore them"
             ));
         }
     }
     let clients = &config.client_tls;
     if !clients.allowed_hostnames.is_empty() && !clients.requires_caller_cert() {
         return wrong(
-            "--client-cert-allowed-hostname needs --trusted-ca-file: without it clients are \
-             asked for no certificate, and etcd would accept every client",
+            "--client-cert-allowed-hostname needs --trusted-ca-file: without it clients are not \
+             asked for a certificate, and upstream etcd would accept every client",
         );
     }
     let makes_own = config.client_tls.auto || config.peer_tls.auto;

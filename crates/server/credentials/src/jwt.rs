@@ -281,11 +281,11 @@ impl Jwt {
                 self.keys.store(Arc::new(Keys { current: Arc::new(key), former }));
                 remembered.clear();
                 drop(remembered);
-                tracing::info!("the keys of tokens have changed");
+                tracing::info!("reloaded the token keys");
             }
             Some(Err(error)) => {
                 let detail = error.detail().unwrap_or_default();
-                tracing::warn!(%error, detail, "the keys of tokens have changed and cannot be used; the previous keys are kept");
+                tracing::warn!(%error, detail, "the token keys have changed and cannot be used; the previous keys are kept");
             }
             None => {}
         }

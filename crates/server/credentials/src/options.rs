@@ -85,10 +85,12 @@ impl TokenKind {
         for part in parts {
             let pair = part.split_once('=').filter(|(_, value)| !value.contains('='));
             let Some((name, value)) = pair else {
-                return Err(wrong(format!("invalid token option: {part:?} is no NAME=VALUE")));
+                return Err(wrong(format!(
+                    "invalid token option: {part:?} is not of the form NAME=VALUE"
+                )));
             };
             if options.iter().any(|(other, _)| *other == name) {
-                return Err(wrong(format!("invalid token option: {name:?} comes twice")));
+                return Err(wrong(format!("invalid token option: {name:?} is set twice")));
             }
             options.push((name, value));
         }
@@ -127,7 +129,7 @@ impl JwtOptions {
                     .ok_or_else(|| wrong(format!("time: invalid duration {text:?}")))?;
                 // etcd accepts such values, but its tokens are then never valid.
                 let nanos = u64::try_from(nanos).ok().filter(|nanos| *nanos > 0);
-                Duration::from_nanos(nanos.ok_or_else(|| wrong("ttl must be more than nothing"))?)
+                Duration::from_nanos(nanos.ok_or_else(|| wrong("ttl must be positive"))?)
             }
         };
         let name = option("sign-method").unwrap_or_default();

@@ -310,7 +310,7 @@ impl Applier {
                 tracing::info!("updated-remote-peer-id" = %id, "updated member");
             }
             Err(error) => {
-                tracing::warn!(%error, "refused a configuration change");
+                tracing::warn!(%error, "rejected a configuration change");
                 return;
             }
         }
@@ -397,7 +397,7 @@ impl Applier {
         self.applied = self.machine.applied();
         if self.applied.0 != snapshot.index {
             let reason = format!(
-                "the leader's snapshot says index {}, and the db that came with it {}",
+                "the leader's snapshot has index {}, but its database has index {}",
                 snapshot.index, self.applied.0
             );
             shared.stop.fail(reason);

@@ -21,15 +21,15 @@ mainstay_metrics::declare! {
     pub struct ArchiveStats {
         /// 1 on the member that writes the archive.
         active: Gauge = "mainstay_archive_active",
-        /// 1 while another history is written to the same URL.
+        /// 1 while another cluster writes to the same URL.
         conflict: Gauge = "mainstay_archive_conflict",
         /// Number of the timeline with this member's history; 0 while there is none.
         timeline: Gauge = "mainstay_archive_timeline",
-        /// Attempts to write the archive or to keep it in order that have failed.
+        /// Total number of failed attempts to write or maintain the archive.
         errors: Counter = "mainstay_archive_errors_total",
-        /// When the newest base was stored, since 1970; 0 without one.
+        /// Unix time at which the newest base was stored; 0 if there is none.
         base: Gauge = "mainstay_archive_base_timestamp_seconds",
-        /// When `etcdctl archive verify` last succeeded, since 1970; 0 if it never has, or has failed since.
+        /// Unix time of the last successful `etcdctl archive verify`; 0 if none, or if one failed since.
         verified: Gauge = "mainstay_archive_verified_timestamp_seconds",
     }
     others {}
@@ -131,7 +131,7 @@ impl ArchiveLink {
             Duration::from_millis(if written == listed { complete_until.min(max) } else { 0 });
         table.gauge(
             "mainstay_archive_restorable_timestamp_seconds",
-            "Time up to which all acknowledged writes are known to be restorable, since 1970; 0 if none.",
+            "Unix time up to which all acknowledged writes are known to be restorable; 0 if none.",
             until.as_secs_f64(),
         );
         table.gauge(

@@ -291,7 +291,7 @@ impl Consensus {
                 self.stop_for_lost_entries(from, commit, last);
             }
             Effect::Ignored { from, error } => {
-                tracing::warn!("remote-peer-id" = %from, %error, "ignored a message that makes no sense");
+                tracing::warn!("remote-peer-id" = %from, %error, "ignored an invalid message");
             }
             Effect::Apply(entries) => self.apply(entries),
             Effect::ReadReady { ctx, index } => self.read_confirmed(ctx, index),

@@ -95,19 +95,19 @@ mainstay_metrics::declare! {
         read_indexes_failed: Counter = "etcd_server_read_indexes_failed_total",
         /// Heartbeats that a leader sent late.
         heartbeat_failures: Counter = "etcd_server_heartbeat_send_failures_total",
-        /// Pages of the db that were found to be damaged, each counted once.
+        /// Total number of distinct database pages found to be damaged.
         damaged_pages: Counter = "mainstay_db_damaged_pages_total",
-        /// Pages of the db that were compared with their checksums without being asked for.
+        /// Total number of database pages verified against their checksums in the background.
         scrubbed_pages: Counter = "mainstay_db_scrubbed_pages_total",
         /// Bytes of the log entries that this member has not applied yet.
         unapplied_bytes: Gauge = "mainstay_raft_unapplied_bytes",
-        /// Passes over all pages of the db.
+        /// Total number of scrubs of the whole database.
         scrub_passes: Counter = "mainstay_db_scrubs_total",
-        /// When the last pass over all pages of the db ended, since 1970; 0 before the first.
+        /// Unix time at which the last scrub of the database finished; 0 before the first.
         scrub_ended: Gauge = "mainstay_db_scrub_last_end_seconds",
-        /// Dbs that a start has fetched from another member, for one that was damaged or behind.
+        /// Total number of damaged or outdated databases replaced from another member at startup.
         refetched_dbs: Counter = "mainstay_databases_refetched_total",
-        /// Logs that a start has begun anew, because part of them was damaged.
+        /// Total number of times a damaged log was restarted at startup.
         restarted_logs: Counter = "mainstay_logs_restarted_total",
         /// Keys put.
         puts: Counter = "etcd_mvcc_put_total",

@@ -4,13 +4,13 @@
 //! counts into the past once a second. Nothing here is replicated, and no decision of raft or apply
 //! reads it.
 
+mod events;
 mod keys;
 mod leases;
 mod past;
 mod period;
 mod settings;
 mod tally;
-mod timeline;
 mod trace;
 mod traffic;
 
@@ -122,14 +122,14 @@ impl Insight {
         (0..INSIGHT_STRIPES).find_map(|n| self.stripes[(shard + n) % INSIGHT_STRIPES].try_lock())
     }
 
-    /// Puts a line of the log on the timeline, if it belongs there. `fields` is JSON without braces.
+    /// Records a line of the log as an event, if it is one. `fields` is JSON without braces.
     pub fn add_log_line(&self, message: &str, fields: &str) {
-        if let Some(kind) = timeline::kind_of(message) {
-            self.add_event(kind, message, &timeline::detail(fields));
+        if let Some(kind) = events::kind_of(message) {
+            self.add_event(kind, message, &events::detail(fields));
         }
     }
 
-    /// Puts an event on the timeline.
+    /// Records an event.
     pub fn add_event(&self, kind: &str, text: &str, detail: &str) {
         let [kind, text, detail] = [kind, text, detail]
             .map(|it| it[..it.floor_char_boundary(INSIGHT_NAME_BYTES_MAX)].to_owned());

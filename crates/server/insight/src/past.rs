@@ -122,7 +122,7 @@ impl Past {
     }
 
     fn add_event(&mut self, event: pb::Event) {
-        self.has_incident |= crate::timeline::is_incident(&event.kind);
+        self.has_incident |= crate::events::is_incident(&event.kind);
         let mut recent =
             self.events.iter_mut().rev().take_while(|it| event.time - it.time < REPEAT_MILLIS);
         // Which peer is lost matters, and the duration of a sync does not.

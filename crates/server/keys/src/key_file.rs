@@ -29,7 +29,7 @@ pub enum KeyError {
     )]
     Secret(PathBuf, String),
     /// A KMS plugin does not answer, or refuses.
-    #[error("the KMS plugin {name:?} at {endpoint} fails: {why}")]
+    #[error("the KMS plugin {name:?} at {endpoint} failed: {why}")]
     Plugin {
         /// Its name in the key file.
         name: String,
@@ -39,7 +39,7 @@ pub enum KeyError {
         why: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The file was encrypted with other keys, which have these names.
-    #[error("no key of the key file opens it; it needs {}", .0.join(" or "))]
+    #[error("no key in the key file can decrypt it; it needs {}", .0.join(" or "))]
     NoKey(Vec<String>),
 }
 

@@ -100,7 +100,7 @@ impl Plugin {
             });
             match renewed {
                 Ok(new) => new.into_iter().for_each(|new| *current = new),
-                Err(error) => tracing::warn!(%error, "the former data key stays in use"),
+                Err(error) => tracing::warn!(%error, "the previous data key stays in use"),
             }
         }
         Ok((current.request.encode_to_vec(), current.key.clone()))
@@ -116,7 +116,9 @@ impl Plugin {
         // A key that may only encrypt would be noticed at the restore.
         let again: DecryptResponse = self.call("Decrypt", request.clone())?;
         let key = Key::new(&plaintext).filter(|_| again.plaintext == plaintext);
-        let key = key.ok_or_else(|| self.error("it decrypts a key to other bytes".into()))?;
+        let key = key.ok_or_else(|| {
+            self.error("it returned different bytes when decrypting a key".into())
+        })?;
         Ok(Current { request, key, checked: Instant::now() })
     }
 

@@ -71,7 +71,7 @@ impl Keys {
                 match file.reload(|| Providers::read(path)) {
                     None => {}
                     Some(Ok(new)) => *providers = Arc::new(new),
-                    Some(Err(error)) => tracing::warn!(%error, "the former keys stay in use"),
+                    Some(Err(error)) => tracing::warn!(%error, "the previous keys stay in use"),
                 }
                 Ok(Arc::clone(providers))
             }
@@ -142,13 +142,13 @@ impl Cipher for Keys {
         let (is_plain, whole) = (!start.starts_with(MAGIC), Cursor::new(start).chain(from));
         match (is_plain, &self.path) {
             (true, _) if providers.reads_plain => return Ok(Box::new(whole)),
-            (true, _) if is_short => return Err(invalid("it is cut off")),
+            (true, _) if is_short => return Err(invalid("it is truncated")),
             // Otherwise a writer of the store could replace encrypted objects by its own.
             (true, _) => {
                 return Err(locked("it is not encrypted, and the key file lacks `identity`"));
             }
             (false, None) => return Err(locked("it is encrypted, and no key file is given")),
-            (false, Some(_)) if !has_header => return Err(invalid("its header has no end")),
+            (false, Some(_)) if !has_header => return Err(invalid("its header is incomplete")),
             (false, Some(_)) => {}
         }
         let unwrapper = Unwrapper::new(&providers);

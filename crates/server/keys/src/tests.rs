@@ -36,7 +36,10 @@ fn any_listed_key_opens_a_file_and_no_other() {
         assert_eq!(decrypt(&keys(&[one]).0, &stored).unwrap(), b"opensesame");
     }
     let refused = decrypt(&keys(&[B]).0, &encrypt(&keys(&[A]).0, b"x").unwrap()).unwrap_err();
-    assert_eq!(refused.to_string(), r#"no key of the key file opens it; it needs aesgcm "a""#);
+    assert_eq!(
+        refused.to_string(),
+        r#"no key in the key file can decrypt it; it needs aesgcm "a""#
+    );
     assert!(decrypt(&Keys::new(None), &stored).is_err());
 }
 

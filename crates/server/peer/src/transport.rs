@@ -234,7 +234,7 @@ impl Transport for PeerTransport {
             let _ = sender.send(answers);
         };
         self.shared.thread.spawn_local(Box::new(|| Box::pin(asking)));
-        let ended = |id| (id, Err(FetchError::NotYet("the transport has ended".to_owned())));
+        let ended = |id| (id, Err(FetchError::NotYet("the transport has stopped".to_owned())));
         answers
             .blocking_recv()
             .unwrap_or_else(|_| ask.others.iter().map(|(id, _)| ended(*id)).collect())

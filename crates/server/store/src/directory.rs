@@ -108,17 +108,17 @@ impl Store for Directory {
         let place = if self.root.canonicalize()?.starts_with(data_dir.canonicalize()?) {
             "in the data directory, and is removed with it"
         } else if is_in_memory(&self.root)? && !is_in_memory(data_dir)? {
-            "in memory, and is lost at a reboot"
+            "in memory, and is lost on reboot"
         } else if kind(&self.root)? == OVERLAY
             && is_same_disk(&self.root, Path::new("/"))?
             && !is_same_disk(&self.root, data_dir)?
         {
-            "in no volume, and is lost with the container"
+            "outside any volume, and is lost with the container"
         } else {
             return Ok(());
         };
         let root = self.root.display();
-        Err(io::Error::other(format!("the archive {root} lies {place}: put it on another disk")))
+        Err(io::Error::other(format!("the archive {root} is {place}: put it on another disk")))
     }
 }
 
@@ -154,8 +154,8 @@ impl Directory {
         if is_noted && !is_present {
             let root = self.root.display();
             return Err(io::Error::other(format!(
-                "the archive in {root} has vanished: mount its disk or volume again. To begin a new \
-                 archive there, create the empty file {root}/{PROBE}"
+                "the archive in {root} has disappeared: mount its disk or volume again. To begin \
+                 a new archive there, create the empty file {root}/{PROBE}"
             )));
         }
         if is_present && !is_noted {
@@ -176,7 +176,7 @@ impl Directory {
         let [free, total] =
             [disk.f_bavail, disk.f_blocks].map(|it| it.saturating_mul(disk.f_frsize));
         if free < FREE_BYTES_MIN.min(total / 10) && is_same_disk(&self.root, data_dir)? {
-            let why = "the archive shares the member's disk, which is nearly full: make room";
+            let why = "the archive shares the member's disk, which is nearly full: free up space";
             return Err(io::Error::new(ErrorKind::StorageFull, why));
         }
         Ok(())

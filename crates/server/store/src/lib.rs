@@ -17,11 +17,15 @@ pub use directory::MemberFiles;
 pub enum UrlError {
     /// The scheme is unknown, or bucket or path are missing.
     #[error(
-        "an archive is file:///DIRECTORY, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH"
+        "an archive URL must be file:///DIRECTORY, s3://BUCKET/PATH, gs://BUCKET/PATH or \
+         az://CONTAINER/PATH"
     )]
     Form,
     /// The URL may have credentials, and flags are logged.
-    #[error("the URL of an archive has no user and no query: put settings into --archive-config")]
+    #[error(
+        "the URL of an archive must not contain a user or a query: put settings into \
+         --archive-config"
+    )]
     Credentials,
 }
 

@@ -112,7 +112,7 @@ impl Remote {
             match changed {
                 Ok(new) => current.connection = new,
                 Err(error) => {
-                    tracing::warn!(%error, "the former settings of the archive stay in use")
+                    tracing::warn!(%error, "the previous archive settings stay in use")
                 }
             }
         }
@@ -142,7 +142,7 @@ impl Remote {
                         (Ok(name), _) => builder = builder.with_config(name, setting.value),
                         (Err(_), None) => {}
                         (Err(_), Some(line)) => {
-                            return Err(io::Error::other(format!("{line} is no setting of this store")));
+                            return Err(io::Error::other(format!("{line} is not a valid setting for this store")));
                         }
                     }
                 }

@@ -107,7 +107,7 @@ pub enum EntryFault {
     ClusterVersion(String),
     /// The cluster version in the entry is above the version of this member.
     #[error(
-        "invalid downgrade: the cluster version becomes {cluster} and this member speaks {ours}"
+        "invalid downgrade: the cluster version becomes {cluster} and this member supports {ours}"
     )]
     InvalidDowngrade {
         /// The cluster version in the entry.

@@ -49,13 +49,15 @@ pub enum CheckpointError {
     #[error("it is damaged before offset {0}")]
     Damaged(u64),
     /// The db does not have the lineage of the checkpoint.
-    #[error("another etcd has written to the db, the db was replaced, or the power was cut")]
+    #[error(
+        "another etcd has written to the database, the database was replaced, or power was lost"
+    )]
     OtherLineage,
     /// The db does not have all changes of the checkpoint.
-    #[error("it is newer than the db")]
+    #[error("it is newer than the database")]
     Ahead,
     /// A compaction may have deleted rows that the checkpoint does not know.
-    #[error("a compaction has passed its revision")]
+    #[error("its revision has been compacted")]
     Compacted,
     /// The db cannot be loaded.
     #[error(transparent)]

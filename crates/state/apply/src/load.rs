@@ -41,7 +41,7 @@ pub enum LoadError {
         why: String,
     },
     /// A newer etcd wrote the data.
-    #[error("invalid downgrade: the {what} is {found}, above the {ours} that this member speaks")]
+    #[error("invalid downgrade: the {what} is {found}, above the {ours} that this member supports")]
     TooNew {
         /// The name of the version, such as "cluster version".
         what: &'static str,

@@ -210,10 +210,13 @@ impl Archive {
         let (mut plain, expected) = (decrypt(&*self.cipher, name, from)?, label(timeline_id, name));
         let mut found = vec![0; expected.len()];
         plain.read_exact(&mut found).map_err(|error| {
-            ArchiveError::damaged(name, format!("its head is unreadable: {error}"))
+            ArchiveError::damaged(name, format!("its header is unreadable: {error}"))
         })?;
         if found != expected {
-            return Err(ArchiveError::damaged(name, "it has another name or timeline in its head"));
+            return Err(ArchiveError::damaged(
+                name,
+                "it has another name or timeline in its header",
+            ));
         }
         decompress(plain).map_err(damaged)
     }
@@ -235,10 +238,10 @@ pub fn decode_log_object(
         .and_then(|it| read_bounded(it, bytes_max))
         .map_err(|e| damaged(&e))?;
     let plain = plain.ok_or_else(|| damaged(&"it unpacks to too many bytes"))?;
-    check_counts(plain.clone()).ok_or_else(|| damaged(&"it is no log object"))?;
+    check_counts(plain.clone()).ok_or_else(|| damaged(&"it is not a log object"))?;
     let object = LogObject::decode(plain).map_err(|error| damaged(&error))?;
     if object.format != FORMAT {
-        return Err(damaged(&format!("it has format {}: update this program", object.format)));
+        return Err(damaged(&format!("it has format {}: upgrade this binary", object.format)));
     }
     if object.name != name {
         return Err(damaged(&format!("it was written as {:?}", object.name)));

@@ -415,7 +415,12 @@ impl Archiver {
             Err(error) if error.is_taken() => return Ok(()),
             created => created?,
         }
-        tracing::info!(timeline, index = applied.index, ?cause, "began a timeline of the archive");
+        tracing::info!(
+            timeline,
+            index = applied.index,
+            ?cause,
+            "started a new timeline in the archive"
+        );
         self.move_to(self.position_behind(&object, timeline, 0));
         self.is_behind = false;
         self.reread_later();

@@ -301,12 +301,12 @@ impl Keeper {
             self.merged_end = Some((next, object.end));
             match expected.is_none_or(|(_, mark)| mark == object.start) {
                 true => Ok(()),
-                false => Err(ArchiveError::damaged(&name, "it does not continue the one before")),
+                false => Err(ArchiveError::damaged(&name, "it does not continue the previous one")),
             }
         });
         // Objects with a retired key are merged unread.
         if let Some(error) = checked.err().filter(ArchiveError::is_damage) {
-            tracing::warn!(%error, "the archive has a damaged object, and gets a new base");
+            tracing::warn!(%error, "the archive has a damaged object; a new base will be uploaded");
             let failure = Failure { time: self.clock.wall().as_millis() as u64, trusted: None };
             match self.archive.create(&failure.in_timeline(timeline), Bytes::new()) {
                 Err(error) if !error.is_taken() => return Err(error),

@@ -253,7 +253,7 @@ impl LogReader {
             _ => self.kept.insert((name.clone(), self.archive.download(&name)?)).1.clone(),
         };
         let stored = part(merged, serial - run.first);
-        Ok((stored.ok_or_else(|| ArchiveError::damaged(&name, "it is cut off"))?, name))
+        Ok((stored.ok_or_else(|| ArchiveError::damaged(&name, "it is truncated"))?, name))
     }
 
     /// Returns whether a merged object has the same bytes as the log object itself.

@@ -75,17 +75,17 @@ impl fmt::Display for Target {
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
     /// No timeline has the target. The texts describe all timelines.
-    #[error("the archive does not have {0}: {what}{hint}", what = join(.1), hint = hint(*.0))]
+    #[error("the archive does not contain {0}: {what}{hint}", what = join(.1), hint = hint(*.0))]
     NotCovered(Target, Vec<String>),
     /// Several timelines have the target. The texts describe them.
-    #[error("several histories have {0}; choose one with --timeline: {what}", what = join(.1))]
+    #[error("several timelines contain {0}; choose one with --timeline: {what}", what = join(.1))]
     Ambiguous(Target, Vec<String>),
     /// The newest timeline is not the one that was written last. The texts describe both.
     #[error("two histories were written at the same time: {}", join(.0))]
     Forked(Vec<String>),
     /// A log object is missing or damaged.
     #[error(
-        "{error}; this timeline works up to {} (revision {}){}",
+        "{error}; this timeline can be restored up to {} (revision {}){}",
         format_time(reached.time),
         reached.revision,
         resumes.map(|it| format!(", and again {}", from(it))).unwrap_or_default()
@@ -99,7 +99,7 @@ pub enum ReplayError {
         resumes: Option<BaseName>,
     },
     /// No base before the target can be used.
-    #[error("{error}; no base before it helps{}", resumes.map(|it| format!(", but this timeline works {}", from(it))).unwrap_or_default())]
+    #[error("{error}; no earlier base is usable{}", resumes.map(|it| format!(", but this timeline can be restored {}", from(it))).unwrap_or_default())]
     NoBase {
         /// The newest such base, and its fault.
         error: Box<ArchiveError>,
@@ -109,9 +109,9 @@ pub enum ReplayError {
     /// The replay of a base does not give the next base.
     #[error(
         "{0} differs in its {1} from the replay of the entries before it: a member has diverged, \
-         or another version applies entries differently. Restores pass over this base and later \
-         ones. Compare the members with etcdctl endpoint hashkv --cluster, and replace one that \
-         differs. If all are right, run archive verify --accept"
+         or another version applies entries differently. Restores skip this base and later ones. \
+         Compare the members with etcdctl endpoint hashkv --cluster, and replace one that \
+         differs. If all are correct, run archive verify --accept"
     )]
     Differs(String, &'static str),
     /// The store or a local file fails, or no base can be used.
@@ -447,8 +447,11 @@ impl Replay {
             events.iter().for_each(|event| visit(next.time, event));
             let revision = events.first().map_or(self.reached.revision, |it| it.revision.main);
             if next.index == index && next.revision != revision {
-                let why =
-                    format!("entry {index} made revision {}, and now {revision}", next.revision);
+                let why = format!(
+                    "entry {index} originally produced revision {}, but now produces \
+                         {revision}",
+                    next.revision
+                );
                 return Err(self.broken(damaged(why)));
             }
             self.reached = Checkpoint { index, revision, time: next.time, ..self.reached };
@@ -570,7 +573,7 @@ fn load(
     let machine = Machine::open(Arc::clone(disk), path, file, options.into());
     let machine = machine.map_err(|error| ArchiveError::damaged(name, error))?;
     if machine.applied().0.0 != base.index || machine.view().revision() > base.revision {
-        return Err(ArchiveError::damaged(name, "its db has another index or revision"));
+        return Err(ArchiveError::damaged(name, "its database has a different index or revision"));
     }
     Ok(machine)
 }

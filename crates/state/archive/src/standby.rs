@@ -65,7 +65,7 @@ impl Standby {
             has_conflict: false,
         };
         if let Err(error) = standby.resume() {
-            tracing::warn!(%error, "the standby loads a base anew");
+            tracing::warn!(%error, "the standby is reloading a base");
         }
         standby
     }

@@ -19,7 +19,7 @@ pub struct Listed {
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// An object with this name exists.
-    #[error("the object exists already")]
+    #[error("the object already exists")]
     Exists,
     /// No object has this name.
     #[error("the object is missing")]

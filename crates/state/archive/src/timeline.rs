@@ -85,7 +85,7 @@ impl Timeline {
         };
         let [from, to] = [base.time, end.time].map(crate::format_time);
         let (first, last) = (base.revision, end.revision);
-        format!("timeline {number} has {from} to {to}, revisions {first} to {last}")
+        format!("timeline {number} covers {from} to {to}, revisions {first} to {last}")
     }
 }
 

@@ -42,10 +42,10 @@ pub enum BackupError {
     #[error("wal-dir {:?} exists", .0.display().to_string())]
     WalDirExists(PathBuf),
     /// The data directory would lie inside the directory of the log.
-    #[error("wal-dir {:?} must not hold the data-dir", .0.display().to_string())]
+    #[error("wal-dir {:?} must not contain the data-dir", .0.display().to_string())]
     WalDirHolds(PathBuf),
     /// Another restore into the same directory is under way.
-    #[error("another restore is building in {}; wait for it, or stop it", .0.display())]
+    #[error("another restore is in progress in {}; wait for it, or stop it", .0.display())]
     Busy(PathBuf),
     /// The file is not a bolt file.
     #[error("{0}")]
@@ -67,10 +67,10 @@ pub enum BackupError {
         why: String,
     },
     /// The file is a bolt file, but not etcd's.
-    #[error("the file has no bucket {0:?}, so the file is not a snapshot of etcd")]
+    #[error("the file has no bucket {0:?}, so the file is not a snapshot from etcd")]
     NotEtcd(String),
     /// The revision cannot be raised so far.
-    #[error("revision {latest} cannot be raised by {by}: no store can count on from there")]
+    #[error("revision {latest} cannot be raised by {by}: the result would be too large")]
     Bump {
         /// The newest revision of the snapshot.
         latest: i64,

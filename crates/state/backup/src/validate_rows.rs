@@ -17,9 +17,9 @@ use crate::error::BackupError;
 enum RowError {
     #[error("the revision does not follow {0:?}")]
     OutOfOrder(Revision),
-    #[error("no store can have counted so far")]
+    #[error("the revision is impossibly high")]
     RevisionTooHigh,
-    #[error("the value is no key-value")]
+    #[error("the value is not a key-value")]
     NoKeyValue,
     #[error("the key-value has no key")]
     NoKey,
@@ -286,7 +286,7 @@ mod tests {
         assert!(validate(&[(at(5, 0), false, &put), (at(5, 0), true, &put)]).is_err(), "twice");
         assert!(validate(&[(at(4, 0), false, &put)]).is_err(), "of another revision");
         assert!(validate(&[(at(5, 1), false, b"")]).is_err(), "empty");
-        assert!(validate(&[(at(5, 0), false, b"\xff")]).is_err(), "no key-value");
+        assert!(validate(&[(at(5, 0), false, b"\xff")]).is_err(), "not a key-value");
         let wrong = [
             KeyValueRef { key: b"", ..kv() },
             KeyValueRef { create_revision: 6, ..kv() },

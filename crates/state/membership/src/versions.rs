@@ -97,7 +97,7 @@ pub struct MemberVersion {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UpgradeBlocker {
     /// A downgrade is in progress.
-    #[error("a downgrade to {0} is under way")]
+    #[error("a downgrade to {0} is in progress")]
     Downgrade(String),
     /// A member does not answer, so its version is unknown.
     #[error("member {} does not answer", shown(.0, .1))]

@@ -15,7 +15,7 @@ pub enum MvccError {
     #[error(transparent)]
     Backend(#[from] BackendError),
     /// The row of a revision in the index is missing or unreadable.
-    #[error("the row of revision {revision} is {what}: the db is damaged")]
+    #[error("the row of revision {revision} is {what}: the database is damaged")]
     Row {
         /// The revision.
         revision: mainstay_types::Revision,

@@ -40,7 +40,7 @@ pub enum BackendError {
         why: String,
     },
     /// Another file replaced the db and could not be opened.
-    #[error("{}: a defragmented file took its place and could not be opened", path.display())]
+    #[error("{}: a defragmented file replaced it and could not be opened", path.display())]
     ReplaceFailed {
         /// The file.
         path: PathBuf,

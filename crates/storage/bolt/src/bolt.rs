@@ -278,7 +278,7 @@ impl Bolt {
         if let Some(Err(source)) = self.checksum_file.as_mut().map(ChecksumFile::remove_outdated) {
             return Err(self
                 .pager
-                .disk_error("remove page sums that are not of this file", source));
+                .disk_error("remove page sums that do not belong to this file", source));
         }
         // Before any page is written, so that the table has the pages of one state.
         self.refresh_checksum_file();

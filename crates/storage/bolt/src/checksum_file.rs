@@ -234,7 +234,7 @@ pub(crate) fn load_checksums(
     Ok(match read(at, page_size, meta.high_water, identity) {
         None => LoadedChecksums { state: ChecksumState::Missing, ..LoadedChecksums::default() },
         Some(Ok(MatchingFile { sums, .. })) if meta.sequence == 0 => {
-            let why = "another program has made the db".to_owned();
+            let why = "another program created the database".to_owned();
             let state = ChecksumState::Discarded { why, differ: 0 };
             LoadedChecksums { mismatched: Some(sums), state, ..LoadedChecksums::default() }
         }
@@ -388,7 +388,7 @@ fn replay(
     let why = match last {
         None => "the first record is damaged".to_owned(),
         Some(last) => format!(
-            "the file ends at transaction {last}{}, the db is at {txid}",
+            "the file ends at transaction {last}{}, the database is at {txid}",
             if rest.is_empty() { "" } else { " (the rest is damaged)" }
         ),
     };

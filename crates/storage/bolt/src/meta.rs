@@ -101,13 +101,15 @@ impl Meta {
         }
         if self.high_water < 2 || self.high_water.checked_mul(size).is_none_or(|n| n > file_len) {
             let pages = self.high_water;
-            return Err(damaged(format!("{pages} pages of {size} bytes, {file_len} bytes there")));
+            return Err(damaged(format!(
+                "{pages} pages of {size} bytes, {file_len} bytes in the file"
+            )));
         }
         if self.root < 2 || self.root >= self.high_water {
             return Err(damaged(format!("root page {} of {}", self.root, self.high_water)));
         }
         if self.txid > TXID_MAX {
-            return Err(damaged(format!("transaction {}, which no file gets to", self.txid)));
+            return Err(damaged(format!("transaction {}, which is impossibly high", self.txid)));
         }
         let freelist = self.freelist;
         if freelist != NO_FREELIST && !(2..self.high_water).contains(&freelist) {

@@ -109,7 +109,7 @@ pub(crate) enum PageError {
     EmptyBranch,
     #[error("{count} elements do not fit {bytes} bytes")]
     Count { count: usize, bytes: usize },
-    #[error("element {i} lies at {start}..{end}, outside of the page")]
+    #[error("element {i} is at {start}..{end}, outside of the page")]
     Outside { i: usize, start: u64, end: u64 },
     #[error("element {0} has an empty key")]
     EmptyKey(usize),

@@ -12,9 +12,9 @@ pub enum WalError {
     /// Synced bytes have changed. The file was left as it is, because cutting it could lose
     /// acknowledged entries.
     #[error(
-        "{} is damaged at offset {offset}: expected {expected}, found {found}; the disk or a \
-         program that changed the file is at fault; nothing was changed: replace this member from \
-         its peers, or restore a backup",
+        "{} is damaged at offset {offset}: expected {expected}, found {found}; the disk is faulty \
+         or another program changed the file; nothing was changed: replace this member from its \
+         peers, or restore a backup",
         file.display()
     )]
     Corrupt {
@@ -66,9 +66,9 @@ pub enum WalError {
     },
     /// A leader's snapshot has replaced the log's entries, and the requested snapshot is older.
     #[error(
-        "{}: a leader's snapshot at index {index} of term {term} replaced the entries of the \
-         log, and its .snap file is missing or damaged: bring the file back, or remove this \
-         member from the cluster and add it again",
+        "{}: a leader's snapshot at index {index} of term {term} replaced the entries of the log, \
+         and its .snap file is missing or damaged: restore the file, or remove this member from \
+         the cluster and add it again",
         dir.display()
     )]
     Replaced {
@@ -81,8 +81,8 @@ pub enum WalError {
     },
     /// A valid record has a kind or field that this version does not know.
     #[error(
-        "{} holds {what} at offset {offset}, which this version does not know; \
-         a newer version wrote it: start that version",
+        "{} contains {what} at offset {offset}, which this version does not know; a newer version \
+         wrote it: run that version",
         file.display()
     )]
     Newer {
@@ -94,19 +94,19 @@ pub enum WalError {
         what: String,
     },
     /// Another process has the log open.
-    #[error("{} is locked: another process, perhaps another etcd, is using it; stop that one", file.display())]
+    #[error("{} is locked: another process, perhaps another etcd, is using it; stop that process", file.display())]
     Locked {
         /// The locked segment.
         file: PathBuf,
     },
     /// The directory already contains a log.
-    #[error("{} holds a log already; nothing was changed", dir.display())]
+    #[error("{} already contains a log; nothing was changed", dir.display())]
     Exists {
         /// The directory.
         dir: PathBuf,
     },
     /// The caller passed an invalid record. Nothing was written.
-    #[error("not written to the log: {0}; this is a bug of the caller")]
+    #[error("not written to the log: {0}; this is a bug in the caller")]
     Invalid(String),
     /// A call to the disk failed.
     #[error("cannot {doing} {}: {source}; check the disk", path.display())]
@@ -120,8 +120,8 @@ pub enum WalError {
     },
     /// An earlier write or sync failed, so the content of the disk is unknown.
     #[error(
-        "the log stopped at an earlier failure and takes no more records; \
-         restart the member, which reads back what the disk holds"
+        "the log stopped after an earlier failure and accepts no more records; restart the \
+         member, which reads back what the disk holds"
     )]
     Stopped,
 }

@@ -323,7 +323,7 @@ impl Collector {
             return Err(WalError::Replaced { dir: dir.to_owned(), index, term });
         }
         let Some(metadata) = self.metadata else {
-            let what = "the log does not say whose it is".to_owned();
+            let what = "the log does not identify its member".to_owned();
             return Err(WalError::Missing { dir: dir.to_owned(), what });
         };
         Ok(Replay {

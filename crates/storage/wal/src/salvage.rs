@@ -231,7 +231,7 @@ fn all_segments(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(Vec<Segment>, Intac
 }
 
 fn missing_owner_error(dir: &Path) -> WalError {
-    let what = "the log does not say whose it is".to_owned();
+    let what = "the log does not identify its member".to_owned();
     WalError::Missing { dir: dir.to_owned(), what }
 }
 

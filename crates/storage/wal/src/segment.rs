@@ -282,7 +282,7 @@ impl RecordPosition<'_> {
     fn decode_error(&self, why: DecodeError) -> WalError {
         match why {
             DecodeError::Invalid { expected, found } => self.corrupt(
-                &format!("{expected} in a record whose crc fits"),
+                &format!("{expected} in a record whose crc matches"),
                 &format!("{found}: the record's kind is damaged"),
             ),
             DecodeError::Newer(what) => {

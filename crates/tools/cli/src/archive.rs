@@ -9,21 +9,21 @@ use clap::{Args, Subcommand};
 /// The commands of `etcdctl archive`.
 #[derive(Debug, Subcommand)]
 pub enum Archive {
-    /// List the timelines, and the times that each can restore.
+    /// List the timelines and the time range that each one can restore.
     Status(Source),
-    /// Write the state of a past moment as a snapshot file.
+    /// Export the state at a point in time as a snapshot file.
     Export(Export),
-    /// List the changes of keys, also those that the cluster has compacted.
+    /// List changes to keys, including those that the cluster has compacted.
     Changes(Changes),
-    /// Read keys as they were at a past moment.
+    /// Read keys as they were at a point in time.
     Get(Get),
-    /// Restore for a trial, compare the bases, and say how long a restore takes.
+    /// Run a test restore, compare the bases, and report how long a restore takes.
     Verify(Verify),
     /// Show the size of a timeline; with --apply, delete it.
     Prune(Prune),
     /// Turn the running standby of this host into a member. Stop the old cluster first.
     Promote(Promote),
-    /// Show which keys would return to a past state; with --apply, put them back.
+    /// Show which keys would be reverted to an earlier state; with --apply, revert them.
     Undo(Undo),
 }
 
@@ -59,16 +59,16 @@ impl Archive {
 /// An archive, with what opens it.
 #[derive(Args, Clone, Debug)]
 pub struct Source {
-    /// The archive: file:///DIR, s3://, gs:// or az://. get and undo also take a snapshot file
+    /// The archive: file:///DIR, s3://, gs:// or az://. get and undo also accept a snapshot file
     /// (default: ETCD_ARCHIVE_URL, or with --kubeadm that of this host's member).
     pub url: Option<String>,
-    /// File with settings of the store (default: ETCD_ARCHIVE_CONFIG).
+    /// File with the settings of the object store (default: ETCD_ARCHIVE_CONFIG).
     #[arg(long, value_name = "FILE")]
     pub archive_config: Option<PathBuf>,
-    /// The key file (default: ETCD_ARCHIVE_KEYS).
+    /// Encryption key file (default: ETCD_ARCHIVE_KEYS).
     #[arg(long, value_name = "FILE")]
     pub archive_keys: Option<PathBuf>,
-    /// The timeline, where several have the wanted moment.
+    /// The timeline to use if several contain the requested point in time.
     #[arg(long, value_name = "N")]
     pub timeline: Option<u32>,
 }
@@ -77,7 +77,8 @@ pub struct Source {
 #[derive(Args, Clone, Copy, Debug)]
 #[group(multiple = false)]
 pub struct Moment {
-    /// Before the first change after this time: 2026-12-22T10:14:59Z, or -15m for so long ago.
+    /// Just before the first change after this time: 2026-12-22T10:14:59Z, or -15m for 15 minutes
+    /// ago.
     #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
     pub to_time: Option<Time>,
     /// At this revision.
@@ -91,7 +92,7 @@ pub struct Moment {
 /// A place for the db that a replay builds.
 #[derive(Args, Clone, Debug)]
 pub struct Scratch {
-    /// Directory with room for a plain copy of the db (default: TMPDIR).
+    /// Directory with space for an unencrypted copy of the database (default: TMPDIR).
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
 }
@@ -99,14 +100,14 @@ pub struct Scratch {
 /// Keys, by their beginning or by patterns.
 #[derive(Args, Clone, Debug)]
 pub struct Selection {
-    /// Keys that begin like this; may be repeated.
+    /// Keys with this prefix; may be repeated.
     #[arg(long, value_name = "KEY")]
     pub prefix: Vec<OsString>,
-    /// Keys that fit this pattern, in which * is any text without a slash, and ** any text; may be
-    /// repeated.
+    /// Keys that match this pattern, where * matches any text without a slash and ** matches any
+    /// text; may be repeated.
     #[arg(long = "match", value_name = "PATTERN")]
     pub patterns: Vec<OsString>,
-    /// A namespace of Kubernetes, and all objects in it.
+    /// A Kubernetes namespace and all objects in it.
     #[arg(long, value_name = "NAME")]
     pub namespace: Option<String>,
 }
@@ -123,7 +124,8 @@ pub struct Export {
     /// The moment.
     #[command(flatten)]
     pub moment: Moment,
-    /// Raise the revision by N; 0 keeps the history (default: above every revision given out).
+    /// Increase the revision by N; 0 keeps the history (default: above every revision that was
+    /// issued).
     #[arg(long, value_name = "N")]
     pub bump_revision: Option<u64>,
 }
@@ -134,7 +136,7 @@ pub struct Changes {
     /// The archive.
     #[command(flatten)]
     pub source: Source,
-    /// Changes after this time (default: from the first base on).
+    /// Changes after this time (default: since the first base).
     #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
     pub since: Option<Time>,
     /// Changes up to this time (default: to the end).
@@ -167,7 +169,7 @@ pub struct Get {
     /// All keys with this prefix.
     #[arg(long)]
     pub prefix: bool,
-    /// Return no values.
+    /// Return only the keys.
     #[arg(long)]
     pub keys_only: bool,
     /// Print only values.
@@ -184,13 +186,15 @@ pub struct Verify {
     /// The archive.
     #[command(flatten)]
     pub source: Source,
-    /// Replay from every base, and not only from the one that was verified last.
+    /// Replay from every base, not only from the most recently verified one.
     #[arg(long)]
     pub all: bool,
-    /// Take the newest base for right, after bases have differed and the members agree.
+    /// Trust the newest base. Use this after a mismatch between bases, if the members agree with
+    /// each other.
     #[arg(long, conflicts_with = "all")]
     pub accept: bool,
-    /// Fail if the restorable time is older; 0 accepts any age (default: 1m, or 0 with --timeline).
+    /// Fail if the latest restorable time is older than this; 0 accepts any age (default: 1m, or 0
+    /// with --timeline).
     #[arg(long, value_name = "DURATION", value_parser = crate::args::duration)]
     pub max_age: Option<Duration>,
     /// The place for the db.
@@ -207,7 +211,7 @@ pub struct Prune {
     /// Delete the objects.
     #[arg(long)]
     pub apply: bool,
-    /// Also delete a timeline that was written last or lately.
+    /// Delete the timeline even if it is the last one written to, or was written to recently.
     #[arg(long)]
     pub force: bool,
 }
@@ -218,7 +222,7 @@ pub struct Promote {
     /// The data directory of the standby.
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Promote at once, even if the archive still grows or cannot be read.
+    /// Promote immediately, even if the archive is still growing or cannot be read.
     #[arg(long)]
     pub force: bool,
 }
@@ -235,17 +239,17 @@ pub struct Undo {
     /// The keys.
     #[command(flatten)]
     pub selection: Selection,
-    /// Also overwrite keys that have another value now.
+    /// Also overwrite keys whose value has changed since then.
     #[arg(long)]
     pub changed: bool,
-    /// Also delete keys that did not exist then.
+    /// Also delete keys that did not exist at that time.
     #[arg(long)]
     pub created: bool,
-    /// Write to the cluster.
+    /// Apply the changes to the cluster.
     #[arg(long)]
     pub apply: bool,
-    /// Accept another cluster's archive, values whose encryption key may be gone, and objects that
-    /// need a restart of kube-controller-manager first.
+    /// Accept another cluster's archive, values whose encryption key may no longer exist, and
+    /// objects that require restarting kube-controller-manager first.
     #[arg(long)]
     pub force: bool,
     /// The place for the db.
@@ -255,7 +259,9 @@ pub struct Undo {
 
 /// A text is no time.
 #[derive(Debug, thiserror::Error)]
-#[error("give a time with its zone, such as 2026-12-22T10:14:59Z, or -15m for so long ago")]
+#[error(
+    "expected a time with a time zone, such as 2026-12-22T10:14:59Z, or -15m for 15 minutes ago"
+)]
 pub struct TimeError;
 
 /// Milliseconds since 1970.

@@ -11,10 +11,10 @@ use crate::args::{Program, duration};
 #[derive(Debug, Parser)]
 #[command(name = "etcd")]
 pub enum Etcd {
-    /// Pass connections on to the members of a cluster.
+    /// Forward TCP connections to the members of a cluster.
     #[command(subcommand)]
     Gateway(GatewayCommand),
-    /// Answer clients in front of a cluster.
+    /// Run a gRPC proxy in front of a cluster.
     #[command(subcommand)]
     GrpcProxy(GrpcProxyCommand),
 }
@@ -38,16 +38,16 @@ pub enum GrpcProxyCommand {
 /// The flags by which a gateway or a proxy finds the members.
 #[derive(Args, Debug)]
 pub struct Cluster {
-    /// Members of the cluster, separated by commas.
+    /// Comma-separated endpoints of the cluster.
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     pub endpoints: Vec<String>,
-    /// DNS domain whose SRV records name the members.
+    /// DNS domain whose SRV records list the members.
     #[arg(long, value_name = "DOMAIN", default_value = "")]
     pub discovery_srv: String,
-    /// Ending of the service's name in those records.
+    /// Suffix of the service name in the SRV records.
     #[arg(long, value_name = "NAME", default_value = "")]
     pub discovery_srv_name: String,
-    /// Also accept members without TLS from DNS, unverified.
+    /// Also accept insecure (non-TLS, unverified) endpoints from DNS discovery.
     #[arg(long)]
     pub insecure_discovery: bool,
 }
@@ -61,10 +61,10 @@ pub struct Gateway {
     /// Where the members are.
     #[command(flatten)]
     pub cluster: Cluster,
-    /// CAs that the certificates of members from DNS must come from.
+    /// CA file for verifying the certificates of members discovered through DNS.
     #[arg(long, value_name = "FILE", default_value = "")]
     pub trusted_ca_file: PathBuf,
-    /// How long a member that did not answer is left alone.
+    /// Delay before retrying a member that did not respond.
     #[arg(long, value_name = "DURATION", default_value = "1m0s", value_parser = duration)]
     pub retry_delay: Duration,
 }
@@ -75,112 +75,113 @@ pub struct GrpcProxy {
     /// Address to listen on.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:23790")]
     pub listen_addr: String,
-    /// URL for health and metrics alone, in addition to --listen-addr.
+    /// Additional URL that serves only health and metrics, besides --listen-addr.
     #[arg(long, value_name = "URL", default_value = "")]
     pub metrics_addr: String,
-    /// Address of the proxy in the member list for clients; empty lists the real members.
+    /// Address of the proxy to advertise to clients in the member list; if empty, the real members
+    /// are listed.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:23790")]
     pub advertise_client_url: String,
     /// Where the members are.
     #[command(flatten)]
     pub cluster: Cluster,
-    /// How often the cluster is asked for its members.
+    /// Interval at which the member list is refreshed from the cluster.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
     pub endpoints_auto_sync_interval: Duration,
-    /// CAs that the members' certificates must come from.
+    /// CA file for verifying the members' certificates.
     #[arg(long, value_name = "FILE", default_value = "")]
     pub cacert: PathBuf,
-    /// Certificate that is presented to members; it must have no common name.
+    /// Client certificate to present to members; it must not have a common name.
     #[arg(long, value_name = "FILE", default_value = "")]
     pub cert: PathBuf,
-    /// Key of that certificate.
+    /// Private key of that certificate.
     #[arg(long, value_name = "FILE", default_value = "")]
     pub key: PathBuf,
-    /// Accept any certificate of a member (for tests only).
+    /// Skip verification of the members' certificates (for testing only).
     #[arg(long)]
     pub insecure_skip_tls_verify: bool,
-    /// How often members are pinged; 0 never.
+    /// Interval between keepalive pings to members; 0 disables them.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
     pub dial_keepalive_time: Duration,
-    /// Timeout of a ping to a member.
+    /// Timeout for a keepalive ping to a member.
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = duration)]
     pub dial_keepalive_timeout: Duration,
-    /// Ping members also while no call is running.
+    /// Ping members even when there are no active calls.
     #[arg(long)]
     pub permit_without_stream: bool,
-    /// Longest message that is sent to a member.
+    /// Maximum size of a message sent to a member.
     #[arg(long, value_name = "N", default_value = "1572864")]
     pub max_send_bytes: i64,
-    /// Longest message that is accepted from a member.
+    /// Maximum size of a message received from a member.
     #[arg(long, value_name = "N", default_value = "2147483647")]
     pub max_recv_bytes: i64,
-    /// Prefix of the keys that clients see; they see no others.
+    /// Key prefix to which all client requests are confined.
     #[arg(long, value_name = "PREFIX", default_value = "")]
     pub namespace: String,
-    /// Key below which proxies register; the same for all of them.
+    /// Key prefix under which proxies register; must be the same for all of them.
     #[arg(long, value_name = "PREFIX", default_value = "")]
     pub resolver_prefix: String,
-    /// Seconds that a proxy that has died is still registered.
+    /// TTL of the proxy's registration, in seconds.
     #[arg(long, value_name = "N", default_value = "0")]
     pub resolver_ttl: i64,
-    /// Certificate that is presented to clients.
+    /// Server certificate to present to clients.
     #[arg(long, value_name = "FILE", default_value = "")]
     pub cert_file: PathBuf,
-    /// Key of that certificate.
+    /// Private key of that certificate.
     #[arg(long, value_name = "FILE", default_value = "")]
     pub key_file: PathBuf,
-    /// CAs that clients' certificates must come from.
+    /// CA file for verifying client certificates.
     #[arg(long, value_name = "FILE", default_value = "")]
     pub trusted_ca_file: PathBuf,
-    /// List of clients' certificates that are revoked.
+    /// Certificate revocation list for client certificates.
     #[arg(long, value_name = "FILE", default_value = "")]
     pub client_crl_file: PathBuf,
-    /// Encrypt with a certificate that the proxy makes for itself.
+    /// Serve TLS with a generated self-signed certificate.
     #[arg(long)]
     pub auto_tls: bool,
-    /// Years for which the self-signed certificate is valid.
+    /// Validity of the self-signed certificate, in years.
     #[arg(long, value_name = "N", default_value = "1")]
     pub self_signed_cert_validity: u64,
     /// Directory of the self-signed certificate.
     #[arg(long, value_name = "DIR", default_value = "default.proxy")]
     pub data_dir: PathBuf,
-    /// Cipher suites of TLS 1.2, separated by commas.
+    /// Comma-separated cipher suites for TLS 1.2.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub listen_cipher_suites: Vec<String>,
-    /// Lowest version: TLS1.2 or TLS1.3.
+    /// Minimum TLS version: TLS1.2 or TLS1.3.
     #[arg(long, value_name = "VERSION", default_value = "TLS1.2")]
     pub tls_min_version: String,
-    /// Highest version: TLS1.2 or TLS1.3.
+    /// Maximum TLS version: TLS1.2 or TLS1.3.
     #[arg(long, value_name = "VERSION", default_value = "")]
     pub tls_max_version: String,
     /// Ignored; clients may ping as often as they like.
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration)]
     pub grpc_keepalive_min_time: Duration,
-    /// How often clients are pinged; 0 never.
+    /// Interval between keepalive pings to clients; 0 disables them.
     #[arg(long, value_name = "DURATION", default_value = "2h0m0s", value_parser = duration)]
     pub grpc_keepalive_interval: Duration,
-    /// Timeout of a ping to a client.
+    /// Timeout for a keepalive ping to a client.
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = duration)]
     pub grpc_keepalive_timeout: Duration,
-    /// Calls at a time over one connection.
+    /// Maximum number of concurrent calls per connection.
     #[arg(long, value_name = "N", default_value = "4294967295")]
     pub max_concurrent_streams: u64,
-    /// Other values for the limits in docs/limits.md, as NAME=NUMBER with commas between.
+    /// Overrides for the limits in docs/limits.md, as comma-separated NAME=NUMBER pairs.
     #[arg(long, value_name = "LIST", default_value = "")]
     pub limits: String,
-    /// Answer no read with an older state than one before.
+    /// Never serve a read from an older revision than a previous read.
     #[arg(long)]
     pub experimental_serializable_ordering: bool,
-    /// Not part of this release.
+    /// Not supported in this release.
     #[arg(long, value_name = "PREFIX", default_value = "")]
     pub experimental_leasing_prefix: String,
     /// Log each call.
     #[arg(long)]
     pub experimental_enable_grpc_logging: bool,
-    /// Ignored; there are no profiles.
+    /// Ignored; profiling is not supported.
     #[arg(long)]
     pub enable_pprof: bool,
-    /// Log more.
+    /// Enable debug logging.
     #[arg(long)]
     pub debug: bool,
 }

@@ -11,10 +11,12 @@ use clap::{Args, Parser, Subcommand};
 use crate::args::{NoArguments, Program, Shell, duration};
 use crate::etcdutl::{Restore, SnapshotFile};
 
-/// Talk to etcd from the command line.
+/// A command-line client for etcd.
 #[derive(Debug, Parser)]
 #[command(name = "etcdctl")]
-#[command(after_help = "Every global option --x-y is also the variable ETCDCTL_X_Y.")]
+#[command(
+    after_help = "Every global option --x-y can also be set with the environment variable ETCDCTL_X_Y."
+)]
 pub struct Etcdctl {
     /// The selected command.
     #[command(subcommand)]
@@ -35,7 +37,7 @@ impl Program for Etcdctl {
         "du",
         "top",
         "slow",
-        "timeline",
+        "events",
         "doctor",
         "console",
         "settings",
@@ -46,7 +48,7 @@ impl Program for Etcdctl {
 /// Flags of every command.
 #[derive(Args, Clone, Debug)]
 pub struct Global {
-    /// Where to find etcd, separated by commas.
+    /// Comma-separated etcd endpoints.
     #[arg(
         long,
         global = true,
@@ -61,61 +63,61 @@ pub struct Global {
     /// Log the client's actions to standard error.
     #[arg(long, global = true)]
     pub debug: bool,
-    /// Form of the output: fields, json, protobuf, simple or table.
+    /// Output format: fields, json, protobuf, simple or table.
     #[arg(short = 'w', long, global = true, value_name = "FORM", default_value = "simple")]
     pub write_out: String,
     /// Print byte strings as hexadecimal.
     #[arg(long, global = true)]
     pub hex: bool,
-    /// Timeout of a connection attempt.
+    /// Timeout for a connection attempt.
     #[arg(long, global = true, value_name = "DURATION", default_value = "2s", value_parser = duration)]
     pub dial_timeout: Duration,
-    /// Timeout of a short command.
+    /// Timeout for short-running commands.
     #[arg(long, global = true, value_name = "DURATION", default_value = "5s", value_parser = duration)]
     pub command_timeout: Duration,
-    /// Time without traffic before the connection is probed.
+    /// Idle time before a keepalive probe is sent.
     #[arg(long, global = true, value_name = "DURATION", default_value = "2s", value_parser = duration)]
     pub keepalive_time: Duration,
-    /// Timeout of a probe.
+    /// Timeout for a keepalive probe.
     #[arg(long, global = true, value_name = "DURATION", default_value = "6s", value_parser = duration)]
     pub keepalive_timeout: Duration,
-    /// Largest request in bytes (0: 2 MiB).
+    /// Maximum request size in bytes (0: 2 MiB).
     #[arg(long, global = true, value_name = "N", default_value = "0")]
     pub max_request_bytes: i64,
-    /// Largest response in bytes (0: 2 GiB).
+    /// Maximum response size in bytes (0: 2 GiB).
     #[arg(long, global = true, value_name = "N", default_value = "0")]
     pub max_recv_bytes: i64,
-    /// No TLS unless certificates are given (default true).
+    /// Disable TLS unless certificates are specified (default true).
     #[arg(long, global = true, default_value = "true")]
     pub insecure_transport: bool,
     /// Accept cleartext endpoints from discovery (default true).
     #[arg(long, global = true, default_value = "true")]
     pub insecure_discovery: bool,
-    /// Accept any server certificate (for tests).
+    /// Skip verification of the server certificate (for testing only).
     #[arg(long, global = true)]
     pub insecure_skip_tls_verify: bool,
-    /// Client certificate, in PEM.
+    /// Client certificate file (PEM).
     #[arg(long, global = true, value_name = "FILE")]
     pub cert: Option<PathBuf>,
-    /// Key of the client certificate, in PEM.
+    /// Private key file of the client certificate (PEM).
     #[arg(long, global = true, value_name = "FILE")]
     pub key: Option<PathBuf>,
-    /// CA certificates that the server's must come from, in PEM.
+    /// CA file for verifying the server certificate (PEM).
     #[arg(long, global = true, value_name = "FILE")]
     pub cacert: Option<PathBuf>,
     /// A JWT to authenticate with.
     #[arg(long, global = true, value_name = "JWT", default_value = "")]
     pub auth_jwt_token: String,
-    /// Name, or name:password.
+    /// User name, or name:password.
     #[arg(long, global = true, value_name = "NAME", default_value = "")]
     pub user: String,
-    /// Password, when --user is only a name.
+    /// Password, if --user contains only a name.
     #[arg(long, global = true, value_name = "TEXT", default_value = "")]
     pub password: String,
-    /// Domain whose SRV records name the endpoints.
+    /// Domain whose SRV records list the endpoints.
     #[arg(short = 'd', long, global = true, value_name = "DOMAIN", default_value = "")]
     pub discovery_srv: String,
-    /// Service name to ask for with --discovery-srv.
+    /// Service name to query with --discovery-srv.
     #[arg(long, global = true, value_name = "NAME", default_value = "")]
     pub discovery_srv_name: String,
 }
@@ -133,30 +135,30 @@ pub enum Command {
     Txn(Txn),
     /// Discard the history before a revision.
     Compaction(Compaction),
-    /// Follow changes of keys.
+    /// Watch keys for changes.
     Watch(Watch),
     /// Grant, renew and revoke leases.
     #[command(subcommand)]
     Lease(Lease),
     /// Hold a lock until stopped, or while a command runs.
     Lock(Lock),
-    /// Lead under a name until stopped, or observe the election.
+    /// Campaign in a leader election and lead until stopped, or observe the election.
     Elect(Elect),
     /// Add, remove and list members.
     #[command(subcommand)]
     Member(Member),
-    /// Hand leadership over to another member.
+    /// Transfer leadership to another member.
     MoveLeader(MemberId),
-    /// Lower the cluster's version.
+    /// Downgrade the cluster version.
     #[command(subcommand)]
     Downgrade(Downgrade),
-    /// Raise the cluster's version.
+    /// Upgrade the cluster version.
     #[command(subcommand)]
     Upgrade(Upgrade),
-    /// Ask each endpoint for its state.
+    /// Query the state of each endpoint.
     #[command(subcommand)]
     Endpoint(Endpoint),
-    /// List and end alarms.
+    /// List and disarm alarms.
     #[command(subcommand)]
     Alarm(Alarm),
     /// Enable and disable authentication.
@@ -168,30 +170,30 @@ pub enum Command {
     /// Manage roles and their permissions.
     #[command(subcommand)]
     Role(Role),
-    /// Give unused space of the db files back.
+    /// Defragment the members' databases to release unused space.
     Defrag(Defrag),
     /// Save a snapshot.
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// Read, verify and restore a continuous backup, and put keys back from it.
+    /// Read, verify and restore a continuous backup, and recover keys from it.
     #[command(subcommand)]
     Archive(crate::archive::Archive),
     /// See what the cluster holds and does.
     #[command(flatten)]
     Insight(crate::insight::Insight),
-    /// Try Mainstay on a private copy of a running cluster, which is only read.
+    /// Test Mainstay on a private copy of a running cluster, without writing to the cluster.
     Trial(Trial),
-    /// Keep keys the same in another cluster.
+    /// Mirror keys to another cluster.
     MakeMirror(MakeMirror),
-    /// Measure the cluster under a load.
+    /// Measure the cluster under load.
     #[command(subcommand)]
     Check(Check),
     /// Print a script for shell completion.
     #[command(subcommand)]
     Completion(Shell),
-    /// Print the versions of this program and the API.
+    /// Print the etcdctl and API versions.
     Version,
-    /// Print the flags that every command takes.
+    /// Print the flags that every command accepts.
     Options,
 }
 
@@ -202,25 +204,26 @@ pub struct Trial {
     /// with --kubeadm: etcd.yaml).
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// How long to follow the cluster; 0 until interrupted.
+    /// How long to follow the cluster; 0 means until interrupted.
     #[arg(long, default_value = "2m", value_parser = duration)]
     pub duration: Duration,
-    /// Time between two comparisons, each of which reads all keys once.
+    /// Interval between comparisons, each of which reads all keys once.
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration)]
     pub compare_every: Duration,
     /// Also compare the history with HashKV, which can pause etcd's writes on a large database.
     #[arg(long)]
     pub hash: bool,
-    /// Where the private directory is made. Another disk than etcd's is best.
+    /// Where to create the private directory, preferably on a different disk than etcd's.
     #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
     pub dir: PathBuf,
     /// Memory limit of the private member.
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     pub memory: String,
-    /// Mainstay's etcd (default the one beside this program).
+    /// Path of Mainstay's etcd binary (default: the one next to this binary).
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
-    /// Upstream's etcd, to time its start on the same copy. Its memory is not limited.
+    /// Path of an upstream etcd binary, to measure its startup time on the same copy. Its memory is
+    /// not limited.
     #[arg(long, value_name = "FILE")]
     pub upstream: Option<PathBuf>,
 }
@@ -240,13 +243,13 @@ pub struct Get {
     /// CREATE, KEY, MODIFY, VALUE or VERSION.
     #[arg(long, value_name = "FIELD", default_value = "")]
     pub sort_by: String,
-    /// Return at most so many keys.
+    /// Maximum number of keys to return.
     #[arg(long, value_name = "N", default_value = "0")]
     pub limit: i64,
     /// Read at this revision.
     #[arg(long, value_name = "N", default_value = "0")]
     pub rev: i64,
-    /// Return no values.
+    /// Return only the keys.
     #[arg(long)]
     pub keys_only: bool,
     /// Return only the count.
@@ -255,19 +258,19 @@ pub struct Get {
     /// Print only values.
     #[arg(long)]
     pub print_value_only: bool,
-    /// Least create revision.
+    /// Minimum create revision.
     #[arg(long, value_name = "N", default_value = "0")]
     pub min_create_rev: i64,
-    /// Greatest create revision.
+    /// Maximum create revision.
     #[arg(long, value_name = "N", default_value = "0")]
     pub max_create_rev: i64,
-    /// Least modification revision.
+    /// Minimum modification revision.
     #[arg(long, value_name = "N", default_value = "0")]
     pub min_mod_rev: i64,
-    /// Greatest modification revision.
+    /// Maximum modification revision.
     #[arg(long, value_name = "N", default_value = "0")]
     pub max_mod_rev: i64,
-    /// Receive the response in pieces.
+    /// Receive the response as a stream of chunks.
     #[arg(long)]
     pub stream: bool,
 }
@@ -275,13 +278,13 @@ pub struct Get {
 /// A key, or a range of keys.
 #[derive(Args, Debug)]
 pub struct KeyRange {
-    /// A key, or the first key of a range and the key behind it.
+    /// A key, or the start and the exclusive end of a range.
     #[arg(value_names = ["KEY", "RANGE_END"])]
     pub args: Vec<OsString>,
     /// All keys with this prefix.
     #[arg(long)]
     pub prefix: bool,
-    /// All keys from this one on, in byte order.
+    /// All keys greater than or equal to this one, in byte order.
     #[arg(long)]
     pub from_key: bool,
 }
@@ -289,13 +292,13 @@ pub struct KeyRange {
 /// Arguments of `put`.
 #[derive(Args, Debug)]
 pub struct Put {
-    /// Key and value. Without a value, standard input has it.
+    /// Key and value. If the value is omitted, it is read from standard input.
     #[arg(value_names = ["KEY", "VALUE"])]
     pub args: Vec<OsString>,
     /// Attach the key to this lease, in hexadecimal.
     #[arg(long, value_name = "ID", default_value = "0")]
     pub lease: String,
-    /// Also print the pair that was replaced.
+    /// Also print the previous key-value pair.
     #[arg(long)]
     pub prev_kv: bool,
     /// Keep the value, change the lease.
@@ -312,7 +315,7 @@ pub struct Del {
     /// The keys to delete.
     #[command(flatten)]
     pub keys: KeyRange,
-    /// Also print the pairs that were deleted.
+    /// Also print the deleted key-value pairs.
     #[arg(long)]
     pub prev_kv: bool,
     /// The second argument is the end of a range.
@@ -323,7 +326,7 @@ pub struct Del {
 /// Arguments of `txn`.
 #[derive(Args, Debug)]
 pub struct Txn {
-    /// Arguments, which are refused.
+    /// This command accepts no arguments.
     #[command(flatten)]
     pub surplus: NoArguments,
     /// Prompt for each part.
@@ -334,10 +337,10 @@ pub struct Txn {
 /// Arguments of `compaction`.
 #[derive(Args, Debug)]
 pub struct Compaction {
-    /// The oldest revision that stays.
+    /// The oldest revision to keep.
     #[arg(value_name = "REVISION")]
     pub args: Vec<OsString>,
-    /// Wait until the old revisions are deleted from the db.
+    /// Wait until the old revisions are physically removed from the database.
     #[arg(long)]
     pub physical: bool,
 }
@@ -345,7 +348,7 @@ pub struct Compaction {
 /// Arguments of `watch`, also in a line of `watch -i`.
 #[derive(Parser, Debug)]
 pub struct Watch {
-    /// A key, or the first key of a range and the key behind it.
+    /// A key, or the start and the exclusive end of a range.
     #[arg(value_names = ["KEY", "RANGE_END"])]
     pub args: Vec<OsString>,
     /// A command to run for each event.
@@ -360,10 +363,10 @@ pub struct Watch {
     /// Start at this revision.
     #[arg(long, value_name = "N", default_value = "0")]
     pub rev: i64,
-    /// Also print the pairs as they were before.
+    /// Also print the previous key-value pairs.
     #[arg(long)]
     pub prev_kv: bool,
-    /// Ask for periodic progress.
+    /// Request periodic progress notifications.
     #[arg(long)]
     pub progress_notify: bool,
 }
@@ -375,7 +378,7 @@ impl Program for Watch {}
 pub enum Lease {
     /// Grant a lease.
     Grant(LeaseGrant),
-    /// End a lease and delete its keys.
+    /// Revoke a lease and delete its keys.
     Revoke(LeaseId),
     /// Print the remaining TTL of a lease.
     Timetolive(LeaseTimeToLive),
@@ -396,7 +399,7 @@ pub struct LeaseGrant {
 /// The argument that names a lease.
 #[derive(Args, Debug)]
 pub struct LeaseId {
-    /// Id of the lease, in hexadecimal.
+    /// ID of the lease, in hexadecimal.
     #[arg(value_name = "LEASE")]
     pub args: Vec<OsString>,
 }
@@ -448,13 +451,13 @@ pub struct Elect {
 /// The commands of `member`.
 #[derive(Debug, Subcommand)]
 pub enum Member {
-    /// Let a member join the cluster.
+    /// Add a member to the cluster.
     Add(MemberAdd),
-    /// Let a member leave the cluster, for ever.
+    /// Permanently remove a member from the cluster.
     Remove(MemberId),
-    /// Give a member other peer URLs.
+    /// Update the peer URLs of a member.
     Update(MemberUpdate),
-    /// Give a learner a vote.
+    /// Promote a learner to a voting member.
     Promote(MemberId),
     /// List the members of the cluster.
     List(MemberList),
@@ -469,7 +472,7 @@ pub struct MemberAdd {
     /// Peer URLs of the member, separated by commas.
     #[arg(long, value_name = "URLS", default_value = "")]
     pub peer_urls: String,
-    /// Add the member without a vote, until it is promoted.
+    /// Add the member as a learner, which does not vote until it is promoted.
     #[arg(long)]
     pub learner: bool,
     /// Add a learner, wait until it is in sync, and promote it.
@@ -480,7 +483,7 @@ pub struct MemberAdd {
 /// The argument that names a member.
 #[derive(Args, Debug)]
 pub struct MemberId {
-    /// Id of the member, in hexadecimal.
+    /// ID of the member, in hexadecimal.
     #[arg(value_name = "MEMBER")]
     pub args: Vec<OsString>,
 }
@@ -509,16 +512,16 @@ pub struct MemberList {
 pub enum Downgrade {
     /// Check whether the cluster could be downgraded.
     Validate(TargetVersion),
-    /// Begin to downgrade the cluster.
+    /// Start a downgrade of the cluster.
     Enable(TargetVersion),
-    /// End the downgrade under way.
+    /// Cancel the downgrade in progress.
     Cancel,
 }
 
 /// The argument of a downgrade.
 #[derive(Args, Debug)]
 pub struct TargetVersion {
-    /// The version to go down to, as X.Y.
+    /// The target version, as X.Y.
     #[arg(value_name = "VERSION")]
     pub args: Vec<OsString>,
 }
@@ -526,9 +529,9 @@ pub struct TargetVersion {
 /// The commands of `upgrade`.
 #[derive(Debug, Subcommand)]
 pub enum Upgrade {
-    /// Print the versions of the members, and obstacles to an upgrade.
+    /// Print the members' versions and anything that blocks an upgrade.
     Status,
-    /// Raise the cluster's version to its members'.
+    /// Raise the cluster version to the version that the members run.
     Finalize,
 }
 
@@ -546,7 +549,7 @@ pub enum Endpoint {
 /// The flag that chooses the members to ask.
 #[derive(Args, Debug)]
 pub struct Endpoints {
-    /// Ask every member of the cluster.
+    /// Use all members of the cluster as endpoints.
     #[arg(long)]
     pub cluster: bool,
 }
@@ -557,7 +560,7 @@ pub struct EndpointHashKv {
     /// The members to ask.
     #[command(flatten)]
     pub endpoints: Endpoints,
-    /// Up to this revision (0: the newest).
+    /// Up to this revision (0: the latest).
     #[arg(long, value_name = "N", default_value = "0")]
     pub rev: i64,
 }
@@ -565,9 +568,9 @@ pub struct EndpointHashKv {
 /// The commands of `alarm`.
 #[derive(Debug, Subcommand)]
 pub enum Alarm {
-    /// List the raised alarms.
+    /// List the active alarms.
     List,
-    /// End all raised alarms.
+    /// Disarm all alarms.
     Disarm,
 }
 
@@ -595,9 +598,9 @@ pub enum User {
     List(NoArguments),
     /// Change a user's password.
     Passwd(UserPasswd),
-    /// Give a user a role.
+    /// Grant a role to a user.
     GrantRole(UserAndRole),
-    /// Take a role from a user.
+    /// Revoke a role from a user.
     RevokeRole(UserAndRole),
 }
 
@@ -615,13 +618,13 @@ pub struct UserAdd {
     /// Name of the user, or name:password.
     #[arg(value_name = "NAME")]
     pub args: Vec<OsString>,
-    /// Ask for the password (default true); else it is read from standard input.
+    /// Prompt for the password (default true); if false, read it from standard input.
     #[arg(long, default_value = "true")]
     pub interactive: bool,
-    /// The password, given here.
+    /// Supply the password on the command line.
     #[arg(long, value_name = "TEXT", default_value = "")]
     pub new_user_password: String,
-    /// Add a user whose certificate names it.
+    /// Add a user without a password, who authenticates with a certificate.
     #[arg(long)]
     pub no_password: bool,
 }
@@ -643,7 +646,7 @@ pub struct UserPasswd {
     /// The user.
     #[command(flatten)]
     pub user: Name,
-    /// Ask for the password (default true); else it is read from standard input.
+    /// Prompt for the password (default true); if false, read it from standard input.
     #[arg(long, default_value = "true")]
     pub interactive: bool,
 }
@@ -661,15 +664,15 @@ pub struct UserAndRole {
 pub enum Role {
     /// Add a role.
     Add(Name),
-    /// Delete a role, and take it from all users.
+    /// Delete a role and revoke it from all users.
     Delete(Name),
     /// Print the permissions of a role.
     Get(Name),
     /// List all roles.
     List(NoArguments),
-    /// Permit a key or a range.
+    /// Grant a role permission on a key or a range.
     GrantPermission(RoleGrant),
-    /// Take a permission back.
+    /// Revoke a permission from a role.
     RevokePermission(RoleRevoke),
 }
 
@@ -701,7 +704,7 @@ pub struct Extent {
     /// All keys with this prefix.
     #[arg(long)]
     pub prefix: bool,
-    /// All keys from this one on, in byte order.
+    /// All keys greater than or equal to this one, in byte order.
     #[arg(long)]
     pub from_key: bool,
 }
@@ -731,40 +734,40 @@ pub enum Snapshot {
 /// Arguments of `make-mirror`.
 #[derive(Args, Debug)]
 pub struct MakeMirror {
-    /// Endpoints of the other cluster.
+    /// Endpoints of the destination cluster.
     #[arg(value_name = "DESTINATION")]
     pub args: Vec<OsString>,
     /// Only keys with this prefix.
     #[arg(long, value_name = "KEY", default_value = "")]
     pub prefix: OsString,
-    /// Only changes from this revision on.
+    /// Mirror only changes starting at this revision.
     #[arg(long, value_name = "N", default_value = "0")]
     pub rev: i64,
-    /// Write at most so many changes at once.
+    /// Maximum number of changes per transaction.
     #[arg(long, value_name = "N", default_value = "128")]
     pub max_txn_ops: u64,
-    /// Prefix of the keys at the destination, in place of --prefix.
+    /// Prefix of the keys at the destination, replacing --prefix.
     #[arg(long, value_name = "KEY", default_value = "")]
     pub dest_prefix: OsString,
-    /// Write the keys without --prefix.
+    /// Remove --prefix from the keys at the destination.
     #[arg(long)]
     pub no_dest_prefix: bool,
-    /// Client certificate for the destination, in PEM.
+    /// Client certificate file for the destination (PEM).
     #[arg(long, value_name = "FILE", default_value = "")]
     pub dest_cert: PathBuf,
-    /// Key of that certificate, in PEM.
+    /// Private key file of that certificate (PEM).
     #[arg(long, value_name = "FILE", default_value = "")]
     pub dest_key: PathBuf,
-    /// CA certificates that the destination's must come from, in PEM.
+    /// CA file for verifying the destination's certificate (PEM).
     #[arg(long, value_name = "FILE", default_value = "")]
     pub dest_cacert: PathBuf,
-    /// No TLS unless certificates are given (default true).
+    /// Disable TLS unless certificates are specified (default true).
     #[arg(long, default_value = "true")]
     pub dest_insecure_transport: bool,
-    /// Name, or name:password, at the destination.
+    /// User name, or name:password, for the destination.
     #[arg(long, value_name = "NAME", default_value = "")]
     pub dest_user: String,
-    /// Password, when --dest-user is only a name.
+    /// Password, if --dest-user contains only a name.
     #[arg(long, value_name = "TEXT", default_value = "")]
     pub dest_password: String,
 }
@@ -774,7 +777,7 @@ pub struct MakeMirror {
 pub enum Check {
     /// Check whether the cluster is fast enough for a load.
     Perf(CheckLoad),
-    /// Measure how much memory an amount of keys takes.
+    /// Measure the memory usage for a given number of keys.
     Datascale(CheckLoad),
 }
 
@@ -787,10 +790,10 @@ pub struct CheckLoad {
     /// Prefix of the keys (default /etcdctl-check-perf/ or /etcdctl-check-datascale/).
     #[arg(long, value_name = "KEY")]
     pub prefix: Option<OsString>,
-    /// Compact afterwards.
+    /// Compact afterward.
     #[arg(long)]
     pub auto_compact: bool,
-    /// Defragment afterwards.
+    /// Defragment afterward.
     #[arg(long)]
     pub auto_defrag: bool,
 }

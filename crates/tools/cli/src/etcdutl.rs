@@ -10,17 +10,17 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::args::{NoArguments, Program, Shell, duration};
 
-/// Work on an etcd directory or db file, without a server.
+/// Operate on an etcd data directory or database file without a server.
 #[derive(Parser, Debug)]
 #[command(name = "etcdutl", next_help_heading = "Global options")]
 pub struct Etcdutl {
     /// The selected command.
     #[command(subcommand)]
     pub command: Command,
-    /// Form of the output: fields, json, protobuf, simple or table.
+    /// Output format: fields, json, protobuf, simple or table.
     #[arg(short = 'w', long, global = true, value_name = "FORM", default_value = "simple")]
     pub write_out: String,
-    /// How long to wait for a file that is locked (0s: for ever).
+    /// How long to wait for a locked file (0s: forever).
     #[arg(long, global = true, value_name = "DURATION", default_value = "10s", value_parser = duration)]
     pub timeout: Duration,
 }
@@ -46,50 +46,52 @@ pub enum Command {
     /// Check and restore snapshot files.
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// The commands of etcdctl archive that need no cluster.
+    /// The etcdctl archive commands that do not need a cluster.
     #[command(subcommand, hide = true)]
     Archive(crate::archive::Archive),
-    /// Work on encrypted snapshot files.
+    /// Work with encrypted snapshot files.
     #[command(subcommand)]
     Encryption(Encryption),
-    /// Give unused space of a db file back.
+    /// Defragment a database file to release unused space.
     Defrag(Defrag),
-    /// Print the hash of the key-value history of a db file.
+    /// Print the hash of the key-value history of a database file.
     Hashkv(HashKv),
     /// Change the storage version of a data directory.
     Migrate(Migrate),
-    /// Check log, snapshots and db file, and that they agree.
+    /// Check the log, the snapshots and the database file, and that they are consistent with each
+    /// other.
     Verify(Directories),
-    /// Look for data that newer versions refuse.
+    /// Look for data that newer versions reject.
     #[command(subcommand)]
     Check(Check),
-    /// Report damage and the losses of a repair; with --apply, repair.
+    /// Report damage and what a repair would lose; with --apply, repair it.
     Repair(Repair),
-    /// When the majority is lost: compare the survivors; with --apply, make a cluster of one.
+    /// Recover from quorum loss: compare the surviving members; with --apply, create a
+    /// single-member cluster.
     Recover(Recover),
-    /// Print the entries of a log.
+    /// Print the entries of a write-ahead log.
     DumpLogs(DumpLogs),
-    /// Print the rows of a db file.
+    /// Print the rows of a database file.
     #[command(subcommand)]
     DumpDb(DumpDb),
-    /// Look at the pages of a db file.
+    /// Inspect the pages of a database file.
     #[command(subcommand)]
     Bbolt(Bbolt),
-    /// Print the versions of this program and the API.
+    /// Print the etcdutl and API versions.
     Version,
     /// Print a script for shell completion.
     #[command(subcommand)]
     Completion(Shell),
-    /// Print the flags that every command takes.
+    /// Print the flags that every command accepts.
     Options,
 }
 
 /// The commands of `snapshot`.
 #[derive(Debug, Subcommand)]
 pub enum Snapshot {
-    /// Print hash, revision, keys and size of a snapshot file.
+    /// Print the hash, revision, key count and size of a snapshot file.
     Status(SnapshotFile),
-    /// Make a data directory from a snapshot file.
+    /// Create a data directory from a snapshot file.
     Restore(Restore),
 }
 
@@ -107,7 +109,7 @@ pub struct SnapshotFile {
 /// The commands of `encryption`.
 #[derive(Debug, Subcommand)]
 pub enum Encryption {
-    /// Write the plain form of an encrypted snapshot file, which Go's etcdutl restores too.
+    /// Decrypt a snapshot file, so that upstream etcdutl can restore it too.
     Decrypt {
         /// The encrypted file.
         from: PathBuf,
@@ -125,10 +127,10 @@ pub struct Restore {
     /// The file to restore.
     #[command(flatten)]
     pub file: SnapshotFile,
-    /// Directory to make (default NAME.etcd).
+    /// Directory to create (default NAME.etcd).
     #[arg(long, value_name = "DIR", default_value = "")]
     pub data_dir: PathBuf,
-    /// Directory to make for the log (default in the data directory).
+    /// Directory to create for the write-ahead log (default: inside the data directory).
     #[arg(long, value_name = "DIR", default_value = "")]
     pub wal_dir: PathBuf,
     /// Members of the new cluster.
@@ -143,19 +145,19 @@ pub struct Restore {
     /// Name of this member.
     #[arg(long, value_name = "NAME", default_value = "default")]
     pub name: String,
-    /// Accept a file without its checksum (a copied db file).
+    /// Accept a file without its checksum (a copied database file).
     #[arg(long)]
     pub skip_hash_check: bool,
-    /// Ignored, because the db is not mapped into memory.
+    /// Ignored, because the database is not mapped into memory.
     #[arg(long, value_name = "N", default_value = "10737418240")]
     pub initial_memory_map_size: u64,
-    /// Raise the revision by so much; with --mark-compacted.
+    /// Increase the revision by this amount; requires --mark-compacted.
     #[arg(long, value_name = "N", default_value = "0")]
     pub bump_revision: u64,
-    /// Mark everything below the raised revision as compacted.
+    /// Mark everything below the increased revision as compacted.
     #[arg(long)]
     pub mark_compacted: bool,
-    /// Storage version to write (default that of the snapshot).
+    /// Storage version to write (default: that of the snapshot).
     #[arg(long, value_name = "X.Y", default_value = "")]
     pub target_version: String,
 }
@@ -163,10 +165,10 @@ pub struct Restore {
 /// Arguments of `defrag`.
 #[derive(Args, Debug)]
 pub struct Defrag {
-    /// Data directory that no server has open.
+    /// Data directory, which must not be in use by a server.
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Arguments, which are refused.
+    /// This command accepts no arguments.
     #[command(flatten)]
     pub surplus: NoArguments,
 }
@@ -174,10 +176,10 @@ pub struct Defrag {
 /// Arguments of `hashkv`.
 #[derive(Args, Debug)]
 pub struct HashKv {
-    /// The db file.
+    /// The database file.
     #[arg(value_name = "FILE")]
     pub args: Vec<OsString>,
-    /// Up to this revision (0: the newest).
+    /// Up to this revision (0: the latest).
     #[arg(long, value_name = "N", default_value = "0")]
     pub rev: i64,
 }
@@ -185,16 +187,16 @@ pub struct HashKv {
 /// Arguments of `migrate`.
 #[derive(Args, Debug)]
 pub struct Migrate {
-    /// Data directory that no server has open.
+    /// Data directory, which must not be in use by a server.
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Storage version to change to.
+    /// Target storage version.
     #[arg(long, value_name = "X.Y")]
     pub target_version: String,
-    /// Write the version even where the log forbids it.
+    /// Write the version even if the log contains incompatible entries.
     #[arg(long)]
     pub force: bool,
-    /// Arguments, which are refused.
+    /// This command accepts no arguments.
     #[command(flatten)]
     pub surplus: NoArguments,
 }
@@ -202,13 +204,13 @@ pub struct Migrate {
 /// The flags that name the directories of a member.
 #[derive(Args, Debug)]
 pub struct Directories {
-    /// Data directory that no server has open.
+    /// Data directory, which must not be in use by a server.
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Directory of the log, when it is not in the data directory.
+    /// Directory of the write-ahead log, if it is not in the data directory.
     #[arg(long, value_name = "DIR", default_value = "")]
     pub wal_dir: PathBuf,
-    /// Arguments, which are refused.
+    /// This command accepts no arguments.
     #[command(flatten)]
     pub surplus: NoArguments,
 }
@@ -216,7 +218,7 @@ pub struct Directories {
 /// The commands of `check`.
 #[derive(Debug, Subcommand)]
 pub enum Check {
-    /// Check whether there is v2 data that newer versions refuse.
+    /// Check for v2 data that newer versions reject.
     V2store(Directories),
 }
 
@@ -226,7 +228,7 @@ pub struct Repair {
     /// The member to repair.
     #[command(flatten)]
     pub directories: Directories,
-    /// Make the repair; the damaged originals are kept.
+    /// Perform the repair; the damaged originals are kept.
     #[arg(long)]
     pub apply: bool,
 }
@@ -234,13 +236,13 @@ pub struct Repair {
 /// Arguments of `recover`.
 #[derive(Args, Debug)]
 pub struct Recover {
-    /// The data directories of the survivors.
+    /// The data directories of the surviving members.
     #[arg(value_name = "DATA_DIR")]
     pub args: Vec<OsString>,
-    /// Directory to make; those of the survivors stay as they are.
+    /// Directory to create; the directories of the surviving members are not modified.
     #[arg(long, value_name = "DIR", default_value = "")]
     pub to: PathBuf,
-    /// Make the directory.
+    /// Create the directory.
     #[arg(long)]
     pub apply: bool,
 }
@@ -254,19 +256,19 @@ pub struct DumpLogs {
     /// Base name of the .snap file to start from.
     #[arg(long, value_name = "NAME")]
     pub start_snap: Option<String>,
-    /// First index to show (default behind the newest snapshot).
+    /// First index to show (default: after the latest snapshot).
     #[arg(long, value_name = "N")]
     pub start_index: Option<u64>,
     /// Index to stop before.
     #[arg(long, value_name = "N")]
     pub end_index: Option<u64>,
-    /// Directory of the log, when it is not in the data directory.
+    /// Directory of the write-ahead log, if it is not in the data directory.
     #[arg(long, value_name = "DIR", default_value = "")]
     pub wal_dir: PathBuf,
     /// Types of entries to show, separated by commas (default Normal,ConfigChange).
     #[arg(long, value_name = "TYPES")]
     pub entry_type: Option<String>,
-    /// Program that decodes the entries: hex line in, STATUS|hex line out.
+    /// Program that decodes the entries: it reads a hex line and writes a STATUS|hex line.
     #[arg(long, value_name = "PROGRAM")]
     pub stream_decoder: Option<PathBuf>,
     /// Print every record of the log as it is stored.
@@ -279,7 +281,7 @@ pub struct DumpLogs {
 pub enum DumpDb {
     /// List the buckets.
     ListBucket(Db),
-    /// Print the rows of a bucket, from the last on.
+    /// Print the rows of a bucket in reverse order.
     IterateBucket(IterateBucket),
     /// Print the revisions that are found on any page.
     ScanKeys(ScanKeys),
@@ -290,7 +292,7 @@ pub enum DumpDb {
 /// The argument that names a db.
 #[derive(Args, Debug)]
 pub struct Db {
-    /// A data directory or a db file.
+    /// A data directory or a database file.
     #[arg(value_name = "DB")]
     pub args: Vec<OsString>,
 }
@@ -298,10 +300,10 @@ pub struct Db {
 /// Arguments of `dump-db iterate-bucket`.
 #[derive(Args, Debug)]
 pub struct IterateBucket {
-    /// A data directory or a db file, and the bucket.
+    /// A data directory or a database file, and the bucket.
     #[arg(value_names = ["DB", "BUCKET"])]
     pub args: Vec<OsString>,
-    /// Print at most so many rows (0: all).
+    /// Print at most this many rows (0: all).
     #[arg(long, value_name = "N", default_value = "0")]
     pub limit: u64,
     /// Decode the rows.
@@ -312,7 +314,7 @@ pub struct IterateBucket {
 /// Arguments of `dump-db scan-keys`.
 #[derive(Args, Debug)]
 pub struct ScanKeys {
-    /// A data directory or a db file, and the first revision.
+    /// A data directory or a database file, and the first revision.
     #[arg(value_names = ["DB", "REVISION"])]
     pub args: Vec<OsString>,
 }
@@ -322,7 +324,7 @@ pub struct ScanKeys {
 pub enum Bbolt {
     /// Check whether the pages are intact.
     Check(DbFile),
-    /// Print the page size and the metas.
+    /// Print the page size and the meta pages.
     Info(DbFile),
     /// List the buckets.
     Buckets(DbFile),
@@ -341,7 +343,7 @@ pub enum Bbolt {
 /// The argument that names a db file.
 #[derive(Args, Debug)]
 pub struct DbFile {
-    /// The db file.
+    /// The database file.
     #[arg(value_name = "FILE")]
     pub args: Vec<OsString>,
 }
@@ -349,10 +351,10 @@ pub struct DbFile {
 /// Arguments of `bbolt keys`.
 #[derive(Args, Debug)]
 pub struct BboltKeys {
-    /// The db file and the bucket.
+    /// The database file and the bucket.
     #[arg(value_names = ["FILE", "BUCKET"])]
     pub args: Vec<OsString>,
-    /// Form of keys and values: auto, ascii-encoded, hex, bytes or redacted.
+    /// Format of keys and values: auto, ascii-encoded, hex, bytes or redacted.
     #[arg(short = 'f', long, value_name = "FORM", default_value = "auto")]
     pub format: String,
 }
@@ -360,13 +362,13 @@ pub struct BboltKeys {
 /// Arguments of `bbolt get`.
 #[derive(Args, Debug)]
 pub struct BboltGet {
-    /// The db file, the bucket and the key.
+    /// The database file, the bucket and the key.
     #[arg(value_names = ["FILE", "BUCKET", "KEY"])]
     pub args: Vec<OsString>,
-    /// Form of keys and values: auto, ascii-encoded, hex, bytes or redacted.
+    /// Format of keys and values: auto, ascii-encoded, hex, bytes or redacted.
     #[arg(long, value_name = "FORM", default_value = "auto")]
     pub format: String,
-    /// Form of the given key: ascii-encoded or hex.
+    /// Format of the given key: ascii-encoded or hex.
     #[arg(long, value_name = "FORM", default_value = "ascii-encoded")]
     pub parse_format: String,
 }
@@ -374,10 +376,10 @@ pub struct BboltGet {
 /// Arguments of `bbolt page`.
 #[derive(Args, Debug)]
 pub struct BboltPage {
-    /// The db file, and the numbers of pages.
+    /// The database file and the page IDs.
     #[arg(value_names = ["FILE", "PAGE"])]
     pub args: Vec<OsString>,
-    /// Form of values: auto, ascii-encoded, hex, bytes or redacted.
+    /// Format of values: auto, ascii-encoded, hex, bytes or redacted.
     #[arg(long, value_name = "FORM", default_value = "auto")]
     pub format_value: String,
     /// Print every page.

@@ -12,21 +12,21 @@ use crate::args::duration;
 /// The commands. etcd's `etcdctl` has none of them.
 #[derive(Debug, Subcommand)]
 pub enum Insight {
-    /// Print a value for people: a Kubernetes object as YAML.
+    /// Print a value in readable form, such as a Kubernetes object as YAML.
     Show(Show),
-    /// List the revisions of a key, or the last changes below a prefix.
+    /// List the revisions of a key, or the latest changes under a prefix.
     History(History),
-    /// Show what fills the db.
+    /// Show what uses space in the database.
     Du(Du),
-    /// Follow members, requests, watchers and leases. In a pipe, print them once.
+    /// Monitor members, requests, watchers and leases. If the output is piped, print them once.
     Top(Top),
     /// List slow requests with their causes.
     Slow(Events),
     /// List elections, stalls, compactions and other events.
-    Timeline(Events),
-    /// Look for faults. Exit code 0: none, 1: warning, 2: critical, 3: could not check.
+    Events(Events),
+    /// Check for problems. Exit code 0: none, 1: warning, 2: critical, 3: could not check.
     Doctor(Doctor),
-    /// Serve pages that show all this, for a browser on this machine.
+    /// Serve a read-only web console for a browser on this machine.
     Console(Console),
     /// List and change settings of running members.
     #[command(subcommand)]
@@ -36,7 +36,7 @@ pub enum Insight {
 /// A snapshot file in place of a cluster.
 #[derive(Args, Debug, Default)]
 pub struct Offline {
-    /// Read this snapshot file. No server is needed, but room for a copy in TMPDIR.
+    /// Read this snapshot file instead of a cluster. Requires space for a copy in TMPDIR.
     #[arg(long, value_name = "FILE")]
     pub snapshot: Option<PathBuf>,
     /// The key file of an encrypted snapshot (default: ETCD_ARCHIVE_KEYS).
@@ -56,7 +56,7 @@ pub struct Show {
     /// Print the content of a Secret.
     #[arg(long)]
     pub reveal: bool,
-    /// Leave out status, uid and the like, so that kubectl apply takes the object.
+    /// Omit status, uid and similar fields, so that kubectl apply accepts the object.
     #[arg(long)]
     pub for_apply: bool,
     /// Also print metadata.managedFields.
@@ -70,7 +70,7 @@ pub struct Show {
 /// Arguments of `history`.
 #[derive(Args, Debug)]
 pub struct History {
-    /// The key, or with --prefix the beginning of keys.
+    /// The key, or a key prefix with --prefix.
     #[arg(id = "stored_key", value_name = "KEY")]
     pub key: OsString,
     /// Also print the changed lines of each revision.
@@ -85,7 +85,7 @@ pub struct History {
     /// Print the content of a Secret.
     #[arg(long)]
     pub reveal: bool,
-    /// Print at most so many rows, up to 999.
+    /// Print at most this many rows, up to 999.
     #[arg(long, value_name = "N", default_value = "20", value_parser = clap::value_parser!(u32).range(1..1000))]
     pub limit: u32,
     /// The source.
@@ -96,12 +96,12 @@ pub struct History {
 /// Arguments of `du`.
 #[derive(Args, Debug)]
 pub struct Du {
-    /// Look below this prefix.
+    /// Show only keys under this prefix.
     pub prefix: Option<OsString>,
     /// List the largest keys.
     #[arg(long)]
     pub keys: bool,
-    /// Print at most so many rows (0: up to 1,000).
+    /// Print at most this many rows (0: up to 1,000).
     #[arg(long, value_name = "N", default_value = "20")]
     pub limit: u32,
     /// The source.
@@ -112,16 +112,16 @@ pub struct Du {
 /// Arguments of `top`.
 #[derive(Args, Debug)]
 pub struct Top {
-    /// The list to begin with; in a pipe, the only one.
-    #[arg(long, value_name = "LIST", value_parser = ["prefixes", "keys", "clients", "slow", "watches", "leases", "timeline", "memory"])]
+    /// The initial view; if the output is piped, the only one.
+    #[arg(long, value_name = "LIST", value_parser = ["prefixes", "keys", "clients", "slow", "watches", "leases", "events", "memory"])]
     pub view: Option<String>,
-    /// Show this moment of the last day: 03:10, 2026-12-22T03:10:00Z, or -15m.
+    /// Show this point in time within the last day: 03:10, 2026-12-22T03:10:00Z, or -15m.
     #[arg(long, value_name = "TIME", value_parser = moment, allow_hyphen_values = true)]
     pub at: Option<Time>,
-    /// The time that rates are of (default: 10s, and 1m with --at).
+    /// The interval over which rates are calculated (default: 10s, or 1m with --at).
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub window: Option<Duration>,
-    /// In a pipe, print at most so many rows of a list (0: all).
+    /// If the output is piped, print at most this many rows per list (0: all).
     #[arg(long, value_name = "N", default_value = "10")]
     pub limit: u32,
     /// The source.
@@ -129,16 +129,16 @@ pub struct Top {
     pub offline: Offline,
 }
 
-/// Arguments of `slow` and `timeline`.
+/// Arguments of `slow` and `events`.
 #[derive(Args, Debug)]
 pub struct Events {
-    /// Look back so far.
+    /// How far to look back.
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = duration)]
     pub since: Duration,
-    /// End at this moment: 03:10, 2026-12-22T03:10:00Z, or -15m.
+    /// End at this time: 03:10, 2026-12-22T03:10:00Z, or -15m.
     #[arg(long, value_name = "TIME", value_parser = moment, allow_hyphen_values = true)]
     pub at: Option<Time>,
-    /// Print at most so many rows (0: all).
+    /// Print at most this many rows (0: all).
     #[arg(long, value_name = "N", default_value = "20")]
     pub limit: u32,
 }
@@ -157,7 +157,7 @@ pub struct Doctor {
 /// Arguments of `console`.
 #[derive(Args, Debug)]
 pub struct Console {
-    /// The port on 127.0.0.1 (0: any free one).
+    /// The port on 127.0.0.1 (0: any free port).
     #[arg(long, value_name = "N", default_value = "2390")]
     pub port: u16,
     /// The source.
@@ -168,20 +168,20 @@ pub struct Console {
 /// Commands of `settings`. Each goes to all members.
 #[derive(Debug, Subcommand)]
 pub enum Settings {
-    /// List the settings that can change.
+    /// List the settings that can be changed at runtime.
     List,
     /// Change settings until the members restart.
     Set {
-        /// Such as log-level=debug.
+        /// For example, log-level=debug.
         #[arg(value_name = "NAME=VALUE", required = true)]
         pairs: Vec<String>,
-        /// Return to the values of the start after this time.
+        /// Revert to the startup values after this duration.
         #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
         duration: Option<Duration>,
     },
-    /// Return to the values of the start.
+    /// Revert to the startup values.
     Reset {
-        /// Such as log-level.
+        /// For example, log-level.
         #[arg(value_name = "NAME", required = true)]
         names: Vec<String>,
     },

@@ -98,7 +98,8 @@ impl Access {
                 Admission::Admitted(name)
             }
             _ => Admission::Refused(
-                "Open the newest link that etcdctl console has printed. Each link works once.\n",
+                "Open the most recent link printed by etcdctl console. Each link works only \
+                 once.\n",
             ),
         }
     }

@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use mainstay_inspect::timeline::Entry;
+use mainstay_inspect::events::Entry;
 use mainstay_inspect::{Cell, State, one_line, slow, time, traffic};
 use mainstay_proto::mainstaypb as pb;
 use maud::{Markup, html};
@@ -86,7 +86,7 @@ impl Axis {
         html! {
             figure.card.chart {
                 div.head { h2 { (measure.title) } span.moment.faint {} }
-                @if highest.is_none() { p.empty { "No data for this time." } } @else {
+                @if highest.is_none() { p.empty { "No data for this period." } } @else {
                     div.plot {
                         div.scale { span { (text(Some(top))) } span { (text(Some(top / 2.0))) } span { "0" } }
                         svg viewBox="0 0 1000 100" preserveAspectRatio="none" data-start=(self.start) data-end=(self.end) role="img" aria-label=(measure.title) {
@@ -120,14 +120,14 @@ impl Axis {
         rows.truncate(10);
         let highest = rows.iter().flat_map(|it| &it.1).copied().fold(1.0, f64::max);
         html! {
-            @if rows.is_empty() { p.empty { "No data for this time." } } @else {
+            @if rows.is_empty() { p.empty { "No data for this period." } } @else {
                 div.lanes {
                     @for (prefix, rates) in rows {
                         @let name = Cell::Prefix(prefix);
                         a.name href=[link_of(query, &name)] { (name.text()) }
                         svg.s0 data-start=(self.start) data-end=(self.end) viewBox="0 0 1000 10" preserveAspectRatio="none" {
                             @for (step, rate) in rates.iter().enumerate().filter(|it| *it.1 > 0.0) {
-                                rect x=(step * 10) width="10" height="10" opacity=(format!("{:.2}", 0.08 + 0.92 * (rate / highest).sqrt())) { title { (Cell::Rate(*rate).text()) " a second" } }
+                                rect x=(step * 10) width="10" height="10" opacity=(format!("{:.2}", 0.08 + 0.92 * (rate / highest).sqrt())) { title { (Cell::Rate(*rate).text()) " per second" } }
                             }
                             rect.cursor y="0" height="10" width="0" {}
                         }

@@ -17,7 +17,7 @@ const PAGES: [(&str, &str); 8] = [
     ("latency", "Latency"),
     ("watches", "Watches"),
     ("leases", "Leases"),
-    ("timeline", "Timeline"),
+    ("events", "Events"),
 ];
 const RANGES: [(u32, &str); 4] = [(300, "5 min"), (3600, "1 h"), (21_600, "6 h"), (86_400, "24 h")];
 
@@ -30,7 +30,7 @@ pub(crate) async fn render(console: &Console, query: &Query) -> (StatusCode, Mar
         "storage" => keyspace::storage(source, query).await,
         "keys" => keyspace::keys(source, query).await,
         "key" => keyspace::key(source, query).await,
-        "traffic" | "latency" | "watches" | "leases" | "timeline" => {
+        "traffic" | "latency" | "watches" | "leases" | "events" => {
             pages::activity(source, query).await
         }
         _ => {
@@ -52,7 +52,7 @@ pub(crate) async fn render(console: &Console, query: &Query) -> (StatusCode, Mar
         Ok(page) => (StatusCode::OK, frame(console, query, &page, has_time)),
         Err(error) => (
             StatusCode::BAD_GATEWAY,
-            frame(console, query, &failed(format!("This cannot be read: {error}.")), has_time),
+            frame(console, query, &failed(format!("Cannot read the data: {error}.")), has_time),
         ),
     }
 }

@@ -76,7 +76,7 @@ fn db_bar(storage: &Storage) -> Markup {
         .max(parts.iter().map(|it| it.1.1).sum())
         .max(1);
     card(
-        "The db",
+        "The database",
         None,
         &html! {
             div.wide { (charts::bar(&parts.iter().map(|(color, (_, bytes))| (*color, *bytes as f64 / whole as f64)).collect::<Vec<_>>())) }
@@ -167,8 +167,8 @@ pub(crate) async fn key(source: &Source, query: &Query) -> Result<Page, Error> {
             }))
             @match chosen {
                 Some((Revision { object: Some(object), revision, .. }, older)) => (value(query, *revision, object, older)),
-                Some(_) => (card("Value", None, &html! { p.empty { "This revision has deleted the key." } })),
-                None => (card("Value", None, &html! { p.empty { "The revision is compacted, or is not among the newest." } })),
+                Some(_) => (card("Value", None, &html! { p.empty { "This revision deleted the key." } })),
+                None => (card("Value", None, &html! { p.empty { "The revision has been compacted or is not among the most recent ones." } })),
             }
         }
     };

@@ -2,9 +2,7 @@
 
 use mainstay_insight::percentile;
 use mainstay_inspect::doctor::{self, Diagnosis, Finding};
-use mainstay_inspect::{
-    Cell, Error, Report, Source, State, View, all_requests, one_line, timeline,
-};
+use mainstay_inspect::{Cell, Error, Report, Source, State, View, all_requests, events, one_line};
 use maud::{Markup, html};
 
 use crate::charts::{Axis, Measure, STAGES};
@@ -24,26 +22,26 @@ fn p99(buckets: &[u64]) -> Option<f64> {
 }
 
 const REQUESTS: Measure = Measure {
-    title: "Requests a second",
+    title: "Requests per second",
     value: |it, seconds| Some(all_requests(it).requests as f64 / seconds),
     unit: Cell::Rate,
 };
 const WRITES: Measure = Measure {
-    title: "Writes a second",
+    title: "Writes per second",
     value: |it, seconds| Some(it.writes.as_ref()?.requests as f64 / seconds),
     unit: Cell::Rate,
 };
 const SENT: Measure = Measure {
-    title: "Responses, bytes a second",
+    title: "Responses, bytes per second",
     value: |it, seconds| Some(all_requests(it).response_bytes as f64 / seconds),
     unit: bytes,
 };
 const LATENCY: Measure =
     Measure { title: "Latency, p99", value: |it, _| p99(&all_requests(it).latency), unit: micros };
 const SYNCS: Measure =
-    Measure { title: "Syncs of the log, p99", value: |it, _| p99(&it.syncs), unit: micros };
+    Measure { title: "Log syncs, p99", value: |it, _| p99(&it.syncs), unit: micros };
 const DB: Measure =
-    Measure { title: "Size of the db", value: |it, _| Some(it.db_bytes as f64), unit: bytes };
+    Measure { title: "Database size", value: |it, _| Some(it.db_bytes as f64), unit: bytes };
 const MEMORY: Measure =
     Measure { title: "Memory", value: |it, _| Some(it.resident_bytes as f64), unit: bytes };
 const CPU: Measure = Measure {
@@ -58,7 +56,7 @@ const WATCHERS: Measure = Measure {
 };
 
 fn charts(state: &State, measures: &[Measure]) -> Markup {
-    let (axis, mut events) = (Axis::of(state), timeline::entries(state));
+    let (axis, mut events) = (Axis::of(state), events::entries(state));
     events.retain(|it| {
         ["election", "compaction", "defragmentation", "alarm"].contains(&it.kind.as_str())
     });
@@ -91,7 +89,7 @@ pub(crate) async fn overview(source: &Source, query: &Query) -> Result<Page, Err
             }
             div.charts {
                 (card("Busiest prefixes", Some(tab(&query.link("traffic", &[]), "Traffic", false)), &first_rows(View::Prefixes.report(source, &state).await, 3)))
-                (card("Latest events", Some(tab(&query.link("timeline", &[]), "Timeline", false)), &first_rows(timeline::report(&state), 4)))
+                (card("Latest events", Some(tab(&query.link("events", &[]), "All events", false)), &first_rows(events::report(&state), 4)))
             }
         }
         (checks(&diagnosis))
@@ -112,7 +110,7 @@ fn finding(query: &Query, it: &Finding) -> Markup {
         "slow-sync" | "slow-peer" | "cpu-limit" | "member-behind" => "latency",
         "watchers" => "watches",
         "empty-leases" => "leases",
-        _ => "timeline",
+        _ => "events",
     };
     html! {
         section class={ "finding " (it.severity.name()) } {
@@ -148,7 +146,7 @@ pub(crate) async fn activity(source: &Source, query: &Query) -> Result<Page, Err
         ("latency", _) => (View::Slow, "Slow requests"),
         ("watches", _) => (View::Watches, "Watchers by client"),
         ("leases", _) => (View::Leases, "Leases by TTL and prefix"),
-        _ => (View::Timeline, "Events"),
+        _ => (View::Events, "Events"),
     };
     let (report, axis) = (view.report(source, &state).await, Axis::of(&state));
     let tabs = html! { @for (it, name) in &View::ALL[..3] { (tab(&query.with(&[("by", name.as_bytes())]), name, *it == view)) } };
@@ -162,8 +160,8 @@ pub(crate) async fn activity(source: &Source, query: &Query) -> Result<Page, Err
         ),
         View::Watches => (charts(&state, &[WATCHERS]), None),
         View::Leases => (html! {}, None),
-        View::Timeline => {
-            (card("Members", None, &axis.lanes(&state, &timeline::entries(&state))), None)
+        View::Events => {
+            (card("Members", None, &axis.lanes(&state, &events::entries(&state))), None)
         }
         _ => (
             html! { (charts(&state, &[WRITES, SENT, MEMORY])) (card("Requests by prefix", None, &axis.heat(query, &state))) },
@@ -171,7 +169,7 @@ pub(crate) async fn activity(source: &Source, query: &Query) -> Result<Page, Err
         ),
     };
     let command = match view {
-        View::Slow | View::Timeline => format!("etcdctl {}", View::ALL[view as usize].1),
+        View::Slow | View::Events => format!("etcdctl {}", View::ALL[view as usize].1),
         _ => format!("etcdctl top --view {}", View::ALL[view as usize].1),
     };
     Ok(Page {

@@ -46,7 +46,7 @@ impl Query {
 
     pub(crate) fn span(&self) -> Span {
         let seconds =
-            self.number("range").unwrap_or(if self.page == "timeline" { SECONDS_MAX } else { 300 });
+            self.number("range").unwrap_or(if self.page == "events" { SECONDS_MAX } else { 300 });
         Span {
             until: self.number("until").unwrap_or_default(),
             ..Span::last(seconds.clamp(10, SECONDS_MAX) as u32, 100)

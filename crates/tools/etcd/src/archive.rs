@@ -101,8 +101,7 @@ impl Archiving {
     /// Starts the archive of a member that has published itself, and returns when it may serve.
     pub(crate) async fn start(&mut self, handle: &Handle, is_new: bool) -> anyhow::Result<()> {
         let threads = Threads::start(&self.archive, &self.config, handle, self.is_restored);
-        let threads =
-            self.threads.insert(threads.context("failed to start the threads of the archive")?);
+        let threads = self.threads.insert(threads.context("failed to start the archive threads")?);
         // Nothing before the first base can be restored. For a member that came from the archive,
         // the next start depends on that.
         if self.is_restored || is_new {

@@ -64,8 +64,9 @@ pub(crate) fn find_or_make(
 ) -> anyhow::Result<(PathBuf, PathBuf)> {
     let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
     if !cert.exists() || !key.exists() {
-        make(dir, &cert, &key, hosts, valid)
-            .map_err(|error| anyhow!("cannot make a certificate in {}: {error}", dir.display()))?;
+        make(dir, &cert, &key, hosts, valid).map_err(|error| {
+            anyhow!("cannot generate a certificate in {}: {error}", dir.display())
+        })?;
     }
     Ok((cert, key))
 }

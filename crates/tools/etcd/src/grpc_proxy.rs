@@ -80,7 +80,7 @@ fn check(line: &GrpcProxy) -> anyhow::Result<()> {
         bail!("cipher suites cannot be configured when only TLS1.3 is enabled");
     }
     if !line.experimental_leasing_prefix.is_empty() {
-        bail!("--experimental-leasing-prefix is not part of this release");
+        bail!("--experimental-leasing-prefix is not supported in this release");
     }
     Ok(())
 }
@@ -174,7 +174,7 @@ fn listener_files(line: &GrpcProxy) -> anyhow::Result<Option<TlsSettings>> {
             let hosts = Some(host.to_owned()).filter(|host| !host.is_empty());
             find_or_make(&dir, hosts.into_iter().collect(), YEAR.saturating_mul(years))?
         }
-        _ => bail!("--cert-file and --key-file go together"),
+        _ => bail!("--cert-file and --key-file must be set together"),
     };
     let suites = cipher_suites(line)?;
     Ok(Some(TlsSettings {
@@ -218,7 +218,7 @@ async fn settings(line: &GrpcProxy, files: Option<&TlsSettings>) -> anyhow::Resu
             Some((cert, key))
         }
         (None, None) => None,
-        _ => bail!("--cert and --key go together"),
+        _ => bail!("--cert and --key must be set together"),
     };
     let mut endpoints = list(&line.cluster.endpoints);
     if !line.cluster.discovery_srv.is_empty() {
@@ -228,7 +228,7 @@ async fn settings(line: &GrpcProxy, files: Option<&TlsSettings>) -> anyhow::Resu
         }
     }
     if endpoints.is_empty() {
-        bail!("--endpoints names no member");
+        bail!("--endpoints lists no members");
     }
     let bytes = |given: i64| usize::try_from(given).ok().filter(|bytes| *bytes > 0);
     let keepalive = line.dial_keepalive_time;
@@ -279,8 +279,8 @@ fn check_no_common_name(cert: &Path) -> anyhow::Result<()> {
         Some(name) => {
             let path = cert.display();
             Err(anyhow!(
-                "--cert {path} has the common name {name:?}, and every client would be that user: \
-                 use one without a common name"
+                "--cert {path} has the common name {name:?}, and every client would act as that \
+                 user: use one without a common name"
             ))
         }
     }

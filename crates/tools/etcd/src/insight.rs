@@ -23,7 +23,7 @@ const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
 /// The file is written only on a disk with this many free bytes, and read only up to this size.
 const FILE_ROOM_BYTES: u64 = 32 << 20;
 
-/// Returns the member's counts, whose timeline follows the log from now on.
+/// Returns the member's counts, whose events follow the log from now on.
 pub(crate) fn new(config: &Config) -> Arc<Insight> {
     let insight = Arc::new(Insight::new(Settings::new(config), config.insight));
     let observer = Arc::clone(&insight);

@@ -45,8 +45,8 @@ pub(crate) async fn count_index(member: Handle) {
             tracing::warn!(
                 "index-bytes" = bytes,
                 "budget-bytes" = BUDGET.shared(),
-                "the key index and the leases take over half of the memory budget; compact, delete \
-                 keys, or raise the memory limit"
+                "the key index and the leases use more than half of the memory budget; compact, \
+                 delete keys, or raise the memory limit"
             );
         }
         tokio::time::sleep(INDEX_INTERVAL).await;

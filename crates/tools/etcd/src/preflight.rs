@@ -88,7 +88,7 @@ pub(crate) fn data_dir(dir: &Path) -> anyhow::Result<()> {
     match (member, proxy) {
         (true, true) => Err(anyhow!("invalid datadir; both member and proxy directories exist")),
         (false, true) => Err(anyhow!(
-            "v2 http proxy has already been deprecated in 3.6: {shown} is the directory of one"
+            "v2 http proxy has already been deprecated in 3.6: {shown} is a proxy's data directory"
         )),
         (true, false) => log_data_dir(dir, "member"),
         (false, false) => log_data_dir(dir, "empty"),
@@ -112,7 +112,7 @@ pub(crate) fn check_permissions(options: &Options) {
         path = %path.display(),
         mode = %format!("{mode:o}"),
         count = open.count,
-        "stored data may be read by others than the member's user; recommended are 0700 for \
+        "stored data is readable by other users; the recommended permissions are 0700 for \
          directories and 0600 for files"
     );
 }

@@ -176,8 +176,9 @@ fn limit_shutdown(end: &StopCause) {
         StopCause::Member(reason @ StopReason::Removed) => (0, reason.to_string()),
         StopCause::Member(StopReason::Failed(reason)) => (1, reason.clone()),
     };
-    let log =
-        move || tracing::error!(cause, "a thread or the disk delays the shutdown; exiting now");
+    let log = move || {
+        tracing::error!(cause, "a thread or the disk is delaying the shutdown; exiting now")
+    };
     let exit = move || {
         std::thread::sleep(SHUTDOWN_TIMEOUT);
         // On another thread, because the logger may be stuck as well.

@@ -51,12 +51,12 @@ fn login_setup(config: &Config) -> Result<LoginSetup, TokenOptionError> {
 fn signed(options: JwtOptions) -> Result<Arc<Jwt>, TokenOptionError> {
     let jwt = Arc::new(Jwt::load(options)?);
     if let Err(error) = jwt.start_reloading() {
-        tracing::error!(%error, "changed keys of tokens will be read only at the next start");
+        tracing::error!(%error, "changes to the token keys take effect only after a restart");
     }
     if !jwt.signs() {
         tracing::info!(
-            "without a private key this member makes no tokens and only accepts tokens of other \
-             members"
+            "without a private key this member cannot issue tokens and only accepts tokens from \
+             other members"
         );
     }
     Ok(jwt)

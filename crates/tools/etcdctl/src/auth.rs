@@ -282,6 +282,6 @@ fn permission_range(line: &Extent, range: &[OsString]) -> Result<(Bytes, Bytes),
             Err(Failure::bad_args("unexpected endkey argument with --from-key flag"))
         }
         [key, end, ..] => Ok((bytes(key), bytes(end))),
-        [] => Err(Failure::bad_args("a permission needs a key")),
+        [] => Err(Failure::bad_args("a permission requires a key")),
     }
 }

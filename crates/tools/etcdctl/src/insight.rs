@@ -14,7 +14,7 @@ use mainstay_cli::insight::{Console, Doctor, Du, Events, History, Insight, Offli
 use mainstay_etcdutl::archive::SnapshotCopy;
 use mainstay_inspect::storage::{self, Storage};
 use mainstay_inspect::{
-    Report, Source, Span, State, doctor, history, one_line, shell_word, slow, timeline,
+    Report, Source, Span, State, doctor, events, history, one_line, shell_word, slow,
 };
 use mainstay_objects::{LineKind, Object, printable, printable_json};
 use mainstay_proto::mainstaypb::{KeysRequest, keys_request::Order};
@@ -39,15 +39,18 @@ impl From<mainstay_inspect::Error> for Failure {
 
 pub(crate) async fn run(session: &Session, command: &Insight) -> Result<(), Failure> {
     if matches!(session.printer.format, OutputFormat::Fields | OutputFormat::Protobuf) {
-        return Err(Failure::new(BAD_FEATURE, "this command prints simple or json"));
+        return Err(Failure::new(
+            BAD_FEATURE,
+            "this command supports only the simple and json output formats",
+        ));
     }
     match command {
         Insight::Show(line) => show(session, line).await,
         Insight::History(line) => history(session, line).await,
         Insight::Du(line) => du(session, line).await,
         Insight::Top(line) => top::run(session, line).await,
-        Insight::Slow(line) => events(session, line, slow::report).await,
-        Insight::Timeline(line) => events(session, line, timeline::report).await,
+        Insight::Slow(line) => list_recent(session, line, slow::report).await,
+        Insight::Events(line) => list_recent(session, line, events::report).await,
         Insight::Doctor(line) => match examine(session, line).await {
             Ok(0) => Ok(()),
             Ok(code) => Err(Failure::new(code, "")),
@@ -124,7 +127,7 @@ async fn show(session: &Session, line: &Show) -> Result<(), Failure> {
     let object = match Object::decode(key, &kv.value, kv.mod_revision).reveal(line.reveal) {
         // The masks would replace the Secret's data.
         object if line.for_apply && object.is_masked() => {
-            return Err(Failure::bad_args("--for-apply needs --reveal for a Secret"));
+            return Err(Failure::bad_args("--for-apply requires --reveal for a Secret"));
         }
         object if line.for_apply => object.for_apply(),
         object if line.show_managed_fields => object,
@@ -135,21 +138,22 @@ async fn show(session: &Session, line: &Show) -> Result<(), Failure> {
         true if line.for_apply => print_line(&printable_json(&object.json())),
         true => print_line(&printable_json(&described())),
         false if line.for_apply => {
-            let why = || format!("{} is no object: {}", printable(key), object.describe());
+            let why =
+                || format!("{} is not a Kubernetes object: {}", printable(key), object.describe());
             print_line(object.json_text().ok_or_else(|| Failure::error(why()))?.trim_end())
         }
         false => print_line(object.text().trim_end_matches('\n')),
     }
     let masked = object
         .is_masked()
-        .then(|| "The content of this Secret is hidden. --reveal prints it.".to_owned());
+        .then(|| "The content of this Secret is hidden. Pass --reveal to print it.".to_owned());
     source.staleness().into_iter().chain(masked).for_each(|note| print_error(&note));
     Ok(())
 }
 
 async fn history(session: &Session, line: &History) -> Result<(), Failure> {
     if line.deleted && !line.prefix {
-        return Err(Failure::bad_args("--deleted needs --prefix"));
+        return Err(Failure::bad_args("--deleted requires --prefix"));
     }
     let ((source, _copy), key) = (open(session, &line.offline).await?, bytes(&line.key));
     if line.prefix {
@@ -229,7 +233,7 @@ async fn du(session: &Session, line: &Du) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn events(
+async fn list_recent(
     session: &Session,
     line: &Events,
     report: fn(&State) -> Report,
@@ -271,7 +275,8 @@ async fn console(session: &Session, line: &Console) -> Result<(), Failure> {
     let (port, is_json) = (listener.local_addr().map_err(failed)?.port(), wants_json(session));
     if !is_json {
         print_line(&format!(
-            "The console only reads. Ctrl-C ends it.\nFrom another machine, first run: ssh -L {port}:127.0.0.1:{port} THIS-HOST"
+            "The console is read-only. Press Ctrl-C to stop it.\nFrom another machine, first \
+             run: ssh -L {port}:127.0.0.1:{port} THIS-HOST"
         ));
     }
     let announce = move |link: &str| {

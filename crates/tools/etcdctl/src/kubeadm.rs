@@ -38,7 +38,8 @@ pub(crate) fn use_archive(source: &mut Source) -> Result<(), Failure> {
         source.archive_config = source.archive_config.take().or_else(|| usual("archive.env"));
         source.archive_keys = source.archive_keys.take().or_else(|| usual("archive-keys.yaml"));
     }
-    let why = format!("{MANIFEST} cannot be read, or has no --archive-url: give the URL");
+    let why =
+        format!("{MANIFEST} cannot be read or does not contain --archive-url: specify the URL");
     source.url.as_ref().map(drop).ok_or_else(|| Failure::bad_args(why))
 }
 

@@ -88,7 +88,9 @@ pub(crate) async fn upgrade_finalize(session: &Session) -> Result<(), Failure> {
 /// Explains the error of an etcd member, which lacks these calls.
 fn not_ours(failure: Failure) -> Failure {
     if failure.message.contains("unknown service mainstaypb.Upgrade") {
-        return Failure::error("this endpoint's member does not run Mainstay: ask one that does");
+        return Failure::error(
+            "the member at this endpoint does not run Mainstay: use the endpoint of one that does",
+        );
     }
     failure
 }

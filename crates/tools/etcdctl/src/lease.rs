@@ -159,9 +159,9 @@ async fn renew(
         let lost = |why| Ok(Some(tonic::Status::unavailable(why)));
         let answer = match tokio::time::timeout(timeout, answering).await {
             Ok(Ok(Some(answer))) => answer,
-            Ok(Ok(None)) => return lost("the member ended the stream"),
+            Ok(Ok(None)) => return lost("the member closed the stream"),
             Ok(Err(status)) => return Ok(Some(status)),
-            Err(_) => return lost("the member does not answer"),
+            Err(_) => return lost("the member does not respond"),
         };
         if answer.ttl <= 0 {
             if once {

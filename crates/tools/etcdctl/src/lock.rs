@@ -161,7 +161,9 @@ impl<'a> Queue<'a> {
             _ => None,
         });
         let ranges: Vec<_> = ranges.collect();
-        ranges.try_into().map_err(|_| Failure::error("the response to a transaction lacks a read"))
+        ranges
+            .try_into()
+            .map_err(|_| Failure::error("the transaction response is missing a read result"))
     }
 
     /// Prints the leader, and every later leader or value.
@@ -216,7 +218,7 @@ impl<'a> Queue<'a> {
             Ok(mut responses) => loop {
                 let response = match responses.get_mut().message().await {
                     Ok(Some(response)) => response,
-                    Ok(None) => break tonic::Status::unavailable("the member ended the stream"),
+                    Ok(None) => break tonic::Status::unavailable("the member closed the stream"),
                     Err(status) => break status,
                 };
                 for event in &response.events {
@@ -258,8 +260,8 @@ async fn with_lease(
         }
         let why = kept.err().map(|failure| format!(" ({})", failure.message)).unwrap_or_default();
         print_error(&format!(
-            "Warning: lease {id:016x} has ended{why}, and the lock with it, while the command \
-             runs: another holder may run beside it"
+            "Warning: lease {id:016x} was lost{why} while the command is still running, so \
+             the lock is released: another holder may run at the same time"
         ));
         std::future::pending().await
     };

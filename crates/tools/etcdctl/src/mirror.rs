@@ -140,7 +140,7 @@ impl Mirror<'_> {
         loop {
             let answer = match changes.message().await {
                 Ok(Some(answer)) => answer,
-                Ok(None) => return Ok(tonic::Status::unavailable("the member ended the stream")),
+                Ok(None) => return Ok(tonic::Status::unavailable("the member closed the stream")),
                 Err(status) => return Ok(status),
             };
             if let Some(status) = stale_token(source, &answer).await {

@@ -127,7 +127,7 @@ pub(crate) async fn receive(
         )));
     }
     if !sum.matches() {
-        return Err(invalid_snapshot("the snapshot's checksum does not fit its bytes; try again"));
+        return Err(invalid_snapshot("the snapshot does not match its checksum; try again"));
     }
     let file = file.finish().and_then(Uncached::end).map_err(could_not)?;
     file.sync_all().map_err(|error| {

@@ -39,7 +39,10 @@ const CATCH_UP: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(session: &Session, line: &Trial) -> Result<(), Failure> {
     if matches!(session.printer.format, OutputFormat::Fields | OutputFormat::Protobuf) {
-        return Err(Failure::new(BAD_FEATURE, "this command prints simple or json"));
+        return Err(Failure::new(
+            BAD_FEATURE,
+            "this command supports only the simple and json output formats",
+        ));
     }
     let mut signals = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
     let config =
@@ -64,7 +67,7 @@ pub(crate) async fn run(session: &Session, line: &Trial) -> Result<(), Failure> 
     tokio::select! {
         end = run.follow_until_end() => run.outcome.borrow_mut().end = end,
         () = interrupted => {
-            let why = "the trial has ended before its last comparison".to_owned();
+            let why = "the trial was interrupted before its final comparison".to_owned();
             run.outcome.borrow_mut().end = Some(End::Failed(why));
         }
     }
@@ -99,7 +102,7 @@ impl Run<'_> {
         loop {
             match self.follow_one_copy().await.err()? {
                 End::Restart(why) if !self.is_ending.get() => {
-                    print_error(&format!("{why}: starting again from a new snapshot"));
+                    print_error(&format!("{why}: restarting from a new snapshot"));
                     let mut outcome = self.outcome.borrow_mut();
                     (outcome.restarts, outcome.is_following) = (outcome.restarts + 1, false);
                 }
@@ -178,8 +181,11 @@ impl Run<'_> {
                     }
                     Ok::<(), End>(())
                 };
-                let late =
-                    |_| End::Failed("the cluster's last revision has not arrived".to_owned());
+                let late = |_| {
+                    End::Failed(
+                        "the copy did not receive the cluster's latest revision in time".to_owned(),
+                    )
+                };
                 timeout(CATCH_UP, reach).await.map_err(late)??;
             }
             if let Some(revision) = sides.follow_compaction(compacted, applied.get()).await? {
@@ -233,9 +239,9 @@ impl Run<'_> {
     fn show(&self, view: &ProgressBar, behind: i64) {
         let table = self.outcome.borrow().live_view();
         let next = if self.is_ending.get() {
-            "comparing for the last time"
+            "running the final comparison"
         } else {
-            "Ctrl-C ends the trial"
+            "press Ctrl-C to end the trial"
         };
         view.set_message(format!("{table}\n\n{behind} revisions behind; {next}"));
     }

@@ -33,7 +33,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(5);
 pub(crate) async fn run(session: &Session, line: &Undo) -> Result<(), Failure> {
     let selector = Selector::new(&line.selection).map_err(failure)?;
     let selector = selector
-        .ok_or_else(|| Failure::bad_args("choose keys with --namespace, --prefix or --match"))?;
+        .ok_or_else(|| Failure::bad_args("select keys with --namespace, --prefix or --match"))?;
     // Before the replay, which may take minutes.
     let cluster = Cluster { session, client: session.client().await? };
     let past = open_past(&cluster, line).await?;
@@ -41,7 +41,8 @@ pub(crate) async fn run(session: &Session, line: &Undo) -> Result<(), Failure> {
     let header = cluster.scan(&selector, |kv| live.insert(kv.key.clone(), kv).is_none()).await?;
     if let Some(theirs) = past.cluster.filter(|id| *id != header.cluster_id && !line.force) {
         return Err(Failure::error(format!(
-            "the archive is of cluster {theirs:x}, and the endpoint of {:x}: check both, or give --force",
+            "the archive belongs to cluster {theirs:x}, but the endpoint belongs to cluster \
+             {:x}: check both, or pass --force",
             header.cluster_id
         )));
     }
@@ -55,13 +56,13 @@ pub(crate) async fn run(session: &Session, line: &Undo) -> Result<(), Failure> {
             read_again(&cluster, &selector, &mut steps).await
         };
         written.await.map_err(|it| Failure {
-            message: format!("{}; a second run continues", it.message),
+            message: format!("{}; run the command again to continue", it.message),
             ..it
         })?;
     }
     print(session, &steps, past.revision(), line.apply);
     if !line.apply && line.moment.to_time.is_some() {
-        print_error(&format!("to write this plan, give --to-revision {} --apply", past.revision()));
+        print_error(&format!("to apply this plan, pass --to-revision {} --apply", past.revision()));
     }
     result(&steps)
 }
@@ -94,8 +95,8 @@ async fn open_past(cluster: &Cluster<'_>, line: &Undo) -> Result<Past, Failure> 
             // The user may mean a later mistake, and would get the objects of an earlier namespace.
             Some(before) if exists => {
                 return Err(Failure::error(format!(
-                    "namespace {name} exists: give --to-revision {before} for the moment before its \
-                     last deletion, or another moment"
+                    "namespace {name} exists: pass --to-revision {before} for the state \
+                     before its last deletion, or choose another point in time"
                 )));
             }
             Some(before) => {
@@ -149,8 +150,7 @@ async fn read_again(
     let mut put: BTreeMap<_, _> =
         steps.iter_mut().filter(is_put).map(|it| (it.kv.key.clone(), it)).collect();
     if put.values().any(|step| step.old.is_some()) {
-        let _waiting =
-            mainstay_cli::progress::wait("watching whether Kubernetes keeps the objects");
+        let _waiting = mainstay_cli::progress::wait("checking that Kubernetes keeps the objects");
         tokio::time::sleep(SETTLE_TIME).await;
     }
     let mut kept = BTreeSet::new();
@@ -173,7 +173,7 @@ fn result(steps: &[Step]) -> Result<(), Failure> {
     let refused = steps.iter().find_map(|step| Some((&step.kv.key, step.refusal.as_ref()?)));
     Err(match refused {
         Some((key, status)) => failure(format!(
-            "some keys were refused, such as {}: {}",
+            "some keys were rejected, such as {}: {}",
             show_key(key),
             status.message()
         )),
@@ -182,8 +182,8 @@ fn result(steps: &[Step]) -> Result<(), Failure> {
              kube-controller-manager, and run this command again",
         ),
         None if has(Action::Conflict) => Failure::error(
-            "some keys have changed meanwhile, or a controller has created them anew; a second run \
-             plans them anew",
+            "some keys have changed in the meantime or were recreated by a controller; run \
+             the command again to make a new plan for them",
         ),
         None => return Ok(()),
     })
@@ -218,7 +218,7 @@ fn print(session: &Session, steps: &[Step], revision: i64, is_applied: bool) {
     } else {
         format!(
             "as of revision {revision}: would put back {put}, overwrite {overwritten}, delete \
-             {deleted}, skip {skipped}. Nothing was changed (--apply)"
+             {deleted}, skip {skipped}. Nothing was changed (pass --apply)"
         )
     });
 }

@@ -57,7 +57,7 @@ fn print(run: &mut Context<'_>, json: Object, text: &str) {
 }
 
 fn export(line: &Export, run: &mut Context<'_>) -> anyhow::Result<()> {
-    let file = line.file.as_deref().context("give the name of the file to write")?;
+    let file = line.file.as_deref().context("specify the name of the file to write")?;
     let (target, opened) = (past::target(line.moment)?, Opened::new(&line.source)?);
     let part = ScratchFile::for_name(file)?;
     let replay = opened.replay(target, &part.path)?;
@@ -77,8 +77,8 @@ fn export(line: &Export, run: &mut Context<'_>) -> anyhow::Result<()> {
     }
     if revision > reached.revision {
         text += &format!(
-            "\nnew revisions begin after {revision}; older ones count as compacted, so every \
-             watcher lists again"
+            "\nnew revisions start after {revision}; older ones are marked as compacted, so \
+             every watcher must list again"
         );
     }
     let json = Object::default().number("revision", reached.revision).text("time", &time);
@@ -87,7 +87,7 @@ fn export(line: &Export, run: &mut Context<'_>) -> anyhow::Result<()> {
 }
 
 fn get(line: &Get, run: &mut Context<'_>) -> anyhow::Result<()> {
-    let key = line.key.as_deref().context("give a key")?;
+    let key = line.key.as_deref().context("specify a key")?;
     let past = Past::open(&line.source, line.moment, &line.scratch)?;
     past.doubt.iter().for_each(warn);
     let mut kvs = past.read(&Selector::of_key(key.as_bytes(), line.prefix))?;
@@ -125,15 +125,15 @@ fn verify(line: &Verify, run: &mut Context<'_>) -> anyhow::Result<()> {
     let place = ((&opened.disk, &*scratch.path), &run.clock as _);
     let verified =
         mainstay_archive::verify(&opened.archive, timeline, scope, place, &past::progress())?;
-    verified.locked.iter().for_each(|error| warn(format_args!("a base was left out: {error}")));
+    verified.locked.iter().for_each(|error| warn(format_args!("a base was skipped: {error}")));
     if let Some(error) = &verified.not_recorded {
-        warn(format_args!("the result is not noted in the archive: {error}"));
+        warn(format_args!("the result could not be recorded in the archive: {error}"));
     }
     let (number, end, took) = (timeline.listing.number, verified.end, verified.verification.took);
     let (time, compared) = (format_time(end.time), verified.bases_compared);
     let text = format!(
-        "timeline {number} restores to revision {} of {time}, in {}\n\
-         bases that equal the replay from the one before: {compared}",
+        "timeline {number} restores to revision {} of {time}, in {}\nbases that match the \
+         replay from the previous base: {compared}",
         end.revision,
         duration::format(Duration::from_millis(took)),
     );
@@ -146,21 +146,23 @@ fn verify(line: &Verify, run: &mut Context<'_>) -> anyhow::Result<()> {
     let age = begun.saturating_sub(Duration::from_millis(complete_until));
     ensure!(
         max_age.is_zero() || age <= max_age,
-        "the archive may lack all writes since {}: see the log of the members. For a cluster that \
-         has stopped, give --max-age=0",
+        "the archive may be missing all writes since {}: check the members' logs. If the \
+         cluster is stopped, pass --max-age=0",
         format_time(complete_until)
     );
     Ok(())
 }
 
 fn prune(line: &Prune, run: &mut Context<'_>) -> anyhow::Result<()> {
-    let number = line.source.timeline.context("give --timeline, as archive status lists it")?;
+    let number =
+        line.source.timeline.context("pass --timeline with a number from archive status")?;
     let archive = past::open(&line.source)?;
     let objects = archive.objects(number)?;
     ensure!(!objects.is_empty(), "the archive has no timeline {number}");
     ensure!(
         line.force || !line.apply || is_superseded(&archive, number)?,
-        "timeline {number} was written last or lately, and a cluster may still need it: give --force"
+        "timeline {number} is the last one written to, or was written to recently, and a \
+         cluster may still need it: pass --force to delete it anyway"
     );
     let (count, bytes) = (objects.len(), objects.iter().map(|object| object.bytes).sum());
     let what = format!("timeline {number}: {count} objects, {}", format_bytes(bytes));
@@ -168,7 +170,7 @@ fn prune(line: &Prune, run: &mut Context<'_>) -> anyhow::Result<()> {
         objects.iter().try_for_each(|object| archive.delete(&object.name))?;
         format!("deleted {what}")
     } else {
-        format!("would delete {what}. Nothing was changed (--apply)")
+        format!("would delete {what}. Nothing was changed (pass --apply)")
     };
     let json = Object::default().number("objects", count as u64).number("bytes", bytes);
     print(run, json.opt_true("deleted", line.apply), &text);
@@ -183,13 +185,13 @@ fn promote(line: &Promote, run: &mut Context<'_>) -> anyhow::Result<()> {
         std::io::Result::Ok(socket)
     };
     let mut socket =
-        ask().with_context(|| format!("no standby runs in {}", line.data_dir.display()))?;
+        ask().with_context(|| format!("no standby is running in {}", line.data_dir.display()))?;
     let mut response = String::new();
     socket.read_to_string(&mut response)?;
     match response.strip_prefix(standby::DONE) {
         Some(text) => print(run, Object::default().text("result", text), text),
         None if response.is_empty() => {
-            bail!("the standby has ended: see its log, and start it again")
+            bail!("the standby has exited: check its log and start it again")
         }
         None => bail!(response),
     }

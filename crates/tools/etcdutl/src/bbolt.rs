@@ -64,7 +64,7 @@ pub(crate) fn info(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure> 
                 }
             )),
             (fault, _) => {
-                let why = fault.unwrap_or("the meta page has another page size");
+                let why = fault.unwrap_or("the meta page has a different page size");
                 run.print_line(&format!("Meta {slot}:     damaged: {why}"));
             }
         }

@@ -78,7 +78,7 @@ impl Configuration {
         for entry in entries.iter().filter(|entry| (self.index + 1..=last).contains(&entry.index.0))
         {
             let change = ConfChangeV2::of_entry(entry).map_err(|_| {
-                to_failure(format!("log entry {} is no change of members", entry.index))
+                to_failure(format!("log entry {} is not a membership change", entry.index))
             })?;
             for single in change.into_iter().flat_map(|change| change.changes) {
                 match single.kind {

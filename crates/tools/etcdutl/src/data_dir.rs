@@ -121,7 +121,10 @@ pub(crate) fn lock_db(run: &mut Context<'_>, path: &Path) -> Result<Vec<Box<dyn 
         if !has_warned && waited >= LOCK_MESSAGE_DELAY {
             has_warned = true;
             let fields = Object::default().text("path", &path.display().to_string());
-            run.info("waiting for the lock of the db file, which another process holds", fields);
+            run.info(
+                "waiting for another process to release the lock on the database file",
+                fields,
+            );
         }
         std::thread::sleep(LOCK_RETRY.min(timeout.max(LOCK_RETRY)));
     }
@@ -229,7 +232,7 @@ pub(crate) fn check_damage_marker(run: &Context<'_>, db: &Path) -> Result<(), Fa
         return Ok(());
     }
     Err(Failure::error(format!(
-        "{}: its member has found damage, and no checksums are left that show where. Use another \
+        "{}: its member detected damage, and no checksums remain to locate it. Use another \
          member or a backup. To accept values that may be wrong, remove {}",
         db.display(),
         marker.display()

@@ -71,13 +71,15 @@ fn compact(
     next: &std::path::Path,
 ) -> Result<u64, Failure> {
     let options = Options { page_size: before.page_size(), ..Options::default() };
-    run.start_progress("writing every row anew", &dir.db, 1);
+    run.start_progress("rewriting every row", &dir.db, 1);
     write_compacted(before, &*run.disk, next, options).map_err(to_failure)?;
     let after = open_db(run, next)?;
     run.start_progress("comparing the new file with the old", &dir.db, 2);
     let (was, is) = (hash(before).map_err(to_failure)?, hash(&after).map_err(to_failure)?);
     if was != is {
-        let what = format!("the copy has hash {is}, the db {was}; the db was left as it is");
+        let what = format!(
+            "the copy has hash {is}, but the database has hash {was}; the database was left unchanged"
+        );
         return Err(Failure::error(what));
     }
     Ok(after.size())

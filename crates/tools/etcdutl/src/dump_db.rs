@@ -162,7 +162,7 @@ pub(crate) fn scan_keys(line: &ScanKeys, run: &mut Context<'_>) -> Result<(), Fa
         mainstay_cli::number::parse_int(&start.to_string_lossy(), 10).map_err(to_failure)?;
     let pages = PageFile::open(run, &path)?;
     if pages.valid_metas().is_empty() {
-        run.print_error("Neither meta page can be used; page size 4096 is tried. Continuing...");
+        run.print_error("Neither meta page can be used; assuming page size 4096. Continuing...");
     }
     let mut id = 2;
     while id < pages.high_water() {
@@ -190,7 +190,7 @@ fn scan_leaf(run: &mut Context<'_>, id: u64, node: &Node, start: i64) {
     for i in 0..usize::from(node.header.count) {
         let Some(row) = node.row(i) else {
             run.print_error(&format!(
-                "Reading page {id} failed: element {i} lies outside of it. Continuing..."
+                "Reading page {id} failed: element {i} is outside the page. Continuing..."
             ));
             break;
         };

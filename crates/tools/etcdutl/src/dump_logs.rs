@@ -144,7 +144,7 @@ fn newest_snapshot(run: &mut Context<'_>, dir: &DataDir) -> Result<Option<Snapsh
             Ok(snapshot) => return Ok(Some(snapshot)),
             Err(error @ WalError::Corrupt { .. }) => {
                 let fields = Object::default().text("error", &error.to_string());
-                run.warn("a snapshot file is damaged; an older one is taken", fields);
+                run.warn("a snapshot file is damaged; using an older one", fields);
             }
             Err(error) => return Err(to_failure(error)),
         }

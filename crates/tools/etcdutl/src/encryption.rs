@@ -22,7 +22,7 @@ impl Plain {
         let Some(keys) = keys else {
             // The caller reports a file that cannot be read, in etcd's words.
             if file.is_file() && mainstay_keys::is_encrypted(file).unwrap_or(false) {
-                bail!("{} is encrypted: give --encryption-provider-config", file.display());
+                bail!("{} is encrypted: pass --encryption-provider-config", file.display());
             }
             return Ok(Plain { path: file.to_owned(), _copy: None });
         };

@@ -96,7 +96,7 @@ impl History {
         let mut newest = 0;
         each_row(reader, |at, tombstone, _, value| {
             let kv = KeyValueRef::decode(value).ok_or_else(|| {
-                to_failure(format!("the row of revision {at} is not a key-value"))
+                to_failure(format!("the row of revision {at} is not a key-value pair"))
             })?;
             newest = newest.max(at.main);
             match keys.get_mut(kv.key) {

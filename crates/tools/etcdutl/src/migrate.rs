@@ -134,8 +134,8 @@ fn may_go_up(run: &Context<'_>, dir: &DataDir, current: Version) -> Result<(), F
     let logged = Configuration::read(run, dir, &db, &mark, &entries)?.conf_state;
     if logged.voters != db.membership.voters() || logged.learners != db.membership.learners() {
         return Err(Failure::error(
-            "cannot upgrade storage: etcd 3.5 has left the rows of members outdated; start this \
-             member once with Mainstay, which corrects them",
+            "cannot upgrade storage: etcd 3.5 left outdated membership data; start this \
+             member once with Mainstay, which corrects it",
         ));
     }
     Ok(())
@@ -175,7 +175,7 @@ fn version_of_log(run: &Context<'_>, dir: &DataDir) -> Result<Option<Version>, F
 }
 
 fn write_version(run: &mut Context<'_>, dir: &DataDir, target: Version) -> Result<(), Failure> {
-    run.start_progress("checking every page of the db", &dir.db, 1);
+    run.start_progress("checking every page of the database", &dir.db, 1);
     let mut bolt = open_member_db_for_changes(run, &dir.db)?;
     let mut batch = WriteBatch::new();
     let key = Bytes::from_static(meta::STORAGE_VERSION);

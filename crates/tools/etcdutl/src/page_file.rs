@@ -108,7 +108,7 @@ impl Meta {
             () if self.version != 2 => Some("version mismatch"),
             () if self.checksum != sum => Some("checksum error"),
             () if !size.is_power_of_two() || !(1024..=1024 << 14).contains(&size) => {
-                Some("a page size that none has")
+                Some("invalid page size")
             }
             () => None,
         }
@@ -192,7 +192,7 @@ impl PageFile {
     pub(crate) fn meta_fault(&self, slot: u64) -> Result<Option<&'static str>, Failure> {
         let bytes = self.read(slot * self.page_size, 80)?;
         Ok(match Meta::read(&bytes) {
-            None => Some("the file ends before it"),
+            None => Some("the page is beyond the end of the file"),
             Some(meta) => meta.fault(&bytes),
         })
     }
@@ -226,14 +226,17 @@ impl PageFile {
     /// overflow pages are read.
     pub(crate) fn node(&self, id: u64) -> Result<anyhow::Result<Node>, Failure> {
         let Some(header) = self.header(id)? else {
-            return Ok(Err(anyhow!("the file ends before it")));
+            return Ok(Err(anyhow!("the page is beyond the end of the file")));
         };
         if header.id != id {
             return Ok(Err(anyhow!("unexpected page id: {}, wanted: {id}", header.id)));
         }
         let len = (u64::from(header.overflow) + 1) * self.page_size;
         if id * self.page_size + len > self.len || len > NODE_BYTES_MAX {
-            return Ok(Err(anyhow!("{} overflow pages, more than there are", header.overflow)));
+            return Ok(Err(anyhow!(
+                "{} overflow pages, more than the file contains",
+                header.overflow
+            )));
         }
         Ok(Ok(Node { header, bytes: self.read(id * self.page_size, len)? }))
     }
@@ -286,7 +289,10 @@ impl Node {
     pub(crate) fn fault(&self) -> Option<String> {
         let header = &self.header;
         if header.flags != BRANCH && header.flags != LEAF {
-            return Some(format!("a branch or leaf page expected, flags {:#06x}", header.flags));
+            return Some(format!(
+                "expected a branch or leaf page, found flags {:#06x}",
+                header.flags
+            ));
         }
         if header.flags == BRANCH && header.count == 0 {
             return Some("a branch page without children".to_owned());
@@ -300,10 +306,12 @@ impl Node {
             };
             let starts = self.extent(i).map_or(0, |(start, ..)| start);
             let Some(key) = key.filter(|_| starts >= data) else {
-                return Some(format!("element {i} lies outside of the page"));
+                return Some(format!("element {i} is outside the page"));
             };
             if key.is_empty() || before >= key {
-                return Some(format!("the key of element {i} is not above the one before it"));
+                return Some(format!(
+                    "the key of element {i} is not greater than the previous key"
+                ));
             }
             before = key;
         }

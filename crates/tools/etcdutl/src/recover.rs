@@ -72,12 +72,14 @@ impl Survivor {
 /// Compares the directories and, with `--apply`, makes a new one.
 pub(crate) fn run(line: &Recover, run: &mut Context<'_>) -> Result<(), Failure> {
     if line.args.is_empty() {
-        return Err(Failure::bad_args("recover needs the data directories of the survivors"));
+        return Err(Failure::bad_args(
+            "recover requires the data directories of the surviving members",
+        ));
     }
     run.refuse_protobuf()?;
     let to = line.to.as_os_str();
     if line.apply && to.is_empty() {
-        return Err(Failure::bad_args("--apply needs --to, the directory to make"));
+        return Err(Failure::bad_args("--apply requires --to, the directory to create"));
     }
     let mut locks = Vec::new();
     let mut survivors = Vec::new();
@@ -94,7 +96,8 @@ pub(crate) fn run(line: &Recover, run: &mut Context<'_>) -> Result<(), Failure> 
     let (voters, learners) = best.members(u64::MAX)?;
     if !voters.contains(&best.member) {
         return Err(to_failure(format!(
-            "{}: the longest log is that of member {}, which has no vote; leave it out",
+            "{}: the longest log belongs to member {}, which is not a voting member; omit \
+             this directory",
             best.root.display(),
             best.member
         )));
@@ -104,9 +107,9 @@ pub(crate) fn run(line: &Recover, run: &mut Context<'_>) -> Result<(), Failure> 
     let mut conclusions = report::Conclusions::of(best, &survivors, [&voters, &committed_voters]);
     conclusions.print(run);
     let made = match line.apply {
-        false => {
-            Err(Failure::error("nothing was changed (--to DIR --apply makes the new cluster)"))
-        }
+        false => Err(Failure::error(
+            "nothing was changed (pass --to DIR --apply to create the new cluster)",
+        )),
         true => {
             let others: Vec<MemberId> =
                 voters.union(&learners).copied().filter(|id| *id != best.member).collect();
@@ -124,15 +127,15 @@ pub(crate) fn run(line: &Recover, run: &mut Context<'_>) -> Result<(), Failure> 
 fn read(run: &mut Context<'_>, root: &Path, dir: &DataDir) -> Result<Survivor, Failure> {
     let damaged = |why: String| {
         to_failure(format!(
-            "{why}; etcdutl repair --data-dir {} says what can be done",
+            "{why}; run etcdutl repair --data-dir {} to see what can be done",
             root.display()
         ))
     };
-    run.start_progress("reading the log of a survivor", &dir.wal, 2);
+    run.start_progress("reading the log of a surviving member", &dir.wal, 2);
     let mark = dir.newest_mark(run).map_err(|failure| damaged(failure.message))?;
     let replay = mainstay_wal::read(&*run.disk, &dir.wal, &mark);
     let replay = replay.map_err(|error| damaged(error.to_string()))?;
-    run.start_progress("checking the db of a survivor", &dir.db, 4);
+    run.start_progress("checking the database of a surviving member", &dir.db, 4);
     let reader = open_member_db(run, &dir.db)?;
     if let Some(problem) = reader.check().map_err(to_failure)?.first() {
         let (page, what) = (problem.page, &problem.what);
@@ -140,10 +143,10 @@ fn read(run: &mut Context<'_>, root: &Path, dir: &DataDir) -> Result<Survivor, F
     }
     let db = describe(run, dir)?;
     if db.contradicts(&replay.entries, replay.hard_state.commit) {
-        return Err(damaged(format!("{}: the log has lost its end", root.display())));
+        return Err(damaged(format!("{}: the end of the log is missing", root.display())));
     }
     if dir.is_db_behind(run, db.applied.0, &mark) {
-        return Err(damaged(format!("{}: the db is older than its log", root.display())));
+        return Err(damaged(format!("{}: the database is older than its log", root.display())));
     }
     let hash = hashkv::of(&reader, 0)?;
     let member = replay.metadata.member;
@@ -164,7 +167,7 @@ fn read(run: &mut Context<'_>, root: &Path, dir: &DataDir) -> Result<Survivor, F
     let last = survivor.last().1;
     if survivor.applied > last {
         return Err(damaged(format!(
-            "{}: the db has applied index {}, and the log ends at {last}",
+            "{}: the database has applied index {}, but the log ends at {last}",
             root.display(),
             survivor.applied
         )));
@@ -179,10 +182,10 @@ fn check(survivors: &[Survivor]) -> Result<(), Failure> {
         for before in &seen {
             let (a, b) = (before.root.display(), survivor.root.display());
             if before.cluster != survivor.cluster {
-                return Err(to_failure(format!("{a} and {b} are of different clusters")));
+                return Err(to_failure(format!("{a} and {b} belong to different clusters")));
             }
             if before.member == survivor.member {
-                return Err(to_failure(format!("{a} and {b} are of the same member")));
+                return Err(to_failure(format!("{a} and {b} belong to the same member")));
             }
         }
         seen.push(survivor);

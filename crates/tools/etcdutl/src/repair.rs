@@ -71,12 +71,12 @@ impl Step {
     fn describe(&self) -> String {
         match self {
             Step::CutTail { segment, offset } => {
-                format!("cut {} at offset {offset}", segment.display())
+                format!("truncate {} at offset {offset}", segment.display())
             }
             Step::RenameSnap(name) => format!("rename {name} to {name}.broken"),
-            Step::RebuildDb => "write the db anew from its intact pages".to_owned(),
+            Step::RebuildDb => "rebuild the database from its intact pages".to_owned(),
             Step::RestartLog(restart) => format!(
-                "start the log anew behind index {}, which the db has applied, with {} entries",
+                "start a new log after index {}, which the database has applied, with {} entries",
                 restart.mark.index,
                 restart.entries.len()
             ),
@@ -94,7 +94,9 @@ pub(crate) fn run(line: &etcdutl::Repair, run: &mut Context<'_>) -> Result<(), F
     let is_there = |path: &PathBuf| disk.metadata(path).map(|found| found.is_some());
     if !is_there(&dir.snap).map_err(to_failure)? && !is_there(&dir.wal).map_err(to_failure)? {
         let root = line.directories.data_dir.display();
-        return Err(Failure::error(format!("{root}: no data directory (no member/snap, no log)")));
+        return Err(Failure::error(format!(
+            "{root}: not a data directory (no member/snap, no log)"
+        )));
     }
     let _db = match is_there(&dir.db).map_err(to_failure)? {
         true => Some(lock_db(run, &dir.db)?),
@@ -125,7 +127,9 @@ fn check_and_execute(
         return Err(Failure::error("this directory cannot be repaired; nothing was changed"));
     }
     if !apply {
-        return Err(Failure::error("damage was found; nothing was changed (--apply repairs it)"));
+        return Err(Failure::error(
+            "damage was found; nothing was changed (pass --apply to repair it)",
+        ));
     }
     execute::apply(run, dir, plan)
 }
@@ -138,9 +142,10 @@ fn examine(
 ) -> Result<(), Failure> {
     if no_log {
         plan.refused.push(format!(
-            "{}: there is no log, so the id and the vote of this member are unknown. Remove the \
-             member from the cluster and add it again; for a cluster of one, make a new one from \
-             the db: etcdutl snapshot restore {} --skip-hash-check --data-dir NEW",
+            "{}: there is no log, so the ID and the vote of this member are unknown. Remove \
+             the member from the cluster and add it again; for a single-member cluster, \
+             create a new one from the database: etcdutl snapshot restore {} \
+             --skip-hash-check --data-dir NEW",
             dir.wal.display(),
             dir.db.display()
         ));
@@ -153,9 +158,9 @@ fn examine(
         && !plan.lost.is_empty()
     {
         plan.warnings.push(format!(
-            "this is one of {} voting members: the cluster may depend on the data that is lost \
-             here. Rather remove this member and add it again (etcdctl member remove, member \
-             add), unless the others are gone, too",
+            "this is one of {} voting members: the cluster may depend on the data that is \
+             lost here. Unless the other members are also lost, remove this member and add it \
+             again instead (etcdctl member remove, member add)",
             db.voters()
         ));
     }
@@ -216,8 +221,11 @@ fn log(
                 let what =
                     format!("it ends at index {applied}, before the snapshot at {}", mark.index);
                 plan.damaged.push((dir.db.clone(), None, what));
-                plan.refused.push("the db is older than its log: restore a backup, or remove this member from the \
-                     cluster and add it again".to_owned());
+                plan.refused.push(
+                    "the database is older than its log: restore a backup, or remove this member \
+                 from the cluster and add it again"
+                        .to_owned(),
+                );
                 return Ok(());
             }
             Ok(replay) => {
@@ -230,7 +238,8 @@ fn log(
                 }
                 if let Some(torn) = replay.torn_tail {
                     let what = format!(
-                        "a save of {} bytes that a crash cut short; nothing in it was acknowledged",
+                        "a write of {} bytes that was interrupted by a crash; nothing in it \
+                         was acknowledged",
                         torn.bytes
                     );
                     plan.damaged.push((torn.file.clone(), Some(torn.offset), what));
@@ -263,14 +272,14 @@ fn restart(
         }
         Some(error) => plan.damaged.push((dir.wal.clone(), None, error.to_string())),
         None => {
-            let what = "no snapshot that can be read belongs to it, or the db is ahead of it";
+            let what = "no readable snapshot matches the log, or the database is ahead of the log";
             plan.damaged.push((dir.wal.clone(), None, what.to_owned()));
         }
     }
     let Some(db) = db else {
         plan.refused.push(
-            "the log is damaged, and there is no db to start it anew from: restore a backup, or \
-             remove this member from the cluster and add it again"
+            "the log is damaged, and there is no database to start a new log from: restore a \
+             backup, or remove this member from the cluster and add it again"
                 .to_owned(),
         );
         return Ok(());

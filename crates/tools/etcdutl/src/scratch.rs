@@ -28,14 +28,14 @@ impl ScratchFile {
             file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
             io::Result::Ok(file)
         };
-        let why = || format!("no temporary file can be made in {}", directory.display());
+        let why = || format!("cannot create a temporary file in {}", directory.display());
         let file = create().with_context(why)?;
         Ok(ScratchFile { path: format!("/proc/self/fd/{}", file.as_raw_fd()).into(), file })
     }
 
     /// Creates a file that will get a name which nothing has yet.
     pub(crate) fn for_name(name: &Path) -> anyhow::Result<ScratchFile> {
-        ensure!(!name.exists(), "{} is there already", name.display());
+        ensure!(!name.exists(), "{} already exists", name.display());
         ScratchFile::new(Some(directory_of(name)))
     }
 

@@ -53,8 +53,8 @@ pub fn status(line: &SnapshotFile, run: &mut Context<'_>) -> Result<(), Failure>
         // etcd does not check the checksum here. The warning tells users of a damaged backup before
         // they need it.
         run.print_error(&format!(
-            "warning: {} is damaged: its bytes are not those of the checksum behind them, and a \
-             restore refuses it",
+            "warning: {} is damaged: its contents do not match its checksum, so a restore \
+             will reject it",
             file.display()
         ));
     }

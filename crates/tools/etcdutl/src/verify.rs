@@ -38,12 +38,12 @@ pub(crate) fn run(line: &Directories, run: &mut Context<'_>) -> Result<(), Failu
 }
 
 fn check(run: &mut Context<'_>, dir: &DataDir) -> Result<(), Failure> {
-    run.start_progress("checking every page of the db", &dir.db, 1);
+    run.start_progress("checking every page of the database", &dir.db, 1);
     let reader = open_member_db(run, &dir.db)?;
     let problems = reader.check().map_err(to_failure)?;
     if let Some(first) = problems.first() {
         return Err(Failure::error(format!(
-            "{}: {} pages are damaged, the first is page {}: {}",
+            "{}: {} pages are damaged; the first is page {}: {}",
             dir.db.display(),
             problems.len(),
             first.page,
@@ -57,7 +57,11 @@ fn check(run: &mut Context<'_>, dir: &DataDir) -> Result<(), Failure> {
         let fields = Object::default()
             .text("path", &torn.file.display().to_string())
             .number("offset", i128::from(torn.offset));
-        run.warn("the log ends in a save that a crash cut short; a start cuts it off", fields);
+        run.warn(
+            "the log ends with a write that was interrupted by a crash; it will be truncated at \
+         the next start",
+            fields,
+        );
     }
     for name in snap::list(&*run.disk, &dir.snap).map_err(to_failure)? {
         snap::load(&*run.disk, &dir.snap, name).map_err(to_failure)?;

@@ -82,7 +82,7 @@ impl Segment {
             return Err(if is_zero {
                 ScanEnd::End
             } else {
-                ScanEnd::Damaged("half a length field")
+                ScanEnd::Damaged("an incomplete length field")
             });
         };
         let number = u64::from_le_bytes(*field);
@@ -92,14 +92,14 @@ impl Segment {
         let len = number & 0x00ff_ffff_ffff_ffff;
         let padding = if number >> 63 == 1 { (number >> 56) & 0x07 } else { 0 };
         if len > WAL_RECORD_BYTES_MAX {
-            return Err(ScanEnd::Damaged("a length that no record has"));
+            return Err(ScanEnd::Damaged("an invalid record length"));
         }
         let (start, len) = (offset + LENGTH_BYTES, len as usize);
         let Some(record) = self.bytes.get(start..start + len) else {
-            return Err(ScanEnd::Damaged("a record that goes on behind the end of the file"));
+            return Err(ScanEnd::Damaged("a record that extends beyond the end of the file"));
         };
         let found =
-            protobuf_text::fields(record).ok_or(ScanEnd::Damaged("bytes that are no record"))?;
+            protobuf_text::fields(record).ok_or(ScanEnd::Damaged("bytes that are not a record"))?;
         let mut frame = Frame {
             offset,
             end: (start + len + padding as usize).min(self.bytes.len()),
@@ -112,7 +112,7 @@ impl Segment {
                 (1, Value::Number(kind)) => frame.kind = kind,
                 (2, Value::Number(crc)) => frame.crc = crc as u32,
                 (3, Value::Bytes(data)) => frame.data = self.bytes.slice_ref(data),
-                _ => return Err(ScanEnd::Damaged("a record with a field that none has")),
+                _ => return Err(ScanEnd::Damaged("a record with an unknown field")),
             }
         }
         Ok(frame)
@@ -240,11 +240,11 @@ impl LogContent {
                 if crc.is_some_and(|crc| crc != 0 && crc != frame.crc) {
                     return Some((
                         offset,
-                        "a checksum that does not go on from the segment before".into(),
+                        "a checksum that does not continue from the previous segment".into(),
                     ));
                 }
             } else if crc32c::crc32c_append(crc.unwrap_or(0), &frame.data) != frame.crc {
-                return Some((offset, "a record whose checksum does not fit".into()));
+                return Some((offset, "a record whose checksum does not match".into()));
             }
             *crc = Some(frame.crc);
             if self.record(&frame, behind).is_none() {

@@ -93,7 +93,7 @@ impl Proxy {
             }
             // These calls would tell of keys outside the namespace, and of any one member.
             _ if method.is_insight() => {
-                let text = "the gRPC proxy does not report about members";
+                let text = "the gRPC proxy does not serve reports about members";
                 refuse(&Status::unimplemented(text).into(), Some(call_metrics))
             }
             Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn | Rpc::Compact => {

@@ -139,7 +139,7 @@ async fn sync_endpoints(upstream: Rc<Upstream>, interval: Duration, requires_tls
                 })
                 .collect(),
             Err(refusal) => {
-                tracing::warn!(error = %refusal.status(), "the members could not be asked for");
+                tracing::warn!(error = %refusal.status(), "failed to fetch the member list");
                 continue;
             }
         };

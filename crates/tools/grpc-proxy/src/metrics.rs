@@ -70,7 +70,12 @@ impl Metrics {
             }
         }
         table.add(Type::Counter, "grpc_server_started_total", "Calls started.", started);
-        table.add(Type::Counter, "grpc_server_handled_total", "Calls ended, by code.", handled);
+        table.add(
+            Type::Counter,
+            "grpc_server_handled_total",
+            "Calls completed, by status code.",
+            handled,
+        );
         mainstay_connections::report_limits(&mut table, budget);
         table.text()
     }

@@ -94,7 +94,7 @@ impl Registry {
             let error = match tokio::time::timeout(REVOKE_TIMEOUT, revoking).await {
                 Ok(Ok(_)) => return,
                 Ok(Err(refusal)) => refusal.status().to_string(),
-                Err(_) => format!("no member answered within {REVOKE_TIMEOUT:?}"),
+                Err(_) => format!("no member responded within {REVOKE_TIMEOUT:?}"),
             };
             tracing::warn!(
                 "lease-ttl" = resolver.ttl_seconds,

@@ -179,7 +179,7 @@ impl Upstream {
             }
         };
         let timeout = tokio::time::timeout(DIAL_TIMEOUT, waiting).await;
-        let silent = |_| Err(Status::new(Code::Unavailable, "no member of the cluster answers"));
+        let silent = |_| Err(Status::new(Code::Unavailable, "no member of the cluster responds"));
         timeout.map_or_else(silent, identity)
     }
 
@@ -202,7 +202,7 @@ impl Upstream {
         if is_dialling {
             return Ok(None);
         }
-        let text = format!("no member of the cluster answers; {why}");
+        let text = format!("no member of the cluster responds; {why}");
         Err(Status::new(Code::Unavailable, text))
     }
 
@@ -402,7 +402,7 @@ async fn keep_connected(
             }
             Err(error) => {
                 let error = error.to_string();
-                tracing::debug!(endpoint = member.endpoint, error, "a member does not answer");
+                tracing::debug!(endpoint = member.endpoint, error, "a member does not respond");
                 error
             }
         };
@@ -430,7 +430,7 @@ enum DialError {
     /// The member closed the connection without an error.
     #[error("")]
     Closed,
-    #[error("the member does not answer")]
+    #[error("the member does not respond")]
     Timeout,
 }
 

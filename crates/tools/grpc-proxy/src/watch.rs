@@ -190,7 +190,7 @@ impl Watches {
                     .for_each(|outbox| outbox.end(refusal.0.clone()));
                 break;
             }
-            tracing::debug!(error = %status, "a stream of watches is begun anew");
+            tracing::debug!(error = %status, "restarting a watch stream");
             tokio::time::sleep(RETRY).await;
         }
         // There is no await point since the check for clients, so none can have been added.
@@ -292,7 +292,7 @@ impl Watches {
                         }
                     }
                     Output::Disconnect(client) => {
-                        let text = "the watch has to be begun anew";
+                        let text = "the watch must be restarted";
                         let lost = Refusal::from(Status::new(Code::Unavailable, text));
                         if let Some(outbox) = clients.get(&client) {
                             outbox.end(lost.0);

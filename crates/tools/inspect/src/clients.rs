@@ -19,7 +19,7 @@ pub fn watches(state: &State, groups: &[(String, pb::WatcherGroup)]) -> Report {
     let sentence = match groups.first() {
         _ if state.snapshot.is_some() => String::new(),
         Some((_, it)) if it.blocked > 0 => format!(
-            "{} reads no events, and is {} behind.",
+            "{} is not reading events and is {} behind.",
             it.client,
             plural(it.lag.unsigned_abs(), "revision", "revisions")
         ),
@@ -66,7 +66,7 @@ pub(crate) fn top_granter(state: &State) -> Option<String> {
         sums(traffic.groups.iter().filter(|row| row.operation == "lease grant"), |row| &row.client);
     grants.first().map(|it| {
         format!(
-            "{} has granted the most leases of late: {}.",
+            "{} has granted the most leases recently: {}.",
             client_of(it.top),
             count(it.counts.requests)
         )
@@ -78,10 +78,10 @@ pub fn leases(state: &State, leases: &pb::LeaseGroupsResponse) -> Report {
     let sentence = match (empty_leases(leases), leases.leases) {
         (_, 0) => "There are no leases.".to_owned(),
         (0, all) => {
-            format!("{}, and none is without a key.", plural(all, "lease exists", "leases exist"))
+            format!("{}, and none is without keys.", plural(all, "lease exists", "leases exist"))
         }
         (empty, all) => format!(
-            "{} of {} {} no key.",
+            "{} of {} {} no keys.",
             count(empty),
             plural(all, "lease", "leases"),
             if empty == 1 { "has" } else { "have" }

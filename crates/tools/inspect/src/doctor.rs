@@ -232,7 +232,7 @@ impl Diagnosis {
                 it.rule
             )
         };
-        let none = self.findings.is_empty().then(|| "No findings.".to_owned());
+        let none = self.findings.is_empty().then(|| "No problems found.".to_owned());
         self.findings
             .iter()
             .map(finding)

@@ -44,10 +44,11 @@ pub(crate) fn lack_of_writers(
     writers: &[pb::Writer],
 ) -> Option<String> {
     let note = match () {
-        () if source.is_snapshot() => "A snapshot has no times and no clients.",
-        () if source.is_etcd() => "Go's etcd tells no times and no clients.",
+        () if source.is_snapshot() => "A snapshot does not record times or clients.",
+        () if source.is_etcd() => "Upstream etcd does not report times or clients.",
         () => {
-            "Members tell root the clients of their recent writes. An expired lease is no client."
+            "Members report the clients of recent writes only to root. Deletions by an \
+             expired lease have no client."
         }
     };
     (wanted > 0 && (writers.is_empty() || writers.iter().any(|it| it.client.is_empty())))
@@ -112,7 +113,8 @@ impl History {
             Some(_) if all.len() > limit => Some("There are older revisions."),
             Some(oldest) if oldest.version != 1 => Some("Older revisions are compacted."),
             None if listed.is_none() => Some(
-                "Go's etcd cannot find a deleted key. A snapshot of it can: give --snapshot FILE.",
+                "Upstream etcd cannot look up a deleted key. To search a snapshot of it, pass \
+                 --snapshot FILE.",
             ),
             _ => None,
         };
@@ -138,7 +140,7 @@ impl History {
     fn sentence(&self, changes: &[Option<Vec<Change>>]) -> String {
         let Some(newest) = self.all.first() else {
             return format!(
-                "{} does not exist, and has no history.",
+                "{} does not exist and has no history.",
                 Cell::Key(self.key.clone()).text()
             );
         };

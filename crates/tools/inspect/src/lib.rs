@@ -5,6 +5,7 @@
 
 pub mod clients;
 pub mod doctor;
+pub mod events;
 pub mod history;
 mod metrics;
 mod report;
@@ -12,7 +13,6 @@ pub mod slow;
 mod source;
 mod state;
 pub mod storage;
-pub mod timeline;
 pub mod traffic;
 
 pub use metrics::Metrics;
@@ -30,7 +30,7 @@ pub enum View {
     Slow,
     Watches,
     Leases,
-    Timeline,
+    Events,
     Memory,
 }
 
@@ -43,7 +43,7 @@ impl View {
         (View::Slow, "slow"),
         (View::Watches, "watches"),
         (View::Leases, "leases"),
-        (View::Timeline, "timeline"),
+        (View::Events, "events"),
         (View::Memory, "memory"),
     ];
 
@@ -59,7 +59,7 @@ impl View {
                 Ok(leases) => clients::leases(state, &leases),
                 Err(error) => Report::new(format!("The leases cannot be read: {error}.")),
             },
-            View::Timeline => timeline::report(state),
+            View::Events => events::report(state),
             View::Memory => state.memory_report(),
         }
     }

@@ -33,7 +33,7 @@ pub(crate) fn blame(kind: Delay, member: &Member) -> String {
         Delay::Disk => format!("the disk of {name}"),
         Delay::Apply => format!("slow entries on {name}"),
         Delay::Throttled => format!("the CPU limit of {name}"),
-        Delay::CpuWait => format!("busy processors on {name}"),
+        Delay::CpuWait => format!("CPU contention on {name}"),
         Delay::Paused => format!("a pause of {name}"),
     }
 }
@@ -101,7 +101,7 @@ fn quorum_cause(state: &State, member: &Member, slow: &pb::SlowRequest) -> Strin
         others.iter().chain([&member]).find_map(|it| lost(it, slow, &[Delay::CpuWait]))
     });
     let or_silent = if others.iter().any(|it| !it.is_mainstay) {
-        ", or a member that tells nothing"
+        ", or a member that does not report its delays"
     } else {
         ""
     };
@@ -127,7 +127,7 @@ pub fn report(state: &State) -> Report {
                 Cell::Percent(share(*micros, by_cause.values().sum())),
                 plural(all.len() as u64, "slow request", "slow requests"),
             );
-            format!("{} of the time of {slow} {when} went to {cause}.", part.text())
+            format!("{} of the time of {slow} {when} was caused by {cause}.", part.text())
         }
         None => format!("No request took 100 ms or more {when}."),
     };

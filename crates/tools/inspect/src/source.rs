@@ -143,7 +143,8 @@ impl Source {
 
     /// Returns a warning if the last read has done without a quorum.
     pub fn staleness(&self) -> Option<String> {
-        let text = "No quorum has confirmed this read. The member may lack newer writes.";
+        let text =
+            "This read was not confirmed by a quorum. The member may be missing newer writes.";
         self.is_stale.load(Ordering::Relaxed).then(|| text.to_owned())
     }
 

@@ -193,7 +193,7 @@ impl State {
     /// Returns the report for a question that no member can answer, or else `None`.
     pub(crate) fn without_answer(&self, what: &str) -> Option<Report> {
         let sentence =
-            format!("Only members that run Mainstay tell their {what}, and only to root.");
+            format!("Only members that run Mainstay report their {what}, and only to root.");
         self.members
             .iter()
             .all(|it| it.lack.is_some())
@@ -284,8 +284,10 @@ impl State {
         let waiting: f64 =
             self.members.iter().filter_map(|it| it.metrics.get("mainstay_memory_waiting")).sum();
         let sentence = match waiting as u64 {
-            0 => "No call waits for memory.".to_owned(),
-            waiting => format!("{} for memory.", plural(waiting, "call waits", "calls wait")),
+            0 => "No calls are waiting for memory.".to_owned(),
+            waiting => {
+                format!("{} for memory.", plural(waiting, "call is waiting", "calls are waiting"))
+            }
         };
         Report::new(sentence).with_rows(COLUMNS, self.members.iter().filter_map(row))
     }
@@ -301,11 +303,11 @@ impl State {
             format!("{up} of {all} members are")
         };
         match self.members.iter().find(|member| member.leads()) {
-            _ if self.snapshot.is_some() => format!("The snapshot is of revision {revision}."),
+            _ if self.snapshot.is_some() => format!("The snapshot is at revision {revision}."),
             Some(leader) => {
-                format!("{members} up at revision {revision}, and {} leads.", leader.name)
+                format!("{members} up at revision {revision}, and {} is the leader.", leader.name)
             }
-            None => format!("{members} up at revision {revision}, and none of them leads."),
+            None => format!("{members} up at revision {revision}, and none of them is the leader."),
         }
     }
 }

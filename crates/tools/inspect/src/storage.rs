@@ -9,8 +9,8 @@ use crate::{Db, Error, Source, Span, State};
 
 /// The growth of a db is judged only after this time, because a start fills it in a burst.
 const GROWTH_MILLIS_MIN: i64 = 600_000;
-const NO_HISTORY: &str =
-    "Go's etcd tells no sizes of history. These figures come from reading all live keys.";
+const NO_HISTORY: &str = "Upstream etcd does not report the size of the history. These figures come from reading \
+     all live keys.";
 
 /// The sizes below a prefix.
 #[derive(Clone, Debug, Default)]
@@ -93,10 +93,10 @@ impl Storage {
         let parts: Vec<_> =
             parts.iter().map(|(name, bytes)| format!("{name} {}", format_bytes(*bytes))).collect();
         let full = hours_left(&self.state).filter(|hours| *hours < 24.0 * 30.0).map(|hours| {
-            format!(" At this rate it is full in {}.", duration((hours * 3.6e9) as u64))
+            format!(" At this rate it will be full in {}.", duration((hours * 3.6e9) as u64))
         });
         Some(format!(
-            "The db has {}{}: {}.{}",
+            "The database uses {}{}: {}.{}",
             format_bytes(db.bytes),
             quota.unwrap_or_default(),
             parts.join(", "),
@@ -129,14 +129,14 @@ impl Storage {
         let (total, keys) = (stored_bytes(&self.total), plural(self.total.keys, "key", "keys"));
         let sentence = match self.rows.first() {
             Some(it) => format!(
-                "{} has {} of {} in {keys}.",
+                "{} holds {} of {} in {keys}.",
                 self.name_of(it).text(),
                 Cell::Percent(share(stored_bytes(it), total)).text(),
                 format_bytes(total)
             ),
             None if self.total.prefix.is_empty() => "There are no keys.".to_owned(),
             None => {
-                format!("No key begins with {}.", Cell::Prefix(self.total.prefix.clone()).text())
+                format!("No key starts with {}.", Cell::Prefix(self.total.prefix.clone()).text())
             }
         };
         let row = |it: &pb::UsageRow| {
@@ -186,7 +186,7 @@ pub async fn keys(source: &Source, request: pb::KeysRequest) -> Result<Report, E
     let sentence = match (order, found.rows.first()) {
         (_, None) => "No key matches.".to_owned(),
         (Order::Size, Some(it)) => {
-            format!("The largest of {all} has {}.", format_bytes(it.live_bytes))
+            format!("The largest of {all} is {}.", format_bytes(it.live_bytes))
         }
         (Order::Version, Some(it)) => format!(
             "The most rewritten of {all} was written {}.",
@@ -230,14 +230,15 @@ async fn changes(source: &Source, order: Order, found: &pb::KeysResponse) -> Rep
     };
     let sentence = match order {
         Order::Deletion if source.is_etcd() => {
-            "Go's etcd cannot list deleted keys. A snapshot of it can: give --snapshot FILE."
+            "Upstream etcd cannot list deleted keys. To list them from a snapshot of it, pass \
+             --snapshot FILE."
                 .to_owned()
         }
         Order::Deletion => format!(
             "{} deleted since the last compaction.",
             plural(found.count, "key was", "keys were")
         ),
-        _ => format!("The last changes of {}.", plural(found.count, "key", "keys")),
+        _ => format!("The latest changes to {}.", plural(found.count, "key", "keys")),
     };
     let mut deleted = found.rows.iter().find(|it| it.version == 0);
     // A deletion at the revision of a compaction outlives its value.
@@ -247,7 +248,11 @@ async fn changes(source: &Source, order: Order, found: &pb::KeysResponse) -> Rep
         deleted = None;
     }
     let hint = deleted.map(|it| {
-        format!("A last value: etcdctl show --rev {} {}", it.mod_revision - 1, shell_word(&it.key))
+        format!(
+            "To see a deleted value: etcdctl show --rev {} {}",
+            it.mod_revision - 1,
+            shell_word(&it.key)
+        )
     });
     let report = Report::new(sentence)
         .with_rows(&["key", "change", "revision", "time", "client"], found.rows.iter().map(row));

@@ -102,10 +102,13 @@ impl Traffic {
             Some((name, counts)) => {
                 let part =
                     Cell::Percent(share(weight_of(counts), weight_of(&self.total)).min(1.0)).text();
-                format!("{name} made {part} of the load in {when}, of {rate} requests a second.")
+                format!(
+                    "{name} accounted for {part} of the load in {when}, out of {rate} requests \
+                 per second."
+                )
             }
             None if self.total.requests > 0 => format!("No single key stood out in {when}."),
-            None => format!("No request is known for {when}."),
+            None => format!("No requests were recorded in {when}."),
         };
         state
             .without_answer("requests")

@@ -27,7 +27,7 @@ const PAGES: [&str; 9] = [
     "latency",
     "watches",
     "leases",
-    "timeline",
+    "events",
 ];
 
 /// Returns the pair in which both sides are our program, and only ours counts.

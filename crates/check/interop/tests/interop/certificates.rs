@@ -20,7 +20,7 @@ use serde_json::Value;
 const GO_VERIFIER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go-certificates");
 
 /// Part of each refusal of an old key.
-const NEW_KEY: &str = "make a new key with `openssl genrsa";
+const NEW_KEY: &str = "generate a new key with `openssl genrsa";
 
 fn certificates(case: &Value, which: &str) -> Vec<CertificateDer<'static>> {
     let all = case[which].as_array().expect("a list");

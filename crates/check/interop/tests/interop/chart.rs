@@ -90,7 +90,7 @@ fn mistakes_are_refused_by_name() {
         ("restore.time=2026-12-22T10:14:59Z", "restore.time needs restore.archive"),
         ("restore.archive=s3://b/p,restore.snapshot=/s.db", "only one of restore.archive"),
         ("tls.client.existingSecret=mine", "need tls.client.enabled=true"),
-        ("extraFlags={--force-new-cluster}", "must not have --force-new-cluster"),
+        ("extraFlags={--force-new-cluster}", "must not contain --force-new-cluster"),
     ] {
         let Some(rendered) = helm(&["template", "etcd"], values) else { return };
         let error = rendered.expect_err(values);

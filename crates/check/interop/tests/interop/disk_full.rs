@@ -183,7 +183,7 @@ fn a_lone_member_whose_log_has_no_room_waits_and_loses_nothing() {
     assert!(passed > 64 && stuck != NO_SPACE, "{passed} MiB, then {stuck}");
     assert_eq!(metric(&member, "mainstay_disk_reserve_bytes"), 0.0, "it was given up");
     let log = member.log();
-    for words in ["gave up the reserve", LOG_WAITS, "free-bytes", ".wal"] {
+    for words in ["released the reserve", LOG_WAITS, "free-bytes", ".wal"] {
         assert!(log.contains(words), "{words:?} must be in\n{log}");
     }
     world.verify(&member, "while its log waits");

@@ -482,7 +482,7 @@ fn versions_go_down_and_up_when_they_are_told_to() {
     version_is("3.6.0");
     let held = ask("upgrade finalize");
     assert_eq!(held.code, Some(1));
-    assert!(held.err.contains("a downgrade to 3.6.0 is under way"), "{held:?}");
+    assert!(held.err.contains("a downgrade to 3.6.0 is in progress"), "{held:?}");
     says("downgrade cancel", "Downgrade cancel success, cluster version 3.6");
     let status = ask("upgrade status").out;
     assert!(

@@ -246,7 +246,7 @@ fn keys_change_while_it_runs() {
     let old = token_of(&member, "root", "canary-of-root");
     key_pair(directory.path(), "ES256");
     let patience = Instant::now() + TIMEOUT;
-    while !member.log().contains("the keys of tokens have changed") {
+    while !member.log().contains("the token keys") {
         assert!(Instant::now() < patience, "not read again:\n{}", member.log());
         token_of(&member, "root", "canary-of-root");
     }

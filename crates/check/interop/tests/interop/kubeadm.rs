@@ -188,7 +188,7 @@ fn kubeadm_is_backed_up_over_mutual_tls_and_restored_in_place() {
     assert!(!file.exists());
     let said = run_ok(backup().arg(&file));
     assert!(said.contains("Snapshot saved at") && said.contains("REVISION"), "{said}");
-    run_refused(backup().arg(&file), "is there already");
+    run_refused(backup().arg(&file), "already exists");
     let named = directory.path().join("named.db");
     run_ok(
         backup()
@@ -282,7 +282,7 @@ fn a_manifest_with_another_data_dir_needs_kubeadms() {
         &edited.replace("--data-dir=/var/lib/etcd-backup", "--data-dir=/var/lib/etcd-backup/"),
     );
     let restore = || script("kubeadm-restore.sh", &node.root);
-    run_refused(restore().arg(&file), "give this script --data-dir");
+    run_refused(restore().arg(&file), "pass --data-dir");
     run_ok(restore().args(["--data-dir", "/var/lib/etcd"]).arg(&file));
     assert_eq!(fs::read_to_string(node.root.join(MANIFEST)).expect("it is there"), kubeadms);
     assert_eq!(node.etcdctl(&["get", "early"]), "early\n1\n");
@@ -327,7 +327,7 @@ fn a_kubeadm_restore_whose_member_stays_away_says_how_to_go_back() {
     let told = run(script("kubeadm-restore.sh", &root).args(["--patience", "1"]).arg(&file));
     let err = text(&told.stderr);
     assert_eq!(told.status.code(), Some(1), "{err}");
-    let (_, undo) = err.split_once("what was before, run:\n").expect("a way back");
+    let (_, undo) = err.split_once("to roll back, run:\n").expect("a way back");
     assert!(Command::new("bash").args(["-euc", undo]).status().expect("bash runs").success());
     let kubelet = Kubelet::start(&root, &directory.path().join("second"));
     let node = Node { root, client, kubelet };

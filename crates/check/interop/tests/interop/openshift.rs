@@ -428,7 +428,7 @@ fn a_backup_that_fails_leaves_nothing() {
     refused(told.expect("bash runs"), "no snapshot from");
     let manifest = host.path(&format!("{RESOURCES}/kube-scheduler-pod-10/kube-scheduler-pod.yaml"));
     fs::remove_file(&manifest).expect("it is there");
-    refused(host.backup(&dir), "is a rollout under way?");
+    refused(host.backup(&dir), "is a rollout in progress?");
     for n in [2, 9, 10] {
         fs::remove_dir_all(host.path(&format!("{RESOURCES}/kube-scheduler-pod-{n}")))
             .expect("it is there");
@@ -556,7 +556,7 @@ fn a_restore_that_cannot_begin_changes_nothing() {
     );
     let deaf = program(&directory.path().join("deaf"), "#!/bin/sh\nexit 1\n");
     let told = host.script("cluster-restore.sh").arg(&good).env("CRICTL", deaf).output();
-    refused(told.expect("bash runs"), "containers cannot be waited for");
+    refused(told.expect("bash runs"), "cannot wait for containers");
     let told =
         host.script("cluster-restore.sh").arg(&good).env("ETCDCTL_CACERT", "/nowhere.crt").output();
     refused(told.expect("bash runs"), "cannot be read");
@@ -568,7 +568,7 @@ fn a_restore_that_cannot_begin_changes_nothing() {
 fn run_undo_commands(told: &Output) {
     let err = text(&told.stderr);
     assert_eq!(told.status.code(), Some(1), "{err}");
-    let (_, undo) = err.split_once("to go back to what was before, run:\n").expect("a way back");
+    let (_, undo) = err.split_once("to roll back, run:\n").expect("a way back");
     let done = Command::new("bash").args(["-euc", undo]).status().expect("bash runs");
     assert!(done.success(), "{undo}");
 }
@@ -664,7 +664,7 @@ fn a_restore_that_fails_half_way_says_how_to_go_back_and_on() {
     if mainstay_testing::is_soak() {
         let (first, second) = (fails(), fails());
         let warned = text(&second.stderr);
-        assert!(warned.contains("an earlier restore did not come to its end"), "{warned}");
+        assert!(warned.contains("an earlier restore did not finish"), "{warned}");
         run_undo_commands(&second);
         run_undo_commands(&first);
         host.wait_for_pods();

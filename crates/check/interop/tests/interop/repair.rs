@@ -15,7 +15,7 @@ const PAGE: usize = 4096;
 /// Log line of a member that has replaced its damaged log.
 const LOG_REPLACED: &str = "the damaged log was restarted; no entry was lost";
 /// Log line of a member that has copied its db from a peer.
-const DB_REPLACED: &str = "another member's database is in the place of the damaged one";
+const DB_REPLACED: &str = "replaced the damaged database with another member's";
 
 fn db(dir: &Path) -> PathBuf {
     dir.join("member/snap/db")
@@ -314,7 +314,7 @@ fn where_nobody_may_give_it_the_member_says_so() {
     fs::copy(db(cluster.nodes[0].dir()), &kept).expect("copies");
     delete_db(cluster.nodes[0].dir());
     let said = check_refused_start(&mut cluster, 0, &[]);
-    assert!(said.contains("is missing") && said.contains("the peer runs etcd"), "{said}");
+    assert!(said.contains("is missing") && said.contains("the peer runs upstream etcd"), "{said}");
     assert!(said.contains("etcdctl member remove"), "{said}");
     let said = check_refused_start(&mut cluster, 0, &["--repair-from-peers=false".to_owned()]);
     assert!(said.contains("--repair-from-peers is false"), "{said}");
@@ -379,7 +379,7 @@ fn a_lone_member_and_a_directory_without_a_log_are_refused() {
     fs::copy(db(&dir), &kept).expect("copies");
     flip_both_metas(&dir);
     let said = check_refused_start(&mut cluster, 0, &[]);
-    assert!(said.contains("no usable meta page") && said.contains("the only one"), "{said}");
+    assert!(said.contains("no usable meta page") && said.contains("the only member"), "{said}");
     assert!(said.contains("etcdutl repair --data-dir"), "{said}");
     fs::copy(&kept, db(&dir)).expect("copies");
     let aside = cluster.directory().join("wal");

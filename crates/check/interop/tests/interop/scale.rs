@@ -524,7 +524,7 @@ async fn a_start_uses_the_checkpoint_of_the_index_unless_etcd_has_run_since() {
     member.kill();
 
     let member = ours.run().expect("ours is there");
-    assert!(member.log().contains("loaded the checkpoint of the key index"), "{}", member.log());
+    assert!(member.log().contains("loaded the key index checkpoint"), "{}", member.log());
     assert!(state(&member, lease).await == before);
     member.stop();
 
@@ -533,6 +533,6 @@ async fn a_start_uses_the_checkpoint_of_the_index_unless_etcd_has_run_since() {
     let before = state(&member, lease).await;
     member.stop();
     let member = ours.run().expect("ours is there");
-    assert!(member.log().contains("ignoring the checkpoint of the key index"), "{}", member.log());
+    assert!(member.log().contains("ignoring the key index checkpoint"), "{}", member.log());
     assert!(state(&member, lease).await == before);
 }

@@ -130,7 +130,7 @@ fn a_member_that_is_lost_damaged_or_removed_comes_back_with_a_new_id() {
     (0..3).for_each(|n| hosts.kill(n));
     hosts.lose(0);
     hosts.start(0);
-    hosts.logs(0, "none is founded while m1, m2 may hold data");
+    hosts.logs(0, "none is bootstrapped while m1, m2 may hold data");
     (1..3).for_each(|n| hosts.start(n));
     let second = hosts.settle();
     assert!(second[0] != first[0] && second[1..] == first[1..], "{first:?} {second:?}");
@@ -159,8 +159,8 @@ fn a_lost_quorum_is_recovered_only_by_the_command_in_the_log() {
         hosts.lose(n);
         hosts.start(n);
     }
-    hosts.logs(0, "none is founded while m2 may hold data");
-    let command = hosts.logs(2, "may lack the last writes, run: ");
+    hosts.logs(0, "none is bootstrapped while m2 may hold data");
+    let command = hosts.logs(2, "may lack the latest writes, run: ");
     assert!(Command::new("sh").args(["-c", &command]).status().expect("it runs").success());
     assert_eq!((&hosts.settle()[2], hosts.kept(2)), (&first[2], 1));
 }
@@ -180,7 +180,11 @@ fn empty_hosts_beside_an_archive_wait_until_they_are_told_to_restore_it() {
         (0..3).for_each(|n| hosts.start(n));
         hosts.logs(
             0,
-            if flag.is_none() { "has the data of a cluster" } else { "founded a cluster" },
+            if flag.is_none() {
+                "contains the data of a cluster"
+            } else {
+                "bootstrapped a cluster"
+            },
         );
     }
     hosts.settle();
@@ -210,13 +214,17 @@ fn lists_that_do_not_agree_found_nothing_and_replace_nobody() {
         hosts.start(n);
         hosts.logs(
             n,
-            if n == 2 { "missing from --initial-advertise-peer-urls" } else { "none is founded" },
+            if n == 2 {
+                "missing from --initial-advertise-peer-urls"
+            } else {
+                "none is bootstrapped"
+            },
         );
     }
     hosts.kill(2);
     hosts.flags[1].clear();
     hosts.start(2);
-    hosts.logs(0, "none is founded while m1 may hold data");
+    hosts.logs(0, "none is bootstrapped while m1 may hold data");
 }
 
 #[test]

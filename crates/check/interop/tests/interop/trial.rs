@@ -150,7 +150,7 @@ fn a_copy_stays_equal_through_compactions_and_a_restart() {
                 && row["mainstay"].is_number()
         })
     };
-    assert!(["memory", "db in use", "list of /b/"].into_iter().all(are_known), "{report}");
+    assert!(["memory", "database in use", "list of /b/"].into_iter().all(are_known), "{report}");
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn a_copy_that_falls_behind_starts_again_and_a_killed_trial_leaves_nothing() {
     write(&at, 1, "");
     ctl(&at, &format!("compact {}", revision(&at, "")));
     trial.running.signal(Signal::CONT);
-    while !trial.running.error().contains("fallen behind a compaction: starting again") {}
+    while !trial.running.error().contains("fallen behind a compaction: restarting") {}
     let copy = trial.reaches(revision(&at, ""));
 
     let root = PathBuf::from(copy.replace("unix://", "").replace("/client", ""));

@@ -133,7 +133,7 @@ pub(crate) fn lose_volume(test: &mut Scenario) {
     eventually(
         "a member without the volume",
         || host.log("etcd"),
-        |log| log.contains("has vanished"),
+        |log| log.contains("has disappeared"),
     );
     test.until_message("etcd", "ArchiveDegraded", "without the archive's volume");
     test.redeploy("etcd");

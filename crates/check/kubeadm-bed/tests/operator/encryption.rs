@@ -149,7 +149,7 @@ pub(crate) fn decrypt(test: &mut Scenario) {
 pub(crate) fn encrypt_many(test: &mut Scenario) {
     test.load().fill(&test.bed, 10_000);
     edit(test, "aescbc");
-    let batches = || test.logs().matches("values get another key").count();
+    let batches = || test.logs().matches("values with another key").count();
     for kills in 0..10 {
         let before = batches();
         eventually(&format!("rewriting after {kills} kills"), batches, |now| *now > before);

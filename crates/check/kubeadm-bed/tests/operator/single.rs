@@ -114,7 +114,7 @@ pub(crate) fn short_restore(test: &mut Scenario) {
     host.run(&format!("{BACK_UP} /root/second.db"));
     let restore = format!("etcdctl snapshot restore --data-dir {other} /root/second.db");
     let shown = host.run(&format!("script -qec '{restore}' /dev/null"));
-    assert!(shown.contains("`kubeadm upgrade` would go back to the old data"), "{shown}");
+    assert!(shown.contains("`kubeadm upgrade` would silently revert to the old data"), "{shown}");
     host.edit_manifest("etcd", &format!("s# path: /var/lib/etcd$# path: {other}#"));
     test.until_message("etcd", condition, &format!("node-1 has its data in {other}"));
     let shown = || host.run("etcd-processes.sh");

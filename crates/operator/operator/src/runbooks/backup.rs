@@ -21,7 +21,8 @@ pub(super) fn cluster(host: &Host, options: &ClusterBackup) -> anyhow::Result<()
         }
         let directory = directory.display();
         anyhow!(
-            "{error:#}\nno part of this backup is left in {directory}, and the cluster is as it was"
+            "{error:#}\nno part of this backup is left in {directory}, and the cluster is \
+             unchanged"
         )
     })
 }
@@ -40,7 +41,7 @@ fn write_both(
     let snapshot = directory.join(format!("snapshot_{}.db", host.time));
     let archive = directory.join(format!("static_kuberesources_{}.tar.gz", host.time));
     for file in [&snapshot, &archive] {
-        ensure!(!file.exists(), "{} is there already; try again in a second", file.display());
+        ensure!(!file.exists(), "{} already exists; try again in a second", file.display());
     }
     let part = archive.with_extension("gz.part");
     made.extend([
@@ -64,13 +65,13 @@ fn newest_revisions(host: &Host) -> anyhow::Result<Vec<String>> {
     let is_kubeadm = host.has_admin_conf();
     ensure!(
         !is_kubeadm || host.has_operators_revisions(),
-        "on a kubeadm host this command needs a running operator (docs/operator.md); without the \
-         operator, use kubeadm-backup.sh"
+        "on a kubeadm host this command requires a running operator (docs/operator.md); without \
+         the operator, use kubeadm-backup.sh"
     );
     let resources = host.path(RESOURCES);
     let shown = resources.display();
     fs::read_dir(&resources).with_context(|| {
-        format!("{shown} cannot be read: not a control plane host, or no rights")
+        format!("{shown} cannot be read: not a control plane host, or permission denied")
     })?;
     let newest = |pod: &str| {
         // Under kubeadm the operator marks the revisions that have started. A restore needs one.
@@ -78,7 +79,8 @@ fn newest_revisions(host: &Host) -> anyhow::Result<Vec<String>> {
         let name = name.with_context(|| format!("there is no {shown}/{pod}-pod-N"))?;
         ensure!(
             resources.join(&name).join(format!("{pod}-pod.yaml")).is_file(),
-            "{shown}/{name} has no {pod}-pod.yaml: is a rollout under way? Try again after it"
+            "{shown}/{name} has no {pod}-pod.yaml: is a rollout in progress? Try again when it \
+             has finished"
         );
         say(format_args!("found latest {pod}-pod: {RESOURCES}/{name}"));
         Ok(name)
@@ -91,21 +93,22 @@ fn save(host: &Host, member: &Member, file: &Path, format: &str) -> anyhow::Resu
     show(member.etcdctl().args(["snapshot", "save"]).arg(file))
         .with_context(|| format!("no snapshot from {}", member.endpoint))?;
     let status = show(program("etcdutl").args(["snapshot", "status", "-w", format]).arg(file));
-    let checked = status.context("the snapshot is not sound").and_then(|()| host.check_signals());
+    let checked =
+        status.context("the snapshot failed verification").and_then(|()| host.check_signals());
     checked.inspect_err(|_| drop(fs::remove_file(file)))
 }
 
 /// Saves a snapshot, with the address and the files of kubeadm's manifest unless flags give others.
 pub(super) fn kubeadm(host: &Host, options: &KubeadmBackup) -> anyhow::Result<()> {
     let saved = || {
-        ensure!(!options.file.exists(), "{} is there already", options.file.display());
+        ensure!(!options.file.exists(), "{} already exists", options.file.display());
         save(host, &kubeadms_member(host, options)?, &options.file, "table")
     };
     saved().map_err(|error| anyhow!("{error:#}; nothing was written"))
 }
 
 fn kubeadms_member(host: &Host, options: &KubeadmBackup) -> anyhow::Result<Member> {
-    const ADVICE: &str = "give --endpoint, --cacert, --cert and --key";
+    const ADVICE: &str = "pass --endpoint, --cacert, --cert and --key";
     let given = [&options.cacert, &options.cert, &options.key];
     let path = host.path(MANIFESTS).join("etcd.yaml");
     let text = if options.endpoint.is_some() && given.iter().all(|file| file.is_some()) {

@@ -54,13 +54,14 @@ pub(super) fn run(host: &Host, options: &Restore, url: &str) -> anyhow::Result<(
     let go_back = |error: anyhow::Error| match others.is_empty() {
         true => error,
         false => anyhow!(
-            "{error:#}\nto start a host again that its operator has stopped, run there: {go_back}"
+            "{error:#}\nto restart a host that its operator has stopped, run on that host: \
+             {go_back}"
         ),
     };
     stop_others(host, &cluster, round.as_ref(), &others, options.timeout).map_err(go_back)?;
     restore::carry_out(host, plan, options.timeout).map_err(go_back)?;
     bring_back(host, &cluster, !others.is_empty(), options).context(
-        "the data is restored; go on with steps 3 and 4 of the restore in docs/operator.md",
+        "the data is restored; continue with steps 3 and 4 of the restore in docs/operator.md",
     )?;
     say("the control plane is restored");
     Ok(())
@@ -96,11 +97,11 @@ fn prepare(
     for lost in &options.lost {
         let address = hosts
             .remove(lost)
-            .with_context(|| format!("--lost: {lost} is no other host of the control plane"))?;
+            .with_context(|| format!("--lost: {lost} is not another control plane host"))?;
         let address = address.parse().context(address)?;
         ensure!(
             PORTS.iter().all(|port| connect(address, *port).is_err()),
-            "--lost: {lost} still serves"
+            "--lost: {lost} is still serving"
         );
     }
     let parse =
@@ -117,8 +118,9 @@ fn prepare(
     let unreached: Vec<&str> = unreached.map(|(name, _)| name.as_str()).collect();
     ensure!(
         unreached.is_empty(),
-        "no operator can be asked to stop {}. Run there: mv {MANIFESTS}/{{etcd,kube-apiserver}}.yaml \
-         /tmp; or name a host that is gone for good with --lost. Then run this command again",
+        "no operator can be asked to stop {}. Run on that host: mv \
+         {MANIFESTS}/{{etcd,kube-apiserver}}.yaml /tmp; or name a host that is permanently lost \
+         with --lost. Then run this command again",
         unreached.join(" and ")
     );
     Ok((plan, cluster, others, round))
@@ -132,11 +134,12 @@ fn export(
     scratch: &Path,
 ) -> anyhow::Result<PathBuf> {
     let url = Some(url).filter(|url| !url.is_empty()).or(manifest::setting(etcd, "archive-url"));
-    let url = url.context("etcd.yaml has no --archive-url: give --archive=URL")?;
+    let url = url.context("etcd.yaml has no --archive-url: pass --archive=URL")?;
     ensure!(
         manifest::setting(etcd, "archive-keys")
             .map_or(manifest::setting(etcd, "archive-url").is_none(), |it| it == ARCHIVE_KEYS),
-        "the archive of etcd.yaml is not the operator's: restore a file of etcdctl archive export"
+        "the archive of etcd.yaml is not managed by the operator: restore a file written by \
+         etcdctl archive export"
     );
     let files = Files::new(&host.root);
     archive::write_files(&files)?;
@@ -246,7 +249,7 @@ fn stop_others(
         poll(host, timeout, || {
             ensure!(
                 is_stopped(*address),
-                "{name} still runs: move its etcd.yaml and kube-apiserver.yaml away"
+                "{name} is still running: move its etcd.yaml and kube-apiserver.yaml away"
             );
             Ok(())
         })
@@ -299,7 +302,7 @@ impl Cluster {
         let (is_progressing, _, message) = progress(&status);
         ensure!(
             status.observed.starts_with(reason) && !is_progressing,
-            "{message}; RolloutWaiting says why"
+            "{message}; see the RolloutWaiting condition"
         );
         Ok(())
     }

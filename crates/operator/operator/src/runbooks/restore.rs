@@ -40,8 +40,8 @@ type Step<'a> = fn(&mut Attempt<'a>) -> anyhow::Result<()>;
 
 pub(super) fn run(host: &Host, options: &Restore, backup: &Path) -> anyhow::Result<()> {
     carry_out(host, Plan::new(host, options, backup).map_err(unchanged)?, options.timeout)?;
-    say("with the operator, patch etcd now (docs/operator.md); without it, add each other \
-         member, its data directory empty: etcdctl member add NAME --peer-urls=URL --learner \
+    say("with the operator, patch etcd now (docs/operator.md); without it, add each other member \
+         with an empty data directory: etcdctl member add NAME --peer-urls=URL --learner \
          --promote-when-ready");
     Ok(())
 }
@@ -63,14 +63,13 @@ pub(super) fn carry_out(host: &Host, plan: Plan, timeout: u32) -> anyhow::Result
         ("waiting for the restored member (see its log in /var/log/pods)", Attempt::check_member),
         ("putting the encryption keys of the backup in place", Attempt::put_keys),
         ("starting the other static pods", Attempt::start_others),
-        ("removing the scripts that go back", Attempt::finish),
+        ("removing the rollback scripts", Attempt::finish),
     ];
     for (doing, step) in steps {
         host.check_signals().and_then(|()| step(&mut attempt)).map_err(|error| {
             anyhow!(
-                "failed while {doing}: {error:#}\n\
-                 to go on: remove the cause and run the same command again; it sets aside what it finds\n\
-                 to go back to what was before, run:\n{}",
+                "failed while {doing}: {error:#}\nto continue: fix the cause and run the same \
+                 command again; it moves existing data aside\nto roll back, run:\n{}",
                 attempt.rollback.describe()
             )
         })?;
@@ -88,7 +87,7 @@ impl Attempt<'_> {
                 say(format_args!("...stopping {name}"));
                 self.rollback.move_aside(&path, &self.rollback.directory.join(&name))?;
             } else {
-                say(format_args!("...{name} is not in {MANIFESTS}, so it is stopped already"));
+                say(format_args!("...{name} is not in {MANIFESTS}, so it is already stopped"));
             }
         }
         let wait = |name| wait_for_stop(self.host, self.plan.layout, name, self.timeout);
@@ -206,16 +205,16 @@ impl Attempt<'_> {
         );
         if alarms.contains("CORRUPT") {
             warn(
-                "the snapshot has a CORRUPT alarm, so the member refuses requests; if this copy is \
-                 sound, run: etcdctl alarm disarm",
+                "the snapshot has a CORRUPT alarm, so the member rejects requests; if this copy \
+                 is intact, run: etcdctl alarm disarm",
             );
         } else if !alarms.trim().is_empty() {
             let timeouts =
                 ["dial", "command"].map(|it| format!("--{it}-timeout={}s", self.timeout));
             output(plan.member.etcdctl().args(timeouts).args(["alarm", "disarm"]))?;
             warn(
-                "the snapshot had a NOSPACE alarm, which is disarmed; it comes back unless the db \
-                 fits its quota: etcdctl defrag",
+                "the snapshot had a NOSPACE alarm, which is disarmed; it will be raised again \
+                 unless the database fits its quota: etcdctl defrag",
             );
         }
         Ok(())
@@ -284,8 +283,8 @@ impl Attempt<'_> {
             fs::remove_file(&script).with_context(|| script.display().to_string())?;
         }
         say(format_args!(
-            "restored {} as a cluster of one member; the old data is in {ASIDE}, the old manifests \
-             in {STOPPED}/{}",
+            "restored {} as a single-member cluster; the old data is in {ASIDE}, the old \
+             manifests in {STOPPED}/{}",
             self.plan.source, self.rollback.time
         ));
         for (name, path) in list(&self.host.path("/var/lib")) {
@@ -307,7 +306,7 @@ pub(super) fn wait_for_stop(
     say(format_args!("Waiting for container {name} to stop"));
     poll(host, timeout, || {
         let ids = host.containers(layout, name)?;
-        ensure!(ids.is_empty(), "container {name} ({}) still runs", ids.join(" "));
+        ensure!(ids.is_empty(), "container {name} ({}) is still running", ids.join(" "));
         Ok(())
     })
 }

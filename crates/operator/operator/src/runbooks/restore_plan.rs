@@ -113,20 +113,19 @@ impl Plan {
         if self.layout == Layout::Kubeadm {
             fs::create_dir_all(&data).with_context(|| data.display().to_string())?;
         }
-        ensure!(data.is_dir(), "{} is not there: not a control plane host", data.display());
+        ensure!(data.is_dir(), "{} does not exist: not a control plane host", data.display());
         for path in [&host.path(KUBERNETES), &host.path(MANIFESTS), &data, &beside] {
-            let why = || format!("no right to write to {}", path.display());
+            let why = || format!("no permission to write to {}", path.display());
             rustix::fs::access(path, Access::WRITE_OK).with_context(why)?;
         }
         if self.layout == Layout::OpenShift {
             // A crictl that does not work must not look like containers that are gone.
             output(program("crictl").args(["ps", "-q"]))
-                .context("containers cannot be waited for (CRICTL names the program)")?;
+                .context("cannot wait for containers (set CRICTL to the path of crictl)")?;
         }
         for script in rollback::unfinished(host) {
             warn(format_args!(
-                "an earlier restore did not come to its end; what brings back the state before it \
-                 is in {}",
+                "an earlier restore did not finish; its rollback script is in {}",
                 script.display()
             ));
         }
@@ -188,7 +187,7 @@ fn layout(host: &Host, backup: &Path) -> anyhow::Result<Layout> {
         (Layout::OpenShift, &[MANIFESTS, RESOURCES][..])
     };
     for path in directories.iter().map(|directory| host.path(directory)) {
-        ensure!(path.is_dir(), "{} is not there: not a control plane host", path.display());
+        ensure!(path.is_dir(), "{} does not exist: not a control plane host", path.display());
     }
     Ok(layout)
 }
@@ -234,7 +233,7 @@ pub(super) fn own_manifest(
     let mut places = revision.into_iter().chain([in_place.clone()]).chain(stopped);
     let path = places.find(|path| path.exists()).with_context(|| {
         format!(
-            "{} is not there: put it back, or write it with kubeadm init phase",
+            "{} does not exist: put it back, or generate it with kubeadm init phase",
             in_place.display()
         )
     })?;
@@ -247,7 +246,7 @@ fn restore_pod(host: &Host, options: &Restore) -> anyhow::Result<String> {
     fs::read_to_string(path).with_context(|| {
         format!(
             "no manifest of the restore-etcd pod at {} (--restore-pod FILE; \
-             deploy/restore-etcd-pod.yaml is one)",
+             deploy/restore-etcd-pod.yaml is an example)",
             path.display()
         )
     })
@@ -270,8 +269,8 @@ fn for_kubeadm(
         .context("etcd.yaml lacks the volume etcd-data, as kubeadm writes it")?;
     ensure!(
         options.data_dir.is_some() || named == DATA,
-        "etcd.yaml has --data-dir={named}: give this script --data-dir with the dataDir of \
-         kubeadm-config, which is mostly {DATA}"
+        "etcd.yaml has --data-dir={named}: pass --data-dir with the dataDir of kubeadm-config, \
+         which is usually {DATA}"
     );
     let cluster: Vec<String> = peers.split(',').map(|url| format!("{name}={url}")).collect();
     let mut flags = vec![

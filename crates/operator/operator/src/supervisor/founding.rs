@@ -37,7 +37,7 @@ pub(super) async fn found(settings: &Settings<'_>, data: &DataDir) -> Result<()>
     }
     run_privately(settings, &staging, &identity).await?;
     data.install(&prepared)?;
-    info!("founded a cluster");
+    info!("bootstrapped a cluster");
     Ok(())
 }
 
@@ -62,9 +62,11 @@ async fn snapshot(settings: &Settings<'_>, staging: &Path) -> Result<Option<Path
     let is_empty = |failed: &Failed| failed.0.ends_with("has no archive");
     match run(etcdctl.args(["archive", "status", url])).await {
         Err(error) if error.downcast_ref().is_some_and(is_empty) => Ok(None),
-        Err(error) => Err(error.context(format!("cannot tell whether {url} has a cluster's data"))),
+        Err(error) => {
+            Err(error.context(format!("cannot tell whether {url} contains a cluster's data")))
+        }
         Ok(()) => bail!(
-            "all volumes are empty, but {url} has the data of a cluster. Restore it with the \
+            "all volumes are empty, but {url} contains the data of a cluster. Restore it with the \
              chart's value restore.archive or with --restore-archive, or archive to another URL"
         ),
     }

@@ -9,25 +9,25 @@ use mainstay_config::{Config, Input, Loaded, Url};
 /// Flags of `supervise`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Flags {
-    /// StatefulSet of this pod. Its replicas say how many of the hosts are members (default all).
+    /// StatefulSet of this pod. Its replica count sets how many hosts are members (default: all).
     #[arg(long, value_name = "NAME")]
     pub(super) stateful_set: Option<String>,
-    /// File with the password of root. Authentication is turned on if it is off.
+    /// File that contains the root password. Enables authentication if it is disabled.
     #[arg(long, value_name = "FILE")]
     root_password_file: Option<PathBuf>,
-    /// CA of the members' certificates for clients (default their --trusted-ca-file).
+    /// CA that verifies the members' serving certificates (default: their --trusted-ca-file).
     #[arg(long, value_name = "FILE")]
     pub(super) cacert: Option<PathBuf>,
-    /// Found the cluster from this snapshot file, once it is there.
+    /// Bootstrap the cluster from this snapshot file, once it exists.
     #[arg(long, value_name = "FILE")]
     pub(super) restore_snapshot: Option<PathBuf>,
-    /// Found the cluster from this archive.
+    /// Bootstrap the cluster from this archive.
     #[arg(long, value_name = "URL", conflicts_with = "restore_snapshot")]
     pub(super) restore_archive: Option<String>,
-    /// Time to restore from the archive, such as 2026-12-22T10:14:59Z (default its end).
+    /// Time to restore from the archive, such as 2026-12-22T10:14:59Z (default: the latest).
     #[arg(long, value_name = "TIME", requires = "restore_archive", allow_hyphen_values = true)]
     pub(super) restore_time: Option<String>,
-    /// The program etcd and its flags.
+    /// The etcd binary and its flags.
     #[arg(last = true, required = true)]
     pub(super) command: Vec<String>,
 }
@@ -64,9 +64,14 @@ impl Settings<'_> {
             default_host: &|| None,
         }) {
             Loaded::Run { config, .. } => config,
-            Loaded::Refused { invalid, .. } => bail!("the member's settings are wrong: {invalid}"),
+            Loaded::Refused { invalid, .. } => {
+                bail!("the member's settings are invalid: {invalid}")
+            }
             Loaded::Print { stderr, .. } => {
-                bail!("these flags start no member: {}", stderr.lines().next().unwrap_or_default())
+                bail!(
+                    "these flags do not start a member: {}",
+                    stderr.lines().next().unwrap_or_default()
+                )
             }
         };
         ensure!(
@@ -75,7 +80,7 @@ impl Settings<'_> {
         );
         ensure!(
             !member.force_new_cluster,
-            "--force-new-cluster would found a cluster on every host"
+            "--force-new-cluster would bootstrap a cluster on every host"
         );
         let client_url =
             member.advertise_client_urls.first().context("no --advertise-client-urls")?;

@@ -132,7 +132,7 @@ impl IntoStatus for MvccError {
             MvccError::Row { .. }
             | MvccError::Backend(BackendError::Bolt(bolt::Error::Damaged { .. })) => Status::new(
                 Code::DataLoss,
-                format!("etcdserver: {self}; `etcdutl repair` says what can be saved"),
+                format!("etcdserver: {self}; `etcdutl repair` reports what can be recovered"),
             ),
             MvccError::Backend(_) => unnamed(&self),
         }

@@ -36,11 +36,10 @@ impl Access {
         }
         tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
         let text = format!(
-            "\nThe Host header of this request names {host:?}, which this member does not answer to.\n\n\
-             Either use TLS, which checks the name by itself,\n\
-             or list the name: etcd --host-whitelist {host:?}\n\n\
-             Without this check a web page could reach the member through a name of its own\n\
-             (DNS rebinding, CVE-2018-5702).\n"
+            "\nThe Host header of this request names {host:?}, which this member does not \
+             accept.\n\nEither use TLS, which verifies the name itself,\nor list the name: etcd \
+             --host-whitelist {host:?}\n\nWithout this check a web page could reach the member \
+             through a name of its own\n(DNS rebinding, CVE-2018-5702).\n"
         );
         Some(error(StatusCode::MISDIRECTED_REQUEST, &text))
     }

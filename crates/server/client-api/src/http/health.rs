@@ -88,7 +88,7 @@ fn full_disk<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
 /// fail, for example.
 fn starting<M: MemberApi>(http: &Http<M>, is_liveness: bool) -> Option<String> {
     let fails = !is_liveness && !*http.accepts_clients.borrow();
-    fails.then(|| "this member accepts no clients yet".to_owned())
+    fails.then(|| "this member does not accept clients yet".to_owned())
 }
 
 /// Names the stuck threads, if there are any. A liveness probe fails only after a minute, because

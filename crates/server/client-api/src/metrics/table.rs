@@ -59,12 +59,12 @@ fn server<M: MemberApi>(t: &mut Table, member: &M) {
     let flag = |on: bool| if on { 1.0 } else { 0.0 };
     t.gauge(
         "etcd_server_has_leader",
-        "Whether this member knows a leader.",
+        "Whether this member has a leader.",
         flag(raft_status.leader != MemberId::NONE),
     );
     t.gauge(
         "etcd_server_is_leader",
-        "Whether this member leads.",
+        "Whether this member is the leader.",
         flag(raft_status.leader == identity.member),
     );
     t.gauge(
@@ -74,7 +74,7 @@ fn server<M: MemberApi>(t: &mut Table, member: &M) {
     );
     t.counter(
         "etcd_server_leader_changes_seen_total",
-        "Leaders gained after another or none.",
+        "Total number of leader changes seen.",
         sizes.leader_changes,
     );
     let failures = stats.learners_not_promoted.get();
@@ -82,7 +82,7 @@ fn server<M: MemberApi>(t: &mut Table, member: &M) {
     t.add(
         Type::Counter,
         "etcd_server_learner_promote_failures",
-        "Learners that were not promoted while this member led.",
+        "Total number of failed learner promotions while this member was the leader.",
         failures.into_iter().map(by_reason).collect(),
     );
     proposals(t, member);
@@ -103,17 +103,17 @@ fn proposals<M: MemberApi>(t: &mut Table, member: &M) {
     );
     t.gauge(
         "mainstay_raft_round_interval_seconds",
-        "Least time between this leader's last replication round and the next; 0 on followers.",
+        "Minimum time between this leader's last replication round and the next; 0 on followers.",
         stats.round_interval_micros.get() as f64 / 1e6,
     );
     t.gauge(
         "etcd_server_proposals_pending",
-        "Proposals without an answer yet.",
+        "Number of pending proposals.",
         sizes.proposals_pending as f64,
     );
     t.counter(
         "etcd_server_proposals_failed_total",
-        "Proposals that failed or were given up.",
+        "Total number of proposals that failed or were abandoned.",
         sizes.proposals_failed,
     );
     let quota = member.settings().quota_bytes.unwrap_or(0) as f64;
@@ -121,17 +121,17 @@ fn proposals<M: MemberApi>(t: &mut Table, member: &M) {
     let sizes = member.sizes();
     t.gauge(
         "mainstay_disk_free_bytes",
-        "Bytes that are free on the disk of the data directory.",
+        "Free bytes on the disk of the data directory.",
         sizes.disk_free as f64,
     );
     t.gauge(
         "mainstay_disk_reserve_bytes",
-        "Bytes that this member holds on its disk for when it is full.",
+        "Bytes of disk space that this member reserves for when the disk is full.",
         sizes.disk_reserve as f64,
     );
     t.gauge(
         "mainstay_disk_full",
-        "1 while the disk of this member's db or log is full.",
+        "1 while the disk of this member's database or WAL is full.",
         f64::from(u8::from(member.disk_state() != DiskState::HasRoom)),
     );
 }
@@ -141,17 +141,18 @@ fn queues<M: MemberApi>(t: &mut Table, member: &M) {
     let sizes = member.sizes();
     t.gauge(
         "mainstay_db_pending_bytes",
-        "Bytes of the rows that are applied but not in the db file.",
+        "Bytes of rows that are applied but not yet written to the database file.",
         sizes.db_pending as f64,
     );
     t.gauge(
         "mainstay_stuck_threads",
-        "Threads that have had work and made no progress for five seconds.",
+        "Number of threads that have pending work and have made no progress for five seconds.",
         member.stats().stuck.load().names.len() as f64,
     );
     t.counter(
         "mainstay_contained_panics_total",
-        "Internal errors in the archive, KMS, insight or traces, after which the member has served on.",
+        "Total number of internal errors in the archive, KMS, insight or tracing after which the \
+         member kept serving.",
         mainstay_env_os::contained_panics(),
     );
 }
@@ -170,7 +171,8 @@ fn certificates(t: &mut Table, expiry: &Expiry) {
     t.add(
         Type::Gauge,
         "mainstay_tls_not_after_timestamp_seconds",
-        "When the first certificate in a file expires, or a list of revoked ones is due, in seconds since 1970.",
+        "Unix time at which the first certificate in a file expires, or a revocation list is due \
+         for an update.",
         expiry.all().into_iter().map(end).collect(),
     );
     let count =
@@ -178,7 +180,8 @@ fn certificates(t: &mut Table, expiry: &Expiry) {
     t.add(
         Type::Counter,
         "mainstay_tls_reload_failures_total",
-        "Changed certificates, keys or lists of revoked ones that could not be used: the old ones were kept.",
+        "Total number of failed reloads of certificates, keys or revocation lists. The previous \
+         ones stay in use.",
         expiry.failures().into_iter().map(count).collect(),
     );
 }
@@ -196,7 +199,7 @@ fn prefix_quotas<M: MemberApi>(t: &mut Table, registry: &Registry, member: &M) {
     t.add(
         Type::Gauge,
         "mainstay_prefix_quota_bytes",
-        "Size from which a prefix takes no new keys.",
+        "Size in bytes at which new keys under a prefix are rejected.",
         limits,
     );
     let used = quotas
@@ -206,12 +209,12 @@ fn prefix_quotas<M: MemberApi>(t: &mut Table, registry: &Registry, member: &M) {
     t.add(
         Type::Gauge,
         "mainstay_prefix_quota_used_bytes",
-        "Size of the live keys and values below a prefix with a quota.",
+        "Size of the live keys and values under a prefix with a quota.",
         used,
     );
     t.metric(
         "mainstay_prefix_quota_refusals_total",
-        "Writes that the quota of a prefix has refused.",
+        "Total number of writes rejected by a prefix quota.",
         &registry.prefix_refusals,
     );
 }
@@ -220,28 +223,33 @@ fn audit(t: &mut Table, registry: &Registry) {
     let audited = registry.audit_log.as_ref().map(AuditLog::counts).unwrap_or_default();
     t.counter(
         "mainstay_audit_records_total",
-        "Calls that stand in the audit log.",
+        "Total number of calls recorded in the audit log.",
         audited.written,
     );
     t.counter(
         "mainstay_audit_lost_total",
-        "Calls that should stand in the audit log and do not.",
+        "Total number of calls that could not be recorded in the audit log.",
         audited.lost,
     );
 }
 
 fn build_info<M: MemberApi>(t: &mut Table, member: &M) {
     let version = ETCD_VERSION.to_string();
-    t.info("etcd_server_version", "The version spoken.", "server_version", version);
+    t.info(
+        "etcd_server_version",
+        "The etcd version that this server implements.",
+        "server_version",
+        version,
+    );
     let rust = option_env!("CARGO_PKG_RUST_VERSION").unwrap_or("unknown");
     t.info(
         "etcd_server_go_version",
-        "What the server was built with; not Go.",
+        "The compiler that the server was built with (Rust, not Go).",
         "server_go_version",
         format!("rust{rust}"),
     );
     let identity = member.identity();
-    t.info("etcd_server_id", "The member's id.", "server_id", identity.member.to_string());
+    t.info("etcd_server_id", "The member's ID.", "server_id", identity.member.to_string());
     if let Some(version) = member.cluster_version() {
         let line = format!("{}.{}", version.major, version.minor);
         t.info("etcd_cluster_version", "The cluster's version.", "cluster_version", line);
@@ -256,7 +264,7 @@ fn features(t: &mut Table, registry: &Registry) {
     t.add(
         Type::Gauge,
         "etcd_server_feature_enabled",
-        "Whether a feature gate is on.",
+        "Whether a feature gate is enabled.",
         samples.collect(),
     );
 }
@@ -269,7 +277,7 @@ fn requests(t: &mut Table, registry: &Registry) {
     t.add(
         Type::Histogram,
         "etcd_server_request_duration_seconds",
-        "How long requests took, proposals and reads.",
+        "Latency of requests, both proposals and reads.",
         kinds.collect(),
     );
     let ranges = registry
@@ -279,7 +287,7 @@ fn requests(t: &mut Table, registry: &Registry) {
     t.add(
         Type::Histogram,
         "etcd_server_range_duration_seconds",
-        "How long reads of the key space took.",
+        "Latency of range requests.",
         ranges.collect(),
     );
     let mut calls = Vec::new();
@@ -295,7 +303,7 @@ fn requests(t: &mut Table, registry: &Registry) {
     t.add(
         Type::Counter,
         "etcd_server_client_requests_total",
-        "Calls by the version that the client names.",
+        "Total number of client requests, by client API version.",
         calls,
     );
 }
@@ -317,7 +325,7 @@ fn applied(t: &mut Table, stats: &Stats) {
     t.add(
         Type::Histogram,
         "etcd_server_apply_duration_seconds",
-        "How long entries took to apply.",
+        "Latency of applying entries.",
         samples,
     );
 }
@@ -326,24 +334,24 @@ fn mvcc<M: MemberApi>(t: &mut Table, member: &M) {
     let sizes = member.sizes();
     t.gauge(
         "etcd_mvcc_db_total_size_in_bytes",
-        "Bytes of the db that are allocated.",
+        "Allocated size of the database in bytes.",
         sizes.db as f64,
     );
     t.gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
-        "Bytes of the db that hold data.",
+        "Size of the database that is in use, in bytes.",
         sizes.db_in_use as f64,
     );
     t.gauge(
         "etcd_mvcc_db_open_read_transactions",
-        "Read transactions open on the db.",
+        "Number of open read transactions.",
         sizes.open_readers as f64,
     );
     t.gauge("etcd_debugging_mvcc_keys_total", "Live keys.", sizes.keys as f64);
     t.gauge("etcd_debugging_mvcc_current_revision", "The store's revision.", sizes.revision as f64);
     t.gauge(
         "etcd_debugging_mvcc_compact_revision",
-        "The revision compacted to.",
+        "The revision of the last compaction.",
         sizes.compacted as f64,
     );
     t.gauge(
@@ -361,18 +369,21 @@ fn active_alarms(t: &mut Table, alarms: &[AlarmMember]) {
         ];
         Sample::Value(labels, 1.0)
     });
-    t.add(
-        Type::Gauge,
-        "etcd_debugging_server_alarms",
-        "Alarms that are raised.",
-        samples.collect(),
-    );
+    t.add(Type::Gauge, "etcd_debugging_server_alarms", "Active alarms.", samples.collect());
 }
 
 fn health(t: &mut Table, registry: &Registry) {
     let health = &registry.health;
-    t.counter("etcd_server_health_success", "/health answers of true.", health.success.get());
-    t.counter("etcd_server_health_failures", "/health answers of false.", health.failures.get());
+    t.counter(
+        "etcd_server_health_success",
+        "Total number of successful /health checks.",
+        health.success.get(),
+    );
+    t.counter(
+        "etcd_server_health_failures",
+        "Total number of failed /health checks.",
+        health.failures.get(),
+    );
     let (mut last, mut totals) = (Vec::new(), Vec::new());
     for count in health.counts() {
         let labels = |status: Option<&str>| -> Labels {
@@ -388,8 +399,18 @@ fn health(t: &mut Table, registry: &Registry) {
             }
         }
     }
-    t.add(Type::Gauge, "etcd_server_healthcheck", "1 when a check last succeeded.", last);
-    t.add(Type::Counter, "etcd_server_healthchecks_total", "Runs of a check.", totals);
+    t.add(
+        Type::Gauge,
+        "etcd_server_healthcheck",
+        "1 if the last run of a health check succeeded.",
+        last,
+    );
+    t.add(
+        Type::Counter,
+        "etcd_server_healthchecks_total",
+        "Total number of runs of a health check.",
+        totals,
+    );
 }
 
 fn grpc(t: &mut Table, registry: &Registry) {
@@ -424,12 +445,17 @@ fn grpc(t: &mut Table, registry: &Registry) {
             handled.push(Sample::Value(labels, count));
         }
     }
-    t.add(Type::Counter, "grpc_server_handled_total", "Calls ended, by code.", handled);
+    t.add(
+        Type::Counter,
+        "grpc_server_handled_total",
+        "Total number of completed RPCs, by status code.",
+        handled,
+    );
     let handling = METHODS.iter().filter_map(|method| handling(registry, method, labels(method)));
     t.add(
         Type::Histogram,
         "grpc_server_handling_seconds",
-        "How long calls took until their end.",
+        "Latency of completed RPCs.",
         handling.collect(),
     );
 }
@@ -441,12 +467,12 @@ fn network(t: &mut Table, registry: &Registry) {
     };
     t.counter(
         "etcd_network_client_grpc_received_bytes_total",
-        "Bytes of messages from clients.",
+        "Total bytes received from gRPC clients.",
         bytes(|shard| &shard.received_bytes),
     );
     t.counter(
         "etcd_network_client_grpc_sent_bytes_total",
-        "Bytes of messages to clients.",
+        "Total bytes sent to gRPC clients.",
         bytes(|shard| &shard.sent_bytes),
     );
     let failures = registry.stream_failures.iter().filter(|(_, count)| count.get() > 0);
@@ -460,7 +486,7 @@ fn network(t: &mut Table, registry: &Registry) {
         "Streams that ended because a message could not be read.",
         failures.collect(),
     );
-    t.gauge("promhttp_metric_handler_requests_in_flight", "Scrapes under way.", 1.0);
+    t.gauge("promhttp_metric_handler_requests_in_flight", "Number of scrapes in progress.", 1.0);
     let code = vec![("code", "200".to_owned())];
     t.add(
         Type::Counter,
@@ -485,11 +511,11 @@ fn handling(registry: &Registry, method: &Method, labels: Labels) -> Option<Samp
 
 fn operating_system(t: &mut Table) {
     let limit = process::fd_limit() as f64;
-    t.gauge("os_fd_limit", "Descriptors that may be open.", limit);
-    t.gauge("process_max_fds", "Descriptors that may be open.", limit);
+    t.gauge("os_fd_limit", "Maximum number of open file descriptors.", limit);
+    t.gauge("process_max_fds", "Maximum number of open file descriptors.", limit);
     let Some(process) = process::read() else { return };
-    t.gauge("os_fd_used", "Descriptors that are open.", process.open_fds as f64);
-    t.gauge("process_open_fds", "Descriptors that are open.", process.open_fds as f64);
+    t.gauge("os_fd_used", "Number of open file descriptors.", process.open_fds as f64);
+    t.gauge("process_open_fds", "Number of open file descriptors.", process.open_fds as f64);
     let cpu = Sample::Value(Vec::new(), process.cpu_seconds);
     t.add(
         Type::Counter,
@@ -509,7 +535,7 @@ fn operating_system(t: &mut Table) {
     );
     t.gauge(
         "process_virtual_memory_max_bytes",
-        "Virtual memory that may be used, in bytes.",
+        "Maximum virtual memory in bytes.",
         process.virtual_bytes_max,
     );
     t.gauge(

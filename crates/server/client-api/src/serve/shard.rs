@@ -64,7 +64,7 @@ impl Shard {
             while connections.len() > raft.count() && connections.join_next().await.is_some() {}
         };
         if tokio::time::timeout(timeout, ended).await.is_err() {
-            tracing::debug!(left = connections.len(), "closing connections that did not end");
+            tracing::debug!(left = connections.len(), "closing connections that are still open");
         }
     }
 }

@@ -251,7 +251,7 @@ impl<S: Service> QueueEntry for Candidate<S> {
             && let Err(status) =
                 resign(&self.client.urgent(), self.leader.key.clone(), self.leader.rev).await
         {
-            tracing::warn!(error = %status, "failed to give up the place of a candidate");
+            tracing::warn!(error = %status, "failed to withdraw an election candidate");
         }
     }
 }

@@ -123,7 +123,7 @@ impl<M: MemberApi> Services<M> {
         let insight = Arc::clone(&self.0.insight);
         let read = move |_: &M| or_internal(|| insight.past().map(|past| read(&past)));
         let found = self.member().on_read_pool(read).await??;
-        found.ok_or_else(|| Status::new(Code::Unavailable, "mainstay: the thread insight is busy"))
+        found.ok_or_else(|| Status::new(Code::Unavailable, "mainstay: the insight thread is busy"))
     }
 
     async fn activity(

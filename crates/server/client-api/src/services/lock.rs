@@ -105,7 +105,7 @@ impl<S: Service> QueueEntry for LockEntry<S> {
     async fn give_up(&mut self, _: CallerState) {
         if let Err(status) = self.client.urgent().delete(self.key.clone()).await {
             // The key is deleted when its lease expires.
-            tracing::warn!(error = %status, "failed to give up the place of a lock's caller");
+            tracing::warn!(error = %status, "failed to remove a waiter from a lock");
         }
     }
 }

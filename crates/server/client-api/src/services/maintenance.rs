@@ -285,7 +285,7 @@ fn read_blobs(
 fn read_failed(error: std::io::Error) -> Status {
     let is_damage = error.kind() == std::io::ErrorKind::InvalidData;
     let code = if is_damage { Code::DataLoss } else { Code::Unknown };
-    Status::new(code, format!("failed to read the db for a snapshot: {error}"))
+    Status::new(code, format!("failed to read the database for a snapshot: {error}"))
 }
 
 async fn send_blob(

@@ -43,7 +43,7 @@ impl<M: MemberApi> Services<M> {
             tracing::warn!(
                 prefix,
                 "quota-bytes" = bytes,
-                "refused a new key: its prefix is at its quota"
+                "rejected a new key: its prefix is at its quota"
             );
         }
         let advice = "delete keys, or raise --prefix-quota";

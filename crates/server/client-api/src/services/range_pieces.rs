@@ -172,7 +172,8 @@ impl<M: MemberApi> PieceReader<M> {
             let patience = Limit::StallSeconds.time().saturating_mul(OLD_VIEW_PATIENCE);
             if has_waited && age.saturating_sub(OLD_VIEW_TIME) > patience {
                 Limit::StallSeconds.refuse("");
-                let text = "a compaction has passed the response, and the member has no memory for its rest";
+                let text = "the response's revision was compacted, and the member has no memory for the \
+                     rest of the response";
                 return Err(Status::new(Code::Unavailable, text));
             }
             if tokio::time::timeout(MOVE_INTERVAL, sender.reserve()).await.is_ok() {

@@ -70,7 +70,7 @@ impl<M: MemberApi> Services<M> {
             tracing::info!(
                 from = text(previous),
                 to = %target,
-                "setting the cluster version, as it was asked to"
+                "setting the cluster version, as requested"
             );
             self.member().set_cluster_version(request.map(target)).await?;
         }

@@ -12,7 +12,7 @@ pub(super) const OURS: &[Flag] = &[
         Choice(&["3.5", "3.6", "3.7"]),
         "3.7",
         "=",
-        "Version of a new cluster; a lower one lets older members join.",
+        "Cluster version of a new cluster. A lower version allows older members to join.",
     ),
     row(
         Works,
@@ -20,7 +20,8 @@ pub(super) const OURS: &[Flag] = &[
         Bool,
         "true",
         "=",
-        "Keep the cluster version until etcdctl upgrade finalize. false raises it as etcd does.",
+        "Hold the cluster version until etcdctl upgrade finalize is run. If false, it is raised \
+         automatically, as in upstream etcd.",
     ),
     row(
         Works,
@@ -28,7 +29,8 @@ pub(super) const OURS: &[Flag] = &[
         Bool,
         "false",
         "=",
-        "With authentication on, talk to members below 3.5.33, 3.6.14 and 3.7.1, which apply some requests differently.",
+        "With authentication enabled, allow peers older than 3.5.33, 3.6.14 and 3.7.1, which \
+         apply some requests differently.",
     ),
     row(
         Works,
@@ -36,7 +38,8 @@ pub(super) const OURS: &[Flag] = &[
         Duration,
         "5m0s",
         "=",
-        "Gate LeaseCheckpoint: interval between checkpoints of a lease's remaining TTL. Shorter leases get none.",
+        "Interval between checkpoints of a lease's remaining TTL (feature gate LeaseCheckpoint). \
+         Shorter leases are not checkpointed.",
     ),
     row(
         Works,
@@ -44,7 +47,8 @@ pub(super) const OURS: &[Flag] = &[
         Duration,
         "4ms",
         "=",
-        "Longest time for which a busy leader keeps a write, so that several writes share their messages and syncs. 0 sends each write at once.",
+        "Maximum time a busy leader delays a write so that several writes share messages and disk \
+         syncs. 0 sends each write immediately.",
     ),
     row(
         Works,
@@ -60,7 +64,8 @@ pub(super) const OURS: &[Flag] = &[
         Text,
         "",
         "=",
-        "Refuse new keys below a prefix whose keys and values have this size: PREFIX=SIZE,... such as /registry/events/=1GiB.",
+        "Reject new keys under a prefix once its keys and values reach a size. Format: \
+         PREFIX=SIZE,..., for example /registry/events/=1GiB.",
     ),
     row(
         Works,
@@ -68,7 +73,8 @@ pub(super) const OURS: &[Flag] = &[
         Uint,
         "0",
         "=",
-        "Disarm this member's NOSPACE alarm once its db is at most this percentage of the quota, 0 never.",
+        "Disarm this member's NOSPACE alarm once its database is at most this percentage of the \
+         quota. 0 disables this.",
     ),
     row(
         Works,
@@ -76,7 +82,8 @@ pub(super) const OURS: &[Flag] = &[
         Uint,
         "64",
         "=",
-        "MiB held in reserve for when the disk is full (at most 1/16 of it), so that deletions still fit. 0 holds none.",
+        "Disk space in MiB (at most 1/16 of the disk) reserved so that deletions still succeed \
+         when the disk is full. 0 reserves none.",
     ),
     row(
         Works,
@@ -84,7 +91,8 @@ pub(super) const OURS: &[Flag] = &[
         Bool,
         "true",
         "=",
-        "At startup, repair a damaged, missing or outdated db, or a damaged log, from another Mainstay member.",
+        "At startup, repair a damaged, missing or outdated database, or a damaged log, from \
+         another Mainstay member.",
     ),
     row(
         Works,
@@ -92,7 +100,8 @@ pub(super) const OURS: &[Flag] = &[
         Duration,
         "24h0m0s",
         "=",
-        "How often every page of the db is compared with its checksum in the background; 0s is never.",
+        "How often every database page is verified against its checksum in the background. 0s \
+         disables verification.",
     ),
     row(
         Works,
@@ -100,7 +109,7 @@ pub(super) const OURS: &[Flag] = &[
         Uint,
         "16",
         "=",
-        "Rate of the background comparison of pages, in MB per second; 0 is never.",
+        "Rate of background page verification, in MB per second. 0 disables verification.",
     ),
     row(
         Works,
@@ -108,7 +117,8 @@ pub(super) const OURS: &[Flag] = &[
         Text,
         "",
         "=",
-        "Other values for the memory limit and the other limits of docs/limits.md, such as memory-bytes=1GiB, with commas between.",
+        "Comma-separated overrides of the memory limit and the other limits in docs/limits.md, \
+         such as memory-bytes=1GiB.",
     ),
     row(
         Works,
@@ -116,7 +126,8 @@ pub(super) const OURS: &[Flag] = &[
         Text,
         "",
         "=",
-        "File to which a JSON line is appended for each call: user, address, method, keys and result; never values. None when empty.",
+        "Path to the audit log, which has one JSON line per call with user, address, method, keys \
+         and result, but never values. Empty disables it.",
     ),
     row(
         Works,
@@ -124,7 +135,8 @@ pub(super) const OURS: &[Flag] = &[
         Text,
         "",
         "=",
-        "YAML file that says which calls the audit log records (docs/audit.md); without one, all but reads that succeed.",
+        "Path to a YAML file that selects the calls to audit (docs/audit.md). By default, all \
+         calls except successful reads are recorded.",
     ),
     row(
         Works,
@@ -132,7 +144,7 @@ pub(super) const OURS: &[Flag] = &[
         Uint,
         "100",
         "=",
-        "MiB after which the audit log's file is rotated; 0 is never.",
+        "Size in MiB at which the audit log is rotated. 0 disables rotation.",
     ),
     row(
         Works,
@@ -140,7 +152,7 @@ pub(super) const OURS: &[Flag] = &[
         Uint,
         "10",
         "=",
-        "Rotated files of the audit log to keep; 0 keeps all.",
+        "Maximum number of rotated audit log files to retain (0 is unlimited).",
     ),
     row(
         Works,
@@ -148,7 +160,7 @@ pub(super) const OURS: &[Flag] = &[
         Uint32,
         "0",
         "=",
-        "Days for which rotated files of the audit log are kept; 0 is for ever.",
+        "Maximum number of days to retain rotated audit log files (0 is unlimited).",
     ),
     row(
         Works,
@@ -156,7 +168,8 @@ pub(super) const OURS: &[Flag] = &[
         Text,
         "",
         "=",
-        "Keeps every committed entry at file:///DIR, s3://, gs:// or az://, so that any second can be restored.",
+        "Archive every committed entry to file:///DIR, s3://, gs:// or az:// for point-in-time \
+         restore.",
     ),
     row(
         Works,
@@ -164,7 +177,8 @@ pub(super) const OURS: &[Flag] = &[
         Text,
         "",
         "=",
-        "File with settings of the store, such as AWS_ENDPOINT=URL. It is read again when it changes.",
+        "Path to a file with settings for the archive's store, such as AWS_ENDPOINT=URL. Reloaded \
+         when it changes.",
     ),
     row(
         Works,
@@ -172,7 +186,7 @@ pub(super) const OURS: &[Flag] = &[
         Text,
         "",
         "=",
-        "Key file that encrypts the archive. It is read again when it changes.",
+        "Path to the key file that encrypts the archive. Reloaded when it changes.",
     ),
     row(
         Works,
@@ -180,7 +194,7 @@ pub(super) const OURS: &[Flag] = &[
         Duration,
         "1s",
         "=",
-        "Time between two objects of the archive while entries are committed.",
+        "Interval between uploads to the archive while entries are being committed.",
     ),
     row(
         Works,
@@ -188,7 +202,7 @@ pub(super) const OURS: &[Flag] = &[
         Duration,
         "168h0m0s",
         "=",
-        "Time for which any second can be restored; 0 deletes nothing.",
+        "How far back a point-in-time restore is possible. 0 never deletes anything.",
     ),
     row(
         Works,
@@ -196,7 +210,8 @@ pub(super) const OURS: &[Flag] = &[
         Uint,
         "1024",
         "=",
-        "MiB of the log that are kept while the store is away. After that the archive has a gap.",
+        "Maximum MiB of log to retain while the archive's store is unavailable. Beyond that, the \
+         archive has a gap.",
     ),
     row(
         Works,
@@ -204,7 +219,8 @@ pub(super) const OURS: &[Flag] = &[
         Text,
         "",
         "=",
-        "With if-empty, a lone member without data starts from the archive; required also refuses an empty archive.",
+        "Restore a single-member cluster from the archive if it has no data: if-empty, or \
+         required, which also fails if the archive is empty.",
     ),
     row(
         Works,
@@ -212,6 +228,7 @@ pub(super) const OURS: &[Flag] = &[
         Bool,
         "false",
         "=",
-        "Without data, follows the archive as a standby until etcdctl archive promote.",
+        "If the member has no data, follow the archive as a standby until etcdctl archive promote \
+         is run.",
     ),
 ];

@@ -44,7 +44,7 @@ const MEMBER: &[Flag] = &[
         Text,
         "default",
         "=",
-        "Name of this member, for people; give every member its own.",
+        "Human-readable name for this member. Must be unique in the cluster.",
     ),
     row(
         Works,
@@ -52,7 +52,7 @@ const MEMBER: &[Flag] = &[
         Text,
         "",
         "=",
-        "Where everything is kept. Empty means NAME.etcd in the working directory.",
+        "Path to the data directory. Empty means NAME.etcd in the working directory.",
     ),
     row(
         Works,
@@ -60,7 +60,8 @@ const MEMBER: &[Flag] = &[
         Text,
         "",
         "=",
-        "A separate place for the log, which may be a mount point. Empty means member/wal below the data directory.",
+        "Path to a dedicated WAL directory, which may be a mount point. Empty means member/wal in \
+         the data directory.",
     ),
     row(
         Works,
@@ -68,7 +69,7 @@ const MEMBER: &[Flag] = &[
         Uint,
         "10000",
         "=",
-        "Applied entries from one raft snapshot to the next. 0 means the default.",
+        "Number of applied entries between raft snapshots. 0 means the default.",
     ),
     row(
         Works,
@@ -76,7 +77,8 @@ const MEMBER: &[Flag] = &[
         Uint,
         "5000",
         "=",
-        "Entries kept after a snapshot for followers that lag. 0 means the default.",
+        "Number of entries retained after a snapshot so that slow followers can catch up. 0 means \
+         the default.",
     ),
     row(
         Works,
@@ -84,7 +86,7 @@ const MEMBER: &[Flag] = &[
         Uint,
         "100",
         "=",
-        "Milliseconds between heartbeats of the leader.",
+        "Time (in milliseconds) between the leader's heartbeats.",
     ),
     row(
         Works,
@@ -92,7 +94,7 @@ const MEMBER: &[Flag] = &[
         Uint,
         "1000",
         "=",
-        "Milliseconds without a heartbeat after which a follower stands for election.",
+        "Time (in milliseconds) without a heartbeat after which a follower starts an election.",
     ),
     row(
         Works,
@@ -100,7 +102,7 @@ const MEMBER: &[Flag] = &[
         Bool,
         "true",
         "=",
-        "Skip most of the first election timeout at boot.",
+        "Skip most of the first election timeout at startup.",
     ),
     row(
         Works,
@@ -108,7 +110,7 @@ const MEMBER: &[Flag] = &[
         Urls,
         "http://localhost:2380",
         "=",
-        "Where to listen for other members.",
+        "List of URLs to listen on for peer traffic.",
     ),
     row(
         Works,
@@ -116,7 +118,7 @@ const MEMBER: &[Flag] = &[
         Urls,
         "http://localhost:2379",
         "=",
-        "Where to listen for clients, gRPC and HTTP on one port.",
+        "List of URLs to listen on for client traffic, both gRPC and HTTP.",
     ),
     row(
         Works,
@@ -124,7 +126,8 @@ const MEMBER: &[Flag] = &[
         Urls,
         "",
         "=",
-        "Listeners for HTTP alone, which leave gRPC to --listen-client-urls.",
+        "List of URLs to listen on for HTTP client traffic only. If set, --listen-client-urls \
+         serves only gRPC.",
     ),
     row(
         Works,
@@ -132,7 +135,7 @@ const MEMBER: &[Flag] = &[
         Urls,
         "",
         "=",
-        "More listeners, for /metrics and the health endpoints only.",
+        "List of additional URLs to listen on for /metrics and the health endpoints only.",
     ),
     row(
         Works,
@@ -140,16 +143,24 @@ const MEMBER: &[Flag] = &[
         Uint,
         "5",
         "=",
-        "Snapshot files to keep, 0 keeps all. Deprecated since 3.6.",
+        "Maximum number of snapshot files to retain (0 is unlimited). Deprecated since 3.6.",
     ),
-    row(Works, "max-wals", Uint, "5", "=", "Log files to keep, 0 keeps all."),
+    row(
+        Works,
+        "max-wals",
+        Uint,
+        "5",
+        "=",
+        "Maximum number of WAL files to retain (0 is unlimited).",
+    ),
     row(
         Works,
         "memory-mlock",
         Bool,
         "false",
         "=",
-        "Keep the member's memory from being swapped out. Needs the capability IPC_LOCK or no limit (ulimit -l).",
+        "Keep the member's memory from being swapped out. Requires the IPC_LOCK capability or an \
+         unlimited ulimit -l.",
     ),
     row(
         Works,
@@ -157,15 +168,16 @@ const MEMBER: &[Flag] = &[
         Int,
         "0",
         "=",
-        "Size at which the database stops taking writes and raises an alarm. 0 means 2 GiB, below 0 no limit.",
+        "Database size at which writes are rejected and an alarm is raised. 0 means 2 GiB; a \
+         negative value disables the quota.",
     ),
     row(
-        NotNeeded("free pages are kept in one way only"),
+        NotNeeded("there is only one freelist implementation"),
         "backend-bbolt-freelist-type",
         Text,
         "",
         "=",
-        "How bbolt keeps its free pages in memory: array or map.",
+        "Type of bbolt's in-memory freelist: array or map.",
     ),
     row(
         Works,
@@ -173,7 +185,8 @@ const MEMBER: &[Flag] = &[
         Duration,
         "0s",
         "=",
-        "Longest time between two commits of the database. 0 means 100ms, and 3s while few writes keep coming.",
+        "Maximum time between database commits. 0 means 100ms, or 3s under a light, steady write \
+         load.",
     ),
     row(
         Works,
@@ -181,16 +194,16 @@ const MEMBER: &[Flag] = &[
         Int,
         "0",
         "=",
-        "Most operations between two commits of the database. 0 means 10000.",
+        "Maximum number of operations between database commits. 0 means 10000.",
     ),
-    row(Works, "max-txn-ops", Uint, "128", "=", "Most operations in one transaction."),
+    row(Works, "max-txn-ops", Uint, "128", "=", "Maximum number of operations in a transaction."),
     row(
         Works,
         "max-request-bytes",
         Uint,
         "1572864",
         "=",
-        "Largest request that is proposed, in bytes.",
+        "Maximum size of a write request, in bytes.",
     ),
     row(
         Works,
@@ -198,7 +211,7 @@ const MEMBER: &[Flag] = &[
         Uint32,
         "4294967295",
         "=",
-        "Most HTTP/2 streams that one client connection may have open.",
+        "Maximum number of concurrent HTTP/2 streams per client connection.",
     ),
     row(
         Works,
@@ -206,7 +219,8 @@ const MEMBER: &[Flag] = &[
         Duration,
         "5s",
         "=",
-        "Time that a client has to leave between pings on an unencrypted connection; 0 means 5m. A client that pings sooner is disconnected with too_many_pings.",
+        "Minimum interval between a client's pings on an unencrypted connection. 0 means 5m. A \
+         client that pings more often is disconnected with too_many_pings.",
     ),
     row(
         Works,
@@ -214,7 +228,7 @@ const MEMBER: &[Flag] = &[
         Duration,
         "2h",
         "=",
-        "Time between pings from server to client, 0 sends none.",
+        "Interval between server-to-client pings. 0 disables pings.",
     ),
     row(
         Works,
@@ -222,7 +236,7 @@ const MEMBER: &[Flag] = &[
         Duration,
         "20s",
         "=",
-        "Wait for the answer to a ping before closing, 0 never closes.",
+        "Time to wait for a ping response before closing the connection. 0 never closes it.",
     ),
     row(
         Works,
@@ -233,21 +247,22 @@ const MEMBER: &[Flag] = &[
         "Set SO_REUSEPORT on listeners, so that processes can share their ports.",
     ),
     row(
-        NotNeeded("every listener has it, as in etcd"),
+        NotNeeded("it is always set, as in upstream etcd"),
         "socket-reuse-address",
         Bool,
         "false",
         "socket-options.reuse-address",
         "Set SO_REUSEADDR on listeners.",
     ),
-    row(Works, "enable-grpc-gateway", Bool, "true", "=", "Serve the JSON gateway below /v3/."),
+    row(Works, "enable-grpc-gateway", Bool, "true", "=", "Serve the JSON gateway under /v3/."),
     row(
         Works,
         "enable-v2",
         Bool,
         "false",
         "=",
-        "Serve the v2 API below /v2/ from keys of the v3 store. Last in etcd 3.5.",
+        "Serve the v2 API under /v2/, backed by the v3 store. Upstream etcd removed this flag \
+         after 3.5.",
     ),
     row(
         Works,
@@ -255,7 +270,7 @@ const MEMBER: &[Flag] = &[
         Duration,
         "5s",
         "-",
-        "Read timeout of connections between members; less than 5s counts as 5s.",
+        "Read timeout of peer connections. Values below 5s are treated as 5s.",
     ),
     row(
         Works,
@@ -263,7 +278,7 @@ const MEMBER: &[Flag] = &[
         Duration,
         "5s",
         "-",
-        "Write timeout of connections between members; less than 5s counts as 5s.",
+        "Write timeout of peer connections. Values below 5s are treated as 5s.",
     ),
     row(
         Works,
@@ -271,7 +286,7 @@ const MEMBER: &[Flag] = &[
         Gates,
         "",
         "=",
-        "Features to switch, Name=true|false, separated by commas.",
+        "Comma-separated list of Name=true|false pairs that enable or disable features.",
     ),
 ];
 
@@ -290,7 +305,7 @@ const CLUSTERING: &[Flag] = &[
         Text,
         "default=http://localhost:2380",
         "=",
-        "Members at bootstrap, name=url, separated by commas.",
+        "Initial cluster members for bootstrapping, as comma-separated name=url pairs.",
     ),
     row(
         Works,
@@ -298,7 +313,7 @@ const CLUSTERING: &[Flag] = &[
         Choice(&["new", "existing"]),
         "new",
         "=",
-        "new when this start creates a cluster, existing when it joins one.",
+        "Initial cluster state: new to bootstrap a cluster, existing to join one.",
     ),
     row(
         Works,
@@ -306,7 +321,8 @@ const CLUSTERING: &[Flag] = &[
         Text,
         "etcd-cluster",
         "=",
-        "Mixed into the identity of the cluster, so that two clusters never mix.",
+        "Token from which the cluster ID is derived during bootstrap, to keep separate clusters \
+         apart.",
     ),
     row(
         Works,
@@ -322,7 +338,7 @@ const CLUSTERING: &[Flag] = &[
         Text,
         "",
         "discovery-config.token",
-        "Token of the cluster at the discovery service.",
+        "Discovery: token that identifies the cluster.",
     ),
     row(
         Works,
@@ -330,7 +346,7 @@ const CLUSTERING: &[Flag] = &[
         WordSet,
         "",
         "discovery-config.client.endpoints",
-        "Endpoints of the discovery service.",
+        "Discovery: list of endpoints of the discovery service.",
     ),
     row(
         Works,
@@ -338,7 +354,7 @@ const CLUSTERING: &[Flag] = &[
         Duration,
         "2s",
         "discovery-config.client.dial-timeout",
-        "Discovery: time to connect.",
+        "Discovery: dial timeout.",
     ),
     row(
         Works,
@@ -346,7 +362,7 @@ const CLUSTERING: &[Flag] = &[
         Duration,
         "5s",
         "discovery-config.client.request-timeout",
-        "Discovery: time for a request.",
+        "Discovery: request timeout.",
     ),
     row(
         Works,
@@ -354,7 +370,7 @@ const CLUSTERING: &[Flag] = &[
         Duration,
         "2s",
         "discovery-config.client.keepalive-time",
-        "Discovery: time between pings.",
+        "Discovery: interval between keepalive pings.",
     ),
     row(
         Works,
@@ -362,7 +378,7 @@ const CLUSTERING: &[Flag] = &[
         Duration,
         "6s",
         "discovery-config.client.keepalive-timeout",
-        "Discovery: wait for the answer to a ping.",
+        "Discovery: timeout of a keepalive ping.",
     ),
     row(
         Works,
@@ -370,7 +386,7 @@ const CLUSTERING: &[Flag] = &[
         Bool,
         "true",
         "discovery-config.client.secure.insecure-transport",
-        "Discovery: speak without TLS.",
+        "Discovery: connect without TLS.",
     ),
     row(
         Works,
@@ -378,7 +394,7 @@ const CLUSTERING: &[Flag] = &[
         Bool,
         "false",
         "discovery-config.client.secure.insecure-skip-tls-verify",
-        "Discovery: do not check the server certificate.",
+        "Discovery: do not verify the server certificate.",
     ),
     row(
         Works,
@@ -402,7 +418,7 @@ const CLUSTERING: &[Flag] = &[
         Text,
         "",
         "discovery-config.client.secure.cacert",
-        "Discovery: file of certificate authorities.",
+        "Discovery: trusted CA file.",
     ),
     row(
         Works,
@@ -426,7 +442,7 @@ const CLUSTERING: &[Flag] = &[
         Choice(&["exit", "proxy"]),
         "exit",
         "-",
-        "Action when discovery fails. The member always exits, because the v2 proxy is gone.",
+        "Action when discovery fails. The member always exits, because the v2 proxy was removed.",
     ),
     row(
         Works,
@@ -434,7 +450,8 @@ const CLUSTERING: &[Flag] = &[
         Text,
         "",
         "=",
-        "Directory of the cluster at a discovery service with v2 keys, as a URL. Last in etcd 3.5.",
+        "v2 discovery URL used to bootstrap the cluster. Upstream etcd removed this flag after \
+         3.5.",
     ),
     row(
         Works,
@@ -442,9 +459,9 @@ const CLUSTERING: &[Flag] = &[
         Text,
         "",
         "=",
-        "HTTP proxy towards --discovery. Last in etcd 3.5.",
+        "HTTP proxy for traffic to --discovery. Upstream etcd removed this flag after 3.5.",
     ),
-    row(Works, "discovery-srv", Text, "", "=", "Domain whose SRV records name the members."),
+    row(Works, "discovery-srv", Text, "", "=", "DNS domain whose SRV records list the members."),
     row(Works, "discovery-srv-name", Text, "", "=", "Suffix of the SRV service name."),
     row(
         Works,
@@ -452,7 +469,7 @@ const CLUSTERING: &[Flag] = &[
         Bool,
         "true",
         "=",
-        "Refuse membership changes that would lose the quorum.",
+        "Reject membership changes that would cause quorum loss.",
     ),
     row(
         Works,
@@ -460,7 +477,7 @@ const CLUSTERING: &[Flag] = &[
         Bool,
         "true",
         "=",
-        "Run a pre-vote before each election, so that a returning member does not depose the \
+        "Run a pre-vote before each election, so that a rejoining member does not disrupt the \
          leader.",
     ),
     row(
@@ -469,7 +486,8 @@ const CLUSTERING: &[Flag] = &[
         Text,
         "0",
         "=",
-        "History to keep: hours or a duration (periodic), a number of revisions (revision). 0 keeps all.",
+        "History to retain: hours or a duration in periodic mode, a number of revisions in \
+         revision mode. 0 disables auto compaction.",
     ),
     row(
         Works,
@@ -477,17 +495,17 @@ const CLUSTERING: &[Flag] = &[
         Text,
         "periodic",
         "=",
-        "How --auto-compaction-retention counts: periodic or revision.",
+        "How --auto-compaction-retention is interpreted: periodic or revision.",
     ),
     row(
-        NotNeeded("etcd 3.7 does not use the value either"),
+        NotNeeded("upstream etcd 3.7 also ignores the value"),
         "v2-deprecation",
         Choice(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone", "not-yet"]),
         "write-only",
         "-",
-        "Stage of the v2 store. The value is not used.",
+        "Deprecation stage of the v2 store. The value is ignored.",
     ),
-    row(Works, "max-learners", Int, "1", "=", "Most learners in the cluster."),
+    row(Works, "max-learners", Int, "1", "=", "Maximum number of learners in the cluster."),
 ];
 
 const SECURITY: &[Flag] = &[
@@ -497,16 +515,23 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "client-transport-security.cert-file",
-        "Certificate that clients see. Read again for new connections.",
+        "Path to the TLS certificate presented to clients. Reloaded for new connections.",
     ),
-    row(Works, "key-file", Text, "", "client-transport-security.key-file", "Key of --cert-file."),
+    row(
+        Works,
+        "key-file",
+        Text,
+        "",
+        "client-transport-security.key-file",
+        "Path to the private key for --cert-file.",
+    ),
     row(
         NotNeeded("the member makes no calls to its client port"),
         "client-cert-file",
         Text,
         "",
         "client-transport-security.client-cert-file",
-        "Certificate for the server's own calls to its client port.",
+        "Path to the certificate for the server's own calls to its client port.",
     ),
     row(
         NotNeeded("as --client-cert-file"),
@@ -514,7 +539,7 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "client-transport-security.client-key-file",
-        "Key of --client-cert-file.",
+        "Path to the private key for --client-cert-file.",
     ),
     row(
         Works,
@@ -522,7 +547,7 @@ const SECURITY: &[Flag] = &[
         Bool,
         "false",
         "client-transport-security.client-cert-auth",
-        "Clients have to show a certificate. --trusted-ca-file implies it.",
+        "Require clients to present a certificate. Implied by --trusted-ca-file.",
     ),
     row(
         Works,
@@ -530,8 +555,8 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "-",
-        "Revoked client certificates: a list in DER, or lists as PEM. Read again when it \
-         changes; connections with a revoked certificate are closed.",
+        "Path to the client certificate revocation list (one in DER, or several in PEM). Reloaded \
+         when it changes; connections with a revoked certificate are closed.",
     ),
     row(
         Works,
@@ -539,7 +564,7 @@ const SECURITY: &[Flag] = &[
         Words,
         "",
         "client-transport-security.allowed-hostname",
-        "Names, one of which a client certificate has to carry.",
+        "List of allowed hostnames. A client certificate must be valid for one of them.",
     ),
     row(
         Works,
@@ -547,7 +572,7 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "client-transport-security.trusted-ca-file",
-        "CAs that may vouch for clients.",
+        "Path to the trusted CA file for client certificates.",
     ),
     row(
         Works,
@@ -555,7 +580,7 @@ const SECURITY: &[Flag] = &[
         Bool,
         "false",
         "client-transport-security.auto-tls",
-        "Make certificates for clients at the first start.",
+        "Generate self-signed certificates for client TLS at the first start.",
     ),
     row(
         Works,
@@ -563,7 +588,7 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "peer-transport-security.cert-file",
-        "Certificate that other members see.",
+        "Path to the TLS certificate presented to peers.",
     ),
     row(
         Works,
@@ -571,7 +596,7 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "peer-transport-security.key-file",
-        "Key of --peer-cert-file.",
+        "Path to the private key for --peer-cert-file.",
     ),
     row(
         Works,
@@ -579,7 +604,8 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "peer-transport-security.client-cert-file",
-        "Certificate for calls to other members, when it is not --peer-cert-file.",
+        "Path to the certificate for outgoing peer connections, if different from \
+         --peer-cert-file.",
     ),
     row(
         Works,
@@ -587,7 +613,7 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "peer-transport-security.client-key-file",
-        "Key of --peer-client-cert-file.",
+        "Path to the private key for --peer-client-cert-file.",
     ),
     row(
         Works,
@@ -595,7 +621,7 @@ const SECURITY: &[Flag] = &[
         Bool,
         "false",
         "peer-transport-security.client-cert-auth",
-        "Other members have to show a certificate.",
+        "Require peers to present a certificate.",
     ),
     row(
         Works,
@@ -603,7 +629,7 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "peer-transport-security.trusted-ca-file",
-        "CAs that may vouch for other members.",
+        "Path to the trusted CA file for peer certificates.",
     ),
     row(
         Works,
@@ -611,7 +637,7 @@ const SECURITY: &[Flag] = &[
         Words,
         "",
         "peer-transport-security.allowed-cn",
-        "Common names, one of which a peer certificate has to carry.",
+        "List of allowed common names. A peer certificate must have one of them.",
     ),
     row(
         Works,
@@ -619,7 +645,7 @@ const SECURITY: &[Flag] = &[
         Words,
         "",
         "peer-transport-security.allowed-hostname",
-        "Names, one of which a peer certificate has to carry.",
+        "List of allowed hostnames. A peer certificate must be valid for one of them.",
     ),
     row(
         Works,
@@ -627,7 +653,7 @@ const SECURITY: &[Flag] = &[
         Bool,
         "false",
         "peer-transport-security.auto-tls",
-        "Make certificates for members at the first start.",
+        "Generate self-signed certificates for peer TLS at the first start.",
     ),
     row(
         Works,
@@ -635,7 +661,8 @@ const SECURITY: &[Flag] = &[
         Text,
         "",
         "-",
-        "Revoked peer certificates, as --client-crl-file; also checked for outgoing connections.",
+        "Path to the peer certificate revocation list, like --client-crl-file. Also checked for \
+         outgoing connections.",
     ),
     row(
         Works,
@@ -643,7 +670,7 @@ const SECURITY: &[Flag] = &[
         Bool,
         "false",
         "peer-transport-security.skip-client-san-verification",
-        "Do not check the address of a member against its certificate.",
+        "Do not verify a peer's address against its certificate.",
     ),
     row(
         Works,
@@ -651,7 +678,7 @@ const SECURITY: &[Flag] = &[
         Uint,
         "1",
         "=",
-        "Years for which certificates of --auto-tls are good.",
+        "Validity period, in years, of certificates generated by --auto-tls.",
     ),
     row(
         Works,
@@ -659,26 +686,33 @@ const SECURITY: &[Flag] = &[
         Words,
         "",
         "=",
-        "TLS 1.2 cipher suites to allow, by Go's names. Suites without forward secrecy or \
-         authenticated encryption are left out with a warning.",
+        "TLS 1.2 cipher suites to allow, named as in Go. Suites without forward secrecy or \
+         authenticated encryption are ignored with a warning.",
     ),
-    row(Works, "tls-min-version", Text, "TLS1.2", "=", "Lowest TLS version: TLS1.2 or TLS1.3."),
+    row(Works, "tls-min-version", Text, "TLS1.2", "=", "Minimum TLS version: TLS1.2 or TLS1.3."),
     row(
         Works,
         "tls-max-version",
         Text,
         "",
         "=",
-        "Highest TLS version: TLS1.2 or TLS1.3. Empty means the newest.",
+        "Maximum TLS version: TLS1.2 or TLS1.3. Empty means the newest.",
     ),
-    row(Works, "cors", Origins, "*", "=", "Origins that browsers may call from."),
+    row(
+        Works,
+        "cors",
+        Origins,
+        "*",
+        "=",
+        "List of origins allowed for cross-origin requests (CORS).",
+    ),
     row(
         Works,
         "host-whitelist",
         WordSet,
         "*",
         "=",
-        "Host names that plain HTTP requests may ask for.",
+        "List of hostnames accepted in the Host header of plain HTTP requests.",
     ),
 ];
 
@@ -689,28 +723,36 @@ const AUTH: &[Flag] = &[
         Text,
         "simple",
         "=",
-        "Kind of token that users get: simple, or jwt,sign-method=METHOD,pub-key=FILE,priv-key=FILE,ttl=5m.",
+        "Type of authentication token: simple, or \
+         jwt,sign-method=METHOD,pub-key=FILE,priv-key=FILE,ttl=5m.",
     ),
-    row(Works, "bcrypt-cost", Uint, "10", "=", "Work for hashing a password, 4 to 31."),
+    row(
+        Works,
+        "bcrypt-cost",
+        Uint,
+        "10",
+        "=",
+        "Cost of the bcrypt algorithm for hashing passwords, from 4 to 31.",
+    ),
     row(
         Works,
         "auth-token-ttl",
         Uint,
         "300",
         "=",
-        "Seconds for which a simple token is good after its last use.",
+        "Time (in seconds) after its last use at which a simple token expires.",
     ),
 ];
 
 const LOGGING: &[Flag] = &[
-    row(Works, "logger", Text, "zap", "=", "Form of the log. zap is the only one."),
+    row(Works, "logger", Text, "zap", "=", "Logger to use. Only zap is supported."),
     row(
         Works,
         "log-outputs",
         WordSet,
         "default",
         "=",
-        "Where to log: default (stderr), stderr, stdout, systemd/journal or files.",
+        "Log destinations: default (stderr), stderr, stdout, systemd/journal or file paths.",
     ),
     row(
         Works,
@@ -718,16 +760,16 @@ const LOGGING: &[Flag] = &[
         Text,
         "info",
         "=",
-        "debug, info, warn, error, panic or fatal, in any case. Empty means info.",
+        "Log level: debug, info, warn, error, panic or fatal (case-insensitive). Empty means info.",
     ),
-    row(Works, "log-format", Text, "json", "=", "json or console."),
+    row(Works, "log-format", Text, "json", "=", "Log format: json or console."),
     row(
         Works,
         "enable-log-rotation",
         Bool,
         "false",
         "=",
-        "Start a new log file when it is full. Needs exactly one file in --log-outputs.",
+        "Enable log rotation. Requires exactly one file in --log-outputs.",
     ),
     row(
         Works,
@@ -735,7 +777,8 @@ const LOGGING: &[Flag] = &[
         Text,
         "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}",
         "=",
-        "When a log file is full (MiB), for how many days and how many old ones are kept, whether their names hold the local time, and whether they are compressed.",
+        "Log rotation settings as JSON: maximum file size (MiB), maximum age (days) and number of \
+         old files, local time in file names, and compression.",
     ),
     row(
         Works,
@@ -743,7 +786,7 @@ const LOGGING: &[Flag] = &[
         Duration,
         "300ms",
         "=",
-        "Calls that take longer are logged. 0 means 300ms.",
+        "Log a warning for unary requests that take longer than this. 0 means 300ms.",
     ),
     row(
         Works,
@@ -751,18 +794,32 @@ const LOGGING: &[Flag] = &[
         Bool,
         "false",
         "=",
-        "Explain below /debug/pprof/ how to take a profile with perf.",
+        "Serve instructions for profiling with perf under /debug/pprof/.",
     ),
-    row(Works, "metrics", Text, "basic", "=", "extensive adds histograms of gRPC handling time."),
+    row(
+        Works,
+        "metrics",
+        Text,
+        "basic",
+        "=",
+        "Level of detail of metrics. extensive adds histograms of gRPC handling time.",
+    ),
     row(
         Works,
         "enable-distributed-tracing",
         Bool,
         "false",
         "=",
-        "Send traces by OpenTelemetry: OTLP over gRPC, without TLS.",
+        "Export OpenTelemetry traces, using OTLP over gRPC without TLS.",
     ),
-    row(Works, "distributed-tracing-address", Text, "localhost:4317", "=", "Collector of traces."),
+    row(
+        Works,
+        "distributed-tracing-address",
+        Text,
+        "localhost:4317",
+        "=",
+        "Address of the trace collector.",
+    ),
     row(Works, "distributed-tracing-service-name", Text, "etcd", "=", "Service name in traces."),
     row(Works, "distributed-tracing-instance-id", Text, "", "=", "Instance name in traces."),
     row(
@@ -771,7 +828,7 @@ const LOGGING: &[Flag] = &[
         Int,
         "0",
         "=",
-        "Calls traced of each million without a traceparent.",
+        "Number of calls to trace per million calls that have no traceparent.",
     ),
 ];
 
@@ -782,7 +839,7 @@ const TUNING: &[Flag] = &[
         Duration,
         "0s",
         "=",
-        "Time between comparisons with other members, 0 makes none.",
+        "Interval between corruption checks against other members. 0 disables them.",
     ),
     row(
         Works,
@@ -790,7 +847,7 @@ const TUNING: &[Flag] = &[
         Duration,
         "1m0s",
         "=",
-        "Time between comparisons of compaction hashes.",
+        "Interval between comparisons of compaction hashes.",
     ),
     row(
         Works,
@@ -798,7 +855,7 @@ const TUNING: &[Flag] = &[
         Int,
         "0",
         "=",
-        "Revisions deleted in one step of a compaction. 0 means 1000.",
+        "Maximum number of revisions deleted in each compaction batch. 0 means 1000.",
     ),
     row(
         Works,
@@ -806,7 +863,7 @@ const TUNING: &[Flag] = &[
         Duration,
         "0s",
         "=",
-        "Rest between two steps of a compaction. 0 means 10ms.",
+        "Pause between compaction batches. 0 means 10ms.",
     ),
     row(
         Works,
@@ -814,7 +871,7 @@ const TUNING: &[Flag] = &[
         Duration,
         "0s",
         "=",
-        "Time between progress notices to idle watchers. 0 means 10m.",
+        "Interval between progress notifications to idle watchers. 0 means 10m.",
     ),
     row(
         Works,
@@ -822,7 +879,7 @@ const TUNING: &[Flag] = &[
         Duration,
         "100ms",
         "=",
-        "Applies that take longer are logged.",
+        "Log a warning if applying a request takes longer than this.",
     ),
     row(
         Works,
@@ -830,7 +887,7 @@ const TUNING: &[Flag] = &[
         Uint,
         "0",
         "=",
-        "Defragment at boot when it frees at least this much, 0 never.",
+        "Defragment at startup if that frees at least this many megabytes. 0 disables this.",
     ),
     row(
         Works,
@@ -838,7 +895,7 @@ const TUNING: &[Flag] = &[
         Duration,
         "5s",
         "=",
-        "Time between checks of a running downgrade, 0 makes none.",
+        "Interval between status checks during a downgrade. 0 disables them.",
     ),
 ];
 
@@ -849,7 +906,7 @@ const UNSAFE: &[Flag] = &[
         Bool,
         "false",
         "=",
-        "Make this member, with its data, the only one of its cluster.",
+        "Force the creation of a new single-member cluster from this member's data.",
     ),
     row(
         Works,
@@ -857,7 +914,7 @@ const UNSAFE: &[Flag] = &[
         Bool,
         "false",
         "=",
-        "Do not wait for the disk. A crash of the machine loses data.",
+        "Disable fsync. Unsafe: a machine crash causes data loss.",
     ),
     row(
         Works,
@@ -865,9 +922,10 @@ const UNSAFE: &[Flag] = &[
         Text,
         "",
         "-",
-        "A YAML or JSON file to configure from. Every other flag and variable is then ignored.",
+        "Path to a YAML or JSON configuration file. If set, all other flags and environment \
+         variables are ignored.",
     ),
-    row(Works, "version", Bool, "false", "-", "Print the versions and exit."),
+    row(Works, "version", Bool, "false", "-", "Print the version and exit."),
 ];
 
 const IGNORED: &[Flag] = &[

@@ -89,7 +89,7 @@ impl CompactionHashes {
             if table.running >= COMPUTATIONS_MAX {
                 tracing::info!(
                     revision,
-                    "compactions follow too fast; this one's hash is not stored"
+                    "compactions are too frequent; the hash of this one is not stored"
                 );
                 return;
             }

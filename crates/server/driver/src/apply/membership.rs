@@ -52,10 +52,7 @@ fn adopt_v2_store(
     let wrong = machine.adopt_v2_membership(members, entries)?;
     if let Some(batch) = machine.take_repair_batch() {
         let ids: Vec<String> = wrong.iter().map(MemberId::to_string).collect();
-        tracing::info!(
-            members = ids.join(", "),
-            "repaired rows of members that etcd 3.5 has left behind"
-        );
+        tracing::info!(members = ids.join(", "), "repaired stale member rows left by etcd 3.5");
         machine.backend().append(batch);
     }
     Ok(())

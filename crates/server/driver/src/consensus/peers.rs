@@ -37,10 +37,10 @@ impl Consensus {
     pub(super) fn stop_for_lost_entries(&mut self, leader: MemberId, commit: Index, last: Index) {
         self.has_lost_entries = true;
         let reason = format!(
-            "this member has acknowledged entry {commit} to the leader {leader}, but its log ends at \
-             {last}: the data directory was emptied, replaced by an older copy or repaired with a \
-             loss, or the disk has lost synced writes. Remove this member (`etcdctl member remove \
-             {}`), and add it again with an empty directory",
+            "this member has acknowledged entry {commit} to the leader {leader}, but its log ends \
+             at {last}: the data directory was emptied, replaced by an older copy or repaired \
+             with data loss, or the disk has lost synced writes. Remove this member (`etcdctl \
+             member remove {}`), and add it again with an empty directory",
             self.shared.identity.member
         );
         tracing::error!("{reason}");
@@ -188,7 +188,7 @@ impl Consensus {
             "last-index" = status.last.0,
             "synced-index" = status.durable.0,
             "applied-index" = status.applied.0,
-            "the disk or the applier of this leader holds the cluster back: transferring leadership"
+            "this leader's disk or apply loop is slowing down the cluster: transferring leadership"
         );
     }
 

@@ -67,7 +67,7 @@ impl Member for ArchivedMember {
 
     fn database(&self) -> Result<Database, MemberError> {
         if self.shared.alarms.load().has(AlarmType::Corrupt) {
-            return Err(unavailable("no base is made during a CORRUPT alarm"));
+            return Err(unavailable("no base is created during a CORRUPT alarm"));
         }
         let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(unavailable)?;
         let export = runtime.block_on(self.shared.committer.export_db()).map_err(unavailable)?;

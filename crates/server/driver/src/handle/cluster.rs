@@ -222,7 +222,7 @@ impl Handle {
         if !self.shared.status.checkpoints.load(Ordering::Acquire)
             && let Err(error) = self.clear_checkpoints().await
         {
-            tracing::warn!(%error, "cannot clear the checkpoints of leases for the next leader");
+            tracing::warn!(%error, "cannot clear lease checkpoints for the next leader");
         }
         self.send(Command::TransferLeader(to))?;
         let moved = async {

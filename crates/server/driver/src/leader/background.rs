@@ -237,7 +237,7 @@ impl BackgroundTasks {
         if shared.has_quota_alarm() && self.is_far_below_quota() {
             tracing::info!(
                 "current-db-size-bytes" = shared.backend.size(),
-                "the db is far below its quota again: disarming NOSPACE"
+                "the database is well below its quota again: disarming NOSPACE"
             );
             shared.propose_alarm(pb::alarm_request::AlarmAction::Deactivate, shared.quota_alarm());
         }

@@ -47,8 +47,8 @@ impl FullDisk {
         if has_started && self.is_left_behind(shared) {
             // Clients repeat few failed writes elsewhere, but all of them avoid a dead endpoint.
             let reason = format!(
-                "no space left on device: this member cannot keep up with the cluster. Make room \
-                 for {}, and start the member again",
+                "no space left on device: this member cannot keep up with the cluster. Free up \
+                 space for {}, and restart the member",
                 shared.options.data_dir.display()
             );
             tracing::error!("{reason}");
@@ -87,7 +87,7 @@ impl FullDisk {
             DiskState::Needed => tracing::warn!(
                 %path,
                 "free-bytes" = free,
-                "the disk is full, and no quorum of other members has room: refusing writes"
+                "the disk is full, and no quorum of other members has free space: rejecting writes"
             ),
         }
     }
@@ -98,8 +98,8 @@ impl FullDisk {
         }
         if has_alarm {
             tracing::warn!(
-                "NOSPACE is raised because disks are full, not for the quota: `etcdctl endpoint \
-                 status --cluster` names the members"
+                "NOSPACE is raised because disks are full, not because of the quota: `etcdctl \
+                 endpoint status --cluster` lists the members"
             );
         } else {
             tracing::info!("the NOSPACE alarm for full disks is disarmed");

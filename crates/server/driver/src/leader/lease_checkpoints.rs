@@ -71,15 +71,18 @@ impl LeaseCheckpoints {
         }
         match agreed {
             ClusterSupport::All => {
-                tracing::info!("all members clear checkpoints of leases: making them")
+                tracing::info!(
+                    "all members support clearing lease checkpoints: enabling checkpoints"
+                )
             }
             ClusterSupport::Unknown(id) => tracing::info!(
                 "remote-peer-id" = %id,
-                "no checkpoints of leases until this member is known to support them"
+                "lease checkpoints are disabled until this member is known to support them"
             ),
             ClusterSupport::Unsupported(id) => tracing::warn!(
                 "remote-peer-id" = %id,
-                "no checkpoints of leases: this member, should it lead, would not clear them"
+                "lease checkpoints are disabled: this member would not clear them if it became \
+                 the leader"
             ),
         }
     }
@@ -94,7 +97,7 @@ impl LeaseCheckpoints {
             shared.leases.with_timer(|timer, _, term| (term, timer.checkpointed_leases(most)));
         let Some((term, marked)) = marked.filter(|(_, marked)| !marked.is_empty()) else { return };
         self.cleared_at = Some(now);
-        tracing::info!(leases = marked.len(), "clearing checkpoints of leases");
+        tracing::info!(leases = marked.len(), "clearing lease checkpoints");
         for ids in marked.chunks(LEASE_CHECKPOINTS_PER_ENTRY) {
             shared.propose_as_leader(term, entry(clear_request(ids)));
         }

@@ -272,7 +272,7 @@ pub enum CallError {
         body: String,
     },
     /// The member's answer cannot be decoded.
-    #[error("cannot read the answer: {0}")]
+    #[error("cannot read the response: {0}")]
     Malformed(String),
 }
 

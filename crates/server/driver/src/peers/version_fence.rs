@@ -50,15 +50,16 @@ fn risk_under(alarms: &[AlarmMember], has_auth: bool, server: ServerVersion) -> 
     let [old, middle, new] = MIN_COMPATIBLE_VERSIONS;
     if has_auth && is_unchecked && !alarms.is_empty() {
         return Some(format!(
-            "the peer checks no permissions while an alarm is raised, and then applies requests \
-             that other members refuse: upgrade it to {MIN_CHECKED_VERSION}, or disarm the alarm"
+            "the peer does not check permissions while an alarm is raised, and then applies \
+             requests that other members reject: upgrade it to {MIN_CHECKED_VERSION}, or disarm \
+             the alarm"
         ));
     }
     let is_full = alarms.iter().any(|alarm| alarm.alarm == AlarmType::Nospace as i32);
     if is_full && !applies_like_3_7_1(server) {
         return Some(format!(
             "the peer applies puts in nested transactions while a NOSPACE alarm is raised, which \
-             other members refuse: send none until it runs at least {old}, {middle} or {new}, or \
+             other members reject: send none until it runs at least {old}, {middle} or {new}, or \
              the alarm is disarmed"
         ));
     }
@@ -114,7 +115,7 @@ fn warn_of_peer(shared: &Shared, member: MemberId, version: ServerVersion, risk:
             "remote-peer-id" = %member,
             "remote-peer-name" = name_of(shared, member),
             "remote-peer-server-version" = %version,
-            "the data of this member and of a peer may come to differ: {risk}"
+            "the data of this member and of a peer may diverge: {risk}"
         );
     }
 }

@@ -217,10 +217,10 @@ pub fn refuse_without_log(disk: &Arc<dyn Disk>, options: &Options) -> Result<(),
 
 fn missing_log_error(options: &Options, file: &Path, holds: &str) -> BootError {
     BootError::Directory(format!(
-        "{} {holds}, but {} has no log: the log was removed or --wal-dir points elsewhere. Give \
-         the right --wal-dir; or, in a cluster of several, remove this member, set its directory \
-         aside and add it again; or restore the db as a snapshot (it would otherwise come up as a \
-         new member with old data)",
+        "{} {holds}, but {} has no log: the log was removed or --wal-dir points elsewhere. Set \
+         the correct --wal-dir; or, in a multi-member cluster, remove this member, move its \
+         directory aside and add it again; or restore the database as a snapshot (it would \
+         otherwise start as a new member with old data)",
         file.display(),
         options.wal_path().display(),
     ))
@@ -295,7 +295,7 @@ fn resume_machine(
     let file = own_db_options(options, identity, seed);
     match Machine::resume(Arc::clone(disk), (&db, &path), file, apply_options(options)) {
         Ok(machine) => {
-            tracing::info!(path = %path.display(), "loaded the checkpoint of the key index");
+            tracing::info!(path = %path.display(), "loaded the key index checkpoint");
             Ok(Some(machine))
         }
         // A second sync would succeed without writing what the first one has lost.
@@ -303,11 +303,11 @@ fn resume_machine(
             Err(error.into())
         }
         Err(why) => {
-            tracing::info!(path = %path.display(), %why, "ignoring the checkpoint of the key index; reading the whole db");
+            tracing::info!(path = %path.display(), %why, "ignoring the key index checkpoint; reading the whole database");
             // A db that was put back could reach the checkpoint's index with another history.
             let directory = path.parent().expect("it lies in the member's directory");
             if let Err(error) = disk.remove_file(&path).and_then(|()| disk.sync_dir(directory)) {
-                tracing::warn!(path = %path.display(), %error, "failed to remove the checkpoint of the key index");
+                tracing::warn!(path = %path.display(), %error, "failed to remove the key index checkpoint");
             }
             Ok(None)
         }
@@ -339,7 +339,7 @@ fn log_checksum_state(found: &ChecksumState, options: &Options) {
         ChecksumState::Missing => {
             tracing::info!(
                 path = %options.checksums_path().display(),
-                "took the pages of the db as they are: there were no checksums of them"
+                "accepted the database pages without verification: they have no checksums yet"
             );
         }
         ChecksumState::Discarded { why, differ } => {
@@ -347,8 +347,9 @@ fn log_checksum_state(found: &ChecksumState, options: &Options) {
                 path = %options.checksums_path().display(),
                 why,
                 "pages-that-differ" = differ,
-                "took the pages of the db as they are: the checksums are not those of this db \
-                 (another etcd wrote to it, it was replaced, the disk was full, or the power was cut)"
+                "accepted the database pages without verification: the checksums do not belong to \
+                 this database (another etcd wrote to it, it was replaced, the disk was full, or \
+                 power was lost)"
             );
         }
     }
@@ -451,7 +452,7 @@ impl Start<'_> {
         let backend = machine.backend().clone();
         let applied = check_applied_index(machine.applied(), snapshot.as_ref(), &replay, &db)?;
         if applied < trimmer.trimmed {
-            let text = format!("{} was replaced during this start: start again", db.display());
+            let text = format!("{} was replaced during startup: restart the member", db.display());
             return Err(BootError::Directory(text));
         }
         correct_term(&mut machine, snapshot.as_ref(), &replay);
@@ -510,7 +511,7 @@ impl Start<'_> {
             tracing::warn!(path = %one.path.display(), why = %one.why, "renamed a damaged snapshot file");
         }
         if let Some(torn) = &log.replay.torn_tail {
-            tracing::warn!(tail = ?torn, "the last write of the log was cut short; it was never acknowledged");
+            tracing::warn!(tail = ?torn, "the last write to the log is incomplete; it was never acknowledged");
         }
         let from = log.snapshot.as_ref().map(|snapshot| snapshot.index).unwrap_or_default();
         self.hooks.log_read(from, log.broken.len(), &mut log.replay);
@@ -531,8 +532,8 @@ fn restart_member(
         }
         tracing::warn!(
             "wal-dir" = %options.wal_path().display(),
-            "the log is empty: waiting for a leader to fill it. If this is a first member of a new \
-             cluster, its first start was cut short: remove the directory and start it again"
+            "the log is empty: waiting for a leader to fill it. If this is an initial member of a \
+             new cluster, its first start was interrupted: remove the directory and start it again"
         );
     }
     Ok(MemberCore::new(config, hard_state, conf_state, log)?)
@@ -579,7 +580,7 @@ fn finish_install(
     machine.install(&received)?;
     tracing::info!(
         snapshot.index = snapshot.index.0,
-        "finished installing a snapshot of the leader"
+        "finished installing a snapshot from the leader"
     );
     Ok(())
 }

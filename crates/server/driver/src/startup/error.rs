@@ -43,8 +43,8 @@ pub enum BootError {
     DbMissing(PathBuf),
     /// The db is older than its log.
     #[error(
-        "{} holds everything up to log entry {applied}, but the log begins behind the snapshot \
-         at {snapshot}: the db is older than its log",
+        "{} holds everything up to log entry {applied}, but the log begins after the snapshot at \
+         {snapshot}: the database is older than its log",
         db.display()
     )]
     DbBehind {
@@ -58,7 +58,7 @@ pub enum BootError {
     /// The log is shorter than its db.
     #[error(
         "{} holds everything up to log entry {applied}, but the log ends at {last}: the log was \
-         cut or is another member's",
+         truncated or belongs to another member",
         db.display()
     )]
     LogCut {

@@ -82,7 +82,7 @@ pub(super) fn rewrite_log(
     tracing::warn!(
         "removed-members" = added.len(),
         "commit-index" = commit.0,
-        "forcing restart member: the other members are forgotten"
+        "forcing restart member: the other members are removed from the membership"
     );
     log.wal.save(Some(&state), &added, true)?;
     log.entries.extend(added);

@@ -47,7 +47,7 @@ pub(crate) fn write(
     let path = path(options);
     json.map_err(Into::into)
         .and_then(|json| write_json_line(&**disk, &path, FORMAT, &json))
-        .map_err(disk_error("write the note at", &path))
+        .map_err(disk_error("write the marker at", &path))
 }
 
 /// Reads the marker, and returns the last term with lost promises, or 0. `last` is the term of the
@@ -63,14 +63,14 @@ pub(crate) fn load(
 ) -> Result<Term, BootError> {
     let path = path(options);
     let found =
-        read_json_line(&**disk, &path, FORMAT).map_err(disk_error("read the note at", &path))?;
+        read_json_line(&**disk, &path, FORMAT).map_err(disk_error("read the marker at", &path))?;
     let Some(found) = found else { return Ok(Term(0)) };
     let found = found.and_then(|json| Ok(serde_json::from_str::<MarkerJson>(&json)?));
     let MarkerJson { cluster, member, term } = found.map_err(|why| {
         let path = path.display();
         BootError::Directory(format!(
             "{path} says that this member has lost the end of its log, and cannot be read \
-             ({why}): remove the member from the cluster, set its directory aside, and add it \
+             ({why}): remove the member from the cluster, move its directory aside, and add it \
              again"
         ))
     })?;
@@ -86,8 +86,8 @@ pub(crate) fn load(
     }
     tracing::warn!(
         term = term.0,
-        "this member has lost the end of its log and takes no part in elections until it has an \
-         entry of a later term"
+        "this member has lost the end of its log and does not take part in elections until it has \
+         an entry of a later term"
     );
     Ok(term)
 }

@@ -100,9 +100,11 @@ pub fn boot_with_repair(
             },
         };
         if repairs.dbs + repairs.logs >= REPAIRS_MAX {
-            return Err(BootError::Directory(format!("{why}, and it comes back: check the disk")));
+            return Err(BootError::Directory(format!(
+                "{why}, and it keeps recurring: check the disk"
+            )));
         }
-        tracing::warn!(error = %why, "found damage at the start");
+        tracing::warn!(error = %why, "found damage at startup");
         repair.repair(why, is_cut, &mut repairs)?;
     }
 }
@@ -117,7 +119,7 @@ impl Repair<'_> {
         let path = self.marker();
         let wal = self.options.wal_path();
         let found =
-            read_marker(&**self.disk, &path).map_err(disk_error("read the note at", &path))?;
+            read_marker(&**self.disk, &path).map_err(disk_error("read the marker at", &path))?;
         // Without a log the directory belongs to no member, and the error of the start is clearer.
         if found == Marker::None || !mainstay_wal::exists(&**self.disk, &wal)? {
             return Ok(None);
@@ -133,7 +135,7 @@ impl Repair<'_> {
         let is = surviving_log::owner(self.disk, self.options)?;
         if is.is_some_and(|is| is != (Identity { cluster: damage.cluster, member: damage.member }))
         {
-            tracing::info!(path = %path.display(), "dropped a note about another member's damage");
+            tracing::info!(path = %path.display(), "removed a marker about another member's damage");
             clear_marker(&**self.disk, &path).map_err(disk_error("remove", &path))?;
             return Ok(None);
         }
@@ -181,7 +183,7 @@ impl Repair<'_> {
             "applied-term" = term,
             from = %found.from,
             kept = %self.broken_db_path().display(),
-            "another member's database is in the place of the damaged one"
+            "replaced the damaged database with another member's"
         );
         Ok(())
     }
@@ -193,7 +195,7 @@ impl Repair<'_> {
 
     fn install(&self, surviving: &mut SurvivingLog, found: &VerifiedDb) -> Result<(), BootError> {
         let fit = surviving.fit(found.index, found.term).map_err(|why| {
-            self.not_repaired(why.to_string(), "the database does not fit the log of this member")
+            self.not_repaired(why.to_string(), "the database does not match the log of this member")
         })?;
         match fit {
             LogFit::Continues => self.replace_db(&found.path),
@@ -242,9 +244,10 @@ impl Repair<'_> {
     fn not_repaired(&self, found: impl Into<String>, why: impl Into<String>) -> BootError {
         let dir = self.options.data_dir.display();
         let advice = format!(
-            "`etcdutl repair --data-dir {dir}` says what can be saved here; in a cluster of several, \
-             remove this member (`etcdctl member remove ID`), set the directory aside, add it again \
-             (`etcdctl member add {} --peer-urls=URLS`) and start it with --initial-cluster-state=existing",
+            "`etcdutl repair --data-dir {dir}` reports what can be recovered here; in a \
+             multi-member cluster, remove this member (`etcdctl member remove ID`), move the \
+             directory aside, add it again (`etcdctl member add {} --peer-urls=URLS`) and start \
+             it with --initial-cluster-state=existing",
             self.options.name
         );
         BootError::NotRepaired { found: found.into(), why: why.into(), advice }

@@ -200,7 +200,7 @@ impl Committer {
     fn keep_checksums(&mut self) {
         let now = self.clock.now();
         if let Some(why) = self.backend.take_checksum_error() {
-            tracing::warn!(why, "failed to keep the checksums of the database's pages");
+            tracing::warn!(why, "failed to save the database page checksums");
             self.checksums_due = Some(now + CHECKSUMS_RETRY);
         } else if self.checksums_due.is_some_and(|due| due <= now) {
             self.checksums_due = (!self.backend.retry_checksums()).then_some(now + CHECKSUMS_RETRY);
@@ -211,7 +211,7 @@ impl Committer {
         self.stop_defrag();
         if let Err(failure) = self.commit(commands) {
             let error = failure.to_string();
-            tracing::error!(%error, "failed to commit at the end; the log has it all");
+            tracing::error!(%error, "failed to commit at shutdown; all entries are safe in the log");
         }
         self.backend.retry_checksums();
     }
@@ -279,7 +279,7 @@ impl Committer {
             if keep > 0
                 && let Err(error) = snap::purge(&*disk, &dir, index, keep)
             {
-                tracing::warn!(%error, "failed to remove old snapshots; the next one tries again");
+                tracing::warn!(%error, "failed to remove old snapshots; will retry after the next snapshot");
             }
             notify(MemberEvent::SnapshotTaken { index });
         };
@@ -329,7 +329,7 @@ impl Committer {
                 }
             }
             Err(error) => {
-                tracing::warn!("remote-peer-id" = %to, %error, "failed to make a snapshot");
+                tracing::warn!("remote-peer-id" = %to, %error, "failed to create a snapshot");
                 MemberEvent::SnapshotFailed { to }
             }
         });

@@ -139,7 +139,7 @@ impl IndexWriter {
         self.written = match self.write(&checkpoint, &temporary, &path) {
             Ok(bytes) => {
                 let took = self.shared.clock.now().saturating_sub(begun);
-                tracing::info!(bytes, took = ?took, "wrote a checkpoint of the key index");
+                tracing::info!(bytes, took = ?took, "wrote a key index checkpoint");
                 let (rows, compacted) =
                     (weighted_rows(checkpoint.index()), checkpoint.compact_revision());
                 Some(Written { rows, compacted, lineage })
@@ -147,7 +147,7 @@ impl IndexWriter {
             Err(error) => {
                 if !self.shared.apply.is_stopping() {
                     let path = path.display();
-                    tracing::warn!(%path, %error, "failed to write a checkpoint of the key index; a start will take longer");
+                    tracing::warn!(%path, %error, "failed to write a key index checkpoint; the next startup will take longer");
                 }
                 // The next attempt removes the file too.
                 let _ = self.remove(&temporary);

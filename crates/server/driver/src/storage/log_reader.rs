@@ -40,7 +40,7 @@ impl LogReader {
                 tracing::warn!(
                     "remote-peer-id" = %to,
                     %error,
-                    "the log files lack entries for a slow follower, which gets a snapshot"
+                    "the log files lack entries for a slow follower, which will receive a snapshot"
                 );
                 Vec::new()
             });

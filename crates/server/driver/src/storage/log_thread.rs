@@ -264,7 +264,8 @@ impl Part for LogPart {
                 NextTurn::Never
             }
             Err(error) if self.log.stopping.load(Ordering::Acquire) => {
-                tracing::warn!(%error, "the member stops without disk space for its pending entries; none of them was acknowledged");
+                tracing::warn!(%error, "the member is stopping without disk space for its pending entries; none of \
+                     them was acknowledged");
                 NextTurn::Never
             }
             Err(_) => NextTurn::At(self.writer.clock.now() + RECORD_RETRY),

@@ -59,7 +59,7 @@ fn report_bad_sector(shared: &Shared, error: &Error) {
     let checkpoint = shared.options.index_path();
     match shared.disk.remove_file(&checkpoint) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            tracing::error!(path = %checkpoint.display(), %error, "failed to remove the checkpoint of the key index");
+            tracing::error!(path = %checkpoint.display(), %error, "failed to remove the key index checkpoint");
         }
         _ => {}
     }
@@ -79,12 +79,12 @@ fn report_damage(shared: &Shared, path: &Path, (page, offset): (u64, u64), what:
         page,
         offset,
         what,
-        "found a damaged page of the database; nothing of it is answered"
+        "found a damaged database page; its contents are not served"
     );
     if !can_repair(shared) {
         tracing::warn!(
             "intact pages are still served; try `etcdctl snapshot save` now, while the system's \
-             cache may hold a good copy; otherwise `etcdutl repair` says what can be saved"
+             cache may hold a good copy; otherwise `etcdutl repair` reports what can be recovered"
         );
         return;
     }
@@ -97,7 +97,7 @@ fn report_damage(shared: &Shared, path: &Path, (page, offset): (u64, u64), what:
     };
     let marker = marker_path(&shared.options.member_dir());
     if let Err(error) = write_marker(&*shared.disk, &marker, &damage) {
-        tracing::error!(path = %marker.display(), %error, "failed to leave a note for the next start");
+        tracing::error!(path = %marker.display(), %error, "failed to write a marker for the next start");
     }
     shared.stop.fail(format!(
         "{} is damaged: page {page} at offset {offset}: {what}. The next start fetches the database \

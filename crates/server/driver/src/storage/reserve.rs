@@ -42,7 +42,7 @@ impl Reserve {
         };
         if let Err(error) = reserve.load(member_dir) {
             let path = reserve.path.display();
-            tracing::warn!(%path, %error, "no reserve on the disk for when it is full");
+            tracing::warn!(%path, %error, "cannot reserve space for when the disk is full");
         }
         reserve
     }
@@ -86,7 +86,7 @@ impl Reserve {
         let Some(file) = file.as_ref().filter(|_| freed > 0) else { return 0 };
         // The sync makes the file system free the blocks now.
         if let Err(error) = file.set_len(0).and_then(|()| file.sync()) {
-            tracing::warn!(path = %self.path.display(), %error, "failed to give the reserve up");
+            tracing::warn!(path = %self.path.display(), %error, "failed to release the disk reserve");
             return 0;
         }
         self.record_len(0);

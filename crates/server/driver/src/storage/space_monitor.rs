@@ -151,7 +151,7 @@ impl SpaceMonitor {
             tracing::warn!(
                 path = %dirs.reserve.path().display(),
                 "freed-bytes" = freed,
-                "the disk is full: gave up the reserve"
+                "the disk is full: released the reserve"
             );
         }
         freed > 0

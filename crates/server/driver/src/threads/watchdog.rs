@@ -96,7 +96,7 @@ impl Report {
                 tracing::warn!(thread, ?took, "a thread has work and makes no progress")
             }
             Report::Recovered { thread, took } => {
-                tracing::info!(thread, ?took, "a stuck thread makes progress again")
+                tracing::info!(thread, ?took, "a stuck thread is making progress again")
             }
         }
     }

@@ -58,7 +58,7 @@ pub fn decode_entry(mut data: Bytes) -> Result<Entry, Malformed> {
 /// slices, which would hold all of the data in memory.
 fn check_unknown_fields(length: usize, meant: usize) -> Result<(), Malformed> {
     if length > 2 * meant + UNKNOWN_BYTES_MAX {
-        return Err(Malformed("most of it means nothing"));
+        return Err(Malformed("most of it is unrecognized"));
     }
     Ok(())
 }

@@ -63,7 +63,7 @@ fn skip_group(data: &mut Bytes, number: u64) -> Result<(), Malformed> {
             3 if open.len() < GROUPS_MAX => open.push(tag >> 3),
             4 if tag >> 3 == innermost => drop(open.pop()),
             5 => drop(take(data, 4)?),
-            _ => return Err(Malformed("a group does not end")),
+            _ => return Err(Malformed("a group is not terminated")),
         }
     }
     Ok(())
@@ -87,7 +87,7 @@ pub(super) fn varint(data: &mut Bytes) -> Result<u64, Malformed> {
             return Ok(value);
         }
     }
-    Err(Malformed("a number does not end"))
+    Err(Malformed("a number is not terminated"))
 }
 
 /// Appends a field that holds a number. `field` is below 16.

@@ -121,7 +121,7 @@ impl Dialer {
             http1::handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
         let task = tokio::task::spawn_local(async move {
             if let Some(Err(error)) = run_until_revoked(let_in.as_ref(), connection).await {
-                tracing::debug!(error = %error, "connection to a peer ended");
+                tracing::debug!(error = %error, "connection to a peer closed");
             }
         });
         let forwarder = proxy.filter(|_| !origin.tls).map(|proxy| (proxy, origin.clone()));

@@ -125,7 +125,8 @@ impl QueryClient<'_> {
         let reason = String::from_utf8_lossy(&reason).trim_end().to_owned();
         Err(match head.status {
             StatusCode::NOT_FOUND => Refusal::permanent(
-                "the peer does not support the request: the peer runs etcd or an older Mainstay",
+                "the peer does not support the request: the peer runs upstream etcd or an older \
+                 Mainstay",
             ),
             StatusCode::GONE => Refusal::permanent("this member was removed from the cluster"),
             StatusCode::PRECONDITION_FAILED => Refusal::permanent(reason),
@@ -221,7 +222,7 @@ impl DbFetcher<'_> {
         let head = self.client.check_response(response).await?.0;
         let number = |name| text(&head, name).parse::<u64>().ok();
         let applied =
-            number(&DB_INDEX).ok_or_else(|| Refusal::temporary("an answer without an index"))?;
+            number(&DB_INDEX).ok_or_else(|| Refusal::temporary("a response without an index"))?;
         let leads = member_id(text(&head, &DB_LEADER)) == Some(id);
         Ok(Donor { id, origin: origin.clone(), applied: Index(applied), is_leader: leads })
     }
@@ -269,7 +270,7 @@ async fn forward_body(
     let mut reason = Instant::now();
     loop {
         let frame = timeout(STALL_TIMEOUT, body.frame()).await;
-        let Some(frame) = frame.map_err(|_| Refusal::temporary("nothing more arrives"))? else {
+        let Some(frame) = frame.map_err(|_| Refusal::temporary("the transfer stalled"))? else {
             break;
         };
         let chunk = frame.map_err(|error| Refusal::temporary(to_io_error(error)))?.into_data();
@@ -304,7 +305,7 @@ impl DbDownload {
         self.sum.update(&chunk);
         self.trailer.extend_from_slice(&behind);
         if self.trailer.len() as u64 > CHECKSUM_BYTES {
-            return Err(Refusal::temporary("more arrived than was announced"));
+            return Err(Refusal::temporary("received more data than was announced"));
         }
         Ok(chunk)
     }
@@ -312,7 +313,7 @@ impl DbDownload {
     fn finish(self) -> Result<(), Refusal> {
         if self.at < self.bytes || (self.trailer.len() as u64) < CHECKSUM_BYTES {
             return Err(Refusal::temporary(format!(
-                "the transfer broke off after {} bytes of {}",
+                "the transfer was interrupted after {} of {} bytes",
                 self.at, self.bytes
             )));
         }
@@ -354,7 +355,7 @@ pub(crate) fn write(
         match pieces.blocking_recv() {
             Some(Piece::Bytes(bytes)) => sink(&bytes).map_err(FetchError::Sink)?,
             Some(Piece::End(outcome)) => return outcome,
-            None => return Err(FetchError::NotYet("the transport has ended".to_owned())),
+            None => return Err(FetchError::NotYet("the transport has stopped".to_owned())),
         }
     }
 }

@@ -125,7 +125,7 @@ async fn post(
         let sending = connection.send(request);
         let response = send_while_feeding(feeding, sending).await?;
         let reading = tokio::time::timeout(ANSWER_TIMEOUT, read_response(response)).await;
-        reading.map_err(|_| timed_out("the answer does not end"))?
+        reading.map_err(|_| timed_out("the response is incomplete"))?
     };
     let answer: io::Result<FullResponse> = answer.await;
     let result = answer.and_then(|answer| check_response(shared, peer, message, &answer));
@@ -173,7 +173,7 @@ async fn feed(
         let failed = chunk.as_ref().err().map(problem);
         let length = chunk.as_ref().map_or(0, Bytes::len);
         match tokio::time::timeout(STALL_TIMEOUT, parts.send(chunk)).await {
-            Err(_) => return Err(timed_out("the peer takes no more")),
+            Err(_) => return Err(timed_out("the peer stopped accepting data")),
             // The response, or the error of the connection, gives the reason.
             Ok(Err(_)) => std::future::pending().await,
             Ok(Ok(())) => {}

@@ -76,11 +76,11 @@ pub(crate) fn to_json(answer: &TermReport, from: MemberId) -> Vec<u8> {
 /// Reason why the body of a peer's response is no report.
 #[derive(Debug, thiserror::Error)]
 enum ReportError {
-    #[error("an answer without a term")]
+    #[error("a response without a term")]
     NoTerm,
     #[error("member {0} answers at this URL")]
     OtherMember(MemberId),
-    #[error("an answer without members")]
+    #[error("a response without members")]
     NoMembers,
     #[error(transparent)]
     Json(#[from] serde_json::Error),

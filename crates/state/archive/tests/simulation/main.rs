@@ -225,7 +225,8 @@ fn a_damaged_missing_or_swapped_object_is_named() {
     world.store.0.lock().objects.remove(&merged[40]);
     let error = verify_all(&world).unwrap_err().to_string();
     assert!(
-        error.contains("missing; this timeline works up to") && error.contains("again from"),
+        error.contains("missing; this timeline can be restored up to")
+            && error.contains("again from"),
         "{error}"
     );
     // The newest base is behind the hole, and an older one replaces it when it is damaged.

@@ -43,7 +43,7 @@ fn directories_that_are_there_are_kept() {
     for wal_dir in ["/var", "/var/m", "/"] {
         let around = Restore { wal_dir: Some(Path::new(wal_dir)), ..usual };
         assert!(
-            assert_refused(&disk, &around).ends_with("must not hold the data-dir"),
+            assert_refused(&disk, &around).ends_with("must not contain the data-dir"),
             "{wal_dir}"
         );
     }

@@ -112,7 +112,7 @@ fn holds_on_the_cluster_version_are_named() {
             &[ours, None, None],
             &["member m2 (2) does not answer", "member 3 does not answer"],
         ),
-        (Some("3.7.0"), Some("3.6.0"), &[ours], &["a downgrade to 3.6.0 is under way"]),
+        (Some("3.7.0"), Some("3.6.0"), &[ours], &["a downgrade to 3.6.0 is in progress"]),
         // Versions that differ only in the patch number count as equal.
         (Some("3.7.0"), None, &[ours, Some("3.7.0")], &[]),
     ] {
@@ -133,7 +133,7 @@ fn a_cluster_is_finalized_at_its_lowest_member() {
         (Some("3.7.0"), None, &[Some("3.6.4")], Ok("3.7.0")),
         (None, None, &[ours], Ok("3.7.0")),
         (Some("3.5.0"), None, &[ours, None], Err("member m2 (2) does not answer")),
-        (Some("3.7.0"), Some("3.6.0"), &[ours], Err("a downgrade to 3.6.0 is under way")),
+        (Some("3.7.0"), Some("3.6.0"), &[ours], Err("a downgrade to 3.6.0 is in progress")),
     ] {
         let answered = finalized_version(&cluster(now, job), &members(versions));
         let answered = answered.map_err(|hold| hold.to_string());

@@ -76,6 +76,9 @@ fn abbreviations_mean_what_they_mean_in_etcd() {
     for (line, meant) in [
         ("endp st", "endpoint status"),
         ("u l", "user list"),
+        ("ev", "events"),
+        ("el x", "elect"),
+        ("e", "none"),
         ("up s", "upgrade status"),
         ("snap s f", "snapshot save"),
         ("snap st f", "snapshot status"),

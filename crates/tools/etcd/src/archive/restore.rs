@@ -28,7 +28,7 @@ const CLUSTER_FILE: &str = "cluster";
 pub(super) fn directory(config: &Config) -> anyhow::Result<PathBuf> {
     let path = config.data_dir.join(DIRECTORY);
     let made = mainstay_env_os::create_private_directory(&path);
-    made.with_context(|| format!("{} cannot be made", path.display())).map(|()| path)
+    made.with_context(|| format!("{} cannot be created", path.display())).map(|()| path)
 }
 
 /// Refuses flags that describe more than one member.
@@ -37,8 +37,8 @@ pub(super) fn check_flags(config: &Config) -> anyhow::Result<()> {
     ensure!(
         config.initial_cluster_state == ClusterState::New
             && config.initial_cluster.split(',').all(|member| member.starts_with(&own)),
-        "--archive-restore and --archive-follow make a new cluster of one member: leave other \
-         members out of --initial-cluster, and --initial-cluster-state=existing too"
+        "--archive-restore and --archive-follow create a new single-member cluster: remove other \
+         members from --initial-cluster, and do not set --initial-cluster-state=existing"
     );
     Ok(())
 }
@@ -76,14 +76,14 @@ pub(super) fn newest(
         replayed.map_err(|error| anyhow::anyhow!("--archive-restore: {error}; {advice}"))?;
     let Some((replay, highest)) = replayed else {
         ensure!(how == ArchiveRestore::IfEmpty, "--archive-restore=required: the archive is empty");
-        tracing::info!("the archive is empty, so this member founds a cluster");
+        tracing::info!("the archive is empty, so this member bootstraps a cluster");
         return Ok(());
     };
     let count = replay.machine().membership().members().count();
     ensure!(
         count == 1,
-        "--archive-restore: the archived cluster has {count} members, and the others may still \
-         run: add this member to them, or {advice}"
+        "--archive-restore: the archived cluster has {count} members, and the others may still be \
+         running: add this member to them, or {advice}"
     );
     make_member(replay, highest, config).map(drop)
 }

@@ -37,13 +37,13 @@ mainstay_metrics::declare! {
     struct Stats {
         /// Number of the timeline that the standby follows; 0 until it has loaded a base.
         timeline: Gauge = "mainstay_standby_timeline",
-        /// Revision that the standby has.
+        /// Current revision of the standby.
         revision: Gauge = "mainstay_standby_revision",
-        /// Time up to which the standby has everything, since 1970.
+        /// Unix time up to which the standby has all writes.
         time: Gauge = "mainstay_standby_timestamp_seconds",
         /// 1 while another timeline may have later writes, which the standby does not follow.
         conflict: Gauge = "mainstay_archive_conflict",
-        /// Attempts to follow the archive that have failed.
+        /// Total number of failed attempts to follow the archive.
         errors: Counter = "mainstay_archive_errors_total",
     }
     others {}
@@ -86,7 +86,11 @@ fn follow(
 ) -> anyhow::Result<()> {
     let path = restore::directory(config)?;
     let directory = File::open(&path)?;
-    ensure!(directory.try_lock().is_ok(), "another standby runs in {}", config.data_dir.display());
+    ensure!(
+        directory.try_lock().is_ok(),
+        "another standby is running in {}",
+        config.data_dir.display()
+    );
     // An earlier process may have left the socket. Binding reports one that is still there.
     let _ = std::fs::remove_file(path.join(SOCKET));
     let listener =
@@ -119,7 +123,7 @@ fn follow(
         }
         std::thread::sleep(interval.min(Duration::from_secs(1)));
     };
-    let (replay, highest) = standby.into_replay().context("the standby has no db")?;
+    let (replay, highest) = standby.into_replay().context("the standby has no database")?;
     let made = restore::make_member(replay, highest, config);
     // The log has the result too.
     let _ = match &made {
@@ -175,8 +179,7 @@ impl Request {
         if self.is_forced {
             return Ok(true);
         }
-        let advice =
-            format!("--force promotes revision {} all the same", replay.reached().revision);
+        let advice = format!("--force promotes revision {} anyway", replay.reached().revision);
         if let Some(error) = failure {
             return Err(anyhow!("{error}; {advice}"));
         }
@@ -186,7 +189,7 @@ impl Request {
         );
         ensure!(
             standby.last_arrival() <= self.since + interval + LAST_OBJECTS,
-            "the archive still grows: stop the old cluster first; {advice}"
+            "the archive is still growing: stop the old cluster first; {advice}"
         );
         Ok(now >= standby.last_arrival() + interval + SILENCE)
     }

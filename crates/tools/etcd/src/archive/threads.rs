@@ -173,7 +173,7 @@ fn write(
 fn keep(mut keeper: Keeper, link: &Arc<ArchiveLink>, position: &Weak<ArcSwapOption<Position>>) {
     let mut failures = Failures::new(
         Some(Arc::clone(link)),
-        "failed to write a base of the archive, or to keep it in order",
+        "failed to write a base of the archive, or to maintain the archive",
     );
     while let Some(position) = position.upgrade().map(|position| position.load_full()) {
         let step = position.map_or(Ok(()), |position| keeper.step(&position));

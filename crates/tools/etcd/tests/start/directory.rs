@@ -137,7 +137,7 @@ fn only_the_owner_may_read_stored_files() {
         let open = std::fs::Permissions::from_mode(before.mode() | 0o044);
         std::fs::set_permissions(&path, open).expect("our own");
         let member = start();
-        let line = member.wait_line("stored data may be read by others");
+        let line = member.wait_line("stored data is readable by other users");
         assert_eq!((&line["path"], &line["count"]), (&path.clone().into(), &1.into()), "{line}");
         member.client_url();
         member.stop();
@@ -146,7 +146,7 @@ fn only_the_owner_may_read_stored_files() {
     let member = start();
     member.client_url();
     let lines = member.stop();
-    assert!(line_with(&lines, "stored data may be read by others").is_none(), "{lines:#?}");
+    assert!(line_with(&lines, "stored data is readable by other users").is_none(), "{lines:#?}");
 }
 
 #[test]

@@ -47,7 +47,7 @@ fn the_proxy_encrypts_on_both_sides_and_acts_as_no_user() {
         command
     };
     let (code, _, stderr) = outcome(proxy("client"));
-    assert!(code == 1 && stderr.contains("every client would be that user"), "{stderr}");
+    assert!(code == 1 && stderr.contains("every client would act as that user"), "{stderr}");
 
     let proxy = Program::start(proxy("nobody"));
     proxy.wait_line("started gRPC proxy");
@@ -90,8 +90,8 @@ fn unusable_flags_are_refused_and_help_names_every_flag() {
     let upside_down = ["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"];
     refused(&upside_down, "min version (TLS1.3) is greater than max version (TLS1.2)");
     refused(&["--auto-tls", "--self-signed-cert-validity=0"], "selfSignedCertValidity is invalid");
-    refused(&["--experimental-leasing-prefix=l"], "is not part of this release");
-    refused(&["--cert-file=a"], "--cert-file and --key-file go together");
+    refused(&["--experimental-leasing-prefix=l"], "is not supported in this release");
+    refused(&["--cert-file=a"], "--cert-file and --key-file must be set together");
     refused(&["--endpoint=a:1"], "unknown flag: --endpoint");
     refused(&["--listen-addr=127.0.0.1:0", "--endpoints=nowhere"], "\"nowhere\"");
     for args in [&["grpc-proxy", "start", "--help"][..], &["grpc-proxy"]] {

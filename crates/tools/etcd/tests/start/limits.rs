@@ -15,14 +15,14 @@ fn a_refusal_follows_the_flag_and_shows_in_log_and_metrics() {
         command
     };
     let (code, _, stderr) = outcome(with("headers=1"));
-    assert!(code != 0 && stderr.contains("--limits: there is no limit"), "{stderr}");
+    assert!(code != 0 && stderr.contains("--limits: unknown limit"), "{stderr}");
 
     let member = Program::start(with("header-bytes=8KiB"));
     let url = member.client_url();
     // The connection may be reset before the response is read.
     let refused = request(&url, "GET", &format!("/version?{}", "a".repeat(30_000)), None);
     assert!(refused.is_err() || refused.is_ok_and(|(status, _)| status == 431));
-    let line = member.wait_line("a limit turned a client away");
+    let line = member.wait_line("a client was rejected by a limit");
     assert_eq!(line["flag"], "--limits=header-bytes=8192");
     let (_, metrics) = get(&url, "/metrics");
     assert!(metrics.contains("mainstay_refusals_total{reason=\"header-bytes\"} 1\n"), "{metrics}");
@@ -46,7 +46,7 @@ fn the_proxy_keeps_a_connection_without_a_call() {
     };
     let mut idle = std::iter::repeat_with(greet).flatten().next().expect("the attempts never end");
     assert_eq!(connect().read(&mut [0]).unwrap_or(0), 0, "a silent connection is closed");
-    assert_eq!(proxy.wait_line("a limit turned a client away")["reason"], "header-seconds");
+    assert_eq!(proxy.wait_line("a client was rejected by a limit")["reason"], "header-seconds");
     idle.write_all(b"\0\0\x08\x06\0\0\0\0\0is there").expect("it is open");
     let mut heard = Vec::new();
     while !heard.ends_with(b"is there") {

@@ -71,7 +71,7 @@ const AS_ETCD: &[Case] = &[
 
 /// Errors that only 3.7 or only Mainstay has.
 const OURS: &[Case] = &[
-    (&["--proxy=on"], 1, "--proxy=on is not supported: the v2 proxy is gone"),
+    (&["--proxy=on"], 1, "--proxy=on is not supported: the v2 proxy was removed"),
     (&["--debug"], 2, "--debug was removed: use --log-level=debug"),
     (&["--ca-file=/ca"], 2, "--ca-file was removed: use --trusted-ca-file"),
     (
@@ -96,7 +96,7 @@ const OURS: &[Case] = &[
     (
         &["--cipher-suites=TLS_RSA_WITH_RC4_128_SHA"],
         1,
-        "--cipher-suites names no suite that is supported",
+        "--cipher-suites lists only unsupported cipher suites",
     ),
     (
         &["--listen-client-http-urls=http://localhost:2379"],

@@ -118,7 +118,7 @@ fn a_file_is_all_that_counts() {
 fn a_file_that_cannot_be_used_stops_the_start() {
     let directory = Directory::new();
     for (text, gist) in [
-        ("name: 010\n", "name: expected a text"),
+        ("name: 010\n", "name: expected a string"),
         ("name: m1\nsnapshot-count: many\n", "snapshot-count: expected a whole number"),
         ("name: m1\nwatch-progress-notify-interval: 5s\n", "whole number of nanoseconds"),
         ("name: [m1\n", "error parsing the configuration file"),

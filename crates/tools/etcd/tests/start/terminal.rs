@@ -22,11 +22,11 @@ fn start_without_flags(directory: &Directory) -> Option<std::process::Command> {
 #[test]
 fn a_bare_start_on_a_terminal_says_what_it_did_and_how_to_go_on() {
     let directory = Directory::new();
-    for made in ["just made", "as it was left"] {
+    for made in ["new", "existing"] {
         let Some(command) = start_without_flags(&directory) else { return };
         let member = Program::start_on_terminal(command);
         member.wait("invitation", |lines| {
-            lines.iter().any(|line| line.contains("Ctrl-C stops it")).then_some(())
+            lines.iter().any(|line| line.contains("Press Ctrl-C to stop")).then_some(())
         });
         assert!(directory.path().join("default.etcd/member/snap/db").is_file());
         member.signal(Signal::INT);

@@ -206,9 +206,9 @@ fn broken_files_are_told_once_and_change_nothing() {
     let of_clients = || lines.iter().filter(|line| !line.contains("--peer-"));
     let kept = |message: &str| of_clients().filter(|line| line.contains(message)).count();
     assert_eq!(kept("kept the old certificates"), 3, "{lines:#?}");
-    assert_eq!(kept("kept the old list of revoked certificates"), 1, "{lines:#?}");
+    assert_eq!(kept("kept the previous certificate revocation list"), 1, "{lines:#?}");
     for name in ["--cert-file ", "--trusted-ca-file ", "--key-file ", "list.crl"] {
-        let named = |line: &&String| line.contains("kept the old") && line.contains(name);
+        let named = |line: &&String| line.contains("kept the ") && line.contains(name);
         assert_eq!(lines.iter().filter(named).count(), 1, "{name}: {lines:#?}");
     }
 }

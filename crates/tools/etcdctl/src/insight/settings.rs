@@ -45,7 +45,7 @@ fn request(line: &Settings) -> Result<ChangeSettingsRequest, Failure> {
         Some((name, value)) => {
             Ok(Setting { name: name.to_owned(), value: value.to_owned(), ..Setting::default() })
         }
-        None => Err(Failure::bad_args(format!("{pair:?} is not NAME=VALUE"))),
+        None => Err(Failure::bad_args(format!("{pair:?} is not in the form NAME=VALUE"))),
     };
     Ok(match line {
         Settings::List => ChangeSettingsRequest::default(),

@@ -59,7 +59,7 @@ pub(super) async fn run(session: &Session, line: &Top) -> Result<(), Failure> {
     let first = fetch(&source, &question).await?;
     let result = follow(&source, Screen::new(question, first, super::has_colors())).await;
     ratatui::restore();
-    result.map_err(|why| Failure::error(format!("the terminal fails: {why}")))
+    result.map_err(|why| Failure::error(format!("terminal error: {why}")))
 }
 
 async fn print_once(
@@ -117,7 +117,7 @@ async fn fetch(source: &Source, question: &Question) -> Result<Data, Error> {
         (1..=TREND_SECONDS / 2).rev().map(|ago| rate_at(end - 2000 * i64::from(ago))).collect();
     Ok(Data {
         members: state.members_report(0),
-        list: list.unwrap_or_else(|why| Report::new(format!("This cannot be read: {why}."))),
+        list: list.unwrap_or_else(|why| Report::new(format!("Cannot read the data: {why}."))),
         trend,
     })
 }

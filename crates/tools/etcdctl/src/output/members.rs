@@ -83,7 +83,7 @@ impl Printer {
     pub(crate) fn finalized(&self, r: &mainstaypb::FinalizeResponse) -> PrintResult {
         let (from, to) = (&r.previous_version, &r.cluster_version);
         let line = if from == to {
-            format!("The cluster version is {to} already")
+            format!("The cluster version is already {to}")
         } else {
             format!("Cluster version raised from {} to {to}", or_none(from))
         };

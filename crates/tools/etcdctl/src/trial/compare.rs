@@ -166,7 +166,8 @@ impl Sides<'_> {
         if theirs.compact_revision == ours.compact_revision && theirs.hash != ours.hash {
             let (theirs, ours) = (theirs.hash, ours.hash);
             let why = format!(
-                "the keys are equal at revision {revision}, but their histories are not: HashKV is {theirs} in etcd and {ours} in Mainstay"
+                "the keys are equal at revision {revision}, but their histories are not: \
+                 HashKV returns {theirs} in etcd and {ours} in Mainstay"
             );
             return Err(End::Failed(why));
         }
@@ -232,10 +233,10 @@ fn first_difference(theirs: &[KeyValue], ours: &[KeyValue]) -> Option<(Bytes, &'
     let (kv, how) = match (theirs.get(at), ours.get(at)) {
         (None, None) => return None,
         (Some(a), Some(b)) if a.key == b.key && a.value != b.value => {
-            (a, "has another value in Mainstay")
+            (a, "has a different value in Mainstay")
         }
         (Some(a), Some(b)) if a.key == b.key => {
-            (a, "has another revision, version or lease in Mainstay")
+            (a, "has a different revision, version or lease in Mainstay")
         }
         (Some(a), Some(b)) if a.key < b.key => (a, "is missing in Mainstay"),
         (Some(a), None) => (a, "is missing in Mainstay"),
@@ -258,7 +259,7 @@ mod tests {
             (vec![kv("a")], "c", "missing"),
             (vec![kv("a"), kv("b"), kv("c")], "b", "only in"),
             (vec![kv("a"), kv("c"), kv("d")], "d", "only in"),
-            (vec![kv("a"), KeyValue { value: "v".into(), ..kv("c") }], "c", "another value"),
+            (vec![kv("a"), KeyValue { value: "v".into(), ..kv("c") }], "c", "a different value"),
             (vec![KeyValue { lease: 1, ..kv("a") }], "a", "lease"),
         ] {
             let found = first_difference(&theirs, &ours).expect("they differ");

@@ -93,7 +93,7 @@ impl Copy {
             [&format!("--limits=memory-bytes={}", line.memory), "--disk-reserve-megabytes=0"];
         let (member, took) = Member::start(&program, &flags, root, &url, &options).await?;
         start_times[1] = Some(took);
-        let client = Client::connect(&url, &options).await.context("the copy does not answer")?;
+        let client = Client::connect(&url, &options).await.context("the copy does not respond")?;
         Ok(Copy { client, url, options, start_times, had_auth, member, directory })
     }
 
@@ -120,7 +120,7 @@ fn own_program(line: &Trial) -> Result<PathBuf> {
         version.is_ok_and(|told| String::from_utf8_lossy(&told.stdout).contains("Mainstay"));
     ensure!(
         is_ours,
-        "{} is not Mainstay's etcd: name that program with --program",
+        "{} is not Mainstay's etcd binary: specify its path with --program",
         program.display()
     );
     Ok(program)
@@ -133,7 +133,11 @@ fn check_flags(line: &Trial, root: &Path) -> Result<()> {
     let args = &[format!("--limits=memory-bytes={}", line.memory)];
     let input = Input { args, env: &[], read_file: &|_| Ok(String::new()), default_host: &|| None };
     let is_valid = matches!(mainstay_config::load(&input), Loaded::Run { .. });
-    ensure!(is_valid, "--memory {} is no memory limit: give one such as 512MiB", line.memory);
+    ensure!(
+        is_valid,
+        "--memory {} is not a valid memory limit: use a value such as 512MiB",
+        line.memory
+    );
     Ok(())
 }
 
@@ -145,7 +149,7 @@ fn check_space(directory: &Path, needed: u64) -> Result<()> {
         [directory.display().to_string(), format_bytes(free), format_bytes(needed + SPACE_LEFT)];
     ensure!(
         free >= needed + SPACE_LEFT,
-        "{shown} has {free_text} free, and needs {wanted}: choose another --dir"
+        "{shown} has {free_text} free, but {wanted} is required: choose another --dir"
     );
     Ok(())
 }

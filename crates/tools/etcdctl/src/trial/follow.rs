@@ -64,7 +64,7 @@ impl Follower<'_> {
             let response = match tokio::time::timeout(IDLE, responses.message()).await {
                 Ok(Ok(Some(response))) => response,
                 Ok(Ok(None)) => {
-                    return Ok(Some(Status::unavailable("the member ended the stream")));
+                    return Ok(Some(Status::unavailable("the member closed the stream")));
                 }
                 Ok(Err(status)) => return Ok(Some(status)),
                 Err(_) => {
@@ -95,7 +95,7 @@ impl Follower<'_> {
             return Ok(());
         }
         if wanted > self.applied.get() + 1 {
-            return Err(End::Restart(format!("etcd's watch has skipped revision {}", wanted - 1)));
+            return Err(End::Restart(format!("etcd's watch skipped revision {}", wanted - 1)));
         }
         let mut success = Vec::new();
         for event in events {

@@ -43,7 +43,8 @@ impl MemberConfig {
             let is_etcds = table::all().any(is_known) && yaml["services"].is_null();
             ensure!(
                 is_etcds,
-                "this is no pod, unit, environment file or configuration file of etcd"
+                "this is not an etcd pod manifest, systemd unit, environment file or \
+                 configuration file"
             );
             config.flags.push(vec![format!("--config-file={}", path.display())]);
         }
@@ -62,7 +63,7 @@ impl MemberConfig {
 
     fn read_pod(&mut self, spec: &Value) -> Result<()> {
         let container = &spec["containers"][0];
-        ensure!(container.is_object(), "it has no container: give the pod of a member");
+        ensure!(container.is_object(), "it has no container: specify the pod manifest of a member");
         for variable in items(&container["env"]) {
             let name = variable["name"].as_str().unwrap_or_default();
             // The kubelet fills some in, mostly with a name or an address.
@@ -136,7 +137,8 @@ impl MemberConfig {
         };
         let Some(first) = first else {
             bail!(
-                "a script or a container engine starts etcd: give a file with its ETCD_ variables instead"
+                "etcd is started by a script or a container engine: specify a file with its \
+                 ETCD_ variables instead"
             );
         };
         for word in words.into_iter().skip(first) {

@@ -14,9 +14,10 @@ use crate::error::{Failure, status_text};
 pub(super) const NOT_CHECKED: &str = "not checked";
 /// What a trial does not show.
 const LIMITS: [&str; 2] = [
-    "etcd's figures are those of a member that serves your clients. The copy only gets the writes.",
-    "A trial shows that Mainstay stores your data as etcd does. It does not test raft, syncs, \
-     authorization, expiring leases, or the CPU time of your clients' reads and watches.",
+    "etcd's figures come from a member that serves your clients, whereas the copy receives \
+     only the writes.",
+    "A trial shows that Mainstay stores your data as etcd does. It does not test Raft, disk \
+     syncs, authorization, lease expiry, or the CPU time of your clients' reads and watches.",
 ];
 
 /// Why a copy is no longer followed.
@@ -134,11 +135,11 @@ impl Outcome {
         let answer = match (&self.config, self.is_refused()) {
             (_, true) => "Not without changes.".to_owned(),
             (Some(_), false) if self.findings.iter().any(|it| it.text.starts_with(NOT_CHECKED)) => {
-                "Nothing is refused, but not everything could be checked.".to_owned()
+                "Nothing was rejected, but not everything could be checked.".to_owned()
             }
             (Some(config), false) => format!("Yes, with {config}."),
             (None, false) => {
-                "Give --config FILE to check the member's flags and certificates.".to_owned()
+                "Pass --config FILE to check the member's flags and certificates.".to_owned()
             }
         };
         let mut report = Report::new(format!("Would it start? {answer}"));
@@ -159,19 +160,18 @@ impl Outcome {
             (Some(End::Differs { key, revision, how }), _) => {
                 format!("No. At revision {revision}, the key {} {how}.", printable(key))
             }
-            (Some(End::Failed(why) | End::Restart(why)), _) => format!("Not known: {why}"),
+            (Some(End::Failed(why) | End::Restart(why)), _) => format!("Unknown: {why}"),
             (None, Some(it)) => {
                 format!("Yes. All {} keys are equal at revision {}.", count(it.keys), it.revision)
             }
-            (None, None) => "Not known before the first comparison.".to_owned(),
+            (None, None) => "Unknown until the first comparison.".to_owned(),
         };
         let mut report = Report::new(format!("Would it hold the same data? {answer}"));
         report.notes.extend(self.last.as_ref().and_then(|it| it.has_equal_history).map(
-            |is_equal| {
-                match is_equal {
-                    true => "The hashes of the history were equal.".to_owned(),
-                    false => "A compaction has kept the hashes of the history from being compared."
-                        .to_owned(),
+            |is_equal| match is_equal {
+                true => "The history hashes were equal.".to_owned(),
+                false => {
+                    "A compaction prevented the history hashes from being compared.".to_owned()
                 }
             },
         ));
@@ -187,13 +187,13 @@ impl Outcome {
         };
         let time = |time: Duration| Cell::Micros(time.as_micros() as u64);
         let mut rows = vec![
-            ("memory, without the db's cached pages".to_owned(), bytes(&own_memory)),
-            ("db file".to_owned(), bytes(&|it| it.get("etcd_mvcc_db_total_size_in_bytes"))),
+            ("memory, excluding cached database pages".to_owned(), bytes(&own_memory)),
+            ("database file".to_owned(), bytes(&|it| it.get("etcd_mvcc_db_total_size_in_bytes"))),
             (
-                "db in use".to_owned(),
+                "database in use".to_owned(),
                 bytes(&|it| it.get("etcd_mvcc_db_total_size_in_use_in_bytes")),
             ),
-            ("time to start".to_owned(), self.start_times.map(|it| it.map(time))),
+            ("startup time".to_owned(), self.start_times.map(|it| it.map(time))),
         ];
         for (prefix, times) in &self.lists {
             rows.push((format!("list of {}", printable(prefix)), times.map(|it| Some(time(it)))));
@@ -201,12 +201,12 @@ impl Outcome {
         let row = |(name, [etcd, ours]): (String, [Option<Cell>; 2])| {
             vec![name.into(), etcd.into(), ours.into()]
         };
-        let mut report = Report::new(format!("What would I gain? Beside {}:", self.source));
+        let mut report = Report::new(format!("What would I gain? Compared with {}:", self.source));
         report.table = Table {
             columns: &["figure", "etcd", "mainstay"],
             rows: rows.into_iter().map(row).collect(),
         };
-        let hint = "--upstream PROGRAM also times the start of etcd, on the copy.";
+        let hint = "Pass --upstream PROGRAM to also measure the startup time of upstream etcd on the copy.";
         report.notes.extend(self.start_times[0].is_none().then(|| hint.to_owned()));
         report.notes.extend(LIMITS.map(str::to_owned));
         report

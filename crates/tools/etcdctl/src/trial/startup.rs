@@ -28,7 +28,8 @@ fn note(subject: impl Into<String>, text: impl Into<String>) -> Finding {
 pub(super) fn check_member(path: &Path) -> Result<Vec<Finding>, Failure> {
     let unreadable = |why| Failure::bad_args(format!("{}: {why:#}", path.display()));
     let (mut given, mut findings) = (MemberConfig::read(path).map_err(unreadable)?, Vec::new());
-    let elsewhere = "its variables are in the cluster. Give them in a file, in a second trial";
+    let elsewhere =
+        "its variables are stored in the cluster. Put them in a file and run a second trial";
     findings.extend(
         given.has_env_from().then(|| note("envFrom", format!("{NOT_CHECKED}: {elsewhere}"))),
     );
@@ -60,7 +61,7 @@ fn check_settings(given: &mut MemberConfig, findings: &mut Vec<Finding>) -> Opti
             }
             Loaded::Refused { invalid, .. } => invalid.to_string(),
             Loaded::Print { stderr, .. } => {
-                stderr.lines().next().unwrap_or("starts no member").to_owned()
+                stderr.lines().next().unwrap_or("does not start a member").to_owned()
             }
         };
         let is_named = |name: &str| {
@@ -90,7 +91,7 @@ fn finding_of(notice: Notice) -> Option<Finding> {
     match notice {
         Notice::Warn(text) => Some(note("settings", text)),
         Notice::UnknownVariable { name, advice } => {
-            Some(note(name, advice.unwrap_or("is ignored, and can be removed")))
+            Some(note(name, advice.unwrap_or("is ignored and can be removed")))
         }
         _ => None,
     }
@@ -98,7 +99,7 @@ fn finding_of(notice: Notice) -> Option<Finding> {
 
 fn without_effect(name: &str) -> Option<Finding> {
     let Status::NotNeeded(why) = table::find(name)?.status else { return None };
-    Some(note(format!("--{name}"), format!("has no effect, and can be removed: {why}")))
+    Some(note(format!("--{name}"), format!("has no effect and can be removed: {why}")))
 }
 
 /// Loads the certificates of a listener, and those with which the member dials.
@@ -152,7 +153,7 @@ fn check_v2_keys(given: &MemberConfig, config: &Config) -> Option<Finding> {
     let mut run = mainstay_etcdutl::Context::new(Arc::new(OsDisk), &mut out, &mut log);
     let why = mainstay_etcdutl::run(OsStr::new("etcdutl"), &args, &mut run).err()?.message;
     Some(match why.contains("custom content") {
-        true => refused("v2 keys", format!("{why}. docs/v2.md says how they move")),
+        true => refused("v2 keys", format!("{why}. See docs/v2.md for how to migrate them")),
         false => {
             note("v2 keys", format!("{NOT_CHECKED}, which matters only up to etcd 3.5: {why}"))
         }
@@ -169,16 +170,16 @@ pub(super) fn check_cluster(
     let alarms = status
         .errors
         .iter()
-        .map(|alarm| note("alarm", format!("{alarm}: end it before you switch")));
+        .map(|alarm| note("alarm", format!("{alarm}: disarm it before you switch")));
     let mut findings: Vec<Finding> = alarms.collect();
     let version = status.version.split('-').next().and_then(|it| it.parse::<Version>().ok());
     let is_same_minor =
         |floor: &&Version| Some(floor.without_patch()) == version.map(Version::without_patch);
     let text = match MIN_COMPATIBLE_VERSIONS.iter().find(is_same_minor) {
-        None => "Mainstay replaces etcd 3.5, 3.6 and 3.7: move to one of them first".to_owned(),
+        None => "Mainstay replaces etcd 3.5, 3.6 and 3.7: upgrade to one of them first".to_owned(),
         Some(floor) if has_auth && version < Some(*floor) && members > 1 => format!(
-            "with authentication, Mainstay does not run beside this version. Upgrade to {floor} \
-             first, or replace all members at once"
+            "with authentication enabled, Mainstay cannot run in the same cluster as this \
+             version. Upgrade to {floor} first, or replace all members at once"
         ),
         Some(_) => return findings,
     };

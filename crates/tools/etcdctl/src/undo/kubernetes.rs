@@ -130,7 +130,9 @@ async fn check_holders(cluster: &Cluster<'_>, past: &Past, steps: &[Step]) -> Re
     let is_holder = |step: &&Step| is_below(step, NAMESPACES) || is_below(step, DEFINITIONS);
     if let Some(step) = steps.iter().filter(is_holder).find(was_going) {
         let key = show_key(&step.kv.key);
-        let why = format!("{key} was already being deleted then: choose an earlier moment");
+        let why = format!(
+            "{key} was already being deleted at that time: choose an earlier point in time"
+        );
         return Err(Failure::error(why));
     }
     let put = steps.iter().filter(|step| step.action.puts());
@@ -146,8 +148,8 @@ async fn check_holders(cluster: &Cluster<'_>, past: &Past, steps: &[Step]) -> Re
         if is_missing {
             let key = show_key(key);
             return Err(Failure::error(format!(
-                "{key} is still being deleted, or is gone, and objects of the plan need it: wait \
-                 until it is gone, and create it or add --match {key}"
+                "{key} is still being deleted or is gone, but objects in the plan depend \
+                 on it: wait until it is gone, then create it or add --match {key}"
             )));
         }
     }
@@ -162,12 +164,12 @@ fn check_controllers(steps: &[Step]) -> Result<(), Failure> {
         let key = show_key(&step.kv.key);
         if live.is_deleted && !old.is_deleted && !old.has_controller {
             return Err(Failure::error(format!(
-                "{key} is still being deleted: wait until it is gone. To end the deletion, stop \
-                 kube-controller-manager on all hosts, and give --changed --force"
+                "{key} is still being deleted: wait until it is gone. To cancel the deletion, \
+                 stop kube-controller-manager on all hosts and pass --changed --force"
             )));
         }
         if step.action == Action::Overwrite && live.uid != old.uid && !is_leaf(step) {
-            let why = format!("{key} was created anew: delete the newer object first");
+            let why = format!("{key} was recreated: delete the newer object first");
             return Err(Failure::error(why));
         }
     }
@@ -227,8 +229,8 @@ async fn check_encryption(cluster: &Cluster<'_>, steps: &[Step]) -> Result<(), F
         if !is_used {
             let (resource, key) = (show_key(resource), show_key(key));
             return Err(Failure::error(format!(
-                "values below {resource} are encrypted as {key}, and no live value is: check that \
-                 kube-apiserver still has that key, and give --force"
+                "values under {resource} are encrypted as {key}, which no live value uses: \
+                 check that kube-apiserver still has that key, then pass --force"
             )));
         }
     }
@@ -308,7 +310,7 @@ mod tests {
         (steps[0].action, steps[0].live) = (Action::Overwrite, missing("other/a", None).old);
         assert!(check_controllers(&steps).is_ok());
         (steps[3].action, steps[3].live) = (Action::Overwrite, missing("other/a", None).old);
-        assert!(check_controllers(&steps).unwrap_err().message.contains("d was created anew"));
+        assert!(check_controllers(&steps).unwrap_err().message.contains("d was recreated"));
         steps[0].live = Some(Metadata { is_deleted: true, ..Metadata::default() });
         assert!(check_controllers(&steps).unwrap_err().message.contains("still being deleted"));
         steps.push(missing("a.io/parts/shop/m", Some("deployments/shop/d")));

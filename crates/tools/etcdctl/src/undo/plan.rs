@@ -39,9 +39,9 @@ impl Action {
             Action::SkipCreated => "skip, needs --created",
             Action::SkipDeleted => "skip, was being deleted",
             Action::SkipControlled => "skip, its controller creates it",
-            Action::SkipOrphan => "skip, its owner does not return",
+            Action::SkipOrphan => "skip, its owner is not restored",
             Action::Conflict => "conflict, changed just now",
-            Action::Refused => "refused by the cluster",
+            Action::Refused => "rejected by the cluster",
             Action::DeletedAgain => "deleted again",
         }
     }

@@ -85,7 +85,8 @@ pub(super) async fn check(cluster: &Cluster<'_>, steps: &[Step]) -> Result<(), F
     match taken.join("; ") {
         taken if taken.is_empty() => Ok(()),
         taken => Err(Failure::error(format!(
-            "addresses of Services were given out again: {taken}. Delete or change the newer Services first"
+            "Service addresses have been reassigned: {taken}. Delete or change the newer \
+             Services first"
         ))),
     }
 }

@@ -77,7 +77,7 @@ fn timeline<'a>(opened: &'a Opened, line: &Changes) -> anyhow::Result<&'a Timeli
     }
     let chosen = choose(&within, Target::Latest, None)?.listing.number;
     for other in within.iter().filter(|it| it.listing.number != chosen) {
-        warn(format_args!("{}; --timeline lists its changes", other.describe()));
+        warn(format_args!("{}; pass --timeline to list its changes", other.describe()));
     }
     let chosen = opened.timelines.iter().find(|it| it.listing.number == chosen);
     chosen.context("the archive has no such timeline")

@@ -41,7 +41,7 @@ fn file(flag: Option<&PathBuf>, variable: &str) -> Option<PathBuf> {
 
 fn url(source: &Source) -> anyhow::Result<String> {
     let url = source.url.clone().or_else(|| std::env::var("ETCD_ARCHIVE_URL").ok());
-    url.context("give the URL of the archive, or on a kubeadm host --kubeadm")
+    url.context("specify the URL of the archive, or pass --kubeadm on a kubeadm host")
 }
 
 pub(super) fn open(source: &Source) -> anyhow::Result<Archive> {
@@ -62,7 +62,7 @@ pub(super) fn target(moment: Moment) -> anyhow::Result<Target> {
         Moment { to_time: Some(time), .. } => Ok(Target::Time(time.0)),
         Moment { to_revision: Some(revision), .. } => Ok(Target::Revision(revision)),
         Moment { latest: true, .. } => Ok(Target::Latest),
-        _ => bail!("give one of --to-time, --to-revision and --latest"),
+        _ => bail!("specify one of --to-time, --to-revision or --latest"),
     }
 }
 
@@ -71,9 +71,9 @@ pub(super) fn doubt(replay: &Replay, target: Target) -> Option<String> {
     let (Target::Time(time), reached) = (target, replay.reached()) else { return None };
     (time.saturating_sub(reached.complete_until) > UNCONFIRMED_MAX).then(|| {
         format!(
-            "the archive cannot tell which revision the cluster had at {target}, because the member \
-             that wrote it was down or cut off. It is revision {} of {}, or a later one: find it \
-             with archive changes, and give --to-revision",
+            "the archive does not show which revision the cluster had at {target}, because \
+             the member that wrote it was down or disconnected. It is revision {} of {}, or a \
+             later one: find it with archive changes, then pass --to-revision",
             reached.revision,
             format_time(reached.time.max(reached.complete_until)),
         )
@@ -162,7 +162,8 @@ impl Opened {
         let timeline = choose(&self.timelines, target, self.wanted)?;
         ensure!(
             self.wanted.is_some() || self.is_newest(timeline),
-            "a newer timeline that cannot be read may have {target} too: give --timeline {} for the one that can",
+            "a newer timeline that cannot be read may also contain {target}: pass --timeline \
+             {} to use the readable one",
             timeline.listing.number
         );
         Ok(timeline)
@@ -177,15 +178,10 @@ impl Opened {
         progress: &Progress,
     ) -> anyhow::Result<Replay> {
         if timeline.listing.trusted().is_some() {
-            warn(
-                "a verification has found a base that differs from the log; an older base is used",
-            );
+            warn("verification found a base that differs from the log; using an older base");
         }
         let replay = Replay::begin(&self.archive, timeline, target, (&self.disk, path), progress)?;
-        replay
-            .warnings
-            .iter()
-            .for_each(|error| warn(format_args!("{error}; an older base is used")));
+        replay.warnings.iter().for_each(|error| warn(format_args!("{error}; using an older base")));
         Ok(replay)
     }
 
@@ -198,8 +194,9 @@ impl Opened {
         if let Some(further) = further.filter(|_| target == Target::Latest && self.wanted.is_none())
         {
             warn(format_args!(
-                "the newest timeline has not reached the revisions of an older one, so its cluster \
-                 began empty or from an older state. {}: give --timeline {} for that",
+                "the newest timeline has not reached the revisions of an older one, so its \
+                 cluster started empty or from an older state. {}: pass --timeline {} to use \
+                 it",
                 further.describe(),
                 further.listing.number
             ));
@@ -231,7 +228,10 @@ impl Past {
     pub fn open(source: &Source, moment: Moment, scratch: &Scratch) -> anyhow::Result<Past> {
         let (scratch, url) = (scratch_file(scratch)?, url(source)?);
         let (view, cluster, doubt) = if Path::new(&url).is_file() {
-            ensure!(moment.to_time.is_none(), "a snapshot file has no times: leave --to-time out");
+            ensure!(
+                moment.to_time.is_none(),
+                "a snapshot file contains no timestamps: omit --to-time"
+            );
             let loaded =
                 load_snapshot(Path::new(&url), source.archive_keys.as_ref(), &scratch.path);
             (loaded.context(url)?.view(), None, None)
@@ -294,7 +294,8 @@ pub fn last_revision_with(
     while source.timeline.is_none() && opened.choose(Target::Latest)?.last.bound.revision < now {
         ensure!(
             begun.elapsed() < ARCHIVED_TIMEOUT,
-            "the archive does not reach the cluster's revision {now}: give --to-time or --to-revision"
+            "the archive has not reached the cluster's revision {now}: pass --to-time or \
+             --to-revision"
         );
         std::thread::sleep(Duration::from_secs(1));
         opened = Opened::new(source)?;
@@ -322,7 +323,7 @@ pub fn last_revision_with(
         until = from;
     }
     bail!(
-        "{}, and no deletion of {}: give --to-time or --to-revision",
+        "{}, and no deletion of {}: pass --to-time or --to-revision",
         timeline.describe(),
         show_key(key)
     )
@@ -352,7 +353,7 @@ fn load_snapshot(from: &Path, keys: Option<&PathBuf>, db: &Path) -> anyhow::Resu
     let mut copy = File::create(db)?;
     match file(keys, "ETCD_ARCHIVE_KEYS") {
         Some(keys) => crate::encryption::decrypt(from, &keys, &mut copy)?,
-        None if mainstay_keys::is_encrypted(from)? => bail!("it is encrypted: give --archive-keys"),
+        None if mainstay_keys::is_encrypted(from)? => bail!("it is encrypted: pass --archive-keys"),
         None => drop(std::io::copy(&mut File::open(from)?, &mut copy)?),
     }
     mainstay_backup::into_db(&OsDisk, db)?;

@@ -35,7 +35,7 @@ impl Selector {
             (bytes(&selection.prefix), bytes(&selection.patterns));
         if let Some(name) = &selection.namespace {
             let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-            ensure!(is_name && !name.is_empty(), "--namespace takes the name of one namespace");
+            ensure!(is_name && !name.is_empty(), "--namespace requires the name of one namespace");
             let both = [format!("/registry/*/{name}/*"), format!("/registry/namespaces/{name}")];
             patterns.extend(both.map(String::into_bytes));
         }

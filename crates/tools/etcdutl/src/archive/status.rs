@@ -45,7 +45,7 @@ pub(super) fn run(source: &Source, run: &mut Context<'_>) -> anyhow::Result<()> 
     for timeline in &all {
         if let Some(missing) = timeline.listing.missing() {
             warn(format_args!(
-                "{missing} is missing; `archive verify --all` names the times that work"
+                "{missing} is missing; `archive verify --all` lists the times that can be restored"
             ));
         }
     }

@@ -100,7 +100,7 @@ fn print_page(run: &mut Context<'_>, id: u64, node: &Node, form: KeyFormat) {
             run.print_line(&format!("Item Count: {}\n", header.count));
             for i in 0..usize::from(header.count) {
                 let Some(row) = node.row(i) else {
-                    run.print_line(&format!("element {i} lies outside of the page"));
+                    run.print_line(&format!("element {i} is outside the page"));
                     continue;
                 };
                 let mut text = format!("{}: ", key_text(row.key)).into_bytes();
@@ -125,7 +125,7 @@ fn print_page(run: &mut Context<'_>, id: u64, node: &Node, form: KeyFormat) {
                     Some((key, page)) => {
                         run.print_line(&format!("{}: <pgid={page}>", key_text(key)))
                     }
-                    None => run.print_line(&format!("element {i} lies outside of the page")),
+                    None => run.print_line(&format!("element {i} is outside the page")),
                 }
             }
             run.print_line("");
@@ -282,7 +282,7 @@ impl<'p> Walk<'p> {
             self.stats.branch_used += used;
         }
         if depth >= DEPTH_MAX {
-            self.damaged.push((id, format!("a tree deeper than {DEPTH_MAX}")));
+            self.damaged.push((id, format!("a tree is deeper than {DEPTH_MAX}")));
             return Ok(());
         }
         for i in 0..usize::from(node.header.count) {
@@ -304,7 +304,7 @@ impl<'p> Walk<'p> {
                 self.stats.top += 1;
             }
             if nesting >= DEPTH_MAX {
-                self.damaged.push((node.header.id, "buckets nested too deep".to_owned()));
+                self.damaged.push((node.header.id, "buckets are nested too deeply".to_owned()));
                 return Ok(());
             }
             self.stats.buckets += 1;
@@ -321,7 +321,7 @@ impl<'p> Walk<'p> {
                     self.stats.rows += u64::from(inline.header.count);
                     self.stats.depth = self.stats.depth.max(1);
                 }
-                None => self.damaged.push((node.header.id, format!("element {i} is no bucket"))),
+                None => self.damaged.push((node.header.id, format!("element {i} is not a bucket"))),
             }
         }
         Ok(())
@@ -331,7 +331,7 @@ impl<'p> Walk<'p> {
         match self.damaged.as_slice() {
             [] => Ok(()),
             [(id, why), more @ ..] => Err(to_failure(format!(
-                "{} pages are damaged, the first is page {id} at offset {}: {why}",
+                "{} pages are damaged; the first is page {id} at offset {}: {why}",
                 more.len() + 1,
                 id.saturating_mul(self.pages.page_size)
             ))),

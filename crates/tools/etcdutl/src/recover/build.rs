@@ -23,7 +23,7 @@ pub(super) fn cluster_of_one(
     to: &Path,
 ) -> Result<(), Failure> {
     if run.disk.metadata(to).map_err(|e| path_error("stat", to, &e))?.is_some() {
-        return Err(to_failure(format!("{} is there already", to.display())));
+        return Err(to_failure(format!("{} already exists", to.display())));
     }
     let building = building_path(to);
     if run.disk.metadata(&building).map_err(|e| path_error("stat", &building, &e))?.is_some() {

@@ -73,23 +73,27 @@ fn entries_of_lost_voters(
     let (lost, all) = if 2 * committed.0 > committed.1 { committed } else { newest };
     let (quorum, last) = (all / 2 + 1, best.last().1);
     let absent = match survivors.iter().any(|survivor| survivor.may_lack_entries) {
-        true => "are not here or have lost the end of their log",
-        false => "are not here",
+        true => "are missing or have lost the end of their log",
+        false => "are missing",
     };
     let count = format!("{lost} of {all} voting members {absent}");
     if lost >= quorum {
         format!(
-            "perhaps entries behind index {last}: {count}, and {quorum} of them may have had a write alone"
+            "possibly entries after index {last}: {count}, and a write may have been stored \
+             on only {quorum} of them"
         )
     } else if 2 * lost == all && best.may_have_changed_voters() {
         // A leader counts the old voters until it has applied a change. Half of the voters are a
         // quorum of one voter less, or of one more together with that one.
         format!(
-            "perhaps entries behind index {last}, but only if the voters had just changed: {count}, \
-             and a leader that still counted the old voters may have needed no others"
+            "possibly entries after index {last}, but only if the voters had just changed: \
+             {count}, and they may have been a quorum for a leader that still used the old \
+             configuration"
         )
     } else {
-        format!("nothing else that was acknowledged: {count}, and {quorum} have each write")
+        format!(
+            "nothing else that was acknowledged: {count}, and every write is stored on {quorum}"
+        )
     }
 }
 
@@ -148,12 +152,12 @@ impl Conclusions {
         }
         let Some(to) = &self.new_dir else { return };
         let name = match self.name.as_str() {
-            "" => "the name it had".to_owned(),
+            "" => "its previous name".to_owned(),
             name => format!("--name {name}"),
         };
         let next = format!(
-            "{to}. Start etcd with --data-dir {to} and {name}, and add members to it. Never start a \
-             member on one of the old directories again"
+            "{to}. Start etcd with --data-dir {to} and {name}, and add members to it. Never \
+             start a member on any of the old directories again"
         );
         run.print_finding("made", &next);
     }

@@ -103,8 +103,9 @@ impl UnreadableRange {
             let from = revision(&self.from).unwrap_or_else(|| "the first".to_owned());
             let until = revision(&self.until).unwrap_or_else(|| "the last".to_owned());
             return format!(
-                "revisions of the key space from {from} to {until}, those on or below page {}; \
-                 a key whose newest revision is among them shows an older one",
+                "revisions of the key space from {from} to {until} that are stored on or \
+                 below page {}; a key whose latest revision is among them reverts to an older \
+                 one",
                 self.page
             );
         }
@@ -147,7 +148,7 @@ pub(super) fn examine(
         )
     };
     if run.disk.metadata(&dir.db).map_err(to_failure)?.is_none() {
-        plan.refused.push(missing("there is no db file"));
+        plan.refused.push(missing("there is no database file"));
         return Ok(None);
     }
     let pages = PageFile::open(run, &dir.db)?;
@@ -160,7 +161,7 @@ pub(super) fn examine(
         return Ok(None);
     }
     check_damage_marker(run, &dir.db)?;
-    run.start_progress("checking every page of the db", &dir.db, 2);
+    run.start_progress("checking every page of the database", &dir.db, 2);
     let mut db = Db::default();
     let mut salvage = Salvage::of(run, dir, &pages);
     salvage.all(&mut |bucket, key, value| {
@@ -190,9 +191,9 @@ pub(super) fn examine(
     for unreadable in &salvage.unreadable {
         plan.damaged.push(damage(&pages, unreadable));
         if unreadable.bucket.is_empty() {
-            plan.refused.push(missing("the page with the names of the buckets cannot be read"));
+            plan.refused.push(missing("the page with the bucket names cannot be read"));
         } else if unreadable.bucket == Bucket::Meta.name() {
-            plan.refused.push(missing("the db has lost its applied index"));
+            plan.refused.push(missing("the database has lost its applied index"));
         } else if unreadable.bucket == Bucket::Key.name() && unreadable.until.is_none() {
             plan.warnings.push(reused_revisions_warning(dir));
         }
@@ -200,9 +201,8 @@ pub(super) fn examine(
     }
     let found = salvage.orphans(db.compacted)?;
     if found > 0 {
-        plan.warnings.push(format!(
-            "{found} rows of the lost part were found on pages that nothing points to any more, and are kept"
-        ));
+        plan.warnings
+            .push(format!("{found} rows of the lost part were recovered from unreferenced pages"));
     }
     plan.steps.push(Step::RebuildDb);
     Ok(Some(db))
@@ -210,9 +210,9 @@ pub(super) fn examine(
 
 fn reused_revisions_warning(dir: &DataDir) -> String {
     format!(
-        "the newest revisions may be lost, and would be given out again. Before clients \
-         return, start this member and stop it cleanly, so that its db has the whole log. Then \
-         make a new member of that db: etcdutl snapshot restore {} \
+        "the latest revisions may be lost, and their numbers would be reused. Before clients \
+         reconnect, start this member and stop it cleanly, so that its database contains the \
+         whole log. Then create a new member from that database: etcdutl snapshot restore {} \
          --skip-hash-check --bump-revision 1000000000 --mark-compacted --data-dir NEW",
         dir.db.display()
     )
@@ -294,7 +294,7 @@ impl<'p> Salvage<'p> {
         visit: &mut Visit<'_>,
     ) -> Result<(), Failure> {
         let node = match self.pages.node(id)? {
-            _ if depth > DEPTH_MAX || id < 2 => Err(anyhow!("no page of a tree")),
+            _ if depth > DEPTH_MAX || id < 2 => Err(anyhow!("not a tree page")),
             Ok(_) if !self.reached.insert(id) => Err(anyhow!("reached twice")),
             Ok(node) => self.verified(id, node),
             Err(why) => Err(why),
@@ -318,7 +318,7 @@ impl<'p> Salvage<'p> {
                 self.add_unreadable(
                     span,
                     id,
-                    fault.unwrap_or_else(|| "no page of a tree".to_owned()),
+                    fault.unwrap_or_else(|| "not a tree page".to_owned()),
                 );
                 Ok(())
             }
@@ -352,7 +352,7 @@ impl<'p> Salvage<'p> {
                 self.add_unreadable(
                     span,
                     id,
-                    format!("the key of child {i} lies outside the key range of the page"),
+                    format!("the key of child {i} is outside the key range of the page"),
                 );
                 continue;
             }
@@ -462,7 +462,7 @@ fn leaf_fault(node: &Node, span: &Span) -> Option<String> {
     (0..usize::from(node.header.count)).find_map(|i| {
         let row = node.row(i)?;
         if !span.holds(row.key) {
-            return Some(format!("element {i} is out of its place"));
+            return Some(format!("element {i} is outside the key range of the page"));
         }
         // In etcd the root has only buckets, and buckets have only rows.
         if row.is_bucket != span.bucket.is_empty() {
@@ -477,17 +477,17 @@ fn leaf_fault(node: &Node, span: &Span) -> Option<String> {
 fn row_fault(bucket: &[u8], key: &[u8], value: &[u8]) -> Option<String> {
     if bucket == Bucket::Key.name() {
         let Ok((revision, tombstone)) = decode_revision(key) else {
-            return Some("no revision".to_owned());
+            return Some("not a revision".to_owned());
         };
         // A row that only advances the revision has an empty value (disk.md 8.1).
         if value.is_empty() {
             return None;
         }
         let Some(kv) = KeyValueRef::decode(value) else {
-            return Some("the value is no key-value".to_owned());
+            return Some("the value is not a key-value pair".to_owned());
         };
         let fits = tombstone || kv.mod_revision == revision.main;
-        return (!fits).then(|| format!("the value is of revision {}", kv.mod_revision));
+        return (!fits).then(|| format!("the value belongs to revision {}", kv.mod_revision));
     }
     let is_json = || serde_json::from_slice::<serde_json::Value>(value).is_ok();
     let fits = match bucket {
@@ -522,7 +522,7 @@ pub(super) fn rebuild(
     dir: &DataDir,
     to: &std::path::Path,
 ) -> Result<(), Failure> {
-    run.start_progress("writing every intact row anew", &dir.db, 2);
+    run.start_progress("rewriting every intact row", &dir.db, 2);
     let pages = PageFile::open(run, &dir.db)?;
     let page_size = pages.page_size as usize;
     let options = Options { page_size, no_sync: true };
@@ -563,7 +563,7 @@ pub(super) fn rebuild(
     match open_db(run, to)?.check().map_err(to_failure)?.first() {
         None => Ok(()),
         Some(problem) => Err(to_failure(format!(
-            "the new db is inconsistent: page {}: {}",
+            "the new database is inconsistent: page {}: {}",
             problem.page, problem.what
         ))),
     }

@@ -91,8 +91,9 @@ pub(super) fn restart(
 ) -> Result<(), Failure> {
     let mut refuse = |what: &str| {
         plan.refused.push(format!(
-            "{what}. Remove this member from the cluster and add it again; for a cluster of one, make \
-             a new one from the db: etcdutl snapshot restore {} --skip-hash-check --data-dir NEW",
+            "{what}. Remove this member from the cluster and add it again; for a \
+             single-member cluster, create a new one from the database: etcdutl snapshot \
+             restore {} --skip-hash-check --data-dir NEW",
             dir.db.display()
         ));
         Ok(())
@@ -101,15 +102,15 @@ pub(super) fn restart(
     let (applied, term) = db.applied;
     let ids = readable.metadata.as_ref().and_then(|m| m.node_id.zip(m.cluster_id));
     let Some((member, cluster)) = ids else {
-        return refuse("the log does not say any more whose it is");
+        return refuse("the log no longer identifies its member");
     };
     let Some(conf_state) = db.conf_state.clone().filter(|_| applied > 0 && term > 0) else {
         return refuse(
-            "the db does not say up to which entry and configuration it has got (etcd before 3.5)",
+            "the database does not record its applied entry and configuration (etcd before 3.5)",
         );
     };
     if readable.newest_mark > applied {
-        return refuse("the db is older than the snapshot that the log goes on from");
+        return refuse("the database is older than the snapshot from which the log continues");
     }
     let membership = match membership(run, dir, db, applied)? {
         Ok(membership) => membership,
@@ -119,7 +120,8 @@ pub(super) fn restart(
     if readable.ends_before(db) {
         entries.clear();
         plan.lost.push(format!(
-            "the end of the log, perhaps with acknowledged entries behind index {applied} and a vote"
+            "the end of the log, possibly including acknowledged entries after index \
+             {applied} and a vote"
         ));
     }
     report_losses(&readable, applied, lost, db.voters(), plan);
@@ -155,8 +157,8 @@ fn report_losses(
 ) {
     if let Some((first, last)) = lost {
         plan.lost.push(format!(
-            "entries {first} to {last} of the log, or the unreadable ones among them; the db has \
-             everything up to index {applied}"
+            "entries {first} to {last} of the log, or the unreadable ones among them; the \
+             database contains everything up to index {applied}"
         ));
     }
     if readable.corrected > 0 {
@@ -206,8 +208,7 @@ fn membership(
     Ok(match is_same {
         true => Ok(with_roles(&known, db)),
         false => Err(anyhow!(
-            "the members of the cluster changed in the part of the log that is damaged, or by a \
-             restore"
+            "the cluster membership was changed in the damaged part of the log, or by a restore"
         )),
     })
 }

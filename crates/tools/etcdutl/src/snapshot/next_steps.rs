@@ -17,16 +17,16 @@ The snapshot is restored, but no member uses it yet:
   2. Move the old data aside, and start etcd on the restored directory.";
 
 const NOT_RAISED: &str = "\
-The revision goes back to that of the snapshot, and watchers miss changes until it has caught up.
-Under Kubernetes new pods stay Pending until the kubelets are restarted. A restore with
---bump-revision and --mark-compacted avoids that.";
+The revision moves back to that of the snapshot, and watchers miss changes until it has caught up.
+Under Kubernetes, new pods stay Pending until the kubelets are restarted. To avoid this, restore with
+--bump-revision and --mark-compacted.";
 
 /// Warns of an alarm. On a terminal, also prints the steps that put the restored data to use.
 pub(super) fn print(run: &mut Context<'_>, data_dir: &Path, restored: &Restored) {
     if let Some(alarm) = restored.alarm {
         run.print_error(&format!(
-            "warning: the snapshot has a {} alarm, so the restored member refuses writes: remove \
-             the cause, and run `etcdctl alarm disarm`",
+            "warning: the snapshot has a {} alarm, so the restored member will reject writes: \
+             fix the cause, then run `etcdctl alarm disarm`",
             alarm.as_str_name()
         ));
     }
@@ -50,12 +50,12 @@ fn under_kubeadm(data_dir: &Path) -> String {
     format!(
         "\
 The snapshot is restored, but no member uses it yet. A new hostPath in etcd.yaml is not enough:
-the next `kubeadm upgrade` would go back to the old data in {KUBEADM_DATA_DIR}, and say nothing.
+the next `kubeadm upgrade` would silently revert to the old data in {KUBEADM_DATA_DIR}.
   1. On all control plane hosts, move etcd.yaml and kube-apiserver.yaml out of
-     /etc/kubernetes/manifests, and wait until both programs have ended.
+     /etc/kubernetes/manifests, and wait until both processes have exited.
   2. mv -T {KUBEADM_DATA_DIR}/member {KUBEADM_DATA_DIR}-backup-$(date +%s)
   3. mv -T {restored}/member {KUBEADM_DATA_DIR}/member
   4. Put both manifests of this host back.
-kubeadm-restore.sh takes a snapshot file and does all that on one host (docs/kubeadm.md)."
+kubeadm-restore.sh takes a snapshot file and performs these steps on one host (docs/kubeadm.md)."
     )
 }

@@ -98,10 +98,10 @@ fn long_work_shows_how_far_it_is() {
         screen.0.lock().expect("nobody panics with it").clone()
     };
     for (line, what) in [
-        ("defrag --data-dir $D", "writing every row anew"),
+        ("defrag --data-dir $D", "rewriting every row"),
         ("defrag --data-dir $D", "comparing the new file with the old"),
-        ("verify --data-dir $D", "checking every page of the db"),
-        ("repair --data-dir $D", "checking every page of the db"),
+        ("verify --data-dir $D", "checking every page of the database"),
+        ("repair --data-dir $D", "checking every page of the database"),
         ("hashkv $S", "reading every revision"),
         ("snapshot status $S", "checking every page and counting every key"),
         ("snapshot restore $S --skip-hash-check --data-dir $D/a", "copying the snapshot"),

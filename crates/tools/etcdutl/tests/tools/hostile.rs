@@ -141,7 +141,7 @@ fn no_command_falls_over_damaged_files() {
             assert!(is_right, "seed {seed}: {what}: an entry is not what was written");
             // A cut within the last save looks like one by a crash.
             let last = entries.last().map_or("", String::as_str);
-            let is_all = said.out.contains("lost: nothing") && !said.out.contains("a save of");
+            let is_all = said.out.contains("lost: nothing") && !said.out.contains("a write of");
             assert!(
                 !is_all || right.last().is_some_and(|r| r == last),
                 "seed {seed}: {what}: {last}"

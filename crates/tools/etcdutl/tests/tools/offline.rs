@@ -124,7 +124,7 @@ fn migrate_refuses_outdated_rows_of_members() {
     db.expect("a db").commit(batch).expect("written");
     let line = "migrate --data-dir $D --target-version 3.6";
     let (_, message, _) = run(&directory.0, line).failed();
-    assert!(message.contains("rows of members outdated"), "{message}");
+    assert!(message.contains("outdated membership data"), "{message}");
     run(&directory.0, &format!("{line} --force")).ok();
 }
 

@@ -68,7 +68,7 @@ fn the_longest_log_is_gone_on_with() {
         let kinds = replay.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
         assert!(kinds.count() >= 2);
         let (_, message, _) = run(&directory.0, &format!("{line} --apply")).failed();
-        assert!(message.ends_with("is there already"), "{message}");
+        assert!(message.ends_with("already exists"), "{message}");
     }
 }
 
@@ -79,7 +79,7 @@ fn possibly_missing_entries_are_reported() {
     let dirs = survivors(&directory, &[40], &plan);
     let (_, _, out) = run(&directory.0, &format!("recover {} -w table", dirs[0])).failed();
     assert!(out.contains("LAST INDEX"), "{out}");
-    assert!(out.contains("missing: perhaps entries behind index 40: 2 of 3"), "{out}");
+    assert!(out.contains("missing: possibly entries after index 40: 2 of 3"), "{out}");
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn directories_that_do_not_belong_together_are_refused() {
     fs::create_dir_all(&other).expect("a directory");
     plan.make(&other);
     let line = format!("recover {} {}", dirs[0], other.display());
-    assert!(run(&directory.0, &line).failed().1.contains("are of the same member"));
+    assert!(run(&directory.0, &line).failed().1.contains("belong to the same member"));
     assert_eq!(run(&directory.0, "recover").failed().0, 128);
     assert_eq!(run(&directory.0, &format!("recover {} --apply", dirs[0])).failed().0, 128);
     fs::remove_dir_all(directory.0.join("m2/member/wal")).expect("removed");
@@ -110,7 +110,7 @@ fn a_removal_that_is_not_committed_rules_out_no_missing_entries() {
     wal.save(None, &[removal], true).expect("saved");
     wal.close().expect("closed");
     let (_, _, out) = run(&directory.0, &format!("recover {}", dirs[0])).failed();
-    assert!(out.contains("missing: perhaps entries"), "{out}");
+    assert!(out.contains("missing: possibly entries"), "{out}");
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_survivor_that_has_lost_the_end_of_its_log_proves_nothing() {
     fs::create_dir_all(format!("{}/member/mainstay", dirs[1])).expect("a directory");
     fs::write(format!("{}/member/mainstay/forgotten", dirs[1]), "").expect("a file");
     let (_, _, out) = run(&directory.0, &format!("recover {} {}", dirs[0], dirs[1])).failed();
-    assert!(out.contains("missing: perhaps entries behind index 40: 2 of 3"), "{out}");
+    assert!(out.contains("missing: possibly entries after index 40: 2 of 3"), "{out}");
 }
 
 #[test]
@@ -135,13 +135,13 @@ fn the_configuration_from_before_a_restore_does_not_count() {
         let db = Bolt::open(&OsDisk::new(), &path, Default::default());
         db.expect("a db").commit(batch).expect("written");
         let (_, _, out) = run(&directory.0, &format!("recover {}", dirs[0])).failed();
-        assert!(out.contains("missing: perhaps entries behind index 40: 2 of 3"), "{out}");
+        assert!(out.contains("missing: possibly entries after index 40: 2 of 3"), "{out}");
     }
 }
 
 #[test]
 fn half_of_the_voters_may_have_committed_alone_just_after_a_change() {
-    for (is_added, expected) in [(false, "nothing else that was"), (true, "perhaps entries")] {
+    for (is_added, expected) in [(false, "nothing else that was"), (true, "possibly entries")] {
         let directory = Directory::new();
         let voters = if is_added { 3 } else { 4 };
         let dirs = survivors(&directory, &[40, 40], &DirSpec { voters, ..DirSpec::default() });

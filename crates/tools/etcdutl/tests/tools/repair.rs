@@ -78,7 +78,7 @@ fn a_torn_tail_is_cut() {
     let len = fs::metadata(&segment).expect("a file").len() as usize;
     overwrite(&segment, at, &vec![0; len - at]);
     let out = dry_run(&directory.0);
-    assert!(out.contains("a save of") && out.contains("lost: nothing"), "{out}");
+    assert!(out.contains("a write of") && out.contains("lost: nothing"), "{out}");
     apply(&directory.0);
     assert_eq!(log(&directory.0).1.last(), Some(&39));
 }
@@ -93,7 +93,7 @@ fn a_log_damaged_before_what_the_db_has_loses_nothing() {
         let segment = &segments(&directory.0)[0];
         overwrite(segment, find(segment, b"key00020").expect("it is there"), b"KEY");
         let out = dry_run(&directory.0);
-        assert!(out.contains("start the log anew behind index 30"), "{out}");
+        assert!(out.contains("start a new log after index 30"), "{out}");
         assert!(out.contains("with 10 entries") && out.contains("lost: nothing"), "{out}");
         apply(&directory.0);
         assert_eq!(log(&directory.0), (30, (31..=40).collect()));
@@ -185,7 +185,7 @@ fn the_db_ahead_of_a_log_that_was_cut_goes_on() {
         .make(&directory.0);
     fs::remove_file(segments(&directory.0).pop().expect("a segment")).expect("removed");
     let out = dry_run(&directory.0);
-    assert!(out.contains("behind index 400") && out.contains("lost: the end of the log"), "{out}");
+    assert!(out.contains("after index 400") && out.contains("lost: the end of the log"), "{out}");
     apply(&directory.0);
     assert_eq!(log(&directory.0), (400, vec![]));
 }
@@ -221,7 +221,7 @@ fn the_only_snap_is_made_anew_from_the_db() {
     let name = format!("member/snap/{:016x}-{:016x}.snap", 2, 300);
     fs::remove_file(directory.0.join(name)).expect("removed");
     let out = dry_run(&directory.0);
-    assert!(out.contains("behind index 390") && out.contains("lost: nothing"), "{out}");
+    assert!(out.contains("after index 390") && out.contains("lost: nothing"), "{out}");
     apply(&directory.0);
     assert_eq!(log(&directory.0), (390, (391..=400).collect()));
     assert!(directory.0.join(format!("member/snap/{:016x}-{:016x}.snap", 2, 390)).exists());
@@ -264,7 +264,7 @@ fn a_damaged_branch_loses_little_of_what_lies_under_it() {
     overwrite(&directory.0.join("member/snap/db"), id * 4096 + 8, &[0xff; 8]);
     let out = dry_run(&directory.0);
     let rows = |text: &str| text.lines().count();
-    if out.contains("nothing points to") {
+    if out.contains("unreferenced pages") {
         apply(&directory.0);
         assert_eq!(rows(&run(&directory.0, "dump-db iterate-bucket $D key").ok()), 3999);
     } else {
@@ -291,9 +291,9 @@ fn irreparable_directories_are_refused() {
     overwrite(segment, find(segment, b"key00020").expect("it is there"), b"KEY");
     for (directory, want) in [
         (no_log, "there is no log"),
-        (no_db, "there is no db file"),
+        (no_db, "there is no database file"),
         (no_meta, "neither meta page"),
-        (old, "the db is older than the snapshot"),
+        (old, "the database is older than the snapshot"),
     ] {
         for line in ["repair --data-dir $D", "repair --data-dir $D --apply"] {
             let before = tree(&directory.0);
@@ -304,7 +304,7 @@ fn irreparable_directories_are_refused() {
         }
     }
     let none = Directory::new();
-    assert!(run(&none.0, "repair --data-dir $D").failed().1.contains("no data directory"));
+    assert!(run(&none.0, "repair --data-dir $D").failed().1.contains("not a data directory"));
 }
 
 #[test]
@@ -419,12 +419,12 @@ fn a_db_with_a_damage_marker_and_without_checksums_is_refused() {
         "snapshot restore $S --skip-hash-check --data-dir $D/restored",
     ] {
         let (_, message, _) = run(dir, line).failed();
-        assert!(message.contains("has found damage"), "{line}: {message}");
+        assert!(message.contains("detected damage"), "{line}: {message}");
     }
     let db = dir.join("member/snap/db");
     flip(&db, find(&db, &[b'v'; 50]).expect("a value") / 4096 * 4096 + 8, 6);
     let (_, message, _) = run(dir, "repair --data-dir $D --apply").failed();
-    assert!(message.contains("has found damage"), "beside a broken page header: {message}");
+    assert!(message.contains("detected damage"), "beside a broken page header: {message}");
 }
 
 #[test]
@@ -483,7 +483,7 @@ fn a_value_that_looks_like_a_leaf_gives_no_rows() {
     assert!(dry_run(dir).contains(&format!(" {others} rows of the lost part")));
     fs::write(&db, intact).expect("written");
     overwrite(&db, first, &[0; 16]);
-    assert!(!dry_run(dir).contains("nothing points to"));
+    assert!(!dry_run(dir).contains("unreferenced pages"));
 }
 
 #[test]

@@ -11,11 +11,11 @@ use super::Severity::{Critical, Warning};
 use super::{Facts, Finding, Needs, Severity};
 use crate::Member;
 use crate::clients::{empty_leases, top_granter};
+use crate::events::{self, PLANNED};
 use crate::metrics::label;
 use crate::report::{Cell, count, duration, plural, share, shell_word};
 use crate::state::seconds_of;
 use crate::storage::{hourly_growth, hours_left, stored_bytes};
-use crate::timeline::{self, PLANNED};
 use crate::traffic::{Traffic, client_of, sums};
 
 type Rule = fn(&Facts) -> Option<Finding>;
@@ -102,22 +102,22 @@ impl Facts {
         let free = db.bytes.saturating_sub(db.bytes_in_use);
         match self.storage.rows.first() {
             _ if free > db.bytes / 2 => (
-                format!("{} of the file are free pages.", format_bytes(free)),
+                format!("{} of the file consists of free pages.", format_bytes(free)),
                 "etcdctl defrag --cluster".into(),
             ),
             _ if self.history_bytes() > total.live_bytes => (
-                format!("{} are history.", format_bytes(self.history_bytes())),
+                format!("History uses {}.", format_bytes(self.history_bytes())),
                 format!("etcdctl compaction {} && etcdctl defrag --cluster", db.revision),
             ),
             Some(it) => {
                 let why = format!(
-                    "{} has {} of the data.",
+                    "{} holds {} of the data.",
                     self.storage.name_of(it).text(),
                     percent(stored_bytes(it), stored_bytes(total))
                 );
                 (why, format!("etcdctl du {}", shell_word(&it.prefix)))
             }
-            None => ("The db has no keys.".into(), "etcdctl du".into()),
+            None => ("The database has no keys.".into(), "etcdctl du".into()),
         }
     }
 
@@ -140,16 +140,18 @@ fn quorum(facts: &Facts) -> Option<Finding> {
     let (up, all) = (voters().filter(|it| it.status.is_some()).count(), voters().count());
     let (why, next) = if up > all / 2 {
         (
-            "Enough voters respond, but they do not reach each other, or are electing.".to_owned(),
-            "etcdctl timeline",
+            "Enough voting members respond, but they cannot reach each other or an election \
+             is in progress."
+                .to_owned(),
+            "etcdctl events",
         )
     } else {
         (
-            format!("Only {up} of {all} voters respond."),
+            format!("Only {up} of {all} voting members respond."),
             "Start the other members. If they are lost, restore a snapshot.",
         )
     };
-    found(Critical, "The cluster has no leader, and takes no writes.".into(), why, next)
+    found(Critical, "The cluster has no leader and cannot accept writes.".into(), why, next)
 }
 
 fn alarm(facts: &Facts) -> Option<Finding> {
@@ -158,20 +160,20 @@ fn alarm(facts: &Facts) -> Option<Finding> {
         let why = "The data of a member differs from that of the others.";
         return found(
             Critical,
-            "The alarm CORRUPT is raised.".into(),
+            "The CORRUPT alarm is active.".into(),
             why,
             "etcdctl alarm list; etcdctl endpoint hashkv --cluster",
         );
     }
     let (why, next) = match facts.raised("mainstay_disk_full") {
         Some((member, _)) => {
-            (format!("The disk of {} is full.", member.name), "Make room on the disk".to_owned())
+            (format!("The disk of {} is full.", member.name), "Free up disk space".to_owned())
         }
         None => facts.filling(),
     };
     found(
         Critical,
-        "The alarm NOSPACE is raised, so writes are refused.".into(),
+        "The NOSPACE alarm is active, so writes are rejected.".into(),
         why,
         format!("{next}; then etcdctl alarm disarm"),
     )
@@ -181,24 +183,24 @@ fn stuck(facts: &Facts) -> Option<Finding> {
     let (member, _) = facts.raised("mainstay_stuck_threads")?;
     found(
         Critical,
-        format!("A thread of {} makes no progress.", member.name),
-        "Most often its disk does not respond.",
-        "etcdctl timeline",
+        format!("A thread of {} is making no progress.", member.name),
+        "The most common cause is an unresponsive disk.",
+        "etcdctl events",
     )
 }
 
 fn damage(facts: &Facts) -> Option<Finding> {
     let (member, pages) = facts.raised("mainstay_db_damaged_pages_total")?;
     let problem = format!(
-        "{} has found {} in its db.",
+        "{} has found {} in its database.",
         member.name,
         plural(pages as u64, "damaged page", "damaged pages")
     );
     found(
         Critical,
         problem,
-        "The disk has returned other bytes than were written.",
-        "Read the member's log, and replace the disk.",
+        "The disk returned different data than was written.",
+        "Check the member's log and replace the disk.",
     )
 }
 
@@ -212,14 +214,15 @@ fn archive(facts: &Facts) -> Option<Finding> {
     if lag <= ARCHIVE_LAG_SECONDS_MAX as f64 {
         let (member, _) = facts.raised("mainstay_archive_conflict")?;
         let problem = format!("Another cluster writes to the archive of {}.", member.name);
-        return found(Warning, problem, "Both have the same --archive-url.", next);
+        return found(Warning, problem, "Both clusters use the same --archive-url.", next);
     }
     let problem = match facts.age(member, "mainstay_archive_restorable_timestamp_seconds") {
         None => "Nothing is known to be restorable from the archive.".to_owned(),
-        Some(_) => format!("The archive may lack the last {}.", duration((lag * 1e6) as u64)),
+        Some(_) => format!("The archive may be missing the last {}.", duration((lag * 1e6) as u64)),
     };
     let why = format!(
-        "The store fails, a verification has failed, or {} is cut off. Its log says which.",
+        "The store is failing, a verification has failed, or {} is disconnected. Check its \
+         log for the cause.",
         member.name
     );
     found(Warning, problem, why, next)
@@ -229,7 +232,7 @@ fn undecodable(facts: &Facts) -> Option<Finding> {
     let values = facts.values.as_ref()?;
     let (key, error) = values.undecodable.first()?;
     let problem = format!(
-        "{} cannot be decoded, which fails every list of the resource.",
+        "{} cannot be decoded, so every list request for the resource fails.",
         plural(values.undecodable_count, "value", "values")
     );
     found(
@@ -247,9 +250,9 @@ fn member_down(facts: &Facts) -> Option<Finding> {
     let why = format!("{} {}.", member.url, member.lack.as_deref().unwrap_or_default());
     found(
         Warning,
-        format!("No response comes from {}.", down.collect::<Vec<_>>().join(", ")),
+        format!("No response from {}.", down.collect::<Vec<_>>().join(", ")),
         why.trim_start(),
-        "Read its log. If it is lost, replace it: etcdctl member remove",
+        "Check its log. If the member is lost, replace it: etcdctl member remove",
     )
 }
 
@@ -260,9 +263,9 @@ fn member_behind(facts: &Facts) -> Option<Finding> {
     {
         return found(
             Warning,
-            format!("{} knows no leader.", member.name),
-            "It does not reach the other members.",
-            "etcdctl timeline",
+            format!("{} has no leader.", member.name),
+            "It cannot reach the other members.",
+            "etcdctl events",
         );
     }
     // etcd refuses proposals at this distance between commit and apply.
@@ -282,8 +285,8 @@ fn disk_space(facts: &Facts) -> Option<Finding> {
         return found(
             Critical,
             format!("The disk of {} is full.", member.name),
-            "The member takes no writes until there is room.",
-            "Make room on the disk.",
+            "The member cannot accept writes until space is available.",
+            "Free up disk space.",
         );
     }
     let needed = |it: &Member| {
@@ -296,8 +299,9 @@ fn disk_space(facts: &Facts) -> Option<Finding> {
     found(
         Warning,
         problem,
-        "A defragmentation or a snapshot from the leader needs room for a second db.",
-        "Make room on the disk.",
+        "A defragmentation or a snapshot from the leader needs space for a second copy of the \
+         database.",
+        "Free up disk space.",
     )
 }
 
@@ -308,11 +312,14 @@ fn quota(facts: &Facts) -> Option<Finding> {
     let (why, next) = facts.filling();
     let (problem, why) = match hours.zip(hourly_growth(&facts.state)) {
         Some((hours, growth)) => (
-            format!("The db reaches its quota in about {}.", duration((hours * 3.6e9) as u64)),
-            format!("It grows by {} an hour. {why}", format_bytes(growth)),
+            format!(
+                "The database will reach its quota in about {}.",
+                duration((hours * 3.6e9) as u64)
+            ),
+            format!("It is growing by {} per hour. {why}", format_bytes(growth)),
         ),
         None if part >= 0.8 => {
-            (format!("The db has {} of its quota.", Cell::Percent(part).text()), why)
+            (format!("The database uses {} of its quota.", Cell::Percent(part).text()), why)
         }
         None => return None,
     };
@@ -333,12 +340,12 @@ fn compaction(facts: &Facts) -> Option<Finding> {
             .or_else(|| facts.age(it, "process_start_time_seconds"))
     };
     let why = match facts.state.fullest().and_then(since) {
-        _ if db.compact_revision? <= 0 => "Nothing has ever compacted the history.",
-        Some(seconds) if seconds > DAY_SECONDS => "Nothing has compacted the history for a day.",
+        _ if db.compact_revision? <= 0 => "The history has never been compacted.",
+        Some(seconds) if seconds > DAY_SECONDS => "The history has not been compacted for a day.",
         _ => return None,
     };
     let problem = format!(
-        "History takes {}, and the live keys only {}.",
+        "History uses {}, while the live keys use only {}.",
         format_bytes(history),
         format_bytes(live)
     );
@@ -357,12 +364,12 @@ fn dominant_prefix(facts: &Facts) -> Option<Finding> {
     let dominates = top.prefix.starts_with(b"/registry/")
         && top.live_bytes > (total / 2).max(facts.quota() / 4);
     let problem = format!(
-        "{} has {} of the live data.",
+        "{} holds {} of the live data.",
         facts.storage.name_of(top).text(),
         percent(top.live_bytes, total)
     );
     let why = format!(
-        "{} take {}. Delete objects with kubectl, not in etcd.",
+        "{} use {}. Delete objects with kubectl, not directly in etcd.",
         plural(top.keys, "key", "keys"),
         format_bytes(top.live_bytes)
     );
@@ -379,9 +386,9 @@ fn prefix_quota(facts: &Facts) -> Option<Finding> {
         let ((labels, quota), (_, used)) =
             both.find(|((_, quota), (_, used))| *used >= quota * 0.9)?;
         let prefix = label(labels, "prefix");
-        let problem = format!("{prefix} has {} of its quota.", percent(used as u64, quota as u64));
+        let problem = format!("{prefix} uses {} of its quota.", percent(used as u64, quota as u64));
         let why =
-            format!("At {} new keys are refused (--prefix-quota).", format_bytes(quota as u64));
+            format!("At {}, new keys are rejected (--prefix-quota).", format_bytes(quota as u64));
         found(
             if used >= quota { Critical } else { Warning },
             problem,
@@ -402,11 +409,11 @@ fn rewritten_key(facts: &Facts) -> Option<Finding> {
     let [rate, bytes] =
         [sum.counts.requests, sum.counts.request_bytes].map(|it| it as f64 / traffic.seconds);
     let problem = format!(
-        "{} is written {} times a second.",
+        "{} is written {} times per second.",
         Cell::Key(sum.top.name.clone()).text(),
         Cell::Rate(rate).text()
     );
-    let why = format!("That adds {} of history a minute.", format_bytes((bytes * 60.0) as u64));
+    let why = format!("That adds {} of history per minute.", format_bytes((bytes * 60.0) as u64));
     found(Warning, problem, why, format!("etcdctl history {}", shell_word(&sum.top.name)))
         .filter(|_| sum.counts.requests >= 100 && rate >= 1.0 && bytes >= 100_000.0)
 }
@@ -414,12 +421,15 @@ fn rewritten_key(facts: &Facts) -> Option<Finding> {
 fn large_value(facts: &Facts) -> Option<Finding> {
     // Kubernetes allows a mebibyte in a ConfigMap or a Secret.
     let row = facts.largest.first().filter(|row| row.live_bytes > 1_300_000)?;
-    let problem =
-        format!("{} has {}.", Cell::Key(row.key.clone()).text(), format_bytes(row.live_bytes));
+    let problem = format!(
+        "{} has a size of {}.",
+        Cell::Key(row.key.clone()).text(),
+        format_bytes(row.live_bytes)
+    );
     found(
         Warning,
         problem,
-        "By default a member refuses a request above 1.5 MiB (--max-request-bytes).",
+        "By default, a member rejects requests larger than 1.5 MiB (--max-request-bytes).",
         "etcdctl du --keys",
     )
 }
@@ -434,7 +444,7 @@ fn slow_sync(facts: &Facts) -> Option<Finding> {
         // The threshold is that of etcd's alert. One slow sync of a few says nothing.
         let p99 = percentile(&syncs, 0.99)
             .filter(|micros| *micros > 500_000 && syncs.iter().sum::<u64>() >= 100)?;
-        let why = format!("One in a hundred syncs of its log takes {} or more.", duration(p99));
+        let why = format!("1% of its log syncs take {} or more.", duration(p99));
         found(Warning, format!("The disk of {} is slow.", member.name), why, "etcdctl slow")
     })
 }
@@ -454,7 +464,7 @@ fn slow_peer(facts: &Facts) -> Option<Finding> {
                 Warning,
                 format!("The network from {} to {} is slow.", from.name, to.name),
                 why,
-                "Check the network, and --heartbeat-interval.",
+                "Check the network and --heartbeat-interval.",
             )
         },
     )
@@ -466,14 +476,14 @@ fn cpu_limit(facts: &Facts) -> Option<Finding> {
         let part = Some(period.throttled_micros as f64 / 1e6 / seconds_of(&period))
             .filter(|part| *part > 0.1)?;
         let why = format!(
-            "Its control group was stopped for {} of the time.",
+            "Its cgroup was throttled {} of the time.",
             Cell::Percent(part.min(1.0)).text()
         );
         found(
             Warning,
-            format!("{} is held back by its CPU limit.", member.name),
+            format!("{} is throttled by its CPU limit.", member.name),
             why,
-            "Remove the CPU limit from its container or its unit.",
+            "Remove the CPU limit from its container or systemd unit.",
         )
     })
 }
@@ -484,10 +494,10 @@ fn memory(facts: &Facts) -> Option<Finding> {
             let (client, bytes) = (&holder.client, format_bytes(holder.bytes));
             let why =
                 format!("The client at {client} holds most of it: {bytes} for {}.", holder.account);
-            let next = "Make that client ask for less at once, or raise the memory limit.";
+            let next = "Make that client request less data at a time, or raise the memory limit.";
             return found(
                 Warning,
-                format!("{} is short of memory for clients.", member.name),
+                format!("{} is low on memory for clients.", member.name),
                 why,
                 next,
             );
@@ -495,9 +505,9 @@ fn memory(facts: &Facts) -> Option<Finding> {
         let (index, budget) =
             (member.memory("index"), member.metrics.get("mainstay_memory_budget_bytes")? as u64);
         let problem =
-            format!("The key index of {} takes over half of its memory budget.", member.name);
+            format!("The key index of {} uses more than half of its memory budget.", member.name);
         let why = format!(
-            "Keys, their history and leases take {} of {}.",
+            "Keys, their history and leases use {} of {}.",
             format_bytes(index),
             format_bytes(budget)
         );
@@ -507,7 +517,7 @@ fn memory(facts: &Facts) -> Option<Finding> {
 }
 
 fn elections(facts: &Facts) -> Option<Finding> {
-    let mut unplanned = timeline::entries(&facts.state);
+    let mut unplanned = events::entries(&facts.state);
     unplanned.retain(|it| it.kind == "election" && !it.detail.starts_with(PLANNED));
     if let [_, _, .., last] = &unplanned[..] {
         let problem = format!("The leader has changed {} times in an hour.", unplanned.len());
@@ -515,7 +525,7 @@ fn elections(facts: &Facts) -> Option<Finding> {
             Warning,
             problem,
             format!("{} won the last election {}.", last.member, last.detail),
-            "etcdctl timeline",
+            "etcdctl events",
         );
     }
     facts.state.members.iter().filter(|it| !it.is_mainstay).find_map(|member| {
@@ -531,7 +541,7 @@ fn elections(facts: &Facts) -> Option<Finding> {
         found(
             Warning,
             problem,
-            "Go's etcd tells no cause.",
+            "Upstream etcd does not report the cause.",
             "Search the logs for \"slow fdatasync\".",
         )
         .filter(|_| changes > 2.0 + 3.0 * hours.max(1.0))
@@ -548,12 +558,12 @@ fn large_lists(facts: &Facts) -> Option<Finding> {
         it.counts.requests >= 5 && it.counts.response_bytes / it.counts.requests >= 8 << 20
     })?;
     let problem = format!(
-        "{} lists {} without a limit, again and again.",
+        "{} repeatedly lists {} without a limit.",
         client_of(sum.top),
         Cell::Prefix(sum.top.name.clone()).text()
     );
     let why = format!(
-        "Each of {} responses took {} of memory.",
+        "Each of {} responses used {} of memory.",
         count(sum.counts.requests),
         format_bytes(sum.counts.response_bytes / sum.counts.requests)
     );
@@ -561,7 +571,8 @@ fn large_lists(facts: &Facts) -> Option<Finding> {
         Warning,
         problem,
         why,
-        "Have the client read in pages, or watch. kube-apiserver's audit log names its own client.",
+        "Make the client paginate or use a watch. If the client is kube-apiserver, its audit \
+         log identifies the original caller.",
     )
 }
 
@@ -577,7 +588,7 @@ fn watchers(facts: &Facts) -> Option<Finding> {
             "A client that never cancels its watches leaks them.".to_owned(),
         ),
         _ => (
-            format!("{} does not read its events on {prefix}.", it.client),
+            format!("{} is not reading its events on {prefix}.", it.client),
             format!(
                 "It is {} revisions behind, and a compaction will cancel its watches.",
                 count(it.lag.unsigned_abs())
@@ -592,10 +603,10 @@ fn leases(facts: &Facts) -> Option<Finding> {
     let empty =
         Some(empty_leases(leases)).filter(|empty| *empty >= 1000 && *empty > leases.leases / 2)?;
     let why = top_granter(&facts.state)
-        .unwrap_or_else(|| "A client grants leases, and neither uses nor revokes them.".to_owned());
+        .unwrap_or_else(|| "A client grants leases but neither uses nor revokes them.".to_owned());
     found(
         Warning,
-        format!("{} of {} leases have no key.", count(empty), count(leases.leases)),
+        format!("{} of {} leases have no keys.", count(empty), count(leases.leases)),
         why,
         "etcdctl top --view leases",
     )
@@ -615,12 +626,12 @@ fn certificate(facts: &Facts) -> Option<Finding> {
     } else {
         "has expired".to_owned()
     };
-    let why = format!("Nothing has renewed {}.", label(labels, "file"));
+    let why = format!("{} has not been renewed.", label(labels, "file"));
     found(
         if left < DAY_SECONDS { Critical } else { Warning },
         format!("A certificate of {} {when}.", member.name),
         why,
-        "Renew it: kubeadm certs renew all. The member needs no restart.",
+        "Renew it: kubeadm certs renew all. The member does not need a restart.",
     )
 }
 
@@ -629,7 +640,7 @@ fn encryption(facts: &Facts) -> Option<Finding> {
         facts.values.as_ref()?.encryption.iter().find(|(_, kinds)| kinds.len() > 1)?;
     let (name, (values, key)) = kinds.iter().min_by_key(|(_, (values, _))| *values)?;
     let problem = format!(
-        "The values of {} are not all encrypted with one key.",
+        "The values of {} are not all encrypted with the same key.",
         Cell::Prefix(group.clone()).text()
     );
     let why = format!(
@@ -654,11 +665,11 @@ fn versions(facts: &Facts) -> Option<Finding> {
         .collect::<BTreeSet<_>>()
         .into_iter()
         .collect();
-    let problem = format!("The members run the versions {}.", minors.join(" and "));
+    let problem = format!("The members run versions {}.", minors.join(" and "));
     found(
         Warning,
         problem,
-        "An upgrade has begun and has not ended.",
+        "An upgrade was started but has not been completed.",
         "etcdctl endpoint status --cluster -w table",
     )
     .filter(|_| minors.len() > 1)
@@ -681,7 +692,7 @@ fn settings(facts: &Facts) -> Option<Finding> {
             problem,
             "The value was set with etcdctl settings.",
             format!(
-                "Put it into the member's flags, or: etcdctl settings reset {}",
+                "Add it to the member's flags, or run: etcdctl settings reset {}",
                 shell_word(it.name.as_bytes())
             ),
         );
@@ -694,7 +705,7 @@ fn settings(facts: &Facts) -> Option<Finding> {
         .filter_map(|it| it.db()?.quota)
         .collect();
     let why = format!(
-        "They have from {} to {}, and the smallest stops all writes.",
+        "The quotas range from {} to {}, and reaching the smallest one stops all writes.",
         format_bytes(*quotas.first()?),
         format_bytes(*quotas.last()?)
     );
@@ -702,7 +713,7 @@ fn settings(facts: &Facts) -> Option<Finding> {
         Warning,
         "The members have different quotas.".into(),
         why,
-        "Give all the same --quota-backend-bytes.",
+        "Set the same --quota-backend-bytes on all members.",
     )
     .filter(|_| quotas.len() > 1)
 }

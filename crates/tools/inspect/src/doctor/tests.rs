@@ -92,7 +92,7 @@ type Fault = (&'static str, &'static str, fn(&mut Facts));
 
 /// The rule, words of its finding, and the fault.
 const FAULTS: &[Fault] = &[
-    ("quorum", "do not reach each other", |it| {
+    ("quorum", "cannot reach each other", |it| {
         it.state.members.iter_mut().flat_map(|it| &mut it.status).for_each(|it| it.leader = 0)
     }),
     ("alarm", "/registry/pods/", |it| {
@@ -106,7 +106,7 @@ const FAULTS: &[Fault] = &[
         it.values.as_mut().unwrap().add(b"/registry/pods/a", b"k8s\0\xff")
     }),
     ("archive", "Nothing is known", |it| metrics(it, "mainstay_archive_lag_seconds 1.8e9")),
-    ("archive", "may lack the last", |it| {
+    ("archive", "may be missing the last", |it| {
         metrics(
             it,
             "mainstay_archive_lag_seconds 90\nmainstay_archive_restorable_timestamp_seconds 1",
@@ -116,7 +116,7 @@ const FAULTS: &[Fault] = &[
         metrics(it, "mainstay_archive_lag_seconds 1\nmainstay_archive_conflict 1")
     }),
     ("member-down", "m3", |it| last(it).status = None),
-    ("member-behind", "m3 knows no leader", |it| status(it).leader = 0),
+    ("member-behind", "m3 has no leader", |it| status(it).leader = 0),
     ("member-behind", "m1 is 6,000 entries", |it| status(it).raft_applied_index = 6000),
     ("disk-space", "1.0 MB", |it| metrics(it, "mainstay_disk_free_bytes 1e6")),
     ("quota", "defrag", |it| status(it).db_size = 17 * GB / 10),
@@ -143,7 +143,7 @@ const FAULTS: &[Fault] = &[
             "mainstay_prefix_quota_bytes{prefix=\"/a/\"} 100\nmainstay_prefix_quota_used_bytes{prefix=\"/a/\"} 95",
         )
     }),
-    ("rewritten-key", "10 times a second", |it| {
+    ("rewritten-key", "10 times per second", |it| {
         period(it).keys.push(traffic("update", 600, 9_000_000))
     }),
     ("large-value", "1.4 MB", |it| {

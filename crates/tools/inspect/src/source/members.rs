@@ -25,7 +25,7 @@ pub(crate) async fn within<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Status> {
     let result = tokio::time::timeout(timeout, call).await;
-    Ok(result.map_err(|_| Status::deadline_exceeded("no response in time"))??.into_inner())
+    Ok(result.map_err(|_| Status::deadline_exceeded("the request timed out"))??.into_inner())
 }
 
 pub(super) struct Cluster {
@@ -231,9 +231,9 @@ impl Cluster {
             ..Default::default()
         };
         let lack = if metrics.is_empty() {
-            "it is Go's etcd, and serves no /metrics here"
+            "it runs upstream etcd and does not serve /metrics here"
         } else {
-            "it is Go's etcd"
+            "it runs upstream etcd"
         };
         Member { metrics, activity, lack: Some(lack.to_owned()), ..member }
     }

@@ -21,7 +21,7 @@ fn a_panic_in_an_optional_part_is_reported_and_the_part_tries_again() {
         start.flag("--distributed-tracing-address=127.0.0.1:1").flag("--prefix-quota=k=1GB");
     let process =
         InteractiveProcess::start(start.command().unwrap().env("MAINSTAY_PANICS", &panics));
-    let mut missing: Vec<String> = parts.map(|part| format!("in the part {part},")).into();
+    let mut missing: Vec<String> = parts.map(|part| format!("in component {part},")).into();
     missing.push("ready to serve client requests".to_owned());
     while !missing.is_empty() {
         let line = process.error();
@@ -62,7 +62,7 @@ fn a_panic_in_the_library_of_a_store_or_in_a_call_of_a_kms_fails_only_that_reque
         // object_store panics on a header with a newline in it.
         command.envs([("AWS_ACCESS_KEY_ID", "a\nb"), ("AWS_SECRET_ACCESS_KEY", "c")]);
         let process = InteractiveProcess::start(&mut command);
-        assert!(process.logs(&format!("internal error in the part {part},")), "{part}");
+        assert!(process.logs(&format!("internal error in component {part},")), "{part}");
         until("a put", || {
             try_ctl(&format!("127.0.0.1:{}", start.ports.0), "put key value").is_ok()
         });
@@ -78,7 +78,7 @@ fn an_archive_that_has_vanished_or_lies_in_the_data_directory_is_not_called_rest
     member.stop();
     fs::rename(site.path("store"), site.path("unmounted")).unwrap();
     let process = InteractiveProcess::start(&mut start.command().unwrap());
-    assert!(process.logs("has vanished"));
+    assert!(process.logs("has disappeared"));
     assert!(!site.path("store").exists());
     drop(process);
     let member = start.run().unwrap();
@@ -117,7 +117,9 @@ fn a_new_key_brings_a_base_that_needs_no_other_key() {
     assert_eq!(site.archive("get key --latest").unwrap(), "key\nvalue\n");
     site.archive("verify --max-age=0").unwrap();
     assert!(
-        site.archive("verify --max-age=1ms").unwrap_err().contains("may lack all writes since")
+        site.archive("verify --max-age=1ms")
+            .unwrap_err()
+            .contains("may be missing all writes since")
     );
     assert!(site.utl("archive verfy").unwrap_err().contains("unknown command"));
 }

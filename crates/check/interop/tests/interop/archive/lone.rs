@@ -72,7 +72,7 @@ fn a_standby_follows_through_kills_and_is_promoted_when_the_cluster_has_stopped(
     };
     let promote =
         |flag: &str| site.utl(format!("archive promote --data-dir=standby {flag}").trim_end());
-    assert!(promote("").unwrap_err().contains("no standby runs"));
+    assert!(promote("").unwrap_err().contains("no standby is running"));
     std::thread::scope(|scope| {
         let kills = scope.spawn(|| {
             for n in 0..mainstay_testing::gate_or_soak(3, 20) {
@@ -170,7 +170,7 @@ fn a_standby_is_not_promoted_beside_a_running_cluster_unless_forced() {
     let standby = spawn(&start, "has loaded a base");
     // The cluster is idle meanwhile.
     let error = site.utl("archive promote --data-dir=standby").unwrap_err();
-    assert!(error.contains("the archive still grows"), "{error}");
+    assert!(error.contains("the archive is still growing"), "{error}");
     site.utl("archive promote --data-dir=standby --force").unwrap();
     until_logged(&standby, "ready to serve client requests");
     assert_eq!(ctl(&endpoint(&start), "get key"), "key\nvalue\n");

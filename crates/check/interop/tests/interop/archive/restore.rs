@@ -87,7 +87,7 @@ fn a_restored_export_has_leases_and_users_and_begins_another_timeline() {
     assert_eq!(site.archive("get key --latest --timeline=1").unwrap(), "key\nlater\n");
     assert!(site.archive("prune --timeline=2").unwrap().contains("Nothing was changed"));
     assert_eq!(site.timelines().len(), 3);
-    assert!(site.archive("prune --timeline=3 --apply").unwrap_err().contains("give --force"));
+    assert!(site.archive("prune --timeline=3 --apply").unwrap_err().contains("pass --force"));
     site.archive("prune --timeline=2 --apply").unwrap();
     assert_eq!(site.timelines().len(), 2);
 }
@@ -112,7 +112,10 @@ fn a_damaged_object_is_named_and_leaves_no_file() {
         fs::write(second, wrong).unwrap();
         let error = site.archive("export --latest out.db").unwrap_err();
         assert!(error.contains(second.file_name().unwrap().to_str().unwrap()), "{error}");
-        assert!(error.contains("works up to") && error.contains("(revision 2)"), "{error}");
+        assert!(
+            error.contains("can be restored up to") && error.contains("(revision 2)"),
+            "{error}"
+        );
         assert!(
             files(site.directory.path())
                 .iter()
@@ -154,7 +157,7 @@ fn no_object_has_a_token_or_a_password() {
     assert_eq!(site.archive("get key --latest").unwrap(), "key\na-plain-value\n");
     let url = "--archive-url=s3://me:canary-of-the-url@bucket";
     let log = run(&mut site.start("refused").command().unwrap(), url).unwrap_err();
-    assert!(log.contains("has no user and no query") && !log.contains("canary"), "{log}");
+    assert!(log.contains("must not contain a user or a query") && !log.contains("canary"), "{log}");
 }
 
 #[test]
@@ -244,7 +247,7 @@ fn an_encrypted_snapshot_is_restored_by_us_and_after_decryption_by_go() {
     assert!(
         site.utl("snapshot restore s.db")
             .unwrap_err()
-            .contains("give --encryption-provider-config")
+            .contains("pass --encryption-provider-config")
     );
     assert_eq!(
         json(&site.utl(&format!("snapshot status s.db -w json {keys}")).unwrap())["revision"],

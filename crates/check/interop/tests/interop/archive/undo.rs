@@ -45,7 +45,9 @@ fn undo_shows_its_plan_and_overwrites_nothing_unasked() {
 
     assert!(try_ctl(at, &site.line("undo --latest")).unwrap_err().contains("--prefix or --match"));
     let other = Start::new(Kind::Ours, &site.path("other")).run().unwrap();
-    assert!(try_ctl(&other.endpoint(), &undo).unwrap_err().contains("the archive is of cluster"));
+    assert!(
+        try_ctl(&other.endpoint(), &undo).unwrap_err().contains("the archive belongs to cluster")
+    );
 }
 
 #[test]
@@ -101,7 +103,7 @@ fn the_last_deletion_of_a_namespace_is_found_and_a_time_without_a_member_is_refu
     }
     assert!(ctl(at, &undo).contains("as of revision 8: put back 2,"));
     assert_eq!(ctl(at, "get /registry/secrets/shop/db --print-value-only"), "second\n");
-    assert!(try_ctl(at, &undo).unwrap_err().contains("shop exists: give --to-revision 8 "));
+    assert!(try_ctl(at, &undo).unwrap_err().contains("shop exists: pass --to-revision 8 "));
 
     member.stop();
     let stopped = jiff::Timestamp::now();

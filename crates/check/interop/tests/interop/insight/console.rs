@@ -152,7 +152,7 @@ fn every_page_shows_hostile_keys_and_hides_a_secret() {
         ("Latency", "Slow requests"),
         ("Watches", "0 watchers"),
         ("Leases", "no leases"),
-        ("Timeline", "leads in term"),
+        ("Events", "leads in term"),
         ("Storage", "/registry/pods/ has"),
     ] {
         browser.click(&format!("//nav/a[.='{page}']"));
@@ -184,7 +184,7 @@ fn every_page_shows_hostile_keys_and_hides_a_secret() {
 fn the_pages_say_what_etcd_and_a_snapshot_lack() {
     let Some(scene) = Scene::start(Plan::new("insight", &[Implementation::Go])) else { return };
     for (source, lack) in
-        scene.sources().into_iter().zip(["it is Go's etcd", "A snapshot has no requests"])
+        scene.sources().into_iter().zip(["it runs upstream etcd", "A snapshot has no requests"])
     {
         let (_console, link) = start_console(&scene, &source);
         let (address, path) = link.trim_start_matches("http://").split_once('/').expect("a path");
@@ -207,7 +207,7 @@ fn the_pages_say_what_etcd_and_a_snapshot_lack() {
             ("latency", "Only members"),
             ("watches", "watchers"),
             ("leases", "no leases"),
-            ("timeline", "Only members"),
+            ("events", "Only members"),
         ];
         for (page, words) in pages {
             let response = get(&format!("{base}{page}"), cookie);

@@ -207,8 +207,8 @@ fn incident_7_why_the_leader_has_changed() {
     });
     scene.cluster.nodes[old].resume();
     let cause = format!("lost to a pause of {}", scene.cluster.nodes[old].name);
-    until("the timeline has the cause", || {
-        let told = scene.run("timeline --limit 0").stdout;
+    until("the events have the cause", || {
+        let told = scene.run("events --limit 0").stdout;
         String::from_utf8_lossy(&told)
             .lines()
             .any(|line| line.contains("leads in term") && line.contains(&cause))

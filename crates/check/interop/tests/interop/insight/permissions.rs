@@ -38,7 +38,7 @@ fn no_output_has_a_control_byte_or_a_secret() {
             "top --window 5m --limit 0",
             "history --prefix /",
             "doctor --values",
-            "timeline",
+            "events",
             "slow",
         ];
         let mut commands = Vec::from(plain.map(|line| scene.command(line)));

@@ -156,7 +156,7 @@ impl Schedule {
         let others: Vec<usize> = run.voters.iter().copied().filter(|n| *n != late).collect();
         move_leader(run, others[0]);
         let snapshots =
-            |run: &Run| run.cluster.nodes[late].log().matches("saved a snapshot of").count();
+            |run: &Run| run.cluster.nodes[late].log().matches("saved a snapshot from").count();
         let before = snapshots(run);
         run.hold(late, "apply", TIMEOUT);
         // The large write that follows each hold reaches the applier meanwhile.

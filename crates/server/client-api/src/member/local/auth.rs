@@ -113,7 +113,10 @@ fn jwt_owner(jwt: &Jwt, handle: &Handle, token: &str) -> Option<TokenOwner> {
             Password::NoUser | Password::NoPassword => false,
         };
         if !is_same {
-            tracing::warn!(user = claims.user, "a JWT token is of a password that was changed");
+            tracing::warn!(
+                user = claims.user,
+                "a JWT token was issued for a password that has since changed"
+            );
             return None;
         }
     }
@@ -181,7 +184,7 @@ impl LocalMember {
 
     async fn issue_simple(&self, name: &str) -> Result<pb::AuthenticateResponse, Status> {
         let letters = simple_token_letters()
-            .map_err(|_| Status::new(Code::Unknown, "no random bytes for a token"))?;
+            .map_err(|_| Status::new(Code::Unknown, "cannot generate random bytes for a token"))?;
         let entry = pb::InternalAuthenticateRequest {
             name: name.to_owned(),
             password: String::new(),

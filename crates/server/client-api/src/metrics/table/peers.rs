@@ -16,7 +16,7 @@ pub(super) fn show<M: MemberApi>(t: &mut Table, member: &M, network: &NetworkSta
     let both = |remote: MemberId| vec![("Local", me.to_string()), ("Remote", remote.to_string())];
     let membership = member.membership();
     let known = membership.members().map(|member| Sample::Value(both(member.id), 1.0));
-    let help = "Members that are known, this one among them.";
+    let help = "Known members, including this one.";
     t.add(Type::Gauge, "etcd_network_known_peers", help, known.collect());
     // Peers that never had a connection are left out.
     let met = |(_, stats): &&(MemberId, Arc<PeerStats>)| {
@@ -24,11 +24,11 @@ pub(super) fn show<M: MemberApi>(t: &mut Table, member: &M, network: &NetworkSta
     };
     let active = peers.iter().filter(met);
     let active = active.map(|(id, stats)| Sample::Value(both(*id), stats.active.get() as f64));
-    let help = "Peers with which the last that was tried worked.";
+    let help = "Peers with an active connection.";
     t.add(Type::Gauge, "etcd_network_active_peers", help, active.collect());
     let lost = peers.iter().filter(|(_, stats)| stats.disconnected.get() > 0);
     let lost = lost.map(|(id, stats)| Sample::Value(both(*id), stats.disconnected.get() as f64));
-    let help = "Peers that became inactive.";
+    let help = "Total number of peer disconnections.";
     t.add(Type::Counter, "etcd_network_disconnected_peers_total", help, lost.collect());
     traffic(t, &peers);
     snapshots(
@@ -81,13 +81,13 @@ fn traffic(t: &mut Table, peers: &Peers) {
     t.add(
         Type::Counter,
         "etcd_network_peer_received_failures_total",
-        "Messages from peers that could not be taken.",
+        "Messages from peers that could not be processed.",
         received(|stats| stats.received_failures.get()),
     );
     t.add(
         Type::Histogram,
         "etcd_network_peer_round_trip_time_seconds",
-        "How long peers take to answer a probe.",
+        "Round-trip time of probes to peers.",
         histograms(peers, "To", |stats| &stats.round_trip),
     );
 }
@@ -105,8 +105,18 @@ fn snapshots(
         let of = peers.iter().map(|(id, stats)| (*id, pick_one(pick(stats))));
         samples(label, of.filter(|(_, count)| *count > 0))
     };
-    t.add(Type::Counter, done, "Snapshots that arrived whole.", values(|s| s.done.get()));
-    t.add(Type::Counter, failed, "Snapshots that did not.", values(|s| s.failed.get()));
+    t.add(
+        Type::Counter,
+        done,
+        "Total number of successful snapshot transfers.",
+        values(|s| s.done.get()),
+    );
+    t.add(
+        Type::Counter,
+        failed,
+        "Total number of failed snapshot transfers.",
+        values(|s| s.failed.get()),
+    );
     let open = peers.iter().filter(|(_, stats)| {
         let stats = pick(stats);
         stats.in_flight.get() + (stats.done.get() + stats.failed.get()) as i64 > 0
@@ -115,10 +125,10 @@ fn snapshots(
         let value = pick(stats).in_flight.get() as f64;
         Sample::Value(vec![(label, name(*id))], value)
     });
-    t.add(Type::Gauge, in_flight, "Snapshots under way.", open.collect());
+    t.add(Type::Gauge, in_flight, "Number of snapshot transfers in progress.", open.collect());
     let long = peers.iter().filter(|(_, stats)| is_used(&pick(stats).duration));
     let long = long.map(|(id, s)| Sample::of(vec![(label, name(*id))], &pick(s).duration));
-    t.add(Type::Histogram, duration, "How long whole snapshots took.", long.collect());
+    t.add(Type::Histogram, duration, "Duration of complete snapshot transfers.", long.collect());
 }
 
 fn counts(peers: &Peers, label: &'static str, pick: fn(&PeerStats) -> u64) -> Vec<Sample> {

@@ -78,7 +78,7 @@ impl Repair<'_> {
                 return Ok(term);
             }
         }
-        Err(FetchError::NotYet("the others name ever more members".to_owned()))
+        Err(FetchError::NotYet("the other members keep reporting additional members".to_owned()))
     }
 
     /// Returns the highest term of `others`. If the responses name members that were not asked, or
@@ -96,7 +96,7 @@ impl Repair<'_> {
             match answer {
                 Ok(TermReport { term, members }) => {
                     if !members.iter().any(|member| member.id == me) {
-                        let no = format!("member {me} is not in the cluster any more");
+                        let no = format!("member {me} is no longer in the cluster");
                         return Err(FetchError::Never(no));
                     }
                     highest = highest.max(term);

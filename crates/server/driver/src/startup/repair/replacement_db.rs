@@ -33,9 +33,9 @@ enum VerifyError {
     Open(#[from] BootError),
     #[error(transparent)]
     State(#[from] LoadError),
-    #[error("member {0} is not in the cluster any more")]
+    #[error("member {0} is no longer in the cluster")]
     Removed(MemberId),
-    #[error("etcd 3.5 or older may have left its rows of members outdated")]
+    #[error("etcd 3.5 or older may have left its member rows outdated")]
     OutdatedMembers,
 }
 
@@ -51,7 +51,7 @@ enum FetchedDbError {
         announced.1
     )]
     NotAsAnnounced { from: MemberId, announced: (Index, Term), index: Index, term: Term },
-    #[error("the database from member {from} does not fit the log of this member: {why}")]
+    #[error("the database from member {from} does not match the log of this member: {why}")]
     Misfit { from: MemberId, why: Misfit },
 }
 
@@ -122,7 +122,7 @@ impl Repair<'_> {
         let no = if self.options.force_new_cluster {
             FORCED
         } else if is_alone {
-            "this member is the only one of its cluster"
+            "this is the only member of its cluster"
         } else if !self.options.repair_from_peers {
             "--repair-from-peers is false"
         } else {
@@ -171,7 +171,7 @@ impl Repair<'_> {
                 return Err(self.not_repaired(why, no));
             }
             if no != last_logged {
-                tracing::warn!(reason = %no, "no member gives its database yet; asking again");
+                tracing::warn!(reason = %no, "no member has provided its database yet; retrying");
                 last_logged = no;
             }
             std::thread::sleep(RETRY_INTERVAL.min(self.options.repair_timeout));
@@ -226,7 +226,7 @@ impl Repair<'_> {
         let found = match self.verify(surviving, self.options.db_path(), DbSource::Own) {
             Ok(found) => found,
             Err(no) => {
-                tracing::warn!(reason = %no, "the database of this member is no good either");
+                tracing::warn!(reason = %no, "the database of this member is also unusable");
                 return None;
             }
         };
@@ -251,7 +251,7 @@ impl Repair<'_> {
             Ok(found) if surviving.fit(found.index, found.term).is_ok() => Ok(Some(found)),
             Ok(_) => Ok(None),
             Err(no) => {
-                tracing::warn!(index = index.0, reason = %no, "a database that had arrived is no good");
+                tracing::warn!(index = index.0, reason = %no, "a previously downloaded database is unusable");
                 Ok(None)
             }
         }

@@ -159,7 +159,7 @@ impl SurvivingLog {
         };
         let (snapshot, _) = snap::load_newest(&**repair.disk, &snaps, &marks)?;
         for damage in salvage.damage().iter().filter(|_| is_known) {
-            tracing::warn!(error = %damage, "the log is intact behind the damage");
+            tracing::warn!(error = %damage, "the log is intact after the damage");
         }
         let base = snapshot.as_ref().map(|snapshot| snapshot.index).unwrap_or_default();
         Ok(SurvivingLog {

@@ -436,7 +436,9 @@ fn a_log_that_has_lost_its_end_starts_anew_without_a_vote() {
         let silent = Donor { term_report: None, ..donor(&world.disk) };
         let stranger = Donor { term_report: says(&[7]), ..donor(&world.disk) };
         let more = Donor { term_report: says(&[me.0, 7, 8]), ..donor(&world.disk) };
-        for (giver, why) in [(silent, "no quorum"), (stranger, "any more"), (more, "no quorum")] {
+        for (giver, why) in
+            [(silent, "no quorum"), (stranger, "no longer in the cluster"), (more, "no quorum")]
+        {
             let left = disk.paths();
             let refused = start(&disk, &giver).map(|_| ()).expect_err("it must not go on");
             assert!(refused.to_string().contains(why), "{what}: {refused}");
@@ -560,7 +562,7 @@ fn a_db_that_does_not_fit_is_refused_and_nothing_is_changed() {
         let why = booted.map(|_| ()).expect_err("refused").to_string();
         assert_eq!(db_of(&disk), db, "{why}");
         assert!(
-            why.contains("no usable meta page") || why.contains("the database does not fit"),
+            why.contains("no usable meta page") || why.contains("the database does not match"),
             "{why}"
         );
         why

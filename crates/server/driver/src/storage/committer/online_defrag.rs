@@ -183,7 +183,7 @@ impl Committer {
                 path = %self.db_path().display(),
                 "current-db-size-bytes" = size,
                 "current-db-size-in-use-bytes" = in_use,
-                "giving unused space back"
+                "releasing unused space"
             );
             return self.begin_pass(None).map_or_else(
                 |f| StepOutcome::Committed(Err(f)),
@@ -326,7 +326,7 @@ impl Committer {
     /// pass may wait for a snapshot.
     fn report_unreadable_page(&mut self, now: Duration) {
         let Some(error) = self.backend.take_shrink_error() else { return };
-        tracing::error!(%error, "a page of the db cannot be read; the file is not made smaller");
+        tracing::error!(%error, "a database page cannot be read; the file is not shrunk");
         self.online_defrag.schedule.pass_failed(now);
         self.reply_to_clients(Err(RequestError::Storage(error.to_string())));
         if let Some(work) = &mut self.online_defrag.running {
@@ -374,7 +374,7 @@ impl Committer {
                 "current-db-size-bytes" = size,
                 "current-db-size-in-use-bytes" = in_use,
                 took = ?now.saturating_sub(work.begun),
-                "gave unused space back"
+                "released unused space"
             );
         }
         match (work.only_truncates, smaller) {
@@ -409,7 +409,9 @@ impl Committer {
         let result = match size.saturating_sub(needed) > slack.max(size / EXCESS_DIVISOR) {
             true => self.rewrite(needed).map_err(|why| {
                 let (size, needed) = (format_bytes(size), format_bytes(needed));
-                let text = format!("the db keeps {size} where about {needed} would do: {why}");
+                let text = format!(
+                    "the database occupies {size} although about {needed} would be enough: {why}"
+                );
                 tracing::warn!(error = text, "failed to defragment");
                 RequestError::Storage(text)
             }),

@@ -230,7 +230,7 @@ impl LogWriter {
         tracing::info!(
             snapshot.index = snapshot.index.0,
             snapshot.term = snapshot.term.0,
-            "saved a snapshot of the leader"
+            "saved a snapshot from the leader"
         );
         Ok(())
     }

@@ -124,7 +124,7 @@ fn election_cause(all: &[Entry], at: usize) -> String {
     found
         .or_else(|| find("peer").find(names_leader).map(lost))
         .or_else(start)
-        .unwrap_or_else(|| "for a reason that no member has seen".to_owned())
+        .unwrap_or_else(|| "for a reason that no member recorded".to_owned())
 }
 
 /// The first word of the cause of an election that somebody has wanted.

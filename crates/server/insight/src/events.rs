@@ -1,4 +1,4 @@
-//! Which lines of the log are events of the timeline.
+//! Which lines of the log are cluster events.
 
 /// Each kind, whether it is worth a file for the next start, and words of its lines.
 const KINDS: &[(&str, bool, &[&str])] = &[
