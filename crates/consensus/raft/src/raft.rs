@@ -262,18 +262,6 @@ impl Raft {
         self.propose_entries(vec![Entry { data, ..Entry::default() }])
     }
 
-    /// Proposes several entries at once: all are accepted, or none.
-    ///
-    /// # Errors
-    /// As [`Raft::propose`].
-    pub fn propose_batch(&mut self, batch: Vec<Bytes>) -> Result<(), ProposeError> {
-        if batch.is_empty() {
-            return Ok(());
-        }
-        let entry = |data| Entry { data, ..Entry::default() };
-        self.propose_entries(batch.into_iter().map(entry).collect())
-    }
-
     /// Proposes to change one member. While another change is unapplied, the leader appends an
     /// empty entry instead.
     ///

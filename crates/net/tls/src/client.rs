@@ -13,7 +13,6 @@ use super::{HotReload, RevocationGuard, TlsError, TlsSettings, load};
 pub struct ClientTls {
     config: HotReload<ClientConfig>,
     revoked: Option<Arc<RevocationList>>,
-    server_name: Option<String>,
 }
 
 impl ClientTls {
@@ -41,14 +40,7 @@ impl ClientTls {
         let make =
             move |files: &TlsSettings| load::client_config(files, trust_any_server, known.clone());
         let config = HotReload::load(files, Box::new(make))?;
-        Ok(ClientTls { config, revoked, server_name: None })
-    }
-
-    /// Requires `name` in every server's certificate, instead of the host of its URL. With
-    /// `--discovery-srv`, that is the domain.
-    #[must_use]
-    pub fn for_server(self, name: impl Into<String>) -> ClientTls {
-        ClientTls { server_name: Some(name.into()), ..self }
+        Ok(ClientTls { config, revoked })
     }
 
     /// Returns the configuration for the next handshake.
@@ -82,7 +74,6 @@ impl ClientTls {
     /// # Errors
     /// The name cannot be in a certificate.
     pub fn server_name(&self, host: &str) -> io::Result<ServerName<'static>> {
-        let name = self.server_name.as_deref().unwrap_or(host).to_owned();
-        ServerName::try_from(name).map_err(io::Error::other)
+        ServerName::try_from(host.to_owned()).map_err(io::Error::other)
     }
 }

@@ -71,12 +71,6 @@ impl Flag {
     pub fn variable(&self) -> String {
         variable_of(self.name)
     }
-
-    /// Returns whether the flag may have no value on the command line (`--x`), like Go's boolean
-    /// flags.
-    pub fn stands_alone(&self) -> bool {
-        self.kind == Kind::Bool
-    }
 }
 
 /// A group of flags with a title, as in `--help`.

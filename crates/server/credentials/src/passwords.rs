@@ -155,11 +155,6 @@ impl PasswordHasher {
         self.inner.bcrypt_rounds.load(Ordering::Relaxed)
     }
 
-    /// Removes expired entries from the cache of correct logins.
-    pub fn remove_expired_logins(&self, now: Duration) {
-        self.inner.login_cache.lock().remove_expired(now);
-    }
-
     fn login_hasher(&self) -> Result<Arc<LoginHasher>, PasswordError> {
         let mut hasher = self.inner.login_hasher.lock();
         if let Some(hasher) = &*hasher {

@@ -329,11 +329,6 @@ impl WatchStream {
         Poll::Ready(response)
     }
 
-    /// Returns the future of [`WatchStream::poll_next`]. Cancelling it loses no response.
-    pub async fn next(&mut self) -> Option<Response> {
-        std::future::poll_fn(|cx| self.poll_next(cx)).await
-    }
-
     fn count_taken(&self) {
         let events: u64 = self.taken.iter().map(events_of).sum();
         let stats = &self.handle.front.stats;

@@ -315,11 +315,6 @@ impl Machine {
         self.options = options;
     }
 
-    /// Returns the quota of this member.
-    pub fn quota(&self) -> Quota {
-        self.options.quota
-    }
-
     /// Returns the data of a `.snap` file at the last applied entry: the membership in the format
     /// from which etcd 3.5 boots.
     pub fn snapshot_v2_json(&self) -> Vec<u8> {

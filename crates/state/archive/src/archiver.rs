@@ -71,11 +71,6 @@ pub struct Position {
 }
 
 impl Position {
-    /// Returns the index of the last archived entry.
-    pub fn archived(&self) -> Index {
-        Index(self.mark.index)
-    }
-
     /// Returns the first index that the log has to keep, for a writer that continues from here.
     pub fn needed(&self) -> Index {
         Index(if self.mark.witness > 0 { self.mark.witness } else { self.mark.index })

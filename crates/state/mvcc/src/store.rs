@@ -32,16 +32,6 @@ impl Store {
         self.compacted
     }
 
-    /// Returns the number of live keys.
-    pub fn len(&self) -> usize {
-        self.index.len()
-    }
-
-    /// Whether there is no key.
-    pub fn is_empty(&self) -> bool {
-        self.index.is_empty()
-    }
-
     /// Returns a view of the current state. The rows of all transactions must already be appended
     /// to the backend.
     pub fn view(&self) -> View {

@@ -25,7 +25,6 @@ pub struct Event {
     /// The encoded `KeyValue`. For a deletion it has only the key and the mod revision.
     pub kv: Bytes,
     /// The revision of the replaced value, or `None` when the key did not exist.
-    /// [`crate::View::value_at`] reads that value.
     pub prev: Option<Revision>,
 }
 

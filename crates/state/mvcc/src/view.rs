@@ -93,14 +93,6 @@ impl View {
         self.value(found.modified).map(range::without_page).map(Some)
     }
 
-    /// Returns the encoded `KeyValue` that was put at exactly this revision.
-    ///
-    /// # Errors
-    /// When the row is missing, or the disk fails.
-    pub fn value_at(&self, revision: Revision) -> Result<Bytes, MvccError> {
-        self.value(revision)
-    }
-
     /// Returns the key index. Unlike a view, a clone of it keeps no page of the db in use.
     pub fn key_index(&self) -> &KeyIndex {
         &self.index

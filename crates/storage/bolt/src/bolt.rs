@@ -241,12 +241,6 @@ impl Bolt {
         file.write(Record::new(self.identity, self.lineage), &table);
     }
 
-    /// Returns the path of the file.
-    #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.pager.path
-    }
-
     /// Returns a snapshot of the last committed state. The snapshot's pages are not reused until
     /// its last clone is dropped.
     #[must_use]

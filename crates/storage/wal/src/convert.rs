@@ -4,7 +4,7 @@
 //! and its readers expect it.
 
 use mainstay_proto::raftpb;
-use mainstay_raft::{ConfState, Entry, EntryKind, HardState, Message, MessageKind, Snapshot};
+use mainstay_raft::{ConfState, Entry, EntryKind, Message, MessageKind, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
 
 /// Error of an entry or message whose kind this version does not know.
@@ -57,24 +57,6 @@ pub(crate) fn entry_kind(number: u64) -> Option<EntryKind> {
         1 => Some(EntryKind::ConfChange),
         2 => Some(EntryKind::ConfChangeV2),
         _ => None,
-    }
-}
-
-/// Encodes a hard state.
-pub fn hard_state_to_pb(state: &HardState) -> raftpb::HardState {
-    raftpb::HardState {
-        term: Some(state.term.0),
-        vote: Some(state.vote.0),
-        commit: Some(state.commit.0),
-    }
-}
-
-/// Decodes a hard state.
-pub fn hard_state_from_pb(state: &raftpb::HardState) -> HardState {
-    HardState {
-        term: Term(state.term.unwrap_or_default()),
-        vote: MemberId(state.vote.unwrap_or_default()),
-        commit: Index(state.commit.unwrap_or_default()),
     }
 }
 

@@ -243,11 +243,6 @@ impl<M: MemberApi> Server<M> {
         self.urls(&[ListenerKind::Client, ListenerKind::ClientGrpc])
     }
 
-    /// Returns the URLs that serve the HTTP endpoints.
-    pub fn http_urls(&self) -> Vec<String> {
-        self.urls(&[ListenerKind::Client, ListenerKind::ClientHttp])
-    }
-
     /// Returns the bound URLs of `--listen-client-http-urls`.
     pub fn http_only_urls(&self) -> Vec<String> {
         self.urls(&[ListenerKind::ClientHttp])

@@ -196,8 +196,6 @@ pub enum PeerCall {
         /// The token of the client, which a leader of etcd checks again.
         token: Option<String>,
     },
-    /// GET `/downgrade/enabled`.
-    DowngradeEnabled,
     /// GET `/raft/mainstay` (Mainstay only): features for which etcd has no query. A Go member
     /// refuses it with status 404.
     Features,
@@ -228,8 +226,6 @@ pub enum PeerAnswer {
     },
     /// All members after the promotion.
     Promoted(Vec<mainstay_membership::Member>),
-    /// Whether a downgrade is under way.
-    DowngradeEnabled(bool),
     /// The features of a Mainstay member.
     Features(PeerFeatures),
 }

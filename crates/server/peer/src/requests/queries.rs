@@ -52,7 +52,6 @@ fn request(shared: &Shared, origin: &Origin, call: &PeerCall) -> Request<Request
     let (get, post) = (Method::GET, Method::POST);
     let (method, path, body, kind) = match call {
         PeerCall::Version => (get, "/version".to_owned(), Bytes::new(), None),
-        PeerCall::DowngradeEnabled => (get, "/downgrade/enabled".to_owned(), Bytes::new(), None),
         PeerCall::Features => (get, FEATURES_PATH.to_owned(), Bytes::new(), None),
         PeerCall::Promote { member, .. } => {
             (post, format!("/members/promote/{}", member.0), Bytes::new(), None)
@@ -117,8 +116,6 @@ fn parse_response(call: &PeerCall, answer: &FullResponse) -> Result<PeerAnswer, 
 enum AnswerError {
     #[error("not a list of members")]
     NoList,
-    #[error("neither true nor false")]
-    NoBool,
     #[error("not an object")]
     NoObject,
     #[error("lease: renew id mismatch")]
@@ -157,11 +154,6 @@ fn parse_body(call: &PeerCall, body: &Bytes) -> Result<PeerAnswer, AnswerError> 
             let members: Result<Vec<Member>, _> = members.iter().map(member).collect();
             Ok(PeerAnswer::Promoted(members?))
         }
-        PeerCall::DowngradeEnabled => match &body[..] {
-            b"true" => Ok(PeerAnswer::DowngradeEnabled(true)),
-            b"false" => Ok(PeerAnswer::DowngradeEnabled(false)),
-            _ => Err(AnswerError::NoBool),
-        },
         PeerCall::Features => {
             let json: Value = serde_json::from_slice(body)?;
             // An older Mainstay member omits features that it does not have.

@@ -304,7 +304,6 @@ fn check_queries(node: &Node, go: MemberId, follower: &mut Follower, attempts: u
     let future = ask(PeerCall::HashKv { revision: 1_000 });
     let body = "mvcc: required revision is a future revision".to_owned();
     assert_eq!(future, Err(CallError::Refused { status: 400, body }));
-    assert_eq!(ask(PeerCall::DowngradeEnabled), Ok(PeerAnswer::DowngradeEnabled(false)));
     let lease = LeaseId(7);
     // Renewals and promotions need a leader, and a stall makes the Go member step down.
     until("the leader finds no lease to renew", || {
