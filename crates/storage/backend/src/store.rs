@@ -102,10 +102,6 @@ pub struct Meta {
 pub struct CommitStats {
     /// Number of committed rows and deletions. An entry without any counts as one.
     pub ops: usize,
-    /// Number of bytes written to the file, moved pages included.
-    pub bytes_written: u64,
-    /// Index of the last entry that is completely in the file.
-    pub applied: Index,
 }
 
 /// The backend of one member. Clones share it.
@@ -332,7 +328,7 @@ impl Backend {
             (chunks, others, front.applied, ops, bytes)
         };
         if ops == 0 && moving == 0 {
-            return Ok(CommitStats { ops, bytes_written: 0, applied: applied.0 });
+            return Ok(CommitStats { ops });
         }
         fail_point!("afterStartDBTxn");
         let taken = chunks.len();
@@ -347,13 +343,10 @@ impl Backend {
         let result = bolt.commit_moving(batch, moving).map_err(Into::into);
         fail_point!("afterCommit");
         let reader = bolt.reader();
-        let taken_up = result.and_then(|did| Ok((did.bytes_written, key_bucket(&reader)?)));
+        let taken_up = result.and_then(|()| key_bucket(&reader));
         let mut front = self.0.shared.lock();
-        let bytes_written = match taken_up {
-            Ok((bytes, keys)) => {
-                front.keys = keys;
-                bytes
-            }
+        front.keys = match taken_up {
+            Ok(keys) => keys,
             Err(error) => {
                 // The rows stay queued, because a commit to a full disk may be retried.
                 let later = std::mem::replace(&mut front.others, others);
@@ -372,7 +365,7 @@ impl Backend {
         drop(front);
         // Freeing many rows takes time, so the lock is released first.
         drop((before, chunks));
-        Ok(CommitStats { ops, bytes_written, applied: applied.0 })
+        Ok(CommitStats { ops })
     }
 
     /// Replaces the db by a file that another member sent. Uncommitted rows are dropped, because

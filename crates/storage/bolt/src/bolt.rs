@@ -42,17 +42,6 @@ impl Default for Options {
     }
 }
 
-/// Result of a commit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CommitStats {
-    /// The id of the newest transaction.
-    pub txid: u64,
-    /// Number of pages written, meta included; 0 when the batch changed nothing.
-    pub pages_written: u64,
-    /// Number of bytes written, meta included.
-    pub bytes_written: u64,
-}
-
 /// An open db file with its single writer, and the source of its [`Reader`]s. The file stays open
 /// and locked until the `Bolt` and the last of its readers are dropped.
 pub struct Bolt {
@@ -259,13 +248,13 @@ impl Bolt {
     /// On an error, readers see none of the changes. After [`Error::Disk`] on a write or a sync,
     /// the file may or may not contain the transaction, and every later commit returns
     /// [`Error::Stopped`]. After any other error the file is unchanged.
-    pub fn commit(&mut self, batch: WriteBatch) -> Result<CommitStats> {
+    pub fn commit(&mut self, batch: WriteBatch) -> Result<()> {
         self.commit_moving(batch, 0)
     }
 
     /// Commits like [`Bolt::commit`]. While the file is being shrunk, also moves about `bytes` of
     /// pages. An empty batch then still writes a meta page if that lowers the end of the file.
-    pub fn commit_moving(&mut self, batch: WriteBatch, bytes: u64) -> Result<CommitStats> {
+    pub fn commit_moving(&mut self, batch: WriteBatch, bytes: u64) -> Result<()> {
         if self.stopped {
             return Err(Error::Stopped { path: self.pager.path.clone() });
         }
@@ -296,7 +285,7 @@ impl Bolt {
         };
         let built = build(&mut tx, &self.current, &changes, touched);
         let Tx { out, high_water, written, mut freed, branches, .. } = tx;
-        let (pages, sums) = (out.pages, out.sums);
+        let sums = out.sums;
         self.free.return_unused_run();
         let root = match built {
             Ok(Some(root)) => root,
@@ -305,7 +294,7 @@ impl Bolt {
                 self.release_pages(&written, base.high_water);
                 other?;
                 self.truncate()?;
-                return Ok(CommitStats { txid: base.txid, ..CommitStats::default() });
+                return Ok(());
             }
         };
         freed.extend(self.stored_freelist);
@@ -325,8 +314,7 @@ impl Bolt {
         }
         self.current = Reader::new(pager, next, end - self.free.pages());
         self.truncate()?;
-        let bytes = (pages + 1) * u64::from(base.page_size);
-        Ok(CommitStats { txid: next.txid, pages_written: pages + 1, bytes_written: bytes })
+        Ok(())
     }
 
     /// Makes all writes durable, for a file opened with `no_sync`.

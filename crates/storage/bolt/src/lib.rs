@@ -41,7 +41,7 @@ mod tx;
 mod walk;
 
 pub use batch::WriteBatch;
-pub use bolt::{Bolt, CommitStats, Options};
+pub use bolt::{Bolt, Options};
 pub use checksum_file::{ChecksumLocation, ChecksumState, Lineage};
 pub use cursor::Cursor;
 pub use defrag::write_compacted;

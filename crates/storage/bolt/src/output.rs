@@ -34,7 +34,6 @@ pub(crate) struct Output<'a> {
     first: u64,
     /// Number of writes since the last sync. `None` if syncs are disabled.
     unsynced: Option<u32>,
-    pub(crate) pages: u64,
     /// Checksums of the written pages: first page, and one checksum per page.
     pub(crate) sums: Vec<(u64, Vec<u32>)>,
 }
@@ -47,7 +46,7 @@ impl<'a> Output<'a> {
         syncs: bool,
     ) -> Self {
         let (buf, sums, unsynced) = (Vec::new(), Vec::new(), syncs.then_some(0));
-        Self { pager, file_len, stopped, buf, first: 0, unsynced, pages: 0, sums }
+        Self { pager, file_len, stopped, buf, first: 0, unsynced, sums }
     }
 
     /// Encodes a node into `pages` pages from `id` on. Returns a branch, for the cache.
@@ -68,7 +67,6 @@ impl<'a> Output<'a> {
         let overflow = u32::try_from(pages - 1).expect("a node is shorter than 4 GiB");
         encode(kind, id, overflow, elems, &mut self.buf);
         self.buf.resize(start + pages as usize * size, 0);
-        self.pages += pages;
         if kind == Kind::Leaf {
             return Ok(None);
         }
