@@ -153,15 +153,6 @@ impl Logger {
         Ok(Logger::with_sinks(settings.level, settings.format, sinks))
     }
 
-    /// Makes a logger that writes to `writer`, with one call for each line.
-    pub fn into_writer(
-        level: LevelFilter,
-        format: Format,
-        writer: Box<dyn io::Write + Send>,
-    ) -> Logger {
-        Logger::with_sinks(level, format, vec![sink::Sink::Writer(writer)])
-    }
-
     fn with_sinks(level: LevelFilter, format: Format, sinks: Vec<sink::Sink>) -> Logger {
         Logger { level, format, sampler: sampler::Sampler::new(), sinks: Mutex::new(sinks) }
     }

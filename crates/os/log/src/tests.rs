@@ -20,7 +20,8 @@ impl Write for SharedBuffer {
 
 fn written(level: LevelFilter, format: Format, act: impl FnOnce()) -> String {
     let page = SharedBuffer::default();
-    let logger = Logger::into_writer(level, format, Box::new(page.clone()));
+    let logger =
+        Logger::with_sinks(level, format, vec![sink::Sink::Writer(Box::new(page.clone()))]);
     tracing::subscriber::with_default(logger, act);
     let bytes = page.0.lock().unwrap().clone();
     String::from_utf8(bytes).unwrap()

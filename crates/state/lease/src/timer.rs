@@ -288,16 +288,6 @@ impl Timer {
         self.leases.iter().map(|(id, clock)| (clock.expiry, *id)).collect()
     }
 
-    /// Returns the number of leases.
-    pub fn len(&self) -> usize {
-        self.leases.len()
-    }
-
-    /// Whether there is no lease.
-    pub fn is_empty(&self) -> bool {
-        self.leases.is_empty()
-    }
-
     /// Schedules the next checkpoint, at most one per lease. etcd adds one for every checkpoint and
     /// every clearing, so their number doubles with each interval in which a lease is renewed.
     fn schedule_checkpoint(&mut self, now: Duration, id: LeaseId) {

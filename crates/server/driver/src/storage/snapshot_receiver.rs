@@ -136,16 +136,6 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// Returns how many bytes have arrived.
-    pub fn len(&self) -> u64 {
-        self.written
-    }
-
-    /// Returns whether no bytes have arrived.
-    pub fn is_empty(&self) -> bool {
-        self.written == 0
-    }
-
     /// Syncs the file and gives it its final name. Blocks while the disk works.
     ///
     /// # Errors

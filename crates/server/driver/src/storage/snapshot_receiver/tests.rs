@@ -56,7 +56,7 @@ fn a_body_is_taken_while_it_fits_and_leaves_nothing_behind() {
         }
     };
     assert_eq!(refused.kind(), io::ErrorKind::StorageFull, "{refused}");
-    assert_eq!(db.len(), total);
+    assert_eq!(db.written, total);
     drop(db);
     assert_eq!(disk.used(), 0);
 }
