@@ -1,8 +1,7 @@
 //! Events, and their encoding as `events` fields of a `WatchResponse`.
 
 use bytes::{BufMut, Bytes, BytesMut};
-
-use crate::response::{put_varint, varint_len};
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 /// The kinds of changes to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,18 +56,18 @@ impl Event {
     /// Encodes the event as field 11 (`events`) of a `WatchResponse`: tag, length, `mvccpb.Event`.
     pub(crate) fn encode(&self, prev: Option<&Bytes>) -> Bytes {
         let kind_len = if self.kind == EventKind::Delete { 2 } else { 0 };
-        let field_len = |bytes: &Bytes| 1 + varint_len(bytes.len() as u64) + bytes.len();
+        let field_len = |bytes: &Bytes| 1 + encoded_len_varint(bytes.len() as u64) + bytes.len();
         let len = kind_len + field_len(&self.kv) + prev.map_or(0, field_len);
-        let mut out = BytesMut::with_capacity(1 + varint_len(len as u64) + len);
+        let mut out = BytesMut::with_capacity(1 + encoded_len_varint(len as u64) + len);
         out.put_u8(EVENTS_TAG);
-        put_varint(&mut out, len as u64);
+        encode_varint(len as u64, &mut out);
         if self.kind == EventKind::Delete {
             out.put_slice(&[0x08, 0x01]);
         }
         for (tag, bytes) in [(0x12, Some(&self.kv)), (0x1a, prev)] {
             if let Some(bytes) = bytes {
                 out.put_u8(tag);
-                put_varint(&mut out, bytes.len() as u64);
+                encode_varint(bytes.len() as u64, &mut out);
                 out.put_slice(bytes);
             }
         }
@@ -84,30 +83,17 @@ const EVENTS_TAG: u8 = 11 << 3 | 2;
 fn is_creation(mut kv: &[u8]) -> Option<bool> {
     if kv.first() == Some(&0x0a) {
         kv = &kv[1..];
-        let len = usize::try_from(take_varint(&mut kv)?).ok()?;
+        let len = usize::try_from(decode_varint(&mut kv).ok()?).ok()?;
         kv = kv.get(len..)?;
     }
     let mut revisions = [0u64; 2];
     for (tag, revision) in [0x10, 0x18].into_iter().zip(&mut revisions) {
         if kv.first() == Some(&tag) {
             kv = &kv[1..];
-            *revision = take_varint(&mut kv)?;
+            *revision = decode_varint(&mut kv).ok()?;
         }
     }
     Some(revisions[0] == revisions[1])
-}
-
-fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut value = 0u64;
-    for shift in (0..64).step_by(7) {
-        let (&byte, rest) = bytes.split_first()?;
-        *bytes = rest;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(value);
-        }
-    }
-    None
 }
 
 /// A batch whose events are encoded at most once in each form, for any number of watchers.

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
+use prost::encoding::{encode_varint, encoded_len_varint};
 
 use crate::tail::Tail;
 
@@ -192,7 +193,7 @@ impl<'a> Message<'a> {
         let mut numbers = [0; 10 * NUMBER_BYTES_MAX];
         let mut rest = &mut numbers[..];
         rest.put_u8(0x0a);
-        put_varint(&mut rest, self.header_len() as u64);
+        encode_varint(self.header_len() as u64, &mut rest);
         for (tag, value) in self.header_fields() {
             put_number(&mut rest, tag, value);
         }
@@ -205,7 +206,7 @@ impl<'a> Message<'a> {
         out.put_slice(&numbers[..numbers.len() - left]);
         if !fields.reason.is_empty() {
             out.put_u8(0x32);
-            put_varint(out, fields.reason.len() as u64);
+            encode_varint(fields.reason.len() as u64, out);
             out.put_slice(fields.reason.as_bytes());
         }
         put_number(out, 0x38, u64::from(self.more));
@@ -224,13 +225,13 @@ impl<'a> Message<'a> {
         let header = self.header_len();
         let fields = self.fields();
         let reason = fields.reason.len();
-        1 + varint_len(header as u64)
+        1 + encoded_len_varint(header as u64)
             + header
             + number_len(self.response.watch_id as u64)
             + number_len(u64::from(fields.created))
             + number_len(u64::from(fields.canceled))
             + number_len(fields.compact_revision as u64)
-            + if reason == 0 { 0 } else { 1 + varint_len(reason as u64) + reason }
+            + if reason == 0 { 0 } else { 1 + encoded_len_varint(reason as u64) + reason }
             + number_len(u64::from(self.more))
     }
 
@@ -278,24 +279,12 @@ const NUMBER_BYTES_MAX: usize = 11;
 fn put_number(out: &mut impl BufMut, tag: u8, value: u64) {
     if value != 0 {
         out.put_u8(tag);
-        put_varint(out, value);
+        encode_varint(value, out);
     }
 }
 
 fn number_len(value: u64) -> usize {
-    if value == 0 { 0 } else { 1 + varint_len(value) }
-}
-
-pub(crate) fn put_varint(out: &mut impl BufMut, mut value: u64) {
-    while value >= 0x80 {
-        out.put_u8(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.put_u8(value as u8);
-}
-
-pub(crate) fn varint_len(value: u64) -> usize {
-    (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
+    if value == 0 { 0 } else { 1 + encoded_len_varint(value) }
 }
 
 #[cfg(test)]

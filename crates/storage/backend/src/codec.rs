@@ -2,6 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use mainstay_types::Revision;
+use prost::encoding::encode_varint;
 
 /// Length of an encoded revision in bytes. A tombstone has one more.
 const REVISION_BYTES: usize = 17;
@@ -108,7 +109,7 @@ pub fn encode_key_value(kv: &KeyValueRef<'_>) -> Bytes {
 fn put_bytes(out: &mut BytesMut, tag: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
         out.put_u8(tag);
-        put_varint(out, bytes.len() as u64);
+        encode_varint(bytes.len() as u64, out);
         out.put_slice(bytes);
     }
 }
@@ -116,16 +117,8 @@ fn put_bytes(out: &mut BytesMut, tag: u8, bytes: &[u8]) {
 fn put_number(out: &mut BytesMut, tag: u8, number: i64) {
     if number != 0 {
         out.put_u8(tag);
-        put_varint(out, number as u64);
+        encode_varint(number as u64, out);
     }
-}
-
-fn put_varint(out: &mut BytesMut, mut value: u64) {
-    while value >= 0x80 {
-        out.put_u8(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.put_u8(value as u8);
 }
 
 fn take_varint(bytes: &mut &[u8]) -> Option<u64> {

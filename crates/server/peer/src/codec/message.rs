@@ -8,9 +8,10 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use mainstay_raft::{ConfState, Entry, EntryKind, Message, MessageKind, Snapshot};
 use mainstay_types::limits::PEER_MESSAGE_ENTRIES_MAX;
 use mainstay_types::{Index, MemberId, Term};
+use prost::encoding::encoded_len_varint;
 
 use super::Malformed;
-use super::wire::{Value, bytes_len, field, number_len, put_head, put_number, varint, varint_len};
+use super::wire::{Value, bytes_len, field, number_len, put_head, put_number, varint};
 
 /// Returns the number of bytes that [`encode_entry`] appends.
 pub fn entry_len(entry: &Entry) -> usize {
@@ -273,7 +274,7 @@ fn push_id(ids: &mut Vec<MemberId>, id: u64) -> Result<(), Malformed> {
 const CONFIGURATION_IDS_MAX: usize = 4_096;
 
 fn optional_len(bytes: &Bytes) -> usize {
-    if bytes.is_empty() { 0 } else { 1 + varint_len(bytes.len() as u64) + bytes.len() }
+    if bytes.is_empty() { 0 } else { 1 + encoded_len_varint(bytes.len() as u64) + bytes.len() }
 }
 
 fn put_optional(out: &mut BytesMut, field: u8, bytes: &Bytes) {

@@ -1,6 +1,7 @@
 //! Protobuf's wire format, as far as raft's messages need it.
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use super::Malformed;
 
@@ -76,51 +77,27 @@ fn take(data: &mut Bytes, count: u64) -> Result<Bytes, Malformed> {
 
 /// Takes a varint off `data`.
 pub(super) fn varint(data: &mut Bytes) -> Result<u64, Malformed> {
-    let mut value = 0;
-    for (at, byte) in data.iter().enumerate().take(10) {
-        if at == 9 && *byte > 1 {
-            break;
-        }
-        value |= u64::from(byte & 0x7f) << (7 * at);
-        if *byte < 0x80 {
-            data.advance(at + 1);
-            return Ok(value);
-        }
-    }
-    Err(Malformed("a number does not end"))
+    decode_varint(data).map_err(|_| Malformed("a number does not end"))
 }
 
 /// Appends a field that holds a number. `field` is below 16.
 pub(super) fn put_number(out: &mut BytesMut, field: u8, value: u64) {
     out.put_u8(field << 3);
-    put_varint(out, value);
+    encode_varint(value, out);
 }
 
 /// Appends the head of a field that holds `length` bytes. `field` is below 16.
 pub(super) fn put_head(out: &mut BytesMut, field: u8, length: usize) {
     out.put_u8(field << 3 | 2);
-    put_varint(out, length as u64);
-}
-
-fn put_varint(out: &mut BytesMut, mut value: u64) {
-    while value >= 0x80 {
-        out.put_u8(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.put_u8(value as u8);
-}
-
-/// Returns the number of bytes of a varint.
-pub(super) fn varint_len(value: u64) -> usize {
-    (63 - (value | 1).leading_zeros() as usize) / 7 + 1
+    encode_varint(length as u64, out);
 }
 
 /// Returns the number of bytes of a field with `length` bytes of content, including its head.
 pub(super) fn bytes_len(length: usize) -> usize {
-    1 + varint_len(length as u64) + length
+    1 + encoded_len_varint(length as u64) + length
 }
 
 /// Returns the number of bytes of a field that holds a number.
 pub(super) fn number_len(value: u64) -> usize {
-    1 + varint_len(value)
+    1 + encoded_len_varint(value)
 }

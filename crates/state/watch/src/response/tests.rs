@@ -88,14 +88,3 @@ fn fragments_only_when_asked_for_and_too_large() {
     // Events larger than the limit are sent one by one.
     assert_eq!(decode_all(&response, 10).len(), 10);
 }
-
-#[test]
-fn varints_have_their_length() {
-    for shift in 0..64 {
-        for value in [1u64 << shift, (1u64 << shift) - 1] {
-            let mut out = Vec::new();
-            put_varint(&mut out, value);
-            assert_eq!(out.len(), varint_len(value));
-        }
-    }
-}
