@@ -66,6 +66,19 @@ impl KeyRange {
     }
 }
 
+/// Returns the first key behind all keys with this prefix; a zero byte when every later key has the
+/// prefix.
+pub fn prefix_end(prefix: &[u8]) -> Bytes {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if last < 0xff {
+            end.push(last + 1);
+            return Bytes::from(end);
+        }
+    }
+    Bytes::from_static(&[0])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

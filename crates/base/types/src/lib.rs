@@ -16,7 +16,7 @@ pub mod url;
 mod version;
 
 pub use ids::{ClusterId, Index, LeaseId, MemberId, Term};
-pub use key::{KeyRange, RangeEnd};
+pub use key::{KeyRange, RangeEnd, prefix_end};
 pub use revision::Revision;
 pub use size::format_bytes;
 pub use splitmix::SplitMix64;

@@ -138,6 +138,14 @@ impl Url {
         Some(rest.strip_prefix("//").unwrap_or(rest))
     }
 
+    /// Normalizes an IP address, which may be written in several ways.
+    pub fn normalized(&self) -> Url {
+        match self.host().parse::<std::net::IpAddr>() {
+            Ok(address) => self.with_host(&address.to_string()),
+            Err(_) => self.clone(),
+        }
+    }
+
     /// Returns the URL with another host.
     pub fn with_host(&self, host: &str) -> Url {
         let shown = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };

@@ -217,7 +217,7 @@ impl Subscriber for Logger {
 }
 
 /// Returns the microseconds since 1970, or 0 for earlier times.
-fn now_micros() -> i64 {
+pub fn now_micros() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
 }

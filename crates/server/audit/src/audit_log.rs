@@ -5,9 +5,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
-use mainstay_log::{LogFile, Rotation, push_timestamp};
+use mainstay_log::{LogFile, Rotation, now_micros, push_timestamp};
 use mainstay_types::limits::{
     AUDIT_QUEUE_BYTES_MAX, AUDIT_RECORD_BYTES_MAX, AUDIT_RECORDS_WAITING_MAX,
 };
@@ -245,10 +245,4 @@ fn push_gap(out: &mut String, now_micros: i64, lost: u64) {
     push_timestamp(out, now_micros);
     // Writing to a String cannot fail.
     let _ = writeln!(out, "\",\"lost\":{lost}}}");
-}
-
-/// Returns the microseconds since 1970.
-pub(crate) fn now_micros() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
 }

@@ -37,11 +37,11 @@ impl<N: Resolver> UrlComparer<'_, N> {
             return Err(UrlMismatch::Length(a.to_vec(), b.to_vec()));
         }
         let (a, b) = (sorted(a.to_vec()), sorted(b.to_vec()));
-        if a.iter().map(normalized).eq(b.iter().map(normalized)) {
+        if a.iter().map(Url::normalized).eq(b.iter().map(Url::normalized)) {
             return Ok(());
         }
         let (a, b) = (self.resolved(&a).await?, self.resolved(&b).await?);
-        match a.iter().zip(&b).find(|(a, b)| normalized(a) != normalized(b)) {
+        match a.iter().zip(&b).find(|(a, b)| a.normalized() != b.normalized()) {
             None => Ok(()),
             Some((a, b)) => Err(UrlMismatch::Address(a.as_str().to_owned(), b.as_str().to_owned())),
         }
@@ -82,14 +82,6 @@ impl<N: Resolver> UrlComparer<'_, N> {
             sleep(self.pause.min(self.deadline.saturating_duration_since(Instant::now()))).await;
         }
         Err(error)
-    }
-}
-
-/// Normalizes an IP address, which may be written in several ways.
-fn normalized(url: &Url) -> Url {
-    match url.host().parse::<IpAddr>() {
-        Ok(address) => url.with_host(&address.to_string()),
-        Err(_) => url.clone(),
     }
 }
 

@@ -12,12 +12,13 @@ mod request_summary;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::task::{Context, Poll};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 use bytes::Bytes;
 use mainstay_audit::{Api, AuditLog, Record, RequestSummary, Slot};
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
+use mainstay_log::now_micros;
 
 use crate::api::{Call, RequestMessages};
 use crate::authz::caller::Caller;
@@ -135,11 +136,6 @@ fn new_record(call: &Call) -> Record {
         certificate: call.client.common_name.clone(),
         ..Record::default()
     }
-}
-
-fn now_micros() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
 }
 
 fn set_user(record: &mut Record, caller: &Caller) {

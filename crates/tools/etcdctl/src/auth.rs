@@ -9,10 +9,10 @@ use mainstay_cli::args::NoArguments;
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::prefix_end;
 use tonic::{Response, Status};
 
 use crate::error::{Failure, text};
-use crate::kv::prefix_end;
 use crate::output::print_line;
 use crate::password;
 use crate::session::Session;

@@ -11,11 +11,11 @@ use mainstay_cli::quote::quote;
 use mainstay_client::{Client, http_get};
 use mainstay_env_os::StopSignals;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::prefix_end;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::error::{BAD_FEATURE, Failure, INVALID_INPUT, status_text};
-use crate::kv::prefix_end;
 use crate::output::print_line;
 use crate::session::Session;
 use mainstay_cli::etcdctl::CheckLoad;

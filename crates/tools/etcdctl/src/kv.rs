@@ -6,6 +6,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use bytes::Bytes;
 use mainstay_env_os::Blocking;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::prefix_end;
 use pb::range_request::{SortOrder, SortTarget};
 
 use crate::error::{BAD_FEATURE, Failure, parse_int, text};
@@ -148,19 +149,6 @@ fn key_range(command: &str, line: &KeyRange) -> Result<(Bytes, Bytes), Failure> 
         (_, true) => (key_bytes, zero()),
         _ => (key_bytes, end.map(|e| Bytes::copy_from_slice(e.as_bytes())).unwrap_or_default()),
     })
-}
-
-/// Returns the first key behind all keys with this prefix; a zero byte when every later key has the
-/// prefix.
-pub(crate) fn prefix_end(prefix: &[u8]) -> Bytes {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            return Bytes::from(end);
-        }
-    }
-    Bytes::from_static(&[0])
 }
 
 pub(crate) async fn put(session: &Session, line: &Put) -> Result<(), Failure> {

@@ -17,6 +17,7 @@ use mainstay_cli::quote::quote;
 use mainstay_client::Client;
 use mainstay_env_os::{StopSignals, spawn_child};
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
+use mainstay_types::prefix_end;
 use mvccpb::event::EventType;
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request;
@@ -25,7 +26,6 @@ use tokio::time::Instant;
 use tokio_stream::StreamExt as _;
 
 use crate::error::Failure;
-use crate::kv::prefix_end;
 use crate::lease;
 use crate::output::print_error;
 use crate::session::Session;

@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_client::Client;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
+use mainstay_types::prefix_end;
 use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 use tokio_stream::StreamExt as _;
 
 use crate::error::{Failure, text};
-use crate::kv::prefix_end;
 use crate::output::print_line;
 use crate::session::Session;
 use crate::watch::{cancel_reason, stale_token};

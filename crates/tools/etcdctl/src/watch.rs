@@ -10,13 +10,13 @@ use anyhow::anyhow;
 use mainstay_client::Client;
 use mainstay_env_os::{Blocking, spawn_child};
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
+use mainstay_types::prefix_end;
 use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::error::{BAD_ARGS, Failure, INTERRUPTED, INVALID_INPUT, status_text};
-use crate::kv::prefix_end;
 use crate::output::{print_error, print_line};
 use crate::session::Session;
 use crate::txn::words;

@@ -7,6 +7,7 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_types::prefix_end;
 use pb::request_op::Request;
 use pb::response_op::Response;
 
@@ -97,18 +98,6 @@ impl Namespace {
         keys.retain(|key| key.starts_with(&self.0));
         keys.iter_mut().for_each(|key| *key = key.slice(self.0.len()..));
     }
-}
-
-/// Returns the first key behind all keys that begin with `prefix`.
-fn prefix_end(prefix: &Bytes) -> Bytes {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < u8::MAX {
-            end.push(last + 1);
-            return end.into();
-        }
-    }
-    Bytes::from_static(EVERYTHING)
 }
 
 #[cfg(test)]

@@ -9,10 +9,9 @@ use std::time::Instant;
 
 use mainstay_audit::{Api, AuditLog, Record, RequestSummary};
 use mainstay_grpc::Code;
+use mainstay_log::now_micros;
 use mainstay_types::limits::{AUDIT_REFUSALS_BURST, AUDIT_REFUSALS_INTERVAL};
 use parking_lot::Mutex;
-
-use super::now_micros;
 
 /// Names of refused handshakes in the audit log and its policy: from clients, and from members.
 pub const HANDSHAKES: [&str; 2] = ["tls.Client/Handshake", "tls.Peer/Handshake"];

@@ -8,14 +8,14 @@ use mainstay_proto::v3electionpb::{
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 use mainstay_proto::{Message as _, etcdserverpb as pb};
+use mainstay_types::prefix_end;
 use pb::range_request::SortOrder;
 use pb::request_op::Request as Op;
 
 use super::Services;
 use super::codec::{decode, encode};
 use super::internal_client::{
-    InternalClient, by_creation, created_at, first_of, is_delete, key_of, operation, prefix_end,
-    prefix_of,
+    InternalClient, by_creation, created_at, first_of, is_delete, key_of, operation, prefix_of,
 };
 use super::wait_queue::{CallerState, QueueEntry, wait_in_queue};
 use crate::api::{Call, RequestMessages, ResponseSink, bytes_with_source};

@@ -16,6 +16,7 @@ use http::HeaderMap;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status, errors};
 use mainstay_proto::{Message, etcdserverpb as pb};
+use mainstay_types::prefix_end;
 use mainstay_watch::Tail;
 use pb::range_request::{SortOrder, SortTarget};
 
@@ -166,15 +167,6 @@ pub(super) fn by_creation(prefix: &Bytes, order: SortOrder) -> pb::RangeRequest 
         sort_target: SortTarget::Create.into(),
         ..Default::default()
     }
-}
-
-/// Returns the end of the range of all keys below a prefix that ends in a slash.
-pub(super) fn prefix_end(prefix: &Bytes) -> Bytes {
-    let mut end = BytesMut::from(&prefix[..]);
-    if let Some(last) = end.last_mut() {
-        *last += 1;
-    }
-    end.freeze()
 }
 
 /// Returns `name/`.

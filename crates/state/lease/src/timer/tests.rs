@@ -180,7 +180,7 @@ fn checkpoints_and_clearings_do_not_multiply() {
 fn a_million_leases_fit() {
     let leases = (1..=1_000_000).map(|i| lease(i, 60 + i % 600));
     let mut timer = Timer::promote(OPTIONS, at(0), Duration::from_secs(1), leases);
-    assert_eq!(timer.len(), 1_000_000);
+    assert_eq!(timer.leases.len(), 1_000_000);
     for i in (1..=1_000_000).step_by(7) {
         assert!(matches!(timer.renew(at(30), LeaseId(i)), Renewal::Renewed(_)));
     }

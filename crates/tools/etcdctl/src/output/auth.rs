@@ -5,10 +5,10 @@ use mainstay_proto::authpb::Permission;
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::prost::Name;
+use mainstay_types::prefix_end;
 
 use super::{OutputFormat, PrintResult, Printer, print_line, unsupported};
 use crate::json;
-use crate::kv::prefix_end;
 
 impl Printer {
     /// Prints the result of a change that has no data.

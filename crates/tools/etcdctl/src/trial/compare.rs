@@ -7,11 +7,11 @@ use bytes::Bytes;
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_types::prefix_end;
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Status, Streaming};
 
 use super::outcome::{End, Equal, ListTime};
-use crate::kv::prefix_end;
 use crate::session::Session;
 
 /// The first of all keys. As the end of a range it means that there is none.

@@ -81,7 +81,7 @@ fn check_same_addresses(a: &[Url], b: &[Url]) -> anyhow::Result<()> {
     if a.len() != b.len() {
         bail!("len({}) != len({})", quoted(a), quoted(b));
     }
-    if a.iter().map(normalized).eq(b.iter().map(normalized)) {
+    if a.iter().map(Url::normalized).eq(b.iter().map(Url::normalized)) {
         return Ok(());
     }
     let until = Instant::now() + RESOLVE_TIMEOUT;
@@ -91,7 +91,7 @@ fn check_same_addresses(a: &[Url], b: &[Url]) -> anyhow::Result<()> {
         Ok(out)
     };
     let (a, b) = (resolved(a)?, resolved(b)?);
-    match a.iter().zip(&b).find(|(a, b)| normalized(a) != normalized(b)) {
+    match a.iter().zip(&b).find(|(a, b)| a.normalized() != b.normalized()) {
         None => Ok(()),
         Some((a, b)) => Err(anyhow!("resolved urls: {:?} != {:?}", a.as_str(), b.as_str())),
     }
@@ -117,14 +117,6 @@ fn resolve(url: &Url, until: Instant) -> anyhow::Result<Url> {
             bail!("failed to resolve {:?} ({why})", url.as_str());
         }
         sleep(RESOLVE_PAUSE);
-    }
-}
-
-/// Normalizes an IP address, which may be written in several ways.
-fn normalized(url: &Url) -> Url {
-    match url.host().parse::<IpAddr>() {
-        Ok(address) => url.with_host(&address.to_string()),
-        Err(_) => url.clone(),
     }
 }
 
