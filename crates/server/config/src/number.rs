@@ -110,41 +110,13 @@ pub fn parse_duration(text: &str) -> Result<i64, NumberError> {
 /// Formats a duration like Go's `Duration.String`: `1m30s`, `100ms`, `0s`.
 pub fn format_duration(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
-    let size = nanos.unsigned_abs();
-    if size == 0 {
-        return "0s".to_owned();
-    }
-    if size < NANOS_SECOND {
-        let (unit, name) = match size {
-            0..1_000 => (1, "ns"),
-            1_000..1_000_000 => (1_000, "µs"),
-            _ => (1_000_000, "ms"),
-        };
-        return format!("{sign}{}{name}", decimal(size, unit));
-    }
-    let (hours, minutes) = (size / NANOS_SECOND / 3600, size / NANOS_SECOND / 60 % 60);
-    let seconds = decimal(size % (60 * NANOS_SECOND), NANOS_SECOND);
-    match (hours, minutes) {
-        (0, 0) => format!("{sign}{seconds}s"),
-        (0, _) => format!("{sign}{minutes}m{seconds}s"),
-        _ => format!("{sign}{hours}h{minutes}m{seconds}s"),
-    }
+    let size = Duration::from_nanos(nanos.unsigned_abs());
+    format!("{sign}{}", mainstay_types::format_duration(size))
 }
 
 /// Formats a [`Duration`] with [`format_duration`]. The maximum is 292 years.
 pub fn format_std_duration(duration: Duration) -> String {
     format_duration(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX))
-}
-
-/// Formats `size` in units of `unit`, with as few decimals as possible.
-fn decimal(size: u64, unit: u64) -> String {
-    let (whole, rest) = (size / unit, size % unit);
-    if rest == 0 {
-        return whole.to_string();
-    }
-    let width = unit.ilog10() as usize;
-    let fraction = format!("{rest:0width$}");
-    format!("{whole}.{}", fraction.trim_end_matches('0'))
 }
 
 fn take_digits(text: &str) -> (&str, &str) {

@@ -6,11 +6,11 @@ use std::time::Instant;
 
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::format_duration;
 
 use crate::error::{BAD_FEATURE, Failure, status_text};
 use crate::output::{Health, print_error, print_line};
 use crate::session::Session;
-use mainstay_cli::duration;
 use mainstay_cli::etcdctl::{EndpointHashKv, Endpoints, MemberList};
 
 pub(crate) async fn member_list(session: &Session, line: &MemberList) -> Result<(), Failure> {
@@ -241,7 +241,7 @@ pub(crate) async fn defrag(session: &Session, line: &Endpoints) -> Result<(), Fa
                 }
             }
         };
-        let took = duration::format(begun.elapsed());
+        let took = format_duration(begun.elapsed());
         match result {
             Ok(()) => {
                 print_line(&format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))

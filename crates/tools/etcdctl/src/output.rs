@@ -9,11 +9,10 @@ use std::time::Duration;
 use mainstay_env_os::Blocking;
 use mainstay_proto::prost::Message;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
-use mainstay_types::format_bytes;
+use mainstay_types::{format_bytes, format_duration};
 
 use crate::error::{BAD_FEATURE, Failure};
 use crate::json;
-use mainstay_cli::duration;
 use mainstay_cli::json::{Json, Object};
 use mainstay_cli::quote::{display_bytes, quote};
 use mainstay_cli::table::table;
@@ -278,7 +277,7 @@ impl Printer {
         match self.format {
             OutputFormat::Simple => {
                 for h in all {
-                    let took = duration::format(h.took);
+                    let took = format_duration(h.took);
                     match &h.error {
                         None => print_line(&format!(
                             "{} is healthy: successfully committed proposal: took = {took}",
@@ -296,7 +295,7 @@ impl Printer {
                     Object::default()
                         .text("endpoint", &h.endpoint)
                         .with("health", Json::Bool(h.error.is_none()))
-                        .text("took", &duration::format(h.took))
+                        .text("took", &format_duration(h.took))
                         .opt_text("error", h.error.as_deref().unwrap_or_default())
                         .end()
                 });
@@ -306,7 +305,7 @@ impl Printer {
                 for h in all {
                     print_line(&format!("\"Endpoint\" : {}", quote(h.endpoint.as_bytes())));
                     print_line(&format!("\"Health\" : {}", h.error.is_none()));
-                    print_line(&format!("\"Took\" : {}", duration::format(h.took)));
+                    print_line(&format!("\"Took\" : {}", format_duration(h.took)));
                     print_line(&format!("\"Error\" : {}", h.error.as_deref().unwrap_or_default()));
                     print_line("");
                 }
@@ -315,7 +314,7 @@ impl Printer {
                 let rows = all.iter().map(|h| {
                     let error = h.error.clone().unwrap_or_default();
                     let healthy = h.error.is_none().to_string();
-                    vec![h.endpoint.clone(), healthy, duration::format(h.took), error]
+                    vec![h.endpoint.clone(), healthy, format_duration(h.took), error]
                 });
                 self.rows(&["ENDPOINT", "HEALTH", "TOOK", "ERROR"], rows.collect());
             }

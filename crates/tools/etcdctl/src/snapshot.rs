@@ -12,13 +12,13 @@ use std::time::Instant;
 use aws_lc_rs::digest::{self, SHA256};
 use indicatif::ProgressDrawTarget;
 use mainstay_cli::etcdutl::{Restore, SnapshotFile};
-use mainstay_cli::{duration, progress};
+use mainstay_cli::progress;
 use mainstay_env_os::OsDisk;
 use mainstay_etcdutl::{self as etcdutl, Context};
 use mainstay_keys::Keys;
 use mainstay_log::Settings;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::format_bytes;
+use mainstay_types::{format_bytes, format_duration};
 use tracing::info;
 
 use crate::error::{Failure, INTERRUPTED, status_text};
@@ -136,7 +136,7 @@ pub(crate) async fn receive(
     info!(
         endpoint,
         size = format_bytes(received),
-        took = duration::format(begun.elapsed()),
+        took = format_duration(begun.elapsed()),
         "etcd-version" = version,
         revision = mainstay_backup::revision(&OsDisk::new(), part).ok(),
         "fetched snapshot"

@@ -15,11 +15,12 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use mainstay_archive::{Scope, format_time, free_revision, is_superseded};
 use mainstay_cli::archive::{Archive, Export, Get, Promote, Prune, Verify};
 use mainstay_cli::json::{Object, message_fields};
-use mainstay_cli::{duration, standby};
+use mainstay_cli::standby;
 use mainstay_env::Clock as _;
 use mainstay_objects::printable_text;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::format_bytes;
+use mainstay_types::format_duration;
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 
 use crate::context::OutputFormat;
@@ -135,7 +136,7 @@ fn verify(line: &Verify, run: &mut Context<'_>) -> anyhow::Result<()> {
         "timeline {number} restores to revision {} of {time}, in {}\n\
          bases that equal the replay from the one before: {compared}",
         end.revision,
-        duration::format(Duration::from_millis(took)),
+        format_duration(Duration::from_millis(took)),
     );
     let json = Object::default().number("timeline", number).number("revision", end.revision);
     let json = json.text("time", &time).number("basesCompared", compared as u64);

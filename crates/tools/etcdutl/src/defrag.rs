@@ -5,7 +5,7 @@ use std::path::Path;
 use mainstay_backend::bolt::{Options, Reader, write_compacted};
 use mainstay_backend::hash;
 use mainstay_cli::json::Object;
-use mainstay_types::format_bytes;
+use mainstay_types::{format_bytes, format_duration};
 
 use crate::data_dir::{
     DataDir, directory_of, lock_db, open_db, open_member_db, path_error, remove_checksums,
@@ -58,7 +58,7 @@ fn defragment(run: &mut Context<'_>, dir: &DataDir) -> Result<(), Failure> {
         .number("current-db-size-bytes-diff", i128::from(after) - i128::from(before.size()))
         .number("current-db-size-bytes", i128::from(after))
         .text("current-db-size", &format_bytes(after))
-        .text("took", &mainstay_cli::duration::format(took));
+        .text("took", &format_duration(took));
     run.info("finished defragmenting directory", sizes);
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use mainstay_types::base64;
+use mainstay_types::{base64, format_duration};
 use prost::encoding::{WireType, decode_key, decode_varint};
 use serde_json::{Map, Value, json};
 
@@ -160,7 +160,7 @@ fn value(kind: &str, wire: Wire<'_>, depth: usize) -> Result<Value, DecodeError>
         },
         "duration" => {
             let nanos = number(wire.first::<1>()?[0])?;
-            let length = mainstay_cli::duration::format(Duration::from_nanos(nanos.unsigned_abs()));
+            let length = format_duration(Duration::from_nanos(nanos.unsigned_abs()));
             format!("{}{length}", if nanos < 0 { "-" } else { "" }).into()
         }
         "time" | "microtime" if wire.bytes()?.is_empty() => Value::Null,

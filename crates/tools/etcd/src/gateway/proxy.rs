@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_cli::duration;
 use mainstay_connections::connection_permit;
 use mainstay_dial::{TCP_KEEPALIVE, TcpDialer, deadline_after, host_and_port, set_tcp_options};
 use mainstay_env_os::{OsRng, descriptor_limit};
+use mainstay_types::format_duration;
 use mainstay_types::limits::RESERVED_FDS;
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
@@ -104,7 +104,7 @@ impl Gateway {
                     self.targets.borrow_mut().all[next].unreachable = true;
                     tracing::warn!(
                         address,
-                        interval = %duration::format(self.retry_delay),
+                        interval = %format_duration(self.retry_delay),
                         %error,
                         "deactivated endpoint"
                     );
@@ -132,7 +132,7 @@ async fn redial_unreachable(gateway: Rc<Gateway>) {
                 }
                 Err(error) => tracing::warn!(
                     address,
-                    interval = %duration::format(gateway.retry_delay),
+                    interval = %format_duration(gateway.retry_delay),
                     %error,
                     "failed to activate endpoint (stay inactive for another interval)"
                 ),

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use mainstay_archive::{Archive, Cause, Timeline, format_time};
 use mainstay_cli::archive::Source;
-use mainstay_cli::duration;
 use mainstay_cli::json::{Json, Object};
 use mainstay_cli::table::table;
 use mainstay_env::Clock as _;
+use mainstay_types::format_duration;
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 
 use super::past::{Opened, warn};
@@ -79,7 +79,7 @@ fn row(timeline: &Timeline) -> Vec<String> {
     let (listing, end) = (&timeline.listing, timeline.last.bound);
     let first = listing.first_base();
     let verified = listing.verified.map(|it| {
-        format!("{}, in {}", format_time(it.time), duration::format(Duration::from_millis(it.took)))
+        format!("{}, in {}", format_time(it.time), format_duration(Duration::from_millis(it.took)))
     });
     let failed = listing.failure.map(|it| format!("FAILED at {}", format_time(it.time)));
     let until = timeline.restorable_until();
