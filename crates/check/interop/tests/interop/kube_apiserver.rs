@@ -56,7 +56,8 @@ pub(crate) fn start(
         let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_nodelay(true)?;
-        let session = ClientConnection::new(Arc::clone(&tls), "localhost".try_into().unwrap());
+        let session =
+            ClientConnection::new(Arc::clone(&tls), "localhost".try_into().expect("a name"));
         Ok(Box::new(StreamOwned::new(session.expect("a valid configuration"), stream)))
     });
     Some(KubeApiserver { process: command.spawn().expect("kube-apiserver runs"), client })

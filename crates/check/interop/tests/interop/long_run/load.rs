@@ -80,7 +80,8 @@ impl<'a> Load<'a> {
             let read =
                 self.server.request("GET", &format!("{CONFIG_MAPS}/c{object}"), &Value::Null);
             let read: Value = serde_json::from_slice(&read.expect("it exists")).expect("JSON");
-            let step: usize = read["data"]["step"].as_str().unwrap().parse().unwrap();
+            let step: usize =
+                read["data"]["step"].as_str().expect("a text").parse().expect("a number");
             assert!(step >= *acknowledged, "c{object} has lost update {acknowledged}");
         }
     }

@@ -73,7 +73,8 @@ fn megabytes(path: &Path) -> f64 {
 
 pub(super) fn read(path: &Path) -> Vec<Sample> {
     let sample = |line: &str| {
-        let fields: Vec<f64> = line.split(',').map(|field| field.parse().unwrap()).collect();
+        let fields: Vec<f64> =
+            line.split(',').map(|field| field.parse().expect("a number")).collect();
         Sample { minute: fields[0], member: fields[1] as usize, values: fields[2..].to_vec() }
     };
     fs::read_to_string(path).expect("the samples").lines().skip(1).map(sample).collect()
