@@ -153,15 +153,6 @@ impl Logger {
         Ok(Logger::with_sinks(settings.level, settings.format, sinks))
     }
 
-    /// Makes a logger that writes to `writer`, with one call for each line.
-    pub fn into_writer(
-        level: LevelFilter,
-        format: Format,
-        writer: Box<dyn io::Write + Send>,
-    ) -> Logger {
-        Logger::with_sinks(level, format, vec![sink::Sink::Writer(writer)])
-    }
-
     fn with_sinks(level: LevelFilter, format: Format, sinks: Vec<sink::Sink>) -> Logger {
         Logger { level, format, sampler: sampler::Sampler::new(), sinks: Mutex::new(sinks) }
     }
@@ -226,7 +217,7 @@ impl Subscriber for Logger {
 }
 
 /// Returns the microseconds since 1970, or 0 for earlier times.
-fn now_micros() -> i64 {
+pub fn now_micros() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
 }
