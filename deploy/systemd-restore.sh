@@ -100,6 +100,8 @@ if [ -z "$bump" ]; then
 fi
 [ "$bump" = 0 ] || more=(--bump-revision="$bump" --mark-compacted)
 built=$root$to
+# etcdutl would create missing parents for root alone.
+(umask 022 && mkdir -p -- "${built%/*}/")
 cluster=
 for url in ${peers//,/ }; do cluster+=${cluster:+,}$name=$url; done
 "$util" snapshot restore "$file" --data-dir="$built" --name="$name" --initial-cluster="$cluster" \
@@ -107,6 +109,14 @@ for url in ${peers//,/ }; do cluster+=${cluster:+,}$name=$url; done
   ${more[@]+"${more[@]}"} >"$scratch/log" 2>&1 || { cat "$scratch/log" >&2; fail "$file cannot be restored"; }
 chown -R --reference="$root$from" -- "$built" || fail "no permission to give $built the owner of $from"
 chmod --reference="$root$from" -- "$built"
+if [ "$(id -u)" = 0 ] && command -v setpriv >/dev/null; then
+  owner=$(stat -c %u -- "$built")
+  groups=$(id -G "$owner" 2>/dev/null || stat -c %g -- "$built")
+  (cd "$root/" && setpriv --reuid "$owner" --regid "${groups%% *}" --groups "${groups// /,}" test -x ".$to") || {
+    rm -r -- "$built"
+    fail "the owner of $from cannot reach $to; choose another directory, such as one in /var/lib"
+  }
+fi
 grep '^warning: ' "$scratch/log" >&2 || true
 say "restored $file to $to, for member $name at $peers"
 

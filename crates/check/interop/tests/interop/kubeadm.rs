@@ -451,6 +451,10 @@ fn a_unit_is_pointed_at_what_was_restored() {
     let root = fs::metadata(&old).expect("it is there").uid() == 0;
     if root {
         chown(&old, Some(4242), Some(4243)).expect("its owner");
+        let closed = host.root.join("root");
+        fs::create_dir_all(&closed).expect("a directory");
+        fs::set_permissions(&closed, fs::Permissions::from_mode(0o700)).expect("its mode");
+        run_refused(host.restore().args(["--to", "/root/new"]).arg(&file), "cannot reach");
     }
     run_refused(
         host.restore().args(["--to", "/var/lib/etcd"]).arg(&file),
@@ -494,7 +498,7 @@ fn a_unit_is_pointed_at_what_was_restored() {
     fs::write(host.root.join(UNIT), text_of).expect("a file");
     let told = run(host.restore().args(["--to", "/srv/third"]).arg(&file));
     let err = text(&told.stderr);
-    assert!(told.status.code() == Some(1) && err.contains("etcd does not start"), "{err}");
+    assert!(told.status.code() == Some(1) && err.contains("failed to start etcd"), "{err}");
     let (_, undo) = err.split_once("which was not touched, run:\n").expect("a way back");
     let mut lines: Vec<&str> = undo.lines().collect();
     let fix = format!("sed -i 's/ --no-such-flag//' {}", host.root.join(UNIT).display());
