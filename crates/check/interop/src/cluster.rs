@@ -12,6 +12,7 @@ mod requests;
 pub mod scenarios;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -37,6 +38,8 @@ pub struct Plan {
     pub name: &'static str,
     /// Implementation of each member.
     pub implementations: Vec<Implementation>,
+    /// Replaces the binary of the implementation, until [`Node::binary`] is changed.
+    pub binary: Option<PathBuf>,
     /// Flags of every member.
     pub flags: Vec<String>,
     /// Additional flags of Mainstay's members.
@@ -190,6 +193,7 @@ impl Cluster {
         };
         taken.extend(of(&node));
         node.catch_up = self.plan.catch_up;
+        node.binary = self.plan.binary.clone();
         node.ours = self.plan.ours.clone();
         if let Some(hosts) = &self.hosts {
             node.on(hosts, n);

@@ -122,6 +122,9 @@ fn a_plugin_is_needed_once_and_its_absence_is_no_damage() {
     });
     let (writer, _file) = keys(&[&kms]);
     assert_eq!(decrypt(&keys(&[&kms]).0, &encrypt(&writer, b"x").unwrap()).unwrap(), b"x");
+    // Every release must read this file (docs/stability.md).
+    let released = include_bytes!("../testdata/kms-0.1.0.age");
+    assert_eq!(decrypt(&keys(&[&kms]).0, released).unwrap(), b"kept");
     drop(runtime);
     let error = decrypt(&keys(&[&kms]).0, &encrypt(&writer, b"y").unwrap()).unwrap_err();
     assert!(

@@ -20,6 +20,8 @@ pub struct Node {
     pub name: String,
     /// Implementation for the next start.
     pub implementation: Implementation,
+    /// Replaces the binary of the implementation at the next start.
+    pub binary: Option<PathBuf>,
     /// Address of both listeners.
     pub address: String,
     /// Port of the client listener.
@@ -49,6 +51,7 @@ impl Node {
         Node {
             name: name.to_owned(),
             implementation: make,
+            binary: None,
             address: "127.0.0.1".to_owned(),
             client_port: client,
             peer_port: listens,
@@ -116,7 +119,7 @@ impl Node {
     /// Returns the command that starts the member with additional flags. `None` when the binary is
     /// missing.
     pub fn command(&self, more: &[String]) -> Option<Command> {
-        let binary = self.implementation.binary()?;
+        let binary = self.binary.clone().or_else(|| self.implementation.binary())?;
         let client = format!("http://{}", self.endpoint());
         let mut command = match &self.host {
             None => Command::new(binary),

@@ -4,6 +4,7 @@ mod clusters;
 mod harm;
 mod histories;
 mod lone;
+mod releases;
 mod restore;
 mod s3;
 mod undo;
