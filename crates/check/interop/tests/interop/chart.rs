@@ -16,12 +16,18 @@ const EVERYTHING: &str = "replicas=5,auth.enabled=true,tls.client.enabled=true,\
     monitoring.labels.release=p,compaction.mode=revision,compaction.retention=10000000,\
     storage.class=fast,image.pullSecrets={pull},extraFlags={--quota-backend-bytes=4294967296}";
 
+/// Returns the path of `helm`, or `None` after recording that it is missing.
+pub(crate) fn helm_program() -> Option<std::ffi::OsString> {
+    let helm = std::env::var_os("MAINSTAY_HELM");
+    if helm.is_none() {
+        missing("helm", "eval \"$(.ci/peers DIR)\"");
+    }
+    helm
+}
+
 /// Runs `helm` on the chart, and returns its output or its error.
 fn helm(command: &[&str], values: &str) -> Option<Result<String, String>> {
-    let Some(helm) = std::env::var_os("MAINSTAY_HELM") else {
-        missing("helm", "eval \"$(.ci/peers DIR)\"");
-        return None;
-    };
+    let helm = helm_program()?;
     let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/chart");
     let told = Command::new(helm).args(command).arg(chart).args(["--set", values]).output();
     let told = told.expect("helm runs");

@@ -27,6 +27,7 @@ mod gateway;
 mod go_clients;
 mod go_runtime;
 mod grpc_proxy;
+mod guides;
 mod insight;
 mod jwt;
 mod kill;

@@ -1,4 +1,4 @@
-//! The static programs, the image and the Debian packages of `cargo xtask`, as their users run them.
+//! The static binaries and the files of a release, as their users run them.
 //!
 //! The programs are built a second time, so these tests have their own command:
 //! `cargo xtask test --packages`.
@@ -127,7 +127,8 @@ fn an_image_is_named_by_the_manifest_and_serves_from_its_own_root() {
         assert!(prints(Command::new("sha256sum").arg(&path)).starts_with(sum), "{sum}");
         path
     };
-    let manifest = json(&blob(&index["digest"]));
+    let platforms = json(&blob(&index["digest"]));
+    let manifest = json(&blob(&platforms["manifests"][0]["digest"]));
     let config = json(&blob(&manifest["config"]["digest"]));
     assert_eq!(config["config"]["WorkingDir"], "/");
     let layer = blob(&manifest["layers"][0]["digest"]);
@@ -222,4 +223,46 @@ fn debian_packages_hold_what_their_tables_and_sums_say() {
                      echo \"${COMPREPLY[*]}\"";
     let completed = prints(Command::new("bash").args(["-c", completed]).arg(completion));
     assert_eq!(completed, "--data-dir\n");
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_release_has_the_layout_of_etcd_and_is_reproducible() {
+    let Some(_) = tool("busybox").and(tool("dpkg-deb")) else { return };
+    let arch = prints(Command::new("dpkg").arg("--print-architecture"));
+    let options = ["--root=/", "--repository=example.org/team", "--arch", arch.trim()];
+    let directories = [Directory::new("release"), Directory::new("release-again")];
+    let [release, again] =
+        [0, 1].map(|n| made(&directories[n], "release", &options).join("release"));
+    let sums = fs::read_to_string(release.join("SHA256SUMS")).expect("a file");
+    assert_eq!(sums, fs::read_to_string(again.join("SHA256SUMS")).expect("a file"));
+    assert_eq!(sums.lines().count() + 1, fs::read_dir(&release).expect("a directory").count());
+    prints(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(&release));
+
+    let name = format!("etcd-v{}-linux-{}", mainstay_types::ETCD_VERSION, arch.trim());
+    let unpacked = directories[0].path().join("unpacked");
+    unpack(&release.join(format!("{name}.tar.gz")), &unpacked);
+    let files = only(&unpacked, |_| true);
+    assert!(files.ends_with(&name));
+    for program in ["etcd", "etcdctl", "etcdutl", "deploy/roll.sh"] {
+        prints(Command::new("test").arg("-x").arg(files.join(program)));
+    }
+    // A directory of the build machine would make builds on other machines differ.
+    let binary = fs::read(files.join("etcd")).expect("a file");
+    let text = String::from_utf8_lossy(&binary);
+    let checkout = repository().canonicalize().expect("a directory");
+    assert!(!text.contains(&format!("{}/", checkout.display())) && !text.contains("/.cargo/"));
+
+    let licenses = fs::read_to_string(files.join("THIRD-PARTY-LICENSES")).expect("a file");
+    assert!(licenses.contains("Tokio Contributors"));
+    let sbom = json(&release.join(format!("{name}.cdx.json")));
+    let components = sbom["components"].as_array().expect("a list");
+    let has = |name: &str| components.iter().any(|component| component["name"] == name);
+    assert!(has("glibc") && has("rustls") && !has("proptest"));
+
+    let chart = release.join(format!("etcd-{}.tgz", env!("CARGO_PKG_VERSION")));
+    let Some(helm) = crate::chart::helm_program() else { return };
+    let rendered = prints(Command::new(helm).args(["template", "etcd"]).arg(chart));
+    let tag = format!("{}-mainstay{}", mainstay_types::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
+    assert!(rendered.contains(&format!("example.org/team/etcd:{tag}")), "{rendered}");
 }
