@@ -21,6 +21,18 @@ const IO_CRATES: &[&str] = &["tokio", "tonic", "hyper", "hyper-util", "rustls", 
 const BANNED_NAMES: &[&str] =
     &["utils", "util", "common", "manager", "helpers", "core", "alloc", "std", "test"];
 
+/// Phrases that etcd's documents do not use, and what they say instead.
+const WORDING: &[(&str, &str)] = &[
+    ("Go's etcd", "upstream etcd"),
+    ("member of Go", "upstream member"),
+    ("Go member", "upstream member"),
+    (" mended", "fixed"),
+    ("once a second", "once per second"),
+    ("puts a second", "puts per second"),
+    ("requests a second", "requests per second"),
+    ("writes a second", "writes per second"),
+];
+
 /// Maximum lines of a file.
 const FILE_LINES_MAX: usize = 1000;
 
@@ -36,6 +48,10 @@ pub(crate) fn run() -> anyhow::Result<()> {
     check_manifests(&mut faults);
     let listed = list_files()?;
     check_names(&listed, &mut faults);
+    for path in listed.lines().filter(|path| *path != file!()) {
+        // Pictures and test data are not text.
+        check_wording(path, &fs::read_to_string(path).unwrap_or_default(), &mut faults);
+    }
     circles::check(&sources, &mut faults);
     citations::check(&sources, &citations::documents(&listed), &mut faults);
     if faults.is_empty() {
@@ -54,6 +70,12 @@ fn check_source(path: &Path, text: &str, faults: &mut Vec<String>) {
     let lines = text.lines().count();
     if lines > FILE_LINES_MAX {
         faults.push(format!("{shown}: {lines} lines; split it by story (cap {FILE_LINES_MAX})"));
+    }
+}
+
+fn check_wording(path: &str, text: &str, faults: &mut Vec<String>) {
+    for (phrase, usual) in WORDING.iter().filter(|(phrase, _)| text.contains(phrase)) {
+        faults.push(format!("{path}: write {usual:?}, not {:?}", phrase.trim()));
     }
 }
 

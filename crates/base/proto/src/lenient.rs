@@ -1,7 +1,7 @@
 //! Rewrites a message that Go's decoders accept, so that prost accepts it too.
 //!
-//! A member of Go proposes a client's request with the fields that it has not understood, and some
-//! requests even before it has checked a permission. Such an entry must not stop this member.
+//! An upstream member proposes a client's request with the fields that it has not understood, and
+//! some requests even before it has checked a permission. Such an entry must not stop this member.
 //!
 //! | in the entry | etcd 3.5 and 3.6 | etcd 3.7 | here |
 //! | --- | --- | --- | --- |

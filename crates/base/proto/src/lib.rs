@@ -5,8 +5,8 @@
 //! [`bytes::Bytes`], so decoding from a `Bytes` does not copy them.
 //!
 //! In proto2 messages (`raftpb`, `walpb`, `snappb`, `Metadata`, `Request`), a field can be absent.
-//! Go members before 3.7 always write all scalar fields of these messages. So all scalar fields
-//! must be set explicitly in messages for the disk or for other members.
+//! Upstream members before 3.7 always write all scalar fields of these messages. So all scalar
+//! fields must be set explicitly in messages for the disk or for other members.
 
 pub mod descriptors;
 pub mod lenient;

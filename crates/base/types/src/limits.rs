@@ -22,7 +22,7 @@ pub const TXN_DEPTH_MAX: usize = TXN_OPS_DEFAULT + 1;
 
 /// Largest lease TTL in seconds (etcd).
 pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
-/// Leases that are revoked together, by etcd twice a second (etcd, `leaseRevokeRate` / 2).
+/// Leases that are revoked together, by etcd twice per second (etcd, `leaseRevokeRate` / 2).
 pub const LEASE_REVOKES_PER_RUN: usize = 500;
 /// Lease checkpoints in one log entry (etcd, `maxLeaseCheckpointBatchSize`).
 pub const LEASE_CHECKPOINTS_PER_ENTRY: usize = 1000;
@@ -34,7 +34,7 @@ pub const LEASE_CHECKPOINT_ENTRIES_PER_RUN: usize = 50;
 /// Largest revision that is accepted from a db (ours). Counting never reaches this number, so a
 /// larger one means damage. A larger number would also leave none for later writes.
 pub const REVISION_MAX: i64 = 1 << 62;
-/// The same for the version of a key (ours): a million puts a second for a thousand years.
+/// The same for the version of a key (ours): a million puts per second for a thousand years.
 pub const KEY_VERSION_MAX: i64 = 1 << 55;
 
 /// Default quota of the backend in bytes (etcd).
@@ -416,7 +416,7 @@ pub const INSIGHT_KEY_BYTES_MAX: usize = 1_024;
 pub const INSIGHT_ROWS_MAX: usize = 1_000;
 /// Clients that have names of their own (ours). Further ones share one.
 pub const INSIGHT_CLIENTS_MAX: usize = 4_096;
-/// Revisions whose client is remembered (ours): two minutes at 1,000 writes a second.
+/// Revisions whose client is remembered (ours): two minutes at 1,000 writes per second.
 pub const INSIGHT_WRITERS_MAX: usize = 1 << 17;
 /// The same for one stripe and second (ours).
 pub const INSIGHT_WRITERS_WAITING_MAX: usize = 1 << 12;

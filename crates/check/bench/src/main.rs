@@ -173,7 +173,7 @@ async fn big(servers: &Servers, transports: &Transports) -> anyhow::Result<()> {
     }
     let how = "Loading: 256 clients on 16 connections. c64: 64 clients on 9 connections. Pages and counts: 4 \
                clients on 4 connections. Ready: from starting the process to the first linearizable answer, \
-               median of 3 kills. HashKV: 1000 reads and 1000 puts a second beside it, open loop.";
+               median of 3 kills. HashKV: 1000 reads and 1000 puts per second beside it, open loop.";
     print_tables(&pair, how, &tables)
 }
 

@@ -1,4 +1,4 @@
-//! The images that the hosts load: ours from `cargo xtask image`, and one of Go's etcd.
+//! The images that the hosts load: ours from `cargo xtask image`, and one of upstream etcd.
 
 use std::fs;
 use std::path::{Path, PathBuf};

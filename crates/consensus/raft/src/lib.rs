@@ -7,8 +7,8 @@
 //! [`Raft::take_output`] returns the work that the caller must do next. Messages that must wait
 //! until a write is durable are in a field of their own ([`Output::after_persist`]).
 //!
-//! The protocol is that of go.etcd.io/raft v3.7 as etcd configures it, so Go members and ours can
-//! form one cluster. Three details differ, none visible to a peer:
+//! The protocol is that of go.etcd.io/raft v3.7 as etcd configures it, so upstream members and ours
+//! can form one cluster. Three details differ, none visible to a peer:
 //! - Requests for votes leave after the candidate's own vote is durable. Otherwise a candidate that
 //!   crashes could lead the same term twice.
 //! - Appends and read rounds are sent when the output is taken. All proposals and reads between two

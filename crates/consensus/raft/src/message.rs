@@ -48,13 +48,13 @@ pub enum MessageKind {
     PreVote = 17,
     /// Response to `PreVote`.
     PreVoteResp = 18,
-    /// Local to Go members.
+    /// Local to upstream members.
     StorageAppend = 19,
-    /// Local to Go members.
+    /// Local to upstream members.
     StorageAppendResp = 20,
-    /// Local to Go members.
+    /// Local to upstream members.
     StorageApply = 21,
-    /// Local to Go members.
+    /// Local to upstream members.
     StorageApplyResp = 22,
     /// Request to forget the leader, so that the receiver can grant a vote at once.
     ForgetLeader = 23,

@@ -251,7 +251,7 @@ async fn replace(
     context.files.place_staged(&staged, component, revision, &text).map_err(Error::from)
 }
 
-/// Returns false if the metrics of the member with this manifest are those of Go's etcd.
+/// Returns false if the metrics of the member with this manifest are those of upstream etcd.
 async fn may_be_mainstay(text: &str) -> bool {
     let options = Options::default();
     let asked = tokio::time::timeout(

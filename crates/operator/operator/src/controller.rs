@@ -271,7 +271,8 @@ fn describe_hosts(object: &mut Operand, round: &Round, now: &str) {
     }
 }
 
-/// Gives kubeadm the flags of the archive once a member runs with them. Go's etcd would not start.
+/// Gives kubeadm the flags of the archive once a member runs with them. Upstream etcd would not
+/// start.
 async fn keep_archive_flags(context: &Context, round: &Round, etcd: &Operand) -> Result<()> {
     let flags = etcd.spec.archive_flags();
     let text = context.files.manifest(Component::Etcd)?.unwrap_or_default();

@@ -12,7 +12,7 @@ use mainstay_proto::etcdserverpb as pb;
 pub(crate) const OWN: &str = "https://127.0.0.1:2379";
 /// Timeout of a call, including the connection.
 const TIMEOUT: Duration = Duration::from_secs(4);
-/// Timeout of a defragmentation, which blocks a member of Go's etcd.
+/// Timeout of a defragmentation, which blocks an upstream member's etcd.
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time between two compactions at a revision that does not exist yet.
 const REVISION_RETRY: Duration = Duration::from_secs(1);

@@ -12,7 +12,7 @@ pub(crate) enum WrongFlag {
     /// The member's own error.
     #[error("etcd rejects its flags: {0}")]
     Refused(String),
-    /// The name of a flag that Go's etcd lacks.
+    /// The name of a flag that upstream etcd lacks.
     #[error("only Mainstay has --{0}, and this member runs upstream etcd")]
     Extension(String),
 }

@@ -165,7 +165,7 @@ pub(crate) async fn forget(context: &Context, round: &Round, revision: i64) -> R
     for (member, revision) in others.iter().chain(&leader).zip(revision..) {
         let client = round.clients.get(&member.id).ok_or(EncryptionObstacle::MembersNotVoting)?;
         context.etcd.compact(client, revision).await?;
-        // Defragmentation blocks a member of Go's etcd, so the quorum needs all others.
+        // Defragmentation blocks an upstream member's etcd, so the quorum needs all others.
         for other in round.clients.values() {
             if !context.etcd.is_healthy(other).await {
                 return Err(EncryptionObstacle::MemberUnhealthy(other.clone()).into());

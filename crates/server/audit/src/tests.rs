@@ -160,7 +160,7 @@ fn a_range_lies_below_a_prefix_as_a_whole_or_not_at_all() {
 #[test]
 fn policies_that_would_not_do_what_they_say_are_refused() {
     for (yaml, why) in [
-        ("rules: [{detail: none, calls: [Putt]}]", "no call \"Putt\""),
+        ("rules: [{detail: none, calls: [Putt]}]", "unknown call \"Putt\""),
         ("rules: [{detail: everything}]", "everything"),
         ("rules: [{detail: none, user: [a]}]", "user"),
         ("- a", ""),

@@ -107,7 +107,7 @@ mod tests {
             let (suites, notices) = read(&[name, SUPPORTED[0]]).expect("the other suite is enough");
             assert_eq!(suites, [SUPPORTED[0]]);
             let [Notice::Warn(text)] = &notices[..] else { panic!("{notices:?}") };
-            assert!(text.contains(&format!("left out {name},")), "{text}");
+            assert!(text.contains(&format!("ignoring {name},")), "{text}");
             assert_eq!(read(&[name, TLS13_SUITES[0]]).map(|(suites, _)| suites), Ok(vec![]));
             let why = read(&[name]).expect_err("no suite is left").to_string();
             assert!(why.contains("only unsupported cipher suites"), "{why}");

@@ -177,7 +177,7 @@ impl Handle {
         answer?
     }
 
-    /// Logs etcd's warning, at most once a second. Thousands of reads may time out together.
+    /// Logs etcd's warning, at most once per second. Thousands of reads may time out together.
     fn warn_of_read_timeout(&self) {
         let second = self.shared.clock.now().as_secs();
         if self.shared.status.read_timeout_logged_at.swap(second, Ordering::Relaxed) != second {

@@ -1,8 +1,8 @@
 //! What a member counts about its clients, and reports about its keys (docs/design/insight.md).
 //!
 //! Threads that serve requests write to [`Insight`], and never wait for it. One thread moves their
-//! counts into the past once a second. Nothing here is replicated, and no decision of raft or apply
-//! reads it.
+//! counts into the past once per second. Nothing here is replicated, and no decision of raft or
+//! apply reads it.
 
 mod events;
 mod keys;

@@ -1,5 +1,5 @@
 //! etcd's peer protocol, both sides: raft's messages and snapshots over HTTP, so that members of
-//! Mainstay and of Go's etcd can form one cluster.
+//! Mainstay and of upstream etcd can form one cluster.
 //!
 //! Each member opens two streams to every other member, and receives that member's messages as the
 //! bodies of the responses. So our messages leave through our own listener ([`PeerHttp`]), and

@@ -1,4 +1,5 @@
-//! Paths that only Mainstay members answer. A Go member answers 404 to unknown paths below `/raft/`.
+//! Paths that only Mainstay members answer. An upstream member answers 404 to unknown paths below
+//! `/raft/`.
 
 /// Returns the features for which etcd has no query ([`PeerCall::Features`]).
 ///

@@ -2,8 +2,8 @@
 //!
 //! The generated decoder fails below about fifty levels. etcd accepts as many levels as the limit
 //! of operations allows, which is [`TXN_DEPTH_MAX`] by default. Such a transaction can come from a
-//! client or from the log of a Go member. In the second case a decoding error would stop this
-//! member.
+//! client or from the log of an upstream member. In the second case a decoding error would stop
+//! this member.
 
 use bytes::{Bytes, BytesMut};
 use mainstay_proto::prost::DecodeError;

@@ -9,9 +9,9 @@ use crate::AuthError;
 /// Returns the bytes to store for a password. Members since etcd 3.5 propose `hashed`, which is
 /// decoded. Entries of older members contain `plain`, which is hashed with bcrypt.
 ///
-/// In the second case every Go member uses its own random salt. Here the salt is derived from the
-/// log position and the user, so that at least our members have equal rows. A salt must be unique,
-/// but need not be secret.
+/// In the second case every upstream member uses its own random salt. Here the salt is derived from
+/// the log position and the user, so that at least our members have equal rows. A salt must be
+/// unique, but need not be secret.
 pub(crate) fn stored(
     plain: &str,
     hashed: &str,

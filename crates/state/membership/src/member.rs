@@ -119,7 +119,7 @@ impl Change {
     }
 
     /// Encodes the change for the log, with the proposer's request ID. Every scalar field is
-    /// present, as in the entries of older Go members.
+    /// present, as in the entries of older upstream members.
     pub fn encode(&self, request_id: u64) -> ConfChange {
         let (kind, context) = match self {
             Change::Add(member) => {

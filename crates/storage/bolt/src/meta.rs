@@ -119,8 +119,8 @@ impl Meta {
     }
 }
 
-/// Maximum plausible transaction id: a million transactions a second for a thousand years. A larger
-/// id is damage, and later ids could overflow.
+/// Maximum plausible transaction id: a million transactions per second for a thousand years. A
+/// larger id is damage, and later ids could overflow.
 const TXID_MAX: u64 = 1 << 55;
 
 /// FNV-1a, 64 bits.

@@ -19,9 +19,9 @@
 //! 1. Only zeros follow: the log ends. A single set bit among the zeros is ignored.
 //! 2. The record is complete with another length field, or with one bit flipped. If a power cut can
 //!    explain the wrong bytes (zeros up to the end of their sector) and no later sync is proved,
-//!    the record is *mended*. Torn or damaged, keeping it is right. Otherwise the record is
+//!    the record is *repaired*. Torn or damaged, keeping it is right. Otherwise the record is
 //!    damaged, and the error names the field or bit. An entry that may have lost more than four
-//!    bytes is never mended, because its checksum can match a flipped bit by chance.
+//!    bytes is never repaired, because its checksum can match a flipped bit by chance.
 //! 3. The record's missing bytes are not zeros, or a later sync is proved, or the segment is not
 //!    the last one: damage.
 //! 4. Otherwise the tail is torn. Valid records may follow (page 2 was written, page 1 was not),

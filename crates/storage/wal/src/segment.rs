@@ -444,7 +444,7 @@ impl<'a> Reader<'a> {
                     .completions
                     .iter()
                     .any(|correction| (correction.0, &correction.1) == (at, &bytes));
-                assert!(!again, "a mended record is valid");
+                assert!(!again, "a repaired record is valid");
                 self.len = self.len.max(at + bytes.len() as u64);
                 self.completions.push((at, bytes));
                 self.window.clear();

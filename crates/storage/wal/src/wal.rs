@@ -653,8 +653,8 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 /// Bytes of a segment that are copied at once.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// Completes mended records, fills everything after the last record with zeros, and syncs. Returns
-/// the path of a torn segment's copy.
+/// Completes repaired records, fills everything after the last record with zeros, and syncs.
+/// Returns the path of a torn segment's copy.
 ///
 /// - Without the zeros, the leftovers of two crashes could mix.
 /// - If only the process died, the records may be in the page cache alone, but the caller treats

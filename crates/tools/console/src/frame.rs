@@ -45,7 +45,7 @@ pub(crate) async fn render(console: &Console, query: &Query) -> (StatusCode, Mar
             );
         }
     };
-    // Pages about keys stay as they are while somebody reads them, and cost Go's etcd a scan.
+    // Pages about keys stay as they are while somebody reads them, and cost upstream etcd a scan.
     let has_time =
         !source.is_snapshot() && !["storage", "keys", "key"].contains(&query.page.as_str());
     match page {

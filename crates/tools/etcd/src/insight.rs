@@ -1,4 +1,4 @@
-//! The thread `insight`, which ends a period once a second (docs/design/insight.md).
+//! The thread `insight`, which ends a period once per second (docs/design/insight.md).
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};

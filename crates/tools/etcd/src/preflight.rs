@@ -174,7 +174,8 @@ impl DataDirLock {
     /// Another process holds a lock.
     pub(crate) fn acquire(options: &Options) -> Result<DataDirLock, WalError> {
         let directory = try_lock(options.snap_path(), LockKind::Flock)?;
-        // Go's etcd and etcdutl lock only files. The boot takes these locks again, and keeps them.
+        // Upstream etcd and etcdutl lock only files. The boot takes these locks again, and keeps
+        // them.
         let names = OsDisk.list(&options.wal_path()).unwrap_or_default();
         if let Some(newest) = names.iter().rfind(|name| name.ends_with(".wal")) {
             try_lock(options.wal_path().join(newest), LockKind::OpenFileDescription)?;

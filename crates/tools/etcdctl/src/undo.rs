@@ -1,7 +1,8 @@
 //! The command `archive undo`, which puts keys of a past moment back into a live cluster.
 //!
-//! The command only uses ranges and transactions, so it works with Go's etcd too. Each key gets a
-//! revision of its own, because a watch of Kubernetes resumes behind the last revision that it saw.
+//! The command only uses ranges and transactions, so it works with upstream etcd too. Each key gets
+//! a revision of its own, because a watch of Kubernetes resumes behind the last revision that it
+//! saw.
 
 mod cluster;
 mod kubernetes;

@@ -113,7 +113,7 @@ pub async fn examine(source: &Source, reads_values: bool) -> Result<Diagnosis, E
             .await?
             .rows,
         watchers: state.watchers().await,
-        // Go's etcd waits for a leader.
+        // Upstream etcd waits for a leader.
         leases: if has_leader { source.leases().await.ok() } else { None },
         values: if reads_values { Some(read_values(source).await?) } else { None },
         state,

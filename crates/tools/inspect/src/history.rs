@@ -75,7 +75,7 @@ impl History {
             .await?;
         let (mut all, mut next) = (Vec::<Revision>::new(), 0);
         while all.len() <= limit {
-            // Go's etcd lists no revisions. Each value tells where to look for the one before.
+            // Upstream etcd lists no revisions. Each value tells where to look for the one before.
             if let Some(listed) = &listed {
                 let Some(it) = listed.revisions.get(all.len()) else { break };
                 if it.is_deletion {

@@ -1,6 +1,6 @@
 //! Reports about a cluster or a snapshot, for the terminal and the console (docs/insight.md).
 //!
-//! A [`Source`] fetches facts from Mainstay, from Go's etcd or from a snapshot file. The other
+//! A [`Source`] fetches facts from Mainstay, from upstream etcd or from a snapshot file. The other
 //! modules turn facts into a [`Report`], which says what its source lacks.
 
 pub mod clients;

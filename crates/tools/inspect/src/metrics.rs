@@ -1,4 +1,4 @@
-//! The samples of `/metrics`, which are all that Go's etcd tells about its work.
+//! The samples of `/metrics`, which are all that upstream etcd tells about its work.
 
 use mainstay_insight::{LATENCY_BUCKETS, bucket_of};
 use mainstay_proto::mainstaypb as pb;

@@ -51,7 +51,7 @@ pub enum Cell {
     Bytes(u64),
     /// A change of size.
     Growth(i64),
-    /// Events a second.
+    /// Events per second.
     Rate(f64),
     /// A duration.
     Micros(u64),

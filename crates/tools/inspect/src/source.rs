@@ -1,6 +1,6 @@
 //! Fetches keys, sizes and leases from a cluster or a snapshot.
 //!
-//! Mainstay's members respond to the calls of `mainstaypb.Insight`. For Go's etcd the same
+//! Mainstay's members respond to the calls of `mainstaypb.Insight`. For upstream etcd the same
 //! responses are made from ordinary reads, which pause so that other clients are served.
 
 mod members;
@@ -25,7 +25,7 @@ pub(crate) use members::within;
 /// Size that a page of a scan aims at, and the range of its number of keys.
 const PAGE_BYTES: usize = 4 << 20;
 const PAGE_KEYS: (usize, usize) = (20, 10_000);
-/// Time for which the result of a scan of Go's etcd is used again.
+/// Time for which the result of a scan of upstream etcd is used again.
 const SCAN_LIFETIME: Duration = Duration::from_secs(120);
 /// Time after which a read no longer waits for a quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,11 +47,11 @@ pub enum Error {
 /// A cluster or a snapshot.
 pub struct Source {
     kind: Kind,
-    /// Whether the member has turned out to be Go's etcd.
+    /// Whether the member has turned out to be upstream etcd.
     is_etcd: AtomicBool,
     /// Whether the last read of the present has done without a quorum.
     is_stale: AtomicBool,
-    /// The last scans of Go's etcd. Only one runs at a time.
+    /// The last scans of upstream etcd. Only one runs at a time.
     listing: tokio::sync::Mutex<Option<Listing>>,
     leases: Mutex<Option<(Instant, pb::LeaseGroupsResponse)>>,
     progress: Box<dyn Fn(u64, u64) + Send + Sync>,
@@ -125,8 +125,8 @@ impl Source {
         matches!(self.kind, Kind::Snapshot { .. })
     }
 
-    /// Returns whether the last response about keys came from Go's etcd, which tells nothing about
-    /// history and deleted keys.
+    /// Returns whether the last response about keys came from upstream etcd, which tells nothing
+    /// about history and deleted keys.
     pub fn is_etcd(&self) -> bool {
         self.is_etcd.load(Ordering::Relaxed)
     }
@@ -253,7 +253,7 @@ impl Source {
         }
     }
 
-    /// Visits the live keys of Go's etcd below a prefix.
+    /// Visits the live keys of upstream etcd below a prefix.
     async fn list(
         &self,
         prefix: &Bytes,
@@ -282,7 +282,7 @@ impl Source {
         Ok(())
     }
 
-    /// Returns a member's response, or `None` if it is Go's etcd.
+    /// Returns a member's response, or `None` if it is upstream etcd.
     fn unless_etcd<T>(&self, response: Result<T, Status>) -> Result<Option<T>, Error> {
         let is_etcd = response.as_ref().is_err_and(|status| status.code() == Code::Unimplemented);
         self.is_etcd.store(is_etcd, Ordering::Relaxed);
@@ -335,7 +335,7 @@ impl Source {
         Ok(selection.finish())
     }
 
-    /// Lists the revisions of a key, or returns `None` for Go's etcd.
+    /// Lists the revisions of a key, or returns `None` for upstream etcd.
     pub(crate) async fn revisions(
         &self,
         request: pb::HistoryRequest,

@@ -70,7 +70,7 @@ pub struct Member {
     pub is_learner: bool,
     /// `None` if it is down.
     pub status: Option<api::StatusResponse>,
-    /// For Go's etcd this has only periods, without rows.
+    /// For upstream etcd this has only periods, without rows.
     pub activity: pb::ActivityResponse,
     /// Whether it has told its activity itself.
     pub is_mainstay: bool,
@@ -134,7 +134,7 @@ impl Member {
     /// Changes settings of the member, and returns all of them.
     ///
     /// # Errors
-    /// The member is down, is Go's etcd, or refuses a value or the caller.
+    /// The member is down, is upstream etcd, or refuses a value or the caller.
     pub async fn change_settings(
         &self,
         request: pb::ChangeSettingsRequest,

@@ -19,7 +19,7 @@ pub struct Storage {
     pub total: pb::UsageRow,
     /// The largest first.
     pub rows: Vec<pb::UsageRow>,
-    /// False for Go's etcd.
+    /// False for upstream etcd.
     pub has_history: bool,
     /// A warning if no quorum has confirmed the sizes.
     pub staleness: Option<String>,

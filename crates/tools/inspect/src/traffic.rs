@@ -194,7 +194,7 @@ pub fn clients(state: &State) -> Report {
         .with_rows(columns, sums.iter().map(row))
 }
 
-/// Returns the busiest groups, each with its requests a second in `steps` equal parts of the time
+/// Returns the busiest groups, each with its requests per second in `steps` equal parts of the time
 /// from `start` to `end`.
 pub fn heat(state: &State, (start, end): (i64, i64), steps: usize) -> Vec<(Bytes, Vec<f64>)> {
     let mut rates = BTreeMap::<&Bytes, Vec<f64>>::new();

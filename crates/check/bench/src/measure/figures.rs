@@ -82,7 +82,7 @@ pub(crate) fn seconds(span: Span) -> f64 {
     (span.1 - span.0).as_secs_f64()
 }
 
-/// Open-loop probes of reads and puts, 1,000 a second each.
+/// Open-loop probes of reads and puts, 1,000 per second each.
 pub(crate) struct ReadAndPutProbes {
     reads: Probes,
     puts: Probes,

@@ -1,4 +1,4 @@
-//! Probes with a thousand requests a second, which show how long a slow call delays others.
+//! Probes with a thousand requests per second, which show how long a slow call delays others.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -29,7 +29,7 @@ pub(crate) struct RequestSchedule {
 }
 
 impl RequestSchedule {
-    /// Starts a task that releases `rate` requests a second until `end`.
+    /// Starts a task that releases `rate` requests per second until `end`.
     pub(crate) fn start(rate: f64, end: Instant) -> Result<Arc<RequestSchedule>, std::io::Error> {
         let step = Duration::from_secs_f64(1.0 / rate);
         let timer = TimerFd::new(

@@ -52,7 +52,7 @@ pub(crate) async fn archive(pair: &Pair, rows: &[Row], kills: u32) -> anyhow::Re
     print_line(&format!("| {lost}: median | {:.2} |", median(ages.iter().copied())));
     print_line(&format!("| {lost}: highest | {:.2} |", ages.iter().copied().fold(0.0, f64::max)));
     print_line(&format!(
-        "| export of {} puts of {} B, MB a second | {speed:.0} |",
+        "| export of {} puts of {} B, MB per second | {speed:.0} |",
         REPLAYED.0, REPLAYED.1
     ));
     Ok(lines)

@@ -90,7 +90,7 @@ pub(crate) async fn insight(pair: &Pair, flood: Duration) -> anyhow::Result<()> 
     timed
 }
 
-/// Reads keys of which each is a new group, 5,000 a second.
+/// Reads keys of which each is a new group, 5,000 per second.
 async fn read_long_names(server: &Server, time: Duration) -> Result<(), GrpcError> {
     let (connection, mut ticks) = (
         Connection::open(&server.endpoint).await?,

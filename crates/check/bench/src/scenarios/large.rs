@@ -43,7 +43,7 @@ pub(crate) async fn large(pair: &Pair, memory: u64) -> anyhow::Result<()> {
     }
     print_line(&format!(
         "\n{} keys of {} B in {} MB of memory, cached pages included. Puts and reads beside each task, \
-         1,000 a second each, open loop.\n",
+         1,000 per second each, open loop.\n",
         pair.keys,
         pair.value_bytes,
         memory as f64 / MB
@@ -113,7 +113,7 @@ impl Turn<'_> {
         let space = Space { keys, value_bytes, pinned: 0 };
         let puts = run(&server.target(), &Plan { row, space, warm_up, time }).await?;
         ensure!(puts.errors == 0, "{row}: {}", puts.last_error);
-        self.figures.add(position + 2, format!("{name}: {row}, a second"), puts.per_second);
+        self.figures.add(position + 2, format!("{name}: {row}, per second"), puts.per_second);
         self.figures.add(position + 3, format!("{name}: {row}, p99 ms"), puts.p99_ms);
         self.figures.add(
             position + 4,

@@ -62,7 +62,7 @@ pub(crate) async fn learner(pair: &Pair) -> anyhow::Result<()> {
     }
     print_line(&format!("\nours: {}; theirs: {}", version(&pair.ours)?, version(&pair.theirs)?));
     print_line(&format!(
-        "Three members with {} keys of {} B, {PUTS} puts a second over all of them; a fourth \
+        "Three members with {} keys of {} B, {PUTS} puts per second over all of them; a fourth \
          joins as a learner. Medians of {} turns.\n",
         pair.keys, pair.value_bytes, pair.rounds
     ));

@@ -45,7 +45,7 @@ pub(crate) async fn leases(pair: &Pair) -> anyhow::Result<()> {
     print_line(&format!("\nours: {}; theirs: {}", version(&pair.ours)?, version(&pair.theirs)?));
     print_line(&format!(
         "{} leases with a key each, granted over one connection, all to run out in one second; \
-         watched for {} s from then on; puts and reads beside it, 1,000 a second each, open loop. \
+         watched for {} s from then on; puts and reads beside it, 1,000 per second each, open loop. \
          Medians of {} turns.\n",
         pair.keys,
         pair.time.as_secs(),
@@ -74,7 +74,7 @@ async fn measure(server: &Server, pair: &Pair, figures: &mut Figures) -> Result<
     let end = Instant::now() + Duration::from_secs(30 + pair.keys / LEASES_PER_SECOND_MIN);
     let (granted, granting) = during(grant(&connection, pair.keys, end)).await;
     granted?;
-    figures.add(10, "leases granted a second", pair.keys as f64 / seconds(granting));
+    figures.add(10, "leases granted per second", pair.keys as f64 / seconds(granting));
     figures.add(11, "memory for a lease, bytes", (memory() - empty) * MB / pair.keys as f64);
     attach(&connection, pair.keys).await?;
     figures.add(
@@ -93,7 +93,7 @@ async fn measure(server: &Server, pair: &Pair, figures: &mut Figures) -> Result<
     tokio::time::sleep_until(end).await;
     let (left, going) = during(watch(&connection, pair.time)).await;
     let gone = pair.keys - left?;
-    figures.add(30, "gone a second", gone as f64 / seconds(going));
+    figures.add(30, "gone per second", gone as f64 / seconds(going));
     figures.add(31, "memory at the end, MB", memory());
     let seen = probes.stop().await?;
     for (position, name, span) in

@@ -103,10 +103,10 @@ async fn measure(server: &Server, time: Duration, figures: &mut Figures) -> Resu
         let spent = process::read(server.pid()).cpu_ns.saturating_sub(before.cpu_ns);
         let seconds = begun.elapsed().as_secs_f64();
         let name = kind.name();
-        figures.add(position, format!("{name}: answered a second"), answered as f64 / seconds);
+        figures.add(position, format!("{name}: answered per second"), answered as f64 / seconds);
         figures.add(
             position + 1,
-            format!("{name}: told to wait, a second"),
+            format!("{name}: told to wait, per second"),
             refused as f64 / seconds,
         );
         figures.add(position + 2, format!("{name}: p99 of puts, ms"), puts);

@@ -1,7 +1,7 @@
 //! Benchmark of maintenance: the time of a snapshot, a compaction, a defragmentation and a restore,
 //! and the latency of other clients meanwhile.
 //!
-//! Puts and reads are probed in an open loop, 1,000 a second each. Short tasks are repeated until
+//! Puts and reads are probed in an open loop, 1,000 per second each. Short tasks are repeated until
 //! there are enough probes for a p99.9. A separate file on the same disk is probed, too, so that
 //! the longest put can be compared with the disk's own pauses.
 
@@ -96,7 +96,7 @@ pub(crate) async fn maintenance(
     }
     print_line(&format!("\nours: {}; theirs: {}", version(&pair.ours)?, version(&pair.theirs)?));
     print_line(&format!(
-        "{} keys of {} B and {} updates of random ones; puts and reads beside it, 1,000 a second \
+        "{} keys of {} B and {} updates of random ones; puts and reads beside it, 1,000 per second \
          each, open loop, {BASELINE_ROUNDS} quiet rounds of {} s. Saved and restored by the \
          tools beside each server. Medians of {} turns.\n",
         pair.keys,
@@ -213,7 +213,7 @@ async fn measure(
     Ok(())
 }
 
-/// Measures a compaction. The probes write `quiet` bytes a second, which are subtracted from the
+/// Measures a compaction. The probes write `quiet` bytes per second, which are subtracted from the
 /// bytes written.
 async fn compaction(
     server: &Server,

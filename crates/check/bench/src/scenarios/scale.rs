@@ -54,7 +54,7 @@ pub(crate) async fn scale(pair: &Pair) -> anyhow::Result<()> {
     print_line(&format!("\nours: {}; theirs: {}", version(&pair.ours)?, version(&pair.theirs)?));
     print_line(&format!(
         "Lists and puts: {small_keys} keys of {SMALL_VALUE_BYTES} B. {LISTING_CLIENTS} clients list all \
-         of them at once; {PUTS_PER_SECOND} puts a second of random keys. Start: {} keys of {} B, \
+         of them at once; {PUTS_PER_SECOND} puts per second of random keys. Start: {} keys of {} B, \
          median of {STARTS} kills. Medians of {} turns.\n",
         pair.keys, pair.value_bytes, pair.rounds
     ));

@@ -1,7 +1,7 @@
 //! Benchmark of disk space: the bytes that a compaction writes, the time until deleted space is
 //! free on the disk, and the latency of clients during a defragmentation.
 //!
-//! Puts and reads are probed in an open loop, 1,000 a second each.
+//! Puts and reads are probed in an open loop, 1,000 per second each.
 
 use std::path::Path;
 use std::time::Duration;

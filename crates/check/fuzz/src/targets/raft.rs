@@ -154,7 +154,7 @@ fn message_to_pb(message: &Message) -> raftpb::Message {
         reject: Some(message.reject),
         reject_hint: Some(message.reject_hint.0),
         context: (!message.context.is_empty()).then(|| message.context.clone()),
-        // Used only between the threads of a Go member.
+        // Used only between the threads of an upstream member.
         vote: None,
         responses: Vec::new(),
     }

@@ -468,7 +468,7 @@ fn versions_go_down_and_up_when_they_are_told_to() {
         (status.matches(", 3.7.5, 3.7.0, false").count() == 3).then_some(status)
     });
     assert!(!status.contains("held"), "{status}");
-    says("upgrade finalize", "The cluster version is 3.7.0 already");
+    says("upgrade finalize", "The cluster version is already 3.7.0");
     says("downgrade validate 3.6", "Downgrade validate success, cluster version 3.7");
     says("downgrade cancel", "Downgrade cancel success, cluster version 3.7");
     let enabled = ask("downgrade enable 3.6");

@@ -49,7 +49,7 @@ impl Scene {
         Scene::start(Plan::new("insight", &[Implementation::Ours])).expect("ours is there")
     }
 
-    /// Runs a test on Mainstay, and on Go's etcd.
+    /// Runs a test on Mainstay, and on upstream etcd.
     fn on_both(test: impl Fn(&Scene, Implementation)) {
         for implementation in [Implementation::Ours, Implementation::Go] {
             Scene::start(Plan::new("insight", &[implementation]))

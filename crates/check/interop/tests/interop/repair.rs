@@ -337,8 +337,8 @@ fn beside_a_leader_of_gos_another_of_ours_gives_it() {
     let load = Load::start(23, &mut cluster, false);
     load.wait_for(&mut cluster, 150);
     cluster.move_leader(0);
-    check_repair(&mut cluster, &load, 1, "no db beside a leader of Go's", delete_db);
-    check_repair(&mut cluster, &load, 2, "metas beside a leader of Go's", flip_both_metas);
+    check_repair(&mut cluster, &load, 1, "no db beside an upstream leader's", delete_db);
+    check_repair(&mut cluster, &load, 2, "metas beside an upstream leader's", flip_both_metas);
     load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
 }
 

@@ -156,7 +156,7 @@ fn until_restorable(test: &Scenario) {
 pub(crate) fn turn_off(test: &mut Scenario) {
     test.patch("etcd", r#"{"archive": null}"#);
     let look = || test.get("/api/v1/namespaces/kube-system/configmaps/kubeadm-config").to_string();
-    eventually("a configuration for Go's etcd", look, |text| !text.contains("archive-url"));
+    eventually("a configuration for upstream etcd", look, |text| !text.contains("archive-url"));
     eventually(
         "the request",
         || test.status("etcd")["observedRequest"].to_string(),

@@ -26,7 +26,7 @@ fn one_host() {
     let Some(go) = real_program(RealProgram::Etcd) else { return };
     let members = Members::Go(go);
     let Some(mut test) = Scenario::start_with(1, &members, Operators::Undisturbed) else { return };
-    test.run("19 swap from Go's etcd", single::swap);
+    test.run("19 swap from upstream etcd", single::swap);
     test.run("20 restore and upgrade", single::restore);
     test.run("1 installation", rollout::install);
     test.run("2 redeployment of etcd", rollout::redeploy_etcd);
@@ -38,7 +38,7 @@ fn one_host() {
     test.run("29 restore to a second", |test| archive::restore(test, |_| {}));
     test.run("34 manifest without the volume", archive::lose_volume);
     test.run("30 end of the archive", archive::turn_off);
-    test.run("23 way back to Go's etcd", single::go_back);
+    test.run("23 way back to upstream etcd", single::go_back);
     test.run("24 new cluster on a reset host", single::reset);
     test.end();
 }

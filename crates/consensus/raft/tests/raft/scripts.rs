@@ -15,7 +15,7 @@
 //! snapshot ID TO · snapshot-failed ID TO · snapshot-arrived ID TO
 //! turn ID (processes the output) · persist ID [N] (makes all or the first N writes durable)
 //! deliver [from=X] [to=X] [kind=K] [n=N] (all matching messages, or the first N)
-//! drop [from=X] [to=X] [kind=K] · wire · cut A B · mend · settle (until nothing is pending)
+//! drop [from=X] [to=X] [kind=K] · wire · cut A B · heal · settle (until nothing is pending)
 //! status · peers ID · applied ID · disk ID
 //! ```
 
@@ -111,7 +111,7 @@ impl ScriptRunner {
             "wire" => return self.wire(out),
             "settle" => return self.settle(out),
             "status" => return self.status(out),
-            "mend" => self.cut.clear(),
+            "heal" => self.cut.clear(),
             "cut" => {
                 let (a, b) = (id(rest.first()?)?, id(rest.get(1)?)?);
                 self.cut.extend([(a, b), (b, a)]);

@@ -1,8 +1,8 @@
 //! Audit records of refused TLS handshakes.
 //!
 //! Any client can cause such a record without credentials, so their rate is limited. An attacker
-//! who is refused a thousand times a second must not fill the disk, nor push other records out when
-//! the log file is rotated.
+//! who is refused a thousand times per second must not fill the disk, nor push other records out
+//! when the log file is rotated.
 
 use std::sync::Arc;
 use std::time::Instant;

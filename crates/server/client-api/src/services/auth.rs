@@ -42,7 +42,7 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request = read(rpc, request)?;
         let request = self.authorize(caller, request).await?;
-        // The check precedes the proposal, because members of Go apply every such entry.
+        // The check precedes the proposal, because upstream members apply every such entry.
         if needs_memory(&request) && self.member().auth().bytes() >= Limit::AuthBytes.size() {
             Limit::AuthBytes.refuse("");
             let text = "mainstay: users and roles are too large: delete some, or raise --limits=auth-bytes";

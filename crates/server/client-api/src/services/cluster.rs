@@ -85,7 +85,8 @@ impl<M: MemberApi> Services<M> {
         encode(out, &pb::MemberRemoveResponse { header: self.bare_header(), members })
     }
 
-    /// Stores the URLs as they are, like etcd. But members of Go end on an invalid URL of a peer.
+    /// Stores the URLs as they are, like etcd. But upstream members end on an invalid URL of a
+    /// peer.
     pub(super) async fn member_update(
         &self,
         caller: &Caller,

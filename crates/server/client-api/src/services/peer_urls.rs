@@ -25,7 +25,7 @@ fn peer_url(url: &str) -> Option<String> {
     let (user, address, behind) = rest.strip_prefix("//").map_or((None, "", rest), split_authority);
     let has_form =
         scheme.is_socket() || split_host_port(address).is_some() && !behind.starts_with('/');
-    // A member of Go ends, at every start, if its `url.Parse` refuses the URL of a peer.
+    // An upstream member ends, at every start, if its `url.Parse` refuses the URL of a peer.
     let is_parsed = has_whole_escapes(rest)
         && user.is_none_or(|user| consists_of(user, ":%@"))
         && is_host_and_port(address);

@@ -29,7 +29,7 @@ pub(crate) struct FullDisk {
 }
 
 impl FullDisk {
-    /// Checks the disk and acts. Called twice a second. `has_started` tells that the member has
+    /// Checks the disk and acts. Called twice per second. `has_started` tells that the member has
     /// caught up since its start. Until then it has no clients, and waits for room.
     pub(crate) fn run(&mut self, shared: &Shared, has_started: bool) {
         shared.space.refresh();

@@ -5,7 +5,7 @@
 //! answers with the full TTL. A client that times its keep-alives by the response then loses the
 //! lease. So a leader makes checkpoints only while every other member, learners included, has
 //! confirmed that it clears them before a renewal. The confirmation counts only for the current
-//! connection. A Go member never confirms, nor does a member that is away or new.
+//! connection. An upstream member never confirms, nor does a member that is away or new.
 //!
 //! Until all have confirmed, existing checkpoints are cleared, also with the gate off, and also
 //! those of a Go leader.

@@ -196,8 +196,8 @@ pub enum PeerCall {
         /// The token of the client, which a leader of etcd checks again.
         token: Option<String>,
     },
-    /// GET `/raft/mainstay` (Mainstay only): features for which etcd has no query. A Go member
-    /// refuses it with status 404.
+    /// GET `/raft/mainstay` (Mainstay only): features for which etcd has no query. An upstream
+    /// member refuses it with status 404.
     Features,
 }
 

@@ -1,8 +1,8 @@
 //! Keeps the log that a start reads within the member's memory.
 //!
 //! Snapshots normally bound that log. But a disk may have had no room for them, the memory limit may
-//! have been lowered, or a Go member has written the directory. Entries that the db contains are
-//! needed only by slow followers, so their data can be dropped.
+//! have been lowered, or an upstream member has written the directory. Entries that the db contains
+//! are needed only by slow followers, so their data can be dropped.
 
 use bytes::Bytes;
 use mainstay_env::Disk;

@@ -146,7 +146,8 @@ pub fn decode_message(mut data: Bytes) -> Result<Message, Malformed> {
             (11, Value::Number(hint)) => message.reject_hint = Index(hint),
             (12, Value::Bytes(context)) => message.context = context,
             (1..=12, _) => return Err(WIRE_TYPE),
-            // Fields 13 and 14 pass between the threads of a Go member and mean nothing here.
+            // Fields 13 and 14 pass between the threads of an upstream member and mean nothing
+            // here.
             _ => {}
         }
     }

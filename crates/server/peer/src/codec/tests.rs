@@ -1,4 +1,4 @@
-//! Tests with bytes of Go members, round trips, and malformed input.
+//! Tests with bytes of upstream members, round trips, and malformed input.
 
 mod golden;
 mod random;

@@ -1,5 +1,5 @@
-//! Tests with a Go member as the peer: etcd 3.5.16 (or another 3.5), named by `MAINSTAY_ETCD_3516`.
-//! Our side is a follower that keeps nothing but its last index.
+//! Tests with an upstream member as the peer: etcd 3.5.16 (or another 3.5), named by
+//! `MAINSTAY_ETCD_3516`. Our side is a follower that keeps nothing but its last index.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -17,7 +17,7 @@ use mainstay_types::{Index, LeaseId, MemberId, Term, Version};
 use crate::support::{FakeMember, Listener, Node, wait};
 use crate::tls::Authority;
 
-/// A Go member with its directory and its log, stopped and removed when dropped.
+/// An upstream member with its directory and its log, stopped and removed when dropped.
 struct GoMember {
     child: Child,
     dir: PathBuf,
@@ -42,8 +42,8 @@ fn free_address() -> String {
 }
 
 impl GoMember {
-    /// Starts the Go member of a new cluster. The second member is ours, and is reached at `ours`.
-    /// With `tls`, both use certificates.
+    /// Starts the upstream member of a new cluster. The second member is ours, and is reached at
+    /// `ours`. With `tls`, both use certificates.
     fn start(program: &Path, name: &str, ours: &str, tls: Option<&TlsSettings>) -> GoMember {
         let dir = mainstay_testing::temp_path(name);
         std::fs::create_dir_all(&dir).expect("a directory");
@@ -169,15 +169,15 @@ fn answer_leader_until(
 #[track_caller]
 fn put(go: &GoMember, node: &Node, follower: &mut Follower) -> u32 {
     let mut attempts = 0;
-    until("the Go member accepts a put", || {
+    until("the upstream member accepts a put", || {
         attempts += 1;
         try_put(go, node, follower) == 200
     });
     attempts
 }
 
-/// Puts a key through the Go member on another thread, while our follower answers. Returns the
-/// status.
+/// Puts a key through the upstream member on another thread, while our follower answers. Returns
+/// the status.
 #[track_caller]
 fn try_put(go: &GoMember, node: &Node, follower: &mut Follower) -> u16 {
     let done = AtomicBool::new(false);
@@ -219,7 +219,7 @@ fn etcd_3_5_leads_and_we_follow() {
     answer_leader_until(&node, &mut follower, |follower| {
         wanted.iter().all(|kind| follower.seen.contains(kind))
     });
-    // A late vote makes the Go member campaign again, so the term may be above 2.
+    // A late vote makes the upstream member campaign again, so the term may be above 2.
     answer_leader_until(&node, &mut follower, |follower| {
         go.log().contains(&format!("became leader at term {}\"", follower.term.0))
     });
@@ -227,8 +227,8 @@ fn etcd_3_5_leads_and_we_follow() {
     let attempts: u32 = (0..30).map(|_| put(&go, &node, &mut follower)).sum();
     assert!(follower.last > Index(32));
     check_queries(&node, go.peer.id, &mut follower, attempts);
-    // The Go member gets no replies for a while, leads a new term, and finds that our follower has
-    // lost its log. The leader's own log begins too late, so it sends a snapshot.
+    // The upstream member gets no replies for a while, leads a new term, and finds that our
+    // follower has lost its log. The leader's own log begins too late, so it sends a snapshot.
     follower.rejects_appends = true;
     // The log cannot tell this loss of the leadership from an earlier one during a stall.
     let campaigns = |sent: &Message| sent.kind == MessageKind::PreVote && sent.term > follower.term;
@@ -266,7 +266,7 @@ fn etcd_3_5_and_we_show_certificates() {
     let mut follower =
         Follower { term: Term(1), last: Index(2), rejects_appends: false, seen: Vec::new() };
     put(&go, &node, &mut follower);
-    // A member whose name is not allowed is rejected, and the Go member logs that.
+    // A member whose name is not allowed is rejected, and the upstream member logs that.
     let stranger = authority.sign("stranger", "stranger", "127.0.0.1");
     let dial = ClientTls::load(stranger.clone()).expect("certificates");
     let listen = authority.listen(&stranger);
@@ -305,7 +305,7 @@ fn check_queries(node: &Node, go: MemberId, follower: &mut Follower, attempts: u
     let body = "mvcc: required revision is a future revision".to_owned();
     assert_eq!(future, Err(CallError::Refused { status: 400, body }));
     let lease = LeaseId(7);
-    // Renewals and promotions need a leader, and a stall makes the Go member step down.
+    // Renewals and promotions need a leader, and a stall makes the upstream member step down.
     until("the leader finds no lease to renew", || {
         ask(PeerCall::LeaseRenew { lease }) == Ok(PeerAnswer::LeaseRenewed(0))
     });

@@ -1,4 +1,4 @@
-//! Tests with log entries as Go members and this program write them.
+//! Tests with log entries as upstream members and this program write them.
 
 use super::*;
 

@@ -93,7 +93,7 @@ fn a_promoted_member_votes_although_its_row_says_learner() {
     machine.backend().commit().unwrap();
     drop(machine);
     let machine = open(&disk);
-    assert_eq!(machine.conf_state().voters, [MemberId(2)], "its row is mended");
+    assert_eq!(machine.conf_state().voters, [MemberId(2)], "its row is repaired");
     assert!(machine.conf_state().learners.is_empty());
 }
 

@@ -80,7 +80,7 @@ fn check_adopted_membership(disk: &SimDisk, membership: &Membership, is_3516: bo
     let all = mainstay_wal::read(disk, wal, &SnapshotMark::default()).unwrap().entries;
     for (v2, entries) in [(v2, behind), (Membership::default(), all)] {
         let mut machine = open_at(disk, "/theirs/db");
-        assert_eq!(**machine.membership() != *membership, is_3516, "it mends no row");
+        assert_eq!(**machine.membership() != *membership, is_3516, "it repairs no row");
         let wrong = machine.adopt_v2_membership(v2, &entries).unwrap();
         assert_eq!(wrong.len(), usize::from(is_3516), "the others are gone");
         assert_eq!(**machine.membership(), *membership);

@@ -112,7 +112,7 @@ impl Log {
 fn every_flipped_bit_is_found() {
     let log = Log::small_log(9, 40);
     let tail = vec![0; 1024];
-    let (mut corrupt, mut mended) = (0, 0);
+    let (mut corrupt, mut repaired) = (0, 0);
     for offset in 0..log.bytes.len() {
         for bit in 0..8 {
             let mut bytes = [&log.bytes[..], &tail].concat();
@@ -132,7 +132,7 @@ fn every_flipped_bit_is_found() {
                     assert_eq!(replay.entries, log.whole.entries, "{offset}.{bit}");
                     assert_eq!(replay.hard_state, log.whole.hard_state, "{offset}.{bit}");
                     assert_eq!(replay.torn_tail, None, "{offset}.{bit}");
-                    mended += replay.completed_records;
+                    repaired += replay.completed_records;
                     let padding = log.prefix(offset).2 > offset;
                     assert!(
                         padding || replay.completed_records == 1,
@@ -143,7 +143,7 @@ fn every_flipped_bit_is_found() {
         }
     }
     assert!(corrupt > log.bytes.len() * 5, "{corrupt}");
-    assert!(mended < 40, "only at the very end: {mended}");
+    assert!(repaired < 40, "only at the very end: {repaired}");
 }
 
 #[test]

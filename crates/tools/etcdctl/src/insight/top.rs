@@ -1,4 +1,4 @@
-//! `etcdctl top`: fetches the lists once a second, and follows the keyboard.
+//! `etcdctl top`: fetches the lists once per second, and follows the keyboard.
 
 mod screen;
 

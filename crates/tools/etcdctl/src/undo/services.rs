@@ -12,7 +12,7 @@ use super::plan::Step;
 use crate::error::Failure;
 
 const SERVICES: &[u8] = b"/registry/services/specs/";
-/// The node ports in use. The API server mends this key only every three minutes.
+/// The node ports in use. The API server repairs this key only every three minutes.
 const NODE_PORTS: &[u8] = b"/registry/ranges/servicenodeports";
 /// First bytes of an object in protobuf.
 const MAGIC: &[u8] = b"k8s\0";

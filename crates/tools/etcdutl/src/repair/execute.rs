@@ -39,8 +39,8 @@ pub(super) fn apply(run: &mut Context<'_>, dir: &DataDir, plan: &mut Plan) -> Re
     Ok(())
 }
 
-/// Creates the directory for the originals. Go's etcd warns about unknown names elsewhere in a data
-/// directory.
+/// Creates the directory for the originals. Upstream etcd warns about unknown names elsewhere in a
+/// data directory.
 fn create_originals_dir(run: &Context<'_>, dir: &DataDir) -> Result<PathBuf, Failure> {
     let stamp = crate::context::rfc3339(run.clock.wall().as_secs()).replace([':', '-'], "");
     let own_dir = directory_of(&dir.snap).join("mainstay");

@@ -121,7 +121,7 @@ impl Facts {
         }
     }
 
-    /// For Go's etcd this is an estimate: pages that hold only live keys may be half empty.
+    /// For upstream etcd this is an estimate: pages that hold only live keys may be half empty.
     fn history_bytes(&self) -> u64 {
         let (total, db) = (&self.storage.total, self.state.db().unwrap_or_default());
         if self.storage.has_history {

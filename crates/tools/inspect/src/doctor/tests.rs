@@ -137,7 +137,7 @@ const FAULTS: &[Fault] = &[
     ("dominant-prefix", "600 MB", |it| {
         (it.storage.total.live_bytes, it.storage.rows[0].live_bytes) = (700_000_000, 600_000_000)
     }),
-    ("prefix-quota", "/a/ has 95 %", |it| {
+    ("prefix-quota", "/a/ uses 95 %", |it| {
         metrics(
             it,
             "mainstay_prefix_quota_bytes{prefix=\"/a/\"} 100\nmainstay_prefix_quota_used_bytes{prefix=\"/a/\"} 95",
@@ -177,7 +177,7 @@ const FAULTS: &[Fault] = &[
         };
         last(it).activity.events = (7..10).map(election).collect();
     }),
-    ("large-lists", "app lists /a/", |it| {
+    ("large-lists", "app repeatedly lists /a/", |it| {
         period(it).groups.push(traffic("list all", 6, 600_000_000))
     }),
     ("watchers", "20,000 watchers", |it| {

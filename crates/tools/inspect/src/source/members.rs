@@ -12,9 +12,9 @@ use tonic::{Code, Response, Status};
 
 use crate::{Member, Metrics, Span, State};
 
-/// Least time between two scrapes of Go's etcd, which is also the wait for the first rates.
+/// Least time between two scrapes of upstream etcd, which is also the wait for the first rates.
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(1);
-/// Periods that are kept for a member that is Go's etcd.
+/// Periods that are kept for a member that is upstream etcd.
 const SCRAPED_PERIODS_MAX: usize = 720;
 /// A member that needs longer for its status counts as down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -46,7 +46,7 @@ struct Reached {
     status: api::StatusResponse,
 }
 
-/// The last samples of Go's etcd with their time, and the periods before them.
+/// The last samples of upstream etcd with their time, and the periods before them.
 struct Scrapes {
     last: (i64, Metrics),
     periods: VecDeque<pb::Period>,
@@ -89,7 +89,7 @@ impl Cluster {
     async fn members(&self) -> Result<Vec<(api::Member, Result<Reached, Status>)>, Status> {
         let given = join_all(self.endpoints.iter().map(|endpoint| self.reach(endpoint))).await;
         let given: Vec<Reached> = given.into_iter().flatten().collect();
-        // A learner of Go's etcd lists no members.
+        // A learner of upstream etcd lists no members.
         let client =
             given.iter().find(|it| !it.status.is_learner).map_or(&self.client, |it| &it.client);
         let listed =

@@ -48,7 +48,7 @@ pub(crate) const ALL: [(Attack, &str, &str); 16] = [
     (Nothing, "nothing", "nobody attacks"),
     (IdleTcp, "idle-tcp", "10,000 connections that say nothing"),
     (HalfHandshakes, "half-handshakes", "5,000 TLS handshakes that stop after the first message"),
-    (Handshakes, "handshakes", "1,000 TLS handshakes a second, given up after the first message"),
+    (Handshakes, "handshakes", "1,000 TLS handshakes per second, given up after the first message"),
     (SlowHeaders, "slow-headers", "2,000 HTTP/1 requests that end within 4 KiB of headers"),
     (SlowBodies, "slow-bodies", "500 bodies of JSON that end after 1 MiB of 2"),
     (HalfMessages, "half-messages", "1,000 connections with 60 KiB of a message of 2 MB"),

@@ -39,7 +39,7 @@ fn any_revision_and_time_is_exported_as_the_member_had_it() {
     assert!(
         site.archive("export --to-time=2999-01-01T00:00:00Z late.db")
             .unwrap_err()
-            .contains("timeline 1 has")
+            .contains("timeline 1 covers")
     );
 
     assert_eq!(metric_of(&member, "mainstay_archive_verified_timestamp_seconds"), 0.0);
@@ -191,7 +191,8 @@ fn a_member_serves_without_store_and_keys_and_then_catches_up() {
     until_restorable(&member);
 }
 
-/// Writes up to 1 MB a second while the store is away for ten minutes. Returns the timelines after that.
+/// Writes up to 1 MB per second while the store is away for ten minutes. Returns the timelines
+/// after that.
 fn outage_of_the_store(log_megabytes: usize) -> Vec<Value> {
     let site = Site::new();
     site.set_away(false);
@@ -216,7 +217,7 @@ fn outage_of_the_store(log_megabytes: usize) -> Vec<Value> {
     if all.len() > 1 {
         let error =
             site.archive("export --to-revision=100 hole.db").expect_err("an object is missing");
-        assert!(error.contains("timeline 1 has") && error.contains("timeline 2 has"), "{error}");
+        assert!(error.contains("timeline 1 covers") && error.contains("timeline 2 has"), "{error}");
     }
     all
 }

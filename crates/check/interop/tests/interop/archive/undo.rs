@@ -28,7 +28,7 @@ fn undo_shows_its_plan_and_overwrites_nothing_unasked() {
     let plan = "put back               /a/shop/z\nskip, needs --changed  /b/shop/changed\n\
         put back               /a/shop/b\nskip, has a lease      /a/shop/lock\n\
         skip, needs --created  /b/shop/created\nas of revision 6: would put back 2, overwrite 0, \
-        delete 0, skip 3. Nothing was changed (--apply)\n";
+        delete 0, skip 3. Nothing was changed (pass --apply)\n";
     let undo = site.line("undo --to-revision=6 --match=/*/shop/*");
     assert_eq!(ctl(at, &undo), plan);
     assert_eq!(

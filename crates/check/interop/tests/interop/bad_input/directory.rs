@@ -183,7 +183,7 @@ fn etcdutl_leaves_the_unlocked_db_of_a_running_member_alone() {
     assert!(code == Some(1) && errors.contains("another process"), "{errors}");
 }
 
-/// Go's etcd locks no directory, and replaces its db in each defragmentation.
+/// Upstream etcd locks no directory, and replaces its db in each defragmentation.
 #[test]
 fn a_waiting_etcdutl_does_not_take_the_lock_of_a_replaced_db() {
     let rest = StoppedMember::new("replaced-db");

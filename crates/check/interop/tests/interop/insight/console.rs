@@ -153,7 +153,7 @@ fn every_page_shows_hostile_keys_and_hides_a_secret() {
         ("Watches", "0 watchers"),
         ("Leases", "no leases"),
         ("Events", "leads in term"),
-        ("Storage", "/registry/pods/ has"),
+        ("Storage", "/registry/pods/ holds"),
     ] {
         browser.click(&format!("//nav/a[.='{page}']"));
         browser.expect(&page.to_lowercase(), words);

@@ -115,7 +115,10 @@ fn incident_5_and_6_large_lists_are_found_after_a_restart() {
         )
     };
     (0..6).for_each(reads);
-    assert_has(&scene.finding("large-lists", ""), "app 127.0.0.1 lists /registry/secrets/");
+    assert_has(
+        &scene.finding("large-lists", ""),
+        "app 127.0.0.1 repeatedly lists /registry/secrets/",
+    );
     scene.cluster.stop(0);
     scene.cluster.restart(0);
     assert_first(

@@ -42,7 +42,7 @@ fn leaders_die_and_sleep() {
 }
 
 #[test]
-#[ignore = "soak: a variant of the other rounds, with a majority of Go members"]
+#[ignore = "soak: a variant of the other rounds, with a majority of upstream members"]
 fn leaders_are_cut_off() {
     run_rounds(2, &[Implementation::Go, Implementation::Ours, Implementation::Go]);
 }
@@ -57,7 +57,7 @@ fn a_partition_between_the_makes_with_most_of_ours() {
 }
 
 #[test]
-#[ignore = "soak: a variant of the other rounds, with a majority of Go members"]
+#[ignore = "soak: a variant of the other rounds, with a majority of upstream members"]
 fn a_partition_between_the_makes_with_most_of_theirs() {
     partition(
         5,

@@ -165,13 +165,13 @@ fn start(disk: &SimDisk, giver: &Donor) -> Result<(Booted, RepairCounts), BootEr
 fn check_repair(what: &str, disk: &SimDisk, giver: &Donor, before: &State) -> RepairCounts {
     let left = Arc::new(Mutex::new(Vec::new()));
     let found = Arc::clone(&left);
-    let mended = disk.copy();
-    mended.observe(move |disk, step| {
+    let repaired = disk.copy();
+    repaired.observe(move |disk, step| {
         let step_name = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
         let crash = |way| (step_name.clone(), way, disk.crash_with(way, step.number));
         found.lock().expect("no panic holds it").extend(Unsynced::ALL.map(crash));
     });
-    let (booted, told) = start(&mended, giver).unwrap_or_else(|why| panic!("{what}: {why}"));
+    let (booted, told) = start(&repaired, giver).unwrap_or_else(|why| panic!("{what}: {why}"));
     check(what, &booted, before);
     let left = std::mem::take(&mut *left.lock().expect("no panic holds it"));
     assert!(left.len() > 10, "{what}: {} steps", left.len());
@@ -181,8 +181,8 @@ fn check_repair(what: &str, disk: &SimDisk, giver: &Donor, before: &State) -> Re
         check(&what, &booted, before);
         drop(booted);
         // No damage is left.
-        let (_, mended) = start(&disk, giver).unwrap_or_else(|why| panic!("{what}: {why}"));
-        assert_eq!(mended, RepairCounts::default(), "{what}");
+        let (_, repaired) = start(&disk, giver).unwrap_or_else(|why| panic!("{what}: {why}"));
+        assert_eq!(repaired, RepairCounts::default(), "{what}");
     }
     told
 }
@@ -476,8 +476,8 @@ fn check_repair_without_end(
 ) -> RepairCounts {
     let left = Arc::new(Mutex::new(Vec::new()));
     let found = Arc::clone(&left);
-    let mended = disk.copy();
-    mended.observe(move |disk, step| {
+    let repaired = disk.copy();
+    repaired.observe(move |disk, step| {
         let name = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
         let crash = |way| (name.clone(), disk.crash_with(way, step.number));
         found.lock().expect("no panic holds it").extend(Unsynced::ALL.map(crash));
@@ -496,13 +496,13 @@ fn check_repair_without_end(
         booted.wal.save(Some(&state), &entries, true).expect("a healthy disk");
         told
     };
-    let told = check(what, &mended);
+    let told = check(what, &repaired);
     let caught_up = |what: &str, disk: &SimDisk| {
         let (booted, told) = start(disk, giver).unwrap_or_else(|why| panic!("{what}: {why}"));
         assert_eq!(told, RepairCounts::default(), "{what}");
         assert!(!booted.member.has_lost_promises(), "{what}");
     };
-    caught_up(what, &mended);
+    caught_up(what, &repaired);
     let left = std::mem::take(&mut *left.lock().expect("no panic holds it"));
     for (step, disk) in left {
         let what = format!("{what}, cut at {step}");
@@ -544,8 +544,8 @@ fn a_flipped_bit_in_the_last_vote_is_turned_back() {
     let disk = world.disk.copy();
     let (path, state) = last_state(&disk);
     disk.flip(&path, state + 15, 0);
-    let (booted, mended) = start(&disk, &world.ahead).expect("starts");
-    assert_eq!(mended, RepairCounts { dbs: 0, logs: 1 });
+    let (booted, repaired) = start(&disk, &world.ahead).expect("starts");
+    assert_eq!(repaired, RepairCounts { dbs: 0, logs: 1 });
     assert_eq!(booted.wal.hard_state(), sound.wal.hard_state());
     check("the last vote", &booted, &state_of(&world.disk));
 }
@@ -617,10 +617,10 @@ fn after_one_that_is_no_good_another_is_asked() {
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     let options = Options { repair_timeout: Duration::from_secs(10), ..options() };
     let two = TwoDonors(bad, donor(&world.disk));
-    let (booted, mended) =
+    let (booted, repaired) =
         boot_with_repair(&shared, &options, &two, 1, &mut SmallSegments).expect("starts");
     check("two givers", &booted, &state_of(&world.disk));
-    assert_eq!(mended, RepairCounts { dbs: 1, logs: 0 });
+    assert_eq!(repaired, RepairCounts { dbs: 1, logs: 0 });
     assert_eq!(two.0.asked.lock().expect("no panic holds it").len(), 1);
 }
 
@@ -638,8 +638,8 @@ fn a_note_about_another_member_is_dropped() {
         what: "a page".to_owned(),
     };
     write_marker(&disk, &path, &damage).expect("writes");
-    let (_, mended) = start(&disk, &world.ahead).expect("starts");
-    assert_eq!(mended, RepairCounts::default());
+    let (_, repaired) = start(&disk, &world.ahead).expect("starts");
+    assert_eq!(repaired, RepairCounts::default());
     assert_eq!(read_marker(&disk, &path).expect("reads"), Marker::None);
 }
 

@@ -39,7 +39,7 @@ impl SmallCommits {
 mod tests {
     use super::*;
 
-    /// Returns how many of the attempts in a minute are allowed, ten a second.
+    /// Returns how many of the attempts in a minute are allowed, ten per second.
     fn commits(pace: &mut SmallCommits, minute: u64, bytes: u64) -> usize {
         let times = (0..600).map(|n| Duration::from_millis(60_000 * minute + 100 * n));
         times.filter(|now| pace.allow(*now, bytes)).count()

@@ -136,15 +136,15 @@ fn no_checkpoint_is_made_beside_a_member_that_would_not_clear_it() {
     grant(&via);
     let all = handles(&cluster);
     until("time passes", || {
-        assert!(all.iter().all(|handle| remaining(handle) == 0), "beside a Go member");
+        assert!(all.iter().all(|handle| remaining(handle) == 0), "beside an upstream member");
         counted_down(&via) <= TTL - 4
     });
-    // The Go member is replaced by a Mainstay member, and comes back as a Go member.
+    // The upstream member is replaced by a Mainstay member, and comes back as an upstream member.
     set_go_member(&cluster, go, false);
     wait_until_all(&cluster, "all know what is left", |left| left > 0);
     set_go_member(&cluster, go, true);
     wait_until_all(&cluster, "cleared", |left| left == 0);
-    // A member that is away may come back as a Go member.
+    // A member that is away may come back as an upstream member.
     set_go_member(&cluster, go, false);
     wait_until_all(&cluster, "all know what is left", |left| left > 0);
     cluster.disconnect(go);

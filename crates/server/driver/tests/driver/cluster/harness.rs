@@ -25,7 +25,7 @@ pub(crate) struct Network {
     handles: Mutex<BTreeMap<MemberId, Handle>>,
     /// Since when a member runs and is connected.
     connected_since: Mutex<BTreeMap<MemberId, Instant>>,
-    /// Members that answer as a Go member does.
+    /// Members that answer as an upstream member does.
     pub(crate) go_members: Mutex<BTreeSet<MemberId>>,
     disconnected: Mutex<BTreeSet<MemberId>>,
     /// The members that refused their vote, by term.

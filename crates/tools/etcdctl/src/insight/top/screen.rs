@@ -18,7 +18,7 @@ const GAP: u16 = 2;
 pub(super) struct Data {
     pub(super) members: Report,
     pub(super) list: Report,
-    /// Requests a second, oldest first.
+    /// Requests per second, oldest first.
     pub(super) trend: Vec<u64>,
 }
 
