@@ -143,10 +143,12 @@ fn header(options: &PackageOptions, package: Package, size: u64) -> String {
              It takes the place of Debian's etcd-server and etcd-client, with their data\n \
              and configuration.\n"
         ),
-        Package::Client => String::from(
-            "Description: etcd, written in Rust (Mainstay): etcdctl and etcdutl\n \
+        // Debian 13 has etcdutl in its etcd-server.
+        Package::Client => format!(
+            "Replaces: etcd-server (<< {version})\n\
+             Description: etcd, written in Rust (Mainstay): etcdctl and etcdutl\n \
              The client, the tools for snapshots and data directories, and backup and\n \
-             restore for control plane hosts. This package starts no member.\n",
+             restore for control plane hosts. This package starts no member.\n"
         ),
     };
     format!(
