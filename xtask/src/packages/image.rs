@@ -215,5 +215,6 @@ fn add(blobs: &StagingDir, path: &Path) -> anyhow::Result<Blob> {
     let blob = Blob { sum: sum("sha256sum", path)?, size };
     blobs.directory("blobs/sha256", 0o755)?;
     fs::rename(path, blobs.root().join(blob.path())).map_err(|e| io_error(path, &e))?;
+    blobs.mode(Path::new(&blob.path()), 0o644)?;
     Ok(blob)
 }

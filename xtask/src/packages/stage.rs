@@ -86,7 +86,7 @@ impl StagingDir {
         }
     }
 
-    fn mode(&self, path: &Path, mode: u32) -> anyhow::Result<()> {
+    pub(super) fn mode(&self, path: &Path, mode: u32) -> anyhow::Result<()> {
         let path = self.root.join(path);
         fs::set_permissions(&path, fs::Permissions::from_mode(mode))
             .map_err(|e| io_error(&path, &e))

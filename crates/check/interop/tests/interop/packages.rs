@@ -25,8 +25,13 @@ fn prints(command: &mut Command) -> String {
 
 /// Makes a package, and returns the directory that has it beside the directory of the programs.
 fn made(directory: &Directory, kind: &str, options: &[&str]) -> PathBuf {
+    made_with_umask(directory, kind, options, "022")
+}
+
+fn made_with_umask(directory: &Directory, kind: &str, options: &[&str], umask: &str) -> PathBuf {
     let to = directory.path().join("made");
-    let mut xtask = Command::new(our_program("xtask"));
+    let mut xtask = Command::new("sh");
+    xtask.args(["-c", r#"umask "$0"; exec "$@""#, umask]).arg(our_program("xtask"));
     xtask.current_dir(repository()).arg(kind);
     xtask.arg("--profile=dev").arg("--to").arg(&to).args(options);
     prints(&mut xtask);
@@ -232,8 +237,9 @@ fn a_release_has_the_layout_of_etcd_and_is_reproducible() {
     let arch = prints(Command::new("dpkg").arg("--print-architecture"));
     let options = ["--root=/", "--repository=example.org/team", "--arch", arch.trim()];
     let directories = [Directory::new("release"), Directory::new("release-again")];
-    let [release, again] =
-        [0, 1].map(|n| made(&directories[n], "release", &options).join("release"));
+    let [release, again] = [(0, "022"), (1, "027")].map(|(n, umask)| {
+        made_with_umask(&directories[n], "release", &options, umask).join("release")
+    });
     let sums = fs::read_to_string(release.join("SHA256SUMS")).expect("a file");
     assert_eq!(sums, fs::read_to_string(again.join("SHA256SUMS")).expect("a file"));
     assert_eq!(sums.lines().count() + 1, fs::read_dir(&release).expect("a directory").count());
