@@ -80,21 +80,21 @@ pub(super) fn read(path: &Path) -> Vec<Sample> {
     fs::read_to_string(path).expect("the samples").lines().skip(1).map(sample).collect()
 }
 
-/// Checks that the mean of each quantity in the last third of the run exceeds that of the second
-/// third by at most a tenth, on the member that is never killed. Logs and archive reach their
-/// retention in the first 40 minutes, so a shorter run than two hours only prints the figures.
+/// Checks that the mean of each quantity in the last quarter of the run exceeds that of the third
+/// quarter by at most a tenth, on the member that is never killed. The archive grows for an hour,
+/// because it keeps merged log objects for that long, so a shorter run only prints the figures.
 pub(super) fn check_flat(samples: &[Sample]) {
     let end = samples.last().expect("samples").minute;
     let mut growing = Vec::new();
     for (index, quantity) in QUANTITIES.iter().enumerate() {
-        let mean = |third: f64| {
-            let in_third = |sample: &&Sample| (sample.minute * 3.0 / end).ceil() == third;
-            let chosen = samples.iter().filter(|sample| sample.member == 0).filter(in_third);
+        let means = [1.0, 2.0, 3.0, 4.0].map(|quarter| {
+            let in_quarter = |sample: &&Sample| (sample.minute * 4.0 / end).ceil() == quarter;
+            let chosen = samples.iter().filter(|sample| sample.member == 0).filter(in_quarter);
             let values: Vec<f64> = chosen.map(|sample| sample.values[index]).collect();
             values.iter().sum::<f64>() / values.len() as f64
-        };
-        eprintln!("{quantity}: {:.1}, {:.1}, {:.1}", mean(1.0), mean(2.0), mean(3.0));
-        if mean(3.0) > 1.1 * mean(2.0) {
+        });
+        eprintln!("{quantity}: {means:.1?}");
+        if means[3] > 1.1 * means[2] {
             growing.push(quantity);
         }
     }
