@@ -82,7 +82,7 @@ pub(super) fn read(path: &Path) -> Vec<Sample> {
 
 /// Checks that the mean of each quantity in the last quarter of the run exceeds that of the third
 /// quarter by at most a tenth, on the member that is never killed. The archive grows for an hour,
-/// because it keeps merged log objects for that long, so a shorter run only prints the figures.
+/// because it keeps the originals of merged log objects that long, so a shorter run only prints the figures.
 pub(super) fn check_flat(samples: &[Sample]) {
     let end = samples.last().expect("samples").minute;
     let mut growing = Vec::new();
@@ -99,4 +99,15 @@ pub(super) fn check_flat(samples: &[Sample]) {
         }
     }
     assert!(end < 120.0 || growing.is_empty(), "these grow: {growing:?}");
+}
+
+#[test]
+#[should_panic(expected = r#"these grow: ["threads"]"#)]
+fn a_thread_that_leaks_every_five_minutes_is_noticed() {
+    let sample = |minute: u8| {
+        let mut values = vec![30.0; QUANTITIES.len()];
+        values[2] += f64::from(minute / 5);
+        Sample { minute: minute.into(), member: 0, values }
+    };
+    check_flat(&(1..=120).map(sample).collect::<Vec<_>>());
 }
