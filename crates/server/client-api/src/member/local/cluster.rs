@@ -54,7 +54,15 @@ impl Cluster for LocalMember {
     }
 
     async fn change_membership(&self, change: Authorized<Change>) -> Result<Vec<Member>, Status> {
-        self.handle.change_membership(&change).await.map_err(IntoStatus::into_status)
+        let was_alone = self.handle.membership().members().len() == 1;
+        let members =
+            self.handle.change_membership(&change).await.map_err(IntoStatus::into_status)?;
+
+        // If its log loses this entry, only the database keeps the member from recovering alone.
+        if was_alone && let Err(error) = self.handle.commit_backend().await {
+            tracing::warn!(%error, "failed to commit the database after a membership change");
+        }
+        Ok(members)
     }
 
     async fn move_leader(&self, to: Authorized<MemberId>) -> Result<(), Status> {
