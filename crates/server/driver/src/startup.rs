@@ -6,7 +6,7 @@ pub(crate) mod error;
 mod force_new_cluster;
 pub(crate) mod log;
 mod log_trimmer;
-mod lost_log_marker;
+pub(crate) mod lost_log_marker;
 pub(crate) mod repair;
 #[cfg(test)]
 pub(crate) mod test_member;

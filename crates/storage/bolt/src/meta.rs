@@ -153,6 +153,22 @@ pub(crate) fn read_other(file: &dyn File, meta: &Meta) -> Option<Meta> {
     Meta::read(&buf[..n]).ok().filter(|other| other.page_size == meta.page_size)
 }
 
+/// Returns the older meta, or `None` unless both are valid.
+pub(crate) fn read_previous(file: &dyn File, path: &Path) -> Result<Option<Meta>> {
+    let disk = |source| Error::Disk { path: path.to_owned(), doing: "read metas".into(), source };
+    let read = |offset: u64| -> Result<Option<Meta>> {
+        let mut buf = [0; HEADER + META_BYTES];
+        let len = file.read_at(offset, &mut buf).map_err(disk)?;
+        Ok(Meta::read(&buf[..len]).ok())
+    };
+    let Some(first) = read(0)? else { return Ok(None) };
+    let Some(second) = read(u64::from(first.page_size))? else { return Ok(None) };
+
+    let previous = if second.txid > first.txid { first } else { second };
+    previous.check(path, file.len().map_err(disk)?)?;
+    Ok(Some(previous))
+}
+
 /// Reads both metas and returns the valid one with the larger transaction id (disk.md 4.2).
 pub(crate) fn read_current(file: &dyn File, path: &Path) -> Result<Meta> {
     let disk = |source| Error::Disk { path: path.to_owned(), doing: "read metas".into(), source };

@@ -91,4 +91,34 @@ impl Reader {
         let kept = checksum_file::load_checksums(Some(sums), &meta, identity, path)?;
         Ok((Self::from_file(path, file, meta, kept.sums), kept.state))
     }
+
+    /// Opens the commit before the newest one, or returns `None` if the file does not record it. An
+    /// unfinished later commit may have reused its pages, so the caller must check them.
+    ///
+    /// # Errors
+    /// As [`Reader::open`], and when the checksums show that such a commit has written its pages.
+    pub fn open_previous(
+        disk: &dyn Disk,
+        path: &Path,
+        sums: Option<&ChecksumLocation>,
+    ) -> Result<Option<(Self, ChecksumState)>> {
+        let file = disk.open(path, OpenMode::Read).map_err(|source| Error::Disk {
+            path: path.to_owned(),
+            doing: "open".into(),
+            source,
+        })?;
+        let Some(meta) = meta::read_previous(&*file, path)? else { return Ok(None) };
+        let loaded =
+            checksum_file::load_checksums(sums, &meta, DbIdentity::new(&meta, None), path)?;
+
+        // The checksum file may start at the newest commit. It still covers the shared pages.
+        let checksums = match meta::read_other(&*file, &meta) {
+            Some(newest) if loaded.state != ChecksumState::Valid => {
+                let identity = DbIdentity::new(&newest, Some(&meta));
+                checksum_file::load_checksums(sums, &newest, identity, path)?.sums
+            }
+            _ => loaded.sums,
+        };
+        Ok(Some((Self::from_file(path, file, meta, checksums), loaded.state)))
+    }
 }

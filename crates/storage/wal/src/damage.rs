@@ -145,6 +145,12 @@ impl Suspect<'_> {
         self.last && self.may_have_lost_bytes(Length::parse(self.field()), record)
     }
 
+    /// Whether lost writes explain this position, even if they were synced. That includes an invalid
+    /// length field, which upstream etcd takes for the end of the log.
+    pub(crate) fn looks_like_lost_write(&self) -> bool {
+        self.may_be_torn() || (self.last && Length::parse(self.field()).is_none())
+    }
+
     /// Returns the length field, with zeros for bytes beyond the end of the file.
     fn field(&self) -> [u8; 8] {
         let mut field = [0; 8];
@@ -338,7 +344,7 @@ impl Suspect<'_> {
         let Some(kind) = bytes.get(1).and_then(|kind| Kind::from_number(u64::from(*kind))) else {
             return false;
         };
-        if bytes.first() != Some(&0x08) || kind == Kind::Crc {
+        if bytes.first() != Some(&0x08) || (kind == Kind::Crc) != (self.at == 0) {
             return false;
         }
         bytes.extend_from_slice(frame.get(LENGTH_BYTES + bytes.len()..record_end).unwrap_or(&[]));
@@ -417,20 +423,6 @@ pub(crate) fn valid_frame(bytes: &[u8], at: usize) -> Option<(Record<'_>, usize)
 fn has_one_bit(bytes: &[u8]) -> bool {
     let mut ones = bytes.iter().filter(|byte| **byte != 0).map(|byte| byte.count_ones());
     ones.next() == Some(1) && ones.next().is_none()
-}
-
-/// Returns the data of a record with its one flipped bit corrected. `before` is the running checksum
-/// before the record, which the caller must have verified: an error in it looks like one in the first
-/// four bytes of the data. Returns `None` if the data is too long to be sure of the bit.
-pub fn without_flipped_bit(before: u32, data: &[u8], stored: u32) -> Option<Vec<u8>> {
-    if data.len() as u64 > FLIP_PROOF_BYTES_MAX {
-        return None;
-    }
-    let difference = crc32c::crc32c_append(before, data) ^ stored;
-    let (distance, bit) = flipped_data_bit(difference, data.len())?;
-    let mut corrected = data.to_vec();
-    corrected[data.len() - 1 - distance] ^= 1 << bit;
-    Some(corrected)
 }
 
 /// Finds the flipped bit of data from the `difference` of the checksums: (number of bytes after it,

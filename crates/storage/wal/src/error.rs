@@ -13,8 +13,8 @@ pub enum WalError {
     /// acknowledged entries.
     #[error(
         "{} is damaged at offset {offset}: expected {expected}, found {found}; the disk is faulty \
-         or another program changed the file; nothing was changed: replace this member from its \
-         peers, or restore a backup",
+         or another program changed the file; nothing was changed: keep the directory, and run \
+         `etcdutl repair` to see what can be recovered",
         file.display()
     )]
     Corrupt {
@@ -67,8 +67,8 @@ pub enum WalError {
     /// A leader's snapshot has replaced the log's entries, and the requested snapshot is older.
     #[error(
         "{}: a leader's snapshot at index {index} of term {term} replaced the entries of the log, \
-         and its .snap file is missing or damaged: restore the file, or remove this member from \
-         the cluster and add it again",
+         and its .snap file is missing or damaged: keep the directory, and run `etcdutl repair` to \
+         see what can be recovered",
         dir.display()
     )]
     Replaced {

@@ -4,6 +4,9 @@
 //! made durable with one `fdatasync`. [`read`], [`valid_snapshots`] and [`Wal::open`] read. Go's
 //! etcd and this crate can take turns on the same directory.
 //!
+//! This crate is the only parser of the format. [`salvage`] and [`continuation`] read damaged logs,
+//! and [`read_raw`] serves tools that display records.
+//!
 //! **Stricter checks than in etcd.** etcd's reader takes a flipped bit in a length field for a torn
 //! write and cuts all valid records after it. etcd also does not check kinds and tags, and refuses
 //! a tail whose zeros do not begin at a sector. Here, a record is accepted only in the exact form
@@ -23,12 +26,15 @@
 //! also if it is unchanged. A hard state that only moves the commit index is written with the next
 //! record.
 
+pub mod continuation;
 pub mod convert;
 mod damage;
 mod error;
 mod name;
+mod raw;
 mod record;
 mod replay;
+mod restart;
 mod resync;
 pub mod salvage;
 mod segment;
@@ -37,10 +43,12 @@ mod tail;
 mod wal;
 mod zeros;
 
-pub use damage::without_flipped_bit;
 pub use error::WalError;
-pub use record::{Metadata, SnapshotMark};
-pub use replay::{Replay, exists, has_replaced_entry, owner, read, valid_snapshots};
+pub use name::{SegmentName, segments};
+pub use raw::{RawRecord, read_raw};
+pub use record::{Content, Kind, Metadata, SnapshotMark};
+pub use replay::{Replay, exists, has_replaced_entry, lock_segments, owner, read, valid_snapshots};
+pub use restart::NewLog;
 pub use segment::TornTail;
 pub use tail::TailReader;
 pub use wal::{Observer, Step, Wal, WalOptions, WhenFull};

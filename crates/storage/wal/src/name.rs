@@ -9,16 +9,16 @@ use crate::error::{IoContext, WalError};
 
 /// The parsed name of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct SegmentName {
+pub struct SegmentName {
     /// The segment's number in the log, from 0.
-    pub(crate) seq: u64,
+    pub seq: u64,
     /// The index that the first entry was expected to have when the segment was created.
-    pub(crate) first: Index,
+    pub first: Index,
 }
 
 impl SegmentName {
     /// Parses a file name. Returns `None` if it is not a segment's.
-    pub(crate) fn parse(name: &str) -> Option<SegmentName> {
+    pub fn parse(name: &str) -> Option<SegmentName> {
         let (seq, first) = name.strip_suffix(".wal")?.split_once('-')?;
         let number = |text: &str| {
             let plain = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -35,7 +35,10 @@ impl std::fmt::Display for SegmentName {
 }
 
 /// Returns the segments of a directory, oldest first. Other files are ignored.
-pub(crate) fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalError> {
+///
+/// # Errors
+/// When the directory cannot be listed.
+pub fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalError> {
     let names = disk.list(dir).context("list", dir)?;
     let mut segments: Vec<SegmentName> =
         names.iter().filter_map(|name| SegmentName::parse(name)).collect();

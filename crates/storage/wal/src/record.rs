@@ -54,13 +54,29 @@ pub struct SnapshotMark {
     pub conf_state: Option<ConfState>,
 }
 
+/// The term of the entries that add the initial members. The first leader has a later one.
+pub(crate) const BOOTSTRAP_TERM: Term = Term(1);
+
+impl SnapshotMark {
+    /// Returns whether this may be the snapshot with which a restore starts a cluster. Its database
+    /// has data that no entry contains, so replaying the log from the start cannot replace it.
+    pub fn may_be_from_restore(&self) -> bool {
+        self.term == BOOTSTRAP_TERM
+    }
+}
+
 /// The kinds of record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
+    /// See [`Content::Metadata`].
     Metadata,
+    /// See [`Content::Entry`].
     Entry,
+    /// See [`Content::State`].
     State,
+    /// See [`Content::Crc`].
     Crc,
+    /// See [`Content::Snapshot`].
     Snapshot,
 }
 
@@ -132,6 +148,14 @@ impl<'a> Record<'a> {
         number(&mut reader, TAG_CRC).and_then(|crc| u32::try_from(crc).ok())
     }
 
+    /// Reads only the length that the record at the start of `bytes` gives itself.
+    pub(crate) fn stored_len(bytes: &'a [u8]) -> Option<u64> {
+        let mut reader = Reader { bytes, at: 0 };
+        number(&mut reader, TAG_KIND)?;
+        number(&mut reader, TAG_CRC)?;
+        number(&mut reader, TAG_DATA)?.checked_add(reader.at as u64)
+    }
+
     /// Decodes the record at the start of `bytes`. More bytes may follow.
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Record<'a>> {
         let mut reader = Reader { bytes, at: 0 };
@@ -152,7 +176,12 @@ impl<'a> Record<'a> {
     /// Whether the checksum is right after a record with checksum `before`. A [`Kind::Crc`] record
     /// always fits, because it sets the checksum.
     pub(crate) fn has_valid_crc(&self, before: u32) -> bool {
-        self.kind == Kind::Crc || crc32c::crc32c_append(before, self.data) == self.crc
+        self.computed_crc(before) == self.crc
+    }
+
+    /// Returns the checksum that the record must have after one with checksum `before`.
+    pub(crate) fn computed_crc(&self, before: u32) -> u32 {
+        if self.kind == Kind::Crc { self.crc } else { crc32c::crc32c_append(before, self.data) }
     }
 }
 
@@ -212,10 +241,14 @@ pub(crate) enum DecodeError {
 
 /// The decoded data of a record.
 #[derive(Debug)]
-pub(crate) enum Content {
+pub enum Content {
+    /// The owner of the log, in the second record of each segment.
     Metadata(Metadata),
+    /// A Raft entry, which replaces earlier records from its index on.
     Entry(Entry),
+    /// The term, vote and commit index.
     State(HardState),
+    /// A snapshot that is on the disk.
     Snapshot(SnapshotMark),
     /// The start of a segment, with only the running checksum.
     Crc,
@@ -237,6 +270,12 @@ impl Content {
             Kind::Snapshot => read_snapshot(data).map(Content::Snapshot),
             Kind::Crc => Ok(Content::Crc),
         }
+    }
+
+    /// Decodes verified data whose stored kind is damaged, if it is an entry or a hard state. No
+    /// data is valid as both, or as one of them and as another kind.
+    pub(crate) fn read_without_kind(data: &[u8]) -> Option<Content> {
+        Content::read(Kind::Entry, data).or_else(|_| Content::read(Kind::State, data)).ok()
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use mainstay_env::{Disk, LockKind, OpenMode};
+use mainstay_env::{Disk, File, LockKind, OpenMode};
 use mainstay_raft::{Entry, HardState};
 use mainstay_types::{Index, Term};
 
@@ -13,7 +13,7 @@ use crate::error::{IoContext, WalError};
 use crate::name::{SegmentName, check_sequence, segments, segments_from};
 use crate::record::{Content, Metadata, SnapshotMark};
 use crate::segment::{
-    RecordPosition, RecordVisitor, Segment, SegmentEnd, TornTail, owner_of, read_segment,
+    RecordPosition, RecordVisitor, Segment, SegmentEnd, TornTail, read_head, read_segment,
 };
 
 /// The content of a log after a snapshot.
@@ -125,7 +125,16 @@ pub fn owner(disk: &dyn Disk, dir: &Path) -> Result<Metadata, WalError> {
         let what = "there is no segment (a file named SEQ-INDEX.wal)".to_owned();
         return Err(WalError::Missing { dir: dir.to_owned(), what });
     };
-    owner_of(&Segment::open(disk, dir, last, OpenMode::Read)?)
+    Ok(read_head(&Segment::open(disk, dir, last, OpenMode::Read)?)?.owner)
+}
+
+/// Locks all segments, so that no member can open the log until the result is dropped.
+///
+/// # Errors
+/// [`WalError::Locked`] when another process uses the log, or an error of the disk.
+pub fn lock_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<Box<dyn File>>, WalError> {
+    let locked = open_segments(disk, dir, &segments(disk, dir)?, OpenMode::ReadWrite)?;
+    Ok(locked.into_iter().map(|segment| segment.file).collect())
 }
 
 /// Opens segments. For writing, locks them as well.

@@ -6,10 +6,12 @@
 //!
 //! If neither can be read, the search goes on to a record from which all records up to the
 //! segment's end verify. A value may contain bytes that look like records, but they do not verify
-//! up to the end, unless the rest of their write is lost. [`crate::salvage`] deals with that case.
+//! up to the end, unless the rest of their write is lost. The caller needs other evidence against
+//! that case. The search never enters a record whose header is intact.
 
 use crate::damage::valid_frame;
 use crate::record::{Kind, LENGTH_BYTES, Length, Record};
+use crate::zeros::used_len;
 
 /// The extent of a damaged part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +28,8 @@ pub(crate) struct ResyncPoint {
     /// The running checksum at `end`.
     pub(crate) crc: u32,
     pub(crate) end: usize,
+    /// The running checksum at the end of the segment. Set only for [`Gap::Many`].
+    pub(crate) final_crc: Option<u32>,
 }
 
 /// Maximum length in bytes of damaged data that is taken for a hard state. No checksum covers the
@@ -35,7 +39,7 @@ const STATE_BYTES_MAX: usize = 20;
 /// Finds the next valid record after the damaged position `at`. `before` is the running checksum
 /// there.
 pub(crate) fn resync(bytes: &[u8], at: usize, before: u32) -> Option<ResyncPoint> {
-    after_one_record(bytes, at, before).or_else(|| after_many_records(bytes, at + LENGTH_BYTES))
+    after_one_record(bytes, at, before).or_else(|| after_many_records(bytes, at))
 }
 
 fn after_one_record(bytes: &[u8], at: usize, before: u32) -> Option<ResyncPoint> {
@@ -57,31 +61,53 @@ fn after_one_record(bytes: &[u8], at: usize, before: u32) -> Option<ResyncPoint>
             };
             // If the checksum fits, the damaged part may be the kind itself.
             let sure = record.filter(is_state).filter(|record| !record.has_valid_crc(before));
-            return Some(ResyncPoint { gap: Gap::One(sure.map(|record| record.kind)), crc, end });
+            let gap = Gap::One(sure.map(|record| record.kind));
+            return Some(ResyncPoint { gap, crc, end, final_crc: None });
         }
     }
     None
 }
 
-fn after_many_records(bytes: &[u8], from: usize) -> Option<ResyncPoint> {
-    (from.next_multiple_of(8)..bytes.len()).step_by(8).find_map(|at| {
-        let (record, end) = valid_frame(bytes, at)?;
-        let (next, _) = valid_frame(bytes, end)?;
-        let crc = record.crc;
-        (next.has_valid_crc(crc) && is_valid_to_end(bytes, end, crc)).then_some(ResyncPoint {
-            gap: Gap::Many,
-            crc,
-            end,
-        })
-    })
+fn after_many_records(bytes: &[u8], damaged_at: usize) -> Option<ResyncPoint> {
+    let used = used_len(bytes);
+    let mut at = skip_damaged_record(bytes, damaged_at);
+    while at < used {
+        let Some((record, end)) = valid_frame(bytes, at) else {
+            at += LENGTH_BYTES;
+            continue;
+        };
+
+        let (chain_end, final_crc) = follow_chain(bytes, end, record.crc);
+        if chain_end == end {
+            at = end;
+        } else if chain_end < used {
+            at = skip_damaged_record(bytes, chain_end);
+        } else {
+            let final_crc = Some(final_crc);
+            return Some(ResyncPoint { gap: Gap::Many, crc: record.crc, end, final_crc });
+        }
+    }
+    None
 }
 
-fn is_valid_to_end(bytes: &[u8], mut at: usize, mut crc: u32) -> bool {
-    while let Some((record, end)) = valid_frame(bytes, at) {
-        if !record.has_valid_crc(crc) {
-            return false;
-        }
-        (at, crc) = (end, record.crc);
+/// Returns the first offset after `at` that is not known to lie within the record there. The end of
+/// a record is known if its length field and its own header agree.
+fn skip_damaged_record(bytes: &[u8], at: usize) -> usize {
+    let frame_len = bytes.get(at..).and_then(|frame| {
+        let (field, record) = frame.split_first_chunk::<LENGTH_BYTES>()?;
+        let length = Length::parse(*field)?;
+        (Record::stored_len(record)? == length.record).then_some(length.frame() as usize)
+    });
+    at + frame_len.unwrap_or(LENGTH_BYTES)
+}
+
+/// Returns the offset and the running checksum after the last record that verifies from `at` on.
+fn follow_chain(bytes: &[u8], mut at: usize, mut crc: u32) -> (usize, u32) {
+    while let Some((record, end)) = valid_frame(bytes, at)
+        && record.has_valid_crc(crc)
+    {
+        at = end;
+        crc = record.crc;
     }
-    bytes.get(at..).is_some_and(|rest| rest.iter().all(|byte| *byte == 0))
+    (at, crc)
 }

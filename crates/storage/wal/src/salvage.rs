@@ -25,21 +25,20 @@ use mainstay_env::{Disk, OpenMode};
 use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{Index, Term};
 
-use crate::error::{IoContext, WalError};
+use crate::error::WalError;
 use crate::name::{SegmentName, check_sequence, segments};
-use crate::record::{Content, Encoder, Kind, Metadata, SnapshotMark};
+use crate::record::{Content, Kind, Metadata, SnapshotMark};
 use crate::replay::{keep_valid, open_segments, read_all};
-use crate::resync::Gap;
-use crate::segment::{RecordPosition, RecordVisitor, Segment, owner_of};
-use crate::wal::{clean_tail, lock};
-
-/// Bytes allocated after the last record of a new log.
-const SPARE_BYTES: u64 = 4096;
+use crate::restart::{NewLog, remove_earlier_broken, set_aside};
+use crate::resync::{Gap, ResyncPoint};
+use crate::segment::{RecordPosition, RecordVisitor, Segment, read_head};
+use crate::wal::clean_tail;
 
 /// A damaged log, opened and locked.
 pub struct Salvage {
     dir: PathBuf,
-    segments: Vec<Segment>,
+    /// The segments, which stay locked while they are open.
+    _segments: Vec<Segment>,
     /// The running checksum at the end of the log.
     crc: u32,
     intact: IntactLog,
@@ -81,7 +80,7 @@ impl Salvage {
         intact.close(dir)?;
         clean_tail(&**disk, dir, segments.last().expect("there is one"), &end)?;
         intact.keep_valid_marks(&segments);
-        Ok(Salvage { dir: dir.to_owned(), segments, crc: end.crc, intact })
+        Ok(Salvage { dir: dir.to_owned(), _segments: segments, crc: end.crc, intact })
     }
 
     /// Opens a log that [`Salvage::open`] refuses. Later entries, votes and terms than those read
@@ -97,7 +96,8 @@ impl Salvage {
             read => read.err(),
         };
         // Each segment begins with the metadata.
-        let heads = || segments.iter().rev().find_map(|segment| owner_of(segment).ok());
+        let heads =
+            || segments.iter().rev().find_map(|segment| Some(read_head(segment).ok()?.owner));
         intact.metadata = intact.metadata.or_else(heads);
         if intact.metadata.is_none() {
             return Err(damage.unwrap_or_else(|| missing_owner_error(dir)));
@@ -106,7 +106,7 @@ impl Salvage {
         // The new segment must not continue the checksum of the old ones. While they exist, it
         // cannot be taken for their end.
         let crc = 0;
-        Ok(Salvage { dir: dir.to_owned(), segments, crc, intact })
+        Ok(Salvage { dir: dir.to_owned(), _segments: segments, crc, intact })
     }
 
     /// Returns the owner of the log.
@@ -167,54 +167,11 @@ impl Salvage {
         entries: &[Entry],
     ) -> Result<(), WalError> {
         let metadata = self.metadata();
-        let mut encoder = Encoder::new(self.crc);
-        encoder.crc();
-        encoder.metadata(metadata);
-        encoder.snapshot(mark);
-        // The hard state commits the snapshot, which makes its record valid.
-        encoder.state(&HardState { commit: mark.index, ..hard_state });
-        entries.iter().for_each(|entry| encoder.entry(entry));
-        if !entries.is_empty() || hard_state.commit > mark.index {
-            encoder.state(&hard_state);
-        }
-        let newest = self.segments.last().expect("there is one").name;
-        let name = SegmentName { seq: newest.seq + 1, first: mark.index };
-        let (path, temporary) = (self.dir.join(name.to_string()), self.dir.join("anew.tmp"));
-        if disk.metadata(&temporary).context("look at", &temporary)?.is_some() {
-            disk.remove_file(&temporary).context("remove", &temporary)?;
-        }
-        let file = disk.open(&temporary, OpenMode::CreateNew).context("create", &temporary)?;
-        lock(&*file, &temporary)?;
-        // Free space after the last record shows that no segment is missing
-        // (`Wal::may_lack_end`).
-        let len = encoder.buffer.len() as u64 + SPARE_BYTES;
-        match file.allocate(len).context("reserve space for", &temporary) {
-            Err(error) if error.is_full() => {}
-            other => other?,
-        }
-        file.write_at(0, &encoder.buffer).context("write", &temporary)?;
-        file.sync().context("sync", &temporary)?;
-        disk.rename(&temporary, &path).context("rename", &temporary)?;
-        disk.sync_dir(&self.dir).context("sync", &self.dir)?;
-        self.rename_old_segments(&**disk)
-    }
-
-    /// Renames the old segments to `.broken`, and removes such files of earlier recoveries.
-    fn rename_old_segments(&self, disk: &dyn Disk) -> Result<(), WalError> {
-        for name in disk.list(&self.dir).context("list", &self.dir)? {
-            if name.ends_with(".wal.broken") {
-                let path = self.dir.join(name);
-                disk.remove_file(&path).context("remove", &path)?;
-            }
-        }
-        for Segment { name, path, .. } in &self.segments {
-            let broken = self.dir.join(format!("{name}.broken"));
-            disk.rename(path, &broken).context("rename", path)?;
-            // The renames are synced one by one, so that the remaining segments are always the end
-            // of the log.
-            disk.sync_dir(&self.dir).context("sync", &self.dir)?;
-        }
-        Ok(())
+        let new_log =
+            NewLog { metadata, mark: mark.clone(), hard_state, entries: entries.to_vec() };
+        remove_earlier_broken(&**disk, &self.dir)?;
+        let old_segments = new_log.write_after_crc(&**disk, &self.dir, self.crc)?;
+        set_aside(&**disk, &self.dir, &old_segments)
     }
 }
 
@@ -278,12 +235,12 @@ impl RecordVisitor for IntactLog {
         Ok(())
     }
 
-    fn continues_after_damage(&self) -> bool {
-        true
+    fn continues_after_damage(&self, is_in_head: bool) -> bool {
+        !is_in_head
     }
 
-    fn was_next_synced(&self) -> bool {
-        self.last.is_some_and(|last| last < self.applied)
+    fn trusts_records_after(&self, _: &ResyncPoint, may_be_torn: bool) -> bool {
+        !may_be_torn || self.last.is_some_and(|last| last < self.applied)
     }
 
     fn on_corrected_record(&mut self, error: WalError) {

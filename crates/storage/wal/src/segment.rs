@@ -10,7 +10,7 @@ use crate::damage::{Diagnosis, Suspect};
 use crate::error::{IoContext, WalError};
 use crate::name::SegmentName;
 use crate::record::{Content, DecodeError, Kind, LENGTH_BYTES, Length, Metadata, Record};
-use crate::resync::{Gap, resync};
+use crate::resync::{Gap, ResyncPoint, resync};
 use crate::zeros::used_len;
 
 /// Number of bytes per read.
@@ -76,15 +76,18 @@ pub(crate) trait RecordVisitor {
         content: Content,
     ) -> Result<(), WalError>;
 
-    /// Whether reading may continue after damage.
-    fn continues_after_damage(&self) -> bool {
+    /// Whether reading may continue after damage. The head is the first two records of a segment.
+    fn continues_after_damage(&self, _is_in_head: bool) -> bool {
         false
     }
 
-    /// Whether something outside the log proves that the next record was synced.
-    fn was_next_synced(&self) -> bool {
+    /// Whether the records after damage of unknown length are the log's, and not part of a value.
+    fn trusts_records_after(&self, _: &ResyncPoint, _may_be_torn: bool) -> bool {
         false
     }
+
+    /// Announces that lost writes explain the damage that is reported next.
+    fn on_lost_write(&mut self) {}
 
     /// Receives the error of a record whose flipped bit was found by its checksum and corrected.
     fn on_corrected_record(&mut self, _: WalError) {}
@@ -120,70 +123,166 @@ pub(crate) fn read_segment(
     last: bool,
     visit: &mut dyn RecordVisitor,
 ) -> Result<SegmentEnd, WalError> {
-    let mut reader = Reader::new(segment)?;
-    let mut position = RecordPosition { file: &segment.path, offset: 0 };
-    let mut crc = 0;
-    let mut ordinal = 0_u64;
-    let (mut last_save, mut last_kinds) = (0, [Kind::Crc; 2]);
+    let mut scan = Scan {
+        reader: Reader::new(segment)?,
+        position: RecordPosition { file: &segment.path, offset: 0 },
+        crc_before_segment: before.or((segment.name.seq == 0).then_some(0)),
+        is_last: last,
+        crc: 0,
+        ordinal: 0,
+        last_save: 0,
+        last_kinds: [Kind::Crc; 2],
+    };
     loop {
-        let found = match reader.frame(position.offset)? {
-            Some((record, end)) if record.has_valid_crc(crc) => {
-                Some((record.kind, record.crc, end))
-            }
-            _ => None,
-        };
-        let may_skip = ordinal >= 2 && visit.continues_after_damage();
-        let Some((kind, stored, end)) = found else {
-            let examined = match reader.examine(&position, crc, last, may_skip) {
-                Ok(ExaminedPosition::Corrected(error)) => {
-                    visit.on_corrected_record(error);
-                    continue;
-                }
-                Err(error) if error.is_corrupt() && may_skip => {
-                    let bytes = reader.load(0..reader.len)?;
-                    let Some(resumed) = resync(&bytes, position.offset as usize, crc) else {
-                        return Err(error);
-                    };
-                    let suspect =
-                        Suspect { bytes: &bytes, at: position.offset as usize, crc, last };
-                    if resumed.gap == Gap::Many && suspect.may_be_torn() && !visit.was_next_synced()
-                    {
-                        return Err(error);
-                    }
-                    visit.on_damage(&position, resumed.gap, error)?;
-                    (crc, position.offset) = (resumed.crc, resumed.end as u64);
-                    ordinal += 1;
-                    continue;
-                }
-                Err(error) => return Err(error),
-                Ok(ExaminedPosition::Completed) => continue,
-                Ok(ExaminedPosition::Tail(tail)) => tail,
-            };
-            if ordinal < 2 {
-                // The first three records are synced before the segment gets its name, so a crash
-                // cannot tear them.
-                return Err(position.corrupt("the head of a segment", &format!("{examined}")));
-            }
-            return Ok(examined.into_end(&position, last_save, crc, reader.completions));
-        };
-        check_position(&position, ordinal, kind)?;
-        if kind == Kind::Crc {
-            check_chain(&position, segment.name, before, stored)?;
+        if scan.read_valid_record(visit)? {
+            continue;
         }
+        if let Some(tail) = scan.handle_invalid_record(visit)? {
+            let completions = scan.reader.completions;
+            return Ok(tail.into_end(&scan.position, scan.last_save, scan.crc, completions));
+        }
+    }
+}
+
+/// Number of records in the head of a segment: the checksum and the metadata.
+const HEAD_RECORDS: u64 = 2;
+
+/// The progress of [`read_segment`].
+struct Scan<'a> {
+    reader: Reader<'a>,
+    position: RecordPosition<'a>,
+    /// The checksum with which the segment must start, if known.
+    crc_before_segment: Option<u32>,
+    is_last: bool,
+    /// The running checksum at `position`.
+    crc: u32,
+    /// Number of records before `position`.
+    ordinal: u64,
+    /// The offset from which records may not have been synced.
+    last_save: u64,
+    last_kinds: [Kind; 2],
+}
+
+impl Scan<'_> {
+    fn is_in_head(&self) -> bool {
+        self.ordinal < HEAD_RECORDS
+    }
+
+    /// Passes the next record to `visit`. Returns false if no valid record follows.
+    fn read_valid_record(&mut self, visit: &mut dyn RecordVisitor) -> Result<bool, WalError> {
+        let may_continue = visit.continues_after_damage(self.is_in_head());
+        let position = &self.position;
+        let frame = self.reader.frame(position.offset)?;
+        let Some((record, end)) = frame.filter(|(record, _)| record.has_valid_crc(self.crc)) else {
+            return Ok(false);
+        };
+
         // A hard state ends a save of entries, which is synced before the next record is written.
-        if last_kinds == [Kind::Entry, Kind::State] {
-            last_save = position.offset;
+        if self.last_kinds == [Kind::Entry, Kind::State] {
+            self.last_save = position.offset;
         }
-        (crc, last_kinds) = (stored, [last_kinds[1], kind]);
-        match reader.content(kind, position.offset).map_err(|why| position.decode_error(why)) {
-            Ok(content) => visit.on_content(&position, content)?,
-            Err(error) if error.is_corrupt() && may_skip => {
-                visit.on_damage(&position, Gap::One(None), error)?;
+        self.last_kinds = [self.last_kinds[1], record.kind];
+        self.crc = record.crc;
+
+        let content = check_position(position, self.ordinal, record.kind).and_then(|()| {
+            Content::read(record.kind, record.data).map_err(|why| position.decode_error(why))
+        });
+        match content {
+            Ok(Content::Crc) => self.check_first_crc(end, visit)?,
+            Ok(content) => visit.on_content(position, content)?,
+            // A checksum record is valid with any value, so nothing after a misplaced one verifies.
+            Err(error) if error.is_corrupt() && may_continue && record.kind != Kind::Crc => {
+                let corrected = match self.ordinal {
+                    1 => Content::read(Kind::Metadata, record.data).ok(),
+                    _ => Content::read_without_kind(record.data),
+                };
+                if let Some(content) = corrected {
+                    visit.on_corrected_record(error);
+                    visit.on_content(position, content)?;
+                } else {
+                    visit.on_damage(position, Gap::One(None), error)?;
+                }
             }
             Err(error) => return Err(error),
         }
-        position.offset = end;
-        ordinal += 1;
+        self.position.offset = end;
+        self.ordinal += 1;
+        Ok(true)
+    }
+
+    /// Compares the first record, which ends at `end`, with the end of the previous segment.
+    fn check_first_crc(&mut self, end: u64, visit: &mut dyn RecordVisitor) -> Result<(), WalError> {
+        let name = self.reader.segment.name;
+        let Err(error) = check_chain(&self.position, name, self.crc_before_segment, self.crc)
+        else {
+            return Ok(());
+        };
+        if !visit.continues_after_damage(true) {
+            return Err(error);
+        }
+
+        if let Some(expected) = self.crc_before_segment
+            && self.reader.frame(end)?.is_some_and(|(next, _)| next.has_valid_crc(expected))
+        {
+            self.crc = expected;
+            visit.on_corrected_record(error);
+            return Ok(());
+        }
+        visit.on_damage(&self.position, Gap::Many, error)
+    }
+
+    /// Corrects or skips the record at the current position. Returns the tail if the segment ends
+    /// here.
+    fn handle_invalid_record(
+        &mut self,
+        visit: &mut dyn RecordVisitor,
+    ) -> Result<Option<Tail>, WalError> {
+        let may_continue = visit.continues_after_damage(self.is_in_head());
+        // A wrong checksum before a record looks like a flipped bit in its first four bytes.
+        let is_crc_confirmed = self.ordinal != 1 || self.crc_before_segment == Some(self.crc);
+        let may_correct = may_continue && is_crc_confirmed;
+
+        match self.reader.examine(&self.position, self.crc, self.is_last, may_correct) {
+            Ok(ExaminedPosition::Completed) => {}
+            Ok(ExaminedPosition::Corrected(error)) => visit.on_corrected_record(error),
+            // The head is synced before the segment gets its name, so a crash cannot tear it.
+            Ok(ExaminedPosition::Tail(tail)) if self.is_in_head() => {
+                if self.is_last {
+                    visit.on_lost_write();
+                }
+                return Err(self.position.corrupt("the head of a segment", &tail.to_string()));
+            }
+            Ok(ExaminedPosition::Tail(tail)) => return Ok(Some(tail)),
+            Err(error) if error.is_corrupt() && may_continue => self.skip_damage(error, visit)?,
+            Err(error) => return Err(error),
+        }
+        Ok(None)
+    }
+
+    /// Moves to the next record that verifies, or returns `error` if none can be trusted.
+    fn skip_damage(
+        &mut self,
+        error: WalError,
+        visit: &mut dyn RecordVisitor,
+    ) -> Result<(), WalError> {
+        let bytes = self.reader.load(0..self.reader.len)?;
+        let at = self.position.offset as usize;
+        let suspect = Suspect { bytes: &bytes, at, crc: self.crc, last: self.is_last };
+        if suspect.looks_like_lost_write() {
+            visit.on_lost_write();
+        }
+
+        let Some(resumed) = resync(&bytes, at, self.crc) else { return Err(error) };
+        if resumed.gap == Gap::Many && !visit.trusts_records_after(&resumed, suspect.may_be_torn())
+        {
+            return Err(error);
+        }
+        visit.on_damage(&self.position, resumed.gap, error)?;
+
+        self.crc = resumed.crc;
+        self.position.offset = resumed.end as u64;
+        self.ordinal = HEAD_RECORDS.max(self.ordinal + 1);
+        Ok(())
     }
 }
 
@@ -215,8 +314,15 @@ pub(crate) fn read_growing(
     Ok(goes_on)
 }
 
-/// Returns the owner of a segment from its second record.
-pub(crate) fn owner_of(segment: &Segment) -> Result<Metadata, WalError> {
+/// The content of the first two records of a segment.
+pub(crate) struct SegmentHead {
+    /// The running checksum with which the segment starts.
+    pub(crate) crc: u32,
+    pub(crate) owner: Metadata,
+}
+
+/// Reads and verifies the head of a segment.
+pub(crate) fn read_head(segment: &Segment) -> Result<SegmentHead, WalError> {
     let mut reader = Reader::new(segment)?;
     let (mut offset, mut crc) = (0, 0);
     for kind in [Kind::Crc, Kind::Metadata] {
@@ -227,11 +333,12 @@ pub(crate) fn owner_of(segment: &Segment) -> Result<Metadata, WalError> {
         else {
             return Err(position.corrupt("the head of a segment", "something else"));
         };
-        crc = record.crc;
+        let next_crc = record.crc;
         let content = reader.content(kind, offset).map_err(|why| position.decode_error(why))?;
-        if let Content::Metadata(metadata) = content {
-            return Ok(metadata);
+        if let Content::Metadata(owner) = content {
+            return Ok(SegmentHead { crc, owner });
         }
+        crc = next_crc;
         offset = end;
     }
     let position = RecordPosition { file: &segment.path, offset: 0 };
@@ -349,7 +456,7 @@ impl Tail {
 }
 
 /// Window on a segment's bytes, with corrections applied.
-struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     segment: &'a Segment,
     len: u64,
     window: Vec<u8>,
@@ -360,7 +467,7 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn new(segment: &'a Segment) -> Result<Reader<'a>, WalError> {
+    pub(crate) fn new(segment: &'a Segment) -> Result<Reader<'a>, WalError> {
         let len = segment.file.len().context("measure", &segment.path)?;
         let (window, corrections, turned_back) = Default::default();
         Ok(Reader { segment, len, window, start: 0, completions: corrections, turned_back })
@@ -396,7 +503,7 @@ impl<'a> Reader<'a> {
 
     /// Reads the frame at `at`. Returns the record and the frame's end, or `None` if the form is
     /// invalid.
-    fn frame(&mut self, at: u64) -> Result<Option<(Record<'_>, u64)>, WalError> {
+    pub(crate) fn frame(&mut self, at: u64) -> Result<Option<(Record<'_>, u64)>, WalError> {
         let head = at + LENGTH_BYTES as u64;
         if head > self.len {
             return Ok(None);
@@ -466,7 +573,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn is_zero_from(&mut self, at: u64) -> Result<bool, WalError> {
+    pub(crate) fn is_zero_from(&mut self, at: u64) -> Result<bool, WalError> {
         let mut at = at;
         while at < self.len {
             let end = self.len.min(at + WINDOW_BYTES as u64);

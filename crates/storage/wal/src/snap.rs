@@ -87,12 +87,15 @@ fn write(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<PathBu
     Ok(path)
 }
 
-/// Returns the `.snap` files of a directory, oldest first. Other files are ignored.
+/// Returns the `.snap` files of a directory, oldest first. A missing directory has none.
 ///
 /// # Errors
 /// When the disk fails.
 pub fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<SnapName>, WalError> {
-    let names = disk.list(dir).context("list", dir)?;
+    let names = match disk.list(dir) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        names => names.context("list", dir)?,
+    };
     let mut snaps: Vec<SnapName> = names.iter().filter_map(|name| SnapName::parse(name)).collect();
     snaps.sort_unstable();
     Ok(snaps)
@@ -179,6 +182,23 @@ pub fn load_newest(
         disk.sync_dir(dir).context("sync", dir)?;
     }
     Ok((newest, broken))
+}
+
+/// Prepares the directory for a log that restarts at `snapshot`: saves its file, and renames newer
+/// ones, which that log will not record, to `NAME.snap.broken`.
+///
+/// # Errors
+/// When the disk fails.
+pub fn restart_at(disk: &dyn Disk, dir: &Path, snapshot: &Snapshot) -> Result<(), WalError> {
+    let name = SnapName { term: snapshot.term, index: snapshot.index };
+    if snapshot.index > Index(0) && load(disk, dir, name).is_err() {
+        save(disk, dir, snapshot)?;
+    }
+    for newer in list(disk, dir)?.iter().filter(|other| other.index > snapshot.index) {
+        let path = dir.join(newer.to_string());
+        disk.rename(&path, &dir.join(format!("{newer}.broken"))).context("rename", &path)?;
+    }
+    disk.sync_dir(dir).context("sync", dir)
 }
 
 /// Removes the oldest `.snap` files until `keep` are left, at least one. Returns the number of

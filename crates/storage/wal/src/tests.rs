@@ -1,5 +1,6 @@
 //! Tests of the log as a whole.
 
+mod continuation;
 mod crashes;
 mod damage;
 mod golden;

@@ -1,5 +1,6 @@
 //! Command `dump-logs`, with the output of `etcd-dump-logs`.
 
+mod content;
 mod decoder;
 mod raw;
 
@@ -16,8 +17,8 @@ use mainstay_wal::{WalError, snap};
 
 use crate::data_dir::{DataDir, path_error, to_failure};
 use crate::protobuf_text;
-use crate::wal_scan::{self, LogContent};
 use crate::{Context, Failure};
+use content::LogContent;
 use decoder::Decoder;
 
 /// Values of `--entry-type`, each with its field in an InternalRaftRequest.
@@ -61,7 +62,7 @@ pub(crate) fn run(line: &DumpLogs, run: &mut Context<'_>) -> Result<(), Failure>
         }
         None => start_snapshot(line, run, &dir)?,
     };
-    let content = wal_scan::read_log(run, &dir.wal, behind)?;
+    let content = LogContent::read(run, &dir.wal, behind)?;
     let end = line.end_index.unwrap_or(u64::MAX);
     print_heading(run, &content);
     let entries: Vec<&raftpb::Entry> =
@@ -82,13 +83,11 @@ fn check_complete(
     end: u64,
 ) -> Result<(), Failure> {
     if let Some(damage) = &content.damage {
-        let file = damage.path.display();
-        let (at, why) = (damage.offset, &damage.why);
         return Err(Failure::error(format!(
-            "Failed reading WAL: {file} is damaged at offset {at}: {why}; the output ends before the damage"
+            "Failed reading WAL: {damage}; the output ends before the damage"
         )));
     }
-    if !from_index && behind > 0 && !content.snapshots.iter().any(|(index, _)| *index == behind) {
+    if !from_index && behind > 0 && !content.snapshots.contains(&behind) {
         return Err(Failure::error("Failed reading WAL: wal: snapshot not found"));
     }
     match content.gap {
@@ -165,15 +164,15 @@ fn conf_state_json(state: &ConfState) -> Json {
 }
 
 fn print_heading(run: &mut Context<'_>, content: &LogContent) {
-    let (metadata, state) = (&content.metadata, &content.state);
+    let LogContent { metadata, hard_state, .. } = content;
     run.print_line("WAL metadata:");
     run.print_line(&format!(
         "nodeID={:x} clusterID={:x} term={} commitIndex={} vote={:x}",
-        metadata.node_id.unwrap_or(0),
-        metadata.cluster_id.unwrap_or(0),
-        state.term.unwrap_or(0),
-        state.commit.unwrap_or(0),
-        state.vote.unwrap_or(0)
+        metadata.map_or(0, |metadata| metadata.member.0),
+        metadata.map_or(0, |metadata| metadata.cluster.0),
+        hard_state.term.0,
+        hard_state.commit.0,
+        hard_state.vote.0
     ));
 }
 

@@ -23,7 +23,6 @@ pub mod snapshot;
 mod v2store;
 mod verify;
 mod version;
-mod wal_scan;
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;

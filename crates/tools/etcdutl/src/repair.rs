@@ -6,15 +6,16 @@
 //! directory before the last rename.
 //!
 //! - A **torn tail** of the log is cut off, as a normal start does.
-//! - A **damaged log** is replaced by one that starts at the db's applied index. The db contains
-//!   the effect of all entries up to this index. Valid entries behind it are kept.
+//! - A **damaged log**, or one that does not start at or before the db's applied index, is replaced
+//!   by one that starts there. It keeps the entries that continue the db without a gap.
 //! - A **damaged `.snap`** is renamed. An older one replaces it if the log reaches back to its
 //!   index. Otherwise one is made from the db.
-//! - **Damaged pages of the db** are left out of a new file, which gets the rows of all other
-//!   pages.
+//! - A **damaged or missing db** is replaced by an earlier state if the log continues from there.
+//!   Otherwise a new file gets the rows of all intact pages.
 
 mod db;
 mod execute;
+mod replay;
 mod report;
 mod wal;
 
@@ -27,6 +28,7 @@ use mainstay_wal::{SnapshotMark, WalError, snap, valid_snapshots};
 
 use crate::data_dir::{DataDir, lock_db, lock_wal, no_arguments, to_failure};
 use crate::{Context, Failure};
+use replay::EarlierState;
 use wal::Restart;
 
 pub(crate) use db::{Db, describe};
@@ -34,6 +36,11 @@ pub(crate) use execute::copy;
 
 /// First storage version whose members start without the `.snap` file of the newest snapshot.
 const NO_SNAP_FILES: Version = Version::major_minor(3, 7);
+
+/// Advice for a directory without a usable database.
+const BACKUP_ADVICE: &str = "Keep this directory. If other members accept writes without this one, \
+    remove it from the cluster and add it again. Otherwise recover from their directories (etcdutl \
+    recover), or restore a backup into a new directory (etcdutl snapshot restore)";
 
 /// Damage of the directory, and the steps of the repair.
 #[derive(Default)]
@@ -50,6 +57,13 @@ struct Plan {
 }
 
 impl Plan {
+    /// Adds a warning, unless the plan already has it.
+    fn warn(&mut self, warning: String) {
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+    }
+
     fn is_undamaged(&self) -> bool {
         self.damaged.is_empty() && self.refused.is_empty()
     }
@@ -63,6 +77,8 @@ enum Step {
     RenameSnap(SnapName),
     /// Write a new db from the valid pages.
     RebuildDb,
+    /// Replace the db with an earlier state.
+    RollBackDb(EarlierState),
     /// Write a new log that starts at the db's applied index.
     RestartLog(Box<Restart>),
 }
@@ -75,10 +91,17 @@ impl Step {
             }
             Step::RenameSnap(name) => format!("rename {name} to {name}.broken"),
             Step::RebuildDb => "rebuild the database from its intact pages".to_owned(),
+            Step::RollBackDb(EarlierState::PreviousCommit(_)) => {
+                "return the database to its previous commit; the member replays the log from there"
+                    .to_owned()
+            }
+            Step::RollBackDb(EarlierState::Empty) => {
+                "create an empty database; the member replays the whole log".to_owned()
+            }
             Step::RestartLog(restart) => format!(
                 "start a new log after index {}, which the database has applied, with {} entries",
-                restart.mark.index,
-                restart.entries.len()
+                restart.log.mark.index,
+                restart.log.entries.len()
             ),
         }
     }
@@ -142,16 +165,14 @@ fn examine(
 ) -> Result<(), Failure> {
     if no_log {
         plan.refused.push(format!(
-            "{}: there is no log, so the ID and the vote of this member are unknown. Remove \
-             the member from the cluster and add it again; for a single-member cluster, \
-             create a new one from the database: etcdutl snapshot restore {} \
-             --skip-hash-check --data-dir NEW",
+            "{}: there is no log, so the ID and the vote of this member are unknown. Pass \
+             --wal-dir if the log is elsewhere. {}",
             dir.wal.display(),
-            dir.db.display()
+            restore_advice(dir)
         ));
         return Ok(());
     }
-    let db = db::examine(run, dir, plan)?;
+    let db = choose_db(run, dir, plan)?;
     let broken = snaps(run, dir, plan)?;
     log(run, dir, db.as_ref(), &broken, plan)?;
     if let Some(db) = db.filter(|db| db.voters() > 1)
@@ -159,12 +180,46 @@ fn examine(
     {
         plan.warnings.push(format!(
             "this is one of {} voting members: the cluster may depend on the data that is \
-             lost here. Unless the other members are also lost, remove this member and add it \
-             again instead (etcdctl member remove, member add)",
+             lost here. If the others accept writes without this member, remove it and \
+             add it again instead (etcdctl member remove, member add)",
             db.voters()
         ));
     }
     Ok(())
+}
+
+/// Returns advice for a directory whose log cannot be repaired.
+fn restore_advice(dir: &DataDir) -> String {
+    format!(
+        "Keep this directory. If other members accept writes without this one, remove it from the \
+         cluster and add it again. Otherwise restore a backup, or create a new cluster from the \
+         database, which may lack the latest writes: etcdutl snapshot restore {} \
+         --skip-hash-check --data-dir NEW",
+        dir.db.display()
+    )
+}
+
+/// Checks the database, and returns the state that it will have after the repair, if any. Must be
+/// the first to add to `plan`.
+fn choose_db(run: &mut Context<'_>, dir: &DataDir, plan: &mut Plan) -> Result<Option<Db>, Failure> {
+    let salvaged = db::examine(run, dir, plan)?.filter(|_| plan.refused.is_empty());
+    if salvaged.is_some() && plan.lost.is_empty() {
+        return Ok(salvaged);
+    }
+    let Some(earlier) = replay::find_earlier_state(run, dir, salvaged.as_ref())? else {
+        return Ok(salvaged);
+    };
+
+    *plan = Plan { damaged: std::mem::take(&mut plan.damaged), ..Plan::default() };
+    plan.steps.push(Step::RollBackDb(earlier.state));
+    if !earlier.is_verified {
+        plan.warn(
+            "the previous commit is consistent, but there are no page checksums to prove that it \
+             is unchanged: check the most recent data afterwards"
+                .to_owned(),
+        );
+    }
+    Ok(Some(earlier.db))
 }
 
 /// Checks all `.snap` files, and returns the damaged ones.
@@ -199,6 +254,19 @@ fn log(
         Ok(marks) => marks,
         Err(error) => return restart(run, dir, db, Some(error), plan),
     };
+    if let Some(db) = db {
+        // Upstream etcd 3.7 requires a database that has reached the newest snapshot record.
+        let newer_mark = marks.last().filter(|mark| dir.is_db_behind(run, applied, mark));
+        if plan.steps.iter().any(|step| matches!(step, Step::RollBackDb(_))) {
+            if newer_mark.is_some() || wal::read_continuation(run, dir, db)?.loss().is_some() {
+                return wal::restart(run, dir, db, plan);
+            }
+        } else if let Some(mark) = newer_mark {
+            let what = format!("it ends at index {applied}, before the snapshot at {}", mark.index);
+            plan.damaged.push((dir.db.clone(), None, what));
+            return wal::restart(run, dir, db, plan);
+        }
+    }
     // Use the newest valid snapshot record to which the log reaches back, and whose file exists if
     // one is needed.
     let names = snap::list(&*run.disk, &dir.snap).map_err(to_failure)?;
@@ -217,17 +285,6 @@ fn log(
     let mut why = None;
     for mark in newest {
         match mainstay_wal::read(&*run.disk, &dir.wal, mark) {
-            Ok(_) if db.is_some() && dir.is_db_behind(run, applied, mark) => {
-                let what =
-                    format!("it ends at index {applied}, before the snapshot at {}", mark.index);
-                plan.damaged.push((dir.db.clone(), None, what));
-                plan.refused.push(
-                    "the database is older than its log: restore a backup, or remove this member \
-                 from the cluster and add it again"
-                        .to_owned(),
-                );
-                return Ok(());
-            }
             Ok(replay) => {
                 let last = replay.entries.last().map_or(mark.index, |entry| entry.index);
                 if last.0 < applied
@@ -276,16 +333,7 @@ fn restart(
             plan.damaged.push((dir.wal.clone(), None, what.to_owned()));
         }
     }
-    let Some(db) = db else {
-        plan.refused.push(
-            "the log is damaged, and there is no database to start a new log from: restore a \
-             backup, or remove this member from the cluster and add it again"
-                .to_owned(),
-        );
-        return Ok(());
-    };
+    // The plan already explains why there is no database.
+    let Some(db) = db else { return Ok(()) };
     wal::restart(run, dir, db, plan)
 }
-
-#[cfg(test)]
-mod tests;

@@ -65,7 +65,7 @@ fn go_directory(directory: &Directory, count: usize) -> Option<(Start, LoadOnMem
     Some((start, world))
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory");
     for entry in fs::read_dir(from).expect("a directory") {
         let path = entry.expect("an entry").path();

@@ -52,6 +52,7 @@ mod runbooks;
 mod rust_client;
 mod scale;
 mod secrets;
+mod single_member_damage;
 mod stalls;
 mod supervisor;
 mod swap;

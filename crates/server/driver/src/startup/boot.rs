@@ -216,11 +216,14 @@ pub fn refuse_without_log(disk: &Arc<dyn Disk>, options: &Options) -> Result<(),
 }
 
 fn missing_log_error(options: &Options, file: &Path, holds: &str) -> BootError {
+    let db = options.db_path();
+    let db = db.display();
     BootError::Directory(format!(
         "{} {holds}, but {} has no log: the log was removed or --wal-dir points elsewhere. Set \
-         the correct --wal-dir; or, in a multi-member cluster, remove this member, move its \
-         directory aside and add it again; or restore the database as a snapshot (it would \
-         otherwise start as a new member with old data)",
+         the correct --wal-dir; or, if other members accept writes without this one, remove this \
+         member, move its directory aside and add it again; or, if this is the last copy, run \
+         `etcdutl snapshot restore {db} --skip-hash-check --data-dir NEW` with this member's name \
+         and URLs (it would otherwise start as a new member with old data)",
         file.display(),
         options.wal_path().display(),
     ))
@@ -511,7 +514,7 @@ impl Start<'_> {
             tracing::warn!(path = %one.path.display(), why = %one.why, "renamed a damaged snapshot file");
         }
         if let Some(torn) = &log.replay.torn_tail {
-            tracing::warn!(tail = ?torn, "the last write to the log is incomplete; it was never acknowledged");
+            tracing::warn!(tail = ?torn, "the last write to the log is incomplete; it was never acknowledged, unless the disk has dropped synced data");
         }
         let from = log.snapshot.as_ref().map(|snapshot| snapshot.index).unwrap_or_default();
         self.hooks.log_read(from, log.broken.len(), &mut log.replay);
@@ -533,7 +536,8 @@ fn restart_member(
         tracing::warn!(
             "wal-dir" = %options.wal_path().display(),
             "the log is empty: waiting for a leader to fill it. If this is an initial member of a \
-             new cluster, its first start was interrupted: remove the directory and start it again"
+             new cluster, its first start was interrupted: move the directory aside and start it \
+             again"
         );
     }
     Ok(MemberCore::new(config, hard_state, conf_state, log)?)

@@ -96,6 +96,11 @@ impl BootError {
         }
     }
 
+    /// Returns whether a segment or a snapshot record is missing from the middle of the log.
+    pub(crate) fn is_log_gap(&self) -> bool {
+        matches!(self, BootError::Wal(WalError::Missing { .. } | WalError::SnapshotMissing { .. }))
+    }
+
     /// Returns whether the db is damaged, too old or missing.
     pub(crate) fn is_db_damage(&self) -> bool {
         match self {

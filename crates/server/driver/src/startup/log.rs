@@ -40,6 +40,12 @@ impl OpenedLog {
         let path = options.wal_path();
         let marks = mainstay_wal::valid_snapshots(&**disk, &path)?;
         let (mut snapshot, broken) = snap::load_newest(&**disk, &options.snap_path(), &marks)?;
+        // The entries before the snapshot of a restore cannot recreate its data, so a db that lacks
+        // the data must not pass for one that merely lags.
+        let applied = applied_in_db(&**disk, options).0;
+        let restored = marks.iter().find(|mark| mark.may_be_from_restore() && mark.index > applied);
+        snapshot = snapshot.or_else(|| restored.map(of_record));
+
         let from = snapshot.as_ref().map(mark_of).unwrap_or_default();
         let opened = Wal::open_trimming(Arc::clone(disk), &path, &from, file, trim);
         let newest = marks.last().filter(|mark| mark.index > from.index);

@@ -8,7 +8,7 @@
 //! The marker is one line of text in `member/mainstay/forgotten`, see
 //! [`crate::startup::damage_marker`].
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mainstay_env::Disk;
@@ -42,12 +42,34 @@ pub(crate) fn write(
     owner: Identity,
     term: Term,
 ) -> Result<(), BootError> {
-    let (cluster, member) = (owner.cluster.to_string(), owner.member.to_string());
-    let json = serde_json::to_string(&MarkerJson { cluster, member, term: term.0 });
-    let path = path(options);
-    json.map_err(Into::into)
-        .and_then(|json| write_json_line(&**disk, &path, FORMAT, &json))
-        .map_err(disk_error("write the marker at", &path))
+    write_lost_log_marker(&**disk, &path(options), owner, term)
+}
+
+/// Writes the marker at `path` that keeps the member `owner` from voting until it has an entry of a
+/// later term than `term`.
+///
+/// # Errors
+/// The error of the disk.
+pub fn write_lost_log_marker(
+    disk: &dyn Disk,
+    path: &Path,
+    owner: Identity,
+    term: Term,
+) -> Result<(), BootError> {
+    let cluster = owner.cluster.to_string();
+    let member = owner.member.to_string();
+
+    // The log may have lost the term that an earlier marker recorded.
+    let line =
+        read_json_line(disk, path, FORMAT).map_err(disk_error("read the marker at", path))?;
+    let earlier = line.and_then(|json| serde_json::from_str::<MarkerJson>(&json.ok()?).ok());
+    let earlier = earlier.filter(|marker| marker.cluster == cluster && marker.member == member);
+    let term = earlier.map_or(term, |marker| term.max(Term(marker.term)));
+
+    serde_json::to_string(&MarkerJson { cluster, member, term: term.0 })
+        .map_err(Into::into)
+        .and_then(|json| write_json_line(disk, path, FORMAT, &json))
+        .map_err(disk_error("write the marker at", path))
 }
 
 /// Reads the marker, and returns the last term with lost promises, or 0. `last` is the term of the
@@ -70,8 +92,8 @@ pub(crate) fn load(
         let path = path.display();
         BootError::Directory(format!(
             "{path} says that this member has lost the end of its log, and cannot be read \
-             ({why}): remove the member from the cluster, move its directory aside, and add it \
-             again"
+             ({why}): if the other members accept writes without it, remove it from the cluster, \
+             move its directory aside, and add it again. If they are lost, use `etcdutl recover`"
         ))
     })?;
     let term = Term(term);

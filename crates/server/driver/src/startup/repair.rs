@@ -27,11 +27,12 @@
 //! perhaps with the vote, the log starts anew only after all others have said what this member may
 //! have promised (`promised_term`). Otherwise the member might break a promise.
 //!
-//! The last damaged file is kept as `db.broken`. No db is fetched in a cluster of one, or
-//! with `--repair-from-peers=false`. With `--force-new-cluster`, nothing is repaired.
+//! The last damaged file is kept as `db.broken`. No db is fetched with `--repair-from-peers=false`
+//! or `--force-new-cluster`. A member without peers recovers from its own files (`single_member`).
 
 mod promised_term;
 mod replacement_db;
+mod single_member;
 mod surviving_log;
 #[cfg(test)]
 mod tests;
@@ -89,12 +90,14 @@ pub fn boot_with_repair(
     let repair = Repair { seed, disk, options, transport };
     let mut repairs = RepairCounts::default();
     loop {
-        let (why, is_cut) = match repair.recorded_damage()? {
-            Some(why) => (why, false),
+        let (why, error) = match repair.recorded_damage()? {
+            Some(why) => (why, None),
             None => match boot(repair.disk, repair.options, seed, tuning) {
                 Ok(booted) => return Ok((booted, repairs)),
-                Err(error) if error.is_db_damage() || error.is_log_damage() => {
-                    (error.to_string(), matches!(error, BootError::LogCut { .. }))
+                Err(error)
+                    if error.is_db_damage() || error.is_log_damage() || error.is_log_gap() =>
+                {
+                    (error.to_string(), Some(error))
                 }
                 Err(error) => return Err(error),
             },
@@ -105,6 +108,16 @@ pub fn boot_with_repair(
             )));
         }
         tracing::warn!(error = %why, "found damage at startup");
+
+        // A damage marker rules out the member's own db, even if it opens.
+        if error.is_some() && repair.recover_single_member(&why)? {
+            repairs.logs += 1;
+            continue;
+        }
+        let is_cut = matches!(error, Some(BootError::LogCut { .. }));
+        if let Some(error) = error.filter(BootError::is_log_gap) {
+            return Err(error);
+        }
         repair.repair(why, is_cut, &mut repairs)?;
     }
 }
@@ -143,7 +156,7 @@ impl Repair<'_> {
         let path = path.display();
         Ok(Some(format!(
             "{file} is damaged at offset {offset}: {what} (found by an earlier run and recorded \
-             in {path}; remove that marker after a manual repair)"
+             in {path}; `etcdutl repair` removes that marker)"
         )))
     }
 
@@ -244,10 +257,11 @@ impl Repair<'_> {
     fn not_repaired(&self, found: impl Into<String>, why: impl Into<String>) -> BootError {
         let dir = self.options.data_dir.display();
         let advice = format!(
-            "`etcdutl repair --data-dir {dir}` reports what can be recovered here; in a \
-             multi-member cluster, remove this member (`etcdctl member remove ID`), move the \
-             directory aside, add it again (`etcdctl member add {} --peer-urls=URLS`) and start \
-             it with --initial-cluster-state=existing",
+            "`etcdutl repair --data-dir {dir}` reports what can be recovered here. Keep the \
+             directory, which may be the last copy of the data. Only if the other members accept \
+             writes without this one, remove it (`etcdctl member remove ID`), move the directory \
+             aside, add it again (`etcdctl member add {} --peer-urls=URLS`) and start it with \
+             --initial-cluster-state=existing",
             self.options.name
         );
         BootError::NotRepaired { found: found.into(), why: why.into(), advice }

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::anyhow;
 use bytes::Bytes;
 use mainstay_apply::parse_conf_state;
-use mainstay_backend::bolt::{Bolt, Options, Reader, WriteBatch};
+use mainstay_backend::bolt::{self, Bolt, Options, Reader, WriteBatch};
 use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
 use mainstay_membership::Membership;
 use mainstay_proto::{Message as _, authpb, leasepb};
 use mainstay_raft::{ConfState, Entry};
 use mainstay_types::{Index, MemberId, Term, Version};
 
-use super::{Plan, Step};
+use super::{BACKUP_ADVICE, Plan, Step};
 use crate::data_dir::{DataDir, check_damage_marker, open_db, open_member_db, to_failure};
 use crate::page_file::{BRANCH, BucketValue, LEAF, Node, PageFile};
 use crate::{Context, Failure};
@@ -36,6 +36,23 @@ pub(crate) struct Db {
 }
 
 impl Db {
+    /// Reads the state of a database whose pages are intact. Returns `None` if a row is invalid.
+    pub(super) fn read_intact(reader: &Reader) -> Result<Option<Db>, bolt::Error> {
+        let mut db = Db::default();
+        for bucket in reader.buckets()? {
+            let mut cursor = reader.cursor(&bucket)?;
+            let mut row = cursor.first()?;
+            while let Some((key, value)) = row {
+                if row_fault(&bucket, &key, &value).is_some() {
+                    return Ok(None);
+                }
+                db.add_row(&bucket, &key, &value);
+                row = cursor.next()?;
+            }
+        }
+        Ok(Some(db))
+    }
+
     /// Returns whether the db has applied an entry that replaced one of `entries`.
     pub(crate) fn contradicts(&self, entries: &[Entry], commit: Index) -> bool {
         let applied = (Index(self.applied.0), Term(self.applied.1));
@@ -142,12 +159,12 @@ pub(super) fn examine(
 ) -> Result<Option<Db>, Failure> {
     let missing = |what: &str| {
         format!(
-            "{}: {what}. Restore a backup (etcdutl snapshot restore), or remove this member from the \
-             cluster and add it again",
+            "{}: {what}, and the log cannot recreate the data. {BACKUP_ADVICE}",
             dir.db.display()
         )
     };
-    if run.disk.metadata(&dir.db).map_err(to_failure)?.is_none() {
+    if run.disk.metadata(&dir.db).map_err(to_failure)?.is_none_or(|file| file.len == 0) {
+        plan.damaged.push((dir.db.clone(), None, "the file is missing or empty".to_owned()));
         plan.refused.push(missing("there is no database file"));
         return Ok(None);
     }
@@ -195,7 +212,7 @@ pub(super) fn examine(
         } else if unreadable.bucket == Bucket::Meta.name() {
             plan.refused.push(missing("the database has lost its applied index"));
         } else if unreadable.bucket == Bucket::Key.name() && unreadable.until.is_none() {
-            plan.warnings.push(reused_revisions_warning(dir));
+            plan.warn(reused_revisions_warning(dir));
         }
         plan.lost.push(unreadable.describe());
     }
@@ -208,7 +225,7 @@ pub(super) fn examine(
     Ok(Some(db))
 }
 
-fn reused_revisions_warning(dir: &DataDir) -> String {
+pub(super) fn reused_revisions_warning(dir: &DataDir) -> String {
     format!(
         "the latest revisions may be lost, and their numbers would be reused. Before clients \
          reconnect, start this member and stop it cleanly, so that its database contains the \

@@ -4,21 +4,21 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mainstay_driver::{Identity, write_lost_log_marker};
 use mainstay_env::{Clock as _, OpenMode};
 use mainstay_wal::snap::{self, SnapName};
-use mainstay_wal::{Wal, WalError};
 
 use super::wal::Restart;
 use super::{Plan, Step, db};
 use crate::data_dir::{
-    DataDir, checksum_path, damage_marker_path, directory_of, path_error, to_failure,
+    DataDir, checksum_path, damage_marker_path, directory_of, lost_log_marker_path, path_error,
+    to_failure,
 };
-use crate::{Context, Failure, wal_scan};
+use crate::{Context, Failure};
 
 /// Size of the copy buffer, in bytes.
 const CHUNK: usize = 1 << 20;
-/// Name of new files and directories in the log's directory until they are complete. Members ignore
-/// `.tmp`.
+/// Name of a truncated segment until it is complete. Members ignore `.tmp`.
 const TEMPORARY_NAME: &str = "repair.tmp";
 /// Name of the new db until it is complete. A member removes a leftover one.
 const TEMPORARY_DB_NAME: &str = "db.tmp.repair";
@@ -30,7 +30,8 @@ pub(super) fn apply(run: &mut Context<'_>, dir: &DataDir, plan: &mut Plan) -> Re
     plan.originals_dir = Some(kept.clone());
     for step in &plan.steps {
         match step {
-            Step::RebuildDb => rebuild_db(run, dir, &kept)?,
+            Step::RebuildDb => replace_db(run, dir, &kept, |path| db::rebuild(run, dir, path))?,
+            Step::RollBackDb(state) => replace_db(run, dir, &kept, |path| state.write(run, path))?,
             Step::RenameSnap(name) => rename_snap(run, dir, *name)?,
             Step::CutTail { segment, offset } => cut_tail(run, segment, *offset, &kept)?,
             Step::RestartLog(restart) => restart_log(run, dir, restart, &kept)?,
@@ -91,17 +92,26 @@ fn length(run: &Context<'_>, path: &Path) -> Result<u64, Failure> {
     Ok(found.ok_or_else(missing)?.len)
 }
 
-fn rebuild_db(run: &mut Context<'_>, dir: &DataDir, kept: &Path) -> Result<(), Failure> {
+/// Replaces the db with the file that `write` creates.
+fn replace_db(
+    run: &Context<'_>,
+    dir: &DataDir,
+    kept: &Path,
+    write: impl FnOnce(&Path) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    run.disk.create_dir_all(&dir.snap).map_err(|e| path_error("mkdir", &dir.snap, &e))?;
     let next = dir.db.with_file_name(TEMPORARY_DB_NAME);
     if run.disk.metadata(&next).map_err(|e| path_error("stat", &next, &e))?.is_some() {
         run.disk.remove_file(&next).map_err(|e| path_error("remove", &next, &e))?;
     }
-    if let Err(failure) = db::rebuild(run, dir, &next) {
+    if let Err(failure) = write(&next) {
         // Best effort: a member removes a leftover file.
         let _ = run.disk.remove_file(&next);
         return Err(failure);
     }
-    copy(run, &dir.db, &kept.join("db"), length(run, &dir.db)?)?;
+    if let Some(old) = run.disk.metadata(&dir.db).map_err(|e| path_error("stat", &dir.db, &e))? {
+        copy(run, &dir.db, &kept.join("db"), old.len)?;
+    }
     rename(run, &next, &dir.db)?;
     sync(run, &dir.snap)?;
     // Checksums and marker describe the old db. Without them it would pass for intact, so they go
@@ -137,63 +147,36 @@ fn cut_tail(
     sync(run, directory_of(segment))
 }
 
-/// Replaces the log. The new segments are added first, with higher numbers than the old ones. While
-/// an old segment exists, the checksums do not match from one segment to the next, and no member
-/// starts.
+/// Replaces the log. The new segment is added first, and the old ones are removed last.
 fn restart_log(
     run: &mut Context<'_>,
     dir: &DataDir,
     restart: &Restart,
     kept: &Path,
 ) -> Result<(), Failure> {
-    let name = SnapName { term: restart.mark.term, index: restart.mark.index };
-    if snap::load(&*run.disk, &dir.snap, name).is_err() {
-        snap::save(&*run.disk, &dir.snap, &restart.snapshot).map_err(to_failure)?;
-    }
-    let (old, _) = wal_scan::names(run, &dir.wal)?;
-    let directory = dir.wal.join(TEMPORARY_NAME);
-    remove_directory(run, &directory)?;
-    write_log(run, &directory, restart).map_err(to_failure)?;
-    let next = 1 + old
-        .last()
-        .map_or(0, |name| u64::from_str_radix(name.get(..16).unwrap_or_default(), 16).unwrap_or(0));
-    let (new, _) = wal_scan::names(run, &directory)?;
-    for (n, name) in new.iter().enumerate().rev() {
-        let first = if n == 0 { restart.mark.index.0 } else { wal_scan::first_index(name) };
-        let to = dir.wal.join(format!("{:016x}-{first:016x}.wal", next + n as u64));
-        let from = directory.join(name);
-        rename(run, &from, &to)?;
-    }
-    remove_directory(run, &directory)?;
-    sync(run, &dir.wal)?;
-    let is_moved = kept.join("wal");
-    run.disk.create_dir_all(&is_moved).map_err(|e| path_error("mkdir", &is_moved, &e))?;
+    let disk = &*run.disk;
+    let backup_dir = kept.join("wal");
+    disk.create_dir_all(&backup_dir).map_err(|e| path_error("mkdir", &backup_dir, &e))?;
     sync(run, kept)?;
-    for name in &old {
+    for name in mainstay_wal::segments(disk, &dir.wal).map_err(to_failure)? {
         // Copy instead of renaming: the log may be on another disk. After a power failure, a rename
         // between directories may also leave the file in neither.
-        let from = dir.wal.join(name);
-        copy(run, &from, &is_moved.join(name), length(run, &from)?)?;
+        let segment = dir.wal.join(name.to_string());
+        copy(run, &segment, &backup_dir.join(name.to_string()), length(run, &segment)?)?;
     }
-    for name in &old {
-        let from = dir.wal.join(name);
-        run.disk.remove_file(&from).map_err(|e| path_error("remove", &from, &e))?;
+
+    if restart.has_lost_promises {
+        let metadata = restart.log.metadata;
+        let owner = Identity { cluster: metadata.cluster, member: metadata.member };
+        let path = lost_log_marker_path(&dir.db);
+        write_lost_log_marker(disk, &path, owner, restart.log.hard_state.term)
+            .map_err(to_failure)?;
+    }
+
+    snap::restart_at(disk, &dir.snap, &restart.snapshot).map_err(to_failure)?;
+    for name in restart.log.write(disk, &dir.wal).map_err(to_failure)? {
+        let segment = dir.wal.join(name.to_string());
+        disk.remove_file(&segment).map_err(|e| path_error("remove", &segment, &e))?;
     }
     sync(run, &dir.wal)
-}
-
-fn remove_directory(run: &Context<'_>, directory: &Path) -> Result<(), Failure> {
-    match run.disk.metadata(directory).map_err(|e| path_error("stat", directory, &e))? {
-        Some(_) => {
-            run.disk.remove_dir_all(directory).map_err(|e| path_error("remove", directory, &e))
-        }
-        None => Ok(()),
-    }
-}
-
-fn write_log(run: &Context<'_>, directory: &Path, restart: &Restart) -> Result<(), WalError> {
-    let mut wal = Wal::create(run.disk.clone(), directory, restart.metadata)?;
-    wal.save_snapshot(&restart.mark)?;
-    wal.save(Some(&restart.state), &restart.entries, true)?;
-    wal.close()
 }

@@ -1,179 +1,106 @@
-//! Saves the valid entries of a damaged log, and plans a new log that starts at the db's applied
-//! index.
+//! Plans a new log that starts at the database's applied index.
 
 use anyhow::anyhow;
 use mainstay_membership::{Member, Membership, V2Snapshot};
-use mainstay_proto::{Message as _, etcdserverpb, raftpb, walpb};
-use mainstay_raft::{Entry, HardState, Snapshot};
-use mainstay_types::{ClusterId, Index, MemberId, Term, Version};
-use mainstay_wal::{Metadata, SnapshotMark, convert, snap};
+use mainstay_raft::{ConfState, Snapshot};
+use mainstay_types::{Index, MemberId, Term, Version};
+use mainstay_wal::continuation::{Continuation, DbPosition};
+use mainstay_wal::{NewLog, snap};
 
-use super::db::Db;
-use super::{Plan, Step};
+use super::db::{Db, reused_revisions_warning};
+use super::{Plan, Step, restore_advice};
 use crate::data_dir::{DataDir, to_failure};
-use crate::wal_scan::{self, CRC, ENTRY, Frame, METADATA, SNAPSHOT, STATE, ScanEnd, Segment};
 use crate::{Context, Failure};
 
 /// First version whose db contains the membership.
 const MEMBERS_IN_DB: Version = Version::major_minor(3, 6);
 
-/// Content of the new log.
+/// The files that replace a damaged log.
 pub(super) struct Restart {
-    pub(super) metadata: Metadata,
-    pub(super) mark: SnapshotMark,
-    pub(super) state: HardState,
-    /// Entries behind the mark.
-    pub(super) entries: Vec<Entry>,
-    /// Content of the `.snap` file for the mark.
+    pub(super) log: NewLog,
+    /// Content of the `.snap` file at which the log starts.
     pub(super) snapshot: Snapshot,
+    /// Whether other members may rely on entries or a vote that the new log lacks.
+    pub(super) has_lost_promises: bool,
 }
 
-/// Entries without a gap.
-#[derive(Default)]
-struct EntryRun {
-    entries: Vec<Entry>,
-    /// Commit index in the log at the end of these entries.
-    commit: u64,
+/// Reads what the log adds to a database.
+pub(super) fn read_continuation(
+    run: &Context<'_>,
+    dir: &DataDir,
+    db: &Db,
+) -> Result<Continuation, Failure> {
+    run.start_progress("reading the log", &dir.wal, 1);
+    let (index, term) = db.applied;
+    let position =
+        DbPosition { index: Index(index), term: Term(term), is_only_voter: db.voters() == 1 };
+    Continuation::read(&*run.disk, &dir.wal, &dir.snap, position).map_err(to_failure)
 }
 
-/// The running checksum before a record.
-#[derive(Clone, Copy)]
-enum RunningCrc {
-    /// The record before has this checksum, and its data confirms it.
-    Verified(u32),
-    /// Either the stored checksum of the record before is right, or the computed one.
-    Doubtful { stored: u32, computed: u32 },
-}
-
-impl RunningCrc {
-    fn candidates(self) -> [u32; 2] {
-        match self {
-            RunningCrc::Verified(crc) => [crc; 2],
-            RunningCrc::Doubtful { stored, computed } => [stored, computed],
-        }
-    }
-
-    /// Returns the record and its true checksum, if one flipped bit explains the mismatch.
-    fn correct(self, frame: &Frame) -> Option<Frame> {
-        let RunningCrc::Verified(before) = self else { return None };
-        let computed = crc32c::crc32c_append(before, &frame.data);
-        if (computed ^ frame.crc).is_power_of_two() {
-            return Some(Frame { crc: computed, ..frame.clone() });
-        }
-        let data = mainstay_wal::without_flipped_bit(before, &frame.data, frame.crc)?;
-        Some(Frame { data: data.into(), ..frame.clone() })
-    }
-}
-
-/// Readable part of a log.
-#[derive(Default)]
-struct ReadableLog {
-    metadata: Option<etcdserverpb::Metadata>,
-    state: raftpb::HardState,
-    /// Runs of entries. A new one begins behind each unreadable record that may have been an entry.
-    runs: Vec<EntryRun>,
-    /// Set after an unreadable record that may have been an entry. The next entry then begins a new
-    /// run.
-    broken: bool,
-    /// Number of unreadable records.
-    unreadable: u64,
-    /// Number of records with one flipped bit, which was corrected.
-    corrected: u64,
-    newest_mark: u64,
-}
-
-/// Plans a log that starts at the db's applied index.
+/// Adds the restart of the log to the plan, or the reason why it is impossible.
 pub(super) fn restart(
     run: &mut Context<'_>,
     dir: &DataDir,
     db: &Db,
     plan: &mut Plan,
 ) -> Result<(), Failure> {
-    let mut refuse = |what: &str| {
-        plan.refused.push(format!(
-            "{what}. Remove this member from the cluster and add it again; for a \
-             single-member cluster, create a new one from the database: etcdutl snapshot \
-             restore {} --skip-hash-check --data-dir NEW",
-            dir.db.display()
-        ));
-        Ok(())
+    let continuation = read_continuation(run, dir, db)?;
+    let restart = membership(run, dir, db, db.applied.0)?
+        .and_then(|membership| build_restart(&continuation, &membership));
+    let restart = match restart {
+        Ok(restart) => restart,
+        Err(reason) => {
+            plan.refused.push(format!("{reason}. {}", restore_advice(dir)));
+            return Ok(());
+        }
     };
-    let readable = ReadableLog::read(run, dir)?;
-    let (applied, term) = db.applied;
-    let ids = readable.metadata.as_ref().and_then(|m| m.node_id.zip(m.cluster_id));
-    let Some((member, cluster)) = ids else {
-        return refuse("the log no longer identifies its member");
-    };
-    let Some(conf_state) = db.conf_state.clone().filter(|_| applied > 0 && term > 0) else {
-        return refuse(
-            "the database does not record its applied entry and configuration (etcd before 3.5)",
-        );
-    };
-    if readable.newest_mark > applied {
-        return refuse("the database is older than the snapshot from which the log continues");
+
+    if let Some(loss) = continuation.loss() {
+        let applied = restart.log.mark.index;
+        plan.lost.push(format!("{loss}; the database contains everything up to index {applied}"));
+        plan.warn(if restart.has_lost_promises {
+            "this member will not vote until a leader has sent it the lost entries. If the other \
+             members cannot elect one, run etcdutl recover on the remaining directories"
+                .to_owned()
+        } else {
+            reused_revisions_warning(dir)
+        });
     }
-    let membership = match membership(run, dir, db, applied)? {
-        Ok(membership) => membership,
-        Err(what) => return refuse(&what.to_string()),
-    };
-    let (mut entries, lost) = readable.entries_after(applied, db.voters() <= 1);
-    if readable.ends_before(db) {
-        entries.clear();
-        plan.lost.push(format!(
-            "the end of the log, possibly including acknowledged entries after index \
-             {applied} and a vote"
+    let corrected = continuation.corrected_records();
+    if corrected > 0 {
+        plan.warn(format!(
+            "{corrected} records of the log have one flipped bit or a damaged header, and are \
+             corrected from their checksums"
         ));
     }
-    report_losses(&readable, applied, lost, db.voters(), plan);
-    let state = readable.hard_state(&entries, (applied, term));
-    let mark = SnapshotMark {
-        index: Index(applied),
-        term: Term(term),
-        conf_state: Some(conf_state.clone()),
-    };
-    let snapshot = Snapshot {
-        data: membership.to_v2_json().into(),
-        index: Index(applied),
-        term: Term(term),
-        conf_state,
-    };
-    plan.steps.push(Step::RestartLog(Box::new(Restart {
-        metadata: Metadata { member: MemberId(member), cluster: ClusterId(cluster) },
-        mark,
-        state,
-        entries,
-        snapshot,
-    })));
+    plan.steps.push(Step::RestartLog(Box::new(restart)));
     Ok(())
 }
 
-/// Reports the entries that are lost, and those that may be.
-fn report_losses(
-    readable: &ReadableLog,
-    applied: u64,
-    lost: Option<(u64, u64)>,
-    voters: usize,
-    plan: &mut Plan,
-) {
-    if let Some((first, last)) = lost {
-        plan.lost.push(format!(
-            "entries {first} to {last} of the log, or the unreadable ones among them; the \
-             database contains everything up to index {applied}"
+/// Returns the new log, or the reason for a refusal. `membership` is the database's.
+fn build_restart(continuation: &Continuation, membership: &Membership) -> anyhow::Result<Restart> {
+    let conf_state = ConfState {
+        voters: membership.voters(),
+        learners: membership.learners(),
+        ..ConfState::default()
+    };
+    let log = continuation.new_log(conf_state.clone())?;
+    let owner = log.metadata.member;
+    if log.mark.index > Index(0) && membership.member(owner).is_none() {
+        return Err(anyhow!("the database does not list member {owner}, to which the log belongs"));
+    }
+
+    let has_peers = membership.members().len() > 1 || continuation.names_other_members();
+    let has_lost_promises = has_peers && continuation.loss().is_some();
+    if has_lost_promises && continuation.has_snapshot_after_db() {
+        return Err(anyhow!(
+            "the database is older than the snapshot from which the log continues"
         ));
     }
-    if readable.corrected > 0 {
-        plan.warnings.push(format!(
-            "{} records of the log have one flipped bit, which is corrected from their checksums",
-            readable.corrected
-        ));
-    }
-    if readable.unreadable > 0 && voters > 1 && lost.is_none() {
-        plan.warnings.push(
-            "a vote may have been in the unreadable part: before this member starts, make sure \
-             that its cluster has a leader"
-                .to_owned(),
-        );
-    }
+
+    let data = membership.to_v2_json().into();
+    let snapshot = Snapshot { data, index: log.mark.index, term: log.mark.term, conf_state };
+    Ok(Restart { log, snapshot, has_lost_promises })
 }
 
 /// Returns the membership at the db's applied index, or why it is unknown. Up to 3.5 it is in the
@@ -185,16 +112,22 @@ fn membership(
     applied: u64,
 ) -> Result<anyhow::Result<Membership>, Failure> {
     let mut known = db.membership.clone();
-    if db.storage.is_none_or(|version| version < MEMBERS_IN_DB) {
-        for name in snap::list(&*run.disk, &dir.snap).map_err(to_failure)?.into_iter().rev() {
-            let loaded = snap::load(&*run.disk, &dir.snap, name).ok();
-            let Some(snapshot) = loaded.filter(|snapshot| snapshot.index.0 <= applied) else {
-                continue;
-            };
-            if let Ok(store) = V2Snapshot::parse(&snapshot.data) {
-                known = store.membership;
-                break;
-            }
+    if applied == 0 || db.storage.is_some_and(|version| version >= MEMBERS_IN_DB) {
+        return Ok(Ok(known));
+    }
+    if db.conf_state.is_none() || db.applied.1 == 0 {
+        return Ok(Err(anyhow!(
+            "the database does not record its applied entry and configuration (etcd before 3.5)"
+        )));
+    }
+    for name in snap::list(&*run.disk, &dir.snap).map_err(to_failure)?.into_iter().rev() {
+        let loaded = snap::load(&*run.disk, &dir.snap, name).ok();
+        let Some(snapshot) = loaded.filter(|snapshot| snapshot.index.0 <= applied) else {
+            continue;
+        };
+        if let Ok(store) = V2Snapshot::parse(&snapshot.data) {
+            known = store.membership;
+            break;
         }
     }
     let is_same = db.conf_state.as_ref().is_some_and(|state| {
@@ -228,186 +161,4 @@ fn with_roles(known: &Membership, db: &Db) -> Membership {
         membership.set_version(version);
     }
     membership
-}
-
-impl ReadableLog {
-    fn read(run: &mut Context<'_>, dir: &DataDir) -> Result<ReadableLog, Failure> {
-        let (names, _) = wal_scan::names(run, &dir.wal)?;
-        let mut readable =
-            ReadableLog { runs: vec![EntryRun::default()], ..ReadableLog::default() };
-        // A log whose first segment still exists begins with the checksum 0.
-        let has_first = names.first().is_some_and(|name| name.starts_with("0000000000000000-"));
-        let mut crc = has_first.then_some(RunningCrc::Verified(0));
-        for name in names {
-            let segment = wal_scan::load(run, &dir.wal, &name)?;
-            readable.segment(&segment, &mut crc);
-        }
-        Ok(readable)
-    }
-
-    fn segment(&mut self, segment: &Segment, crc: &mut Option<RunningCrc>) {
-        let mut offset = 0;
-        loop {
-            match segment.frame(offset) {
-                Ok(frame) => {
-                    offset = frame.end;
-                    self.frame(&frame, crc);
-                }
-                Err(ScanEnd::End) if !has_more(segment, offset) => return,
-                Err(_) => {
-                    // Resume at the next plausible record whose successor has a matching checksum.
-                    self.unreadable += 1;
-                    self.broken = true;
-                    let Some(next) = anchor(segment, offset + 8) else { return };
-                    *crc = Some(RunningCrc::Verified(next.crc));
-                    offset = next.end;
-                }
-            }
-        }
-    }
-
-    fn frame(&mut self, frame: &Frame, crc: &mut Option<RunningCrc>) {
-        let before = *crc;
-        let computed = |before| crc32c::crc32c_append(before, &frame.data);
-        let candidates = before.map_or([frame.crc; 2], |it| it.candidates().map(computed));
-        let fits = before.is_some() && candidates.contains(&frame.crc);
-        *crc = Some(match fits {
-            true => RunningCrc::Verified(frame.crc),
-            false => RunningCrc::Doubtful { stored: frame.crc, computed: candidates[0] },
-        });
-        if frame.kind == CRC {
-            self.broken |= before.is_some() && !fits;
-            return;
-        }
-        if let Some(corrected) = before.filter(|_| !fits).and_then(|it| it.correct(frame))
-            && self.record(&corrected).is_some()
-        {
-            *crc = Some(RunningCrc::Verified(corrected.crc));
-            self.corrected += 1;
-            return;
-        }
-        self.corrected += u64::from(fits && frame.true_kind() != frame.kind);
-        if !fits || self.record(frame).is_none() {
-            self.unreadable += 1;
-            // If only the kind is wrong, the checksum still matches. So a record of another kind
-            // with a wrong checksum was no entry, unless both are damaged and its data is an entry's.
-            let entry = raftpb::Entry::decode(frame.data.clone());
-            self.broken |= !matches!(frame.kind, STATE | SNAPSHOT | METADATA)
-                || entry.is_ok_and(|entry| entry.index.is_some() && entry.data.is_some());
-        }
-    }
-
-    fn record(&mut self, frame: &Frame) -> Option<()> {
-        let data = frame.data.clone();
-        match frame.true_kind() {
-            METADATA => self.metadata = Some(etcdserverpb::Metadata::decode(data).ok()?),
-            STATE => {
-                self.state = raftpb::HardState::decode(data).ok()?;
-                let commit = self.state.commit.unwrap_or(0);
-                let last = self.runs.last_mut().expect("there is always one");
-                last.commit = last.commit.max(commit);
-            }
-            SNAPSHOT => {
-                let mark = walpb::Snapshot::decode(data).ok()?.index.unwrap_or(0);
-                self.newest_mark = self.newest_mark.max(mark);
-            }
-            ENTRY => {
-                let entry = raftpb::Entry::decode(data).ok()?;
-                self.entry(convert::entry_from_pb(entry).ok()?);
-            }
-            _ => return None,
-        }
-        Some(())
-    }
-
-    fn entry(&mut self, entry: Entry) {
-        let last = self.runs.last_mut().expect("there is always one");
-        let next = last.entries.last().map(|before| before.index.0 + 1);
-        let is_new = self.broken || next.is_some_and(|next| entry.index.0 > next);
-        if is_new && next.is_some() {
-            self.runs.push(EntryRun::default());
-        }
-        self.broken = false;
-        let last = self.runs.last_mut().expect("there is always one");
-        let keep = last.entries.partition_point(|before| before.index < entry.index);
-        last.entries.truncate(keep);
-        last.entries.push(entry);
-    }
-
-    /// Returns whether the log ends before the last entry that the db has applied.
-    fn ends_before(&self, db: &Db) -> bool {
-        let commit = self.state.commit.unwrap_or(0);
-        let entries = self.runs.last().map_or(&[][..], |run| &run.entries);
-        let last = entries.last().map_or(0, |entry| entry.index.0);
-        last.max(commit).max(self.newest_mark) < db.applied.0
-            || db.contradicts(entries, Index(commit))
-    }
-
-    /// Returns term, vote and commit index for the new log, from the kept entries and the db's
-    /// index and term. The vote of an older term is dropped.
-    fn hard_state(&self, kept: &[Entry], db: (u64, u64)) -> HardState {
-        let (last, of) = kept.last().map_or(db, |entry| (entry.index.0, entry.term.0));
-        let stored_term = self.state.term.unwrap_or(0);
-        let vote = if stored_term >= of { self.state.vote.unwrap_or(0) } else { 0 };
-        let commit = self.state.commit.unwrap_or(0).min(last).max(db.0);
-        HardState { term: Term(stored_term.max(of)), vote: MemberId(vote), commit: Index(commit) }
-    }
-
-    /// Returns the entries behind the index `applied` that can be kept, and the range of lost
-    /// entries.
-    ///
-    /// Entries of a sole voter are never overwritten. In a larger cluster, unreadable records may
-    /// have overwritten entries that were not committed, so these are dropped.
-    fn entries_after(&self, applied: u64, alone: bool) -> (Vec<Entry>, Option<(u64, u64)>) {
-        let ends =
-            |entry_run: &&EntryRun| entry_run.entries.last().map_or(0, |entry| entry.index.0);
-        let seen = self.runs.iter().map(|entry_run| ends(&entry_run)).max().unwrap_or(0);
-        // Last run of entries that continues the db.
-        let joins = |entry_run: &EntryRun| {
-            entry_run.entries.first().is_some_and(|first| first.index.0 <= applied + 1)
-                && ends(&entry_run) > applied
-        };
-        let at = self.runs.iter().rposition(joins);
-        let mut kept: Vec<Entry> = Vec::new();
-        if let Some(at) = at {
-            let entry_run = &self.runs[at];
-            let is_last = at + 1 == self.runs.len() && !self.broken;
-            let until = if is_last || alone { u64::MAX } else { entry_run.commit };
-            let wanted = |entry: &&Entry| entry.index.0 > applied && entry.index.0 <= until;
-            let mut term = 0;
-            // Terms never decrease, so an entry with a lower term does not belong to this log.
-            let rises = |entry: &&Entry| {
-                let rises = entry.term.0 >= term;
-                term = entry.term.0;
-                rises
-            };
-            kept.extend(entry_run.entries.iter().filter(wanted).take_while(rises).cloned());
-        }
-        let last = kept.last().map_or(applied, |entry| entry.index.0);
-        let gone = seen.max(self.state.commit.unwrap_or(0));
-        // If the end is unreadable, at least one more entry is lost.
-        let gone = if self.broken { gone.max(last + 1) } else { gone };
-        (kept, (gone > last).then_some((last + 1, gone)))
-    }
-}
-
-/// Returns whether the rest has any bytes other than zeros.
-fn has_more(segment: &Segment, offset: usize) -> bool {
-    mainstay_wal::used_len(&segment.bytes) > offset
-}
-
-/// Returns the next plausible record whose successor has a matching checksum.
-fn anchor(segment: &Segment, from: usize) -> Option<Frame> {
-    let mut at = from.next_multiple_of(8);
-    while at < segment.bytes.len() {
-        if let Some(frame) = segment.plausible(at)
-            && let Ok(next) = segment.frame(frame.end)
-            && next.kind != CRC
-            && crc32c::crc32c_append(frame.crc, &next.data) == next.crc
-        {
-            return Some(frame);
-        }
-        at += 8;
-    }
-    None
 }

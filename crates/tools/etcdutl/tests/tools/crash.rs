@@ -109,7 +109,7 @@ fn the_log() {
 #[test]
 fn the_pages_of_the_db() {
     let directory = Directory::new();
-    DirSpec { entries: 120, applied: 120, value_bytes: 300, ..DirSpec::default() }
+    DirSpec { entries: 120, applied: 120, value_bytes: 300, ..DirSpec::restored() }
         .make(&directory.0);
     let pages = run(&directory.0, "bbolt pages $S").ok();
     let leaf = |line: &&str| line.contains("leaf") && !line.contains("leaf       10 ");
@@ -133,5 +133,18 @@ fn everything_at_once() {
     let all = segments(&directory.0);
     overwrite(&all[0], find(&all[0], b"key00030").expect("it is there"), b"KEY");
     flip(&directory.0.join(format!("member/snap/{:016x}-{:016x}.snap", 2, 60)), 40, 5);
+    check_power_cuts(&directory);
+}
+
+#[test]
+fn rollback_to_the_previous_commit_survives_power_cuts() {
+    let directory = Directory::new();
+    DirSpec { snapshots: vec![1, 38], value_bytes: 300, ..DirSpec::default() }.make(&directory.0);
+    let db = directory.0.join("member/snap/db");
+    let offset = find(&db, b"key00040").expect("it is there");
+    overwrite(&db, offset - offset % 4096, &[0; 4096]);
+
+    let (_, _, plan) = run(&directory.0, "repair --data-dir $D").failed();
+    assert!(plan.contains("previous commit") && plan.contains("lost: nothing"), "{plan}");
     check_power_cuts(&directory);
 }

@@ -196,6 +196,11 @@ fn member(id: u64) -> Member {
 }
 
 impl DirSpec {
+    /// Returns a directory that a restore has created, so that its log cannot recreate its db.
+    pub(crate) fn restored() -> DirSpec {
+        DirSpec { snapshots: vec![1], ..DirSpec::default() }
+    }
+
     fn conf_state(&self) -> ConfState {
         ConfState { voters: (1..=self.voters).map(MemberId).collect(), ..Default::default() }
     }
@@ -247,11 +252,15 @@ impl DirSpec {
                 let (conf_state, data) = (self.conf_state(), self.membership().to_v2_json());
                 let mark = SnapshotMark {
                     index: Index(index),
-                    term: TERM,
+                    term: state.term,
                     conf_state: Some(conf_state.clone()),
                 };
-                let snapshot =
-                    Snapshot { data: data.into(), index: Index(index), term: TERM, conf_state };
+                let snapshot = Snapshot {
+                    data: data.into(),
+                    index: Index(index),
+                    term: state.term,
+                    conf_state,
+                };
                 snap::save(&*disk, &snap_dir, &snapshot).expect("saved");
                 wal.save_snapshot(&mark).expect("saved");
             }
@@ -338,7 +347,7 @@ pub(crate) fn overwrite(path: &Path, at: usize, with: &[u8]) {
 /// Makes a directory whose db has a damaged page of rows.
 pub(crate) fn damaged() -> Directory {
     let directory = Directory::new();
-    DirSpec { entries: 100, applied: 100, value_bytes: 300, ..DirSpec::default() }
+    DirSpec { entries: 100, applied: 100, value_bytes: 300, ..DirSpec::restored() }
         .make(&directory.0);
     let pages = run(&directory.0, "bbolt pages $S").ok();
     let leaf = pages.lines().find(|line| line.contains("leaf")).expect("a leaf");

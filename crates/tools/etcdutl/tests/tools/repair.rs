@@ -128,6 +128,7 @@ fn a_log_damaged_behind_what_the_db_has_says_what_is_lost() {
         assert_eq!(warned, voters == 3, "{out}");
         apply(&directory.0);
         assert_eq!(log(&directory.0), (30, (31..=kept).collect()));
+        assert_eq!(directory.0.join("member/mainstay/forgotten").exists(), voters == 3);
     }
 }
 
@@ -147,7 +148,7 @@ fn a_last_entry_with_a_damaged_kind_and_value_is_reported_as_lost() {
     let state = (key..bytes.len()).find(|at| begins(at, 3)).expect("the last hard state");
     overwrite(&segment, state + 3, &[bytes[state + 3] ^ 0x15]);
     let out = dry_run(&directory.0);
-    assert!(out.contains("lost: entries 40 to 40"), "{out}");
+    assert!(out.contains("acknowledged entries from index 40 on"), "{out}");
 }
 
 #[test]
@@ -230,7 +231,7 @@ fn the_only_snap_is_made_anew_from_the_db() {
 #[test]
 fn damaged_pages_of_the_db_are_left_out() {
     let directory = Directory::new();
-    DirSpec { entries: 400, applied: 400, value_bytes: 200, ..DirSpec::default() }
+    DirSpec { entries: 400, applied: 400, value_bytes: 200, ..DirSpec::restored() }
         .make(&directory.0);
     let pages = run(&directory.0, "bbolt pages $S").ok();
     let leaf = |line: &&str| line.contains("leaf") && !line.contains("leaf       10 ");
@@ -256,7 +257,7 @@ fn damaged_pages_of_the_db_are_left_out() {
 #[test]
 fn a_damaged_branch_loses_little_of_what_lies_under_it() {
     let directory = Directory::new();
-    DirSpec { entries: 4000, applied: 4000, value_bytes: 200, ..DirSpec::default() }
+    DirSpec { entries: 4000, applied: 4000, value_bytes: 200, ..DirSpec::restored() }
         .make(&directory.0);
     let pages = run(&directory.0, "bbolt pages $S").ok();
     let line = pages.lines().find(|line| line.contains("branch")).expect("a branch");
@@ -279,13 +280,13 @@ fn irreparable_directories_are_refused() {
     DirSpec::default().make(&no_log.0);
     fs::remove_dir_all(no_log.0.join("member/wal")).expect("removed");
     let no_db = Directory::new();
-    DirSpec::default().make(&no_db.0);
+    DirSpec::restored().make(&no_db.0);
     fs::remove_file(no_db.0.join("member/snap/db")).expect("removed");
     let no_meta = Directory::new();
-    DirSpec::default().make(&no_meta.0);
+    DirSpec::restored().make(&no_meta.0);
     overwrite(&no_meta.0.join("member/snap/db"), 0, &[0; 8192]);
     let old = Directory::new();
-    let plan = DirSpec { entries: 40, applied: 10, snapshots: vec![30], ..DirSpec::default() };
+    let plan = DirSpec { voters: 3, applied: 10, snapshots: vec![30], ..DirSpec::default() };
     plan.make(&old.0);
     let segment = &segments(&old.0)[0];
     overwrite(segment, find(segment, b"key00020").expect("it is there"), b"KEY");
@@ -340,7 +341,7 @@ fn add_checksums(dir: &Path) -> (std::path::PathBuf, std::path::PathBuf) {
 fn pages_under_a_damaged_branch_are_compared_with_their_checksums() {
     let directory = Directory::new();
     let dir = &directory.0;
-    DirSpec { entries: 4000, applied: 4000, value_bytes: 200, ..DirSpec::default() }.make(dir);
+    DirSpec { entries: 4000, applied: 4000, value_bytes: 200, ..DirSpec::restored() }.make(dir);
     let (db, _) = add_checksums(dir);
     let bytes = fs::read(&db).expect("a db");
     let is_branch = |id: &usize| bytes[id * 4096 + 8] == 1;
@@ -364,13 +365,30 @@ fn pages_under_a_damaged_branch_are_compared_with_their_checksums() {
 }
 
 #[test]
-fn a_db_that_is_older_than_an_intact_log_is_refused() {
-    let directory = Directory::new();
-    DirSpec { applied: 10, snapshots: vec![30], ..DirSpec::default() }.make(&directory.0);
-    for line in ["repair --data-dir $D", "recover $D"] {
-        let (_, message, out) = run(&directory.0, line).failed();
-        assert!(format!("{out}{message}").contains("older than its log"), "{out}{message}");
+fn repair_restarts_the_log_at_a_db_older_than_the_snapshot() {
+    for voters in [1, 3] {
+        let directory = Directory::new();
+        let dir = &directory.0;
+        DirSpec { applied: 10, snapshots: vec![30], voters, ..DirSpec::default() }.make(dir);
+        let (_, message, _) = run(dir, "recover $D").failed();
+        assert!(message.contains("older than its log"), "{message}");
+
+        assert!(dry_run(dir).contains("lost: nothing"));
+        apply(dir);
+        assert_eq!(log(dir), (10, (11..=40).collect()));
     }
+}
+
+#[test]
+fn repair_replays_a_complete_log_if_the_snap_directory_is_missing() {
+    let directory = Directory::new();
+    let dir = &directory.0;
+    DirSpec { snapshots: vec![30], ..DirSpec::default() }.make(dir);
+    fs::remove_dir_all(dir.join("member/snap")).expect("removed");
+
+    assert!(dry_run(dir).contains("lost: nothing"));
+    apply(dir);
+    assert_eq!(log(dir), (0, (1..=40).collect()));
 }
 
 /// A changed value still looks valid. Only the member's page checksums reveal the damage, and all
@@ -379,7 +397,7 @@ fn a_db_that_is_older_than_an_intact_log_is_refused() {
 fn a_flipped_value_is_found_by_the_checksums_of_its_page() {
     let directory = Directory::new();
     let dir = &directory.0;
-    DirSpec { applied: 38, value_bytes: 700, ..DirSpec::default() }.make(dir);
+    DirSpec { applied: 38, value_bytes: 700, ..DirSpec::restored() }.make(dir);
     let (db, path) = add_checksums(dir);
     run(dir, "verify --data-dir $D").ok();
     assert_eq!(run(dir, "repair --data-dir $D").ok(), "nothing is damaged\n");
@@ -396,7 +414,7 @@ fn a_flipped_value_is_found_by_the_checksums_of_its_page() {
         assert!(message.contains("checksum"), "{line}: {message}");
     }
     let out = dry_run(dir);
-    assert!(out.contains("checksum") && out.contains("lost: "), "{out}");
+    assert!(out.contains("checksum") && out.contains("lost: revisions"), "{out}");
     fs::write(dir.join("member/mainstay/damaged"), "").expect("the marker of its member");
     apply(dir);
     // Without checksums the damage cannot be detected.
@@ -460,7 +478,7 @@ fn a_directory_of_3_7_needs_no_snap_file() {
 fn a_value_that_looks_like_a_leaf_gives_no_rows() {
     let directory = Directory::new();
     let dir = &directory.0;
-    DirSpec { value_bytes: 20_000, ..DirSpec::default() }.make(dir);
+    DirSpec { value_bytes: 20_000, ..DirSpec::restored() }.make(dir);
     let (db, pages) = (dir.join("member/snap/db"), run(dir, "bbolt pages $S").ok());
     let mut bytes = fs::read(&db).expect("a db");
     let leaves = pages.lines().filter(|line| line.contains("leaf"));

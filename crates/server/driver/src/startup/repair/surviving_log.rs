@@ -325,7 +325,7 @@ impl SurvivingLog {
 
 /// Returns the members that the db names, if it can be read. They are only addresses to ask at, so
 /// the db need not be intact.
-fn members_in_db(repair: &Repair<'_>) -> Option<Vec<Member>> {
+pub(super) fn members_in_db(repair: &Repair<'_>) -> Option<Vec<Member>> {
     let reader = mainstay_bolt::Reader::open(&**repair.disk, &repair.options.db_path()).ok()?;
     let mut rows = reader.cursor(Bucket::Members.name()).ok()?;
     let first = rows.first().ok()?;
@@ -348,7 +348,7 @@ fn marks_of_all(files: &[SnapName]) -> Vec<SnapshotMark> {
     files.iter().map(mark).collect()
 }
 
-fn identity_of(metadata: Metadata) -> Identity {
+pub(super) fn identity_of(metadata: Metadata) -> Identity {
     Identity { cluster: metadata.cluster, member: metadata.member }
 }
 

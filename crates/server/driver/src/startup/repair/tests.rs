@@ -755,3 +755,46 @@ fn a_log_does_not_start_anew_from_outdated_rows_of_members() {
     let giver = Donor { term_report: Some(TermReport { term: Term(9), members }), ..world.equal };
     assert_eq!(start(&world.disk, &giver).expect("repaired").1, RepairCounts { dbs: 1, logs: 1 });
 }
+
+/// Returns the disk of a member that has never had a peer.
+fn single_member_disk(puts: usize) -> SimDisk {
+    let disk = SimDisk::new(1);
+    let mut member = TestMember::start(&disk, &options());
+    for number in 0..puts {
+        member.put(number);
+    }
+    member.stop();
+    disk
+}
+
+#[test]
+fn single_member_recovery_survives_a_power_cut_at_every_step() {
+    let cases: [(&str, usize, DamageFn<'_>); 3] = [
+        ("no db", 5, &without_db),
+        ("no newest segment", 36, &without_newest_segment),
+        ("a damaged entry", 36, &|disk| flip_in_log(disk, "k35")),
+    ];
+    for (description, puts, damage) in cases {
+        let disk = single_member_disk(puts);
+        let before = state_of(&disk);
+        let peer = donor(&disk);
+        damage(&disk);
+
+        let repairs = check_repair(description, &disk, &peer, &before);
+        assert_eq!(repairs, RepairCounts { dbs: 0, logs: 1 }, "{description}");
+    }
+}
+
+#[test]
+fn member_does_not_recover_alone_if_only_its_log_names_a_peer() {
+    let disk = single_member_disk(1);
+    let db_without_peer = db_of(&disk);
+    run_member(&disk, 20);
+    let silent_peer = donor(&disk);
+    write(&disk, &options().db_path(), &db_without_peer);
+    let segment = newest_segment(&disk);
+    write(&disk, &segment, b"");
+
+    let error = start(&disk, &silent_peer).map(drop).expect_err("it needs its peer");
+    assert!(error.to_string().contains("must report their term"), "{error}");
+}

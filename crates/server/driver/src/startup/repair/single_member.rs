@@ -1,0 +1,103 @@
+//! Recovers a member without peers from its own files.
+//!
+//! No other member relies on its vote or its entries, so its log can restart at its database
+//! ([`Continuation`]). A missing database counts as an empty one. The member does this by itself if
+//! nothing is lost, or if upstream etcd would start as well. Any other loss is left to the operator,
+//! who may have a better copy.
+
+use mainstay_raft::Snapshot;
+use mainstay_types::Index;
+use mainstay_wal::continuation::{Continuation, DbPosition};
+use mainstay_wal::{Metadata, snap};
+
+use super::Repair;
+use super::surviving_log::{identity_of, members_in_db};
+use crate::startup::boot::open_machine;
+use crate::startup::error::BootError;
+use crate::startup::log::applied_in_db;
+
+impl Repair<'_> {
+    /// Restarts the log at the member's own database. Returns false if the member may have peers,
+    /// or if its database is unusable. `damage` says why the startup failed.
+    ///
+    /// # Errors
+    /// [`BootError::NotRepaired`] for a loss that the operator must accept, or an error of the disk.
+    pub(super) fn recover_single_member(&self, damage: &str) -> Result<bool, BootError> {
+        if members_in_db(self).is_some_and(|members| members.len() > 1) {
+            return Ok(false);
+        }
+
+        let disk = &**self.disk;
+        let wal_dir = self.options.wal_path();
+        let snap_dir = self.options.snap_path();
+        let _locks = mainstay_wal::lock_segments(disk, &wal_dir)?;
+        let (index, term) = applied_in_db(disk, self.options);
+        let db = DbPosition { index, term, is_only_voter: true };
+        let log = Continuation::read(disk, &wal_dir, &snap_dir, db)?;
+        let Ok(owner) = log.check() else { return Ok(false) };
+        let loss = log.loss();
+        // Without a database, only a complete log proves that no member was ever added.
+        if log.names_other_members() || (index == Index(0) && loss.is_some()) {
+            return Ok(false);
+        }
+
+        let state = match self.load_single_member_state(owner) {
+            Err(error) if error.is_db_damage() => None,
+            state => state?,
+        };
+        let Some(mut snapshot) = state.filter(|state| state.index == index) else {
+            return Ok(false);
+        };
+        if let Some(loss) = loss.filter(|_| !log.is_loss_from_dropped_writes()) {
+            let reason =
+                format!("this is the only member of its cluster, and starting would lose {loss}");
+            return Err(self.not_repaired(damage, reason));
+        }
+        let Ok(new_log) = log.new_log(snapshot.conf_state.clone()) else { return Ok(false) };
+        snapshot.term = new_log.mark.term;
+
+        // The warning comes first, because no later startup can tell what was lost.
+        if let Some(loss) = loss {
+            tracing::warn!(
+                lost = %loss,
+                "acknowledged writes may be lost, and their revisions reused: the disk has dropped \
+                 writes to the log, and no other member has them. Restart clients that cache or \
+                 watch keys, such as kube-apiserver, and check the disk"
+            );
+        }
+        let last_index = log.last_index();
+        snap::restart_at(disk, &snap_dir, &snapshot)?;
+        log.replace(disk, &wal_dir, &new_log)?;
+        tracing::warn!(
+            "applied-index" = index.0,
+            "last-index" = last_index.0,
+            kept = %wal_dir.join("*.wal.broken").display(),
+            "the log was restarted at the database of this single member"
+        );
+        Ok(true)
+    }
+
+    /// Verifies every page of the database, and returns its state if it is empty or proves that
+    /// `owner` is the only member. Creates the file if it is missing.
+    fn load_single_member_state(&self, owner: Metadata) -> Result<Option<Snapshot>, BootError> {
+        let machine = open_machine(self.disk, self.options, identity_of(owner), self.seed)?;
+        let state = mainstay_apply::committed_state(machine.backend())?.snapshot;
+        if state.index == Index(0) {
+            return Ok(Some(state));
+        }
+
+        // etcd 3.5 and older do not always update the member rows, so those need a second source.
+        let are_rows_current = machine.storage_version().is_some()
+            || machine.has_matching_conf_state()?
+            || self.newest_snap_file()?.is_some_and(|file| file.conf_state == state.conf_state);
+        let is_alone =
+            state.conf_state.voters == [owner.member] && state.conf_state.learners.is_empty();
+        Ok((are_rows_current && is_alone).then_some(state))
+    }
+
+    fn newest_snap_file(&self) -> Result<Option<Snapshot>, BootError> {
+        let dir = self.options.snap_path();
+        let newest = snap::list(&**self.disk, &dir)?.pop();
+        Ok(newest.and_then(|name| snap::load(&**self.disk, &dir, name).ok()))
+    }
+}

@@ -1,0 +1,70 @@
+//! Reads the records of a segment as they are stored, for tools that display them.
+
+use std::path::Path;
+
+use mainstay_env::{Disk, OpenMode};
+
+use crate::error::WalError;
+use crate::name::SegmentName;
+use crate::record::{Content, Kind};
+use crate::segment::{Reader, RecordPosition, Segment};
+
+/// A well-formed record, whose checksum may be wrong.
+#[derive(Debug)]
+pub struct RawRecord<'a> {
+    /// The position in the segment, in bytes.
+    pub offset: u64,
+    /// The stored kind.
+    pub kind: Kind,
+    /// The checksum in the record.
+    pub stored_crc: u32,
+    /// The checksum that follows from the previous record in the segment and from `data`.
+    pub computed_crc: u32,
+    /// The encoded content.
+    pub data: &'a [u8],
+}
+
+impl RawRecord<'_> {
+    /// Decodes the data. Returns `None` if it does not fit the record's kind.
+    pub fn content(&self) -> Option<Content> {
+        Content::read(self.kind, self.data).ok()
+    }
+}
+
+/// Passes each record of a segment to `visit`. Nothing is corrected or skipped. A member may be
+/// appending to the segment.
+///
+/// # Errors
+/// [`WalError::Corrupt`] at the first bytes that are not a record, an error of the disk, or the
+/// first error of `visit`.
+pub fn read_raw(
+    disk: &dyn Disk,
+    dir: &Path,
+    name: SegmentName,
+    visit: &mut dyn FnMut(&RawRecord<'_>) -> Result<(), WalError>,
+) -> Result<(), WalError> {
+    let segment = Segment::open(disk, dir, name, OpenMode::Read)?;
+    let mut reader = Reader::new(&segment)?;
+    let mut offset = 0;
+    let mut crc = 0;
+    while let Some((record, end)) = reader.frame(offset)? {
+        let computed_crc = record.computed_crc(crc);
+        let stored_crc = record.crc;
+        visit(&RawRecord {
+            offset,
+            kind: record.kind,
+            stored_crc,
+            computed_crc,
+            data: record.data,
+        })?;
+        crc = stored_crc;
+        offset = end;
+    }
+
+    // A running member may have written the next record since its position was read.
+    if reader.is_zero_from(offset)? || Reader::new(&segment)?.frame(offset)?.is_some() {
+        return Ok(());
+    }
+    let position = RecordPosition { file: &segment.path, offset };
+    Err(position.corrupt("a record", "an incomplete or damaged one"))
+}

@@ -1,0 +1,103 @@
+//! Collects what `dump-logs` prints of a log, up to its first damaged record.
+
+use std::path::Path;
+
+use mainstay_proto::raftpb;
+use mainstay_raft::{Entry, HardState};
+use mainstay_wal::{Content, Kind, Metadata, RawRecord, SegmentName, WalError, convert};
+
+use crate::data_dir::{path_error, to_failure};
+use crate::{Context, Failure};
+
+/// The readable part of a log.
+#[derive(Default)]
+pub(super) struct LogContent {
+    pub(super) metadata: Option<Metadata>,
+    pub(super) hard_state: HardState,
+    /// The entries after `start_index`, without those that later ones have replaced.
+    pub(super) entries: Vec<raftpb::Entry>,
+    /// The index of each snapshot record.
+    pub(super) snapshots: Vec<u64>,
+    /// The position and reason, if reading stopped before the end.
+    pub(super) damage: Option<String>,
+    /// The indexes before and after the first missing entries. A leader's snapshot leaves such a gap.
+    pub(super) gap: Option<(u64, u64)>,
+    start_index: u64,
+    /// The checksum of the previous record.
+    crc: Option<u32>,
+}
+
+impl LogContent {
+    /// Reads the entries after `start_index`.
+    pub(super) fn read(
+        run: &Context<'_>,
+        wal: &Path,
+        start_index: u64,
+    ) -> Result<LogContent, Failure> {
+        let files = run.disk.list(wal).map_err(|error| path_error("open", wal, &error))?;
+        let names: Vec<_> = files.iter().filter_map(|file| SegmentName::parse(file)).collect();
+        let Some(first) = names.iter().rposition(|name| name.first.0 <= start_index) else {
+            return Err(Failure::error(format!("{}: wal: file not found", wal.display())));
+        };
+
+        let mut content = LogContent { start_index, ..LogContent::default() };
+        for name in &names[first..] {
+            let path = wal.join(name.to_string());
+            let mut visit = |record: &RawRecord<'_>| content.add_record(&path, record);
+            if let Err(error) = mainstay_wal::read_raw(&*run.disk, wal, *name, &mut visit) {
+                content.damage = Some(describe_damage(error)?);
+                break;
+            }
+        }
+        Ok(content)
+    }
+
+    fn add_record(&mut self, path: &Path, record: &RawRecord<'_>) -> Result<(), WalError> {
+        let corrupt = |found: &str| WalError::Corrupt {
+            file: path.to_owned(),
+            offset: record.offset,
+            expected: "a record".to_owned(),
+            found: found.to_owned(),
+        };
+        if record.stored_crc != record.computed_crc {
+            return Err(corrupt("one whose checksum does not match"));
+        }
+        if record.kind == Kind::Crc && self.crc.is_some_and(|crc| crc != record.stored_crc) {
+            return Err(corrupt("one that does not continue the previous segment"));
+        }
+        self.crc = Some(record.stored_crc);
+
+        match record.content().ok_or_else(|| corrupt("one that cannot be decoded"))? {
+            Content::Metadata(metadata) => self.metadata = Some(metadata),
+            Content::State(hard_state) => self.hard_state = hard_state,
+            Content::Snapshot(mark) => self.snapshots.push(mark.index.0),
+            Content::Entry(entry) => self.add_entry(&entry),
+            Content::Crc => {}
+        }
+        Ok(())
+    }
+
+    fn add_entry(&mut self, entry: &Entry) {
+        let index = entry.index.0;
+        if index <= self.start_index {
+            return;
+        }
+
+        let count = self.entries.partition_point(|earlier| earlier.index() < index);
+        self.entries.truncate(count);
+        let previous = self.entries.last().map_or(self.start_index, raftpb::Entry::index);
+        if previous + 1 < index {
+            self.gap.get_or_insert((previous, index));
+        }
+        self.entries.push(convert::entry_to_pb(entry));
+    }
+}
+
+/// Describes damage without advice. Any other error is a failure.
+pub(super) fn describe_damage(error: WalError) -> Result<String, Failure> {
+    let WalError::Corrupt { file, offset, expected, found } = error else {
+        return Err(to_failure(error));
+    };
+    let file = file.display();
+    Ok(format!("{file} is damaged at offset {offset}: expected {expected}, found {found}"))
+}
