@@ -195,11 +195,7 @@ impl Suspect<'_> {
 
     /// Whether the record is short enough that a flipped bit is certainly the only one.
     fn is_short(&self) -> bool {
-        let record = self.bytes.get(self.at + LENGTH_BYTES..).and_then(Record::parse);
-        let by_itself = record.is_none_or(|record| record.len as u64 <= FLIP_PROOF_BYTES_MAX);
-        by_itself
-            && Length::parse(self.field())
-                .is_some_and(|length| length.record <= FLIP_PROOF_BYTES_MAX)
+        Length::parse(self.field()).is_some_and(|length| length.record <= FLIP_PROOF_BYTES_MAX)
     }
 
     fn may_complete(&self, lost: bool, following: &Following) -> bool {
