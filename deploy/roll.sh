@@ -6,7 +6,7 @@
 #
 # The stop command returns once the member has exited, as systemctl's does.
 #
-# Checks that every endpoint is healthy and no alarm is raised, transfers leadership, runs
+# Checks that every voter is healthy and no alarm is raised, transfers leadership, runs
 # the stop command, waits until the member is gone, runs the swap and the start command, and
 # waits until the member is healthy and has applied what the cluster had. Exits with 1, with
 # nothing stopped, if the cluster is not ready for it. TLS and users come from etcdctl's
@@ -50,9 +50,16 @@ await() {
 
 # 1. Check that the cluster can tolerate the loss of one member.
 others=$(tr , '\n' <<<"$endpoints" | grep -vxF "$member" || true)
-[ -n "$others" ] || fail "no endpoint other than $member: simply restart a single-member cluster"
+[ -n "$others" ] || fail "no endpoint other than $member: list all members in --endpoints. A single-member cluster only needs a restart"
 for endpoint in $member $others; do
   healthy "$endpoint" || fail "$endpoint is not healthy; nothing was stopped"
+done
+# A voter that is not among the endpoints may be down.
+members=$(ask "$member" member list) || fail "cannot list the members; nothing was stopped"
+checked=$(for endpoint in $member $others; do printf '%x\n' "$(field "$endpoint" MemberID)"; done) ||
+  fail "cannot read the IDs of the endpoints; nothing was stopped"
+for id in $(sed '/, true$/d; s/,.*//; s/^0*//' <<<"$members"); do
+  grep -qxF "$id" <<<"$checked" || fail "voter $id is not among the healthy --endpoints; nothing was stopped"
 done
 alarms=$(ask "$member" alarm list) || fail "cannot list the alarms of $member; nothing was stopped"
 [ -z "$alarms" ] || fail "an alarm is raised; nothing was stopped"

@@ -60,7 +60,8 @@ fail() { say "$*"; exit 1; }
 
 # 1. Read the unit: its own file, its drop-ins, and the files of its environment.
 [ -r "$file" ] || fail "$file cannot be read"
-[ ! -e "$root$to" ] || fail "$root$to already exists; choose a new directory"
+# A failed restore deletes this directory, which a path such as new/../old would hide.
+[ ! -e "$(realpath -m -- "$root$to")" ] || fail "$root$to already exists; choose a new directory"
 files=()
 for directory in etc/systemd/system usr/lib/systemd/system lib/systemd/system; do
   if [ -f "$root/$directory/$unit.service" ]; then files+=("$root/$directory/$unit.service"); break; fi
@@ -88,6 +89,8 @@ case $place in
   *) fail "$place belongs to a package: copy it to /etc/systemd/system and run again" ;;
 esac
 [ -d "$root$from" ] || fail "the data directory of $unit is not a directory: $from"
+[ -z "$(setting wal-dir)" ] ||
+  fail "$unit would use its old log in $(setting wal-dir) with the restored data; restore without this script (docs/systemd.md)"
 name=${name:-$(setting name)} name=${name:-default} name=${name//%H/$(uname -n)}
 peers=${peers:-$(setting initial-advertise-peer-urls)} peers=${peers:-http://localhost:2380}
 

@@ -79,8 +79,8 @@ impl<N: Resolver> Bootstrapper<'_, N> {
             warn!(
                 "local-member-id" = %me,
                 "this member has run before and its data directory is gone: its votes are lost. \
-                 Remove the member and add it again when the cluster can keep its quorum without \
-                 it"
+                 If its disk is not mounted, stop the member and mount it. Otherwise remove the \
+                 member and add it again when the cluster can keep its quorum without it"
             );
         }
         Ok(Bootstrap::Join { cluster: existing.cluster, me, members: existing.members })

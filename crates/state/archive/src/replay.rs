@@ -110,8 +110,9 @@ pub enum ReplayError {
     #[error(
         "{0} differs in its {1} from the replay of the entries before it: a member has diverged, \
          or another version applies entries differently. Restores skip this base and later ones. \
-         Compare the members with etcdctl endpoint hashkv --cluster, and replace one that \
-         differs. If all are correct, run archive verify --accept"
+         Compare the members with etcdctl endpoint hashkv --cluster. Replace one that differs \
+         from a healthy majority, and keep its data directory. If all are correct, save the \
+         replayed state with archive export, then run archive verify --accept"
     )]
     Differs(String, &'static str),
     /// The store or a local file fails, or no base can be used.

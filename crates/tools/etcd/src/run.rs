@@ -251,7 +251,10 @@ async fn prepare_shutdown(config: &Config, end: &StopCause, handle: &Handle) {
             // Peers, and the client that removed this member, may still need its messages about the
             // last entries.
             tokio::time::sleep(REMOVED_DELAY).await;
-            tracing::warn!("data-dir used by this member must be removed");
+            tracing::warn!(
+                advice = "move it aside, and keep it until the remaining members are healthy",
+                "data-dir used by this member must be removed"
+            );
         }
         StopCause::Member(StopReason::Failed(_)) => {}
     }

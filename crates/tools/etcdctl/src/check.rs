@@ -129,6 +129,9 @@ async fn begin(
     if has_keys(&clients[0], prefix).await? {
         let name = quote(prefix.as_bytes());
         let command = format!("{mark}etcdctl del --prefix {}{mark}", prefix.display());
+        crate::output::print_error(
+            "Warning: unless an earlier check left these keys, keep them and pass another --prefix",
+        );
         let text = format!("prefix {name} has keys. Delete with {command} first");
         return Err(Failure::new(INVALID_INPUT, text));
     }

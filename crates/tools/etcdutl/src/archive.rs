@@ -163,7 +163,8 @@ fn prune(line: &Prune, run: &mut Context<'_>) -> anyhow::Result<()> {
     ensure!(
         line.force || !line.apply || is_superseded(&archive, number)?,
         "timeline {number} is the last one written to, or was written to recently, and a \
-         cluster may still need it: pass --force to delete it anyway"
+         cluster may still need it. It may be the only copy of that cluster's data: save it with \
+         `archive export --timeline {number} --latest FILE`, then pass --force"
     );
     let (count, bytes) = (objects.len(), objects.iter().map(|object| object.bytes).sum());
     let what = format!("timeline {number}: {count} objects, {}", format_bytes(bytes));
@@ -171,7 +172,8 @@ fn prune(line: &Prune, run: &mut Context<'_>) -> anyhow::Result<()> {
         objects.iter().try_for_each(|object| archive.delete(&object.name))?;
         format!("deleted {what}")
     } else {
-        format!("would delete {what}. Nothing was changed (pass --apply)")
+        format!("would delete {what}. Other timelines may not contain its data. Nothing was changed \
+             (pass --apply)")
     };
     let json = Object::default().number("objects", count as u64).number("bytes", bytes);
     print(run, json.opt_true("deleted", line.apply), &text);

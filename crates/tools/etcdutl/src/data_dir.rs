@@ -233,7 +233,8 @@ pub(crate) fn check_damage_marker(run: &Context<'_>, db: &Path) -> Result<(), Fa
     }
     Err(Failure::error(format!(
         "{}: its member detected damage, and no checksums remain to locate it. Use another \
-         member or a backup. To accept values that may be wrong, remove {}",
+         member or a backup. To accept values that may be wrong, copy the data directory and \
+         then remove {}",
         db.display(),
         marker.display()
     )))

@@ -113,7 +113,8 @@ pub fn restore(line: &etcdutl::Restore, run: &mut Context<'_>) -> Result<(), Fai
         check_damage_marker(run, &plain.path)?;
         compare_pages(run, &plain.path).map_err(|error| {
             Failure::error(format!(
-                "{error}; restore a backup instead, or stop the member and run `etcdutl repair`"
+                "{error}; keep this file, and restore a backup instead, or stop the member and \
+                 run `etcdutl repair`"
             ))
         })?;
     }

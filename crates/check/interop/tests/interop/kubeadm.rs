@@ -468,6 +468,9 @@ fn a_unit_is_pointed_at_what_was_restored() {
     let plain = fs::read_to_string(&environment).expect("it is there");
     fs::write(&environment, format!("{plain}ETCD_DATA_DIR=/elsewhere\n")).expect("a file");
     run_refused(host.restore().args(["--to", "/x"]).arg(&file), "exactly one line must set");
+    fs::write(&environment, format!("{plain}ETCD_WAL_DIR=/wal\n")).expect("a file");
+    run_refused(host.restore().args(["--to", "/x"]).arg(&file), "its old log in /wal");
+    run_refused(host.restore().args(["--to", "/var/new/../lib/etcd/default"]).arg(&file), "exists");
     fs::write(&environment, plain).expect("a file");
     assert_eq!(host.etcdctl(&["get", "later"]), "later\n1\n");
 

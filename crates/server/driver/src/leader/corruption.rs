@@ -31,7 +31,8 @@ pub(crate) enum InitialCheckError {
     Hash { me: MemberId, error: Box<MvccError> },
     #[error(
         "{me} found data inconsistency with peers ({}): one of them, or this one, is damaged. \
-         Remove the damaged member from the cluster and add it again with an empty directory",
+         Copy every member's data directory first. Replace a member only if a healthy majority \
+         agrees without it in `etcdctl endpoint hashkv --cluster` (docs/repair.md)",
         peers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     Inconsistent { me: MemberId, peers: Vec<MemberId> },

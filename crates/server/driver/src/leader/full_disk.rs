@@ -48,7 +48,7 @@ impl FullDisk {
             // Clients repeat few failed writes elsewhere, but all of them avoid a dead endpoint.
             let reason = format!(
                 "no space left on device: this member cannot keep up with the cluster. Free up \
-                 space for {}, and restart the member",
+                 space for {} without deleting etcd's own files, and restart the member",
                 shared.options.data_dir.display()
             );
             tracing::error!("{reason}");

@@ -179,7 +179,10 @@ impl Request {
         if self.is_forced {
             return Ok(true);
         }
-        let advice = format!("--force promotes revision {} anyway", replay.reached().revision);
+        let advice = format!(
+            "--force promotes revision {} anyway, without any later writes",
+            replay.reached().revision
+        );
         if let Some(error) = failure {
             return Err(anyhow!("{error}; {advice}"));
         }

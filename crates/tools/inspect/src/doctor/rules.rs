@@ -148,7 +148,8 @@ fn quorum(facts: &Facts) -> Option<Finding> {
     } else {
         (
             format!("Only {up} of {all} voting members respond."),
-            "Start the other members. If they are lost, restore a snapshot.",
+            "Start the other members. If they are lost, keep all remaining data directories and \
+             run etcdutl recover on them: they are newer than any snapshot.",
         )
     };
     found(Critical, "The cluster has no leader and cannot accept writes.".into(), why, next)
@@ -200,7 +201,8 @@ fn damage(facts: &Facts) -> Option<Finding> {
         Critical,
         problem,
         "The disk returned different data than was written.",
-        "Check the member's log and replace the disk.",
+        "Check the member's log. Copy its data directory to another disk before you repair it or \
+         replace the disk.",
     )
 }
 
@@ -252,7 +254,8 @@ fn member_down(facts: &Facts) -> Option<Finding> {
         Warning,
         format!("No response from {}.", down.collect::<Vec<_>>().join(", ")),
         why.trim_start(),
-        "Check its log. If the member is lost, replace it: etcdctl member remove",
+        "Check its log. If the member is lost and the others have a quorum, keep its data \
+         directory and replace it: etcdctl member remove",
     )
 }
 

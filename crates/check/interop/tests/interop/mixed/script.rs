@@ -102,12 +102,22 @@ fn the_script_stops_nothing_in_a_cluster_that_is_not_whole() {
         return;
     };
     cluster.nodes[2].kill();
-    let rolled = script()
-        .args(["--member", &cluster.nodes[0].endpoint(), "--endpoints", &endpoints(&cluster)])
-        .args(["--stop", "echo STOPPED >&2", "--start", ":"])
-        .output()
-        .expect("bash runs");
-    let told = String::from_utf8_lossy(&rolled.stderr);
-    assert_eq!(rolled.status.code(), Some(1), "{told}");
-    assert!(told.contains("nothing was stopped") && !told.contains("STOPPED"), "{told}");
+    let running = format!("{},{}", cluster.nodes[0].endpoint(), cluster.nodes[1].endpoint());
+
+    for (listed, reason) in [(endpoints(&cluster), "is not healthy"), (running, "is not among")] {
+        cluster.eventually(reason, |cluster| {
+            let rolled = script()
+                .args(["--member", &cluster.nodes[0].endpoint(), "--endpoints", &listed])
+                .args(["--stop", "echo STOPPED >&2; false", "--start", ":"])
+                .output()
+                .expect("bash runs");
+            let errors = String::from_utf8_lossy(&rolled.stderr);
+            assert_eq!(rolled.status.code(), Some(1), "{errors}");
+            assert!(
+                errors.contains("nothing was stopped") && !errors.contains("STOPPED"),
+                "{errors}"
+            );
+            errors.contains(reason).then_some(())
+        });
+    }
 }
