@@ -5,17 +5,22 @@
 //! saw.
 
 mod cluster;
+mod kinds;
 mod kubernetes;
 mod metadata;
+mod namespace;
 mod plan;
+mod safety;
 mod services;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mainstay_cli::archive::Undo;
 use mainstay_cli::json::{Json, Object};
-use mainstay_etcdutl::archive::{Past, Selector, last_revision_with, show_key};
+use mainstay_etcdutl::archive::{Past, Selector, show_key};
 use mainstay_objects::printable_text;
 use tonic::Code;
 
@@ -24,7 +29,9 @@ use crate::output::{OutputFormat, print_error, print_line};
 use crate::session::Session;
 use cluster::Cluster;
 use metadata::{Metadata, NAMESPACES};
+use namespace::Deletions;
 use plan::{Action, Step};
+use safety::LiveObjects;
 
 /// Time between two stages, in which the garbage collector of Kubernetes sees the earlier one.
 const STAGE_PAUSE: Duration = Duration::from_secs(2);
@@ -37,7 +44,7 @@ pub(crate) async fn run(session: &Session, line: &Undo) -> Result<(), Failure> {
         .ok_or_else(|| Failure::bad_args("select keys with --namespace, --prefix or --match"))?;
     // Before the replay, which may take minutes.
     let cluster = Cluster { session, client: session.client().await? };
-    let past = open_past(&cluster, line).await?;
+    let past = open_past(&cluster, line, &selector).await?;
     let mut live = BTreeMap::new();
     let header = cluster.scan(&selector, |kv| live.insert(kv.key.clone(), kv).is_none()).await?;
     if let Some(theirs) = past.cluster.filter(|id| *id != header.cluster_id && !line.force) {
@@ -48,12 +55,13 @@ pub(crate) async fn run(session: &Session, line: &Undo) -> Result<(), Failure> {
         )));
     }
     let mut steps = plan::steps(past.read(&selector).map_err(failure)?, live, line);
-    kubernetes::arrange(&mut steps);
+    let live = LiveObjects::read(&cluster, &steps).await?;
+    kubernetes::arrange(&mut steps, &live);
     kubernetes::check(&cluster, &past, &steps, line.force).await?;
     services::check(&cluster, &steps).await?;
     if line.apply {
         let written = async {
-            write(&cluster, &mut steps).await?;
+            write(&cluster, &mut steps, &live).await?;
             read_again(&cluster, &selector, &mut steps).await
         };
         written.await.map_err(|it| Failure {
@@ -79,19 +87,26 @@ async fn blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
 }
 
 /// Replays the archive to the wanted moment, or else to the one before the namespace was deleted.
-async fn open_past(cluster: &Cluster<'_>, line: &Undo) -> Result<Past, Failure> {
-    let Undo { source, mut moment, selection, scratch, .. } = line.clone();
+async fn open_past(
+    cluster: &Cluster<'_>,
+    args: &Undo,
+    selector: &Selector,
+) -> Result<Past, Failure> {
+    let Undo { source, mut moment, selection, scratch, .. } = args.clone();
     let has_moment = moment.to_time.is_some() || moment.to_revision.is_some() || moment.latest;
+    let mut deletions = None;
     if let Some(name) = selection.namespace.filter(|_| !has_moment) {
         let key = format!("{NAMESPACES}{name}").into_bytes();
-        let is_alive =
-            |key: &[u8], value: &[u8]| Metadata::of(key, value).is_none_or(|it| !it.is_deleted);
-        let exists = cluster.get(&key).await?.is_some_and(|kv| is_alive(&key, &kv.value));
-        let (now, (source, scratch)) =
-            (cluster.revision(&key).await?, (source.clone(), scratch.clone()));
-        let find =
-            move || last_revision_with((&source, &scratch), (&key, now), |it| is_alive(&key, it));
-        moment.to_revision = blocking(find).await?;
+        let live = cluster.get(&key).await?;
+        let exists = live.is_some_and(|kv| {
+            Metadata::of(&key, &kv.value).is_none_or(|object| !object.is_deleted)
+        });
+
+        let now = cluster.revision(&key).await?;
+        let args = args.clone();
+        let selector = selector.clone();
+        deletions = blocking(move || Deletions::find(&args, &selector, &key, now)).await?;
+        moment.to_revision = deletions.as_ref().map(Deletions::revision);
         match moment.to_revision {
             // The user may mean a later mistake, and would get the objects of an earlier namespace.
             Some(before) if exists => {
@@ -106,12 +121,21 @@ async fn open_past(cluster: &Cluster<'_>, line: &Undo) -> Result<Past, Failure> 
             None => {}
         }
     }
+
     let past = blocking(move || Past::open(&source, moment, &scratch)).await?;
-    past.doubt.clone().map_or(Ok(past), |why| Err(Failure::error(why)))
+    let doubt = match deletions {
+        Some(deletions) => deletions.doubt(&past.read(selector).map_err(failure)?),
+        None => past.doubt.clone(),
+    };
+    doubt.map_or(Ok(past), |why| Err(Failure::error(why)))
 }
 
 /// Writes the steps in their order, and marks those whose key has changed since the plan.
-async fn write(cluster: &Cluster<'_>, steps: &mut [Step]) -> Result<(), Failure> {
+async fn write(
+    cluster: &Cluster<'_>,
+    steps: &mut [Step],
+    live: &LiveObjects,
+) -> Result<(), Failure> {
     services::reserve_node_ports(cluster, steps).await?;
     let (progress, mut stage) = (mainstay_cli::progress::percent(), None);
     for at in 0..steps.len() {
@@ -134,8 +158,8 @@ async fn write(cluster: &Cluster<'_>, steps: &mut [Step]) -> Result<(), Failure>
             }
             Err(status) => return Err(status.into()),
         }
-        if step.written.is_none() {
-            kubernetes::skip_orphans(&mut steps[at..]);
+        if step.written.is_none() && step.old.is_some() {
+            safety::restrict_after_failure(steps, live);
         }
     }
     Ok(())
@@ -179,12 +203,28 @@ fn result(steps: &[Step]) -> Result<(), Failure> {
             status.message()
         )),
         None if has(Action::DeletedAgain) => Failure::error(
-            "some keys were deleted again. Under Kubernetes, select their owners too, restart \
-             kube-controller-manager, and run this command again",
+            "some keys were deleted again. Find out which client or controller deleted them \
+             before you repeat this command. If it was the garbage collector of Kubernetes, \
+             restart kube-controller-manager first",
         ),
         None if has(Action::Conflict) => Failure::error(
             "some keys have changed in the meantime or were recreated by a controller; run \
              the command again to make a new plan for them",
+        ),
+        None if has(Action::SkipUnknown) => Failure::error(
+            "some Kubernetes objects are skipped, because they or related objects are encrypted, \
+             cannot be decoded, or are not stored under /registry/: restore them with kubectl \
+             (docs/archive.md)",
+        ),
+        None if has(Action::SkipOwnerMissing) => Failure::error(
+            "some objects are skipped, because Kubernetes deletes an object without an owner: \
+             select their owners too, or restore the owners first. An encrypted owner cannot be \
+             identified",
+        ),
+        None if has(Action::SkipClaims) => Failure::error(
+            "some objects are skipped, because stopping pods could delete a claim that is \
+             terminating, encrypted, or subject to whenScaled: Delete. Set the volumes' reclaim \
+             policy to Retain before you change these objects with kubectl",
         ),
         None => return Ok(()),
     })
@@ -196,6 +236,7 @@ fn print(session: &Session, steps: &[Step], revision: i64, is_applied: bool) {
             Object::default()
                 .text("action", step.action.words())
                 .with("key", Json::bytes(&step.kv.key))
+                .text("effect", step.effect().unwrap_or_default())
                 .end()
         };
         let json =
@@ -206,7 +247,8 @@ fn print(session: &Session, steps: &[Step], revision: i64, is_applied: bool) {
     }
     let width = steps.iter().map(|step| step.action.words().len()).max().unwrap_or(0);
     for step in steps {
-        print_line(&format!("{:width$}  {}", step.action.words(), show_key(&step.kv.key)));
+        let effect = step.effect().map(|effect| format!("  ({effect})")).unwrap_or_default();
+        print_line(&format!("{:width$}  {}{effect}", step.action.words(), show_key(&step.kv.key)));
     }
     let count = |action| steps.iter().filter(|step| step.action == action).count();
     let [put, overwritten, deleted] =

@@ -28,7 +28,7 @@ use crate::scratch::ScratchFile;
 use crate::{Context, Failure};
 use past::{Opened, scratch_file, warn};
 
-pub use past::{Past, SnapshotCopy, last_revision_with};
+pub use past::{History, KeyChange, Past, SnapshotCopy};
 pub use selection::{Selector, show_key};
 
 /// Runs a command that needs no cluster.
@@ -172,8 +172,10 @@ fn prune(line: &Prune, run: &mut Context<'_>) -> anyhow::Result<()> {
         objects.iter().try_for_each(|object| archive.delete(&object.name))?;
         format!("deleted {what}")
     } else {
-        format!("would delete {what}. Other timelines may not contain its data. Nothing was changed \
-             (pass --apply)")
+        format!(
+            "would delete {what}. Other timelines may not contain its data. Nothing was changed \
+             (pass --apply)"
+        )
     };
     let json = Object::default().number("objects", count as u64).number("bytes", bytes);
     print(run, json.opt_true("deleted", line.apply), &text);

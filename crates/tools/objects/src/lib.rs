@@ -174,6 +174,22 @@ impl Object {
     }
 }
 
+/// Returns a stored object with one string or boolean field set, and all other fields preserved.
+///
+/// Returns `None` unless the object is JSON or protobuf of a known kind, and the field's parent
+/// exists.
+pub fn with_field(stored: &[u8], path: &[&str], value: &Value) -> Option<Vec<u8>> {
+    if let Some(envelope) = stored.strip_prefix(PROTOBUF) {
+        return Some([PROTOBUF, &protobuf::with_field(envelope, path, value)?].concat());
+    }
+
+    let mut tree: Value = serde_json::from_slice(stored).ok()?;
+    let (name, parents) = path.split_last()?;
+    let parent = parents.iter().try_fold(&mut tree, |node, name| node.get_mut(name))?;
+    parent.as_object_mut()?.insert((*name).to_owned(), value.clone());
+    Some(tree.to_string().into_bytes())
+}
+
 fn json_lines(tree: &Value) -> String {
     format!("{tree:#}").lines().map(|line| escape::in_json(line) + "\n").collect()
 }

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use mainstay_types::{base64, format_duration};
-use prost::encoding::{WireType, decode_key, decode_varint};
+use prost::encoding::{self, DecodeContext, WireType, decode_key, decode_varint};
 use serde_json::{Map, Value, json};
 
 use crate::error::DecodeError::{self, Protobuf};
@@ -100,6 +100,54 @@ pub(crate) fn decode(envelope: &[u8]) -> Result<Value, DecodeError> {
     fields.insert("apiVersion".to_owned(), version.into());
     fields.insert("kind".to_owned(), kind.into());
     Ok(fields.into())
+}
+
+/// Sets a field of the object in an envelope.
+pub(crate) fn with_field(envelope: &[u8], path: &[&str], value: &Value) -> Option<Vec<u8>> {
+    let object = decode(envelope).ok()?;
+    let mut kind = &*format!("{}.{}", object["apiVersion"].as_str()?, object["kind"].as_str()?);
+
+    // The object is the second field of the envelope.
+    let mut numbers = vec![2];
+    for name in path {
+        let (number, field) = MESSAGES.get(kind)?.iter().find(|(_, field)| field.name == *name)?;
+        numbers.push(*number);
+        kind = field.kind;
+    }
+    replace(envelope, &numbers, value)
+}
+
+/// Copies a message, and replaces the field at a path of field numbers.
+fn replace(message: &[u8], path: &[u32], value: &Value) -> Option<Vec<u8>> {
+    let (&target, inner_path) = path.split_first()?;
+    let mut field = Vec::new();
+    match (inner_path, value) {
+        ([], Value::String(text)) => encoding::string::encode(target, text, &mut field),
+        ([], Value::Bool(flag)) => encoding::bool::encode(target, flag, &mut field),
+        ([], _) => return None,
+        _ => {
+            let fields = Wire::Bytes(message).fields().ok()?;
+            let (_, inner) = fields.iter().rfind(|(number, _)| *number == target)?;
+            let inner = replace(inner.bytes().ok()?, inner_path, value)?;
+            encoding::bytes::encode(target, &inner, &mut field);
+        }
+    }
+
+    let mut copy = Vec::new();
+    let mut rest = message;
+    while !rest.is_empty() {
+        let start = rest;
+        let (number, wire_type) = decode_key(&mut rest).ok()?;
+        encoding::skip_field(wire_type, number, &mut rest, DecodeContext::default()).ok()?;
+        if number == target {
+            copy.append(&mut field);
+        } else {
+            copy.extend(&start[..start.len() - rest.len()]);
+        }
+    }
+    // Empty unless the message lacked the field.
+    copy.append(&mut field);
+    Some(copy)
 }
 
 fn message(name: &str, wire: Wire<'_>, depth: usize) -> Result<Value, DecodeError> {

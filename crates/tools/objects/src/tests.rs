@@ -159,3 +159,18 @@ fn deep_json_is_not_taken_for_damaged() {
     };
     assert_eq!([error(200), error(199)], [Some(DecodeError::TooDeep), Some(DecodeError::Json)]);
 }
+
+#[test]
+fn with_field_preserves_other_protobuf_fields() {
+    let volume = |version: &str, policy: &str| {
+        let spec = [field(5, policy), field(99, "unknown")].concat();
+        stored(version, "PersistentVolume", &[field(1, field(1, "disk")), field(2, spec)])
+    };
+    let retain = |value: &[u8]| {
+        with_field(value, &["spec", "persistentVolumeReclaimPolicy"], &json!("Retain"))
+    };
+
+    assert_eq!(retain(&volume("v1", "Recycle")), Some(volume("v1", "Retain")));
+    assert_eq!(retain(&volume("v9", "Delete")), None);
+    assert_eq!(retain(b"k8s:enc:aescbc:v1:key:bytes"), None);
+}

@@ -13,14 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use mainstay_etcdutl::archive::{Past, Selector, show_key};
 
 use super::cluster::Cluster;
+use super::kinds::Class;
 use super::metadata::{DEFINITIONS, Metadata, NAMESPACES};
 use super::plan::{Action, Step};
+use super::safety::{self, LiveObjects};
 use crate::error::Failure;
 use crate::output::print_error;
 
-/// Resources whose objects own no others.
-const LEAVES: [&str; 4] =
-    ["/registry/secrets/", "/registry/configmaps/", "/registry/serviceaccounts/", NAMESPACES];
+/// What to do before waiting for a deletion, which may erase volumes.
+const RETAIN_FIRST: &str = "first set the reclaim policy of all affected volumes and the deletion \
+    policy of their snapshots to Retain, or they may be erased";
 /// Owners above an object that are followed. References may form a circle.
 const DEPTH_MAX: u32 = 16;
 
@@ -28,12 +30,16 @@ fn is_below(step: &Step, prefix: &str) -> bool {
     step.kv.key.starts_with(prefix.as_bytes())
 }
 
+/// Returns whether objects of this kind normally own no others.
 fn is_leaf(step: &Step) -> bool {
-    LEAVES.iter().any(|prefix| is_below(step, prefix))
+    is_below(step, NAMESPACES)
+        || step.old.as_ref().is_some_and(|old| old.kind.class == Class::Passive)
 }
 
-/// Sorts the steps into stages, and skips the objects that Kubernetes would not keep.
-pub(super) fn arrange(steps: &mut Vec<Step>) {
+/// Sorts the steps into stages, and skips those that are unsafe or that Kubernetes would revert.
+pub(super) fn arrange(steps: &mut Vec<Step>, live: &LiveObjects) {
+    safety::restrict(steps, live);
+
     let is_returning = |it: &&Step| it.action == Action::PutBack && is_below(it, NAMESPACES);
     let returning: BTreeSet<_> =
         steps.iter().filter(is_returning).map(|it| it.kv.key.to_vec()).collect();
@@ -54,7 +60,10 @@ pub(super) fn arrange(steps: &mut Vec<Step>) {
         } else if is_below(step, DEFINITIONS) || is_below(step, NAMESPACES) {
             // Kinds have to be served, and the deletion of a namespace has to end.
             step.stage = 0;
-        } else if old.is_encrypted {
+        } else if old.resource.starts_with("persistentvolume") && old.owners.is_empty() {
+            // A StatefulSet would replace a missing claim with an empty one.
+            step.stage = 0;
+        } else if old.is_opaque {
             // Its owners are unknown.
             step.stage = DEPTH_MAX + 1;
         }
@@ -65,7 +74,7 @@ pub(super) fn arrange(steps: &mut Vec<Step>) {
         (step.stage, *root, *depth, Reverse(step.kv.mod_revision))
     });
     steps.extend(sorted.into_iter().map(|(step, _)| step));
-    skip_orphans(steps);
+    safety::skip_orphans(steps, live);
 }
 
 /// Returns for each step the position of its topmost owner, and the number of owners up to there.
@@ -80,30 +89,13 @@ fn places(steps: &[Step]) -> Vec<(usize, u32)> {
         (0..steps.len()).map(|at| (at, owners(at).count().min(1) as u32)).collect();
     for _ in 1..DEPTH_MAX {
         let below = |at: usize| {
-            let above = owners(at).filter_map(|uid| Some(places[*by_uid.get(&**uid)?]));
+            let above = owners(at).filter_map(|owner| Some(places[*by_uid.get(&*owner.uid)?]));
             let deepest = above.max_by_key(|(root, depth)| (*depth, *root));
             deepest.map_or(places[at], |(root, depth)| (root, depth + 1))
         };
         places = (0..steps.len()).map(below).collect();
     }
     places
-}
-
-/// Skips the objects none of whose owners returns. Owners come before their dependents.
-pub(super) fn skip_orphans(steps: &mut [Step]) {
-    let mut lost = BTreeSet::new();
-    for step in steps {
-        let Some(old) = step.old.as_ref().filter(|old| !old.is_encrypted) else { continue };
-        if step.action.puts()
-            && !old.owners.is_empty()
-            && old.owners.iter().all(|it| lost.contains(it))
-        {
-            step.action = Action::SkipOrphan;
-        }
-        if !step.action.puts() && step.live.as_ref().is_none_or(|live| live.uid != old.uid) {
-            lost.insert(old.uid.clone());
-        }
-    }
 }
 
 /// Refuses a plan whose objects Kubernetes would delete again, or could not read.
@@ -114,6 +106,7 @@ pub(super) async fn check(
     is_forced: bool,
 ) -> Result<(), Failure> {
     check_holders(cluster, past, steps).await?;
+    check_new_kinds(steps)?;
     let encryption = check_encryption(cluster, steps).await;
     for checked in [check_controllers(steps), check_order(steps), encryption] {
         match checked {
@@ -137,19 +130,18 @@ async fn check_holders(cluster: &Cluster<'_>, past: &Past, steps: &[Step]) -> Re
     }
     let put = steps.iter().filter(|step| step.action.puts());
     let olds = put.clone().filter_map(|step| step.old.as_ref());
-    let mut holders: BTreeSet<&[u8]> =
-        olds.flat_map(|old| [&old.namespace, &old.definition]).flatten().map(|it| &**it).collect();
+    let mut holders: BTreeSet<&[u8]> = olds.flat_map(Metadata::holders).collect();
     put.for_each(|step| _ = holders.remove(&*step.kv.key));
     for key in holders {
         let is_missing = match cluster.get(key).await? {
             Some(live) => Metadata::of(key, &live.value).is_some_and(|it| it.is_deleted),
-            None => past.read(&Selector::of_key(key, false)).is_ok_and(|old| !old.is_empty()),
+            None => !past.read(&Selector::of_key(key, false)).map_err(super::failure)?.is_empty(),
         };
         if is_missing {
             let key = show_key(key);
             return Err(Failure::error(format!(
                 "{key} is still being deleted or is gone, but objects in the plan depend \
-                 on it: wait until it is gone, then create it or add --match {key}"
+                 on it: {RETAIN_FIRST}. When it is gone, create it or add --match {key}"
             )));
         }
     }
@@ -164,42 +156,57 @@ fn check_controllers(steps: &[Step]) -> Result<(), Failure> {
         let key = show_key(&step.kv.key);
         if live.is_deleted && !old.is_deleted && !old.has_controller {
             return Err(Failure::error(format!(
-                "{key} is still being deleted: wait until it is gone. To cancel the deletion, \
-                 stop kube-controller-manager on all hosts and pass --changed --force"
+                "{key} is still being deleted: {RETAIN_FIRST}. Then wait until it is gone. To \
+                 cancel the deletion instead, stop kube-controller-manager on all hosts and any \
+                 operator of these objects, and pass --changed --force"
             )));
         }
-        if step.action == Action::Overwrite && live.uid != old.uid && !is_leaf(step) {
-            let why = format!("{key} was recreated: delete the newer object first");
-            return Err(Failure::error(why));
+        if step.action == Action::Overwrite
+            && !live.is_opaque
+            && live.uid != old.uid
+            && !is_leaf(step)
+        {
+            return Err(Failure::error(format!(
+                "{key} was recreated: omit --changed to keep the newer object. To replace it, \
+                 save it and remove it with kubectl delete --cascade=orphan"
+            )));
         }
     }
     Ok(())
 }
 
-/// Refuses objects of which the garbage collector may see a dependent first, whatever their order.
-fn check_order(steps: &[Step]) -> Result<(), Failure> {
-    let put = || {
-        steps
-            .iter()
-            .filter(|it| it.action == Action::PutBack)
-            .filter_map(|it| Some((it, it.old.as_ref()?)))
-    };
-    let owners: BTreeSet<&String> = put().flat_map(|(_, old)| &old.owners).collect();
-    // The collector learns of a kind up to 30 seconds after its definition.
-    let has_new_kinds = put().any(|(step, _)| is_below(step, DEFINITIONS));
-    let is_unsafe = |(step, old): &(&Step, &Metadata)| match old.is_encrypted {
-        true => !is_leaf(step),
-        false => {
-            has_new_kinds
-                && old.definition.is_some()
-                && !old.owners.is_empty()
-                && owners.contains(&old.uid)
-        }
-    };
-    let Some((step, _)) = put().find(is_unsafe) else { return Ok(()) };
+/// Returns the objects that are put back.
+fn missing_objects(steps: &[Step]) -> impl Iterator<Item = (&Step, &Metadata)> {
+    let missing = steps.iter().filter(|step| step.action == Action::PutBack);
+    missing.filter_map(|step| Some((step, step.old.as_ref()?)))
+}
+
+/// Refuses a custom resource of which the garbage collector may see a dependent first, because it
+/// learns of a kind up to 30 seconds after its definition. The deletion would run finalizers.
+fn check_new_kinds(steps: &[Step]) -> Result<(), Failure> {
+    let references = missing_objects(steps).flat_map(|(_, old)| &old.owners);
+    let owners: BTreeSet<_> = references.map(|owner| &owner.uid).collect();
+    let definition = missing_objects(steps).find(|(step, _)| is_below(step, DEFINITIONS));
+    let endangered = missing_objects(steps).find(|(_, old)| {
+        old.definition.is_some() && !old.owners.is_empty() && owners.contains(&old.uid)
+    });
+
+    let (Some((definition, _)), Some((step, _))) = (definition, endangered) else { return Ok(()) };
     Err(Failure::error(format!(
-        "the garbage collector could delete {} again, because it is encrypted or its kind is new: \
-         stop kube-controller-manager on all hosts, run this command with --force, and start it again",
+        "the garbage collector could delete {} again, because its kind is new: first undo only \
+         the definitions, such as {}, then restart kube-controller-manager and repeat this command",
+        show_key(&step.kv.key),
+        show_key(&definition.kv.key)
+    )))
+}
+
+/// Refuses objects that cannot be ordered, because their owners are unknown.
+fn check_order(steps: &[Step]) -> Result<(), Failure> {
+    let unordered = missing_objects(steps).find(|(step, old)| old.is_opaque && !is_leaf(step));
+    let Some((step, _)) = unordered else { return Ok(()) };
+    Err(Failure::error(format!(
+        "the garbage collector could delete {} again, because it is encrypted: stop \
+         kube-controller-manager on all hosts, run this command with --force, and start it again",
         show_key(&step.kv.key)
     )))
 }
@@ -270,7 +277,7 @@ mod tests {
     }
 
     fn arranged(mut steps: Vec<Step>) -> Vec<String> {
-        arrange(&mut steps);
+        arrange(&mut steps, &LiveObjects::default());
         let line =
             |it: &Step| format!("{} {:?} {}", it.stage, it.action, show_key(&it.kv.key[10..]));
         steps.iter().map(line).collect()
@@ -311,12 +318,12 @@ mod tests {
         assert!(check_controllers(&steps).is_ok());
         (steps[3].action, steps[3].live) = (Action::Overwrite, missing("other/a", None).old);
         assert!(check_controllers(&steps).unwrap_err().message.contains("d was recreated"));
-        steps[0].live = Some(Metadata { is_deleted: true, ..Metadata::default() });
+        steps[0].live = Some(Metadata { is_deleted: true, ..Metadata::of_key(b"") });
         assert!(check_controllers(&steps).unwrap_err().message.contains("still being deleted"));
         steps.push(missing("a.io/parts/shop/m", Some("deployments/shop/d")));
         steps.push(missing("jobs/shop/j", Some("a.io/parts/shop/m")));
-        assert!(check_order(&steps).is_ok());
+        assert!(check_new_kinds(&steps).is_ok());
         steps.push(missing("apiextensions.k8s.io/customresourcedefinitions/parts.a.io", None));
-        assert!(check_order(&steps).unwrap_err().message.contains("a.io/parts/shop/m"));
+        assert!(check_new_kinds(&steps).unwrap_err().message.contains("a.io/parts/shop/m"));
     }
 }

@@ -7,6 +7,7 @@ use mainstay_cli::archive::Undo;
 use mainstay_proto::mvccpb::KeyValue;
 use tonic::Status;
 
+use super::kinds::Class;
 use super::metadata::Metadata;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,7 +20,17 @@ pub(super) enum Action {
     SkipCreated,
     SkipDeleted,
     SkipControlled,
+    /// The plan skips the object's owner.
     SkipOrphan,
+    /// The owner is neither in the cluster nor in the plan, or cannot be identified.
+    SkipOwnerMissing,
+    SkipExternal,
+    SkipDependents,
+    SkipClaims,
+    SkipUnfinished,
+    /// The TTL controller would delete the Job again, together with its dependents.
+    SkipExpiring,
+    SkipUnknown,
     /// The key has changed between the plan and the write.
     Conflict,
     /// The user may not write the key, or its transaction is too large.
@@ -40,6 +51,13 @@ impl Action {
             Action::SkipDeleted => "skip, was being deleted",
             Action::SkipControlled => "skip, its controller creates it",
             Action::SkipOrphan => "skip, its owner is not restored",
+            Action::SkipOwnerMissing => "skip, its owner was not found",
+            Action::SkipExternal => "skip, has effects outside etcd",
+            Action::SkipDependents => "skip, its dependents would be deleted",
+            Action::SkipClaims => "skip, a volume claim could be deleted",
+            Action::SkipUnfinished => "skip, would run again",
+            Action::SkipExpiring => "skip, would expire again",
+            Action::SkipUnknown => "skip, cannot be checked",
             Action::Conflict => "conflict, changed just now",
             Action::Refused => "rejected by the cluster",
             Action::DeletedAgain => "deleted again",
@@ -62,6 +80,8 @@ pub(super) struct Step {
     /// The object of Kubernetes as it was, and as it is.
     pub(super) old: Option<Metadata>,
     pub(super) live: Option<Metadata>,
+    /// The value in the cluster, which is empty if the key is missing there.
+    pub(super) live_value: Bytes,
     /// The mod revision in the cluster, or 0 if the key is missing there.
     pub(super) seen: i64,
     /// Stages are written in their order, with a pause between them.
@@ -109,11 +129,31 @@ pub(super) fn steps(
 }
 
 impl Step {
+    /// Returns what Kubernetes does as a result of the step.
+    pub(super) fn effect(&self) -> Option<&'static str> {
+        match self.action {
+            Action::Delete if self.live.as_ref()?.kind.class == Class::Workload => {
+                Some("its pods are deleted too")
+            }
+            Action::PutBack | Action::Overwrite => self.old.as_ref()?.kind.effect,
+            _ => None,
+        }
+    }
+
     pub(super) fn new(action: Action, kv: KeyValue, now: Option<&KeyValue>) -> Step {
+        let mut old = Metadata::of(&kv.key, &kv.value);
+        let mut live = now.and_then(|now| Metadata::of(&now.key, &now.value));
+        // If only one of two values is an object, the other is a damaged one.
+        if now.is_some() && old.is_some() != live.is_some() {
+            old.get_or_insert_with(|| Metadata::of_key(&kv.key));
+            live.get_or_insert_with(|| Metadata::of_key(&kv.key));
+        }
+
         Step {
             action,
-            old: Metadata::of(&kv.key, &kv.value),
-            live: now.and_then(|now| Metadata::of(&now.key, &now.value)),
+            old,
+            live,
+            live_value: now.map(|now| now.value.clone()).unwrap_or_default(),
             seen: now.map_or(0, |now| now.mod_revision),
             kv,
             stage: 0,

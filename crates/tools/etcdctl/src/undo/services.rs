@@ -85,8 +85,9 @@ pub(super) async fn check(cluster: &Cluster<'_>, steps: &[Step]) -> Result<(), F
     match taken.join("; ") {
         taken if taken.is_empty() => Ok(()),
         taken => Err(Failure::error(format!(
-            "Service addresses have been reassigned: {taken}. Delete or change the newer \
-             Services first"
+            "Service addresses have been reassigned: {taken}. Give the newer Services other \
+             addresses, or leave the old ones out of the selection. Deleting a Service also \
+             releases its load balancer"
         ))),
     }
 }

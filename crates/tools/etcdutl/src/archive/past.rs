@@ -1,5 +1,6 @@
 //! Opens an archive or a snapshot file, and rebuilds the state of a moment.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -7,7 +8,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use bytes::Bytes;
 use indicatif::ProgressDrawTarget;
 use mainstay_apply::Machine;
 use mainstay_apply::quota::Quota;
@@ -23,7 +23,7 @@ use mainstay_mvcc::View;
 use mainstay_objects::printable_text;
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 
-use super::selection::{Selector, show_key};
+use super::selection::Selector;
 use crate::scratch::ScratchFile;
 
 /// Keys that one read of the past returns.
@@ -255,78 +255,127 @@ impl Past {
     /// # Errors
     /// A snapshot file does not have the revision.
     pub fn read(&self, selector: &Selector) -> anyhow::Result<Vec<mvccpb::KeyValue>> {
-        let mut all = Vec::new();
-        for range in selector.ranges() {
-            let mut request =
-                pb::RangeRequest { limit: PAGE_KEYS, revision: self.revision, ..range };
-            loop {
-                let page = self.view.range(&request)?;
-                for encoded in page.kvs {
-                    let kv = mvccpb::KeyValue::decode(encoded)?;
-                    request.key = [&kv.key[..], &[0]].concat().into();
-                    all.extend(selector.has(&kv.key).then_some(kv));
-                }
-                if !page.more {
-                    break;
-                }
-            }
-        }
-        Ok(all)
+        read_selected(&self.view, self.revision, selector)
     }
 }
 
-/// Returns the last revision at which a key had a value that `is_wanted`, before it lost that value.
-/// The archive has to reach the revision `now`. A snapshot file has no such history.
-///
-/// # Errors
-/// The archive cannot be read, is behind, or has no such change.
-pub fn last_revision_with(
-    (source, scratch): (&Source, &Scratch),
-    (key, now): (&[u8], i64),
-    is_wanted: impl Fn(&[u8]) -> bool,
-) -> anyhow::Result<Option<i64>> {
-    if Path::new(&url(source)?).is_file() {
-        return Ok(None);
+/// Returns the selected keys at a revision, where 0 means the latest.
+fn read_selected(
+    view: &View,
+    revision: i64,
+    selector: &Selector,
+) -> anyhow::Result<Vec<mvccpb::KeyValue>> {
+    let mut all = Vec::new();
+    for range in selector.ranges() {
+        let mut request = pb::RangeRequest { limit: PAGE_KEYS, revision, ..range };
+        loop {
+            let page = view.range(&request)?;
+            for encoded in page.kvs {
+                let kv = mvccpb::KeyValue::decode(encoded)?;
+                request.key = [&kv.key[..], &[0]].concat().into();
+                all.extend(selector.has(&kv.key).then_some(kv));
+            }
+            if !page.more {
+                break;
+            }
+        }
     }
-    let (begun, scratch, mut opened) =
-        (Instant::now(), scratch_file(scratch)?, Opened::new(source)?);
-    // Otherwise an earlier change could pass for the last one.
-    while source.timeline.is_none() && opened.choose(Target::Latest)?.last.bound.revision < now {
-        ensure!(
-            begun.elapsed() < ARCHIVED_TIMEOUT,
-            "the archive has not reached the cluster's revision {now}: pass --to-time or \
-             --to-revision"
-        );
-        std::thread::sleep(Duration::from_secs(1));
-        opened = Opened::new(source)?;
+    Ok(all)
+}
+
+/// An update or deletion of an existing key.
+pub struct KeyChange<'a> {
+    /// Milliseconds since 1970.
+    pub time: u64,
+    /// The revision of the change.
+    pub revision: i64,
+    /// The key before the change.
+    pub previous: &'a mvccpb::KeyValue,
+    /// The new value, or `None` for a deletion.
+    pub value: Option<&'a [u8]>,
+}
+
+/// Reads the changes in an archive backward, one period between two bases at a time.
+pub struct History {
+    opened: Opened,
+    scratch: ScratchFile,
+    /// The log index from which all changes have been visited.
+    visited_from: Option<u64>,
+}
+
+impl History {
+    /// Waits until the archive contains `revision`. Returns `None` for a snapshot file.
+    ///
+    /// # Errors
+    /// The archive cannot be read, or does not catch up.
+    pub fn open(
+        source: &Source,
+        scratch: &Scratch,
+        revision: i64,
+    ) -> anyhow::Result<Option<History>> {
+        if Path::new(&url(source)?).is_file() {
+            return Ok(None);
+        }
+
+        let start = Instant::now();
+        let mut opened = Opened::new(source)?;
+        while source.timeline.is_none()
+            && opened.choose(Target::Latest)?.last.bound.revision < revision
+        {
+            ensure!(
+                start.elapsed() < ARCHIVED_TIMEOUT,
+                "the archive has not reached the cluster's revision {revision}: pass --to-time or \
+                 --to-revision"
+            );
+            std::thread::sleep(Duration::from_secs(1));
+            opened = Opened::new(source)?;
+        }
+        Ok(Some(History { opened, scratch: scratch_file(scratch)?, visited_from: None }))
     }
-    let (timeline, mut until) = (opened.choose(Target::Latest)?, Target::Latest);
-    let is_wanted = |kv: Bytes| mvccpb::KeyValue::decode(kv).is_ok_and(|kv| is_wanted(&kv.value));
-    let first = timeline.listing.first_base().with_context(|| timeline.describe())?;
-    for (base, _) in timeline.listing.bases.iter().rev().filter(|(it, _)| it.index >= first.index) {
-        let from = Target::Index(base.index);
-        let mut replay = opened.begin(timeline, from, &scratch.path, &progress())?;
-        let request = pb::RangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() };
-        let mut has_it = replay.machine().view().range(&request)?.kvs.into_iter().any(is_wanted);
-        let mut found = None;
-        replay.run(until, &mut |_, event| {
-            if event.key == key {
-                let is_kept = !event.deleted && is_wanted(event.kv.clone());
-                if std::mem::replace(&mut has_it, is_kept) && !is_kept {
-                    found = Some(event.revision.main - 1);
-                }
+
+    /// Visits the changes of the selected keys in the next older period. Returns the time at which
+    /// that period starts, or `None` if there is no older one.
+    ///
+    /// # Errors
+    /// An object of the period is missing or damaged.
+    pub fn visit_older(
+        &mut self,
+        selector: &Selector,
+        mut visit: impl FnMut(KeyChange<'_>),
+    ) -> anyhow::Result<Option<u64>> {
+        let timeline = self.opened.choose(Target::Latest)?;
+        let first = timeline.listing.first_base().with_context(|| timeline.describe())?;
+        let unvisited = first.index..self.visited_from.unwrap_or(u64::MAX);
+        let mut bases = timeline.listing.bases.iter();
+        let Some((base, _)) = bases.rfind(|(base, _)| unvisited.contains(&base.index)) else {
+            return Ok(None);
+        };
+
+        let start = Target::Index(base.index);
+        let mut replay = self.opened.begin(timeline, start, &self.scratch.path, &progress())?;
+        // If the base is damaged, the replay starts at an older one.
+        replay.run(start, &mut |_, _| {})?;
+        let selected = read_selected(&replay.machine().view(), 0, selector)?;
+        let mut current: BTreeMap<_, _> =
+            selected.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
+
+        let end = self.visited_from.map_or(Target::Latest, Target::Index);
+        replay.run(end, &mut |time, event| {
+            if !selector.has(&event.key) {
+                return;
+            }
+            let kv = mvccpb::KeyValue::decode(event.kv.clone()).expect("the replay has encoded it");
+            if let Some(previous) = &current.remove(&kv.key) {
+                let value = (!event.deleted).then_some(&*kv.value);
+                visit(KeyChange { time, revision: event.revision.main, previous, value });
+            }
+            if !event.deleted {
+                current.insert(kv.key.clone(), kv);
             }
         })?;
-        if found.is_some() {
-            return Ok(found);
-        }
-        until = from;
+        self.visited_from = Some(base.index);
+        Ok(Some(base.time))
     }
-    bail!(
-        "{}, and no deletion of {}: pass --to-time or --to-revision",
-        timeline.describe(),
-        show_key(key)
-    )
 }
 
 /// A snapshot file that is open for reading. The file itself is never written.

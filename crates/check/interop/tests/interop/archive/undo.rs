@@ -98,10 +98,17 @@ fn the_last_deletion_of_a_namespace_is_found_and_a_time_without_a_member_is_refu
         ctl(at, &format!("put /registry/secrets/shop/db {value}"));
         ctl(at, &format!("put /registry/namespaces/shop {marked}"));
         ctl(at, "del /registry/secrets/shop/db");
-        assert!(try_ctl(at, &undo).unwrap_err().contains("is still being deleted"));
+        site.until_archived(3);
+        let error = try_ctl(at, &format!("{undo} --to-revision=3")).unwrap_err();
+        assert!(error.contains("is still being deleted") && error.contains("Retain"), "{error}");
         ctl(at, "del /registry/namespaces/shop");
     }
-    assert!(ctl(at, &undo).contains("as of revision 8: put back 2,"));
+    let error = try_ctl(at, &undo).unwrap_err();
+    assert!(
+        error.contains("had already lost objects") && error.contains("--to-revision 8 "),
+        "{error}"
+    );
+    assert!(ctl(at, &format!("{undo} --to-revision=8")).contains("put back 2,"));
     assert_eq!(ctl(at, "get /registry/secrets/shop/db --print-value-only"), "second\n");
     assert!(try_ctl(at, &undo).unwrap_err().contains("shop exists: pass --to-revision 8 "));
 
@@ -131,4 +138,43 @@ fn a_custom_resource_does_not_return_without_its_definition() {
     let more = format!("--match {definition}");
     assert!(try_ctl(at, &undo).unwrap_err().contains(&more));
     assert!(ctl(at, &format!("{undo} {more}")).contains("would put back 2,"));
+}
+
+#[test]
+fn undo_of_uninstalled_namespace_offers_earlier_revision_and_keeps_volumes() {
+    let site = Site::new();
+    let member = site.start("m").run().unwrap();
+    let endpoint = &member.endpoint();
+    site.until_archived(1);
+    let put = |path: &str, policy: &str| {
+        let spec = serde_json::json!({"persistentVolumeReclaimPolicy": policy});
+        let object = serde_json::json!({"metadata": {"uid": path}, "spec": spec});
+        ctl(endpoint, &format!("put /registry/{path} {object}"));
+    };
+    let deleted = ["persistentvolumeclaims/shop/data", "namespaces/shop", "persistentvolumes/gone"];
+    put("persistentvolumes/rescued", "Delete");
+    for path in deleted {
+        put(path, "Delete");
+    }
+    for path in deleted {
+        ctl(endpoint, &format!("del /registry/{path}"));
+    }
+    put("persistentvolumes/rescued", "Retain");
+
+    let undo =
+        site.line("undo --namespace=shop --prefix=/registry/persistentvolumes/ --changed --force");
+    let error = try_ctl(endpoint, &undo).unwrap_err();
+    assert!(
+        error.contains("pass --to-revision 5 ") && error.contains("--to-revision 6 "),
+        "{error}"
+    );
+
+    let output = ctl(endpoint, &format!("{undo} --to-revision=5 --apply"));
+    assert!(output.contains("/gone  (with reclaim policy Retain;"), "{output}");
+    let volumes = ctl(endpoint, "get --prefix /registry/persistentvolumes/");
+    assert_eq!(volumes.matches("Retain").count(), 2, "{volumes}");
+
+    // The claim is back, so its earlier deletion no longer matters.
+    ctl(endpoint, "del /registry/namespaces/shop");
+    assert!(ctl(endpoint, &undo).contains("as of revision 12: would put back 1,"));
 }
