@@ -47,7 +47,9 @@ pub use error::WalError;
 pub use name::{SegmentName, segments};
 pub use raw::{RawRecord, read_raw};
 pub use record::{Content, Kind, Metadata, SnapshotMark};
-pub use replay::{Replay, exists, has_replaced_entry, lock_segments, owner, read, valid_snapshots};
+pub use replay::{
+    Replay, exists, has_replaced_entry, lock_segments, owner, read, scan_live, valid_snapshots,
+};
 pub use restart::NewLog;
 pub use segment::TornTail;
 pub use tail::TailReader;

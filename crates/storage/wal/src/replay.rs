@@ -13,7 +13,8 @@ use crate::error::{IoContext, WalError};
 use crate::name::{SegmentName, check_sequence, segments, segments_from};
 use crate::record::{Content, Metadata, SnapshotMark};
 use crate::segment::{
-    RecordPosition, RecordVisitor, Segment, SegmentEnd, TornTail, read_head, read_segment,
+    RecordPosition, RecordVisitor, Segment, SegmentEnd, TornTail, read_growing, read_head,
+    read_segment,
 };
 
 /// The content of a log after a snapshot.
@@ -34,7 +35,7 @@ pub struct Replay {
     pub completed_records: u64,
 }
 
-/// Reads a log without locking or changing it. Tools may call it while the member runs.
+/// Reads a log without locking or changing it. For the log of a running member, use [`scan_live`].
 ///
 /// # Errors
 /// When the log is damaged or incomplete, or does not contain the snapshot `from`.
@@ -54,6 +55,47 @@ pub fn read(disk: &dyn Disk, dir: &Path, from: &SnapshotMark) -> Result<Replay, 
 /// # Errors
 /// When the log is damaged or incomplete.
 pub fn valid_snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<SnapshotMark>, WalError> {
+    collect_snapshots(disk, dir, |segments, visit| read_all(segments, visit).map(drop))
+}
+
+/// Like [`valid_snapshots`], for a log that a member may be appending to. Also passes every entry
+/// to `on_entry` in the order written, without keeping any in memory.
+///
+/// # Errors
+/// When the log is damaged or incomplete.
+pub fn scan_live(
+    disk: &dyn Disk,
+    dir: &Path,
+    on_entry: &mut dyn FnMut(&Entry),
+) -> Result<Vec<SnapshotMark>, WalError> {
+    collect_snapshots(disk, dir, |segments, visit| {
+        let result = read_all(segments, &mut |position: &RecordPosition<'_>, content| {
+            if let Content::Entry(entry) = &content {
+                on_entry(entry);
+            }
+            visit.on_content(position, content)
+        });
+
+        // Records that are appended while the end is examined look like data after a hole. Unlike
+        // real damage, that hole is gone when the segment is read again.
+        if let Err(WalError::Corrupt { file, offset: offset @ 1.., .. }) = &result
+            && let Some(last) = segments.last().filter(|last| last.path == *file)
+        {
+            let mut end = (0, None);
+            read_growing(last, &mut end, &mut |_| Ok(true))?;
+            if end.0 > *offset {
+                return Ok(());
+            }
+        }
+        result.map(drop)
+    })
+}
+
+fn collect_snapshots(
+    disk: &dyn Disk,
+    dir: &Path,
+    read: impl FnOnce(&[Segment], &mut dyn RecordVisitor) -> Result<(), WalError>,
+) -> Result<Vec<SnapshotMark>, WalError> {
     // Reading starts at the oldest segment, whatever its first index is.
     let names = segments(disk, dir)?;
     if names.is_empty() {
@@ -64,7 +106,7 @@ pub fn valid_snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<SnapshotMark>,
     let (mut marks, mut commit) = (Vec::new(), Index(0));
     // Terms of the entries that were written at the index of a snapshot, behind its record.
     let mut later_terms = BTreeMap::new();
-    read_all(&segments, &mut |position: &RecordPosition<'_>, content| {
+    read(&segments, &mut |position: &RecordPosition<'_>, content| {
         match content {
             Content::Snapshot(mark) => {
                 later_terms.insert(mark.index, mark.term);

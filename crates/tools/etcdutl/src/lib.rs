@@ -20,7 +20,7 @@ mod recover;
 mod repair;
 mod scratch;
 pub mod snapshot;
-mod v2store;
+pub mod v2store;
 mod verify;
 mod version;
 

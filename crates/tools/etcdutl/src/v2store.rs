@@ -1,21 +1,38 @@
 //! Command `check v2store`: searches for keys of etcd's v2 API, with which 3.6 and later refuse to
 //! start.
 
+use std::fmt;
+use std::path::Path;
+
+use mainstay_apply::{EntryFault, StopError};
 use mainstay_cli::etcdutl::Directories;
+use mainstay_env::Disk;
 use mainstay_membership::V2Snapshot;
-use mainstay_proto::{Message as _, etcdserverpb};
-use mainstay_raft::{Entry, EntryKind};
-use mainstay_wal::{SnapshotMark, WalError, snap, valid_snapshots};
+use mainstay_types::Index;
+use mainstay_wal::snap;
 
 use crate::data_dir::{DataDir, no_arguments, to_failure};
-use crate::protobuf_text::{self, Value};
 use crate::{Context, Failure};
 
 const NOTHING: &str = "No custom content found in v2store.";
-/// Directory of members and version in the v2 store (etcd, `storePrefix`).
-const MEMBERSHIP: &str = "/0";
-/// Field of an InternalRaftRequest that holds a request of the v2 API.
-const V2: u64 = 2;
+
+/// Where a data directory has v2 keys.
+#[derive(Debug)]
+pub enum V2Content {
+    /// In the `.snap` file with this name.
+    Snapshot(String),
+    /// In the log entry with this index.
+    Log(Index),
+}
+
+impl fmt::Display for V2Content {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            V2Content::Snapshot(name) => f.write_str(name),
+            V2Content::Log(index) => write!(f, "the log, index {index}"),
+        }
+    }
+}
 
 /// Reports whether the newest snapshot, or the log behind it, has v2 keys.
 pub(crate) fn run(line: &Directories, run: &mut Context<'_>) -> Result<(), Failure> {
@@ -23,62 +40,63 @@ pub(crate) fn run(line: &Directories, run: &mut Context<'_>) -> Result<(), Failu
     let dir = DataDir::of(line);
     // Report missing files first, as etcd does.
     run.disk.list(&dir.wal).map_err(|e| crate::data_dir::path_error("open", &dir.wal, &e))?;
-    if !mainstay_wal::exists(&*run.disk, &dir.wal).map_err(to_failure)? {
-        run.print_line(NOTHING);
-        return Ok(());
-    }
-    let marks = valid_snapshots(&*run.disk, &dir.wal).map_err(to_failure)?;
-    let mut start = SnapshotMark::default();
-    for name in snap::list(&*run.disk, &dir.snap).map_err(to_failure)?.into_iter().rev() {
-        let known = marks.iter().find(|mark| (mark.index, mark.term) == (name.index, name.term));
-        let Some(mark) = known else { continue };
-        let snapshot = snap::load(&*run.disk, &dir.snap, name).map_err(to_failure)?;
-        if V2Snapshot::parse(&snapshot.data).map_err(to_failure)?.has_v2_keys {
-            return Err(found(&format!("{name}")));
-        }
-        start = mark.clone();
-        break;
-    }
-    let replay = match mainstay_wal::read(&*run.disk, &dir.wal, &start) {
-        // Without `.snap` files the log may continue only from its newest snapshot record.
-        Err(WalError::BeginsLate { .. } | WalError::Replaced { .. }) => {
-            mainstay_wal::read(&*run.disk, &dir.wal, &dir.newest_mark(run)?)
-        }
-        read => read,
-    };
-    let replay = replay.map_err(to_failure)?;
-    if let Some(entry) = replay.entries.iter().find(|entry| writes_v2_key(entry)) {
-        return Err(found(&format!("the log, index {}", entry.index)));
+    if mainstay_wal::exists(&*run.disk, &dir.wal).map_err(to_failure)?
+        && let Some(content) = find(&*run.disk, &dir.wal, &dir.snap)?
+    {
+        return Err(Failure::error(format!(
+            "detected custom content in v2store ({content}); etcd 3.6 and later will not start \
+             with it"
+        )));
     }
     run.print_line(NOTHING);
     Ok(())
 }
 
-fn found(location: &str) -> Failure {
-    Failure::error(format!(
-        "detected custom content in v2store ({location}); etcd 3.6 and later will not start with it"
-    ))
-}
-
-/// Returns whether an entry changes a key of the v2 API. Changes of the membership, which 3.5
-/// stores there, do not count.
-fn writes_v2_key(entry: &Entry) -> bool {
-    if entry.kind != EntryKind::Normal || entry.data.is_empty() {
-        return false;
-    }
-    // 3.5 writes the request itself, other versions wrap it.
-    let request = match protobuf_text::has::<etcdserverpb::InternalRaftRequest>(&entry.data) {
-        None => etcdserverpb::Request::decode(entry.data.clone()).ok(),
-        Some(_) => {
-            protobuf_text::fields(&entry.data).unwrap_or_default().iter().find_map(|field| {
-                let (V2, Value::Bytes(inner)) = *field else { return None };
-                etcdserverpb::Request::decode(inner).ok()
-            })
+/// Searches the newest snapshot and the log after it for v2 keys. The member may be running.
+///
+/// # Errors
+/// A file is missing, damaged or unreadable.
+pub fn find(
+    disk: &dyn Disk,
+    wal_dir: &Path,
+    snap_dir: &Path,
+) -> Result<Option<V2Content>, Failure> {
+    let mut first_index = None;
+    let mut v2_writes: Vec<Index> = Vec::new();
+    let marks = mainstay_wal::scan_live(disk, wal_dir, &mut |entry| {
+        first_index.get_or_insert(entry.index);
+        // An entry replaces those that were written at or after its index.
+        v2_writes.truncate(v2_writes.partition_point(|index| *index < entry.index));
+        if let Err(StopError { why: EntryFault::V2Request { .. }, .. }) =
+            mainstay_apply::entry::decode(entry)
+        {
+            v2_writes.push(entry.index);
         }
-    };
-    let Some(request) = request else { return false };
-    let path = request.path.unwrap_or_default();
-    let writes = matches!(request.method.as_deref(), Some("PUT" | "POST" | "DELETE"));
-    let ours = path == MEMBERSHIP || path.starts_with("/0/");
-    writes && !ours
+    });
+    let marks = marks.map_err(to_failure)?;
+
+    let newest = snap::list(disk, snap_dir)
+        .map_err(to_failure)?
+        .into_iter()
+        .rfind(|name| marks.iter().any(|mark| mark.index == name.index && mark.term == name.term));
+    if let Some(name) = newest {
+        let snapshot = snap::load(disk, snap_dir, name).map_err(to_failure)?;
+        if V2Snapshot::parse(&snapshot.data).map_err(to_failure)?.has_v2_keys {
+            return Ok(Some(V2Content::Snapshot(name.to_string())));
+        }
+    }
+
+    // Without `.snap` files the log may continue only from its newest snapshot record.
+    let starts = [newest.map(|name| name.index), marks.last().map(|mark| mark.index)];
+    let start = starts
+        .map(Option::unwrap_or_default)
+        .into_iter()
+        .find(|start| first_index.is_none_or(|first| first.0.saturating_sub(1) <= start.0));
+    let start = start.ok_or_else(|| {
+        Failure::error(format!(
+            "{}: the entries after the last snapshot are missing",
+            wal_dir.display()
+        ))
+    })?;
+    Ok(v2_writes.into_iter().find(|index| *index > start).map(V2Content::Log))
 }
