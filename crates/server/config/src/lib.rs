@@ -93,6 +93,13 @@ pub enum Notice {
     Info(String),
     /// Warning.
     Warn(String),
+    /// Warning about a flag that was given by its name in etcd 3.5.
+    Renamed {
+        /// The name given, without dashes.
+        old: &'static str,
+        /// The flag that replaces it in etcd 3.6.
+        replacement: String,
+    },
     /// A variable that was used.
     UsedVariable {
         /// Name of the variable.

@@ -127,11 +127,7 @@ impl Settings {
     pub(crate) fn rename(&mut self, notices: &mut Vec<Notice>) -> Result<(), Invalid> {
         let old = std::mem::take(&mut self.old);
         for (row, value) in old {
-            notices.push(Notice::warn(format!(
-                "--{} is deprecated in v3.6 and decommissioned in v3.7. Use '{}' instead.",
-                row.old,
-                row.advice()
-            )));
+            notices.push(Notice::Renamed { old: row.old, replacement: row.advice() });
             match row.new {
                 Replacement::Flag(name) => {
                     let flag = table::find(name).expect("a test looks up every new name");

@@ -177,7 +177,8 @@ fn features(config: &Config, source: &Source, notices: &mut Vec<Notice>) -> Resu
         }
         (true, false) => notices.push(Notice::warn(
             "Detected that checkpointing is enabled without persistence. Consider enabling \
-             feature gate LeaseCheckpointPersist",
+             feature gate LeaseCheckpointPersist (--experimental-enable-lease-checkpoint-persist \
+             in etcd 3.5)",
         )),
         _ => {}
     }
@@ -198,7 +199,7 @@ fn features(config: &Config, source: &Source, notices: &mut Vec<Notice>) -> Resu
         let on = config.gates.on(gate);
         if on != gate.default_on() {
             notices.push(Notice::warn(format!(
-                "--feature-gates={}={on} has no effect in this release",
+                "feature gate {}={on} has no effect in this release",
                 gate.name()
             )));
         }

@@ -48,6 +48,10 @@ pub(crate) fn notices(notices: &[Notice]) {
         match notice {
             Notice::Info(message) => info!("{message}"),
             Notice::Warn(message) => warn!("{message}"),
+            Notice::Renamed { old, replacement } => warn!(
+                "--{old} is deprecated in v3.6 and decommissioned in v3.7. Use '{replacement}' \
+                 instead, but only after `etcdctl upgrade finalize`: etcd 3.5 needs the old name."
+            ),
             Notice::UsedVariable { name, value } => info!(
                 "variable-name" = %name,
                 "variable-value" = %value,
