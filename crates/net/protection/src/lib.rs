@@ -183,6 +183,11 @@ fn number(text: &str) -> Option<u64> {
 }
 
 impl Overrides {
+    /// Returns the value given for `limit`.
+    pub fn get(&self, limit: Limit) -> Option<u64> {
+        self.0.iter().rfind(|(given, _)| *given == limit).map(|(_, value)| *value)
+    }
+
     /// Sets the values for the whole process.
     pub fn apply(&self) {
         self.0.iter().for_each(|(limit, value)| limit.set(*value));

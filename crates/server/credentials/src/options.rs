@@ -114,6 +114,11 @@ fn wrong(detail: impl Into<String>) -> TokenOptionError {
 }
 
 impl JwtOptions {
+    /// Returns the paths of the key files, for a caller that finds them in another location.
+    pub fn paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+        self.public.iter_mut().chain(&mut self.private)
+    }
+
     fn read(
         options: &[(&str, &str)],
         duration: impl Fn(&str) -> Option<i64>,

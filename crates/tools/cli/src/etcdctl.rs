@@ -210,20 +210,20 @@ pub struct Trial {
     /// Interval between comparisons, each of which reads all keys once.
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration)]
     pub compare_every: Duration,
-    /// Also compare the history with HashKV, which can pause etcd's writes on a large database.
+    /// Also compare the history with HashKV. This pauses etcd's writes, so it is refused for a
+    /// database above 64 MiB.
     #[arg(long)]
     pub hash: bool,
     /// Where to create the private directory, preferably on a different disk than etcd's.
     #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
     pub dir: PathBuf,
-    /// Memory limit of the private member.
+    /// Memory limit of this command and its private member together.
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     pub memory: String,
     /// Path of Mainstay's etcd binary (default: the one next to this binary).
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
-    /// Path of an upstream etcd binary, to measure its startup time on the same copy. Its memory is
-    /// not limited.
+    /// Path of an upstream etcd binary, to measure its startup time on the same copy.
     #[arg(long, value_name = "FILE")]
     pub upstream: Option<PathBuf>,
 }

@@ -1,13 +1,10 @@
 //! Starts and flushes the audit log that the flags describe.
 
-use std::fs;
 use std::time::Duration;
 
 use anyhow::anyhow;
 use mainstay_audit::{AuditLog, Policy, Settings};
-use mainstay_client_api::HANDSHAKES;
 use mainstay_config::AuditConfig;
-use mainstay_grpc::method::METHODS;
 
 use crate::startup_log;
 
@@ -20,13 +17,7 @@ pub(crate) fn start(config: Option<&AuditConfig>) -> anyhow::Result<Option<Audit
     let Some(config) = config else { return Ok(None) };
     let policy = match &config.policy {
         None => Policy::default(),
-        Some(path) => {
-            let wrong = |why: String| anyhow!("--audit-policy-file {}: {why}", path.display());
-            let text = fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
-            let calls = METHODS.iter().map(|method| &method.path[1..]);
-            let calls: Vec<&str> = calls.chain(HANDSHAKES).collect();
-            Policy::read(&text, &calls).map_err(|error| wrong(error.to_string()))?
-        }
+        Some(path) => mainstay_etcd::audit_policy(path)?,
     };
     let rotation = config.rotation.map(startup_log::rotation);
     let settings = Settings { path: config.path.clone(), rotation, policy };

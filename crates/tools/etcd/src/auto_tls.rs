@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, anyhow};
 use mainstay_config::{Config, TlsFiles, Url};
+use mainstay_etcd::{auto_tls_dir, auto_tls_paths};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P521_SHA512,
@@ -25,16 +26,12 @@ pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 ///
 /// A file cannot be written.
 pub(crate) fn certificates(config: &mut Config) -> anyhow::Result<()> {
-    let fixtures = config.data_dir.join("fixtures");
+    let client_dir = auto_tls_dir(config, "client");
+    let peer_dir = auto_tls_dir(config, "peer");
     let valid = YEAR.saturating_mul(u32::try_from(config.self_signed_cert_validity)?);
     let clients = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
-    ensure_certificate(&mut config.client_tls, &fixtures.join("client"), &clients, valid)?;
-    ensure_certificate(
-        &mut config.peer_tls,
-        &fixtures.join("peer"),
-        &config.listen_peer_urls,
-        valid,
-    )
+    ensure_certificate(&mut config.client_tls, &client_dir, &clients, valid)?;
+    ensure_certificate(&mut config.peer_tls, &peer_dir, &config.listen_peer_urls, valid)
 }
 
 fn ensure_certificate(
@@ -62,7 +59,7 @@ pub(crate) fn find_or_make(
     hosts: Vec<String>,
     valid: Duration,
 ) -> anyhow::Result<(PathBuf, PathBuf)> {
-    let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
+    let (cert, key) = auto_tls_paths(dir);
     if !cert.exists() || !key.exists() {
         make(dir, &cert, &key, hosts, valid).map_err(|error| {
             anyhow!("cannot generate a certificate in {}: {error}", dir.display())

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use mainstay_bootstrap::MemberList;
 use mainstay_client_api::{Access, Feature, ServerConfig};
-use mainstay_config::{AutoCompaction, Config, Gate, TlsFiles, Url};
+use mainstay_config::{AutoCompaction, Config, Gate, Url};
 use mainstay_connections::Keepalive;
 use mainstay_driver::{Bootstrap, Options};
+use mainstay_etcd::tls;
 use mainstay_log::json_strings;
 use mainstay_membership::Member;
-use mainstay_tls::{AllowList, ClientTls, Expiry, TlsError, TlsSettings};
+use mainstay_tls::Expiry;
 
 use crate::memory::BUDGET;
 
@@ -179,49 +180,4 @@ fn local_addr(config: &Config) -> Option<IpAddr> {
         ),
     }
     found
-}
-
-/// Returns the certificates and CAs for dialing peers.
-pub(crate) fn dialing_tls(
-    config: &Config,
-    expiry: &Arc<Expiry>,
-) -> Result<Option<ClientTls>, TlsError> {
-    let files = &config.peer_tls;
-    let shown = match (&files.client_cert, &files.client_key) {
-        (Some(cert), Some(key)) => {
-            TlsFiles { cert: Some(cert.clone()), key: Some(key.clone()), ..files.clone() }
-        }
-        _ => files.clone(),
-    };
-    // No CA has signed the certificates of `--peer-auto-tls`.
-    let load = if files.auto { ClientTls::load_trusting_any_server } else { ClientTls::load };
-    tls(config, &shown, "peer-", expiry).map(load).transpose()
-}
-
-fn tls(
-    config: &Config,
-    files: &TlsFiles,
-    prefix: &'static str,
-    expiry: &Arc<Expiry>,
-) -> Option<TlsSettings> {
-    let (cert, key) = files.cert.as_ref().zip(files.key.as_ref())?;
-    let allowed =
-        AllowList { names: files.allowed_cns.clone(), hosts: files.allowed_hostnames.clone() };
-    Some(TlsSettings {
-        flag_prefix: prefix,
-        trusted_ca_file: files.trusted_ca.clone(),
-        client_cert_auth: files.requires_caller_cert(),
-        common_name_is_user: prefix.is_empty() && files.cert_auth,
-        crl_file: files.crl.clone(),
-        // If members dial with certificates of their own, the listener's certificate may be for
-        // servers alone.
-        servers_only: prefix == "peer-" && allowed.allows_all() && files.client_cert.is_none(),
-        allowlist: allowed,
-        check_client_san: prefix == "peer-" && !files.skip_client_san_verification,
-        min_version: config.tls_min_version,
-        max_version: config.tls_max_version,
-        cipher_suites: config.cipher_suites.clone(),
-        expiry: Arc::clone(expiry),
-        ..TlsSettings::new(cert, key)
-    })
 }

@@ -9,6 +9,7 @@ use mainstay_client_api::{
 use mainstay_config::Config;
 use mainstay_driver::{Driver, Handle, Options, StopReason};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, StopSignals};
+use mainstay_etcd::dialing_tls;
 use mainstay_log::json_strings;
 use mainstay_peer::PeerTransport;
 use mainstay_tls::Expiry;
@@ -16,9 +17,7 @@ use signal_hook::consts::SIGINT;
 use tokio::sync::watch;
 
 use crate::archive::Archiving;
-use crate::options::{
-    dialing_tls, options, peer_options, peer_server_config, server_config, texts,
-};
+use crate::options::{options, peer_options, peer_server_config, server_config, texts};
 use crate::{audit, auto_tls, insight, preflight, tokens, traces};
 
 /// Timeout for requests in progress after a signal. Without large responses on their way, the

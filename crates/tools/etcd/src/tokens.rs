@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_client_api::Login;
-use mainstay_config::{Config, number};
+use mainstay_config::Config;
 use mainstay_credentials::{Jwt, JwtOptions, TokenKind, TokenOptionError};
 
 /// Login settings of the member.
@@ -29,8 +29,7 @@ pub(crate) fn login(config: &Config) -> Result<LoginSetup, TokenOptionError> {
 }
 
 fn login_setup(config: &Config) -> Result<LoginSetup, TokenOptionError> {
-    let duration = |text: &str| number::parse_duration(text).ok();
-    let (kind, unknown) = TokenKind::parse(&config.auth.token, duration)?;
+    let (kind, unknown) = mainstay_etcd::token_kind(config)?;
     let login = Login::new(config.auth.bcrypt_cost);
     Ok(match kind {
         TokenKind::Simple => {

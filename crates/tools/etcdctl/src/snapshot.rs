@@ -24,7 +24,7 @@ use tracing::info;
 use crate::error::{Failure, INTERRUPTED, status_text};
 use crate::output::{print_error, print_line};
 use crate::session::Session;
-use uncached::Uncached;
+pub(crate) use uncached::Uncached;
 
 /// Length of the checksum behind the db, in bytes.
 const TRAILER: usize = 32;
@@ -77,7 +77,7 @@ fn invalid_snapshot(why: impl Into<String>) -> Failure {
 }
 
 /// Writes a snapshot to `part`, checks its checksum, and returns the storage version.
-pub(crate) async fn receive(
+async fn receive(
     session: &Session,
     endpoint: &str,
     part: &Path,

@@ -5,20 +5,23 @@
 
 mod compare;
 mod copy;
+mod download;
+mod feed;
 mod follow;
 mod member_config;
 mod outcome;
+mod resources;
 mod startup;
 
 use std::cell::{Cell, RefCell};
 use std::io::IsTerminal as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
 use mainstay_cli::etcdctl::Trial;
 use mainstay_cli::progress;
-use mainstay_client::{Client, http_get};
+use mainstay_client::{Client, Options, http_get};
 use mainstay_env_os::StopSignals;
 use mainstay_inspect::Metrics;
 use mainstay_proto::etcdserverpb as pb;
@@ -29,13 +32,20 @@ use crate::kubeadm;
 use crate::output::{OutputFormat, print_error, print_line};
 use crate::session::Session;
 use compare::Sides;
-use copy::Copy;
+use copy::{Copy, Directory};
+use feed::{Changes, Feed};
+use member_config::MemberConfig;
 use outcome::{End, Outcome};
+use resources::{MemoryLimit, at_low_priority};
 
 /// Time between two looks at the cluster's revision and at the figures.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Time that the copy gets to reach the cluster's revision at the end.
 const CATCH_UP: Duration = Duration::from_secs(60);
+/// Maximum number of snapshots that a trial requests within an hour.
+const SNAPSHOTS_PER_HOUR_MAX: u32 = 4;
+/// Maximum number of consecutive attempts at a comparison that compactions keep interrupting.
+const COMPARISON_ATTEMPTS_MAX: u32 = 5;
 
 pub(crate) async fn run(session: &Session, line: &Trial) -> Result<(), Failure> {
     if matches!(session.printer.format, OutputFormat::Fields | OutputFormat::Protobuf) {
@@ -47,12 +57,28 @@ pub(crate) async fn run(session: &Session, line: &Trial) -> Result<(), Failure> 
     let mut signals = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
     let config =
         line.config.clone().or(session.flags.kubeadm.then(|| PathBuf::from(kubeadm::MANIFEST)));
-    let source = session.client().await?;
-    let outcome = RefCell::new(Outcome::new(config.as_deref()));
-    if let Some(path) = &config {
-        outcome.borrow_mut().findings = startup::check_member(path)?;
-    }
-    let run = Run { session, line, source, outcome, is_ending: Cell::new(false) };
+    let memory =
+        MemoryLimit::parse(&line.memory).map_err(|error| Failure::bad_args(error.to_string()))?;
+    let read_config = |path: &Path| {
+        MemberConfig::read(path)
+            .map_err(|error| Failure::bad_args(format!("{}: {error:#}", path.display())))
+    };
+    let member_config = config.as_deref().map(read_config).transpose()?;
+
+    resources::raise_oom_score();
+    let run = Run {
+        session,
+        line,
+        memory,
+        source: session.client().await?,
+        outcome: RefCell::new(Outcome::new(config.as_deref())),
+        snapshot_times: RefCell::default(),
+        is_ending: Cell::new(false),
+    };
+    let trial = async {
+        run.check_startup(member_config).await?;
+        run.follow_until_end().await
+    };
     let interrupted = async {
         tokio::select! {
             _ = signals.recv() => {}
@@ -65,10 +91,11 @@ pub(crate) async fn run(session: &Session, line: &Trial) -> Result<(), Failure> 
         }
     };
     tokio::select! {
-        end = run.follow_until_end() => run.outcome.borrow_mut().end = end,
+        result = trial => run.outcome.borrow_mut().end = result.err(),
         () = interrupted => {
-            let why = "the trial was interrupted before its final comparison".to_owned();
-            run.outcome.borrow_mut().end = Some(End::Failed(why));
+            // During a restart, its cause is the better explanation.
+            let reason = "the trial was interrupted before its final comparison".to_owned();
+            run.outcome.borrow_mut().end.get_or_insert(End::Failed(reason));
         }
     }
     let outcome = run.outcome.borrow();
@@ -84,7 +111,10 @@ struct Run<'a> {
     session: &'a Session,
     line: &'a Trial,
     source: Client,
+    memory: MemoryLimit,
     outcome: RefCell<Outcome>,
+    /// When each snapshot was requested.
+    snapshot_times: RefCell<Vec<Instant>>,
     /// Whether the last comparison is due.
     is_ending: Cell<bool>,
 }
@@ -98,25 +128,100 @@ impl Run<'_> {
         sleep(self.line.duration).await;
     }
 
-    async fn follow_until_end(&self) -> Option<End> {
+    /// Checks the member's settings and files, and reads its memory before the trial adds to it.
+    async fn check_startup(&self, config: Option<MemberConfig>) -> Result<(), End> {
+        let (endpoint, status) = self.first_member().await?;
+        let baseline = metrics(&endpoint, &self.session.options()).await;
+        self.outcome.borrow_mut().baseline = baseline;
+
+        if let Some(config) = config {
+            let findings = at_low_priority(move || Ok(startup::check_member(config, &status)));
+            let findings = findings.await?;
+            self.outcome.borrow_mut().findings = findings;
+        }
+        Ok(())
+    }
+
+    async fn follow_until_end(&self) -> Result<(), End> {
         loop {
-            match self.follow_one_copy().await.err()? {
-                End::Restart(why) if !self.is_ending.get() => {
-                    print_error(&format!("{why}: restarting from a new snapshot"));
-                    let mut outcome = self.outcome.borrow_mut();
-                    (outcome.restarts, outcome.is_following) = (outcome.restarts + 1, false);
-                }
-                end => return Some(end),
+            let reason = match self.try_one_copy().await {
+                Err(End::Restart(reason)) if !self.is_ending.get() => reason,
+                result => return result,
+            };
+            let is_recent = |time: &&Instant| time.elapsed() < Duration::from_hours(1);
+            let snapshots = self.snapshot_times.borrow().iter().filter(is_recent).count() as u32;
+            if snapshots >= SNAPSHOTS_PER_HOUR_MAX {
+                return Err(End::Failed(format!(
+                    "{reason}. The trial stopped after {snapshots} snapshots within an hour: run \
+                     it at a quieter time, on a faster host, or with more --memory"
+                )));
             }
-            // A cluster that compacts faster than a copy starts must not send snapshots all the time.
-            let restarts = self.outcome.borrow().restarts;
-            sleep(INTERVAL * 2u32.pow(restarts.min(8))).await;
+
+            print_error(&format!("{reason}: restarting from a new snapshot"));
+            {
+                let mut outcome = self.outcome.borrow_mut();
+                outcome.restarts += 1;
+                outcome.is_following = false;
+                outcome.end = Some(End::Restart(reason));
+            }
+            sleep(Duration::from_secs(4u64.pow(snapshots.max(1)))).await;
         }
     }
 
-    async fn follow_one_copy(&self) -> Result<(), End> {
+    /// Creates a copy and follows the cluster with it, within the limits of memory and disk space.
+    async fn try_one_copy(&self) -> Result<(), End> {
         let (endpoint, status) = self.first_member().await?;
-        let copy = Copy::start(self.session, self.line, &endpoint, status.db_size).await?;
+        if self.line.hash {
+            compare::check_hash_cost(&status)?;
+        }
+        let program = copy::own_program(self.line)?;
+        self.memory.check_space(&self.line.dir, copy::disk_bytes(status.db_size))?;
+        let directory = Directory::new(&self.line.dir)?;
+        let root = directory.path();
+
+        let work = async {
+            let quota_bytes = self.quota_bytes(&status);
+            let snapshot = root.join(copy::SNAPSHOT);
+            self.snapshot_times.borrow_mut().push(Instant::now());
+            let (mut feed, changes) =
+                Feed::start(self.session.client().await?, self.memory).await?;
+            tokio::select! {
+                result = download::download(self.session, &endpoint, quota_bytes, &snapshot) => result?,
+                end = feed.stopped() => return Err(end),
+            }
+
+            // Lists are timed with TLS on both sides, or on neither.
+            let has_tls = self.session.options().have_tls(std::slice::from_ref(&endpoint));
+            let upstream = self.line.upstream.as_deref();
+            let copy = Copy::start(&program, upstream, root, has_tls, self.memory).await?;
+            tokio::select! {
+                biased;
+                end = feed.stopped() => Err(end),
+                result = self.follow_copy(&copy, changes, &endpoint, &status) => result,
+            }
+        };
+        tokio::select! {
+            result = work => result,
+            Err(error) = self.memory.enforce(root) => Err(error.into()),
+        }
+    }
+
+    /// Returns the member's quota. etcd 3.5 reports it only as a metric.
+    fn quota_bytes(&self, status: &pb::StatusResponse) -> Option<u64> {
+        let metric = self.outcome.borrow().baseline.get("etcd_server_quota_backend_bytes");
+        let quota = [status.db_size_quota, metric.unwrap_or(0.0) as i64];
+        let quota = quota.into_iter().find(|bytes| *bytes != 0)?;
+        // A negative quota is unlimited.
+        Some(u64::try_from(quota).unwrap_or(u64::MAX))
+    }
+
+    async fn follow_copy(
+        &self,
+        copy: &Copy,
+        changes: Changes,
+        endpoint: &str,
+        status: &pb::StatusResponse,
+    ) -> Result<(), End> {
         let sides = Sides { session: self.session, source: &self.source, copy: &copy.client };
         let applied = Cell::new(compare::revision(&copy.client).await?.revision);
         let list =
@@ -125,21 +230,22 @@ impl Run<'_> {
         {
             let mut outcome = self.outcome.borrow_mut();
             if outcome.source.is_empty() {
-                outcome.findings.extend(startup::check_cluster(&status, members, copy.had_auth));
+                outcome.findings.extend(startup::check_cluster(status, members, copy.had_auth));
             }
             (outcome.is_following, outcome.start_times) = (true, copy.start_times);
+            outcome.end = None;
             outcome.source = format!("etcd {} at {endpoint}", status.version);
         }
         let (cluster, is_done) = (status.header.unwrap_or_default().cluster_id, Cell::new(false));
-        let follow = follow::follow(sides, &applied, &is_done, &self.outcome);
+        let follow = follow::follow(sides.copy, changes, &applied, &is_done, &self.outcome);
         let compare = async {
-            self.compare_until_end(sides, &copy, &applied, &endpoint).await?;
+            self.compare_until_end(sides, copy, &applied, endpoint).await?;
             is_done.set(true);
             Ok(())
         };
         let ended = tokio::select! {
             ended = async { tokio::try_join!(follow, compare) } => ended.map(drop),
-            failed = self.observe(&copy, &applied, cluster, &endpoint) => failed,
+            failed = self.observe(copy, &applied, cluster, endpoint) => failed,
         };
         ended.map_err(|end| copy.explain(end))
     }
@@ -171,6 +277,7 @@ impl Run<'_> {
         endpoint: &str,
     ) -> Result<(), End> {
         let (mut due, mut compacted) = (Instant::now(), 0);
+        let mut attempts = 0;
         loop {
             let is_last = self.is_ending.get();
             if is_last {
@@ -188,20 +295,29 @@ impl Run<'_> {
                 };
                 timeout(CATCH_UP, reach).await.map_err(late)??;
             }
-            if let Some(revision) = sides.follow_compaction(compacted, applied.get()).await? {
+            let compaction = timeout(CATCH_UP, sides.follow_compaction(compacted, applied.get()));
+            if let Some(revision) = compaction.await.unwrap_or(Ok(None))? {
                 compacted = revision;
                 self.outcome.borrow_mut().compactions += 1;
             }
-            // A comparison that a compaction interrupts is repeated.
-            if (is_last || Instant::now() >= due)
-                && let Some(equal) = sides.compare(applied.get(), self.line.hash).await?
-            {
-                let figures = self.figures(copy, endpoint).await;
-                let lists = sides.time_lists(&equal).await?;
-                self.outcome.borrow_mut().add_comparison(equal, figures, lists);
-                due = Instant::now() + self.line.compare_every;
-                if is_last {
-                    return Ok(());
+            if is_last || Instant::now() >= due {
+                attempts += 1;
+                let equal = sides.compare(applied.get(), self.line.hash).await?;
+                let is_finished = equal.is_some() || attempts >= COMPARISON_ATTEMPTS_MAX;
+                if let Some(equal) = equal {
+                    let figures = self.figures(copy, endpoint).await;
+                    let lists = sides.time_lists(&equal).await?;
+                    self.outcome.borrow_mut().add_comparison(equal, figures, lists);
+                    if is_last {
+                        return Ok(());
+                    }
+                } else if is_last && is_finished {
+                    let reason = "compactions or outages kept interrupting the final comparison";
+                    return Err(End::Failed(reason.to_owned()));
+                }
+                if is_finished {
+                    attempts = 0;
+                    due = Instant::now() + self.line.compare_every;
                 }
             }
             sleep(INTERVAL / 2).await;
@@ -248,10 +364,11 @@ impl Run<'_> {
 
     /// Returns the metrics of etcd and of the copy. Those that cannot be read are empty.
     async fn figures(&self, copy: &Copy, endpoint: &str) -> [Metrics; 2] {
-        let read = async |endpoint: &str, options| {
-            let text = timeout(INTERVAL * 5, http_get(endpoint, options, "/metrics")).await;
-            Metrics::parse(&text.ok().and_then(Result::ok).unwrap_or_default())
-        };
-        [read(endpoint, &self.session.options()).await, read(&copy.url, &copy.options).await]
+        [metrics(endpoint, &self.session.options()).await, metrics(&copy.url, &copy.options).await]
     }
+}
+
+async fn metrics(endpoint: &str, options: &Options) -> Metrics {
+    let text = timeout(INTERVAL * 5, http_get(endpoint, options, "/metrics")).await;
+    Metrics::parse(&text.ok().and_then(Result::ok).unwrap_or_default())
 }

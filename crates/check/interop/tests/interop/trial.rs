@@ -1,5 +1,7 @@
 //! `etcdctl trial` beside upstream etcd.
 
+mod safety;
+
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -33,21 +35,23 @@ struct Trial {
 }
 
 impl Trial {
-    fn command(directory: &Directory, member: &Member, flags: &str) -> Command {
+    fn command(directory: &Directory, endpoint: &str, flags: &str) -> Command {
         let parent = directory.path().join("trial");
         fs::create_dir_all(&parent).expect("a directory");
         let mut command = patient::etcdctl(our_program("etcdctl"));
-        command
-            .args(["--endpoints", &member.endpoint(), "trial", "-w", "json", "--dir"])
-            .arg(parent);
+        command.args(["--endpoints", endpoint, "trial", "-w", "json", "--dir"]).arg(parent);
         command.args(flags.split(' ')).stdin(Stdio::null());
         command
     }
 
     fn start(directory: &Directory, member: &Member, flags: &str) -> Trial {
+        Trial::start_at(directory, &member.endpoint(), flags)
+    }
+
+    fn start_at(directory: &Directory, endpoint: &str, flags: &str) -> Trial {
         let running = InteractiveProcess::start(&mut Trial::command(
             directory,
-            member,
+            endpoint,
             &format!("--duration=0 {flags}"),
         ));
         Trial { running, parent: directory.path().join("trial") }
@@ -161,7 +165,7 @@ fn a_trial_proposes_nothing_and_names_what_would_not_start() {
     let unit = directory.path().join("trial.service");
     let cert = unit.display();
     let flags = format!(
-        "--no-such 1 --experimental-memory-mlock=false --quota-backend-bytes=x --cert-file={cert} --key-file={cert}"
+        "--no-such 1 --experimental-memory-mlock=false --quota-backend-bytes=x --peer-cert-file={cert} --peer-key-file={cert}"
     );
     fs::write(&unit, format!("[Service]\nEnvironment=ETCD_OTHER=1\nExecStart=/bin/etcd {flags}\n"))
         .expect("a file");
@@ -175,7 +179,7 @@ fn a_trial_proposes_nothing_and_names_what_would_not_start() {
     let before = proposals().expect("etcd has this metric");
     let etcd = member.start().command().expect("it is there").get_program().to_owned();
     let flags = format!("--duration=1ms --config={} --upstream={}", unit.display(), etcd.display());
-    let told = Trial::command(&directory, &member, &flags).output().expect("it runs");
+    let told = Trial::command(&directory, &member.endpoint(), &flags).output().expect("it runs");
     assert_eq!(proposals(), Some(before));
 
     let report: Value = serde_json::from_slice(&told.stdout).expect("JSON");
@@ -187,9 +191,13 @@ fn a_trial_proposes_nothing_and_names_what_would_not_start() {
             .filter_map(|it| it["subject"].as_str())
             .collect::<Vec<_>>()
     };
-    assert_eq!(subjects(true), ["--no-such", "--quota-backend-bytes", "certificates"], "{report}");
+    assert_eq!(
+        subjects(true),
+        ["--no-such", "--quota-backend-bytes", "peer-certificates"],
+        "{report}"
+    );
     assert!(
-        subjects(false).contains(&"ETCD_OTHER") && report.to_string().contains("memory-mlock"),
+        subjects(false).contains(&"ETCD_OTHER") && !report.to_string().contains("memory-mlock"),
         "{report}"
     );
     assert!(report["gain"]["rows"][3]["etcd"].is_number(), "{report}");

@@ -21,7 +21,7 @@ const ALIGNMENT: usize = 4096;
 const SYNC_EVERY_BYTES: u64 = 1 << 20;
 
 /// The file, and the bytes that are not written yet.
-pub(super) struct Uncached {
+pub(crate) struct Uncached {
     file: File,
     is_direct: bool,
     /// Holds the bytes to write from `start` on, where they are aligned.
@@ -34,7 +34,7 @@ pub(super) struct Uncached {
 
 impl Uncached {
     /// Creates or truncates the file, readable for its owner alone.
-    pub(super) fn create(path: &Path) -> io::Result<Uncached> {
+    pub(crate) fn create(path: &Path) -> io::Result<Uncached> {
         let open = |flags: OFlags| {
             let mut options = OpenOptions::new();
             options.write(true).create(true).truncate(true).mode(0o600);
@@ -54,7 +54,7 @@ impl Uncached {
     ///
     /// # Errors
     /// The disk is too full. A file system without this function reports no error.
-    pub(super) fn reserve(&self, bytes: u64) -> io::Result<()> {
+    pub(crate) fn reserve(&self, bytes: u64) -> io::Result<()> {
         match fallocate(&self.file, FallocateFlags::empty(), 0, bytes) {
             Err(full @ (Errno::NOSPC | Errno::DQUOT | Errno::FBIG)) => Err(full.into()),
             _ => Ok(()),
@@ -103,7 +103,7 @@ impl Uncached {
     }
 
     /// Writes the remaining bytes, and releases reserved space that was not needed. Does not sync.
-    pub(super) fn end(mut self) -> io::Result<File> {
+    pub(crate) fn end(mut self) -> io::Result<File> {
         // The last write is not aligned, so it goes through the page cache.
         self.use_cache()?;
         self.write_piece()?;

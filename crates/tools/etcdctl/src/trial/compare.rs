@@ -7,11 +7,10 @@ use bytes::Bytes;
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::KeyValue;
-use mainstay_types::prefix_end;
-use tokio_stream::StreamExt as _;
-use tonic::{Code, Status, Streaming};
+use mainstay_types::format_bytes;
+use tonic::{Code, Status};
 
-use super::outcome::{End, Equal, ListTime};
+use super::outcome::{End, Equal, List, ListTime};
 use crate::session::Session;
 
 /// The first of all keys. As the end of a range it means that there is none.
@@ -21,8 +20,15 @@ const LISTS: usize = 3;
 const PREFIXES_MAX: usize = 10_000;
 /// Keys of a page, as Kubernetes' clients ask for them; its size; pages of a timed list.
 const PAGE_KEYS: u64 = 500;
-const PAGE_BYTES: u64 = 8 << 20;
+const PAGE_BYTES: u64 = 1 << 20;
 const PAGES_MAX: usize = 100;
+/// Maximum number of keys in a timed list. For every page, etcd counts all remaining keys of the
+/// range while it holds a lock that writes need.
+const LIST_KEYS_MAX: u64 = 10_000;
+/// Maximum size of a database that is hashed. etcd commits no writes while it computes a hash.
+const HASH_BYTES_MAX: u64 = 64 << 20;
+/// Maximum pause between two reads.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Time after which a comparison is given up while the cluster does not answer.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -41,22 +47,21 @@ pub(super) async fn revision(client: &Client) -> Result<pb::ResponseHeader, Stat
     Ok(client.kv().range(request).await?.into_inner().header.unwrap_or_default())
 }
 
-/// Watches all keys from a revision on. A member without a leader ends the watch. Fragments are not
-/// asked for: etcd takes minutes of CPU to cut the deletion of 150,000 keys into them.
-pub(super) async fn watch(
-    client: &Client,
-    start_revision: i64,
-) -> Result<Streaming<pb::WatchResponse>, Status> {
-    let create =
-        pb::WatchCreateRequest { key: ALL, range_end: ALL, start_revision, ..Default::default() };
-    let create = pb::WatchRequest {
-        request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
-    };
-    // The watch ends when its request stream does, so the stream stays open.
-    let mut request =
-        tonic::Request::new(tokio_stream::once(create).chain(tokio_stream::pending()));
-    request.metadata_mut().insert("hasleader", tonic::metadata::MetadataValue::from_static("true"));
-    Ok(client.watch().watch(request).await?.into_inner())
+/// Fails if `HashKV` would noticeably pause the member's writes.
+pub(super) fn check_hash_cost(status: &pb::StatusResponse) -> Result<(), End> {
+    let bytes = status.db_size_in_use.unsigned_abs();
+    if bytes > HASH_BYTES_MAX {
+        return Err(End::Failed(format!(
+            "hashing a database of {} would pause etcd's writes: run the trial without --hash",
+            format_bytes(bytes)
+        )));
+    }
+    Ok(())
+}
+
+/// Waits as long as the read since `start` took, so that the cluster is idle half of the time.
+async fn pause_after_read(start: Instant) {
+    tokio::time::sleep(start.elapsed().min(PAUSE_MAX)).await;
 }
 
 impl Sides<'_> {
@@ -83,31 +88,40 @@ impl Sides<'_> {
         self.ask(async || self.source.kv().range(request.clone()).await).await
     }
 
+    /// Returns whether the cluster can still read a past revision.
+    async fn has_revision(&self, revision: i64) -> Result<bool, End> {
+        let request =
+            pb::RangeRequest { key: ALL, revision, count_only: true, ..Default::default() };
+        let read = async || match self.source.kv().range(request.clone()).await {
+            Err(status) if status.code() == Code::OutOfRange => Ok(false),
+            result => result.map(|_| true),
+        };
+        Ok(self.session.retry(self.source, read).await?)
+    }
+
     /// Compacts the copy if the cluster has compacted since `compacted`, and returns the revision.
     pub(super) async fn follow_compaction(
         &self,
         compacted: i64,
         applied: i64,
     ) -> Result<Option<i64>, End> {
-        let oldest = pb::RangeRequest {
-            key: ALL,
-            revision: compacted.max(1),
-            serializable: true,
-            ..Default::default()
-        };
-        if self.read(&oldest).await?.is_some() {
+        let mut missing = compacted.max(1);
+        if self.has_revision(missing).await? || !self.has_revision(applied).await? {
             return Ok(None);
         }
-        // Only a watch says where the history begins. After an error the next round tries again.
-        let Ok(mut responses) = watch(self.source, oldest.revision).await else { return Ok(None) };
-        let mut revision = 0;
-        for _created_and_canceled in 0..2 {
-            let next = tokio::time::timeout(Duration::from_secs(5), responses.message()).await;
-            revision = next.ok().and_then(Result::ok).flatten().map_or(0, |it| it.compact_revision);
+
+        // Bisect with reads of one key. A watch would report the revision directly, but a member
+        // that has not compacted yet would read its whole history for it.
+        let mut revision = applied;
+        while revision - missing > 1 {
+            let middle = missing.midpoint(revision);
+            if self.has_revision(middle).await? {
+                revision = middle;
+            } else {
+                missing = middle;
+            }
         }
-        if revision <= compacted || revision > applied {
-            return Ok(None);
-        }
+
         match self.copy.kv().compact(pb::CompactionRequest { revision, physical: false }).await {
             // The snapshot may already be compacted so far.
             Err(status) if status.code() != Code::OutOfRange => Err(status.into()),
@@ -120,7 +134,8 @@ impl Sides<'_> {
         let mut request =
             pb::RangeRequest { key: ALL, range_end: ALL, revision, ..Default::default() };
         let mut chunks = self.copy.kv().range_stream(request.clone()).await?.into_inner();
-        let (mut keys, mut sizes) = (0, BTreeMap::<Bytes, (u64, u64)>::new());
+        let mut keys = 0;
+        let mut lists = Lists::default();
         loop {
             let chunk = chunks.message().await?.and_then(|chunk| chunk.range_response);
             let (is_last, ours) = (chunk.is_none(), chunk.unwrap_or_default().kvs);
@@ -138,18 +153,16 @@ impl Sides<'_> {
             if is_last {
                 break;
             }
-            ours.iter().for_each(|kv| count_size(&mut sizes, kv));
+            for kv in &ours {
+                lists.add(kv);
+            }
             (keys, request.key) = (keys + ours.len() as u64, request.range_end.clone());
-            // The cluster spends at most half of this time on the comparison.
-            tokio::time::sleep(begun.elapsed().min(Duration::from_secs(1))).await;
+            pause_after_read(begun).await;
         }
-        let has_equal_history =
-            if hashes { Some(self.compare_hashes(revision).await?) } else { None };
-        let mut largest: Vec<_> =
-            sizes.into_iter().map(|(prefix, (keys, bytes))| (prefix, keys, bytes)).collect();
-        largest.sort_by_key(|(_, _, bytes)| std::cmp::Reverse(*bytes));
-        largest.truncate(LISTS);
-        Ok(Some(Equal { revision, keys, has_equal_history, largest }))
+        if hashes && !self.compare_hashes(revision).await? {
+            return Ok(None);
+        }
+        Ok(Some(Equal { revision, keys, has_equal_history: hashes, largest: lists.largest() }))
     }
 
     /// Fails if the histories differ. Returns false if they cannot be compared, because of a
@@ -158,9 +171,16 @@ impl Sides<'_> {
         let request = pb::HashKvRequest { revision };
         let ours = match self.copy.maintenance().hash_kv(request).await {
             // Nothing was written since the last compaction, so there is no history.
-            Err(status) if status.code() == Code::OutOfRange => return Ok(false),
+            Err(status) if status.code() == Code::OutOfRange => return Ok(true),
             ours => ours?.into_inner(),
         };
+        if ours.compact_revision >= revision {
+            return Ok(true);
+        }
+
+        let status = async || self.source.maintenance().status(pb::StatusRequest {}).await;
+        let Some(status) = self.ask(status).await? else { return Ok(false) };
+        check_hash_cost(&status)?;
         let theirs = self.ask(async || self.source.maintenance().hash_kv(request).await).await?;
         let Some(theirs) = theirs else { return Ok(false) };
         if theirs.compact_revision == ours.compact_revision && theirs.hash != ours.hash {
@@ -177,11 +197,11 @@ impl Sides<'_> {
     /// Times the largest lists on both sides. One that a compaction interrupts is left out.
     pub(super) async fn time_lists(&self, equal: &Equal) -> Result<Vec<ListTime>, End> {
         let mut times = Vec::new();
-        for (prefix, keys, bytes) in &equal.largest {
+        for (prefix, list) in &equal.largest {
             let request = pb::RangeRequest {
-                key: prefix.clone(),
-                range_end: prefix_end(prefix),
-                limit: (PAGE_BYTES * keys / bytes.max(&1)).clamp(1, PAGE_KEYS) as i64,
+                key: list.start.clone(),
+                range_end: list.end.clone(),
+                limit: (PAGE_BYTES / list.pair_bytes_max.max(1)).clamp(1, PAGE_KEYS) as i64,
                 serializable: true,
                 revision: equal.revision,
                 ..Default::default()
@@ -206,6 +226,7 @@ async fn time_list(client: &Client, mut request: pb::RangeRequest) -> Result<Dur
         let begun = Instant::now();
         let page = kv.range(request.clone()).await?.into_inner();
         total += begun.elapsed().saturating_sub(round_trip);
+        pause_after_read(begun).await;
         let Some(last) = page.kvs.last().filter(|_| page.more) else { break };
         request.key = after(&last.key);
     }
@@ -216,14 +237,44 @@ fn after(key: &[u8]) -> Bytes {
     [key, b"\0"].concat().into()
 }
 
-/// Adds a pair to the keys and bytes of its list: its first two directories, such as
-/// `/registry/pods/`.
-fn count_size(sizes: &mut BTreeMap<Bytes, (u64, u64)>, kv: &KeyValue) {
-    let slashes = kv.key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
-    let prefix = &kv.key[..slashes.take(2).last().map_or(kv.key.len().min(1), |(at, _)| at + 1)];
-    if sizes.len() < PREFIXES_MAX || sizes.contains_key(prefix) {
-        let (keys, bytes) = sizes.entry(Bytes::copy_from_slice(prefix)).or_default();
-        (*keys, *bytes) = (*keys + 1, *bytes + (kv.key.len() + kv.value.len()) as u64);
+/// Groups sorted keys by their first two directories, such as `/registry/pods/`.
+#[derive(Default)]
+struct Lists {
+    by_prefix: BTreeMap<Bytes, List>,
+    /// The key that directly follows the last one added.
+    end: Bytes,
+}
+
+impl Lists {
+    fn add(&mut self, kv: &KeyValue) {
+        let previous_end = std::mem::replace(&mut self.end, after(&kv.key));
+        let slashes = kv.key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
+        let prefix =
+            &kv.key[..slashes.take(2).last().map_or(kv.key.len().min(1), |(at, _)| at + 1)];
+        if self.by_prefix.len() >= PREFIXES_MAX && !self.by_prefix.contains_key(prefix) {
+            return;
+        }
+
+        let list = self.by_prefix.entry(Bytes::copy_from_slice(prefix)).or_insert_with(|| List {
+            start: Bytes::copy_from_slice(&kv.key),
+            end: previous_end.clone(),
+            ..List::default()
+        });
+        let bytes = (kv.key.len() + kv.value.len()) as u64;
+        list.total_bytes += bytes;
+        // The range must not span the keys of a longer prefix, which are not counted here.
+        if list.end == previous_end && list.keys < LIST_KEYS_MAX {
+            list.end = self.end.clone();
+            list.keys += 1;
+            list.pair_bytes_max = list.pair_bytes_max.max(bytes);
+        }
+    }
+
+    fn largest(self) -> Vec<(Bytes, List)> {
+        let mut lists: Vec<_> = self.by_prefix.into_iter().collect();
+        lists.sort_by_key(|(_, list)| std::cmp::Reverse(list.total_bytes));
+        lists.truncate(LISTS);
+        lists
     }
 }
 
@@ -248,6 +299,25 @@ fn first_difference(theirs: &[KeyValue], ours: &[KeyValue]) -> Option<(Bytes, &'
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn timed_lists_cover_a_bounded_range() {
+        let mut lists = Lists::default();
+        let nested = (0..2 * LIST_KEYS_MAX).map(|n| format!("/a/b/{n:05}"));
+        for key in ["/a/a".to_owned()].into_iter().chain(nested).chain(["/a/c".to_owned()]) {
+            lists.add(&KeyValue { key: key.into(), ..Default::default() });
+        }
+
+        let ends: Vec<_> = lists.largest().into_iter().map(|(_, list)| list.end).collect();
+        assert_eq!(ends, ["/a/b/09999\0", "/a/a\0"]);
+    }
+
+    #[test]
+    fn large_database_is_not_hashed() {
+        let status = |db_size_in_use| pb::StatusResponse { db_size_in_use, ..Default::default() };
+        assert!(check_hash_cost(&status(1 << 20)).is_ok());
+        assert!(check_hash_cost(&status(1 << 30)).is_err());
+    }
 
     #[test]
     fn the_first_key_that_differs_is_named() {

@@ -19,20 +19,16 @@ use mainstay_backup::{InitialMembers, Restore};
 use mainstay_cli::etcdctl::Trial;
 use mainstay_cli::progress;
 use mainstay_client::{Client, Options, http_get};
-use mainstay_config::{Input, Loaded};
 use mainstay_env_os::OsDisk;
-use mainstay_keys::Keys;
 use mainstay_proto::{Message as _, leasepb};
-use mainstay_types::format_bytes;
 use mainstay_types::limits::LEASE_TTL_SECONDS_MAX;
 use tempfile::TempDir;
 
 use super::outcome::End;
-use crate::session::Session;
-use crate::snapshot;
+use super::resources::{MemoryLimit, at_low_priority};
 
-/// Free space that a trial leaves to others, among them perhaps etcd.
-const SPACE_LEFT: u64 = 1 << 30;
+/// Name of the snapshot in the private directory.
+pub(super) const SNAPSHOT: &str = "snapshot.db";
 /// Space for the member's log: five old segments, the current one and the next.
 const LOG_BYTES: u64 = 7 * 64_000_000;
 const NAME: &str = "trial";
@@ -41,7 +37,7 @@ const PEER_URL: &str = "http://127.0.0.1:1";
 /// Removes the directory `$0` and its member once standard input ends, however this program exits.
 const CLEANER: &str = r#"read -r _; kill -9 $(cat "$0/pid"); rm -rf -- "$0""#;
 
-/// A running private member. Dropping it stops the member, and then removes its directory.
+/// A running private member. Dropping it stops the member.
 pub(super) struct Copy {
     pub(super) client: Client,
     pub(super) url: String,
@@ -51,29 +47,18 @@ pub(super) struct Copy {
     /// Whether authentication was on in the snapshot.
     pub(super) had_auth: bool,
     member: Member,
-    directory: Directory,
 }
 
 impl Copy {
-    /// Fetches a snapshot of about `db_bytes`, and starts a member from it.
+    /// Starts `program` from the snapshot in `root`, after timing the startup of `upstream`.
     pub(super) async fn start(
-        session: &Session,
-        line: &Trial,
-        endpoint: &str,
-        db_bytes: i64,
-    ) -> Result<Copy, End> {
-        let program = own_program(line)?;
-        // The snapshot and the restored db exist at the same time.
-        check_space(&line.dir, 2 * db_bytes.unsigned_abs() + LOG_BYTES)?;
-        let directory = Directory::new(&line.dir)?;
-        check_flags(line, directory.path())?;
-        yield_to_others();
-        let (root, keys) = (directory.path(), Keys::new(None));
-        snapshot::receive(session, endpoint, &root.join("snapshot.db"), &keys).await?;
+        program: &Path,
+        upstream: Option<&Path>,
+        root: &Path,
+        has_tls: bool,
+        memory: MemoryLimit,
+    ) -> Result<Copy> {
         let _waiting = progress::wait("starting the copy");
-
-        // Lists are timed with TLS on both sides, or on neither.
-        let has_tls = session.options().have_tls(&[endpoint.to_owned()]);
         let scheme = if has_tls { "unixs" } else { "unix" };
         let url = format!("{scheme}://{}", root.join("client").display());
         let options = Options {
@@ -82,25 +67,29 @@ impl Copy {
             ..Options::default()
         };
         let mut start_times = [None; 2];
-        if let Some(upstream) = &line.upstream {
+        if let Some(upstream) = upstream {
             restore(root).await?;
             start_times[0] = Some(Member::start(upstream, &[], root, &url, &options).await?.1);
-            fs::remove_dir_all(root.join("data")).context("cannot remove etcd's copy")?;
+            let data = root.join("data");
+            at_low_priority(|| fs::remove_dir_all(data).context("cannot remove etcd's copy"))
+                .await?;
         }
         let had_auth = restore(root).await?;
-        fs::remove_file(root.join("snapshot.db")).context("cannot remove the snapshot")?;
-        let flags =
-            [&format!("--limits=memory-bytes={}", line.memory), "--disk-reserve-megabytes=0"];
-        let (member, took) = Member::start(&program, &flags, root, &url, &options).await?;
+        let snapshot = root.join(SNAPSHOT);
+        at_low_priority(|| fs::remove_file(snapshot).context("cannot remove the snapshot")).await?;
+        let flags = [
+            &format!("--limits=memory-bytes={}", memory.member_bytes()),
+            "--disk-reserve-megabytes=0",
+        ];
+        let (member, took) = Member::start(program, &flags, root, &url, &options).await?;
         start_times[1] = Some(took);
         let client = Client::connect(&url, &options).await.context("the copy does not respond")?;
-        Ok(Copy { client, url, options, start_times, had_auth, member, directory })
+        Ok(Copy { client, url, options, start_times, had_auth, member })
     }
 
-    /// Fails if the member has exited, or the disk is nearly full.
+    /// Fails if the member has exited.
     pub(super) fn check_health(&self) -> Result<()> {
-        self.member.check_running()?;
-        check_space(self.directory.path(), 0)
+        self.member.check_running()
     }
 
     /// Replaces the error of a call by the reason why the member has exited, if it has.
@@ -112,7 +101,8 @@ impl Copy {
     }
 }
 
-fn own_program(line: &Trial) -> Result<PathBuf> {
+/// Returns the path of Mainstay's `etcd` binary.
+pub(super) fn own_program(line: &Trial) -> Result<PathBuf> {
     let beside = || std::env::current_exe().map(|program| program.with_file_name("etcd"));
     let program = line.program.clone().map_or_else(beside, Ok)?;
     let version = Command::new(&program).arg("--version").env_clear().output();
@@ -126,45 +116,16 @@ fn own_program(line: &Trial) -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Refuses what the member would refuse only after the whole snapshot was sent.
-fn check_flags(line: &Trial, root: &Path) -> Result<()> {
-    std::os::unix::net::SocketAddr::from_pathname(root.join("client"))
-        .context("the path of --dir is too long for a socket")?;
-    let args = &[format!("--limits=memory-bytes={}", line.memory)];
-    let input = Input { args, env: &[], read_file: &|_| Ok(String::new()), default_host: &|| None };
-    let is_valid = matches!(mainstay_config::load(&input), Loaded::Run { .. });
-    ensure!(
-        is_valid,
-        "--memory {} is not a valid memory limit: use a value such as 512MiB",
-        line.memory
-    );
-    Ok(())
-}
-
-fn check_space(directory: &Path, needed: u64) -> Result<()> {
-    let found =
-        rustix::fs::statvfs(directory).with_context(|| format!("--dir {}", directory.display()))?;
-    let free = found.f_bavail.saturating_mul(found.f_frsize);
-    let [shown, free_text, wanted] =
-        [directory.display().to_string(), format_bytes(free), format_bytes(needed + SPACE_LEFT)];
-    ensure!(
-        free >= needed + SPACE_LEFT,
-        "{shown} has {free_text} free, but {wanted} is required: choose another --dir"
-    );
-    Ok(())
-}
-
-/// Makes this process and its children the last to get a processor, and the first to be killed for
-/// lack of memory. A system that refuses leaves them as they are.
-fn yield_to_others() {
-    let _ = rustix::process::setpriority_process(None, 10);
-    let _ = fs::write("/proc/self/oom_score_adj", "1000");
+/// Returns the disk space that a copy needs. The snapshot and the restored database exist at the
+/// same time.
+pub(super) fn disk_bytes(db_bytes: i64) -> u64 {
+    2 * db_bytes.unsigned_abs() + LOG_BYTES
 }
 
 /// Restores the snapshot, for a member that asks for no login and lets no lease expire. Returns
 /// whether authentication was on.
 async fn restore(root: &Path) -> Result<bool> {
-    let (snapshot, data_dir) = (root.join("snapshot.db"), root.join("data"));
+    let (snapshot, data_dir) = (root.join(SNAPSHOT), root.join("data"));
     let work = move || {
         let members = BTreeMap::from([(NAME.to_owned(), vec![PEER_URL.to_owned()])]);
         let wanted = Restore {
@@ -194,21 +155,24 @@ async fn restore(root: &Path) -> Result<bool> {
         db.append(batch);
         anyhow::Ok(db.commit().map(|_| had_auth)?)
     };
-    tokio::task::spawn_blocking(work).await?.context("Mainstay cannot restore the snapshot")
+    at_low_priority(work).await.context("Mainstay cannot restore the snapshot")
 }
 
 /// The private directory, and the process that removes it if this program is killed.
-struct Directory {
+pub(super) struct Directory {
     path: TempDir,
     cleaner: Option<Child>,
 }
 
 impl Directory {
-    fn new(parent: &Path) -> Result<Directory> {
+    pub(super) fn new(parent: &Path) -> Result<Directory> {
         let mut builder = tempfile::Builder::new();
         builder.prefix("etcd-trial-").permissions(fs::Permissions::from_mode(0o700));
         let path =
             builder.tempdir_in(parent).with_context(|| format!("--dir {}", parent.display()))?;
+        std::os::unix::net::SocketAddr::from_pathname(path.path().join("client"))
+            .context("the path of --dir is too long for a socket")?;
+
         let mut cleaner = Command::new("/bin/sh");
         cleaner.args(["-c", CLEANER]).arg(path.path()).process_group(0);
         // Without a shell, only an ordinary exit removes the directory.
@@ -217,7 +181,7 @@ impl Directory {
         Ok(Directory { path, cleaner: cleaner.ok() })
     }
 
-    fn path(&self) -> &Path {
+    pub(super) fn path(&self) -> &Path {
         self.path.path()
     }
 }
@@ -255,10 +219,14 @@ impl Member {
         // In its own process group it outlives Ctrl-C, for the last comparison.
         command.env_clear().process_group(0).stdin(Stdio::null()).stdout(Stdio::null());
         let begun = Instant::now();
-        let process = command.stderr(fs::File::create(root.join("log"))?).spawn();
-        let process = process.with_context(|| program.display().to_string())?;
-        let member = Member { process: RefCell::new(process), root: root.to_owned() };
-        fs::write(root.join("pid"), member.process.borrow().id().to_string())?;
+        let root = root.to_owned();
+        let spawn = move || {
+            let process = command.stderr(fs::File::create(root.join("log"))?).spawn()?;
+            let member = Member { process: RefCell::new(process), root };
+            fs::write(member.root.join("pid"), member.process.borrow().id().to_string())?;
+            Ok(member)
+        };
+        let member = at_low_priority(spawn).await.with_context(|| program.display().to_string())?;
         let is_healthy =
             || tokio::time::timeout(Duration::from_secs(1), http_get(url, options, "/health"));
         while !is_healthy().await.is_ok_and(|answer| answer.is_ok()) {

@@ -11,9 +11,9 @@ use mainstay_types::limits::LEASE_TTL_SECONDS_MAX;
 use pb::request_op::Request;
 use tonic::Status;
 
-use super::compare::{Sides, revision, watch};
+use super::compare::revision;
+use super::feed::{Changes, Watch, revision_of};
 use super::outcome::{End, Outcome};
-use crate::watch::{cancel_reason, stale_token};
 
 /// Time without events after which the copy's revision is checked.
 const IDLE: Duration = Duration::from_millis(500);
@@ -22,27 +22,30 @@ const LEASES_MIN: usize = 1_000;
 
 /// Follows from the revision behind `applied` until `is_done`.
 pub(super) async fn follow(
-    sides: Sides<'_>,
+    copy: &Client,
+    mut changes: Changes,
     applied: &Cell<i64>,
     is_done: &Cell<bool>,
     outcome: &RefCell<Outcome>,
 ) -> Result<(), End> {
-    let leases = sides.copy.lease().lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner();
+    let leases = copy.lease().lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner();
     let leases: BTreeSet<i64> = leases.leases.iter().map(|lease| lease.id).collect();
-    let mut follower =
-        Follower { sides, applied, is_done, outcome, leases_max: LEASES_MIN, leases };
-    while let Some(status) = follower.follow_one_watch().await? {
-        if !sides.session.can_resume(sides.source, &status).await {
-            return Err(status.into());
+    let mut follower = Follower { copy, applied, outcome, leases_max: LEASES_MIN, leases };
+    while !is_done.get() {
+        let Ok(events) = tokio::time::timeout(IDLE, changes.next()).await else {
+            follower.check_revision(revision(copy).await?.revision, applied.get()).await?;
+            continue;
+        };
+        for events in events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
+            follower.apply(events).await?;
         }
     }
-    follower.check_revision(revision(sides.copy).await?.revision, applied.get()).await
+    follower.check_revision(revision(copy).await?.revision, applied.get()).await
 }
 
 struct Follower<'a> {
-    sides: Sides<'a>,
+    copy: &'a Client,
     applied: &'a Cell<i64>,
-    is_done: &'a Cell<bool>,
     outcome: &'a RefCell<Outcome>,
     /// The leases of the copy. They never expire: the watch reports the deletion of their keys.
     leases: BTreeSet<i64>,
@@ -51,53 +54,22 @@ struct Follower<'a> {
 }
 
 impl Follower<'_> {
-    /// Returns why the watch has ended, or `None` when the trial is done.
-    async fn follow_one_watch(&mut self) -> Result<Option<Status>, End> {
-        let Sides { source, copy, .. } = self.sides;
-        // etcd may have lost the deletions at its compaction revision (etcd#18089). A watch from
-        // the revision before the wanted one is refused in that case.
-        let mut responses = match watch(source, self.applied.get()).await {
-            Ok(responses) => responses,
-            Err(status) => return Ok(Some(status)),
-        };
-        while !self.is_done.get() {
-            let response = match tokio::time::timeout(IDLE, responses.message()).await {
-                Ok(Ok(Some(response))) => response,
-                Ok(Ok(None)) => {
-                    return Ok(Some(Status::unavailable("the member closed the stream")));
-                }
-                Ok(Err(status)) => return Ok(Some(status)),
-                Err(_) => {
-                    self.check_revision(revision(copy).await?.revision, self.applied.get()).await?;
-                    continue;
-                }
-            };
-            if let Some(status) = stale_token(source, &response).await {
-                return Ok(Some(status));
-            }
-            if response.compact_revision > 0 {
-                return Err(End::Restart("the copy has fallen behind a compaction".to_owned()));
-            }
-            if response.canceled {
-                return Err(End::Failed(cancel_reason(&response)));
-            }
-            for changes in response.events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
-                self.apply(changes).await?;
-            }
-        }
-        Ok(None)
-    }
-
     /// Applies the events of one revision, unless the copy has it.
     async fn apply(&mut self, events: &[Event]) -> Result<(), End> {
-        let (copy, wanted) = (self.sides.copy, revision_of(&events[0]));
+        let (copy, wanted) = (self.copy, revision_of(&events[0]));
         if wanted <= self.applied.get() {
             return Ok(());
         }
         if wanted > self.applied.get() + 1 {
             return Err(End::Restart(format!("etcd's watch skipped revision {}", wanted - 1)));
         }
-        let mut success = Vec::new();
+        // A deletion without an end lets one transaction change a key twice.
+        let keys = events.iter().map(|event| event.kv.as_ref().map(|kv| &kv.key));
+        if keys.collect::<BTreeSet<_>>().len() < events.len() {
+            return Err(End::Restart(format!("revision {wanted} changes a key twice")));
+        }
+
+        let mut success = Vec::with_capacity(events.len());
         for event in events {
             let kv = event.kv.clone().unwrap_or_default();
             if kv.lease != 0 && self.leases.insert(kv.lease) {
@@ -119,13 +91,8 @@ impl Follower<'_> {
             };
             success.push(pb::RequestOp { request: Some(request) });
         }
-        let response = match copy.kv().txn(pb::TxnRequest { success, ..Default::default() }).await {
-            // A deletion without an end lets one transaction change a key twice.
-            Err(status) if status.message().contains("duplicate key") => {
-                return Err(End::Restart(format!("revision {wanted} changes a key twice")));
-            }
-            response => response?.into_inner(),
-        };
+        let response =
+            copy.kv().txn(pb::TxnRequest { success, ..Default::default() }).await?.into_inner();
         let reached = response.header.unwrap_or_default().revision;
         if reached < wanted {
             let key = events[0].kv.clone().unwrap_or_default().key;
@@ -146,8 +113,8 @@ impl Follower<'_> {
             return Ok(());
         }
         let revision = self.applied.get() + 1;
-        let mut responses = watch(self.sides.copy, revision).await?;
-        while let Some(response) = responses.message().await?.filter(|it| !it.canceled) {
+        let mut watch = Watch::open(self.copy, revision, usize::MAX).await?;
+        while let Some(response) = watch.responses.message().await?.filter(|it| !it.canceled) {
             if let Some(kv) = response.events.into_iter().find_map(|event| event.kv) {
                 return Err(End::Differs {
                     key: kv.key,
@@ -173,8 +140,4 @@ impl Follower<'_> {
         self.leases_max = LEASES_MIN.max(2 * self.leases.len());
         Ok(())
     }
-}
-
-fn revision_of(event: &Event) -> i64 {
-    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }

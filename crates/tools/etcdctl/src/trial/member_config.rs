@@ -16,6 +16,10 @@ pub(super) struct MemberConfig {
     /// Each flag with the words that follow it.
     pub(super) flags: Vec<Vec<String>>,
     pub(super) env: Vec<(String, String)>,
+    /// Variables, or sources of variables, whose values only the cluster knows.
+    pub(super) unresolved: Vec<String>,
+    /// The member's working directory, if the file determines it.
+    working_dir: Option<PathBuf>,
     /// The pod whose paths these settings have, or null.
     spec: Value,
 }
@@ -26,7 +30,7 @@ impl MemberConfig {
         let mut config = MemberConfig::default();
         let yaml: Value = serde_saphyr::from_str(&text).unwrap_or_default();
         if text.lines().any(|line| line.trim() == "[Service]") {
-            config.read_unit(&with_drop_ins(path, text))?;
+            config.read_unit(&with_drop_ins(path, text)?)?;
         } else if yaml["kind"].is_string() {
             let spec = &yaml["spec"];
             config.read_pod(spec.pointer("/template/spec").unwrap_or(spec))?;
@@ -46,19 +50,34 @@ impl MemberConfig {
                 "this is not an etcd pod manifest, systemd unit, environment file or \
                  configuration file"
             );
+            let path = std::path::absolute(path)?;
             config.flags.push(vec![format!("--config-file={}", path.display())]);
         }
         Ok(config)
     }
 
-    /// Returns where this host has a file that the settings name.
-    pub(super) fn on_host(&self, path: &Path) -> PathBuf {
-        path_on_host(&self.spec, path)
-    }
+    /// Returns where this host has a file or directory that the settings name.
+    ///
+    /// # Errors
+    /// The location is unknown, or this process cannot open it.
+    pub(super) fn locate(&self, path: &Path) -> Result<PathBuf> {
+        let path = self.working_dir.clone().unwrap_or_default().join(path);
+        ensure!(
+            path.is_absolute(),
+            "{} is relative to an unknown working directory. Pass the member's systemd unit to \
+             --config, or a copy of its settings with absolute paths",
+            path.display()
+        );
 
-    /// Returns whether the pod takes variables from a ConfigMap or a Secret.
-    pub(super) fn has_env_from(&self) -> bool {
-        items(&self.spec["containers"][0]["envFrom"]).next().is_some()
+        let path = path_on_host(&self.spec, &path);
+        if let Err(error) = fs::File::open(&path) {
+            bail!(
+                "cannot open {}: {error}. Run the trial on the member's host, as root or as the \
+                 member's user",
+                path.display()
+            );
+        }
+        Ok(path)
     }
 
     fn read_pod(&mut self, spec: &Value) -> Result<()> {
@@ -71,11 +90,21 @@ impl MemberConfig {
             let is_unknown = variable["valueFrom"].is_object()
                 && name.starts_with("ETCD_")
                 && name != "ETCD_NAME";
+            let source = &variable["valueFrom"];
+            let is_stored =
+                source["secretKeyRef"].is_object() || source["configMapKeyRef"].is_object();
+            if is_unknown || (is_stored && container.to_string().contains(&format!("$({name})"))) {
+                self.unresolved.push(name.to_owned());
+            }
             self.env.extend((!is_unknown).then(|| (name.to_owned(), value)));
         }
         let words = items(&container["command"]).chain(items(&container["args"]));
         let words = words.map(|word| self.expand(word.as_str().unwrap_or_default(), "$(", ")"));
         self.read_command(words.collect())?;
+        if items(&container["envFrom"]).next().is_some() {
+            self.unresolved.push("envFrom".to_owned());
+        }
+        self.working_dir = container["workingDir"].as_str().map(PathBuf::from);
         self.spec = spec.clone();
         Ok(())
     }
@@ -87,6 +116,8 @@ impl MemberConfig {
         let text = lines.join("\n").replace("\\\n", " ").replace("%H", &host).replace("%m", &host);
         let values =
             |key: &'static str| text.lines().filter_map(move |line| line.trim().strip_prefix(key));
+        let working_dir = values("WorkingDirectory=").next_back().unwrap_or("/");
+        self.working_dir = Some(working_dir.trim_start_matches('-').into());
         let mut env: Vec<String> =
             values("Environment=").filter_map(shlex::split).flatten().collect();
         for file in values("EnvironmentFile=") {
@@ -154,17 +185,27 @@ impl MemberConfig {
 }
 
 /// Appends the files that `systemctl edit` makes for a unit.
-fn with_drop_ins(unit: &Path, text: String) -> String {
+fn with_drop_ins(unit: &Path, mut text: String) -> Result<String> {
     let name = format!("{}.d", unit.file_name().unwrap_or_default().display());
-    let directories = [unit.with_file_name(&name), Path::new("/etc/systemd/system").join(&name)];
-    let files = directories.iter().filter_map(|directory| fs::read_dir(directory).ok()).flatten();
-    let files = files.flatten().map(|file| (file.file_name(), file.path()));
-    let files: std::collections::BTreeMap<_, _> =
-        files.filter(|it| it.1.extension().is_some_and(|end| end == "conf")).collect();
-    files
-        .values()
-        .filter_map(|path| fs::read_to_string(path).ok())
-        .fold(text, |all, more| all + "\n" + &more)
+    let overrides =
+        ["/run/systemd/system", "/etc/systemd/system"].map(|dir| Path::new(dir).join(&name));
+    let mut files = std::collections::BTreeMap::new();
+    for directory in [unit.with_file_name(&name)].into_iter().chain(overrides) {
+        let entries = match fs::read_dir(&directory) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+            result => result.with_context(|| directory.display().to_string())?,
+        };
+        for entry in entries {
+            let entry = entry?;
+            files.insert(entry.file_name(), entry.path());
+        }
+    }
+
+    for path in files.values().filter(|path| path.extension() == Some("conf".as_ref())) {
+        text.push('\n');
+        text += &fs::read_to_string(path).with_context(|| path.display().to_string())?;
+    }
+    Ok(text)
 }
 
 /// Parses `NAME=value`, whose value may be in quotes.

@@ -10,12 +10,10 @@ use serde_json::{Value, json};
 
 use crate::error::{Failure, status_text};
 
-/// How the text of a finding begins if a check could not be made.
-pub(super) const NOT_CHECKED: &str = "not checked";
 /// What a trial does not show.
 const LIMITS: [&str; 2] = [
     "etcd's figures come from a member that serves your clients, whereas the copy receives \
-     only the writes.",
+     only the writes. etcd's memory was measured before the trial.",
     "A trial shows that Mainstay stores your data as etcd does. It does not test Raft, disk \
      syncs, authorization, lease expiry, or the CPU time of your clients' reads and watches.",
 ];
@@ -29,6 +27,17 @@ pub(super) enum End {
     Differs { key: Bytes, revision: i64, how: &'static str },
     /// Any other error.
     Failed(String),
+}
+
+impl End {
+    /// Converts an error of the cluster. A new copy may succeed after a transient one.
+    pub(super) fn from_source(status: tonic::Status) -> End {
+        if mainstay_client::is_transient(&status) {
+            End::Restart(status_text(&status))
+        } else {
+            status.into()
+        }
+    }
 }
 
 impl From<Failure> for End {
@@ -49,10 +58,29 @@ impl From<anyhow::Error> for End {
     }
 }
 
+/// What a finding means for the startup of Mainstay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Severity {
+    Note,
+    /// The check could not be made.
+    Unknown,
+    Refused,
+}
+
+impl Severity {
+    fn name(self) -> &'static str {
+        match self {
+            Severity::Note => "note",
+            Severity::Unknown => "unknown",
+            Severity::Refused => "refused",
+        }
+    }
+}
+
 /// A setting or a piece of data that Mainstay refuses or treats differently.
 #[derive(Debug)]
 pub(super) struct Finding {
-    pub(super) is_refused: bool,
+    pub(super) severity: Severity,
     pub(super) subject: String,
     /// What happens, and the fix.
     pub(super) text: String,
@@ -63,10 +91,22 @@ pub(super) struct Finding {
 pub(super) struct Equal {
     pub(super) revision: i64,
     pub(super) keys: u64,
-    /// Whether the hashes were equal, if they were asked for. A compaction may prevent that.
-    pub(super) has_equal_history: Option<bool>,
-    /// The prefixes with the most bytes, each with its keys and bytes.
-    pub(super) largest: Vec<(Bytes, u64, u64)>,
+    /// Whether the hashes were compared too.
+    pub(super) has_equal_history: bool,
+    /// The prefixes with the most bytes.
+    pub(super) largest: Vec<(Bytes, List)>,
+}
+
+/// The size of a prefix, and the range of its first keys, which is timed.
+#[derive(Debug, Default)]
+pub(super) struct List {
+    pub(super) total_bytes: u64,
+    pub(super) start: Bytes,
+    pub(super) end: Bytes,
+    /// Number of keys in the range.
+    pub(super) keys: u64,
+    /// Size of the largest key and value in the range.
+    pub(super) pair_bytes_max: u64,
 }
 
 /// The prefix of a list, and its time in etcd and in the copy.
@@ -76,7 +116,7 @@ pub(super) type ListTime = (Bytes, [Duration; 2]);
 pub(super) struct Outcome {
     config: Option<String>,
     pub(super) findings: Vec<Finding>,
-    /// The member whose figures are shown.
+    /// The member whose figures are shown. Empty until a copy has started.
     pub(super) source: String,
     pub(super) is_following: bool,
     pub(super) revisions: u64,
@@ -84,6 +124,8 @@ pub(super) struct Outcome {
     pub(super) restarts: u32,
     comparisons: u64,
     last: Option<Equal>,
+    /// etcd's metrics before the trial read any data.
+    pub(super) baseline: Metrics,
     /// These pairs have etcd first.
     figures: [Metrics; 2],
     pub(super) start_times: [Option<Duration>; 2],
@@ -114,8 +156,14 @@ impl Outcome {
         }
     }
 
-    fn is_refused(&self) -> bool {
-        self.findings.iter().any(|finding| finding.is_refused)
+    /// Returns whether Mainstay would start, or `None` if that is not known.
+    fn would_start(&self) -> Option<bool> {
+        let has = |severity| self.findings.iter().any(|finding| finding.severity == severity);
+        if has(Severity::Refused) {
+            return Some(false);
+        }
+        let has_copy_started = !self.source.is_empty();
+        (self.config.is_some() && has_copy_started && !has(Severity::Unknown)).then_some(true)
     }
 
     /// Returns whether the data is equal, or `None` if that is not known.
@@ -128,28 +176,22 @@ impl Outcome {
     }
 
     pub(super) fn is_success(&self) -> bool {
-        !self.is_refused() && self.is_equal() == Some(true)
+        // Without a configuration, only the comparison was requested.
+        self.would_start().unwrap_or(self.config.is_none()) && self.is_equal() == Some(true)
     }
 
     fn start(&self) -> Report {
-        let answer = match (&self.config, self.is_refused()) {
-            (_, true) => "Not without changes.".to_owned(),
-            (Some(_), false) if self.findings.iter().any(|it| it.text.starts_with(NOT_CHECKED)) => {
-                "Nothing was rejected, but not everything could be checked.".to_owned()
-            }
-            (Some(config), false) => format!("Yes, with {config}."),
-            (None, false) => {
+        let answer = match (&self.config, self.would_start()) {
+            (_, Some(false)) => "Not without changes.".to_owned(),
+            (Some(config), Some(true)) => format!("Yes, with {config}."),
+            (Some(_), None) => "Unknown, because not everything could be checked.".to_owned(),
+            (None, _) => {
                 "Pass --config FILE to check the member's flags and certificates.".to_owned()
             }
         };
         let mut report = Report::new(format!("Would it start? {answer}"));
-        let line = |it: &Finding| {
-            format!(
-                "{}: {}: {}",
-                if it.is_refused { "refused" } else { "note" },
-                it.subject,
-                it.text
-            )
+        let line = |finding: &Finding| {
+            format!("{}: {}: {}", finding.severity.name(), finding.subject, finding.text)
         };
         report.notes = self.findings.iter().map(line).collect();
         report
@@ -167,14 +209,9 @@ impl Outcome {
             (None, None) => "Unknown until the first comparison.".to_owned(),
         };
         let mut report = Report::new(format!("Would it hold the same data? {answer}"));
-        report.notes.extend(self.last.as_ref().and_then(|it| it.has_equal_history).map(
-            |is_equal| match is_equal {
-                true => "The history hashes were equal.".to_owned(),
-                false => {
-                    "A compaction prevented the history hashes from being compared.".to_owned()
-                }
-            },
-        ));
+        if self.end.is_none() && self.last.as_ref().is_some_and(|last| last.has_equal_history) {
+            report.notes.push("The history hashes were equal.".to_owned());
+        }
         let counts = [self.revisions, self.compactions, self.comparisons, self.restarts.into()];
         let columns = &["revisions followed", "compactions", "comparisons", "new snapshots"];
         report.table = Table { columns, rows: vec![counts.map(Cell::Count).to_vec()] };
@@ -186,8 +223,10 @@ impl Outcome {
             self.figures.each_ref().map(|metrics| read(metrics).map(|it| Cell::Bytes(it as u64)))
         };
         let time = |time: Duration| Cell::Micros(time.as_micros() as u64);
+        let memory = [&self.baseline, &self.figures[1]]
+            .map(|metrics| own_memory(metrics).map(|bytes| Cell::Bytes(bytes as u64)));
         let mut rows = vec![
-            ("memory, excluding cached database pages".to_owned(), bytes(&own_memory)),
+            ("memory, excluding cached database pages".to_owned(), memory),
             ("database file".to_owned(), bytes(&|it| it.get("etcd_mvcc_db_total_size_in_bytes"))),
             (
                 "database in use".to_owned(),
@@ -223,7 +262,14 @@ impl Outcome {
     }
 
     pub(super) fn json(&self) -> Value {
-        let finding = |it: &Finding| json!({ "refused": it.is_refused, "subject": it.subject, "text": one_line(&it.text) });
+        let finding = |finding: &Finding| {
+            let is_known = finding.severity != Severity::Unknown;
+            json!({
+                "refused": is_known.then_some(finding.severity == Severity::Refused),
+                "subject": finding.subject,
+                "text": one_line(&finding.text),
+            })
+        };
         let difference = match &self.end {
             Some(End::Differs { key, revision, .. }) => {
                 json!({ "key": printable(key), "revision": revision })
@@ -231,7 +277,7 @@ impl Outcome {
             _ => Value::Null,
         };
         json!({
-            "would_start": (self.config.is_some() || self.is_refused()).then(|| !self.is_refused()),
+            "would_start": self.would_start(),
             "findings": self.findings.iter().map(finding).collect::<Vec<_>>(),
             "equal": self.is_equal(),
             "revision": self.last.as_ref().map(|equal| equal.revision),

@@ -1,0 +1,185 @@
+//! A trial must not harm the cluster or its host, and must not pass what it has not checked.
+
+use std::fs;
+use std::io::{self, Read as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
+use std::thread;
+
+use mainstay_client::Client;
+use mainstay_interop::signal::{self, Signal};
+use mainstay_interop::{Directory, Kind, Member, Start, our_program, patient};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::until;
+use serde_json::Value;
+
+use super::{Trial, revision, upstream};
+
+const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
+const EVENTS_SENT: &str = "etcd_debugging_mvcc_events_total";
+/// Number of snapshots whose read transaction was closed.
+const SNAPSHOTS_CLOSED: &str = "etcd_disk_backend_snapshot_duration_seconds_count";
+
+fn metric(member: &Member, name: &str) -> u64 {
+    let metrics = member.http_get("/metrics").expect("metrics");
+    let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+    value.expect(name)
+}
+
+fn put_many(member: &Member, count: usize, value_bytes: usize) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.expect("a runtime").block_on(async {
+        let client = Client::connect(&member.endpoint(), &patient::options()).await;
+        let mut kv = client.expect("a connection").kv();
+        for _ in 0..count {
+            let value = vec![b'v'; value_bytes].into();
+            let request = pb::PutRequest { key: "key".into(), value, ..Default::default() };
+            kv.put(request).await.expect("a put");
+        }
+    });
+}
+
+/// Starts etcd and a trial whose download is stuck, because each connection stalls after 1 MiB.
+fn stalled_download(directory: &Directory) -> Option<(Member, Trial)> {
+    let start = Start::new(Kind::Real, &directory.path().join("m.etcd"));
+    let member = start.flag("--quota-backend-bytes=40000000").run()?;
+    put_many(&member, 10, 1_000_000);
+
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let relay = listener.local_addr().expect("an address").to_string();
+    let endpoint = member.endpoint();
+    thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let Ok(mut server) = TcpStream::connect(&endpoint) else { return };
+            let mut from_server = server.try_clone().expect("a socket").take(1 << 20);
+            let mut to_client = client.try_clone().expect("a socket");
+            thread::spawn(move || io::copy(&mut from_server, &mut to_client));
+            thread::spawn(move || {
+                let _ = io::copy(&mut client, &mut server);
+                server.shutdown(Shutdown::Both)
+            });
+        }
+    });
+
+    let trial = Trial::start_at(directory, &relay, "--compare-every=1s");
+    until("etcd sends a snapshot", || member.log().contains("sending database snapshot"));
+    Some((member, trial))
+}
+
+#[test]
+fn download_is_canceled_before_database_reaches_quota() {
+    let directory = Directory::new("trial-growth");
+    let Some((member, trial)) = stalled_download(&directory) else { return };
+
+    put_many(&member, 14, 1_000_000);
+    let (code, report) = trial.report();
+
+    assert_eq!(code, Some(1));
+    assert!(report.to_string().contains("database grew by"), "{report}");
+    until("etcd closes the snapshot", || metric(&member, SNAPSHOTS_CLOSED) > 0);
+}
+
+#[test]
+fn suspended_trial_releases_snapshot() {
+    let directory = Directory::new("trial-suspended-download");
+    let Some((member, trial)) = stalled_download(&directory) else { return };
+
+    trial.running.signal(Signal::STOP);
+
+    assert_eq!(trial.running.end().0, None);
+    until("etcd closes the snapshot", || metric(&member, SNAPSHOTS_CLOSED) > 0);
+}
+
+#[test]
+fn suspended_trial_loses_watch_and_requests_no_backlog() {
+    let directory = Directory::new("trial-suspended");
+    let Some(member) = upstream(&directory) else { return };
+    let trial = Trial::start(&directory, &member, "--compare-every=1s");
+    trial.reaches(1);
+
+    trial.running.signal(Signal::STOP);
+    until("etcd cancels the watch", || metric(&member, WATCHERS) == 0);
+    put_many(&member, 200, 10);
+    trial.running.signal(Signal::CONT);
+
+    assert!(trial.running.logs("200 revisions behind"));
+    trial.reaches(revision(&member.endpoint(), ""));
+    assert_eq!(metric(&member, EVENTS_SENT), 0);
+}
+
+#[test]
+fn stalled_copy_is_abandoned_when_queue_is_full() {
+    let directory = Directory::new("trial-stalled-copy");
+    let Some(member) = upstream(&directory) else { return };
+    let trial = Trial::start(&directory, &member, "--memory=160MiB");
+    trial.reaches(1);
+    put_many(&member, 1, 1);
+    let pid_file = trial.reaches(2).replace("unix://", "").replace("/client", "/pid");
+    let pid = fs::read_to_string(pid_file).expect("a file").parse().expect("a number");
+
+    assert!(signal::send(pid, Signal::STOP));
+    put_many(&member, 50, 1_000_000);
+
+    assert!(trial.running.logs("restarting from a new snapshot"));
+}
+
+#[test]
+fn trial_stops_at_memory_limit() {
+    let directory = Directory::new("trial-memory");
+    let Some(member) = upstream(&directory) else { return };
+    let program = directory.path().join("greedy");
+    let script = "#!/bin/sh\nexec /bin/dd if=/dev/zero of=/dev/null bs=100M\n";
+    fs::write(&program, script).expect("a file");
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("a file");
+
+    let flags = format!("--memory=64MiB --upstream={}", program.display());
+    let (code, report) = Trial::start(&directory, &member, &flags).report();
+
+    assert_eq!(code, Some(1));
+    assert!(report.to_string().contains("reached its memory limit"), "{report}");
+}
+
+#[test]
+fn exit_code_is_zero_only_if_v2_keys_are_ruled_out() {
+    let directory = Directory::new("trial-v2");
+    let data_dir = directory.path().join("m.etcd");
+    let Some(member) = Start::new(Kind::Real, &data_dir).flag("--enable-v2").run() else { return };
+    let run = |settings: &str| {
+        let path = directory.path().join("etcd.env");
+        fs::write(&path, settings).expect("a file");
+        let flags = format!("--duration=1ms --config={}", path.display());
+        let output = Trial::command(&directory, &member.endpoint(), &flags).output();
+        let output = output.expect("etcdctl runs");
+        let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        (output.status.code(), report["would_start"].as_bool())
+    };
+    let complete = format!("ETCD_DATA_DIR={}", data_dir.display());
+
+    assert_eq!(run(&complete), (Some(0), Some(true)));
+    assert_eq!(run("ETCD_NAME=m1"), (Some(1), None));
+
+    let url = format!("http://{}/v2/keys/a?value=b", member.endpoint());
+    let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    agent.put(url).send_empty().expect("a v2 write");
+    assert_eq!(run(&complete), (Some(1), Some(false)));
+}
+
+#[test]
+fn check_v2store_accepts_growing_log() {
+    let directory = Directory::new("trial-live-log");
+    let Some(member) = upstream(&directory) else { return };
+    let mut check = Command::new(our_program("etcdutl"));
+    check.args(["check", "v2store", "--data-dir"]).arg(&member.start().data_dir);
+
+    let checks = thread::spawn(move || {
+        for _ in 0..10 {
+            let output = check.output().expect("etcdutl runs");
+            assert!(output.status.success(), "{output:?}");
+        }
+    });
+    while !checks.is_finished() {
+        put_many(&member, 50, 1000);
+    }
+    checks.join().expect("every check passes");
+}
