@@ -220,6 +220,12 @@ bugs! {
     /// docs/design/departures.md, slow followers.
     LogReadWithoutData = "log-read-without-data",
         "entries that a follower gets from the log files have lost their data";
+    /// docs/design/repair.md.
+    DivergenceIgnored = "divergence-ignored",
+        "a member keeps running although the leader contradicts its committed entries";
+    /// docs/design/repair.md.
+    DivergenceOverwritten = "divergence-overwritten",
+        "heartbeats lack the start of the term, so a snapshot overwrites a member that has diverged";
 }
 
 impl Bug {

@@ -41,6 +41,9 @@ pub(crate) struct Ctx {
     pub(crate) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
     /// Whether faults are injected.
     pub(crate) faults: bool,
+    /// Whether old directories may have been restored. The checkers that assume a single history
+    /// are then off, see `old_directory`.
+    pub(crate) may_fork: bool,
     /// Least duration of a sync of any log.
     pub(crate) sync_min: Time,
     /// Whether events are logged.
@@ -64,6 +67,7 @@ impl Ctx {
             term_reports: Arc::default(),
             features: Arc::default(),
             faults: true,
+            may_fork: false,
             sync_min: 0,
             trace,
             ids: 0,

@@ -23,6 +23,7 @@ mod lease_holders;
 mod lost_log_end;
 mod net;
 mod node;
+mod old_directory;
 mod operator;
 mod ops;
 mod plan;

@@ -134,6 +134,7 @@ impl World {
         let events = self.watchers.iter().map(|watcher| watcher.checker.events).sum();
         self.ctx.stats.add("events watched", events);
         self.ctx.stats.add("leases expired", self.ctx.checkers.leases.expired);
+        self.restore_old_directories();
         self.ctx.stats
     }
 

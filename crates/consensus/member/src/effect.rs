@@ -80,7 +80,8 @@ pub enum Effect {
         /// The successor.
         to: MemberId,
     },
-    /// A peer's message was invalid and was ignored. The driver should log the error.
+    /// A peer's message was invalid and was ignored. The driver should log the error, and must stop
+    /// the member after [`StepError::CommitBeyondLog`] or [`StepError::Diverged`].
     Ignored {
         /// The sender.
         from: MemberId,

@@ -2,7 +2,7 @@
 
 use mainstay_raft::{
     ConfChange, ConfState, HardState, InitialVoter, LogStart, Message, MessageKind, NodeStatus,
-    Output, PeerStatus, ProposeError, Raft, Role, SoftState, StartError,
+    Output, PeerStatus, ProposeError, Raft, Role, SoftState, StartError, StepError,
 };
 use mainstay_types::{Index, MemberId, Term, limits};
 
@@ -52,6 +52,9 @@ pub struct MemberCore {
     /// Tick before which proposals wait, see [`Input::Resumed`].
     proposals_wait_until: u64,
     is_disk_full: bool,
+    /// Whether a leader has shown that this log has lost entries or has diverged. Raft then gets no
+    /// further message: a vote could lose acknowledged writes, and so could a snapshot.
+    is_halted: bool,
     snapshot_backoff: SnapshotBackoff,
     /// Leader and term that were reported last.
     last_reported_leader: Option<(MemberId, Term)>,
@@ -96,6 +99,7 @@ impl MemberCore {
             proposals_wait_until: 0,
             followers: Followers::new(config.raft.election_tick),
             is_disk_full: false,
+            is_halted: false,
             raft,
             config,
             now: 0,
@@ -185,6 +189,7 @@ impl MemberCore {
         let stores = output.wants_storage();
         if !output.messages.is_empty() {
             add_report(&mut output.messages, self.applied, self.is_disk_full);
+            self.raft.add_term_start(&mut output.messages);
             self.followers.mark_transfer(&mut output.messages);
             effects.push(Effect::Send(output.messages));
         }
@@ -262,6 +267,9 @@ impl MemberCore {
     }
 
     fn step_now(&mut self, mut message: Message) {
+        if self.is_halted {
+            return;
+        }
         let from = message.from;
         if message.kind == MessageKind::Prop && self.raft.leader() == Some(from) {
             // The sender forwarded the proposals before it led. Raft does not return proposals to
@@ -269,6 +277,8 @@ impl MemberCore {
             message.from = self.config.raft.id;
         }
         if let Err(error) = self.raft.step(message) {
+            self.is_halted =
+                matches!(error, StepError::CommitBeyondLog { .. } | StepError::Diverged { .. });
             self.pending_effects.push(Effect::Ignored { from, error });
         }
     }

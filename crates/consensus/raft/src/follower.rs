@@ -1,6 +1,6 @@
 //! Follower: handles appends, heartbeats and snapshots from the leader (raft paper, 5.3 and 7).
 
-use mainstay_types::{Index, MemberId};
+use mainstay_types::{Index, MemberId, Term};
 
 use crate::change::ProgressTracker;
 use crate::log::EntryId;
@@ -11,12 +11,13 @@ impl Raft {
     pub(crate) fn handle_append(&mut self, message: Message) -> Result<(), StepError> {
         check_entries(&message)?;
         self.accept_leader(&message)?;
+        let before = EntryId { term: message.log_term, index: message.index };
+        self.check_history(before, &message.entries)?;
         if message.index < self.log.committed() {
             // An outdated append. Committed entries match every leader's log.
             self.acknowledge(message.from, self.log.committed());
             return Ok(());
         }
-        let before = EntryId { term: message.log_term, index: message.index };
         if self.waits_for_backlog() && (!message.entries.is_empty() || !self.log.matches(before)) {
             // Heartbeats bring the commit index meanwhile. The rejection comes when there is room,
             // because a leader repeats its probe after every heartbeat, also after that of a read.
@@ -27,16 +28,35 @@ impl Raft {
             return Ok(());
         }
         if let Some(at) = self.log.first_conflict(&message.entries) {
-            let conflict = message.entries[at].index;
-            if conflict <= self.log.committed() {
-                return Err(StepError::ReplacesCommitted(conflict));
-            }
             self.log.append(&message.entries[at..]);
         }
         let last_new = Index(message.index.0 + message.entries.len() as u64);
         let fits = self.log.commit_to(message.commit.min(last_new));
         assert!(fits, "the log reaches to what was appended");
         self.acknowledge(message.from, last_new);
+        Ok(())
+    }
+
+    /// Checks that a leader whose log contains `known` and `entries` can also have every entry that
+    /// is committed here (raft paper, 5.4.3). This fails only if voters have lost durable state.
+    ///
+    /// A delayed message passes, because a leader's log only grows during its term.
+    fn check_history(&self, known: EntryId, entries: &[Entry]) -> Result<(), StepError> {
+        // A power failure can keep entries and lose the term that was written with them. A deposed
+        // leader then looks current, and need not have what its successors committed.
+        if self.term < self.log.last_id().term {
+            return Ok(());
+        }
+
+        let is_conflict = |entry: &Entry| {
+            self.log.contradicts_committed(EntryId { term: entry.term, index: entry.index })
+                || self.log.has_other_content(entry)
+        };
+        // Term 0 means that the message names no entry.
+        let is_known_conflict = known.term > Term(0) && self.log.contradicts_committed(known);
+        if is_known_conflict || entries.iter().any(is_conflict) {
+            return Err(StepError::Diverged { commit: self.log.committed() });
+        }
         Ok(())
     }
 
@@ -74,6 +94,12 @@ impl Raft {
 
     pub(crate) fn handle_heartbeat(&mut self, message: Message) -> Result<(), StepError> {
         self.accept_leader(&message)?;
+        // Upstream etcd leaves `reject`, `log_term` and `index` unset in heartbeats.
+        if message.reject {
+            return Err(StepError::Diverged { commit: self.log.committed() });
+        }
+        self.check_history(EntryId { term: message.log_term, index: message.index }, &[])?;
+
         if !self.log.commit_to(message.commit) {
             let last = self.log.last();
             return Err(StepError::CommitBeyondLog { commit: message.commit, last });
@@ -95,6 +121,7 @@ impl Raft {
         if snapshot.term > self.term {
             return Err(malformed("a term beyond the leader's"));
         }
+        self.check_history(EntryId { term: snapshot.term, index: snapshot.index }, &[])?;
         let restored = self.restore(snapshot).map_err(malformed)?;
         let reached = if restored { self.log.last() } else { self.log.committed() };
         self.acknowledge(from, reached);

@@ -16,6 +16,19 @@ impl Raft {
     /// terms (raft paper, 8).
     pub(crate) fn append_first_entry(&mut self) {
         self.append(vec![Entry::default()]);
+        self.term_start = self.log.last();
+    }
+
+    /// Adds the first entry of this leader's term to its heartbeats, in fields that upstream etcd
+    /// ignores. A follower that has committed another entry at that index then notices it before a
+    /// snapshot overwrites its data, even if both logs are compacted.
+    pub fn add_term_start(&self, messages: &mut [Message]) {
+        for message in messages {
+            if message.kind == MessageKind::Heartbeat && message.term == self.term {
+                message.index = self.term_start;
+                message.log_term = self.term;
+            }
+        }
     }
 
     fn append(&mut self, entries: Vec<Entry>) {
@@ -289,7 +302,8 @@ impl Raft {
         let commit = progress.matched.min(committed);
         progress.sent_commit(commit);
         let kind = MessageKind::Heartbeat;
-        self.send(Message { kind, to, commit, context, ..Message::default() });
+        let reject = progress.has_diverged;
+        self.send(Message { kind, to, commit, context, reject, ..Message::default() });
     }
 
     pub(crate) fn handle_append_response(&mut self, message: &Message) -> Result<(), StepError> {
@@ -297,10 +311,11 @@ impl Raft {
             return Ok(());
         }
         let last = self.log.last();
-        if !message.reject && message.index > last {
-            return Err(StepError::Malformed(MessageKind::AppResp, "an index beyond the log"));
-        }
         let Some(progress) = self.tracker.progress.get_mut(&message.from) else { return Ok(()) };
+        if !message.reject && message.index > last {
+            progress.has_diverged = true;
+            return Err(StepError::FollowerDiverged(message.index));
+        }
         progress.recent_active = true;
         if message.reject {
             // The leader's own log also helps to skip a whole term.

@@ -202,6 +202,25 @@ impl Log {
         self.term(id.index) == Some(id.term)
     }
 
+    /// Whether a log that contains `id` must lack an entry that is committed here. Terms never
+    /// decrease along a log, which also bounds the terms of compacted and of future entries.
+    pub(crate) fn contradicts_committed(&self, id: EntryId) -> bool {
+        if id.index < self.base.index {
+            id.term > self.base.term
+        } else if id.index <= self.committed {
+            !self.matches(id)
+        } else {
+            Some(id.term) < self.term(self.committed)
+        }
+    }
+
+    /// Whether the log has a different entry with the same index and term, which means that the term
+    /// had two leaders. Term 1 is exempt, because each initial member encodes those entries itself.
+    pub(crate) fn has_other_content(&self, entry: &Entry) -> bool {
+        let own = self.position(entry.index).map(|at| &self.entries[at]);
+        entry.term > Term(1) && own.is_some_and(|own| own.term == entry.term && own != entry)
+    }
+
     fn position(&self, index: Index) -> Option<usize> {
         let at = index.0.checked_sub(self.base.index.0 + 1)?;
         (at < self.entries.len() as u64).then_some(at as usize)

@@ -52,6 +52,8 @@ pub(crate) struct Progress {
     pub(crate) awaits_read: bool,
     /// The last such entry that the member was sent, or that a probe names.
     pub(crate) last_read: Option<EntryId>,
+    /// Whether the follower has acknowledged an entry that this leader never had.
+    pub(crate) has_diverged: bool,
 }
 
 impl Progress {
@@ -69,6 +71,7 @@ impl Progress {
             is_learner,
             awaits_read: false,
             last_read: None,
+            has_diverged: false,
         }
     }
 

@@ -52,6 +52,8 @@ pub struct Raft {
     /// The last entry that may change the configuration. No further change is appended before it is
     /// applied.
     pub(crate) pending_conf: Index,
+    /// The first entry of the last term that this member led.
+    pub(crate) term_start: Index,
     pub(crate) uncommitted_bytes: u64,
     pub(crate) reads: ReadRounds,
     /// Proposals that a follower will forward to the leader.
@@ -82,7 +84,7 @@ pub enum ProposeError {
     Removed,
 }
 
-/// Error of a peer's message that was refused. At most the term has changed.
+/// Error of a peer's message that was refused. The log is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StepError {
     /// The kind is never sent between members.
@@ -112,9 +114,19 @@ pub enum StepError {
         /// The last index of this member's log.
         last: Index,
     },
-    /// The leader would replace an entry that is committed on this member.
-    #[error("the leader would replace entry {0}, which is committed")]
-    ReplacesCommitted(Index),
+    /// The leader's history differs from what is committed on this member, which must stop.
+    #[error("the leader's log contradicts the entries that are committed here, up to {commit}")]
+    Diverged {
+        /// The commit index of this member.
+        commit: Index,
+    },
+    /// A follower has committed entries beyond this leader's log. It is ignored for the rest of the
+    /// term.
+    #[error(
+        "the follower has committed entry {0}, which this leader never had: acknowledged writes \
+         may exist only on that member, so keep its data directory (see docs/repair.md)"
+    )]
+    FollowerDiverged(Index),
     /// A forwarded proposal was dropped.
     #[error("dropped a forwarded proposal: {0}")]
     Dropped(#[from] ProposeError),
@@ -156,6 +168,7 @@ impl Raft {
             pre_vote_grants: Vec::new(),
             transferee: MemberId::NONE,
             pending_conf: Index(0),
+            term_start: Index(0),
             uncommitted_bytes: 0,
             reads: ReadRounds::default(),
             forwarding: Vec::new(),
@@ -203,7 +216,7 @@ impl Raft {
     ///
     /// # Errors
     /// When the message is malformed or contradicts this member's state. The caller may log the
-    /// error and continue.
+    /// error and continue, except after [`StepError::CommitBeyondLog`] and [`StepError::Diverged`].
     pub fn step(&mut self, message: Message) -> Result<(), StepError> {
         let kind = message.kind;
         if kind.is_local() {
@@ -228,6 +241,10 @@ impl Raft {
             return Err(StepError::UnknownPeer(message.from));
         }
         if !kind.is_termless() && !self.reconcile_term(&message) {
+            return Ok(());
+        }
+        // Its acknowledgments and its reads refer to a different history.
+        if self.tracker.progress.get(&message.from).is_some_and(|peer| peer.has_diverged) {
             return Ok(());
         }
         match kind {

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use mainstay_types::{Index, MemberId, Term, limits};
 
+use crate::log::EntryId;
 use crate::raft::{ProposeError, Raft};
 use crate::{Entry, Message, MessageKind, ReadState, Role, StepError};
 
@@ -184,7 +185,11 @@ impl Raft {
         };
         let ctx =
             <[u8; 8]>::try_from(entry.data.as_ref()).map_err(|_| malformed("a foreign context"))?;
-        if self.role == Role::Follower {
+        // A read index is an entry of the leader's term. If an older entry is committed there, the
+        // read would be served from another history. This alone does not stop the member, because
+        // a single upstream voter responds before it has committed in its term. The read is retried.
+        let read_at = EntryId { term: self.term, index: message.index };
+        if self.role == Role::Follower && !self.log.contradicts_committed(read_at) {
             let ctx = u64::from_be_bytes(ctx);
             self.outbox.read_states.push(ReadState { ctx, index: message.index });
         }

@@ -36,6 +36,7 @@ use crate::shared::Shared;
 use crate::storage::log_thread::{LogHandle, Persist};
 use crate::threads::part::NextTurn;
 use crate::threads::queue::Receiver;
+use crate::threads::stop::StopReason;
 use combiner::Work;
 use command::{Command, Flow, ReadReplySender};
 use rounds::RoundPacer;
@@ -69,8 +70,6 @@ pub(crate) struct Consensus {
     pub(crate) kept: Vec<Command>,
     /// Ids of proposals that had a caller when they began to wait in `member`.
     awaited: Vec<u64>,
-    /// Whether a leader has shown that the log lacks entries which this member has acknowledged.
-    has_lost_entries: bool,
     /// Applied index last reported to `member`.
     applied: Index,
     /// Last entry that was committed and in the log at the last tick.
@@ -130,7 +129,6 @@ impl Consensus {
             next_round: None,
             kept: Vec::new(),
             awaited: Vec::new(),
-            has_lost_entries: false,
             applied,
             ticked_commit: applied,
             commit_sync_due: None,
@@ -288,7 +286,11 @@ impl Consensus {
             Effect::Send(messages) => self.send(messages),
             Effect::SendSnapshot { to } => self.shared.committer.snapshot_for(to),
             Effect::Ignored { from, error: StepError::CommitBeyondLog { commit, last } } => {
-                self.stop_for_lost_entries(from, commit, last);
+                let member = self.shared.identity.member;
+                self.stop_for(StopReason::LostEntries { member, leader: from, commit, last });
+            }
+            Effect::Ignored { from, error: StepError::Diverged { commit } } => {
+                self.stop_for(StopReason::Diverged { leader: from, commit });
             }
             Effect::Ignored { from, error } => {
                 tracing::warn!("remote-peer-id" = %from, %error, "ignored an invalid message");

@@ -36,6 +36,7 @@ use assembly::{Assembly, Environment, PartName};
 use leader::corruption::CorruptionChecker;
 use leader::version_monitor::VersionMonitor;
 use shared::Shared;
+use startup::divergence_marker;
 use storage::scrub::Scrub;
 use threads::part::{self, Part};
 use threads::queue::{Receiver, RecvError, Sender};
@@ -93,6 +94,7 @@ impl Driver {
         rng: &mut dyn Rng,
         transport: Arc<dyn Transport>,
     ) -> Result<Driver, BootError> {
+        divergence_marker::check(&*disk, &options)?;
         let seed = rng.next_u64();
         let (booted, repairs) = boot_with_repair(&disk, &options, &*transport, seed, &mut ())?;
         let threads = |source| BootError::Disk {
@@ -129,6 +131,12 @@ impl Driver {
     /// A thread that waits for a peer or computes a hash may keep the files open for longer.
     pub fn stop(mut self) {
         let shared = Arc::clone(&self.handle.shared);
+        if matches!(shared.stop.reason(), Some(StopReason::Diverged { .. }))
+            && let Err(error) = divergence_marker::write(&*shared.disk, &shared.options)
+        {
+            tracing::error!(%error, "copy the data directory before this member starts again");
+        }
+
         shared.log.stop_waiting_for_space();
         self.background = None;
         shared.consensus.stop();

@@ -2,6 +2,7 @@
 
 pub(crate) mod boot;
 pub mod damage_marker;
+pub(crate) mod divergence_marker;
 pub(crate) mod error;
 mod force_new_cluster;
 pub(crate) mod log;

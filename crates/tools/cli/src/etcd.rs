@@ -185,3 +185,11 @@ pub struct GrpcProxy {
     #[arg(long)]
     pub debug: bool,
 }
+
+/// Exit code of a member whose data is damaged or incomplete, and which could not repair it. It
+/// should be replaced if the other members have a quorum. This is `EX_DATAERR` of `sysexits.h`.
+pub const EXIT_REPLACE: u8 = 65;
+
+/// Exit code of a member whose committed entries the leader contradicts. It may hold the only copy
+/// of acknowledged writes, so an administrator has to decide. This is `EX_PROTOCOL`.
+pub const EXIT_DIVERGED: u8 = 76;

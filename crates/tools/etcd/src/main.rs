@@ -110,7 +110,7 @@ fn start(mut config: Config, args: &[String], notices: &[mainstay_config::Notice
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             tracing::error!(error = %e, "failed to start etcd");
-            ExitCode::FAILURE
+            ExitCode::from(run::exit_code(&e))
         }
     }
 }

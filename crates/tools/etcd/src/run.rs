@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mainstay_cli::etcd::{EXIT_DIVERGED, EXIT_REPLACE};
 use mainstay_client_api::{
     BoundListeners, LocalMember, Login, RunningServer, Server, ServerConfig,
 };
 use mainstay_config::Config;
-use mainstay_driver::{Driver, Handle, Options, StopReason};
+use mainstay_driver::{BootError, Driver, Handle, Options, StopReason};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, StopSignals};
 use mainstay_etcd::dialing_tls;
 use mainstay_log::json_strings;
@@ -118,6 +119,24 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     end_process(config, end)
 }
 
+/// Returns the exit code for an error of [`run`].
+pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
+    match error.downcast_ref::<BootError>() {
+        Some(BootError::Diverged(_)) => EXIT_DIVERGED,
+        Some(error) if error.proves_damage() => EXIT_REPLACE,
+        _ => error.downcast_ref().map_or(1, stop_code),
+    }
+}
+
+fn stop_code(reason: &StopReason) -> u8 {
+    match reason {
+        StopReason::Removed => 0,
+        StopReason::LostEntries { .. } => EXIT_REPLACE,
+        StopReason::Diverged { .. } => EXIT_DIVERGED,
+        StopReason::Failed(_) => 1,
+    }
+}
+
 /// Opens the archive, and makes the member from it if the flags ask for that.
 fn open_archive(
     config: &Config,
@@ -172,8 +191,7 @@ async fn stop_cause(
 fn limit_shutdown(end: &StopCause) {
     let (code, cause) = match end {
         StopCause::Signal(number) => (1, signal_name(*number).to_owned()),
-        StopCause::Member(reason @ StopReason::Removed) => (0, reason.to_string()),
-        StopCause::Member(StopReason::Failed(reason)) => (1, reason.clone()),
+        StopCause::Member(reason) => (stop_code(reason), reason.to_string()),
     };
     let log = move || {
         tracing::error!(cause, "a thread or the disk is delaying the shutdown; exiting now")
@@ -183,7 +201,7 @@ fn limit_shutdown(end: &StopCause) {
         // On another thread, because the logger may be stuck as well.
         let _ = std::thread::Builder::new().spawn(log);
         std::thread::sleep(DRAIN_TIMEOUT);
-        std::process::exit(code)
+        std::process::exit(code.into())
     };
     if let Err(error) = std::thread::Builder::new().name("shutdown".to_owned()).spawn(exit) {
         tracing::warn!(%error, "this shutdown has no time limit");
@@ -216,7 +234,7 @@ fn end_process(config: &Config, end: StopCause) -> anyhow::Result<()> {
         // As in etcd, a removed member ends with success: a supervisor that restarts it would only
         // see it end again.
         StopCause::Member(StopReason::Removed) => Ok(()),
-        StopCause::Member(StopReason::Failed(reason)) => Err(anyhow::Error::msg(reason)),
+        StopCause::Member(reason) => Err(reason.into()),
         StopCause::Signal(number) => {
             tracing::info!(
                 name = %config.name,
@@ -255,7 +273,7 @@ async fn prepare_shutdown(config: &Config, end: &StopCause, handle: &Handle) {
                 "data-dir used by this member must be removed"
             );
         }
-        StopCause::Member(StopReason::Failed(_)) => {}
+        StopCause::Member(_) => {}
     }
 }
 

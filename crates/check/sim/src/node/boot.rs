@@ -173,7 +173,9 @@ impl Node {
         match boot(&disk, &self.options, ctx, is_intact) {
             Ok(booted) => {
                 let commit = booted.member.status().commit;
-                ctx.checkers.members.check_start(self.id, commit, is_intact);
+                if !ctx.may_fork {
+                    ctx.checkers.members.check_start(self.id, commit, is_intact);
+                }
                 self.start_node(ctx, booted);
             }
             Err(why) => self.handle_failed_boot(ctx, &why.to_string()),

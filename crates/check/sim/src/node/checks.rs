@@ -35,6 +35,7 @@ impl RunningNode {
                 self.connected = members;
                 self.membership = self.handle().membership();
             }
+            _ if ctx.may_fork => {}
             Observation::Proposed { id, has_leader } => self.proposals.taken(id, has_leader),
             Observation::LeaderKnown => self.proposals.leader_known(ctx, self.clock.now()),
             Observation::LogRead => ctx.stats.count("reads of the log files for a follower"),
@@ -94,7 +95,8 @@ impl RunningNode {
             | E::Malformed(..)
             | E::TwoLeaders(..)
             | E::CommitBeyondLog { .. }
-            | E::ReplacesCommitted(_) => panic!("{} gets nonsense from {from}: {error}", self.id),
+            | E::Diverged { .. }
+            | E::FollowerDiverged(_) => panic!("{} gets nonsense from {from}: {error}", self.id),
         }
     }
 
@@ -103,6 +105,9 @@ impl RunningNode {
         let core = self.member.core();
         let (before, status) = (self.status, core.status());
         self.status = status;
+        if ctx.may_fork {
+            return;
+        }
         super::planted::report_commit(ctx, &core);
         if status.commit != self.seen_commit {
             ctx.checkers.raft.check_committed(&core, &status, self.seen_commit);
@@ -168,6 +173,7 @@ impl RunningNode {
         // The power may have failed.
         if let Ok(meta) = self.handle().backend().meta()
             && !self.may_be_damaged
+            && !ctx.may_fork
         {
             let row = meta.conf_state.and_then(|json| parse_conf_state(&json));
             ctx.checkers.members.check_row(self.id, meta.applied, &row.unwrap_or_default());
@@ -176,7 +182,7 @@ impl RunningNode {
 
     /// Sends a digest of the whole state to the checker.
     pub(super) fn check_digest(&self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
-        if !self.may_be_damaged && self.applied > Index(0) {
+        if !self.may_be_damaged && !ctx.may_fork && self.applied > Index(0) {
             let digest = digest(&self.member.machine()).map_err(NodeEnd::disk)?;
             ctx.checkers.raft.check_digest(self.id, self.applied, digest);
         }

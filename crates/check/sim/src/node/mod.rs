@@ -99,6 +99,10 @@ pub(crate) enum NodeEnd {
     Disk(String),
     /// The disk is full, and the others have gone on.
     LeftBehind,
+    /// The log lacks entries that the member has acknowledged.
+    LostEntries,
+    /// The leader contradicts entries that the member has committed.
+    Diverged,
     /// The member was removed from the cluster.
     Removed,
 }
@@ -370,6 +374,15 @@ impl RunningNode {
         }
         executed.and(observed)?;
         self.check_state(ctx)?;
+        if ctx.may_fork {
+            self.poll_tasks(ctx)?;
+            self.schedule_threads(ctx);
+            return match stop {
+                Some(StopReason::LostEntries { .. }) => Err(NodeEnd::LostEntries),
+                Some(StopReason::Diverged { .. }) => Err(NodeEnd::Diverged),
+                _ => Ok(()),
+            };
+        }
         self.check_pause(ctx, &before);
         self.check_service(ctx);
         self.check_limits(ctx, &before);

@@ -14,6 +14,7 @@ use mainstay_member::{Effect, Input, MemberCore};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_raft::{
     ConfChange, ConfChangeKind, Entry, EntryKind, Mark, Message, MessageKind, NodeStatus, Role,
+    StepError,
 };
 use mainstay_types::{Index, MemberId, Term};
 use mainstay_wal::Replay;
@@ -128,6 +129,11 @@ impl PlantedBug {
             {
                 self.seen.delayed.push((self.seen.ticks + 1, Input::Campaign));
             }
+            (Bug::DivergenceOverwritten, Input::Peer(message))
+                if message.kind == MessageKind::Heartbeat =>
+            {
+                message.log_term = Term(0);
+            }
             (Bug::ConfAtAppend, Input::ConfChangeApplied { .. }) => return None,
             (Bug::ChangeOverSnapshot, Input::ConfChangeApplied { index, .. }) => {
                 *index = status.first.max(*index);
@@ -190,6 +196,11 @@ impl PlantedBug {
     }
 
     pub(super) fn effects(&mut self, member: &mut MemberCore, effects: &mut Vec<Effect>) {
+        if self.bug == Bug::DivergenceIgnored {
+            effects.retain(|effect| {
+                !matches!(effect, Effect::Ignored { error: StepError::Diverged { .. }, .. })
+            });
+        }
         for effect in effects.iter_mut() {
             match effect {
                 Effect::Persist { .. } => self.persist(member, effect),

@@ -12,7 +12,9 @@ const SEEDS: std::ops::Range<u64> = 210..250;
 const MORE_SEEDS_MAX: u64 = 260;
 
 /// Events that must occur, because a run without them proves nothing.
-const REQUIRED_EVENTS: [&str; 40] = [
+const REQUIRED_EVENTS: [&str; 42] = [
+    "members stopped for lost entries",
+    "members stopped for divergence",
     "fault: thread stalled",
     "fault: thread slow",
     "full backlogs",

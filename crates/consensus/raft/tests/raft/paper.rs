@@ -41,6 +41,7 @@ fn append(term: u64, after: (u64, u64), terms: &[u64], commit: u64) -> Message {
     let entry = |(at, term): (usize, &u64)| Entry {
         term: Term(*term),
         index: Index(after.1 + at as u64 + 1),
+        data: Bytes::from(format!("{term}/{}", after.1 + at as u64 + 1)),
         ..Entry::default()
     };
     Message {
@@ -322,7 +323,6 @@ fn the_leader_counts_itself_only_when_durable() {
 #[test]
 fn an_entry_that_is_back_again_counts_with_its_last_write() {
     let mut raft = core(1, &[1]);
-    let entry = |term, index| Entry { term: Term(term), index: Index(index), ..Entry::default() };
     let mut write = |message: Message| {
         raft.step(message).expect("well-formed");
         let output = raft.take_output();
@@ -338,7 +338,7 @@ fn an_entry_that_is_back_again_counts_with_its_last_write() {
         assert!(raft.take_output().committed.is_empty(), "2/2 is not safe yet");
     }
     raft.persisted(third);
-    assert_eq!(raft.take_output().committed, [entry(2, 2), entry(4, 3)]);
+    assert_eq!(raft.take_output().committed, append(4, (1, 1), &[2, 4], 3).entries);
 }
 
 /// 8: a leader "must have the latest information on which entries are committed": it "commits a
@@ -397,15 +397,110 @@ fn nonsense_is_an_error() {
     let stranger = from(MemberId(9), MessageKind::AppResp, 2);
     assert_eq!(raft.step(stranger), Err(StepError::UnknownPeer(MemberId(9))));
     raft.step(append(2, (2, 2), &[], 2)).expect("it leads");
-    assert_eq!(raft.step(append(2, (0, 0), &[2], 2)), Ok(()), "an old one is answered");
-    assert!(
-        raft.step(append(2, (1, 1), &[1], 0)).is_ok(),
-        "below the commit index nothing is compared"
-    );
-    assert_eq!(raft.commit_index(), Index(2));
+}
+
+/// Returns a follower in term 3 that has committed entries of the terms 1, 1, 3, 3 and 3.
+fn committed_follower(compacted: u64) -> Raft {
+    let mut raft = core(3, &[]);
+    answer(&mut raft, append(3, (0, 0), &[1, 1, 3, 3, 3], 5));
+    raft.applied(Index(5));
+    raft.compact(Index(compacted));
+    raft
+}
+
+fn snapshot_message(leader_term: u64, term: u64, index: u64) -> Message {
+    let snapshot = mainstay_raft::Snapshot {
+        term: Term(term),
+        index: Index(index),
+        conf_state: ConfState { voters: vec![ME, TWO, THREE], ..ConfState::default() },
+        data: Bytes::new(),
+    };
+    Message { snapshot: Some(Box::new(snapshot)), ..from(TWO, MessageKind::Snap, leader_term) }
+}
+
+fn heartbeat_with_term_start(term: u64, index: u64) -> Message {
+    Message { log_term: Term(term), index: Index(index), ..from(TWO, MessageKind::Heartbeat, term) }
+}
+
+const DIVERGED: Result<(), StepError> = Err(StepError::Diverged { commit: Index(5) });
+
+/// Raft paper, 5.4.3: a leader has every committed entry.
+#[test]
+fn follower_detects_leader_without_committed_entry() {
+    for compacted in [0, 5] {
+        for message in [
+            append(4, (1, 2), &[4], 0),
+            append(4, (4, 3), &[], 0),
+            append(4, (4, 5), &[4], 0),
+            append(4, (2, 9), &[4], 0),
+            snapshot_message(4, 4, 4),
+            snapshot_message(4, 2, 9),
+            heartbeat_with_term_start(4, 3),
+            heartbeat_with_term_start(4, 5),
+            Message { reject: true, ..from(TWO, MessageKind::Heartbeat, 3) },
+        ] {
+            let mut raft = committed_follower(compacted);
+            assert_eq!(raft.step(message.clone()), DIVERGED, "{message:?}");
+            assert!(all_messages(&mut raft).is_empty(), "{message:?}");
+            assert_eq!(raft.status().last, Index(5));
+        }
+    }
+}
+
+#[test]
+fn follower_detects_different_entry_with_same_index_and_term() {
+    let mut message = append(3, (1, 2), &[3, 3], 0);
+    message.entries[1].data = Bytes::from_static(b"from a second leader of term 3");
+    assert_eq!(committed_follower(0).step(message), DIVERGED);
+}
+
+#[test]
+fn delayed_messages_are_not_divergence() {
+    for compacted in [0, 5] {
+        let mut raft = committed_follower(compacted);
+        for message in [
+            append(2, (1, 2), &[2, 2], 0),
+            append(3, (0, 0), &[1, 1, 3], 0),
+            heartbeat_with_term_start(3, 3),
+            snapshot_message(3, 1, 2),
+            from(TWO, MessageKind::Heartbeat, 4),
+            heartbeat_with_term_start(4, 6),
+            append(4, (3, 4), &[3, 4], 0),
+        ] {
+            assert_eq!(raft.step(message.clone()), Ok(()), "{message:?}");
+        }
+    }
+}
+
+#[test]
+fn follower_drops_read_index_from_another_history() {
+    for (term, index, expected) in [(3, 4, 1), (4, 4, 0), (4, 6, 1)] {
+        let mut raft = committed_follower(0);
+        let response = Message {
+            index: Index(index),
+            entries: vec![Entry { data: Bytes::from_static(&[0; 8]), ..Entry::default() }],
+            ..from(TWO, MessageKind::ReadIndexResp, term)
+        };
+        assert_eq!(raft.step(response), Ok(()));
+        assert_eq!(raft.take_output().read_states.len(), expected);
+    }
+}
+
+#[test]
+fn leader_excludes_follower_that_committed_beyond_its_log() {
+    let mut raft = core(2, &[1, 2]);
     lead(&mut raft);
-    let beyond = Message { index: Index(99), ..from(TWO, MessageKind::AppResp, 3) };
-    assert!(is_malformed(raft.step(beyond)));
+    all_messages(&mut raft);
+    let ack = |index| Message { index: Index(index), ..from(TWO, MessageKind::AppResp, 3) };
+    assert_eq!(raft.step(ack(99)), Err(StepError::FollowerDiverged(Index(99))));
+
+    assert_eq!(raft.step(ack(3)), Ok(()));
+    assert_eq!(raft.commit_index(), Index(0));
+
+    raft.tick();
+    let heartbeats = all_messages(&mut raft);
+    let rejections: Vec<_> = heartbeats.iter().map(|beat| (beat.to, beat.reject)).collect();
+    assert_eq!(rejections, [(TWO, true), (THREE, false)]);
 }
 
 /// etcd's bootstrap: every initial member starts with the same changes, committed in term 1. A

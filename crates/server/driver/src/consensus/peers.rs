@@ -12,6 +12,7 @@ use super::Consensus;
 use crate::consensus::events::MemberEvent;
 use crate::hooks::Step;
 use crate::storage::snapshot_receiver::{may_be_in_log, received_db_path};
+use crate::threads::stop::StopReason;
 
 /// Least time between two warnings of late heartbeats. An overloaded machine has ten late
 /// heartbeats each second.
@@ -20,9 +21,6 @@ const LATE_HEARTBEAT_WARN_INTERVAL: Duration = Duration::from_secs(10);
 impl Consensus {
     pub(super) fn receive_message(&mut self, message: Message, bytes: usize) {
         self.shared.status.inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        if self.has_lost_entries {
-            return;
-        }
         if std::mem::take(&mut self.advance_due) {
             self.advance_ticks();
         }
@@ -32,19 +30,10 @@ impl Consensus {
         }
     }
 
-    /// Stops the member, as etcd does. Raft gets no further message, because this member's vote
-    /// could elect a leader without an acknowledged write.
-    pub(super) fn stop_for_lost_entries(&mut self, leader: MemberId, commit: Index, last: Index) {
-        self.has_lost_entries = true;
-        let reason = format!(
-            "this member has acknowledged entry {commit} to the leader {leader}, but its log ends \
-             at {last}: the data directory was emptied, replaced by an older copy or repaired \
-             with data loss, or the disk has lost synced writes. Remove this member (`etcdctl \
-             member remove {}`), and add it again with an empty directory",
-            self.shared.identity.member
-        );
+    /// Stops the member because its log does not fit the leader's.
+    pub(super) fn stop_for(&self, reason: StopReason) {
         tracing::error!("{reason}");
-        self.shared.stop.fail(reason);
+        self.shared.stop.set(reason);
     }
 
     /// Gives raft a snapshot, and removes its db if raft has no use for it. That file could take

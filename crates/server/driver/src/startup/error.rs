@@ -5,9 +5,12 @@ use std::path::{Path, PathBuf};
 
 use mainstay_apply::{LoadError, StopError};
 use mainstay_backend::BackendError;
+use mainstay_mvcc::MvccError;
 use mainstay_raft::StartError;
 use mainstay_types::Index;
 use mainstay_wal::WalError;
+
+use crate::threads::stop::DIVERGENCE_ADVICE;
 
 /// Why a member does not start. A failed start changes nothing, except that it repairs a torn tail
 /// and cleans up after an interrupted start.
@@ -69,6 +72,16 @@ pub enum BootError {
         /// The last entry of the log, without those that the db contradicts.
         last: Index,
     },
+    /// An earlier run has left the divergence marker at this path.
+    #[error(
+        "{} records that a leader contradicted entries which this member had committed. \
+         {DIVERGENCE_ADVICE}",
+        .0.display()
+    )]
+    Diverged(PathBuf),
+    /// A repair failed after an I/O error, which does not prove that the data is damaged.
+    #[error(transparent)]
+    Unreadable(Box<BootError>),
     /// The parts of the directory contradict each other, or this member cannot use them.
     #[error("{0}")]
     Directory(String),
@@ -85,6 +98,28 @@ pub enum BootError {
 }
 
 impl BootError {
+    /// Returns whether the files were read, and found damaged or incomplete. An I/O error, a
+    /// missing permission, a lock or a newer format says nothing about the data.
+    pub fn proves_damage(&self) -> bool {
+        match self {
+            BootError::Backend(error)
+            | BootError::State(
+                LoadError::Backend(error) | LoadError::Mvcc(MvccError::Backend(error)),
+            ) => {
+                is_damage(error)
+                    && !matches!(error, BackendError::Bolt(bolt) if bolt.is_bad_sector())
+            }
+            BootError::NotRepaired { .. }
+            | BootError::Raft(StartError::Gap { .. } | StartError::CommitBeyondLog { .. })
+            | BootError::Wal(
+                WalError::Missing { .. }
+                | WalError::SnapshotMissing { .. }
+                | WalError::Replaced { .. },
+            ) => true,
+            _ => self.is_db_damage() || self.is_log_damage(),
+        }
+    }
+
     /// Returns whether the log is damaged or incomplete.
     pub(crate) fn is_log_damage(&self) -> bool {
         match self {
@@ -115,6 +150,8 @@ impl BootError {
             | BootError::Entry(_)
             | BootError::Raft(_)
             | BootError::Directory(_)
+            | BootError::Diverged(_)
+            | BootError::Unreadable(_)
             | BootError::NotRepaired { .. } => false,
         }
     }

@@ -114,11 +114,14 @@ pub fn boot_with_repair(
             repairs.logs += 1;
             continue;
         }
+        let is_proven = error.as_ref().is_none_or(BootError::proves_damage);
         let is_cut = matches!(error, Some(BootError::LogCut { .. }));
         if let Some(error) = error.filter(BootError::is_log_gap) {
             return Err(error);
         }
-        repair.repair(why, is_cut, &mut repairs)?;
+        repair.repair(why, is_cut, &mut repairs).map_err(|error| {
+            if is_proven { error } else { BootError::Unreadable(Box::new(error)) }
+        })?;
     }
 }
 

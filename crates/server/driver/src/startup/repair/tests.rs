@@ -118,6 +118,30 @@ struct State {
     revision: i64,
 }
 
+#[test]
+fn damaged_db_proves_damage_but_unreadable_db_does_not() {
+    let intact = SimDisk::new(1);
+    run_member(&intact, 3);
+    let proves_damage = |disk: SimDisk| {
+        let disk: Arc<dyn Disk> = Arc::new(disk);
+        let result = boot_with_repair(&disk, &options(), &NoPeers, 1, &mut SmallSegments);
+        result.err().expect("no peer helps").proves_damage()
+    };
+
+    let damaged = intact.copy();
+    damaged.install(options().db_path(), &[0xff; 16384]);
+    assert!(proves_damage(damaged));
+
+    // All pages, or all but the two meta pages.
+    for start in [0, 8192] {
+        let unreadable = intact.copy();
+        for offset in (start..db_of(&intact).len() as u64).step_by(4096) {
+            unreadable.break_sector(options().db_path(), offset);
+        }
+        assert!(!proves_damage(unreadable), "from offset {start}");
+    }
+}
+
 fn db_of(disk: &SimDisk) -> Vec<u8> {
     disk.contents(options().db_path()).expect("a db")
 }

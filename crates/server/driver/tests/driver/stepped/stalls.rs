@@ -231,7 +231,7 @@ fn a_write_that_waits_for_a_leader_ends_with_its_caller() {
 }
 
 #[test]
-#[should_panic(expected = "replaced by an older copy")]
+#[should_panic(expected = "LostEntries")]
 fn a_member_stops_when_it_learns_that_it_has_lost_acknowledged_entries() {
     let (mut cluster, leader) = Cluster::serving(3, &Options::default());
     let follower = (leader + 1) % 3;
