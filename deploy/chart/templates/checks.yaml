@@ -59,7 +59,7 @@
 {{- end }}
 {{- $password := dig "data" "etcd-root-password" "" (lookup "v1" "Secret" .Release.Namespace $name) }}
 {{- if and $password (not (include "etcd.passwordSecret" .)) }}
-{{- fail (printf "the Secret %s has a root password: set auth.enabled=true. If authentication is off, delete that Secret" $name) }}
+{{- fail (printf "the Secret %s has a root password: set auth.enabled=true. If `etcdctl auth status` confirms that authentication is off, save the password for older backups and delete that Secret" $name) }}
 {{- end }}
 {{- if and $password .Values.auth.rootPassword (ne $password (b64enc .Values.auth.rootPassword)) }}
 {{- fail (printf "auth.rootPassword differs from the password in the Secret %s: the chart's README explains how to change it" $name) }}

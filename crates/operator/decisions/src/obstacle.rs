@@ -29,7 +29,7 @@ pub enum Obstacle {
     NoQuorum,
     #[error("etcd has an alarm")]
     Alarm,
-    #[error("{0} has two members: remove the old one with etcdctl")]
+    #[error("{0} has two members: use etcdctl to remove the one that does not respond")]
     TwoMembers(String),
     #[error("member {0} has not started")]
     MemberNotStarted(String),
@@ -38,7 +38,8 @@ pub enum Obstacle {
     #[error("member {0} does not respond")]
     MemberSilent(String),
     #[error(
-        "{0} has lost the data of member {1:x}: remove the member with `etcdctl member remove {1:x}`"
+        "{0} has lost the data of member {1:x}: check that its disk is mounted, or else remove the \
+         member with `etcdctl member remove {1:x}`"
     )]
     LostData(String, u64),
 }

@@ -12,6 +12,11 @@ pub enum Volume {
     New,
     /// The directory has held a member, which is damaged or was removed.
     Unusable,
+    /// The directory holds the member with this id, whose stored peer URL is not this host's. It may
+    /// be a copy, and would then disturb the cluster of the original.
+    Foreign(u64),
+    /// The member with this id has committed entries that the leader lacks.
+    Diverged(u64),
     /// The member with this id runs.
     Member(u64),
 }
@@ -25,7 +30,7 @@ pub enum Peer {
     Unknown,
     /// Its supervisor waits with [`Volume::New`].
     New,
-    /// Its supervisor waits with [`Volume::Unusable`].
+    /// Its supervisor waits with [`Volume::Unusable`] or [`Volume::Foreign`].
     Unusable,
     /// Its member runs without a quorum, and has committed the log up to this index.
     Survivor(u64),
@@ -76,6 +81,8 @@ pub enum Step {
         /// The former member of this host.
         old: Option<u64>,
     },
+    /// Start the member after all, because the cluster lists it at this host's address.
+    Start,
     /// Stop this host's member, which was removed.
     Stop,
     /// Promote this host's member.
@@ -99,6 +106,17 @@ pub enum Reason {
     NoCluster,
     /// No wanted host has a member that can start.
     NoUsableData,
+    /// This host's directory belongs to another address, and other hosts may have a cluster.
+    ForeignData,
+    /// No wanted host has a member that can start. This is the first host with data, which belongs
+    /// to another address. An administrator may found a new cluster from it.
+    OnlyForeignData,
+    /// The cluster lists this host's member, which has this id, at an address of no host.
+    ListedElsewhere(u64),
+    /// This host's member, which has this id, may hold the only copy of acknowledged writes.
+    Diverged(u64),
+    /// These hosts have members that run without a quorum.
+    Survivors(Vec<usize>),
     /// These hosts may hold the data of a cluster, so no other one is founded.
     MayHoldData(Vec<usize>),
     /// This host's learner does not serve yet.
@@ -135,6 +153,9 @@ fn before_member(view: &View) -> Step {
     if view.own >= size {
         return Step::Wait(Reason::Surplus);
     }
+    if let Some(step) = protect_intact_data(view) {
+        return step;
+    }
     if view.has_quorum {
         // Even a learner that has never started gets a new id: a lost volume leaves no trace.
         let old = view.members.iter().find(|member| member.host == Some(view.own));
@@ -142,7 +163,19 @@ fn before_member(view: &View) -> Step {
     }
     let is_lost =
         |host: usize| host == view.own || matches!(view.peers[host], Peer::New | Peer::Unusable);
-    if view.volume == Volume::Unusable && (0..size.min(view.peers.len())).all(is_lost) {
+    let are_all_lost = (0..size.min(view.peers.len())).all(is_lost);
+    let is_survivor = |host: &usize| matches!(view.peers[*host], Peer::Survivor(_));
+    let survivors: Vec<usize> = (0..view.peers.len()).filter(is_survivor).collect();
+    if matches!(view.volume, Volume::Foreign(_)) {
+        // Only one host makes the offer, because two would found two clusters.
+        let is_first = view.peers[..view.own].iter().all(|peer| *peer == Peer::New);
+        let may_found = are_all_lost && is_first && survivors.is_empty();
+        return Step::Wait(if may_found { Reason::OnlyForeignData } else { Reason::ForeignData });
+    }
+    if !survivors.is_empty() {
+        return Step::Wait(Reason::Survivors(survivors));
+    }
+    if view.volume == Volume::Unusable && are_all_lost {
         return Step::Wait(Reason::NoUsableData);
     }
     // With one founder, two hosts cannot found at the same time.
@@ -157,6 +190,22 @@ fn before_member(view: &View) -> Step {
     };
     let others: Vec<usize> = (1..view.peers.len()).filter(|host| !is_empty(*host)).collect();
     if others.is_empty() { Step::Found } else { Step::Wait(Reason::MayHoldData(others)) }
+}
+
+/// Returns the step for an undamaged directory that must not be replaced yet.
+fn protect_intact_data(view: &View) -> Option<Step> {
+    let listed = |id| view.members.iter().find(|member| member.id == id);
+    match view.volume {
+        // An administrator gives up the member's writes by removing it.
+        Volume::Diverged(id) if !view.has_quorum || listed(id).is_some() => {
+            Some(Step::Wait(Reason::Diverged(id)))
+        }
+        Volume::Foreign(id) if view.has_quorum => match listed(id)?.host {
+            None => Some(Step::Wait(Reason::ListedElsewhere(id))),
+            Some(host) => (host == view.own).then_some(Step::Start),
+        },
+        _ => None,
+    }
 }
 
 fn beside_member(view: &View, id: u64) -> Step {

@@ -115,7 +115,7 @@ impl World {
             }
             Step::MoveLeader(id) => self.leader = id,
             Step::Remove(id) => self.remove(id),
-            Step::Rest | Step::Wait(_) => {}
+            Step::Rest | Step::Start | Step::Wait(_) => {}
         }
         if had_quorum && !self.has_quorum() && self.hosts[own].is_current {
             return Err(format!("{step:?} of host {own} has taken the quorum"));
@@ -263,5 +263,47 @@ fn planted_bugs_are_caught() {
     ] {
         let is_caught = |seed| run(seed, Some(bug)).is_err_and(|why| why.contains(fault));
         assert!((0..2_000).any(is_caught), "{bug:?}: {fault}");
+    }
+}
+
+/// Returns the step of host 1. `members` are the ids and hosts that a quorum lists, if there is one.
+fn step_before_member(volume: Volume, peers: [Peer; 3], members: &[(u64, Option<usize>)]) -> Step {
+    next_step(&View {
+        own: 1,
+        volume,
+        size: Some(3),
+        peers: peers.to_vec(),
+        has_quorum: !members.is_empty(),
+        members: members.iter().map(|&(id, host)| Member { id, host, is_learner: false }).collect(),
+        leads: false,
+    })
+}
+
+#[test]
+fn diverged_member_is_replaced_only_after_its_removal() {
+    let step = |members| step_before_member(Volume::Diverged(7), [Peer::New; 3], members);
+    assert_eq!(step(&[]), Step::Wait(Reason::Diverged(7)));
+    assert_eq!(step(&[(7, Some(1))]), Step::Wait(Reason::Diverged(7)));
+    assert_eq!(step(&[(8, Some(0))]), Step::Join { old: None });
+}
+
+#[test]
+fn foreign_member_starts_only_if_listed_at_this_host() {
+    let step = |members| step_before_member(Volume::Foreign(7), [Peer::Unknown; 3], members);
+    assert_eq!(step(&[(7, Some(1))]), Step::Start);
+    assert_eq!(step(&[(7, None)]), Step::Wait(Reason::ListedElsewhere(7)));
+    assert_eq!(step(&[(7, Some(0)), (8, Some(1))]), Step::Join { old: Some(8) });
+}
+
+#[test]
+fn only_first_host_with_data_offers_to_found_from_foreign_data() {
+    for (first, last, reason) in [
+        (Peer::New, Peer::Unusable, Reason::OnlyForeignData),
+        (Peer::Unusable, Peer::Unusable, Reason::ForeignData),
+        (Peer::New, Peer::Unknown, Reason::ForeignData),
+        (Peer::New, Peer::Survivor(1), Reason::ForeignData),
+    ] {
+        let step = step_before_member(Volume::Foreign(7), [first, Peer::Unusable, last], &[]);
+        assert_eq!(step, Step::Wait(reason));
     }
 }

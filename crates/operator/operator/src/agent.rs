@@ -46,7 +46,7 @@ pub(crate) async fn round(context: &Context) -> Result<()> {
     if let Some(aside) = context.files.set_former_cluster_aside()? {
         info!("the files of this host's former cluster are in {}", aside.display());
     }
-    if let Some(path) = context.files.unfinished_restore() {
+    if let Some(path) = context.files.unfinished_restore()? {
         return Err(Error::UnfinishedRestore(path));
     }
     let mut installed = look_at_host(context).await?;
@@ -454,7 +454,7 @@ async fn start(
         if manifest::data_path(&text).as_deref() != Some(kubeadm::DATA_DIR) {
             return Err(Error::OtherDataPath);
         }
-        let joining = joining(&round.view, &context.node, context.files.has_data())?;
+        let joining = joining(&round.view, &context.node, context.files.has_data()?)?;
         if let Joining::Join { add, set_aside } = joining {
             let cluster = join(context, round, &text, add).await?;
             if set_aside {

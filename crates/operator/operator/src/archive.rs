@@ -15,9 +15,7 @@ use crate::context::{Context, now};
 use crate::error::{ArchiveFault, Error, Result};
 use crate::etcd::OWN;
 use crate::files::{self, Files};
-use crate::kinds::{
-    ARCHIVE_CONFIG, ARCHIVE_FLAGS, ARCHIVE_KEYS, ARCHIVE_VOLUME, CLUSTER, ETCD, OperandSpec,
-};
+use crate::kinds::{ARCHIVE_CONFIG, ARCHIVE_FLAGS, ARCHIVE_KEYS, ARCHIVE_VOLUME, OperandSpec};
 use crate::{backups, keys, manifest};
 
 /// Time between two verifications unless `verifyEvery` is set.
@@ -77,10 +75,11 @@ pub(crate) fn write_files(files: &Files) -> Result<()> {
 /// # Errors
 /// Why the archive is degraded.
 pub(crate) async fn round(context: &Context) -> Result<()> {
-    let Some(server) = context.ready_server().await else { return Ok(()) };
-    let etcd = server.call(|client| async { ETCD.api(client).get(CLUSTER).await }).await;
-    // The agent reports an API that does not answer.
-    let Some(wanted) = etcd.ok().and_then(|etcd| etcd.spec.archive) else { return Ok(()) };
+    let server = context.ready_server().await.ok_or(Error::SpecUnknown)?;
+    let Some(wanted) = context.etcd_object(&server).await?.and_then(|etcd| etcd.spec.archive)
+    else {
+        return Ok(());
+    };
     let Some(text) = context.files.manifest(Component::Etcd)? else { return Ok(()) };
     let options = Options::default();
     let scraped = tokio::time::timeout(

@@ -17,7 +17,6 @@ use crate::context::{Context, now};
 use crate::error::{Error, Result};
 use crate::etcd::OWN;
 use crate::files::{self, Files};
-use crate::kinds::{CLUSTER, ETCD};
 
 /// Backups that are kept if `spec.backup.keep` is not set, as on OpenShift.
 const KEPT: usize = 15;
@@ -31,10 +30,10 @@ const UNFINISHED: &str = ".new";
 /// # Errors
 /// The member is unhealthy, the disk is too full, or the snapshot is damaged.
 pub(crate) async fn round(context: &Context) -> Result<()> {
-    let Some(server) = context.ready_server().await else { return Ok(()) };
-    let etcd = server.call(|client| async { ETCD.api(client).get(CLUSTER).await }).await;
-    // The agent reports an API that does not answer.
-    let Some(wanted) = etcd.ok().and_then(|etcd| etcd.spec.backup) else { return Ok(()) };
+    let server = context.ready_server().await.ok_or(Error::SpecUnknown)?;
+    let Some(wanted) = context.etcd_object(&server).await?.and_then(|etcd| etcd.spec.backup) else {
+        return Ok(());
+    };
     let every = mainstay_cli::duration::parse(&wanted.every).ok_or(Error::BackupSchedule)?;
     let keep = wanted.keep.and_then(|keep| keep.try_into().ok()).unwrap_or(KEPT);
     if context.refusal(&server).await?.is_some() {

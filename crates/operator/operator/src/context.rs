@@ -20,7 +20,7 @@ use crate::etcd::{Etcd, OWN};
 use crate::files::Files;
 use crate::flags::Flags;
 use crate::keys::Encryption;
-use crate::kinds::{ApiServer, CLUSTER, KINDS, KUBE_API_SERVER, Operand};
+use crate::kinds::{ApiServer, CLUSTER, ETCD, KINDS, KUBE_API_SERVER, Operand};
 use crate::leases::{self, annotation, is_fresh};
 use crate::manifest;
 use crate::metrics::Metrics;
@@ -310,6 +310,15 @@ impl Context {
         }
         if let Ok((members, clients, alarm)) = members {
             (round.view.members, round.clients, round.view.alarm) = (Some(members), clients, alarm);
+        }
+    }
+
+    /// Returns the object with the settings of etcd, or `None` if it does not exist.
+    pub(crate) async fn etcd_object(&self, server: &Server) -> Result<Option<Operand>> {
+        match server.call(|client| async { ETCD.api(client).get(CLUSTER).await }).await {
+            Ok(etcd) => Ok(Some(etcd)),
+            Err(error) if error.is_missing() => Ok(None),
+            Err(_) => Err(Error::SpecUnknown),
         }
     }
 

@@ -35,6 +35,8 @@ pub(crate) enum Error {
     NoNodeName,
     #[error("no API server is ready")]
     NoApiServer,
+    #[error("the object etcd cannot be read")]
+    SpecUnknown,
     #[error("{0}: {1}")]
     NoMemberList(String, EtcdError),
     #[error("this host is not managed while {} exists", .0.display())]
@@ -100,7 +102,9 @@ pub(crate) enum ArchiveFault {
 pub(crate) enum EncryptionObstacle {
     #[error("spec.managementState of kubeapiserver is Unmanaged")]
     Unmanaged,
-    #[error("kube-apiserver has --encryption-provider-config={0}: decrypt, and remove it")]
+    #[error(
+        "kube-apiserver has --encryption-provider-config={0}: decrypt, and remove the flag. Keep the file for older backups"
+    )]
     OtherFile(String),
     #[error(
         "ClusterConfiguration in kubeadm-config has an unknown format or another encryption file: \

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mainstay_client::{Client, ConnectError, Options};
+use mainstay_grpc::errors;
 use mainstay_proto::etcdserverpb as pb;
 
 /// Endpoint of this host's member.
@@ -36,6 +37,21 @@ pub(crate) enum EtcdError {
     Refused(tonic::Status),
     #[error("etcd did not respond in time")]
     Timeout,
+}
+
+impl EtcdError {
+    /// Returns whether the member responded with this error of etcd's API.
+    pub(crate) fn is(&self, named: &errors::EtcdError) -> bool {
+        let status = match self {
+            EtcdError::Refused(status) => status,
+            EtcdError::Connect(error) => match &**error {
+                ConnectError::Refused(status) => status,
+                _ => return false,
+            },
+            EtcdError::Timeout => return false,
+        };
+        errors::by_text(status.message()) == Some(*named)
+    }
 }
 
 fn refused(status: tonic::Status) -> EtcdError {
@@ -246,7 +262,7 @@ impl Etcd {
             loop {
                 match client.kv().compact(request).await.map_err(refused) {
                     // Leases are renewed every few seconds, so the revision comes.
-                    Err(EtcdError::Refused(why)) if why.message().contains("future revision") => {
+                    Err(error) if error.is(&errors::FUTURE_REV) => {
                         tokio::time::sleep(REVISION_RETRY).await;
                     }
                     result => return result.map(drop),

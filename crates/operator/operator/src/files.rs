@@ -123,9 +123,16 @@ impl Files {
     }
 
     /// Returns the file that `cluster-restore.sh` has while it runs, or after it has failed.
-    pub(crate) fn unfinished_restore(&self) -> Option<PathBuf> {
-        let attempts = fs::read_dir(self.kubernetes("manifests-stopped")).ok()?.flatten();
-        attempts.map(|attempt| attempt.path().join("go-back.sh")).find(|path| path.exists())
+    pub(crate) fn unfinished_restore(&self) -> io::Result<Option<PathBuf>> {
+        let attempts = optional(fs::read_dir(self.kubernetes("manifests-stopped")))?;
+        for attempt in attempts.into_iter().flatten() {
+            let attempt = attempt?;
+            let script = attempt.path().join("go-back.sh");
+            if attempt.file_type()?.is_dir() && script.try_exists()? {
+                return Ok(Some(script));
+            }
+        }
+        Ok(None)
     }
 
     /// Moves the revisions, keys and backups aside that `kubeadm reset` has left of another
@@ -137,11 +144,12 @@ impl Files {
             return Ok(None);
         };
         // A rotation has both CAs for a while, and a reset removes all manifests.
-        let has_revision = |component| {
-            self.manifest(component)
-                .is_ok_and(|text| text.as_deref().and_then(manifest::revision).is_some())
-        };
-        if share_certificate(&noted, &current) || Component::ALL.into_iter().any(has_revision) {
+        let mut has_revision = false;
+        for component in Component::ALL {
+            has_revision |=
+                self.manifest(component)?.as_deref().and_then(manifest::revision).is_some();
+        }
+        if share_certificate(&noted, &current) || has_revision {
             return write(&self.resources(), CA, &current).map(|()| None);
         }
         let name = format!("former-cluster-{}", Timestamp::now().as_second());
@@ -429,8 +437,8 @@ impl Files {
     }
 
     /// Returns whether etcd's data directory has a member.
-    pub(crate) fn has_data(&self) -> bool {
-        self.root.join("var/lib/etcd/member").exists()
+    pub(crate) fn has_data(&self) -> io::Result<bool> {
+        self.root.join("var/lib/etcd/member").try_exists()
     }
 
     /// Moves the data of another cluster aside, within etcd's data directory.
@@ -533,6 +541,18 @@ mod tests {
         let files = Files::new(&root);
         fs::write(files.manifest_path(Component::Etcd), ETCD).unwrap();
         (root, files)
+    }
+
+    #[test]
+    fn unreadable_directories_are_errors_rather_than_absent() {
+        let root = tempfile::tempdir().unwrap();
+        for name in ["etc", "var"] {
+            std::os::unix::fs::symlink(name, root.path().join(name)).unwrap();
+        }
+
+        let files = Files::new(root.path());
+        assert!(files.has_data().is_err());
+        assert!(files.unfinished_restore().is_err());
     }
 
     #[test]
@@ -670,7 +690,7 @@ mod tests {
     fn data_is_moved_and_keys_are_kept() {
         let (root, files) = host("data");
         let aside = files.set_data_aside().unwrap();
-        assert!(aside.join("member").is_dir() && !files.has_data());
+        assert!(aside.join("member").is_dir() && !files.has_data().unwrap());
         files.write_encryption_file("first", "1111").unwrap();
         files.write_encryption_file("second", "2222").unwrap();
         assert_eq!(files.encryption_file().unwrap().as_deref(), Some("second"));

@@ -133,6 +133,11 @@ async fn rounds(context: Arc<Context>, role: Role) {
             Role::Backups => backups::round(&context).await,
             Role::Archive => archive::round(&context).await,
         };
+        // Nothing was checked, so the last result stands. The agent reports an API that is down.
+        if matches!(result, Err(error::Error::SpecUnknown)) {
+            tokio::time::sleep(BACKUP_INTERVAL).await;
+            continue;
+        }
         let labels =
             [("role", role.name()), ("result", if result.is_ok() { "ok" } else { "error" })];
         context.metrics.rounds.get_or_create(&labels).inc();

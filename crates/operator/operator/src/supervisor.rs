@@ -1,9 +1,10 @@
 //! Command `supervise`: runs one member, and keeps it in its cluster (`docs/design/supervisor.md`).
 //!
 //! Each round looks at the cluster and carries out one step of [`next_step`]. A directory that has a
-//! member starts at once, without a call to others. The member only ever starts on a directory with a log,
-//! so it neither founds nor joins by its own flags.
+//! member of this address starts at once, without a call to others. The member only ever starts on a
+//! directory with a log, so it neither founds nor joins by its own flags.
 
+mod address;
 mod data_dir;
 mod founding;
 mod hosts;
@@ -15,6 +16,7 @@ use std::process::{Command, ExitCode, ExitStatus};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use mainstay_cli::etcd::{EXIT_DIVERGED, EXIT_REPLACE};
 use mainstay_decisions::supervisor::{Peer, Reason, Step, View, Volume, must_leave, next_step};
 use mainstay_env_os::StopSignals;
 use mainstay_types::{ClusterId, MemberId};
@@ -35,6 +37,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const REPEAT: Duration = Duration::from_secs(60);
 /// Time that a surplus member waits for its removal. The chart's grace period is longer.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
+
+const REQUEST_IGNORED: &str = "the request is ignored: this host does not offer a recovery now";
 
 /// Runs until a signal comes or the member exits, and returns the member's exit code.
 pub(crate) fn run(flags: &Flags) -> ExitCode {
@@ -98,21 +102,34 @@ impl<'a> Supervisor<'a> {
     }
 
     async fn supervise(&mut self) -> Result<ExitCode> {
+        if self.data.has_member()?
+            && let Some(id) = address::foreign_member(self.settings, &self.data)?
+        {
+            self.run_before_member(Volume::Foreign(id.0)).await?;
+        }
+
         loop {
-            if self.data.has_member()? {
-                self.start_member()?;
-                match self.run_beside_member().await? {
-                    End::Recovered => continue,
-                    End::Exited(status) if !self.is_unusable(status).await => {
-                        return Ok(process::exit_code(status));
-                    }
-                    _ => warn!(
-                        "this member is damaged or was removed. It will be replaced once the \
-                         others have a quorum"
-                    ),
-                }
+            if !self.data.has_member()? {
+                self.run_before_member(self.data.volume()?).await?;
+                continue;
             }
-            self.run_before_member().await?;
+
+            self.start_member()?;
+            let volume = match self.run_beside_member().await? {
+                End::Recovered => continue,
+                End::Removed => Volume::Unusable,
+                End::Exited(status) => match self.volume_after_exit(status).await {
+                    Some(volume) => volume,
+                    None => return Ok(process::exit_code(status)),
+                },
+            };
+            if volume == Volume::Unusable {
+                warn!(
+                    "this member is damaged, has lost entries or was removed. It will be replaced \
+                     once the others have a quorum"
+                );
+            }
+            self.run_before_member(volume).await?;
         }
     }
 
@@ -132,14 +149,25 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Waits until the directory has a member that is worth starting.
-    async fn run_before_member(&mut self) -> Result<()> {
-        let (volume, begun) = (self.data.volume()?, Instant::now());
+    async fn run_before_member(&mut self, volume: Volume) -> Result<()> {
+        let start = Instant::now();
+        let may_retry = !matches!(volume, Volume::Foreign(_));
+        // An earlier request may have been copied with the volume.
+        self.data.take_recovery_request();
         // This also fails if another process runs a member here.
         let answering = self.hosts.answer_with(volume)?;
         let rounds = async {
-            while !(self.data.has_member()? && begun.elapsed() > REPEAT) {
+            while !(may_retry && self.data.has_member()? && start.elapsed() > REPEAT) {
                 let (view, quorum) = self.look(volume).await;
-                let step = next_step(&view);
+                let step = match (next_step(&view), self.data.take_recovery_request()) {
+                    (Step::Start, _) => break,
+                    (Step::Wait(Reason::OnlyForeignData), true) => Step::Found,
+                    (step, true) => {
+                        warn!("{REQUEST_IGNORED}");
+                        step
+                    }
+                    (step, false) => step,
+                };
                 match self.carry_out(&step, quorum.as_ref()).await {
                     Ok(()) if matches!(step, Step::Found | Step::Join { .. }) => break,
                     Ok(()) => {}
@@ -170,7 +198,7 @@ impl<'a> Supervisor<'a> {
                 (Step::Stop, _) => return self.stop_member().await.map(|_| End::Removed),
                 (Step::Wait(Reason::QuorumLost(_)), true) => return self.recover().await,
                 (_, true) => {
-                    warn!("the request is ignored: this host does not offer a recovery now")
+                    warn!("{REQUEST_IGNORED}")
                 }
                 _ => {}
             }
@@ -180,17 +208,22 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Returns whether the member has exited because it was removed, or its files are damaged.
-    async fn is_unusable(&mut self, status: ExitStatus) -> bool {
-        let is_removed = |(view, _)| next_step(&view) == Step::Stop;
-        self.look_as_member().await.is_some_and(is_removed)
-            || (status.code().is_some_and(|code| code != 0) && self.data.is_damaged().await)
+    /// Returns what an exit has shown about the directory, or `None` if it has shown nothing.
+    async fn volume_after_exit(&mut self, status: ExitStatus) -> Option<Volume> {
+        match status.code().and_then(|code| u8::try_from(code).ok()) {
+            Some(EXIT_REPLACE) => Some(Volume::Unusable),
+            Some(EXIT_DIVERGED) => Some(Volume::Diverged(self.data.owner().ok()?.member.0)),
+            _ => {
+                let (view, _) = self.look_as_member().await?;
+                (next_step(&view) == Step::Stop).then_some(Volume::Unusable)
+            }
+        }
     }
 
     async fn recover(&mut self) -> Result<End> {
         self.stop_member().await?;
         match self.data.recover().await {
-            Ok(old) => warn!("the cluster is recovered; the former data is in {}", old.display()),
+            Ok(()) => warn!("the cluster is recovered"),
             Err(error) => error!("the cluster is not recovered: {error:#}"),
         }
         Ok(End::Recovered)
@@ -231,13 +264,14 @@ impl<'a> Supervisor<'a> {
 
     /// Looks at the cluster of this host's member. Returns `None` while its log cannot be read.
     async fn look_as_member(&mut self) -> Option<(View, Option<Quorum>)> {
-        let owner = self.data.owner()?;
+        let owner = self.data.owner().ok()?;
         let (view, quorum) = self.look(Volume::Member(owner.member.0)).await;
         if let Some(other) = quorum.as_ref().filter(|it| it.cluster != owner.cluster.0) {
             let (own, other) = (owner.cluster, ClusterId(other.cluster));
             self.log_waiting(format!(
-                "this volume belongs to cluster {own}, and the other members to {other}: if that \
-                 is the right one, give this host an empty volume"
+                "this volume belongs to cluster {own}, and the other members to {other}. It may \
+                 be the last copy of its cluster. To join the others and keep it, rename the \
+                 directory `member` on it and restart this host"
             ));
             return None;
         }
@@ -301,6 +335,7 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Returns the text for the log, with what an administrator can do.
+    #[expect(clippy::too_many_lines, reason = "one message for each reason")]
     fn explain(&self, reason: &Reason) -> String {
         let names = |hosts: &[usize]| {
             let names = hosts.iter().map(|host| self.settings.hosts[*host].name.as_str());
@@ -324,7 +359,8 @@ impl<'a> Supervisor<'a> {
             }
             Reason::NoUsableData => format!(
                 "no running host has a usable member. `etcdutl repair --data-dir {}` reports what \
-                 can be recovered here. Otherwise restore a backup into empty volumes",
+                 can be recovered here. Keep these volumes, which may be the last copy, and restore \
+                 any backup into new ones",
                 self.data.path().display()
             ),
             Reason::RecoverOn(host) => format!(
@@ -342,26 +378,56 @@ impl<'a> Supervisor<'a> {
             ),
             Reason::MayHoldData(hosts) => format!(
                 "no cluster with a quorum responds, and none is bootstrapped while {} may hold \
-                 data. If this persists, start them and read their logs",
+                 data. If this persists, start them and read their logs. Keep their volumes, \
+                 which may be the last copy",
                 names(hosts)
             ),
             Reason::NoQuorum(hosts) => format!(
-                "waiting for a quorum: {} do not respond. Start them. If their volumes are lost, \
-                 start them with empty ones",
+                "waiting for a quorum: {} do not respond. Start them. Only if their volumes are lost \
+                 permanently, start them with empty ones, never with older copies",
                 names(hosts)
             ),
-            Reason::QuorumLost(hosts) => {
-                let exec =
-                    self.stateful_set.as_ref().map(|set| set.exec(&self.settings.member.name));
-                format!(
-                    "the quorum is lost with the data of {}. To continue with the data of this \
-                     member, which may lack the latest writes, run: {}touch {}",
-                    names(hosts),
-                    exec.unwrap_or_default(),
-                    self.data.recovery_request().display()
-                )
-            }
+            Reason::QuorumLost(hosts) => format!(
+                "the quorum is lost with the data of {}. To continue with the data of this \
+                 member, which may lack the latest writes, run: {}",
+                names(hosts),
+                self.recovery_command()
+            ),
+            Reason::Survivors(hosts) => format!(
+                "waiting for a quorum. The cluster's data is on {}, and may be the last copy: keep \
+                 those volumes. If this persists, the log there shows what to do",
+                names(hosts)
+            ),
+            Reason::ForeignData => format!(
+                "this volume belongs to another address. Once the other hosts have a quorum, its \
+                 data is set aside and this host joins them. If all volumes are copies, start all \
+                 hosts, and read the log of the first one that has data, normally {}",
+                names(&[0])
+            ),
+            Reason::OnlyForeignData => format!(
+                "this volume belongs to another address, and no host has a usable member. To \
+                 restore a separate cluster from its database, which may lack the latest writes, \
+                 run: {}",
+                self.recovery_command()
+            ),
+            Reason::ListedElsewhere(id) => format!(
+                "the cluster lists this member at another address. If it was moved here, and no \
+                 longer runs there, run: etcdctl member update {} --peer-urls={}",
+                MemberId(*id),
+                self.settings.hosts[self.settings.own].peer_url
+            ),
+            Reason::Diverged(id) => format!(
+                "this member has diverged, and its volume may be the only copy of acknowledged \
+                 writes. To keep them, see docs/repair.md. To continue without them, and have this \
+                 data set aside, run on another member: etcdctl member remove {}",
+                MemberId(*id)
+            ),
         }
+    }
+
+    fn recovery_command(&self) -> String {
+        let exec = self.stateful_set.as_ref().map(|set| set.exec(&self.settings.member.name));
+        format!("{}touch {}", exec.unwrap_or_default(), self.data.recovery_request().display())
     }
 
     fn log_waiting(&mut self, text: String) {

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use mainstay_interop::{Directory, RealProgram, free_ports, our_program, real_program};
@@ -68,6 +68,25 @@ impl Hosts {
     fn lose(&mut self, n: usize) {
         self.kill(n);
         fs::remove_dir_all(self.data(n)).expect("it has data");
+    }
+
+    /// Stops a host, and returns a copy of its data directory.
+    fn stop_and_copy(&mut self, n: usize) -> PathBuf {
+        self.kill(n);
+        let copy = self.data(n).with_extension("copy");
+        let status = Command::new("cp").arg("-a").arg(self.data(n)).arg(&copy).status();
+        assert!(status.expect("cp runs").success());
+        copy
+    }
+
+    fn restore(&mut self, n: usize, copy: &Path) {
+        self.lose(n);
+        fs::rename(copy, self.data(n)).expect("the copy exists");
+    }
+
+    fn exit_code(&mut self, n: usize) -> Option<i32> {
+        let child = self.running[n].as_mut().expect("the host was started");
+        until_some("the host exits", || child.try_wait().expect("a child")).code()
     }
 
     /// Waits for a line of the log, and returns what follows the words.
@@ -159,7 +178,7 @@ fn a_lost_quorum_is_recovered_only_by_the_command_in_the_log() {
         hosts.lose(n);
         hosts.start(n);
     }
-    hosts.logs(0, "none is bootstrapped while m2 may hold data");
+    hosts.logs(0, "data is on m2, and may be the last copy");
     let command = hosts.logs(2, "may lack the latest writes, run: ");
     assert!(Command::new("sh").args(["-c", &command]).status().expect("it runs").success());
     assert_eq!((&hosts.settle()[2], hosts.kept(2)), (&first[2], 1));
@@ -243,4 +262,106 @@ fn a_missing_password_stops_no_member_and_founds_no_open_cluster() {
     fs::remove_file(&password).expect("it is there");
     (0..3).for_each(|n| hosts.start(n));
     assert_eq!(hosts.settle(), before);
+}
+
+#[test]
+fn member_is_replaced_for_damage_or_lost_entries_but_not_for_other_failures() {
+    let mut hosts = Hosts::new("supervisor-exit-code");
+    let first = hosts.found();
+    let copy = hosts.stop_and_copy(1);
+
+    let db = fs::File::open(hosts.data(1).join("member/snap/db")).unwrap();
+    db.lock().unwrap();
+    hosts.start(1);
+    assert_eq!(hosts.exit_code(1), Some(1));
+    db.unlock().unwrap();
+    hosts.start(1);
+    hosts.ctl(1, "put later write");
+    assert_eq!(hosts.settle(), first);
+
+    // The member is replaced, unless an election lets it catch up.
+    hosts.restore(1, &copy);
+    hosts.start(1);
+    assert_eq!(hosts.ctl(1, "get later"), "later\nwrite\n");
+    hosts.settle();
+
+    hosts.kill(2);
+    fs::write(hosts.data(2).join("member/snap/db"), [0xff; 16384]).unwrap();
+    hosts.flags[1].push("--repair-from-peers=false".to_owned());
+    hosts.start(2);
+    assert_ne!(hosts.settle()[2], first[2]);
+    assert_eq!(hosts.kept(2), 1);
+}
+
+#[test]
+fn diverged_member_stops_and_keeps_its_data_until_it_is_removed() {
+    let mut hosts = Hosts::new("supervisor-diverged");
+    let first = hosts.found();
+    hosts.kill(2);
+    let copy = hosts.stop_and_copy(1);
+    hosts.start(1);
+    for _ in 0..10 {
+        hosts.ctl(0, "put lost write");
+    }
+    let term = |hosts: &Hosts, n| {
+        let response = hosts.ctl(n, "get key -w json");
+        serde_json::from_str::<serde_json::Value>(&response).unwrap()["header"]["raft_term"]
+            .as_u64()
+    };
+    let old_term = term(&hosts, 0);
+    hosts.kill(0);
+    hosts.restore(1, &copy);
+    hosts.start(1);
+    hosts.start(2);
+    // Without a later term, host 0 could win an election, and the other two would stop.
+    for n in [1, 2].into_iter().cycle() {
+        if term(&hosts, 2) > old_term {
+            break;
+        }
+        hosts.kill(n);
+        hosts.start(n);
+    }
+
+    hosts.start(0);
+    let command = hosts.logs(0, "run on another member: etcdctl ");
+    hosts.kill(0);
+    hosts.start(0);
+    hosts.logs(0, "records that a leader contradicted");
+    hosts.logs(0, "this member has diverged");
+    assert_eq!(hosts.kept(0), 0);
+
+    hosts.ctl(1, &command);
+    assert_ne!(hosts.settle()[0], first[0]);
+    assert_eq!(hosts.kept(0), 1);
+}
+
+#[test]
+fn cloned_volumes_start_only_as_a_separate_cluster() {
+    let mut original = Hosts::new("supervisor-original");
+    let original_ids = original.found();
+    until("the database has the key", || {
+        let db = fs::read(original.data(0).join("member/snap/db")).unwrap();
+        db.windows(5).any(|bytes| bytes == b"value")
+    });
+    // The pages of a commit are written before it is complete, so wait for the next one as well.
+    original.ctl(0, "put next commit");
+    until("the database has the next write", || {
+        let db = fs::read(original.data(0).join("member/snap/db")).unwrap();
+        db.windows(6).any(|bytes| bytes == b"commit")
+    });
+    let mut clone = Hosts::new("supervisor-clone");
+    for n in 0..3 {
+        fs::rename(original.stop_and_copy(n), clone.data(n)).unwrap();
+    }
+    // The log alone must reveal the address, or this copy would repair itself from the original.
+    fs::write(clone.data(2).join("member/snap/db"), [0xff; 16384]).unwrap();
+    for n in 0..3 {
+        clone.start(n);
+        clone.logs(n, &format!("it belongs to {}", original.urls(n)[1]));
+    }
+
+    let command = clone.logs(0, "may lack the latest writes, run: ");
+    assert!(Command::new("sh").args(["-c", &command]).status().unwrap().success());
+    assert!(clone.settle().iter().all(|id| !original_ids.contains(id)));
+    assert_eq!([0, 1, 2].map(|n| clone.kept(n)), [1, 1, 1]);
 }

@@ -203,7 +203,7 @@ pub(crate) fn lose_quorum(host: &HelmHost) {
     // The survivor has every write, so the recovery must lose none.
     host.until(&host.client("endpoint health"), |_| true);
     host.delete_volumes("{0,1}");
-    host.until("kubectl logs etcd-0", |log| log.contains("none is bootstrapped while etcd-2"));
+    host.until("kubectl logs etcd-0", |log| log.contains("data is on etcd-2"));
     let advice = "may lack the latest writes, run: ";
     let log = host.until("kubectl logs etcd-2", |log| log.contains(advice));
     host.shell(log.lines().find_map(|line| Some(line.split_once(advice)?.1)).expect("a command"));

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, ensure};
+use mainstay_proto::etcdserverpb::AlarmType;
 
 use super::Restore;
 use super::host::{
@@ -83,7 +84,7 @@ impl Attempt<'_> {
         for pod in OTHERS.into_iter().chain(["etcd"]) {
             let name = self.plan.layout.manifest(pod);
             let path = self.host.path(MANIFESTS).join(&name);
-            if path.exists() {
+            if exists(&path)? {
                 say(format_args!("...stopping {name}"));
                 self.rollback.move_aside(&path, &self.rollback.directory.join(&name))?;
             } else {
@@ -97,7 +98,7 @@ impl Attempt<'_> {
     fn set_data_aside(&mut self) -> anyhow::Result<()> {
         let (aside, data) = (self.host.path(ASIDE), self.plan.data.clone());
         let mut former = self.plan.kubeadm.as_ref().map(|kubeadm| kubeadm.former_data.clone());
-        if aside.exists() {
+        if exists(&aside)? {
             let older = self.make_room_aside()?;
             // The member may have run in that directory.
             former = former.map(|path| match path.strip_prefix(ASIDE) {
@@ -117,7 +118,7 @@ impl Attempt<'_> {
         }
         let Some(former) = former else { return Ok(()) };
         let member = self.host.path(&former).join("member");
-        if member.exists() {
+        if exists(&member)? {
             let to = format!("{ASIDE}/member-of-{}", former.rsplit('/').next().unwrap_or_default());
             say(format_args!(
                 "Moving etcd data-dir {former}/member to {to}; the hostPath is {data} again"
@@ -193,7 +194,7 @@ impl Attempt<'_> {
         say(format_args!("Waiting for etcd at {} to answer", plan.member.endpoint));
         let (alarms, served) = poll(self.host, self.timeout, || {
             // The call goes through raft. Unlike `endpoint health`, it succeeds with an alarm.
-            let alarms = plan.ask(&["alarm", "list"])?;
+            let alarms = parse_alarms(&plan.ask(&["alarm", "list", "-w", "json"])?)?;
             Ok((alarms, revision_in(&plan.ask(&["endpoint", "status", "-w", "fields"])?)?))
         })?;
         // A member that has missed the directory founds an empty cluster.
@@ -203,12 +204,12 @@ impl Attempt<'_> {
             "etcd serves revision {served}, and the restored data has {restored}: check the \
              volumes of etcd.yaml"
         );
-        if alarms.contains("CORRUPT") {
+        if alarms.iter().any(|alarm| *alarm != AlarmType::Nospace as i32) {
             warn(
                 "the snapshot has a CORRUPT alarm, so the member rejects requests; if this copy \
                  is intact, run: etcdctl alarm disarm",
             );
-        } else if !alarms.trim().is_empty() {
+        } else if !alarms.is_empty() {
             let timeouts =
                 ["dial", "command"].map(|it| format!("--{it}-timeout={}s", self.timeout));
             output(plan.member.etcdctl().args(timeouts).args(["alarm", "disarm"]))?;
@@ -226,7 +227,7 @@ impl Attempt<'_> {
         let directory = self.host.path(KUBERNETES).join("encryption");
         fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
         let path = directory.join("config.yaml");
-        if path.exists() {
+        if exists(&path)? {
             let older = directory.join(format!("config.yaml-{}", self.rollback.time));
             self.rollback.move_aside(&path, &older)?;
         }
@@ -294,6 +295,27 @@ impl Attempt<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns whether a path exists. An error does not mean that it is absent.
+fn exists(path: &std::path::Path) -> anyhow::Result<bool> {
+    path.try_exists().with_context(|| path.display().to_string())
+}
+
+/// Returns the types of the alarms in the JSON of `etcdctl alarm list`.
+fn parse_alarms(json: &str) -> anyhow::Result<Vec<i32>> {
+    #[derive(serde::Deserialize)]
+    struct Response {
+        #[serde(default)]
+        alarms: Vec<Alarm>,
+    }
+    #[derive(serde::Deserialize)]
+    struct Alarm {
+        alarm: i32,
+    }
+
+    let response: Response = serde_json::from_str(json).context("cannot read the alarms")?;
+    Ok(response.alarms.iter().map(|member| member.alarm).collect())
 }
 
 /// Waits until no container with this name runs, for at most `timeout` seconds.

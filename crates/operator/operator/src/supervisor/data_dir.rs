@@ -18,11 +18,11 @@ use mainstay_backend::{Backend, OpenOptions};
 use mainstay_decisions::supervisor::Volume;
 use mainstay_env_os::{OsDisk, sync_directory};
 use mainstay_types::{ClusterId, MemberId};
-use mainstay_wal::{Metadata, Wal};
+use mainstay_wal::{Metadata, Wal, WalError};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tracing::warn;
 
-use super::process::{Failed, run, tool};
+use super::process::{run, tool};
 
 const MEMBER: &str = "member";
 const REPLACED: &str = "replaced-";
@@ -43,9 +43,21 @@ impl DataDir {
         Ok(mainstay_wal::exists(&OsDisk, &self.0.join("member/wal"))?)
     }
 
-    /// Returns the ids in the log, if they can be read.
-    pub(super) fn owner(&self) -> Option<Metadata> {
-        mainstay_wal::owner(&OsDisk, &self.0.join("member/wal")).ok()
+    /// Returns the ids in the log.
+    pub(super) fn owner(&self) -> Result<Metadata, WalError> {
+        mainstay_wal::owner(&OsDisk, &self.wal())
+    }
+
+    pub(super) fn wal(&self) -> PathBuf {
+        self.0.join("member/wal")
+    }
+
+    pub(super) fn snap(&self) -> PathBuf {
+        self.0.join("member/snap")
+    }
+
+    pub(super) fn db(&self) -> PathBuf {
+        self.snap().join("db")
     }
 
     /// Returns what the directory holds while no member can run on it.
@@ -59,17 +71,6 @@ impl DataDir {
             }
         }
         Ok(Volume::New)
-    }
-
-    /// Returns whether `etcdutl verify` finds a fault.
-    pub(super) async fn is_damaged(&self) -> bool {
-        let verify =
-            async { run(tool("etcdutl")?.arg("verify").arg("--data-dir").arg(&self.0)).await };
-        let fault = verify.await.inspect_err(|error| warn!("etcdutl verify: {error:#}"));
-        // A missing file is damage. Other errors of the system, such as permissions, are not.
-        let is_damage =
-            |Failed(text): &Failed| !text.contains("(os error") || text.contains("(os error 2)");
-        fault.is_err_and(|error| error.downcast_ref().is_some_and(is_damage))
     }
 
     fn new_replaced(&self) -> PathBuf {
@@ -89,7 +90,7 @@ impl DataDir {
             return self.named(Err(error));
         }
         self.named(sync_directory(&to).and(sync_directory(&self.0)))?;
-        warn!("the former data is in {}: delete it once the cluster is healthy", to.display());
+        log_former_data(&to);
         Ok(())
     }
 
@@ -103,9 +104,17 @@ impl DataDir {
         self.named(fs::DirBuilder::new().mode(0o700).create(&staging)).map(|()| staging)
     }
 
-    /// Makes the member of a prepared data directory this one's.
+    /// Makes the member of a prepared data directory this one's. A former member is kept.
     pub(super) fn install(&self, prepared: &Path) -> Result<()> {
-        self.named(fs::rename(prepared.join(MEMBER), self.0.join(MEMBER)))?;
+        if self.has_member()? {
+            let other = self.new_replaced();
+            self.named(fs::rename(prepared, &other))?;
+            // After a power failure, the former member must not be in `staging`, which is deleted.
+            self.named(sync_directory(&self.0))?;
+            self.exchange_member(&other)?;
+        } else {
+            self.named(fs::rename(prepared.join(MEMBER), self.0.join(MEMBER)))?;
+        }
         self.named(sync_directory(&self.0))?;
         self.named(fs::remove_dir_all(self.0.join("staging")))
     }
@@ -140,12 +149,26 @@ impl DataDir {
         fs::remove_file(self.recovery_request()).is_ok()
     }
 
-    /// Makes the stopped member the only one of its cluster, and returns where its old files are.
-    pub(super) async fn recover(&self) -> Result<PathBuf> {
+    /// Makes the stopped member the only one of its cluster. Its old files are kept.
+    pub(super) async fn recover(&self) -> Result<()> {
         let other = self.new_replaced();
         run(tool("etcdutl")?.args(["recover", "--apply", "--to"]).arg(&other).arg(&self.0)).await?;
+        self.exchange_member(&other)
+    }
+
+    /// Swaps this directory's member with the member of `other`, atomically.
+    fn exchange_member(&self, other: &Path) -> Result<()> {
         let (old, new) = (self.0.join(MEMBER), other.join(MEMBER));
         self.named(renameat_with(CWD, &old, CWD, &new, RenameFlags::EXCHANGE).map_err(Into::into))?;
-        self.named(sync_directory(&other).and(sync_directory(&self.0))).map(|()| other)
+        log_former_data(other);
+        self.named(sync_directory(other).and(sync_directory(&self.0)))
     }
+}
+
+fn log_former_data(directory: &Path) {
+    warn!(
+        "the former data is in {}. Keep it until you have checked that the cluster has your data, \
+         and have taken a backup",
+        directory.display()
+    );
 }

@@ -1,4 +1,4 @@
-//! Founds a cluster of one member, empty or from a backup.
+//! Founds a cluster of one member, empty, from a backup, or from the database of a copied volume.
 //!
 //! The member first runs in the staging directory, where no client reaches it. So a cluster with a
 //! root password is never open, and an interrupted founding leaves nothing behind.
@@ -6,14 +6,17 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use mainstay_client::Options;
+use mainstay_config::ArchiveConfig;
+use mainstay_keys::Keys;
 use tracing::info;
 
 use super::data_dir::DataDir;
-use super::process::{Failed, Process, run, tool};
+use super::process::{Process, run, tool};
 use super::settings::Settings;
 use crate::etcd::Etcd;
 
@@ -28,9 +31,13 @@ pub(super) async fn found(settings: &Settings<'_>, data: &DataDir) -> Result<()>
         format!("--initial-cluster-token={}", jiff::Timestamp::now().as_nanosecond()).into(),
     ];
     identity.extend(["--data-dir".into(), prepared.clone().into()]);
-    if let Some(snapshot) = snapshot(settings, &staging).await? {
+    let is_copy = data.has_member()?;
+    let source = if is_copy { Some(data.db()) } else { snapshot(settings, &staging).await? };
+    if let Some(snapshot) = source {
         let mut restore = tool("etcdutl")?;
         restore.args(["snapshot", "restore"]).arg(&snapshot).args(&identity);
+        // Unlike a snapshot file, a member's database does not end with a hash.
+        restore.args(is_copy.then_some("--skip-hash-check"));
         run(&mut restore)
             .await
             .with_context(|| format!("cannot restore {}", snapshot.display()))?;
@@ -58,18 +65,29 @@ async fn snapshot(settings: &Settings<'_>, staging: &Path) -> Result<Option<Path
         run(&mut etcdctl).await.with_context(|| format!("cannot restore from {url}"))?;
         return Ok(Some(file));
     }
-    let Some(url) = archive.map(|archive| &archive.url) else { return Ok(None) };
-    let is_empty = |failed: &Failed| failed.0.ends_with("has no archive");
-    match run(etcdctl.args(["archive", "status", url])).await {
-        Err(error) if error.downcast_ref().is_some_and(is_empty) => Ok(None),
-        Err(error) => {
-            Err(error.context(format!("cannot tell whether {url} contains a cluster's data")))
+    let Some(archive) = archive.cloned() else { return Ok(None) };
+    let url = archive.url.clone();
+    let is_empty = tokio::task::spawn_blocking(move || is_archive_empty(&archive))
+        .await?
+        .with_context(|| format!("cannot tell whether {url} contains a cluster's data"))?;
+    ensure!(
+        is_empty,
+        "all volumes are empty, but {url} contains the data of a cluster. Restore it with the \
+         chart's value restore.archive or with --restore-archive, or archive to another URL"
+    );
+    Ok(None)
+}
+
+/// Returns whether an archive has no objects. Damaged and encrypted objects count as data.
+fn is_archive_empty(config: &ArchiveConfig) -> Result<bool> {
+    let keys = Arc::new(Keys::new(config.keys.as_deref()));
+    let archive = mainstay_store::open(&config.url, config.config.as_deref(), keys, None)?;
+    for timeline in archive.timelines()? {
+        if !archive.objects(timeline)?.is_empty() {
+            return Ok(false);
         }
-        Ok(()) => bail!(
-            "all volumes are empty, but {url} contains the data of a cluster. Restore it with the \
-             chart's value restore.archive or with --restore-archive, or archive to another URL"
-        ),
     }
+    Ok(true)
 }
 
 /// Runs the member on sockets in the staging directory until it serves, and sets the password.

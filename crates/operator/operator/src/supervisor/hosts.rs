@@ -1,17 +1,19 @@
 //! What the supervisor asks of members and of other supervisors, and what it answers.
 //!
 //! While no member runs on a host, its supervisor answers plain HTTP on the peer port with its peer
-//! URL and `new` or `unusable`. Every response is checked against the URL that was asked, because the
-//! cached address of a pod may belong to another one by now.
+//! URL and `new`, `unusable` or `diverged`. Every response is checked against the URL that was asked,
+//! because the cached address of a pod may belong to another one by now.
 
 use std::convert::Infallible;
+use std::io;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures_util::future::{FutureExt as _, join_all, select_ok};
-use mainstay_client::{Login, Options, http_get};
+use mainstay_client::{ConnectError, Login, Options, http_get};
 use mainstay_config::{TlsFiles, Url};
 use mainstay_decisions::supervisor::{Member, Peer, View, Volume};
+use mainstay_grpc::errors::{AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY};
 use mainstay_proto::etcdserverpb as pb;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -187,7 +189,12 @@ impl<'a> Hosts<'a> {
             .and_then(|listener| listener.set_nonblocking(true).map(|()| listener))
             .and_then(tokio::net::TcpListener::from_std)
             .with_context(|| format!("cannot listen on {url}"))?;
-        let state = if volume == Volume::New { "new" } else { "unusable" };
+        let state = match volume {
+            Volume::New => "new",
+            // Other hosts do not count this data as lost, and so offer no recovery without it.
+            Volume::Diverged(_) => "diverged",
+            _ => "unusable",
+        };
         let body = format!("{} {state}", self.greeting(&self.settings.hosts[self.settings.own]));
         let response = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         Ok(async move {
@@ -217,12 +224,15 @@ async fn get(endpoint: &str, options: &Options, path: &str) -> Option<String> {
 fn why_refused(error: &EtcdError) -> Option<String> {
     let first: &(dyn std::error::Error + 'static) = error;
     let causes = std::iter::successors(Some(first), |cause| cause.source());
-    let is_lasting = |text: &String| {
-        ["authentication", "permission", "user name", "certificate"]
-            .iter()
-            .any(|it| text.contains(it))
-    };
-    causes.map(ToString::to_string).find(is_lasting)
+    // TLS reports a rejected certificate as invalid data.
+    let is_tls_failure = causes
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::InvalidData);
+    let is_denied =
+        [AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY].iter().any(|named| error.is(named));
+    let is_bad_file =
+        matches!(error, EtcdError::Connect(cause) if matches!(**cause, ConnectError::File { .. }));
+    (is_tls_failure || is_denied || is_bad_file).then(|| error.to_string())
 }
 
 /// Returns the options of a client that has the member's own certificate.

@@ -73,11 +73,6 @@ pub(super) async fn run(command: &mut Command) -> Result<()> {
     let mut process = started?;
     let output = tokio::task::spawn_blocking(|| std::io::read_to_string(reader)).await?;
     let (status, output) = (process.wait().await?, output.unwrap_or_default());
-    ensure!(status.success(), Failed(output.lines().last().map_or(status.to_string(), Into::into)));
+    ensure!(status.success(), "{}", output.lines().last().map_or(status.to_string(), Into::into));
     Ok(())
 }
-
-/// A tool has run and has failed, with this message.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(super) struct Failed(pub(super) String);
