@@ -196,7 +196,7 @@ impl Continuation {
     /// Returns whether a disk that dropped the latest writes to the log explains the loss. Upstream
     /// etcd starts on such a log, and exits on other damage.
     pub fn is_loss_from_dropped_writes(&self) -> bool {
-        self.is_stopped_by_corruption == Some(false) && !self.has_snapshot_after_db()
+        self.is_stopped_by_corruption == Some(false)
     }
 
     /// Returns whether the log records a snapshot that is newer than the database.
@@ -239,6 +239,8 @@ impl Continuation {
     }
 
     /// Replaces the log that was read with `new_log`, and keeps its segments as `NAME.wal.broken`.
+    /// If the newest one may have entries that were not recovered, it becomes `NAME.wal.lost`, which
+    /// no later recovery removes.
     ///
     /// # Errors
     /// When the disk fails. The recovery can then be repeated.
@@ -247,7 +249,11 @@ impl Continuation {
             remove_earlier_broken(disk, dir)?;
         }
         let old_segments = new_log.write(disk, dir)?;
-        set_aside(disk, dir, &old_segments)
+        let lost_count = usize::from(self.loss().is_some());
+        let (recovered, lost) =
+            old_segments.split_at(old_segments.len().saturating_sub(lost_count));
+        set_aside(disk, dir, recovered, "broken")?;
+        set_aside(disk, dir, lost, "lost")
     }
 
     /// Returns the term of the database's last entry. etcd 3.4 does not record it, so the nearest
@@ -401,7 +407,9 @@ impl SegmentVisitor<'_> {
             Ok(end) => {
                 // A segment is cut after its last record when the next one starts.
                 let len = segment.file.len().context("measure", &segment.path)?;
-                if self.is_last && end.offset == len {
+                let remaining = len.saturating_sub(end.offset);
+                let is_truncated = end.torn.is_some_and(|torn| torn.reaches_end_of_file(remaining));
+                if self.is_last && (remaining == 0 || is_truncated) {
                     self.log.add_gap(Gap::Many, true);
                 }
                 Ok(Some(end.crc))
@@ -446,7 +454,8 @@ impl RecordVisitor for SegmentVisitor<'_> {
 
     fn trusts_records_after(&self, resumed: &ResyncPoint, _may_be_torn: bool) -> bool {
         if self.is_last {
-            self.log.last_known < self.log.db.index
+            self.log.last_known.max(resumed.before_later_gap.unwrap_or_default())
+                < self.log.db.index
         } else {
             resumed.final_crc.is_some() && resumed.final_crc == self.next_head_crc
         }

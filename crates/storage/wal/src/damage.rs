@@ -38,7 +38,7 @@ use crate::zeros::used_len;
 use mainstay_raft::HardState;
 
 /// Size of the smallest unit that a disk writes atomically, in bytes.
-const SECTOR: usize = 512;
+pub(crate) const SECTOR: usize = 512;
 
 /// The diagnosis of a position without a valid record.
 #[derive(Debug, PartialEq, Eq)]
@@ -145,10 +145,17 @@ impl Suspect<'_> {
         self.last && self.may_have_lost_bytes(Length::parse(self.field()), record)
     }
 
-    /// Whether lost writes explain this position, even if they were synced. That includes an invalid
-    /// length field, which upstream etcd takes for the end of the log.
+    /// Whether lost writes explain this position, even if they were synced. The rule is upstream
+    /// etcd's: the length field is invalid or exceeds the file, or the record is all zeros within one
+    /// of its sectors. [`Suspect::may_be_torn`] accepts a single zero byte, which many values have.
     pub(crate) fn looks_like_lost_write(&self) -> bool {
-        self.may_be_torn() || (self.last && Length::parse(self.field()).is_none())
+        let start = self.at + LENGTH_BYTES;
+        let record = Length::parse(self.field())
+            .and_then(|length| self.bytes.get(start..self.at + length.frame() as usize));
+        let Some(record) = record else { return self.last };
+
+        let (first, rest) = record.split_at(record.len().min(SECTOR - start % SECTOR));
+        self.last && rest.chunks(SECTOR).chain([first]).any(|chunk| used_len(chunk) == 0)
     }
 
     /// Returns the length field, with zeros for bytes beyond the end of the file.

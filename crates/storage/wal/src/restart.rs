@@ -111,18 +111,19 @@ pub(crate) fn remove_earlier_broken(disk: &dyn Disk, dir: &Path) -> Result<(), W
     Ok(())
 }
 
-/// Renames segments to `NAME.wal.broken`, oldest first.
+/// Renames segments to `NAME.wal.SUFFIX`, oldest first.
 pub(crate) fn set_aside(
     disk: &dyn Disk,
     dir: &Path,
     names: &[SegmentName],
+    suffix: &str,
 ) -> Result<(), WalError> {
     for name in names {
         let path = dir.join(name.to_string());
-        let mut broken = dir.join(format!("{name}.broken"));
+        let mut broken = dir.join(format!("{name}.{suffix}"));
         // The copy of a torn segment has this name too, and contains bytes that were cut off since.
         if disk.metadata(&broken).context("look at", &broken)?.is_some() {
-            broken = dir.join(format!("{name}.broken.broken"));
+            broken = dir.join(format!("{name}.{suffix}.{suffix}"));
         }
         disk.rename(&path, &broken).context("rename", &path)?;
         // Each rename is synced, so that the remaining segments are always the end of the log.

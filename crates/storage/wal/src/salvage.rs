@@ -171,7 +171,7 @@ impl Salvage {
             NewLog { metadata, mark: mark.clone(), hard_state, entries: entries.to_vec() };
         remove_earlier_broken(&**disk, &self.dir)?;
         let old_segments = new_log.write_after_crc(&**disk, &self.dir, self.crc)?;
-        set_aside(&**disk, &self.dir, &old_segments)
+        set_aside(&**disk, &self.dir, &old_segments, "broken")
     }
 }
 
@@ -239,8 +239,10 @@ impl RecordVisitor for IntactLog {
         !is_in_head
     }
 
-    fn trusts_records_after(&self, _: &ResyncPoint, may_be_torn: bool) -> bool {
-        !may_be_torn || self.last.is_some_and(|last| last < self.applied)
+    fn trusts_records_after(&self, resumed: &ResyncPoint, may_be_torn: bool) -> bool {
+        let was_next_synced = |last: Index| last < self.applied;
+        (!may_be_torn || self.last.is_some_and(was_next_synced))
+            && resumed.before_later_gap.is_none_or(was_next_synced)
     }
 
     fn on_corrected_record(&mut self, error: WalError) {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use mainstay_env::{Disk, File, OpenMode};
 use mainstay_types::limits::WAL_RECORD_BYTES_MAX;
 
-use crate::damage::{Diagnosis, Suspect};
+use crate::damage::{Diagnosis, SECTOR, Suspect};
 use crate::error::{IoContext, WalError};
 use crate::name::SegmentName;
 use crate::record::{Content, DecodeError, Kind, LENGTH_BYTES, Length, Metadata, Record};
@@ -30,6 +30,14 @@ pub struct TornTail {
     /// The copy of the segment from before the cut. `None` when the log was opened for reading, or
     /// when the disk was full.
     pub copy: Option<PathBuf>,
+}
+
+impl TornTail {
+    /// Returns whether the file ends within this write, given its number of bytes from `offset` on.
+    /// Segments are allocated in advance, so the file was probably truncated.
+    pub fn reaches_end_of_file(&self, remaining_bytes: u64) -> bool {
+        remaining_bytes < self.bytes + SECTOR as u64
+    }
 }
 
 /// An open segment.
@@ -272,7 +280,7 @@ impl Scan<'_> {
             visit.on_lost_write();
         }
 
-        let Some(resumed) = resync(&bytes, at, self.crc) else { return Err(error) };
+        let Some(resumed) = resync(&suspect) else { return Err(error) };
         if resumed.gap == Gap::Many && !visit.trusts_records_after(&resumed, suspect.may_be_torn())
         {
             return Err(error);

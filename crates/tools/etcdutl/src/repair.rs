@@ -254,18 +254,10 @@ fn log(
         Ok(marks) => marks,
         Err(error) => return restart(run, dir, db, Some(error), plan),
     };
-    if let Some(db) = db {
-        // Upstream etcd 3.7 requires a database that has reached the newest snapshot record.
-        let newer_mark = marks.last().filter(|mark| dir.is_db_behind(run, applied, mark));
-        if plan.steps.iter().any(|step| matches!(step, Step::RollBackDb(_))) {
-            if newer_mark.is_some() || wal::read_continuation(run, dir, db)?.loss().is_some() {
-                return wal::restart(run, dir, db, plan);
-            }
-        } else if let Some(mark) = newer_mark {
-            let what = format!("it ends at index {applied}, before the snapshot at {}", mark.index);
-            plan.damaged.push((dir.db.clone(), None, what));
-            return wal::restart(run, dir, db, plan);
-        }
+    if let Some(db) = db
+        && needs_restart(run, dir, db, &marks, plan)?
+    {
+        return wal::restart(run, dir, db, plan);
     }
     // Use the newest valid snapshot record to which the log reaches back, and whose file exists if
     // one is needed.
@@ -296,7 +288,7 @@ fn log(
                 if let Some(torn) = replay.torn_tail {
                     let what = format!(
                         "a write of {} bytes that was interrupted by a crash; nothing in it \
-                         was acknowledged",
+                         was acknowledged, unless the disk has dropped synced data",
                         torn.bytes
                     );
                     plan.damaged.push((torn.file.clone(), Some(torn.offset), what));
@@ -308,6 +300,41 @@ fn log(
         }
     }
     restart(run, dir, db, why, plan)
+}
+
+/// Returns whether a log without damaged records must restart at the db, and adds the reason to the
+/// plan. `marks` are its snapshot records.
+fn needs_restart(
+    run: &Context<'_>,
+    dir: &DataDir,
+    db: &Db,
+    marks: &[SnapshotMark],
+    plan: &mut Plan,
+) -> Result<bool, Failure> {
+    let applied = db.applied.0;
+    let is_rolled_back = plan.steps.iter().any(|step| matches!(step, Step::RollBackDb(_)));
+
+    // Upstream etcd 3.7 requires a database that has reached the newest snapshot record.
+    if let Some(mark) = marks.last().filter(|mark| dir.is_db_behind(run, applied, mark)) {
+        if !is_rolled_back {
+            let what = format!("it ends at index {applied}, before the snapshot at {}", mark.index);
+            plan.damaged.push((dir.db.clone(), None, what));
+            plan.warn(
+                "this assumes that the database is an earlier state of this cluster. If you copied \
+                 it here to restore a backup, use etcdutl snapshot restore instead"
+                    .to_owned(),
+            );
+        }
+        return Ok(true);
+    }
+
+    // With peers, a leader's snapshot explains the same signs, and the leader detects a real loss.
+    let is_checked = is_rolled_back || db.membership.members().len() == 1;
+    let is_incomplete = is_checked && wal::read_continuation(run, dir, db)?.loss().is_some();
+    if is_incomplete {
+        plan.damaged.push((dir.wal.clone(), None, "the log looks incomplete".to_owned()));
+    }
+    Ok(is_incomplete)
 }
 
 /// Plans a new log that starts from the db, because the old one is damaged.

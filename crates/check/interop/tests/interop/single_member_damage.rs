@@ -39,7 +39,7 @@ type Case = (&'static str, fn(&Path), Outcome);
 const PURGED_LOG_CASES: &[Case] = &[
     ("newest .snap empty", |dir| truncate(&newest(dir, "snap"), 0), Outcome::Starts),
     ("no .snap", remove_snap_files, Outcome::Starts),
-    ("database older than the snapshot", use_old_db, Outcome::Starts),
+    ("database older than the snapshot", use_old_db, Outcome::Repaired),
     ("root page zeroed", zero_root_page, Outcome::Repaired),
     ("newest leaf zeroed", |dir| zero_leaf(dir, KEYS), Outcome::Repaired),
     ("old leaf zeroed", |dir| zero_leaf(dir, 5), Outcome::RepairedWithLoss),

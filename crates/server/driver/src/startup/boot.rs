@@ -25,7 +25,7 @@ use mainstay_wal::{Metadata, Replay, Wal, WalOptions, snap};
 use crate::apply::membership::complete_membership;
 use crate::request::Identity;
 use crate::startup::error::{BootError, disk_error, is_damage};
-use crate::startup::log::OpenedLog;
+use crate::startup::log::{OpenedLog, suspected_loss, warn_of_loss};
 use crate::startup::log_trimmer::LogTrimmer;
 use crate::startup::{force_new_cluster, lost_log_marker};
 use crate::storage::snapshot_receiver::{list_received_dbs, may_be_in_log, received_db_path};
@@ -457,6 +457,11 @@ impl Start<'_> {
         if applied < trimmer.trimmed {
             let text = format!("{} was replaced during startup: restart the member", db.display());
             return Err(BootError::Directory(text));
+        }
+        if machine.membership().members().len() == 1
+            && let Some(loss) = suspected_loss(&**disk, options, &wal, &replay)?
+        {
+            warn_of_loss(loss);
         }
         correct_term(&mut machine, snapshot.as_ref(), &replay);
         remove_unused_received(&**disk, &options.snap_path(), applied)?;

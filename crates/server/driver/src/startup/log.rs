@@ -11,6 +11,7 @@ use mainstay_backend::{Bucket, meta};
 use mainstay_env::Disk;
 use mainstay_raft::{Entry, Snapshot};
 use mainstay_types::{Index, Term};
+use mainstay_wal::continuation::Loss;
 use mainstay_wal::snap::{self, Broken};
 use mainstay_wal::{Replay, SnapshotMark, Wal, WalError, WalOptions};
 
@@ -63,6 +64,34 @@ impl OpenedLog {
         };
         Ok(OpenedLog { snapshot, wal, replay, broken })
     }
+}
+
+/// Returns what a log that opens without an error may have lost of its end.
+pub(crate) fn suspected_loss(
+    disk: &dyn Disk,
+    options: &Options,
+    wal: &Wal,
+    replay: &Replay,
+) -> Result<Option<Loss>, WalError> {
+    let first = wal.last_index().next();
+    let snapshots = snap::list(disk, &options.snap_path())?;
+    let last_known = snapshots.iter().map(|name| name.index).filter(|index| *index >= first).max();
+    let is_truncated =
+        replay.torn_tail.as_ref().is_some_and(|torn| torn.reaches_end_of_file(wal.spare_bytes()));
+
+    let is_suspect = last_known.is_some() || is_truncated || wal.may_lack_end();
+    Ok(is_suspect.then_some(Loss { first, last_known, is_end_unknown: true }))
+}
+
+/// Logs that a member without peers starts without some entries.
+pub(crate) fn warn_of_loss(loss: Loss) {
+    tracing::warn!(
+        lost = %loss,
+        "acknowledged writes may be lost, and their revisions reused: the log looks incomplete, and \
+         there is no other member. Restart clients that cache or watch keys, such as \
+         kube-apiserver, and check the disk. A continuous backup may have the writes in its previous \
+         timeline (`etcdctl archive status`)"
+    );
 }
 
 /// Returns the applied index and its term before the db is opened, or 0 for what cannot be read.

@@ -259,9 +259,12 @@ impl Repair<'_> {
     /// Returns the error for damage that is not repaired, with advice for the operator.
     fn not_repaired(&self, found: impl Into<String>, why: impl Into<String>) -> BootError {
         let dir = self.options.data_dir.display();
+        let wal_dir = self.options.wal_dir.as_ref();
+        let wal_flag =
+            wal_dir.map(|dir| format!(" --wal-dir {}", dir.display())).unwrap_or_default();
         let advice = format!(
-            "`etcdutl repair --data-dir {dir}` reports what can be recovered here. Keep the \
-             directory, which may be the last copy of the data. Only if the other members accept \
+            "`etcdutl repair --data-dir {dir}{wal_flag}` reports what can be recovered here. Keep \
+             the directory, which may be the last copy of the data. Only if the other members accept \
              writes without this one, remove it (`etcdctl member remove ID`), move the directory \
              aside, add it again (`etcdctl member add {} --peer-urls=URLS`) and start it with \
              --initial-cluster-state=existing",

@@ -98,12 +98,20 @@ fn forged_records_in_a_torn_write_are_ignored() {
         let head = ends[8]..ends[8] + 1_200;
         let middle = ends[8] + 100..ends[8] + 1_300;
         let earlier_sector = 2 * SECTOR_BYTES..3 * SECTOR_BYTES;
-        for (hole, applied) in [(head, 9), (middle, 10), (earlier_sector, 9)] {
+        let cases = [
+            (vec![&head], 9),
+            (vec![&middle], 10),
+            (vec![&earlier_sector], 9),
+            (vec![&earlier_sector, &head], 9),
+        ];
+        for (holes, applied) in cases {
             let disk = intact.copy();
-            zero(&disk, hole.clone());
+            for hole in &holes {
+                zero(&disk, hole.start..hole.end);
+            }
             let log = read(&disk, applied);
-            assert_eq!(recovered_entries(&log), [], "{hole:?}");
-            assert!(log.loss().is_none() || log.is_loss_from_dropped_writes(), "{hole:?}");
+            assert_eq!(recovered_entries(&log), [], "{holes:?}");
+            assert!(log.loss().is_none() || log.is_loss_from_dropped_writes(), "{holes:?}");
         }
     }
 }
@@ -114,6 +122,8 @@ fn forged_records_after_a_bad_sector_are_skipped() {
         let disk = SimDisk::new(1);
         let mut values = vec![vec![b'v'; 400]; 15];
         values[9] = forged_value(alignment);
+        let zeros = values[9].len() - 2_100;
+        values[9][zeros..].fill(b'x');
         let (entries, ends) = write_log(&disk, 20_000, values);
         zero(&disk, ends[8]..ends[8] + 1_200);
 
@@ -183,4 +193,29 @@ fn flipped_bit_in_the_head_of_the_only_segment_loses_nothing() {
         assert_eq!(log.check(), Ok(METADATA), "bit {bit}");
         assert_eq!(recovered_entries(&log), entries[3..], "bit {bit}");
     }
+}
+
+#[test]
+fn bad_sector_and_torn_tail_lose_no_synced_entry() {
+    let disk = SimDisk::new(1);
+    let (entries, ends) = write_log(&disk, 40_000, vec![vec![b'v'; 900]; 20]);
+    zero(&disk, ends[3]..ends[3] + 2 * SECTOR_BYTES);
+    zero(&disk, ends[18] + 200..ends[19]);
+
+    let log = read(&disk, 10);
+    assert_eq!(recovered_entries(&log), entries[10..19]);
+    assert_eq!(log.loss(), None);
+}
+
+#[test]
+fn corrupt_value_with_zero_bytes_is_not_a_dropped_write() {
+    let disk = SimDisk::new(1);
+    let (_, ends) = write_log(&disk, 40_000, vec![b"v\0\0\0\0\0\0".repeat(300); 10]);
+    for offset in [100, 101] {
+        disk.flip(last_segment(&disk), ends[6] as u64 + offset, 1);
+    }
+
+    let log = read(&disk, 5);
+    assert_eq!(log.loss().unwrap().last_known, Some(Index(10)));
+    assert!(!log.is_loss_from_dropped_writes());
 }

@@ -13,7 +13,9 @@ use mainstay_raft::{ConfState, Entry};
 use mainstay_types::{Index, MemberId, Term, Version};
 
 use super::{BACKUP_ADVICE, Plan, Step};
-use crate::data_dir::{DataDir, check_damage_marker, open_db, open_member_db, to_failure};
+use crate::data_dir::{
+    DataDir, check_damage_marker, damage_marker_path, open_db, open_member_db, to_failure,
+};
 use crate::page_file::{BRANCH, BucketValue, LEAF, Node, PageFile};
 use crate::{Context, Failure};
 
@@ -66,7 +68,20 @@ impl Db {
     }
 
     pub(super) fn voters(&self) -> usize {
-        self.conf_state.as_ref().map_or(0, |state| state.voters.len())
+        match self.current_conf_state() {
+            Some(state) => state.voters.len(),
+            None => self.membership.voters().len(),
+        }
+    }
+
+    /// Returns the row `confState` if it agrees with the member rows. A restore by upstream etcd
+    /// leaves the row of the old cluster.
+    pub(super) fn current_conf_state(&self) -> Option<&ConfState> {
+        let members: BTreeSet<_> = self.membership.members().map(|member| member.id).collect();
+        let has_same_members = |state: &&ConfState| {
+            members == state.voters.iter().chain(&state.learners).copied().collect()
+        };
+        self.conf_state.as_ref().filter(has_same_members)
     }
 
     /// Reads a row of any bucket but `key`. Invalid rows are skipped.
@@ -151,6 +166,11 @@ pub(crate) fn describe(run: &Context<'_>, dir: &DataDir) -> Result<Db, Failure> 
     Ok(db)
 }
 
+/// Returns whether the member has recorded that its db is damaged.
+pub(super) fn has_damage_marker(run: &Context<'_>, dir: &DataDir) -> Result<bool, Failure> {
+    Ok(run.disk.metadata(&damage_marker_path(&dir.db)).map_err(to_failure)?.is_some())
+}
+
 /// Checks the db. Returns `None` if it is missing or unreadable.
 pub(super) fn examine(
     run: &mut Context<'_>,
@@ -177,7 +197,13 @@ pub(super) fn examine(
         ));
         return Ok(None);
     }
-    check_damage_marker(run, &dir.db)?;
+    if has_damage_marker(run, dir)? {
+        plan.damaged.push((dir.db.clone(), None, "its member has recorded damage".to_owned()));
+    }
+    if let Err(failure) = check_damage_marker(run, &dir.db) {
+        plan.refused.push(failure.message);
+        return Ok(None);
+    }
     run.start_progress("checking every page of the database", &dir.db, 2);
     let mut db = Db::default();
     let mut salvage = Salvage::of(run, dir, &pages);

@@ -143,6 +143,12 @@ fn cut_tail(
     copy(run, segment, &kept.join(name), length(run, segment)?)?;
     let next = segment.with_file_name(TEMPORARY_NAME);
     copy(run, segment, &next, offset)?;
+    // A segment without free space would suggest that a later one is missing.
+    let len = length(run, segment)?;
+    run.disk
+        .open(&next, OpenMode::ReadWrite)
+        .and_then(|file| file.allocate(len).and_then(|()| file.sync()))
+        .map_err(|e| path_error("allocate", &next, &e))?;
     rename(run, &next, segment)?;
     sync(run, directory_of(segment))
 }

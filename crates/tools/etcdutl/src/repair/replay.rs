@@ -11,7 +11,7 @@ use mainstay_backend::{Backend, OpenOptions};
 use mainstay_env::OpenMode;
 use mainstay_types::Index;
 
-use super::db::Db;
+use super::db::{Db, has_damage_marker};
 use super::wal::read_continuation;
 use crate::data_dir::{DataDir, checksum_path, path_error, to_failure};
 use crate::{Context, Failure};
@@ -51,6 +51,9 @@ pub(super) fn find_earlier_state(
         Err(bolt::Error::Damaged { .. } | bolt::Error::NotBolt { .. }) => None,
         previous => previous.map_err(to_failure)?,
     };
+    // Recorded damage that no checksum locates may be in the previous commit too.
+    let has_recorded_damage = has_damage_marker(run, dir)?;
+    let previous = previous.filter(|commit| commit.is_verified || !has_recorded_damage);
 
     let mut usable = Vec::new();
     for candidate in [empty].into_iter().chain(previous) {

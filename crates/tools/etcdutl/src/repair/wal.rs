@@ -20,7 +20,7 @@ pub(super) struct Restart {
     pub(super) log: NewLog,
     /// Content of the `.snap` file at which the log starts.
     pub(super) snapshot: Snapshot,
-    /// Whether other members may rely on entries or a vote that the new log lacks.
+    /// Whether other voters may rely on entries or a vote that the new log lacks.
     pub(super) has_lost_promises: bool,
 }
 
@@ -65,6 +65,13 @@ pub(super) fn restart(
         } else {
             reused_revisions_warning(dir)
         });
+        if !restart.has_lost_promises && !restart.snapshot.conf_state.learners.is_empty() {
+            plan.warn(
+                "the learners may have the lost entries, which this member will contradict. Stop \
+                 them and keep their directories, then remove them and add them again"
+                    .to_owned(),
+            );
+        }
     }
     let corrected = continuation.corrected_records();
     if corrected > 0 {
@@ -90,8 +97,9 @@ fn build_restart(continuation: &Continuation, membership: &Membership) -> anyhow
         return Err(anyhow!("the database does not list member {owner}, to which the log belongs"));
     }
 
-    let has_peers = membership.members().len() > 1 || continuation.names_other_members();
-    let has_lost_promises = has_peers && continuation.loss().is_some();
+    let has_other_voters =
+        membership.voters().iter().any(|id| *id != owner) || continuation.names_other_members();
+    let has_lost_promises = has_other_voters && continuation.loss().is_some();
     if has_lost_promises && continuation.has_snapshot_after_db() {
         return Err(anyhow!(
             "the database is older than the snapshot from which the log continues"
@@ -126,6 +134,15 @@ fn membership(
             continue;
         };
         if let Ok(store) = V2Snapshot::parse(&snapshot.data) {
+            // After a restore, the file and the member rows agree, and `confState` is outdated.
+            let rows = &db.membership;
+            let ConfState { voters, learners, .. } = &snapshot.conf_state;
+            if db.current_conf_state().is_none()
+                && *voters == rows.voters()
+                && *learners == rows.learners()
+            {
+                return Ok(Ok(known));
+            }
             known = store.membership;
             break;
         }

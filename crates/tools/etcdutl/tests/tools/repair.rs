@@ -427,7 +427,7 @@ fn a_flipped_value_is_found_by_the_checksums_of_its_page() {
 fn a_db_with_a_damage_marker_and_without_checksums_is_refused() {
     let directory = Directory::new();
     let dir = &directory.0;
-    DirSpec::default().make(dir);
+    DirSpec::restored().make(dir);
     fs::create_dir_all(dir.join("member/mainstay")).expect("made");
     fs::write(dir.join("member/mainstay/damaged"), "").expect("written");
     for line in [
@@ -436,13 +436,13 @@ fn a_db_with_a_damage_marker_and_without_checksums_is_refused() {
         "recover $D",
         "snapshot restore $S --skip-hash-check --data-dir $D/restored",
     ] {
-        let (_, message, _) = run(dir, line).failed();
-        assert!(message.contains("detected damage"), "{line}: {message}");
+        let (_, message, out) = run(dir, line).failed();
+        assert!((out + &message).contains("detected damage"), "{line}: {message}");
     }
     let db = dir.join("member/snap/db");
     flip(&db, find(&db, &[b'v'; 50]).expect("a value") / 4096 * 4096 + 8, 6);
-    let (_, message, _) = run(dir, "repair --data-dir $D --apply").failed();
-    assert!(message.contains("detected damage"), "beside a broken page header: {message}");
+    let (_, message, out) = run(dir, "repair --data-dir $D --apply").failed();
+    assert!((out + &message).contains("detected damage"), "beside a broken page header: {message}");
 }
 
 #[test]
@@ -546,4 +546,29 @@ fn a_damaged_checksum_changes_no_record() {
         apply(&directory.0);
         assert!(content(&directory.0) == wanted, "kind {kind}, bit {bit}");
     }
+}
+
+#[test]
+fn repair_replays_a_complete_log_if_recorded_damage_cannot_be_located() {
+    let directory = Directory::new();
+    let dir = &directory.0;
+    DirSpec::default().make(dir);
+    fs::create_dir_all(dir.join("member/mainstay")).expect("made");
+    fs::write(dir.join("member/mainstay/damaged"), "").expect("written");
+
+    assert!(apply(dir).contains("replays the whole log"));
+}
+
+#[test]
+fn repair_reports_a_truncated_log_that_is_ahead_of_the_db() {
+    let directory = Directory::new();
+    let dir = &directory.0;
+    DirSpec { applied: 20, ..DirSpec::default() }.make(dir);
+    let segment = &segments(dir)[0];
+    let len = find(segment, b"key00030").expect("it is there");
+    fs::write(segment, &fs::read(segment).expect("a file")[..len]).expect("written");
+
+    assert!(dry_run(dir).contains("acknowledged entries from index 30 on"));
+    apply(dir);
+    assert_eq!(log(dir), (20, (21..=29).collect()));
 }

@@ -14,7 +14,7 @@ use super::Repair;
 use super::surviving_log::{identity_of, members_in_db};
 use crate::startup::boot::open_machine;
 use crate::startup::error::BootError;
-use crate::startup::log::applied_in_db;
+use crate::startup::log::{applied_in_db, warn_of_loss};
 
 impl Repair<'_> {
     /// Restarts the log at the member's own database. Returns false if the member may have peers,
@@ -48,6 +48,11 @@ impl Repair<'_> {
         let Some(mut snapshot) = state.filter(|state| state.index == index) else {
             return Ok(false);
         };
+        if index > Index(0) && log.has_snapshot_after_db() {
+            let reason = "this is the only member of its cluster, and nothing proves that this \
+                          outdated database is its own";
+            return Err(self.not_repaired(damage, reason));
+        }
         if let Some(loss) = loss.filter(|_| !log.is_loss_from_dropped_writes()) {
             let reason =
                 format!("this is the only member of its cluster, and starting would lose {loss}");
@@ -58,12 +63,7 @@ impl Repair<'_> {
 
         // The warning comes first, because no later startup can tell what was lost.
         if let Some(loss) = loss {
-            tracing::warn!(
-                lost = %loss,
-                "acknowledged writes may be lost, and their revisions reused: the disk has dropped \
-                 writes to the log, and no other member has them. Restart clients that cache or \
-                 watch keys, such as kube-apiserver, and check the disk"
-            );
+            warn_of_loss(loss);
         }
         let last_index = log.last_index();
         snap::restart_at(disk, &snap_dir, &snapshot)?;
@@ -71,7 +71,7 @@ impl Repair<'_> {
         tracing::warn!(
             "applied-index" = index.0,
             "last-index" = last_index.0,
-            kept = %wal_dir.join("*.wal.broken").display(),
+            kept = %wal_dir.join("*.wal.*").display(),
             "the log was restarted at the database of this single member"
         );
         Ok(true)
